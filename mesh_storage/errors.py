@@ -227,9 +227,11 @@ FREEZE = (
 _OF_KEYS, _OF_ROWS = ("23503", "23505"), ("23502", "23514")
 # A pooler ran the statement in another session than the one that prepared it.
 _PREPARED_ELSEWHERE = ("26000", "42P05")
+LOCK_NOT_AVAILABLE = "55P03"
 NOT_SUPPORTED = "0A000"
 # 0A000 (feature_not_supported) has many causes; raised by this server function, it means a changed result type.
 _RESULT_TYPE_CHANGED = (NOT_SUPPORTED, "RevalidateCachedQuery")
+LOCK_NOT_AVAILABLE = "55P03"
 IN_FAILED_TRANSACTION = "25P02"
 INTERNAL_ERROR = "XX000"
 """The SQLSTATE of what has none of its own. A COMMIT that ends in it may have happened all the same: Citus says so of a

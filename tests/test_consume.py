@@ -26,7 +26,7 @@ from mesh_storage import (
     UnitOfWork,
     schema,
 )
-from mesh_storage.sync.postgres.pooled_connection import PooledConnection
+from mesh_storage.sync.postgres.connection import ServerConnection
 from tests.contract.deliveries import EMPTY, backlog, consume_all, dead, records, send
 from tests.processes import eventually
 
@@ -76,12 +76,12 @@ def test_an_acknowledgement_whose_commit_was_lost_is_not_made_again(
     """The server committed, but the client does not know: by COMMIT, or by the acknowledgement if that is all."""
 
     def losing(method: Callable[..., Any]) -> Callable[..., Any]:
-        def call(pooled: PooledConnection, *args: Any) -> Any:
-            answer = method(pooled, *args)
-            committed = pooled.pgconn.transaction_status == TransactionStatus.IDLE
+        def call(connection: ServerConnection, *args: Any) -> Any:
+            answer = method(connection, *args)
+            committed = connection.pgconn.transaction_status == TransactionStatus.IDLE
             if committed and threading.get_ident() in workers and not lost:  # others commit too
                 lost.append(True)
-                pooled.connection.close()
+                connection.close()
                 raise psycopg.OperationalError("connection lost")
             return answer
 
@@ -97,8 +97,8 @@ def test_an_acknowledgement_whose_commit_was_lost_is_not_made_again(
     lost: list[bool] = []
     workers: set[int] = set()
     send(storage, 1)
-    for name in ("run", "commit"):
-        monkeypatch.setattr(PooledConnection, name, losing(getattr(PooledConnection, name)))
+    for name in ("run", "command"):
+        monkeypatch.setattr(ServerConnection, name, losing(getattr(ServerConnection, name)))
     consume_all(storage, handle)
     assert (handled, lost) == ([1], [True])
 

@@ -29,14 +29,14 @@ USED = {
     "psycopg:Connection.wait": "timed.py: each wait for the server has a limit",
     "psycopg:AsyncConnection._deallocate": "timed.py: psycopg has deallocated our prepared statements with its own",
     "psycopg:Connection._deallocate": "timed.py: psycopg has deallocated our prepared statements with its own",
-    "psycopg.adapt:Transformer.dump_sequence": "prepared_statement.py: statements keep their adapters",
+    "psycopg.adapt:Transformer.dump_sequence": "connection.py: statements keep their adapters",
     "psycopg.adapt:Transformer.encoding": "arrays.py: texts are joined if they are sent in UTF-8",
     "psycopg.adapt:Transformer.load_rows": "timestamps.py: times beyond Python's are read again",
     "psycopg.adapt:Transformer.set_pgresult": "timestamps.py: times beyond Python's are read again",
-    "psycopg.errors:error_from_result": "prepared_statement.py: the errors are those of a cursor",
-    "psycopg.generators:execute": "prepared_statement.py: a statement is sent without a cursor",
-    "psycopg.generators:fetch_many": "prepared_statement.py: a statement goes along with BEGIN",
-    "psycopg.generators:send": "prepared_statement.py: a statement goes along with BEGIN",
+    "psycopg.errors:error_from_result": "connection.py: the errors are those of a cursor",
+    "psycopg.generators:execute": "connection.py: a statement is sent without a cursor",
+    "psycopg.generators:fetch_many": "prepared.py: a statement goes along with BEGIN",
+    "psycopg.generators:send": "prepared.py: a statement goes along with BEGIN",
     "psycopg.pq:Conninfo.get_defaults": "environment.py: which variables libpq reads",
     "psycopg.pq:PGconn.connect_poll": "connecting.py: hosts are asked side by side, without PGTZ and PGSERVICE",
     "psycopg.pq:PGconn.connect_start": "connecting.py: hosts are asked side by side, without PGTZ and PGSERVICE",
@@ -57,7 +57,6 @@ USED = {
     "sqlalchemy:Engine.dispatch": "events.py: listeners hear of the statements of repositories",
     "sqlalchemy.util:await_only": "concurrency.py: a session of asyncio joins the unit of work",
     "sqlalchemy.util:greenlet_spawn": "concurrency.py: SQLAlchemy's blocking functions run in asyncio",
-    "sqlalchemy.util:ro_memoized_property": "unit_of_work.py: a repository is made once, without a lock",
 }
 
 

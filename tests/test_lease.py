@@ -27,7 +27,7 @@ from mesh_storage import (
     UnavailableError,
 )
 from mesh_storage.postgres import lease_term
-from mesh_storage.sync.postgres.pooled_connection import PooledConnection
+from mesh_storage.sync.postgres.connection import ServerConnection
 from tests.processes import eventually
 from tests.relay import Relay, relayed
 
@@ -220,19 +220,19 @@ def test_an_outage_is_waited_out_within_the_wait(
 def test_a_lease_whose_commit_has_an_unknown_outcome_is_no_lease(
     storage: MeshStorage, server: psycopg.Connection[Any], monkeypatch: pytest.MonkeyPatch, committed: bool
 ) -> None:
-    def lose_once(driver: PooledConnection, sql: bytes) -> None:
-        monkeypatch.setattr(PooledConnection, "commit", commit)
+    def lose_once(driver: ServerConnection, sql: bytes) -> None:
+        monkeypatch.setattr(ServerConnection, "command", commit)
         if committed:
             commit(driver, sql)
-        driver.connection.pgconn.finish()
+        driver.pgconn.finish()
         raise psycopg.OperationalError("the connection is lost")
 
-    commit = PooledConnection.commit
-    monkeypatch.setattr(PooledConnection, "commit", lose_once)
+    commit = ServerConnection.command
+    monkeypatch.setattr(ServerConnection, "command", lose_once)
     with pytest.raises(UnavailableError), storage.lease("leader", b"a", ttl=LONG, wait=0):
         pass
     assert stored(server) == []
-    monkeypatch.setattr(PooledConnection, "commit", lose_once)
+    monkeypatch.setattr(ServerConnection, "command", lose_once)
     with storage.lease("leader", b"a", ttl=LONG, wait=10) as lease:
         assert server.execute("SELECT version FROM mesh_state").fetchall() == [(lease.token,)]
 

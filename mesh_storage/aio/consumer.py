@@ -7,13 +7,15 @@ import logging
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from datetime import timedelta
-from typing import TYPE_CHECKING
+from typing import TypeVar
 from weakref import WeakMethod
 
 from mesh_storage.aio.handlers import call_handler
 from mesh_storage.aio.postgres.concurrency import AsyncRepeated, run_gracefully
 from mesh_storage.aio.postgres.pool import AsyncPool
-from mesh_storage.aio.unit_of_work import AsyncScope, AsyncUnitOfWork
+from mesh_storage.aio.repositories.runtime.handling import AsyncHandling
+from mesh_storage.aio.scope import AsyncScope
+from mesh_storage.aio.unit_of_work import AsyncUnitOfWork
 from mesh_storage.callables import check_done
 from mesh_storage.errors import ClosedError, ConflictError, InvalidInputError, MeshStorageError, SerializationError
 from mesh_storage.postgres import clock
@@ -23,10 +25,9 @@ from mesh_storage.postgres.transaction_options import TransactionOptions
 from mesh_storage.statements.consuming import ConsumeOptions, escaped, log_failed, log_lost, reason_of
 from mesh_storage.statements.deliveries import Delivery
 
-if TYPE_CHECKING:  # OpenTelemetry is an extra
-    from mesh_storage.telemetry.observed import Observed
-
 logger = logging.getLogger("mesh_storage")
+
+T = TypeVar("T")
 
 _NOTICE_S = 0.05
 """How soon the end of the loop is noticed while it waits."""
@@ -48,18 +49,11 @@ class AsyncConsumer:
         pool: AsyncPool,
         handle: Callable[[AsyncUnitOfWork, Delivery], Awaitable[object]],
         terms: ConsumeOptions,
-        *,
-        scope: type[AsyncScope],
-        observed: Observed | None,
-        slow: float,
     ) -> None:
         self._storage = storage  # keeps the bundled server running
         self._pool = pool
-        self._scope = scope
-        self._observed = observed
         self._handle = handle
         self._terms = terms
-        self._slow = slow
         self._ended = False
         self._outage = ConsumingOutage(terms.title)
         self._dependencies = DependencyOutage(terms.title)
@@ -104,16 +98,14 @@ class AsyncConsumer:
         """Return whether a claim may find anything; for one receiver, it tells as fast itself."""
         if len(self._terms.receivers) == 1:
             return True
-        scope = self._unit_of_work(_LOOKING)
-        async with scope:
-            return await scope.handling.is_due(self._terms.receivers)
+        return await self._alone(_LOOKING, lambda handling: handling.is_due(self._terms.receivers))
 
     async def _claim(self) -> list[Delivery]:
         terms = self._terms
         scope = self._unit_of_work(_CLAIMING)
         async with scope as uow:
             if terms.batch > 1:
-                claimed = await scope.handling.claim_batch(terms)
+                claimed = await AsyncHandling(scope.transaction).claim_batch(terms)
             else:
                 claimed = await uow.messages.claim(terms.receivers, lease=terms.lease, max_attempts=terms.max_attempts)
         # Of a batch, the first attempt is counted by itself: if that fails, what was claimed is still in hand.
@@ -144,9 +136,7 @@ class AsyncConsumer:
     async def _return(self, left: tuple[Delivery, ...]) -> None:
         """Give back what was not begun, which is no attempt."""
         if left:
-            scope = self._unit_of_work(_CLAIMING)
-            async with scope:
-                await scope.handling.return_held(left)
+            await self._alone(_CLAIMING, lambda handling: handling.return_held(left))
 
     async def _handle_one(self, delivery: Delivery, following: list[Delivery]) -> None:
         conflicts: Retry | None = None
@@ -158,14 +148,14 @@ class AsyncConsumer:
                         return  # somebody else has it
                     self._attempted = delivery
                 async with scope as uow:
-                    begun = True
-                    scope.handling.take(delivery)
+                    begun, handling = True, AsyncHandling(scope.transaction)
+                    handling.take(delivery)
                     check_done("handle", await call_handler(self._handle, uow, delivery))
-                    scope.end_with_next()
-                    if scope.handling.is_settled():
+                    scope.transaction.end_with_next()
+                    if handling.is_settled():
                         following = []  # its attempt is counted by itself
                     elif following and not self._over:
-                        following = await scope.handling.ack_and_attempt(delivery, *following)
+                        following = await handling.ack_and_attempt(delivery, *following)
                     else:
                         await uow.messages.ack([delivery])
             except Exception as error:  # noqa: BLE001 - `_fail` logs it
@@ -173,7 +163,7 @@ class AsyncConsumer:
                     conflicts = conflicts or Retry(self._handle, _MOST_CONFLICTS, None, None)
                     if await self._may_repeat(conflicts, error):
                         continue
-                await self._fail(delivery, error, lost=begun and scope.is_lost)
+                await self._fail(delivery, error, lost=begun and scope.transaction.is_lost)
             else:
                 self._dependencies.over()
                 self._attempted = following[0] if following else None
@@ -205,9 +195,7 @@ class AsyncConsumer:
             await self._give_back(delivery, error)
 
     async def _attempt(self, delivery: Delivery) -> bool:
-        scope = self._unit_of_work(_CLAIMING)
-        async with scope:
-            return await scope.handling.attempt(delivery)
+        return await self._alone(_CLAIMING, lambda handling: handling.attempt(delivery))
 
     async def _give_back(self, delivery: Delivery, failure: Exception, put_off: timedelta | None = None) -> bool:
         """Have a failed delivery tried again later, or set aside, as soon as the server is there within its lease.
@@ -224,7 +212,7 @@ class AsyncConsumer:
                     if put_off is None:
                         await self._settle(uow, delivery, reason)
                     else:
-                        await scope.handling.put_back(delivery, put_off)
+                        await AsyncHandling(scope.transaction).put_back(delivery, put_off)
             except ConflictError:
                 return False  # it was acknowledged, although that was not known, or another has it
             except ClosedError:
@@ -252,10 +240,9 @@ class AsyncConsumer:
         """Extend the leases of those in hand, and return the seconds until the next time."""
         held, timeout = self._held, min(self._extension_interval, _LONGEST_ATTEMPT_S)
         if held:
-            scope = self._unit_of_work(TransactionOptions(timeout=timeout, autocommit=True), overflow=True)
+            options = TransactionOptions(timeout=timeout, autocommit=True, overflow=True)
             try:
-                async with scope:
-                    await scope.handling.extend_held(held, self._terms.lease)
+                await self._alone(options, lambda handling: handling.extend_held(held, self._terms.lease))
             except MeshStorageError as error:
                 logger.debug("extension failed", exc_info=error)
                 return self._extension_interval / 4
@@ -264,9 +251,7 @@ class AsyncConsumer:
     async def _log_lost(self, delivery: Delivery, error: Exception) -> None:
         is_open = True
         with suppress(MeshStorageError):
-            scope = self._unit_of_work(_HANDLING)
-            async with scope:
-                is_open = await scope.handling.is_open(delivery)
+            is_open = await self._alone(_HANDLING, lambda handling: handling.is_open(delivery))
         log_lost(delivery, is_open=is_open)
         self._count(error, "lost")
 
@@ -276,8 +261,8 @@ class AsyncConsumer:
         self._count(error, "dead" if is_dead else "retried")
 
     def _count(self, error: Exception, outcome: str) -> None:
-        if self._observed is not None:
-            self._observed.count_delivery_failure(error, outcome)
+        if self._pool.observed is not None:
+            self._pool.observed.count_delivery_failure(error, outcome)
 
     async def _sleep(self, seconds: float) -> None:
         due = clock.now() + seconds
@@ -291,9 +276,13 @@ class AsyncConsumer:
         """The seconds between two extensions: a third of the lease, so that another can still follow a failed one."""
         return self._terms.lease.total_seconds() / 3
 
-    def _unit_of_work(self, options: TransactionOptions, *, overflow: bool = False) -> AsyncScope:
-        if overflow:  # in the background, as the renewal of a lease
-            return AsyncScope(self._storage, self._pool, options, 0.0, commits=True, overflow=True)
-        scope = self._scope(self._storage, self._pool, options, self._slow, commits=True)
+    async def _alone(self, options: TransactionOptions, step: Callable[[AsyncHandling], Awaitable[T]]) -> T:
+        """Take a step with deliveries in a unit of work of its own."""
+        scope = self._unit_of_work(options)
+        async with scope:
+            return await step(AsyncHandling(scope.transaction))
+
+    def _unit_of_work(self, options: TransactionOptions) -> AsyncScope:
+        scope = AsyncScope(self._storage, self._pool, options, commits=True)
         scope.handler = self._handle
         return scope

@@ -12,9 +12,8 @@ from mesh_storage.aio.postgres.pool import AsyncPool
 from mesh_storage.aio.postgres.replicas import AsyncReplicas
 from mesh_storage.errors import ClosedError, MeshStorageError
 from mesh_storage.health import Health
-from mesh_storage.postgres.clock import now
 from mesh_storage.postgres.transaction_options import TransactionOptions
-from mesh_storage.postgres.wal import SERVER_STATE, ServerState, server_state
+from mesh_storage.postgres.wal import ServerState
 from mesh_storage.schema.deploy import locate
 
 
@@ -35,26 +34,26 @@ async def _check_primary(pool: AsyncPool, *, with_position: bool) -> tuple[Healt
     use = {"pool_size": pool.size, "pool_in_use": pool.in_use}
     primary: ServerState | None = None
     try:
-        connection = await pool.acquire(TransactionOptions(read_only=True, timeout=health.TIMEOUT_S), overflow=True)
-        try:
+        options = TransactionOptions(read_only=True, timeout=health.TIMEOUT_S, overflow=True)
+        async with await pool.acquire(options) as transaction:
             begun = time.perf_counter()
-            row = await connection.fetch_one(health.FACTS)
+            row = await transaction.fetch_one(health.FACTS)
             round_trip_ms = (time.perf_counter() - begun) * 1000
-            database = connection.as_sqlalchemy()
             location, unclear = None, None
             missing: tuple[str, ...] = ()
             silent: tuple[str, ...] = ()
             try:
                 if with_position:
-                    primary = server_state(await connection.fetch_outside_transaction(SERVER_STATE), now())
-                location, missing = await connection.perform(call_sqlalchemy, locate, database)
+                    primary = await transaction.server_state()
+                transaction.connection.is_shared = True
+                location, missing = await transaction.perform(
+                    call_sqlalchemy, locate, transaction.connection.sqlalchemy
+                )
                 if row is not None and row[1]:
-                    silent = tuple(name for (name,) in await connection.fetch_all(health.WORKERS))
-                await connection.fetch_one(health.ROOM)
+                    silent = tuple(name for (name,) in await transaction.fetch_all(health.WORKERS))
+                await transaction.fetch_one(health.ROOM)
             except MeshStorageError as error:
                 unclear = error
-        finally:
-            await pool.release(connection)
         return health.answered(row, location, missing, unclear, silent, round_trip_ms=round_trip_ms, **use), primary
     except ClosedError:
         raise

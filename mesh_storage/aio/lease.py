@@ -11,7 +11,7 @@ from weakref import WeakMethod
 
 from mesh_storage.aio.postgres.concurrency import AsyncRepeated, uninterrupted
 from mesh_storage.aio.postgres.pool import AsyncPool
-from mesh_storage.aio.unit_of_work import AsyncScope
+from mesh_storage.aio.scope import AsyncScope
 from mesh_storage.errors import ClosedError, ConflictError, InvalidInputError, MeshStorageError, StorageTimeoutError
 from mesh_storage.models import StateEntry
 from mesh_storage.postgres.backoff import with_jitter
@@ -19,7 +19,6 @@ from mesh_storage.postgres.clock import now
 from mesh_storage.postgres.durations import CENTURY_S, YEAR_S, Duration, check_duration, check_seconds
 from mesh_storage.postgres.fence import Fence
 from mesh_storage.postgres.lease_term import LeaseTerm
-from mesh_storage.postgres.ownership import Ownership
 from mesh_storage.postgres.transaction_options import TransactionOptions
 from mesh_storage.statements import checks
 
@@ -95,9 +94,9 @@ class AsyncLease:
         """Give the lease back; if that fails it is logged, and the lease expires by itself."""
         term, renewal = self._term, self._renewal
         self._renewal = None
-        if term is None or renewal is None or term.owner.inherited:  # in a forked child, it is the parent's
+        if term is None or renewal is None or term.process.is_parent:  # in a forked child, it is the parent's
             return
-        await uninterrupted(term.owner, self._leave, term, renewal)
+        await uninterrupted(self, self._leave, term, renewal)
 
     async def _await_turn(self) -> None:
         end = None if self._wait is None else now() + self._wait
@@ -140,7 +139,7 @@ class AsyncLease:
         )
 
     async def _acquire(self, timeout: float) -> None:
-        owner, token = Ownership(), None
+        token = None
         try:
             async with self._unit_of_work(timeout) as uow:
                 asked = now()
@@ -151,13 +150,13 @@ class AsyncLease:
                 entry = await uow.state.put(self._name, self._holder, if_version=token, ttl=self._ttl)
                 token = entry.version
             assert token is not None, "it is stored"
-            self._hold(LeaseTerm(owner, token, self._ttl.total_seconds(), asked))
+            self._hold(LeaseTerm(token, self._ttl.total_seconds(), asked))
         except BaseException:
             # Also if the outcome of the commit is unknown: nobody else ever has this version.
             if token is not None and self._renewal is None:
                 if self._term is not None:
                     self._term.end()
-                await uninterrupted(owner, self._give_back, token)
+                await uninterrupted(self, self._give_back, token)
             raise
 
     def _hold(self, term: LeaseTerm) -> None:
@@ -238,5 +237,5 @@ class AsyncLease:
         return max(0.0, term.left - self._ttl.total_seconds() * 2 / 3)
 
     def _unit_of_work(self, timeout: float, *, read_only: bool = False, autocommit: bool = False) -> AsyncScope:
-        options = TransactionOptions(read_only=read_only, timeout=timeout, autocommit=autocommit)
-        return AsyncScope(self._storage, self._pool, options, 0, commits=True, overflow=True)
+        options = TransactionOptions(read_only=read_only, timeout=timeout, autocommit=autocommit, overflow=True)
+        return AsyncScope(self._storage, self._pool, options, commits=True)

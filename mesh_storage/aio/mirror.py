@@ -13,8 +13,8 @@ from mesh_storage.aio.watch import AsyncWatch
 from mesh_storage.errors import ClosedError, CompactedError, MeshStorageError
 from mesh_storage.postgres import clock
 from mesh_storage.postgres.durations import YEAR_S, Duration, check_seconds
+from mesh_storage.postgres.forks import Process
 from mesh_storage.postgres.outage import MirrorOutage, Outage
-from mesh_storage.postgres.ownership import Ownership
 from mesh_storage.postgres.spool import Spool
 from mesh_storage.statements.mirrored import Mirrored, MirroredAggregate, Snapshot
 
@@ -34,7 +34,7 @@ class AsyncMirror(Mirrored):
         self._entries: Mapping[str, Any] = self._kinds
         """What a lookup finds: that never changes if there are several kinds, else it is replaced as well."""
         self._outage = Outage()
-        self._owner = Ownership()
+        self._process = Process.current
         self._following: AsyncRepeated | None = None
         self._has_ended = False
         self._next_change = self._last_awaited = asyncio.Event()
@@ -93,7 +93,7 @@ class AsyncMirror(Mirrored):
         self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
     ) -> None:
         """Follow no longer; what it holds stays as it is."""
-        if self._following is None or self._owner.inherited:  # in a forked child, the parent follows
+        if self._following is None or self._process.is_parent:  # in a forked child, the parent follows
             return
         try:
             await self._following.stop()
@@ -146,5 +146,5 @@ class AsyncMirror(Mirrored):
         self._next_change.set()
 
     def _check_open(self) -> None:
-        if self._has_ended or self._owner.inherited:
+        if self._has_ended or self._process.is_parent:
             raise ClosedError("this mirror follows no changes any more, or only in the parent process; open another")

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 
-from mesh_storage.aio.postgres.connection import AsyncUnitOfWorkConnection
+from mesh_storage.aio.postgres.transaction import AsyncTransaction
 from mesh_storage.postgres.statement import Parameters, Row
 from mesh_storage.statements.changelog import Selection, check, select
 from mesh_storage.statements.cursors import Cursor
@@ -23,7 +23,7 @@ class AsyncSelected:
         self._ours, self._own = check(aggregates)
         self._known = None if self._own else select(*self._ours)
 
-    async def look_up(self, connection: AsyncUnitOfWorkConnection) -> Selection:
+    async def look_up(self, transaction: AsyncTransaction) -> Selection:
         """Return the statements, for the columns that own tables have now.
 
         Raises:
@@ -31,21 +31,23 @@ class AsyncSelected:
             SchemaMismatchError: The primary key of one has changed since it is.
         """
         if self._own:
-            rows = await connection.fetch_all(LOOK_UP, {"names": self._own})
+            rows = await transaction.fetch_all(LOOK_UP, {"names": self._own})
             self._known = select(*self._ours, *own_tables(self._own, rows))
         assert self._known is not None, "ours need not be looked up"
         return self._known
 
     async def read(
-        self, connection: AsyncUnitOfWorkConnection, since: Cursor | None, parameters: Parameters
+        self, transaction: AsyncTransaction, since: Cursor | None, parameters: Parameters
     ) -> tuple[Selection, Cursor, int, list[Row]]:
         """Read a batch as a whole, and return what makes changes of its rows before what `Selection.read` returns.
 
         Raises as `look_up`, and as that.
         """
         while True:
-            selection = self._known or await self.look_up(connection)
-            now, number, changed = selection.read(await connection.fetch_all(selection.whole(since), parameters), since)
+            selection = self._known or await self.look_up(transaction)
+            now, number, changed = selection.read(
+                await transaction.fetch_all(selection.whole(since), parameters), since
+            )
             if number is not None:
                 return selection, now, number, changed
             self._known = None

@@ -10,7 +10,6 @@ from functools import partial
 from types import TracebackType
 from typing import TYPE_CHECKING, Self, TypeVar
 
-from mesh_storage.aio.components import AsyncComponents
 from mesh_storage.aio.consumer import AsyncConsumer
 from mesh_storage.aio.handlers import check_handler
 from mesh_storage.aio.health import check
@@ -29,7 +28,7 @@ from mesh_storage.errors import InvalidInputError
 from mesh_storage.health import Health
 from mesh_storage.postgres.arguments import login
 from mesh_storage.postgres.durations import CENTURY_S, Duration, check_duration, check_seconds
-from mesh_storage.postgres.pool_limits import check_open
+from mesh_storage.postgres.limits import check_open
 from mesh_storage.postgres.server import Server
 from mesh_storage.postgres.url import as_url
 from mesh_storage.sanitizing import hidden
@@ -60,13 +59,13 @@ class AsyncMeshStorage(AsyncTransactions):
         """Use `open` instead, which locates the server and checks its schema."""
         self._settings = settings
         self._server = server
-        parts = AsyncComponents()
+        self._observed = None
         if telemetry is not None:
-            from mesh_storage.aio.telemetry import measured
+            from mesh_storage.telemetry.observed import Observed
 
-            parts = measured(telemetry, server)
-        pool, self._observed = AsyncPool(settings, server, parts.observed), parts.observed
-        super().__init__(pool, AsyncReplicas(pool, settings, server), parts.scope, settings.slow_unit_of_work)
+            self._observed = Observed(telemetry, server)
+        pool = AsyncPool(settings, server, self._observed)
+        super().__init__(pool, AsyncReplicas(pool, settings, server))
         self._caches: list[AsyncCached] = []
         self._finalizer = weakref.finalize(self, server.close)
         logger.info("storage opened", extra={"event": "open", "server": server.kind, "pool_size": settings.pool_size})
@@ -243,9 +242,7 @@ class AsyncMeshStorage(AsyncTransactions):
         options = ConsumeOptions(receiver, batch, lasting, pause, max_attempts, stop)
         check_handler("handle", handle)
         check_arguments("handle", handle, "uow", "delivery")
-        await AsyncConsumer(
-            self, self._pool, handle, options, scope=self._scope, observed=self._observed, slow=self._slow_unit_of_work
-        ).run()
+        await AsyncConsumer(self, self._pool, handle, options).run()
 
     async def health(self) -> Health:
         """Check that the database responds, accepts writes and has the current schema; takes at most 2 s.
@@ -303,7 +300,7 @@ class AsyncMeshStorage(AsyncTransactions):
         try:
             return await run_with_progress(work, progress)
         finally:
-            self._pool.commits.note()
+            self._pool.last_commit = object()
 
     async def close(self) -> None:
         """Close the connections, those in use when their unit of work ends; a bundled server stops immediately."""

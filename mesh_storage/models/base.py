@@ -68,6 +68,10 @@ class Writes:
         self._since = Writes(self)
         return self._since
 
+    def join(self) -> None:
+        """Add to these again, after a `split`."""
+        self._since = None
+
     def __reduce__(self) -> str:
         return "_NEVER"  # the only instance that is ever pickled
 

@@ -17,7 +17,8 @@ import threading
 from collections.abc import Callable, Iterable, Mapping
 from concurrent.futures import Future, InvalidStateError
 from contextlib import suppress
-from typing import Any
+from contextvars import copy_context
+from typing import Any, TypeVar
 
 import psycopg
 from psycopg import pq
@@ -25,6 +26,8 @@ from psycopg.conninfo import make_conninfo
 from psycopg.pq.abc import PGconn
 
 from mesh_storage.postgres import clock, environment
+
+T = TypeVar("T")
 
 _ANSWER_S = 0.25
 """How long an address has to answer, at least, before another one is asked as well, or it counts as silent."""
@@ -76,9 +79,18 @@ def abandon(future: Future[PGconn]) -> None:
         future.result().finish()
 
 
-def late(seconds: float | None) -> psycopg.errors.ConnectionTimeout:
-    """Return the error for a time limit that has passed."""
-    return psycopg.errors.ConnectionTimeout(f"no server responded within {seconds:g} s")
+def in_thread(work: Callable[[], T]) -> Future[T]:
+    """Call a function in a thread of its own, with the caller's context variables; it goes on if nobody waits."""
+    future = Future[T]()
+
+    def call() -> None:
+        try:
+            future.set_result(work())
+        except BaseException as error:  # noqa: BLE001 - whoever waits raises it
+            future.set_exception(error)
+
+    threading.Thread(target=copy_context().run, args=[call], name="mesh_storage connect", daemon=True).start()
+    return future
 
 
 class _Asked:
@@ -259,15 +271,5 @@ def _is_name(place: Mapping[str, Any]) -> bool:
 
 def _addresses(name: str, seconds: float) -> list[str]:
     """Look a name up; the search goes on in its thread if it takes longer."""
-    found = Future[list[str]]()
-
-    def look_up() -> None:
-        try:
-            answers = socket.getaddrinfo(name, None, type=socket.SOCK_STREAM)
-        except BaseException as error:  # noqa: BLE001 - whoever waits raises it
-            found.set_exception(error)
-        else:
-            found.set_result([str(address[0]) for *_, address in answers])
-
-    threading.Thread(target=look_up, name="mesh_storage look-up", daemon=True).start()
-    return found.result(max(0.0, seconds))
+    answers = in_thread(lambda: socket.getaddrinfo(name, None, type=socket.SOCK_STREAM)).result(max(0.0, seconds))
+    return [str(address[0]) for *_, address in answers]

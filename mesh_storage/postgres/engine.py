@@ -8,16 +8,12 @@ from contextlib import contextmanager
 from contextvars import ContextVar
 from typing import Any
 
-import psycopg
-from psycopg.types.json import set_json_dumps, set_json_loads
 from sqlalchemy import URL
 from sqlalchemy.pool import NullPool
 
 from mesh_storage.postgres import clock, jsonb
 
 _connect_deadline: ContextVar[float | None] = ContextVar("connect_deadline", default=None)
-_PREPARED_AFTER = 5
-"""How often a statement is executed before the server prepares it, where a session is ours alone."""
 
 
 def engine_arguments(connect: Mapping[str, Any]) -> dict[str, Any]:
@@ -58,10 +54,3 @@ def time_to_connect(parameters: Mapping[str, Any]) -> float | None:
         limits.append(max(0.0, deadline - clock.now()))
     seconds = min(limits)
     return None if seconds == math.inf else seconds
-
-
-def prepare(connection: psycopg.Connection[Any] | psycopg.AsyncConnection[Any], parameters: Mapping[str, Any]) -> None:
-    """Give a new connection what psycopg would not pass on to libpq either."""
-    connection.prepare_threshold = parameters.get("prepare_threshold", _PREPARED_AFTER)
-    set_json_dumps(jsonb.dumps, connection)
-    set_json_loads(jsonb.loads, connection)

@@ -2,13 +2,12 @@
 
 from __future__ import annotations
 
-from typing import NamedTuple
-
 import psycopg
 import sqlalchemy.exc
 import sqlalchemy.orm.exc
 
 from mesh_storage.errors import (
+    INTERNAL_ERROR,
     InvalidInputError,
     MeshStorageError,
     StorageTimeoutError,
@@ -24,16 +23,10 @@ _READ_ONLY_SQL_TRANSACTION = "25006"
 _QUERY_CANCELED = "57014"
 
 
-class Failure(NamedTuple):
-    """A translated error, and whether the connection is lost."""
-
-    error: MeshStorageError
-    is_lost: bool
-    """Whether the connection is lost; connections of the same age or older may be lost too."""
-
-
-def judge(error: Exception, *, read_only: bool, connected: bool, silent: bool, timed_out: bool) -> Failure:
-    """Translate an error raised in a unit of work, and determine whether the connection is lost.
+def judge(
+    error: Exception, *, read_only: bool, connected: bool, silent: bool, timed_out: bool
+) -> tuple[MeshStorageError, bool]:
+    """Translate an error raised in a unit of work, and return it with whether the connection is lost.
 
     Args:
         error: The error raised by the driver, SQLAlchemy or a check.
@@ -45,22 +38,22 @@ def judge(error: Exception, *, read_only: bool, connected: bool, silent: bool, t
     translated = translate(error)
     if translated.sqlstate == _READ_ONLY_SQL_TRANSACTION:
         if not read_only:
-            return Failure(translated, is_lost=True)
+            return translated, True
         refused = InvalidInputError("this unit of work is read-only", field="read_only", sqlstate=translated.sqlstate)
-        return Failure(refused, is_lost=False)
+        return refused, False
     if translated.sqlstate == _QUERY_CANCELED and timed_out:
         message = f"the unit of work exceeded its timeout{waited_for(error)}"
         translated = StorageTimeoutError(message, sqlstate=translated.sqlstate)
     if prepared_in_vain(translated):
-        return Failure(translated, is_lost=True)
+        return translated, True
     if connected:
-        return Failure(translated, is_lost=False)
+        return translated, False
     if silent and timed_out and not isinstance(translated, StorageTimeoutError):
         message = "the server did not respond within the timeout of the unit of work"
-        return Failure(StorageTimeoutError(message, retryable=True), is_lost=True)
+        return StorageTimeoutError(message, retryable=True), True
     if not isinstance(translated, (UnavailableError, StorageTimeoutError)):
         translated = UnavailableError(sqlstate=translated.sqlstate)
-    return Failure(translated, is_lost=True)
+    return translated, True
 
 
 def failed_before(failure: MeshStorageError) -> MeshStorageError:
@@ -81,6 +74,17 @@ def not_committed(failure: MeshStorageError) -> MeshStorageError:
         constraint=failure.constraint,
         retryable=failure.retryable,
     )
+
+
+def of_commit(error: BaseException, *, unreplicated: bool, is_lost: bool) -> MeshStorageError:
+    """Return the failure of a COMMIT, which tells whether the transaction was committed all the same."""
+    if not isinstance(error, MeshStorageError):
+        return UnavailableError("the commit was interrupted", committed="unknown")
+    if unreplicated:
+        return committed_locally(error)
+    if is_lost or error.sqlstate == INTERNAL_ERROR:
+        error.committed = "unknown"
+    return error
 
 
 def committed_locally(error: MeshStorageError | None) -> MeshStorageError:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import os
 import weakref
-from typing import Protocol
+from typing import ClassVar, Protocol
 
 
 class Forked(Protocol):
@@ -16,12 +16,17 @@ class Forked(Protocol):
 
 
 class Process:
-    """Tells this process from the one that it was forked from, at less cost than a system call."""
+    """A process, which whoever owns something of it remembers: to ask it costs less than a system call."""
 
-    current = object()
-    id = os.getpid()
+    current: ClassVar[Process]
+
+    def __init__(self) -> None:
+        self.id = os.getpid()
+        self.is_parent = False
+        """Whether this is no longer the running process, but the one that it was forked from."""
 
 
+Process.current = Process()
 _forked: weakref.WeakSet[Forked] = weakref.WeakSet()
 _kept_for_parent: list[object] = []
 
@@ -38,7 +43,8 @@ def keep_for_parent(inherited: object) -> None:
 
 def renew_pools() -> None:
     """Renew all pools in a forked child; a pool does so if the fork did not run Python's hooks, as uWSGI's."""
-    Process.current, Process.id = object(), os.getpid()
+    Process.current.is_parent = True
+    Process.current = Process()
     for pool in list(_forked):
         pool.after_fork()
 

@@ -3,14 +3,14 @@
 from __future__ import annotations
 
 from mesh_storage.postgres.clock import now
-from mesh_storage.postgres.ownership import Ownership
+from mesh_storage.postgres.forks import Process
 
 
 class LeaseTerm:
     """How long one holder has the lease, counted from before each request, so that it ends before the server's does."""
 
-    def __init__(self, owner: Ownership, token: int, seconds: float, asked: float) -> None:
-        self.owner = owner
+    def __init__(self, token: int, seconds: float, asked: float) -> None:
+        self.process = Process.current
         self.token = token
         self._seconds = seconds
         self._end = asked + seconds
@@ -20,7 +20,7 @@ class LeaseTerm:
     @property
     def left(self) -> float:
         """The seconds until it is over unless it is renewed; 0 once it is over, and in a forked child."""
-        if self.over or self.owner.inherited:
+        if self.over or self.process.is_parent:
             return 0.0
         return max(0.0, self._end - now())
 

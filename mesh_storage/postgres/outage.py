@@ -4,7 +4,14 @@ from __future__ import annotations
 
 import logging
 
-from mesh_storage.errors import ClosedError, ConflictError, MeshStorageError, SerializationError, StorageTimeoutError
+from mesh_storage.errors import (
+    LOCK_NOT_AVAILABLE,
+    ClosedError,
+    ConflictError,
+    MeshStorageError,
+    SerializationError,
+    StorageTimeoutError,
+)
 from mesh_storage.postgres import clock
 from mesh_storage.postgres.backoff import back_off, with_jitter
 
@@ -13,8 +20,6 @@ logger = logging.getLogger("mesh_storage")
 _FIRST_PAUSE_S = 0.05
 _LONGEST_PAUSE_S = 1.0
 _LONGEST_HANDLING_PAUSE_S = 30.0
-_LOCK_NOT_AVAILABLE = "55P03"
-"""A lock, such as a migration's, is released eventually."""
 _OUT_OF_MEMORY = "53200"
 """Also what a transaction gets that takes more locks than there is room for, which may be due to the message."""
 
@@ -23,7 +28,7 @@ def is_transient(error: Exception) -> bool:
     """Return whether an error says that something is unreachable or locked for a while, which no retry can cause."""
     if not isinstance(error, MeshStorageError) or isinstance(error, (ConflictError, SerializationError)):
         return False
-    return error.sqlstate != _OUT_OF_MEMORY and (error.retryable or error.sqlstate == _LOCK_NOT_AVAILABLE)
+    return error.sqlstate != _OUT_OF_MEMORY and (error.retryable or error.sqlstate == LOCK_NOT_AVAILABLE)
 
 
 class Outage:
@@ -39,7 +44,7 @@ class Outage:
         Raises:
             MeshStorageError: The error, if it is not retryable, nor a lock that will be released.
         """
-        if not error.retryable and error.sqlstate != _LOCK_NOT_AVAILABLE:
+        if not error.retryable and error.sqlstate != LOCK_NOT_AVAILABLE:
             raise error
         if not self._attempts:
             self._begun = clock.now()

@@ -7,7 +7,14 @@ import math
 from collections import defaultdict
 from typing import Literal
 
-from mesh_storage.errors import ConflictError, InvalidInputError
+from mesh_storage.errors import (
+    LOCK_NOT_AVAILABLE,
+    ConflictError,
+    InvalidInputError,
+    MeshStorageError,
+    StorageTimeoutError,
+    UnavailableError,
+)
 from mesh_storage.postgres.backoff import with_jitter
 from mesh_storage.postgres.clock import now
 from mesh_storage.postgres.durations import DAY_S, Duration, check_seconds
@@ -230,3 +237,12 @@ class ReplicaBackoff:
         if self._until:
             self._pause, self._until = _FIRST_PAUSE_S, 0.0
         self.silent.forget()
+
+
+def is_of_replica(error: MeshStorageError) -> bool:
+    """Return whether an error may be the replica's, so that the primary has an answer."""
+    if isinstance(error, StorageTimeoutError):
+        return error.sqlstate == LOCK_NOT_AVAILABLE
+    return (error.sqlstate is not None or isinstance(error, UnavailableError)) and not isinstance(
+        error, InvalidInputError
+    )

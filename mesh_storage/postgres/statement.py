@@ -34,7 +34,7 @@ class Numbered(NamedTuple):
     """A statement as the server takes it, with `$1` for the first parameter."""
 
     sql: bytes
-    values: Callable[[Parameters], Sequence[Any]]
+    values: Callable[[Any], Sequence[Any]]
     """Returns the parameters in their order."""
     formats: list[PyFormat]
     """The format of each parameter."""
@@ -108,7 +108,7 @@ class Statement:
 
         sql = _PLACEHOLDER.sub(number, self.sql)
         names = [name.decode() for name in formats]
-        values: Callable[[Parameters], Sequence[Any]] = (
+        values: Callable[[Any], Sequence[Any]] = (
             itemgetter(*names) if len(names) > 1 else lambda parameters: [parameters[name] for name in names]
         )
         return Numbered(sql, values, list(formats.values()))

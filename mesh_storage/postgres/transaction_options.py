@@ -2,11 +2,9 @@
 
 from __future__ import annotations
 
-from functools import cache
 from typing import Literal, NamedTuple, get_args
 
 from mesh_storage.errors import InvalidInputError
-from mesh_storage.postgres import clock
 from mesh_storage.postgres.fence import Fence
 
 Isolation = Literal["read committed", "repeatable read", "serializable"]
@@ -31,6 +29,8 @@ class TransactionOptions(NamedTuple):
     """Whether each statement commits by itself, in one round trip, until several must be one transaction."""
     fence: Fence | None = None
     """The lease that must be held at each commit."""
+    overflow: bool = False
+    """Whether it is our own work in the background, which makes one more connection rather than wait for one."""
 
     def check(self) -> None:
         """Validate the parameters.
@@ -64,30 +64,23 @@ class TransactionOptions(NamedTuple):
         if self.read_only:
             raise InvalidInputError("this unit of work is read-only", field="read_only")
 
-    def deadline(self) -> float | None:
-        """Return the moment, by `clock.now()`, at which the timeout, counted from now, expires."""
-        return None if self.timeout is None else clock.now() + self.timeout
-
     @property
     def has_snapshot(self) -> bool:
         """Whether all statements see the snapshot taken by the first one (PostgreSQL manual, 13.2.2)."""
         return self.isolation in ("repeatable read", "serializable")
 
-    @property
-    def begin(self) -> tuple[bytes, ...]:
-        """The statement that begins the transaction."""
-        return _begin(self.isolation or "read committed", self.read_only)
 
-
+USUAL = {False: TransactionOptions(), True: TransactionOptions(read_only=True)}
+"""Those of most units of work, by whether they are read-only."""
+BEGIN: dict[tuple[Isolation | None, bool], tuple[bytes, ...]] = {
+    (level, read_only): (f"BEGIN ISOLATION LEVEL {level or 'read committed'}{' READ ONLY' * read_only}".encode(),)
+    for level in _ISOLATIONS
+    for read_only in (False, True)
+}
+"""The statement that begins a transaction, by its isolation and whether it is read-only."""
 COMMIT: dict[Durability, bytes] = {"strict": b"COMMIT", "relaxed": b"SET LOCAL synchronous_commit = off; COMMIT"}
 """The SQL that commits, by durability."""
 NOTICES = b"SET LOCAL client_min_messages = notice"
 """Must come before the COMMIT of a session, which may have set it, so that its warning is heard."""
 RELAX_ONE = b"SELECT set_config('synchronous_commit', 'off', true)"
 """Relaxes the statement that it is sent with, where SET LOCAL would warn that there is no BEGIN."""
-
-
-@cache
-def _begin(isolation: Isolation, read_only: bool) -> tuple[bytes, ...]:  # noqa: FBT001 - a key
-    access = " READ ONLY" if read_only else ""
-    return (f"BEGIN ISOLATION LEVEL {isolation}{access}".encode(),)

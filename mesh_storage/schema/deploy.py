@@ -20,7 +20,7 @@ from mesh_storage.errors import (
 )
 from mesh_storage.postgres import presets
 from mesh_storage.postgres.server import Server
-from mesh_storage.postgres.transaction_options import TransactionOptions
+from mesh_storage.postgres.transaction_options import BEGIN
 from mesh_storage.sanitizing import hidden
 from mesh_storage.schema import privileges, tables
 from mesh_storage.settings import settings_of
@@ -118,7 +118,7 @@ def ensure(server: Server) -> Server:
     try:
         with engine.connect(server.connect) as connection:
             if server.local_parameters is not None:
-                begin = (*TransactionOptions(read_only=True).begin, server.local_parameters.encode())
+                begin = (*BEGIN[None, True], server.local_parameters.encode())
                 connection.execute(b"; ".join(begin))
             else:
                 check_session(connection, server)

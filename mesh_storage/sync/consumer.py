@@ -9,7 +9,7 @@ import time
 from collections.abc import Callable
 from contextlib import suppress
 from datetime import timedelta
-from typing import TYPE_CHECKING
+from typing import TypeVar
 from weakref import WeakMethod
 
 from mesh_storage.callables import check_done
@@ -23,12 +23,13 @@ from mesh_storage.statements.deliveries import Delivery
 from mesh_storage.sync.handlers import call_handler
 from mesh_storage.sync.postgres.concurrency import Repeated, run_gracefully
 from mesh_storage.sync.postgres.pool import Pool
-from mesh_storage.sync.unit_of_work import Scope, UnitOfWork
-
-if TYPE_CHECKING:  # OpenTelemetry is an extra
-    from mesh_storage.telemetry.observed import Observed
+from mesh_storage.sync.repositories.runtime.handling import Handling
+from mesh_storage.sync.scope import Scope
+from mesh_storage.sync.unit_of_work import UnitOfWork
 
 logger = logging.getLogger("mesh_storage")
+
+T = TypeVar("T")
 
 _NOTICE_S = 0.05
 """How soon the end of the loop is noticed while it waits."""
@@ -50,18 +51,11 @@ class Consumer:
         pool: Pool,
         handle: Callable[[UnitOfWork, Delivery], object],
         terms: ConsumeOptions,
-        *,
-        scope: type[Scope],
-        observed: Observed | None,
-        slow: float,
     ) -> None:
         self._storage = storage  # keeps the bundled server running
         self._pool = pool
-        self._scope = scope
-        self._observed = observed
         self._handle = handle
         self._terms = terms
-        self._slow = slow
         self._ended = False
         self._outage = ConsumingOutage(terms.title)
         self._dependencies = DependencyOutage(terms.title)
@@ -106,16 +100,14 @@ class Consumer:
         """Return whether a claim may find anything; for one receiver, it tells as fast itself."""
         if len(self._terms.receivers) == 1:
             return True
-        scope = self._unit_of_work(_LOOKING)
-        with scope:
-            return scope.handling.is_due(self._terms.receivers)
+        return self._alone(_LOOKING, lambda handling: handling.is_due(self._terms.receivers))
 
     def _claim(self) -> list[Delivery]:
         terms = self._terms
         scope = self._unit_of_work(_CLAIMING)
         with scope as uow:
             if terms.batch > 1:
-                claimed = scope.handling.claim_batch(terms)
+                claimed = Handling(scope.transaction).claim_batch(terms)
             else:
                 claimed = uow.messages.claim(terms.receivers, lease=terms.lease, max_attempts=terms.max_attempts)
         # Of a batch, the first attempt is counted by itself: if that fails, what was claimed is still in hand.
@@ -146,9 +138,7 @@ class Consumer:
     def _return(self, left: tuple[Delivery, ...]) -> None:
         """Give back what was not begun, which is no attempt."""
         if left:
-            scope = self._unit_of_work(_CLAIMING)
-            with scope:
-                scope.handling.return_held(left)
+            self._alone(_CLAIMING, lambda handling: handling.return_held(left))
 
     def _handle_one(self, delivery: Delivery, following: list[Delivery]) -> None:
         conflicts: Retry | None = None
@@ -160,14 +150,14 @@ class Consumer:
                         return  # somebody else has it
                     self._attempted = delivery
                 with scope as uow:
-                    begun = True
-                    scope.handling.take(delivery)
+                    begun, handling = True, Handling(scope.transaction)
+                    handling.take(delivery)
                     check_done("handle", call_handler(self._handle, uow, delivery))
-                    scope.end_with_next()
-                    if scope.handling.is_settled():
+                    scope.transaction.end_with_next()
+                    if handling.is_settled():
                         following = []  # its attempt is counted by itself
                     elif following and not self._over:
-                        following = scope.handling.ack_and_attempt(delivery, *following)
+                        following = handling.ack_and_attempt(delivery, *following)
                     else:
                         uow.messages.ack([delivery])
             except Exception as error:  # noqa: BLE001 - `_fail` logs it
@@ -175,7 +165,7 @@ class Consumer:
                     conflicts = conflicts or Retry(self._handle, _MOST_CONFLICTS, None, None)
                     if self._may_repeat(conflicts, error):
                         continue
-                self._fail(delivery, error, lost=begun and scope.is_lost)
+                self._fail(delivery, error, lost=begun and scope.transaction.is_lost)
             else:
                 self._dependencies.over()
                 self._attempted = following[0] if following else None
@@ -207,9 +197,7 @@ class Consumer:
             self._give_back(delivery, error)
 
     def _attempt(self, delivery: Delivery) -> bool:
-        scope = self._unit_of_work(_CLAIMING)
-        with scope:
-            return scope.handling.attempt(delivery)
+        return self._alone(_CLAIMING, lambda handling: handling.attempt(delivery))
 
     def _give_back(self, delivery: Delivery, failure: Exception, put_off: timedelta | None = None) -> bool:
         """Have a failed delivery tried again later, or set aside, as soon as the server is there within its lease.
@@ -226,7 +214,7 @@ class Consumer:
                     if put_off is None:
                         self._settle(uow, delivery, reason)
                     else:
-                        scope.handling.put_back(delivery, put_off)
+                        Handling(scope.transaction).put_back(delivery, put_off)
             except ConflictError:
                 return False  # it was acknowledged, although that was not known, or another has it
             except ClosedError:
@@ -254,10 +242,9 @@ class Consumer:
         """Extend the leases of those in hand, and return the seconds until the next time."""
         held, timeout = self._held, min(self._extension_interval, _LONGEST_ATTEMPT_S)
         if held:
-            scope = self._unit_of_work(TransactionOptions(timeout=timeout, autocommit=True), overflow=True)
+            options = TransactionOptions(timeout=timeout, autocommit=True, overflow=True)
             try:
-                with scope:
-                    scope.handling.extend_held(held, self._terms.lease)
+                self._alone(options, lambda handling: handling.extend_held(held, self._terms.lease))
             except MeshStorageError as error:
                 logger.debug("extension failed", exc_info=error)
                 return self._extension_interval / 4
@@ -266,9 +253,7 @@ class Consumer:
     def _log_lost(self, delivery: Delivery, error: Exception) -> None:
         is_open = True
         with suppress(MeshStorageError):
-            scope = self._unit_of_work(_HANDLING)
-            with scope:
-                is_open = scope.handling.is_open(delivery)
+            is_open = self._alone(_HANDLING, lambda handling: handling.is_open(delivery))
         log_lost(delivery, is_open=is_open)
         self._count(error, "lost")
 
@@ -278,8 +263,8 @@ class Consumer:
         self._count(error, "dead" if is_dead else "retried")
 
     def _count(self, error: Exception, outcome: str) -> None:
-        if self._observed is not None:
-            self._observed.count_delivery_failure(error, outcome)
+        if self._pool.observed is not None:
+            self._pool.observed.count_delivery_failure(error, outcome)
 
     def _sleep(self, seconds: float) -> None:
         due = clock.now() + seconds
@@ -293,9 +278,13 @@ class Consumer:
         """The seconds between two extensions: a third of the lease, so that another can still follow a failed one."""
         return self._terms.lease.total_seconds() / 3
 
-    def _unit_of_work(self, options: TransactionOptions, *, overflow: bool = False) -> Scope:
-        if overflow:  # in the background, as the renewal of a lease
-            return Scope(self._storage, self._pool, options, 0.0, commits=True, overflow=True)
-        scope = self._scope(self._storage, self._pool, options, self._slow, commits=True)
+    def _alone(self, options: TransactionOptions, step: Callable[[Handling], T]) -> T:
+        """Take a step with deliveries in a unit of work of its own."""
+        scope = self._unit_of_work(options)
+        with scope:
+            return step(Handling(scope.transaction))
+
+    def _unit_of_work(self, options: TransactionOptions) -> Scope:
+        scope = Scope(self._storage, self._pool, options, commits=True)
         scope.handler = self._handle
         return scope

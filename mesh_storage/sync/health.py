@@ -11,9 +11,8 @@ from functools import partial
 from mesh_storage import health
 from mesh_storage.errors import ClosedError, MeshStorageError
 from mesh_storage.health import Health
-from mesh_storage.postgres.clock import now
 from mesh_storage.postgres.transaction_options import TransactionOptions
-from mesh_storage.postgres.wal import SERVER_STATE, ServerState, server_state
+from mesh_storage.postgres.wal import ServerState
 from mesh_storage.schema.deploy import locate
 from mesh_storage.sync.postgres.concurrency import call_sqlalchemy, together
 from mesh_storage.sync.postgres.pool import Pool
@@ -37,26 +36,24 @@ def _check_primary(pool: Pool, *, with_position: bool) -> tuple[Health, ServerSt
     use = {"pool_size": pool.size, "pool_in_use": pool.in_use}
     primary: ServerState | None = None
     try:
-        connection = pool.acquire(TransactionOptions(read_only=True, timeout=health.TIMEOUT_S), overflow=True)
-        try:
+        options = TransactionOptions(read_only=True, timeout=health.TIMEOUT_S, overflow=True)
+        with pool.acquire(options) as transaction:
             begun = time.perf_counter()
-            row = connection.fetch_one(health.FACTS)
+            row = transaction.fetch_one(health.FACTS)
             round_trip_ms = (time.perf_counter() - begun) * 1000
-            database = connection.as_sqlalchemy()
             location, unclear = None, None
             missing: tuple[str, ...] = ()
             silent: tuple[str, ...] = ()
             try:
                 if with_position:
-                    primary = server_state(connection.fetch_outside_transaction(SERVER_STATE), now())
-                location, missing = connection.perform(call_sqlalchemy, locate, database)
+                    primary = transaction.server_state()
+                transaction.connection.is_shared = True
+                location, missing = transaction.perform(call_sqlalchemy, locate, transaction.connection.sqlalchemy)
                 if row is not None and row[1]:
-                    silent = tuple(name for (name,) in connection.fetch_all(health.WORKERS))
-                connection.fetch_one(health.ROOM)
+                    silent = tuple(name for (name,) in transaction.fetch_all(health.WORKERS))
+                transaction.fetch_one(health.ROOM)
             except MeshStorageError as error:
                 unclear = error
-        finally:
-            pool.release(connection)
         return health.answered(row, location, missing, unclear, silent, round_trip_ms=round_trip_ms, **use), primary
     except ClosedError:
         raise

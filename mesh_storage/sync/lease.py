@@ -18,12 +18,11 @@ from mesh_storage.postgres.clock import now
 from mesh_storage.postgres.durations import CENTURY_S, YEAR_S, Duration, check_duration, check_seconds
 from mesh_storage.postgres.fence import Fence
 from mesh_storage.postgres.lease_term import LeaseTerm
-from mesh_storage.postgres.ownership import Ownership
 from mesh_storage.postgres.transaction_options import TransactionOptions
 from mesh_storage.statements import checks
 from mesh_storage.sync.postgres.concurrency import Repeated, uninterrupted
 from mesh_storage.sync.postgres.pool import Pool
-from mesh_storage.sync.unit_of_work import Scope
+from mesh_storage.sync.scope import Scope
 
 logger = logging.getLogger("mesh_storage")
 
@@ -97,9 +96,9 @@ class Lease:
         """Give the lease back; if that fails it is logged, and the lease expires by itself."""
         term, renewal = self._term, self._renewal
         self._renewal = None
-        if term is None or renewal is None or term.owner.inherited:  # in a forked child, it is the parent's
+        if term is None or renewal is None or term.process.is_parent:  # in a forked child, it is the parent's
             return
-        uninterrupted(term.owner, self._leave, term, renewal)
+        uninterrupted(self, self._leave, term, renewal)
 
     def _await_turn(self) -> None:
         end = None if self._wait is None else now() + self._wait
@@ -142,7 +141,7 @@ class Lease:
         )
 
     def _acquire(self, timeout: float) -> None:
-        owner, token = Ownership(), None
+        token = None
         try:
             with self._unit_of_work(timeout) as uow:
                 asked = now()
@@ -153,13 +152,13 @@ class Lease:
                 entry = uow.state.put(self._name, self._holder, if_version=token, ttl=self._ttl)
                 token = entry.version
             assert token is not None, "it is stored"
-            self._hold(LeaseTerm(owner, token, self._ttl.total_seconds(), asked))
+            self._hold(LeaseTerm(token, self._ttl.total_seconds(), asked))
         except BaseException:
             # Also if the outcome of the commit is unknown: nobody else ever has this version.
             if token is not None and self._renewal is None:
                 if self._term is not None:
                     self._term.end()
-                uninterrupted(owner, self._give_back, token)
+                uninterrupted(self, self._give_back, token)
             raise
 
     def _hold(self, term: LeaseTerm) -> None:
@@ -240,5 +239,5 @@ class Lease:
         return max(0.0, term.left - self._ttl.total_seconds() * 2 / 3)
 
     def _unit_of_work(self, timeout: float, *, read_only: bool = False, autocommit: bool = False) -> Scope:
-        options = TransactionOptions(read_only=read_only, timeout=timeout, autocommit=autocommit)
-        return Scope(self._storage, self._pool, options, 0, commits=True, overflow=True)
+        options = TransactionOptions(read_only=read_only, timeout=timeout, autocommit=autocommit, overflow=True)
+        return Scope(self._storage, self._pool, options, commits=True)

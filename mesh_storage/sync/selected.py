@@ -10,7 +10,7 @@ from mesh_storage.postgres.statement import Parameters, Row
 from mesh_storage.statements.changelog import Selection, check, select
 from mesh_storage.statements.cursors import Cursor
 from mesh_storage.statements.own_tables import LOOK_UP, own_tables
-from mesh_storage.sync.postgres.connection import UnitOfWorkConnection
+from mesh_storage.sync.postgres.transaction import Transaction
 
 
 class Selected:
@@ -25,7 +25,7 @@ class Selected:
         self._ours, self._own = check(aggregates)
         self._known = None if self._own else select(*self._ours)
 
-    def look_up(self, connection: UnitOfWorkConnection) -> Selection:
+    def look_up(self, transaction: Transaction) -> Selection:
         """Return the statements, for the columns that own tables have now.
 
         Raises:
@@ -33,21 +33,21 @@ class Selected:
             SchemaMismatchError: The primary key of one has changed since it is.
         """
         if self._own:
-            rows = connection.fetch_all(LOOK_UP, {"names": self._own})
+            rows = transaction.fetch_all(LOOK_UP, {"names": self._own})
             self._known = select(*self._ours, *own_tables(self._own, rows))
         assert self._known is not None, "ours need not be looked up"
         return self._known
 
     def read(
-        self, connection: UnitOfWorkConnection, since: Cursor | None, parameters: Parameters
+        self, transaction: Transaction, since: Cursor | None, parameters: Parameters
     ) -> tuple[Selection, Cursor, int, list[Row]]:
         """Read a batch as a whole, and return what makes changes of its rows before what `Selection.read` returns.
 
         Raises as `look_up`, and as that.
         """
         while True:
-            selection = self._known or self.look_up(connection)
-            now, number, changed = selection.read(connection.fetch_all(selection.whole(since), parameters), since)
+            selection = self._known or self.look_up(transaction)
+            now, number, changed = selection.read(transaction.fetch_all(selection.whole(since), parameters), since)
             if number is not None:
                 return selection, now, number, changed
             self._known = None

@@ -17,7 +17,7 @@ from mesh_storage.errors import InvalidInputError
 from mesh_storage.health import Health
 from mesh_storage.postgres.arguments import login
 from mesh_storage.postgres.durations import CENTURY_S, Duration, check_duration, check_seconds
-from mesh_storage.postgres.pool_limits import check_open
+from mesh_storage.postgres.limits import check_open
 from mesh_storage.postgres.server import Server
 from mesh_storage.postgres.url import as_url
 from mesh_storage.sanitizing import hidden
@@ -25,7 +25,6 @@ from mesh_storage.settings import Settings, settings_of
 from mesh_storage.statements.changes import Batch
 from mesh_storage.statements.consuming import LONGEST_POLL_S, SHORTEST_LEASE_S, ConsumeOptions, Stop
 from mesh_storage.statements.deliveries import LEASE, Delivery
-from mesh_storage.sync.components import Components
 from mesh_storage.sync.consumer import Consumer
 from mesh_storage.sync.handlers import check_handler
 from mesh_storage.sync.health import check
@@ -62,13 +61,13 @@ class MeshStorage(Transactions):
         """Use `open` instead, which locates the server and checks its schema."""
         self._settings = settings
         self._server = server
-        parts = Components()
+        self._observed = None
         if telemetry is not None:
-            from mesh_storage.sync.telemetry import measured
+            from mesh_storage.telemetry.observed import Observed
 
-            parts = measured(telemetry, server)
-        pool, self._observed = Pool(settings, server, parts.observed), parts.observed
-        super().__init__(pool, Replicas(pool, settings, server), parts.scope, settings.slow_unit_of_work)
+            self._observed = Observed(telemetry, server)
+        pool = Pool(settings, server, self._observed)
+        super().__init__(pool, Replicas(pool, settings, server))
         self._caches: list[Cached] = []
         self._finalizer = weakref.finalize(self, server.close)
         logger.info("storage opened", extra={"event": "open", "server": server.kind, "pool_size": settings.pool_size})
@@ -245,9 +244,7 @@ class MeshStorage(Transactions):
         options = ConsumeOptions(receiver, batch, lasting, pause, max_attempts, stop)
         check_handler("handle", handle)
         check_arguments("handle", handle, "uow", "delivery")
-        Consumer(
-            self, self._pool, handle, options, scope=self._scope, observed=self._observed, slow=self._slow_unit_of_work
-        ).run()
+        Consumer(self, self._pool, handle, options).run()
 
     def health(self) -> Health:
         """Check that the database responds, accepts writes and has the current schema; takes at most 2 s.
@@ -305,7 +302,7 @@ class MeshStorage(Transactions):
         try:
             return run_with_progress(work, progress)
         finally:
-            self._pool.commits.note()
+            self._pool.last_commit = object()
 
     def close(self) -> None:
         """Close the connections, those in use when their unit of work ends; a bundled server stops immediately."""

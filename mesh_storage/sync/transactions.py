@@ -12,16 +12,16 @@ from typing import TypeVar
 from mesh_storage.callables import check_done
 from mesh_storage.errors import InvalidInputError, MeshStorageError
 from mesh_storage.postgres.durations import CENTURY_S, YEAR_S, Duration, check_duration, check_seconds
-from mesh_storage.postgres.fence import Fence
 from mesh_storage.postgres.replica_choice import ReplicaRequirements
 from mesh_storage.postgres.retry import Retry
-from mesh_storage.postgres.transaction_options import Durability, Isolation, TransactionOptions
+from mesh_storage.postgres.transaction_options import USUAL, Durability, Isolation, TransactionOptions
 from mesh_storage.statements.removal import CHANGES_KEPT, Maintained
 from mesh_storage.sync.handlers import call_work, check_work
 from mesh_storage.sync.lease import Lease
 from mesh_storage.sync.postgres.pool import Pool
 from mesh_storage.sync.postgres.replicas import ReplicaReader, Replicas
-from mesh_storage.sync.unit_of_work import Scope, UnitOfWork
+from mesh_storage.sync.scope import Scope
+from mesh_storage.sync.unit_of_work import UnitOfWork
 
 T = TypeVar("T")
 
@@ -29,11 +29,9 @@ T = TypeVar("T")
 class Transactions:
     """Opens units of work."""
 
-    def __init__(self, pool: Pool, replicas: Replicas, scope: type[Scope], slow_unit_of_work: float) -> None:
+    def __init__(self, pool: Pool, replicas: Replicas) -> None:
         self._pool = pool
         self._replicas = replicas
-        self._scope = scope
-        self._slow_unit_of_work = slow_unit_of_work
 
     def unit_of_work(
         self,
@@ -72,13 +70,7 @@ class Transactions:
             StorageTimeoutError: The timeout expired.
             ClosedError: The storage was closed.
         """
-        fence = None if lease is None else self._fence(lease)
-        seconds = None if timeout is None else check_seconds("timeout", timeout, YEAR_S)
-        options = TransactionOptions(read_only, isolation, durability, seconds, position, fence=fence)
-        pool: Pool | ReplicaReader = self._pool
-        if replica is not False or after is not None or max_lag is not None:
-            pool = ReplicaReader(self._replicas, ReplicaRequirements(replica, after, max_lag))
-        return self._scope(self, pool, options, self._slow_unit_of_work, commits=False)
+        return self._scope(False, read_only, isolation, durability, timeout, replica, after, max_lag, position, lease)
 
     def begin(
         self,
@@ -97,13 +89,7 @@ class Transactions:
 
         The arguments and errors are those of `unit_of_work`.
         """
-        fence = None if lease is None else self._fence(lease)
-        seconds = None if timeout is None else check_seconds("timeout", timeout, YEAR_S)
-        options = TransactionOptions(read_only, isolation, durability, seconds, position, fence=fence)
-        pool: Pool | ReplicaReader = self._pool
-        if replica is not False or after is not None or max_lag is not None:
-            pool = ReplicaReader(self._replicas, ReplicaRequirements(replica, after, max_lag))
-        return self._scope(self, pool, options, self._slow_unit_of_work, commits=True)
+        return self._scope(True, read_only, isolation, durability, timeout, replica, after, max_lag, position, lease)
 
     def run(
         self,
@@ -136,22 +122,15 @@ class Transactions:
         """
         check_work("work", work)
         retry = Retry(work, attempts, within, timeout)
-        fence = None if lease is None else self._fence(lease)
-        pool: Pool | ReplicaReader = self._pool
         while True:
-            if replica is not False or after is not None or max_lag is not None:
-                pool = ReplicaReader(
-                    self._replicas, ReplicaRequirements(replica, after, max_lag), failed_before=retry.made > 0
-                )
+            scope = self._scope(
+                True, read_only, isolation, durability, retry.timeout(), replica, after, max_lag, False, lease
+            )
+            scope.retry = retry
+            if scope.reader is not None:
+                scope.reader.failed_before = retry.made > 0
             try:
-                with self._scope(
-                    self,
-                    pool,
-                    TransactionOptions(read_only, isolation, durability, retry.timeout(), fence=fence),
-                    self._slow_unit_of_work,
-                    commits=True,
-                    retry=retry,
-                ) as uow:
+                with scope as uow:
                     result = call_work(work, uow)
                     check_done("work", result)
             except MeshStorageError as error:
@@ -195,13 +174,37 @@ class Transactions:
             messages_age = check_duration("messages_older_than", messages_older_than, CENTURY_S, shortest=0)
         made, options = Maintained(), TransactionOptions(autocommit=True)
         while True:
-            with self._scope(self, self._pool, options, self._slow_unit_of_work, commits=True) as uow:
+            with Scope(self, self._pool, options, commits=True) as uow:
                 removed = uow.maintenance.step(changes_age, messages_age)
             made += removed
             if not removed:
                 return made
 
-    def _fence(self, lease: Lease) -> Fence:
-        if not hasattr(lease, "fence"):
-            raise InvalidInputError(f"lease must be a lease, not {type(lease).__name__}", field="lease")
-        return lease.fence(self)
+    def _scope(  # noqa: PLR0917 - the arguments of `unit_of_work`, which cost least by position
+        self,
+        commits: bool,  # noqa: FBT001
+        read_only: bool,  # noqa: FBT001
+        isolation: Isolation | None,
+        durability: Durability,
+        timeout: Duration | None,
+        replica: bool,  # noqa: FBT001
+        after: str | None,
+        max_lag: Duration | None,
+        position: bool,  # noqa: FBT001
+        lease: Lease | None,
+    ) -> Scope:
+        """Return the context manager of a unit of work, after a check of the arguments unless they are the usual."""
+        is_usual = isolation is None and timeout is None and lease is None and position is False
+        if is_usual and durability == "strict" and type(read_only) is bool:
+            options = USUAL[read_only]
+        else:
+            if lease is not None and not hasattr(lease, "fence"):
+                raise InvalidInputError(f"lease must be a lease, not {type(lease).__name__}", field="lease")
+            fence = None if lease is None else lease.fence(self)
+            seconds = None if timeout is None else check_seconds("timeout", timeout, YEAR_S)
+            options = TransactionOptions(read_only, isolation, durability, seconds, position, fence=fence)
+            options.check()
+        scope = Scope(self, self._pool, options, commits=commits)
+        if replica is not False or after is not None or max_lag is not None:
+            scope.reader = ReplicaReader(self._replicas, ReplicaRequirements(replica, after, max_lag))
+        return scope

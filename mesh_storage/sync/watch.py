@@ -26,8 +26,8 @@ _BOOKMARK_S = 300.0
 """After so many seconds without a change, an empty batch brings a new cursor, before the old one is compacted."""
 _NOTICE_CLOSING_S = 0.25
 
-_POLLING = TransactionOptions(read_only=True)
-_READING = TransactionOptions(read_only=True, isolation="repeatable read")
+_POLLING = TransactionOptions(read_only=True, overflow=True)
+_READING = TransactionOptions(read_only=True, isolation="repeatable read", overflow=True)
 
 
 class Watch:
@@ -113,13 +113,10 @@ class Watch:
 
     def _read(self, spool: Spool) -> tuple[Selection, Cursor]:
         """Write what changed to the spool, and return what makes changes of that, and the cursor of that moment."""
-        connection = self._pool.acquire(_POLLING, overflow=True)
-        try:
+        with self._pool.acquire(_POLLING) as transaction:
             selection, now, number, changed = self._selected.read(
-                connection, self._cursor, self._parameters(LARGEST_WHOLE + 1)
+                transaction, self._cursor, self._parameters(LARGEST_WHOLE + 1)
             )
-        finally:
-            self._pool.release(connection)
         if number > LARGEST_WHOLE:
             return self._read_in_parts(spool)
         if changed:
@@ -128,21 +125,18 @@ class Watch:
 
     def _read_in_parts(self, spool: Spool) -> tuple[Selection, Cursor]:
         """Read a batch of any size, all at once, so that no snapshot is held while the caller works."""
-        connection = self._pool.acquire(_READING, overflow=True)
-        try:
-            selection = self._selected.look_up(connection)
+        with self._pool.acquire(_READING) as transaction:
+            selection = self._selected.look_up(transaction)
 
             def take(rows: list[Row]) -> None:
                 selection.check(rows)
                 spool.append(rows)
 
-            row = connection.fetch_one(MOMENT)
+            row = transaction.fetch_one(MOMENT)
             assert row is not None, "the statement always returns one row"
             now = position(row, self._cursor)
             statement = selection.streamed(self._cursor)
-            connection.stream(statement, self._parameters(None), take, PART_SIZE)
-        finally:
-            self._pool.release(connection)
+            transaction.stream(statement, self._parameters(None), take, PART_SIZE)
         return selection, now
 
     def _parameters(self, limit: int | None) -> dict[str, object]:

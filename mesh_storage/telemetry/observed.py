@@ -12,11 +12,13 @@ import mesh_storage
 from mesh_storage.postgres import clock
 from mesh_storage.postgres.forks import renew_after_fork
 from mesh_storage.postgres.replica_choice import Reason
+from mesh_storage.postgres.retry import Retry
 from mesh_storage.postgres.server import Server
 from mesh_storage.telemetry import Telemetry
 from mesh_storage.telemetry.attributes import of_database, of_pool
 from mesh_storage.telemetry.instruments import SCOPE, Values, alive, instruments_of
 from mesh_storage.telemetry.statistics import Gauge, Statistics
+from mesh_storage.telemetry.unit import Operation, Unit
 
 if TYPE_CHECKING:  # they tell us, and we look at them
     from mesh_storage.aio.lease import AsyncLease
@@ -52,6 +54,7 @@ class Observed:
         """The names of those that were acquired."""
         self.watches = WeakKeyDictionary["AsyncWatch | Watch", str]()
         """The names of what they watch."""
+        self.operations: dict[tuple[str, str], Operation] = {}
         self._lent: dict[object, float] = {}
         self._telemetry = telemetry
         self._statistics = Statistics(server.connect) if statistics and telemetry.statistics else None
@@ -74,6 +77,10 @@ class Observed:
         """Forget in a forked child who waits for connections of the parent, and who has one."""
         self.waiting.clear()
         self._lent = {}
+
+    def begin(self, retry: Retry | None) -> Unit:
+        """Begin to record a unit of work; `retry` says which attempt of which function it is."""
+        return Unit(self, retry)
 
     def lent(self, connection: object, begun: float) -> None:
         """Record how long a connection was waited for, since a moment by `clock.now()`."""

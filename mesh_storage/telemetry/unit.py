@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import time
 from collections.abc import Mapping, Sized
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from opentelemetry import context, trace
 from opentelemetry.trace import SpanKind, StatusCode
@@ -12,17 +12,14 @@ from opentelemetry.trace import SpanKind, StatusCode
 from mesh_storage.errors import MeshStorageError
 from mesh_storage.postgres.retry import Retry
 from mesh_storage.telemetry.attributes import Attributes, of_failure
-from mesh_storage.telemetry.observed import Observed
 from mesh_storage.telemetry.statistics import COLLECTIONS
+
+if TYPE_CHECKING:  # it begins each unit
+    from mesh_storage.telemetry.observed import Observed
 
 _SEVERAL = {"nodes.with_state": (COLLECTIONS["nodes"], COLLECTIONS["node_states"])}
 """The operations that concern more than the table of their repository."""
 _OUTCOMES = {"no": "rolled_back", "unknown": "unknown", "locally": "committed_locally"}
-
-
-def outcome_of(error: BaseException) -> str:
-    """Return what became of a transaction whose commit raised this; unknown if it was interrupted."""
-    return _OUTCOMES[error.committed] if isinstance(error, MeshStorageError) else "unknown"
 
 
 class Operation:
@@ -49,16 +46,11 @@ class Operation:
                 attributes["db.operation.batch.size"] = sizes[0]
         return attributes
 
-    def done(self, seconds: float, span: CallSpan | None) -> None:
-        """Record a call that succeeded."""
-        self._defer(self._record, seconds, self.attributes, None if span is None else span.end(seconds, None))
-
-    def failed(self, seconds: float, span: CallSpan | None, error: BaseException) -> None:
-        """Record a call that raised."""
-        failure = of_failure(error)
-        self._defer(
-            self._record, seconds, self.attributes | failure, None if span is None else span.end(seconds, failure)
-        )
+    def end(self, begun: float, span: CallSpan | None, error: BaseException | None) -> None:
+        """Record a call that began at a moment by `time.perf_counter`, and what it raised."""
+        seconds, failure = time.perf_counter() - begun, None if error is None else of_failure(error)
+        attributes = self.attributes if failure is None else self.attributes | failure
+        self._defer(self._record, seconds, attributes, None if span is None else span.end(seconds, failure))
 
 
 class CallSpan:
@@ -89,7 +81,7 @@ class Unit:
         """Begin it; `retry` says which attempt of which function it is."""
         self.calls: dict[str, int] = {}
         """How often each operation was called."""
-        self.outcome = "rolled_back"
+        self._outcome = "rolled_back"
         """That of the last commit."""
         self._observed = observed
         attempt, name = 1, "unit_of_work"
@@ -108,6 +100,18 @@ class Unit:
         self._context = trace.set_span_in_context(self._span) if self._recording else None
         self._token = None if self._context is None else context.attach(self._context)
 
+    def operation(self, repository: str, method: str) -> Operation:
+        """Return a method of a repository, which is described once for a storage."""
+        known, key = self._observed.operations, (repository, method)
+        return known.get(key) or known.setdefault(key, Operation(self._observed, repository, method))
+
+    def note_commit(self, error: BaseException | None) -> None:
+        """Note what became of a commit, by what it raised; unknown if it was interrupted."""
+        if isinstance(error, MeshStorageError):
+            self._outcome = _OUTCOMES[error.committed]
+        else:
+            self._outcome = "committed" if error is None else "unknown"
+
     def start(
         self, operation: Operation, args: tuple[Any, ...], kwargs: Mapping[str, Any], *, current: bool = True
     ) -> CallSpan | None:
@@ -121,7 +125,7 @@ class Unit:
         """Record how it ended, and with which error if one left its block."""
         seconds = time.perf_counter() - self._begun
         failure = {} if error is None else of_failure(error)
-        outcome = {"mesh_storage.outcome": self.outcome}
+        outcome = {"mesh_storage.outcome": self._outcome}
         instruments, attributes = self._observed.instruments, self._observed.pool_attributes | outcome | failure
         instruments.deferred.add(instruments.unit_duration.record, seconds, attributes, self._context)
         # Whoever ended it in another thread or task, as some frameworks do, has another context there.

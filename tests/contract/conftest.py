@@ -16,7 +16,7 @@ from pydantic import SecretStr
 
 from mesh_storage import Delivery, MeshStorage, Settings, UnitOfWork
 from mesh_storage.aio import AsyncLease, AsyncMeshStorage, AsyncMirror
-from mesh_storage.aio.unit_of_work import AsyncScope
+from mesh_storage.aio.scope import AsyncScope
 from tests import roles
 from tests.emptied import EmptiedDatabase
 from tests.pgbouncer import pgbouncer

@@ -18,8 +18,7 @@ from mesh_storage import (
     StorageTimeoutError,
     UnitOfWork,
 )
-from mesh_storage.aio.postgres import prepared_statement as of_asyncio
-from mesh_storage.sync.postgres import prepared_statement
+from mesh_storage.postgres import prepared
 from tests.contract.changes import stored
 from tests.contract.conftest import Open
 
@@ -106,8 +105,7 @@ def test_encoding_and_time_zone_of_a_session_change_no_value(alone: MeshStorage)
 def test_a_column_of_another_type_is_read_right(
     alone: MeshStorage, raw: psycopg.Connection[Any], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    for module in (prepared_statement, of_asyncio):
-        monkeypatch.setattr(module, "PLAN_LIFE_S", 0)  # so it is prepared anew each time
+    monkeypatch.setattr(prepared, "PLAN_LIFE_S", 0)  # so it is prepared anew each time
     alone.run(lambda uow: uow.consensus_log.append(7, 1, {}))
     for kind in ("integer", "numeric", "bigint"):
         assert alone.run(lambda uow: uow.consensus_log.get(1)).term == 7

@@ -30,8 +30,8 @@ from mesh_storage import (
     UnitOfWork,
     testing,
 )
-from mesh_storage.aio.unit_of_work import AsyncScope
-from mesh_storage.sync.unit_of_work import Scope
+from mesh_storage.aio.scope import AsyncScope
+from mesh_storage.sync.scope import Scope
 from tests.contract.conftest import Open
 
 

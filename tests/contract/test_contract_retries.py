@@ -23,8 +23,8 @@ from mesh_storage import (
     SerializationError,
     UnitOfWork,
 )
-from mesh_storage.aio.postgres.transaction import AsyncUnitOfWorkTransaction
-from mesh_storage.sync.postgres.transaction import UnitOfWorkTransaction
+from mesh_storage.aio.postgres.transaction import AsyncTransaction
+from mesh_storage.sync.postgres.transaction import Transaction
 from tests.contract.changes import Undo
 from tests.contract.conftest import Open
 from tests.processes import eventually
@@ -208,27 +208,27 @@ def test_an_update_whose_commit_was_lost_is_safe_to_repeat(
     storage: MeshStorage, node: Node, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The server committed, but the client does not know."""
-    commit, commit_async = UnitOfWorkTransaction.commit, AsyncUnitOfWorkTransaction.commit
+    commit, commit_async = Transaction._commit, AsyncTransaction._commit
     attempts: list[object] = []
 
-    def commit_and_lose(transaction: Any, *before: Any) -> None:
-        commit(transaction, *before)
+    def commit_and_lose(transaction: Any) -> None:
+        commit(transaction)
         if len(attempts) == 1:
-            transaction._pooled.connection.close()
+            transaction.connection.close()
             raise psycopg.OperationalError("connection lost")
 
-    async def commit_async_and_lose(transaction: Any, *before: Any) -> None:
-        await commit_async(transaction, *before)
+    async def commit_async_and_lose(transaction: Any) -> None:
+        await commit_async(transaction)
         if len(attempts) == 1:
-            await transaction._pooled.connection.close()
+            await transaction.connection.close()
             raise psycopg.OperationalError("connection lost")
 
     def work(uow: UnitOfWork) -> None:
         attempts.append(node.row_version)
         uow.nodes.update(node)
 
-    monkeypatch.setattr(UnitOfWorkTransaction, "commit", commit_and_lose)
-    monkeypatch.setattr(AsyncUnitOfWorkTransaction, "commit", commit_async_and_lose)
+    monkeypatch.setattr(Transaction, "_commit", commit_and_lose)
+    monkeypatch.setattr(AsyncTransaction, "_commit", commit_async_and_lose)
     node.port = 7
     storage.run(work)
     assert len(attempts) == 2

@@ -16,7 +16,7 @@ from sqlalchemy import text
 
 from mesh_storage import MeshStorage, Settings, StorageTimeoutError, UnavailableError, UnitOfWork
 from mesh_storage.aio import AsyncMeshStorage, AsyncUnitOfWork
-from mesh_storage.sync.postgres.connection import UnitOfWorkConnection
+from mesh_storage.sync.postgres.transaction import Transaction
 from tests.postgres.conftest import setting
 from tests.processes import eventually
 
@@ -48,7 +48,7 @@ def test_a_connection_goes_to_the_thread_that_waits_longest(mesh_storage_url: st
         with storage.begin():
             for waiting, thread in enumerate(threads, 1):
                 thread.start()
-                assert eventually(lambda waiting=waiting: len(storage._pool._free._waiting) == waiting)
+                assert eventually(lambda waiting=waiting: len(storage._pool._slots._waiting) == waiting)
         take("first again")
         for thread in threads:
             thread.join()
@@ -72,7 +72,7 @@ def test_an_interrupt_while_a_connection_is_given_back_costs_none(
 ) -> None:
     with opened(mesh_storage_url, pool_size=1, pool_timeout=0.2) as storage:
         with monkeypatch.context() as interrupted:
-            interrupted.setattr(UnitOfWorkConnection, "end", lambda _: signal.raise_signal(signal.SIGINT))
+            interrupted.setattr(Transaction, "is_untouched", lambda _: signal.raise_signal(signal.SIGINT))
             with pytest.raises(KeyboardInterrupt), storage.begin():
                 pass
         with storage.begin() as uow:

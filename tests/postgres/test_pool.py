@@ -18,9 +18,8 @@ from sqlalchemy import text
 from mesh_storage import MeshStorage, MeshStorageError, Settings, StorageTimeoutError, UnavailableError, UnitOfWork
 from mesh_storage.aio import AsyncMeshStorage
 from mesh_storage.models import StateEntry
+from mesh_storage.postgres.limits import response_timeout
 from mesh_storage.postgres.server import Server
-from mesh_storage.sync.postgres import prepared_statement
-from mesh_storage.sync.postgres.pool import response_timeout
 from tests.conftest import frozen
 from tests.contract.conftest import Open, opener
 from tests.postgres.conftest import Admin, backend, sessions
@@ -183,7 +182,7 @@ def test_a_connection_that_is_older_than_half_an_hour_is_replaced(opens: Open, m
         for age in (0, 1790, 1801, 0):
             with storage.begin() as uow:
                 backends.append(backend(uow))
-                uow._connection.pooled.liveness.born = time.monotonic() - age  # when it is taken next
+                uow._transaction.connection.born = time.monotonic() - age  # when it is taken next
     assert backends[0] == backends[1] == backends[2] != backends[3]
 
 
@@ -261,18 +260,6 @@ def test_run_refuses_limits_that_are_none(storage: MeshStorage, name: str, value
 def test_no_error_of_the_session_leaves_the_block_raw(storage: MeshStorage) -> None:
     with pytest.raises(MeshStorageError), storage.begin() as uow:
         uow.session.execute(text("SELECT :missing"))
-
-
-def test_without_what_psycopg_does_not_document_statements_go_by_a_cursor(
-    mesh_storage_url: str, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr(prepared_statement, "IS_SUPPORTED", False)
-    with MeshStorage.open(mesh_storage_url) as storage:
-        with storage.begin(timeout=60) as uow:
-            uow.state.put("k", b"v")
-            uow.rollback()
-            uow.state.put("l", b"v")
-        assert [entry.key for entry in storage.run(lambda uow: uow.state.page()).items] == ["l"]
 
 
 def test_a_fork_that_runs_no_hooks_of_python_has_connections_of_its_own(mesh_storage_url: str) -> None:

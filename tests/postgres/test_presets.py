@@ -255,7 +255,7 @@ def test_timeout_is_kept_below_a_preset_transaction_timeout(mesh_storage_url: st
         storage.begin(timeout=0.1) as uow,
     ):
         uow.state.put("k", b"")
-        hanging = uow._connection.pooled.connection.pgconn  # no deadline of ours ends this
+        hanging = uow._transaction.connection.pgconn  # no deadline of ours ends this
         begun = time.monotonic()
         hanging.exec_(b"SELECT pg_sleep(10)")
         assert (hanging.status, time.monotonic() - begun < 9) == (ConnStatus.BAD, True)

@@ -105,7 +105,7 @@ def test_frozen_primary_costs_no_wait(own_servers: Replication, opens: Open, cap
             with storage.begin(max_lag=max_lag, **READING) as uow:
                 assert time.monotonic() - begun < 2.0
                 assert uow.state.get("k").value == b"kept"
-                session = uow._connection.pooled.connection
+                session = uow._transaction.connection
                 assert not session.cancelled, "a late request would cancel a statement"
             for asked in ({}, {"after": position}):
                 read_from(own_servers.standbys, storage, **asked)
@@ -262,7 +262,7 @@ def test_a_task_that_is_cancelled_while_it_waits_for_a_replica_leaves_nothing(se
             resume(*servers.standbys)
             servers.await_replay()
             async with storage.begin(after=after, **READING) as one, storage.begin(after=after, **READING) as two:
-                places = {uow._connection.pooled.connection.info.port for uow in (one, two)}
+                places = {uow._transaction.connection.info.port for uow in (one, two)}
                 assert places == ports(*servers.standbys)
 
     with MeshStorage.open(settings=settings_of(servers)) as storage:

@@ -30,7 +30,7 @@ def test_two_replicas_answer_more_reads_than_the_primary_alone(servers: Replicat
         while time.monotonic() < end:
             with storage.begin(read_only=True, replica=replica) as uow:
                 uow.session.execute(text(f"SELECT pg_sleep({SLEEP_S})"))
-                answers[uow._connection.pooled.connection.info.port] += 1
+                answers[uow._transaction.connection.info.port] += 1
         return answers
 
     def reads(*, replica: bool) -> Counter[int]:

@@ -102,8 +102,8 @@ UNITS: dict[str, tuple[dict[str, Any], Work, Cost]] = {
     "serializable": ({"isolation": "serializable"}, put, Cost(2, 3)),
     "with a timeout": ({"timeout": 600}, put, Cost(2, 4)),
     "read-only, with a timeout": ({"read_only": True, "timeout": 600}, find, Cost(1, 1)),
-    "with a savepoint": ({}, put_in_a_savepoint, Cost(5, 5)),
-    "with a savepoint that raises": ({}, put_in_a_savepoint_that_raises, Cost(5, 5)),
+    "with a savepoint": ({}, put_in_a_savepoint, Cost(4, 4)),
+    "with a savepoint that raises": ({}, put_in_a_savepoint_that_raises, Cost(4, 4)),
     # The last one brings the session back to where it began.
     "with a session": ({}, lambda uow: uow.session.scalar(text("SELECT 1")), Cost(4, 4)),
     "read-only, with a session": ({"read_only": True}, lambda uow: uow.session.scalar(text("SELECT 1")), Cost(4, 4)),
@@ -225,7 +225,7 @@ def test_the_check_of_a_lease_goes_along_with_the_commit(opened: Opener, wire: W
 def test_run_and_health_cost_this_much(opened: Opener, wire: Wire) -> None:
     with opened.storage() as storage:
         assert wire.cost_of(partial(storage.run, put)) == Cost(3 if opened.pooled else 2, 3)
-        assert wire.cost_of(storage.health) == (Cost(7, 7) if opened.pooled else Cost(5, 5))
+        assert wire.cost_of(storage.health) == (Cost(7, 7) if opened.pooled else Cost(4, 4))
 
 
 def test_to_prepare_a_statement_costs_no_round_trip(opened: Opener, wire: Wire) -> None:

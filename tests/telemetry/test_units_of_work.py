@@ -15,7 +15,7 @@ from pydantic import SecretStr
 from sqlalchemy import select
 
 from mesh_storage import MeshStorage, Settings, Telemetry, UnavailableError
-from mesh_storage.sync.postgres.pooled_connection import PooledConnection
+from mesh_storage.sync.postgres.connection import ServerConnection
 from tests.telemetry.recorder import Recorder
 
 DURATION = "mesh_storage.unit_of_work.duration"
@@ -45,12 +45,12 @@ def test_a_unit_of_work_is_a_span_around_those_of_its_calls(measured: MeshStorag
     assert not trace.get_current_span().is_recording()
 
 
-def lose(driver: PooledConnection, _sql: bytes) -> None:
-    driver.connection.pgconn.finish()
+def lose(driver: ServerConnection, _sql: bytes) -> None:
+    driver.pgconn.finish()
     raise psycopg.OperationalError("the connection is lost")
 
 
-def interrupt(_: PooledConnection, _sql: bytes) -> None:
+def interrupt(_: ServerConnection, _sql: bytes) -> None:
     raise KeyboardInterrupt
 
 
@@ -66,7 +66,7 @@ def test_outcome_of_a_unit_of_work(measured: MeshStorage, recorder: Recorder, mo
         raise ZeroDivisionError
     for commit, error in ((lose, UnavailableError), (interrupt, KeyboardInterrupt)):
         with monkeypatch.context() as patch:
-            patch.setattr(PooledConnection, "commit", commit)
+            patch.setattr(ServerConnection, "command", commit)
             with pytest.raises(error), measured.begin() as uow:
                 uow.state.put("d", b"v")
     assert outcomes(recorder) == {

@@ -7,8 +7,8 @@ from types import TracebackType
 from typing import TYPE_CHECKING, Any, Generic, Self
 
 from mesh_storage.aio.cache.reader import AsyncReader
-from mesh_storage.aio.postgres.connection import AsyncUnitOfWorkConnection
 from mesh_storage.aio.postgres.pool import AsyncPool
+from mesh_storage.aio.postgres.transaction import AsyncTransaction
 from mesh_storage.aio.repositories import (
     AsyncMeshRepository,
     AsyncNodeRepository,
@@ -40,7 +40,7 @@ class AsyncCachedRepository(Generic[M]):
         self,
         reader: AsyncReader,
         name: str,
-        repository: Callable[[AsyncUnitOfWorkConnection], AsyncKeyedRepository[M]],
+        repository: Callable[[AsyncTransaction], AsyncKeyedRepository[M]],
     ) -> None:
         self._reader = reader
         self._name = name
@@ -52,8 +52,8 @@ class AsyncCachedRepository(Generic[M]):
         """Return the aggregate with this key, or None."""
         self._aggregate.check_key(key)
 
-        async def load(connection: AsyncUnitOfWorkConnection) -> list[M]:
-            found = await self._repository(connection).find(key)
+        async def load(transaction: AsyncTransaction) -> list[M]:
+            found = await self._repository(transaction).find(key)
             return [] if found is None else [found]
 
         found = await self._reader.read(CachedRead(self._name, "find", (key,)), self._encoding, load)
@@ -70,13 +70,13 @@ class AsyncCachedRepository(Generic[M]):
             raise NotFoundError(self._aggregate.name, key)
         return found
 
-    async def _get_by_name(self, name: str, get: Callable[[AsyncUnitOfWorkConnection], Awaitable[M]]) -> M:
+    async def _get_by_name(self, name: str, get: Callable[[AsyncTransaction], Awaitable[M]]) -> M:
         """Return the aggregate that `get` returns from the database."""
         checks.text("name", name, 255)
 
-        async def load(connection: AsyncUnitOfWorkConnection) -> list[M]:
+        async def load(transaction: AsyncTransaction) -> list[M]:
             try:
-                return [await get(connection)]
+                return [await get(transaction)]
             except NotFoundError:
                 return []
 
@@ -95,7 +95,7 @@ class AsyncCachedMeshes(AsyncCachedRepository[Mesh]):
         Raises:
             NotFoundError: There is none.
         """
-        return await self._get_by_name(name, lambda connection: AsyncMeshRepository(connection).get_by_name(name))
+        return await self._get_by_name(name, lambda transaction: AsyncMeshRepository(transaction).get_by_name(name))
 
 
 class AsyncCachedNodes(AsyncCachedRepository[Node]):
@@ -107,7 +107,7 @@ class AsyncCachedNodes(AsyncCachedRepository[Node]):
         Raises:
             NotFoundError: There is none.
         """
-        return await self._get_by_name(name, lambda connection: AsyncNodeRepository(connection).get_by_name(name))
+        return await self._get_by_name(name, lambda transaction: AsyncNodeRepository(transaction).get_by_name(name))
 
 
 class AsyncCachedRoutes(AsyncCachedRepository[Route]):
@@ -118,8 +118,8 @@ class AsyncCachedRoutes(AsyncCachedRepository[Route]):
         checks.text("a", a, 255)
         checks.text("b", b, 255)
 
-        async def load(connection: AsyncUnitOfWorkConnection) -> list[Route]:
-            return await AsyncRouteRepository(connection).between(a, b)
+        async def load(transaction: AsyncTransaction) -> list[Route]:
+            return await AsyncRouteRepository(transaction).between(a, b)
 
         return await self._reader.read(CachedRead(self._name, "between", (a, b)), self._encoding, load)
 
@@ -127,8 +127,8 @@ class AsyncCachedRoutes(AsyncCachedRepository[Route]):
         """Return the routes that start at a node, and the bidirectional ones that end there, in id order."""
         checks.text("node_id", node_id, 255)
 
-        async def load(connection: AsyncUnitOfWorkConnection) -> list[Route]:
-            return await AsyncRouteRepository(connection).for_node(node_id)
+        async def load(transaction: AsyncTransaction) -> list[Route]:
+            return await AsyncRouteRepository(transaction).for_node(node_id)
 
         return await self._reader.read(CachedRead(self._name, "for_node", (node_id,)), self._encoding, load)
 
@@ -153,9 +153,9 @@ class AsyncCachedRuntimeConfig(AsyncCachedRepository[ConfigEntry]):
         """Return the values of all keys that start with `prefix`, by key, in key order."""
         key_range(prefix)
 
-        async def load(connection: AsyncUnitOfWorkConnection) -> list[ConfigEntry]:
+        async def load(transaction: AsyncTransaction) -> list[ConfigEntry]:
             # Whole entries, whose expiry counts as long as they are cached.
-            repository = AsyncRuntimeConfigRepository(connection)
+            repository = AsyncRuntimeConfigRepository(transaction)
             return [entry async for entry in repository.stream(prefix, batch_size=MAX_ROWS)]
 
         found = await self._reader.read(CachedRead(self._name, "all", (prefix,)), self._encoding, load)
@@ -168,8 +168,8 @@ class AsyncCachedRoutingTable(AsyncCachedRepository[RoutingEntry]):
     async def all(self) -> dict[str, JSON]:
         """Return the whole table as a dict of routes by destination, in destination order."""
 
-        async def load(connection: AsyncUnitOfWorkConnection) -> list[RoutingEntry]:
-            repository = AsyncRoutingTableRepository(connection)
+        async def load(transaction: AsyncTransaction) -> list[RoutingEntry]:
+            repository = AsyncRoutingTableRepository(transaction)
             return [entry async for entry in repository.stream(batch_size=MAX_ROWS)]
 
         found = await self._reader.read(CachedRead(self._name, "all", ()), self._encoding, load)

@@ -4,23 +4,24 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Callable, Coroutine, Sequence
+from concurrent.futures import Future
 from contextlib import suppress
 from typing import Any, ParamSpec, TypeVar, TypeVarTuple
 from weakref import WeakKeyDictionary, WeakMethod
 
-import sqlalchemy
-from sqlalchemy.ext.asyncio import AsyncConnection, AsyncSession
+from sqlalchemy.ext.asyncio import AsyncSession
+from sqlalchemy.orm import Session
 from sqlalchemy.util import await_only, greenlet_spawn
 
 from mesh_storage.postgres import clock
-from mesh_storage.postgres.liveness import GRACE_S
-from mesh_storage.postgres.ownership import Ownership
-from mesh_storage.postgres.session import Joinable, UnitOfWorkSession
+from mesh_storage.postgres.limits import GRACE_S
 
 P = ParamSpec("P")
 S = TypeVar("S")
 T = TypeVar("T")
 Ts = TypeVarTuple("Ts")
+
+running_loop = asyncio.get_running_loop
 
 
 async def call_sqlalchemy(function: Callable[[*Ts], T], *args: *Ts) -> T:
@@ -28,22 +29,51 @@ async def call_sqlalchemy(function: Callable[[*Ts], T], *args: *Ts) -> T:
     return await greenlet_spawn(function, *args)
 
 
+def call_back(work: Awaitable[T]) -> T:
+    """Await a coroutine of ours from within a function of SQLAlchemy."""
+    return await_only(work)
+
+
+def for_caller(session: Session) -> AsyncSession:
+    """Return a session as callers on this side use it."""
+    factory: Any = lambda **_: session  # noqa: E731 - the documents allow any callable, the types a class
+    return AsyncSession(sync_session_class=factory)
+
+
 async def call_blocking(function: Callable[P, T], *args: P.args, **kwargs: P.kwargs) -> T:
     """Call a CPU-bound function in a thread, without blocking the event loop."""
     return await asyncio.to_thread(function, *args, **kwargs)
 
 
-async def uninterrupted(
-    owner: Ownership, work: Callable[P, Coroutine[Any, Any, T]], *args: P.args, **kwargs: P.kwargs
-) -> T:
-    """Run a coroutine to completion even if this task is cancelled, which leaves it a grace period.
-
-    `finished` waits for the coroutines of an owner that are still running after such a cancellation.
-    """
-    task = in_background(work(*args, **kwargs))
+def start(owner: object, work: Callable[[*Ts], Coroutine[Any, Any, T]], *args: *Ts) -> asyncio.Task[T]:
+    """Start work that goes on whether or not anybody waits for its `outcome`, and that `finished` waits for."""
+    task = _in_background(work(*args))
     unfinished = _unfinished.setdefault(owner, set())
     unfinished.add(task)
     task.add_done_callback(unfinished.discard)
+    return task
+
+
+async def outcome(started: asyncio.Future[T]) -> T:
+    """Wait for what was started; a cancellation ends only the wait."""
+    return await asyncio.shield(started)
+
+
+async def finished(owner: object) -> None:
+    """Wait for all that was started for an owner."""
+    while unfinished := _unfinished.get(owner):
+        await asyncio.wait(unfinished)
+
+
+async def result_within(future: Future[T], seconds: float | None) -> T:
+    """Wait for what a thread does, and raise `TimeoutError` after so many seconds."""
+    async with asyncio.timeout(seconds):
+        return await asyncio.wrap_future(future)
+
+
+async def uninterrupted(owner: object, work: Callable[[*Ts], Coroutine[Any, Any, T]], *args: *Ts) -> T:
+    """Run work of an owner to completion even if this task is cancelled, which leaves it a grace period."""
+    task = start(owner, work, *args)
     try:
         return await asyncio.shield(task)
     except asyncio.CancelledError:
@@ -56,7 +86,7 @@ async def run_gracefully(work: Callable[[], Coroutine[Any, Any, T]], ending: Cal
 
     A second cancellation reaches the coroutine.
     """
-    task = in_background(work())
+    task = _in_background(work())
     cancellation: asyncio.CancelledError | None = None
     while not task.done():
         try:
@@ -71,9 +101,9 @@ async def run_gracefully(work: Callable[[], Coroutine[Any, Any, T]], ending: Cal
     return task.result()
 
 
-async def run_to_end(work: Callable[[], Coroutine[Any, Any, T]]) -> T:
+async def run_to_end(work: Callable[[*Ts], Coroutine[Any, Any, T]], *args: *Ts) -> T:
     """Run a coroutine to completion in the background, even if this task is cancelled."""
-    return await asyncio.shield(in_background(work()))
+    return await asyncio.shield(_in_background(work(*args)))
 
 
 async def happened(event: asyncio.Event, timeout: float | None) -> bool:
@@ -95,21 +125,16 @@ async def together(own: Callable[[], Awaitable[T]], others: Sequence[Callable[[]
     return found, rest
 
 
-async def finished(owner: Ownership) -> None:
-    """Wait until all uninterrupted coroutines of an owner have completed."""
-    if unfinished := _unfinished.get(owner):
-        await asyncio.wait(unfinished)
+class AsyncTurn:
+    """What one task waits for, and another gives it once."""
 
+    def __init__(self) -> None:
+        self._given = asyncio.Event()
+        self.give = self._given.set
 
-def sync_connection(connection: AsyncConnection) -> sqlalchemy.Connection:
-    """Return the sync connection wrapped by an asyncio one, for a session."""
-    assert connection.sync_connection is not None, "the connection is started"
-    return connection.sync_connection
-
-
-def open_session(connection: Joinable) -> AsyncSession:
-    """Return an ORM session on the connection of a unit of work."""
-    return AsyncSession(sync_session_class=UnitOfWorkSession, connection=connection, wait=await_only)
+    async def wait(self, timeout: float) -> bool:
+        """Return whether it was given within so many seconds."""
+        return await happened(self._given, timeout)
 
 
 class AsyncRepeated:
@@ -119,7 +144,7 @@ class AsyncRepeated:
     """
 
     def __init__(self, method: WeakMethod[Callable[[], Coroutine[Any, Any, float | None]]], pause: float) -> None:
-        self._task = in_background(self._repeat(method, pause))
+        self._task = _in_background(self._repeat(method, pause))
 
     async def stop(self) -> None:
         """End it, also in the middle of a call."""
@@ -137,10 +162,10 @@ class AsyncRepeated:
 
 
 _background: set[asyncio.Task[Any]] = set()
-_unfinished = WeakKeyDictionary[Ownership, set[asyncio.Task[Any]]]()
+_unfinished = WeakKeyDictionary[object, set[asyncio.Task[Any]]]()
 
 
-def in_background(work: Coroutine[Any, Any, T]) -> asyncio.Task[T]:
+def _in_background(work: Coroutine[Any, Any, T]) -> asyncio.Task[T]:
     """Run a coroutine in a task to completion, whether or not anyone awaits it."""
     task = asyncio.create_task(work)
     _background.add(task)

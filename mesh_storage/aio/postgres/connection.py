@@ -1,291 +1,251 @@
-"""The connection of a unit of work: begins and ends its transactions, savepoints and session."""
+"""A connection of the pool, which lives as long as its socket: sends statements to libpq, and reads their rows.
+
+The server prepares each statement, and no cursor is in between: psycopg's makes its adapters anew whenever the
+statement changes, and SQLAlchemy's execution takes several times the CPU of a read (docs/performance.md). What is used
+of both though they do not document it is listed in tests/test_dependencies.py.
+"""
 
 from __future__ import annotations
 
-import logging
+import os
+import select
+from collections.abc import AsyncGenerator, Callable, Iterable, Sequence
+from contextlib import aclosing
+from itertools import count
+from secrets import token_hex
+from typing import Any, cast
 
 import psycopg
 import sqlalchemy
-import sqlalchemy.exc
-from psycopg.pq import TransactionStatus
-from sqlalchemy.ext.asyncio import AsyncTransaction
+from psycopg import capabilities, errors, generators
+from psycopg.abc import Buffer
+from psycopg.pq import ConnStatus, ExecStatus
+from psycopg.pq.abc import PGresult
 
-from mesh_storage.aio.postgres.concurrency import sync_connection
-from mesh_storage.aio.postgres.execution import AsyncExecution
-from mesh_storage.aio.postgres.pooled_connection import AsyncPooledConnection
-from mesh_storage.errors import INTERNAL_ERROR, InvalidInputError, MeshStorageError, UnavailableError
-from mesh_storage.models.base import Writes
+from mesh_storage.aio.postgres.concurrency import call_sqlalchemy
+from mesh_storage.aio.postgres.timed import ACTIVE, AsyncTimedConnection
+from mesh_storage.postgres import arrays, events, jsonb, timestamps
 from mesh_storage.postgres.clock import now
-from mesh_storage.postgres.commits import Commits
-from mesh_storage.postgres.failure import committed_locally, not_committed
-from mesh_storage.postgres.statement import Row
-from mesh_storage.postgres.transaction_options import NOTICES, TransactionOptions
-from mesh_storage.postgres.transaction_pooling import Pooling
-from mesh_storage.postgres.wal import SERVER_STATE, server_state
-from mesh_storage.statements.deliveries import Delivery
+from mesh_storage.postgres.low_water_marks import LowWaterMarks, PurgeProgress
+from mesh_storage.postgres.prepared import CAN_CLOSE, Prepared, pipeline_result
+from mesh_storage.postgres.statement import Parameters, Row, Statement
+from mesh_storage.postgres.wal import ServerState
 
-logger = logging.getLogger("mesh_storage")
+_BAD, _ROWS, _DONE = ConnStatus.BAD.value, ExecStatus.TUPLES_OK.value, ExecStatus.COMMAND_OK.value
+_LONGEST_LIFE_S = 1800
+"""Old connections are replaced, so that a failover or a changed address is noticed in the end."""
+_NAME = f"mesh_storage_{token_hex(4)}".encode()
+"""Behind a pooler that we were not told of, other clients have names of their own: none executes what another meant."""
+_numbers = count(1)
+
+# The steps of DISCARD ALL (PostgreSQL manual), except for the prepared statements, which stay in use.
+_RESET = b"""
+    CLOSE ALL; SET SESSION AUTHORIZATION DEFAULT; RESET ROLE; RESET ALL; UNLISTEN *; SELECT pg_advisory_unlock_all();
+    DISCARD PLANS; DISCARD TEMP; DISCARD SEQUENCES
+"""
 
 
-class AsyncUnitOfWorkConnection(AsyncExecution):
-    """The transactions of one unit of work, one after the other."""
+class AsyncServerConnection(AsyncTimedConnection):
+    """A connection to the server, used by one unit of work after another."""
 
-    position: str | None = None
-    """Where the last commit is in the write-ahead log, if that was asked for."""
-    in_hand: Delivery | None = None
-    """What a worker handles in this unit of work, unless that has settled it."""
+    def __init__(self, *args: Any) -> None:
+        super().__init__(*args)
+        self.born = now()
+        self.is_shared = False
+        """Whether SQLAlchemy has it as well, so that a caller may execute something at any time."""
+        self.unreplicated = False
+        """Whether the server warned that a commit did not wait for a synchronous standby."""
+        self.low_water_marks = LowWaterMarks()
+        self.purge_progress = PurgeProgress()
+        self.is_distributed: bool | None = None
+        """Whether the database is distributed; None until a repository asks."""
+        self.state: ServerState | None = None
+        """Where the server stood when it was asked last; only units of work that read from replicas ask."""
+        self.limits: Row | None = None
+        """The session's own limits on transactions; None until a unit of work has a timeout."""
+        self._statements: dict[Statement, Prepared] = {}
+        self._outdated: list[bytes] = []
+        """The names of prepared statements that are to be closed on the server."""
+        self._conventions: tuple[bytes | None, ...] = ()
+        """The encoding and the time zone that the adapters of prepared statements were made for."""
+        self._poll = select.poll()
+        self._poll.register(self.fileno(), select.POLLIN)
 
-    def __init__(
-        self,
-        pooled: AsyncPooledConnection,
-        options: TransactionOptions,
-        deadline: float | None,
-        pooling: Pooling | None,
-        commits: Commits,
-    ) -> None:
-        super().__init__(pooled, options, deadline, pooling)
-        self._pooled = pooling is not None
-        self._commits = commits
-        pooled.unreplicated = False
+    def take_over(self, wrapper: sqlalchemy.Connection, response_timeout: float | None) -> None:
+        """Take it over from the engine that has made it, after listeners to `connect` have added their adapters."""
+        self.sqlalchemy = wrapper
+        """The same connection as sessions and listeners know it."""
+        self._engine: Any = wrapper.engine
+        self.response_timeout = response_timeout
+        self.begin = b""  # units of work begin their transactions themselves
+        self._is_pooled = self.prepare_threshold is None
+        timestamps.register(self)
+        self._cursor = self.cursor(binary=True)
+        jsonb.register(self._cursor)
+        arrays.register(self._cursor)
+        self.add_notice_handler(self._note_notice)
+        self._follow_conventions()
 
-    def end_with_next(self) -> None:
-        """Let the next statement commit by itself if nothing was done before it: it is the first and the last one."""
-        if self.joined.is_absent and self.pooled.pgconn.transaction_status == TransactionStatus.IDLE:
-            self._transaction.is_needed = self._pooled
+    def is_usable(self, lost_at: float) -> bool:
+        """Return whether it is open and not too old, nor older than a loss, without a round trip.
 
-    async def fetch_outside_transaction(self, sql: bytes, until: float | None = None) -> Row:
-        """Execute a statement that returns one row, between transactions, until a moment by `clock.now()`.
-
-        It has a snapshot of its own, which is older than that of every later statement.
+        The server sends nothing on an idle connection, so a readable socket means a last error or the end of file.
         """
-        timed = self.pooled.connection
-        deadline = timed.deadline
-        if until is not None:
-            timed.deadline = until if deadline is None else min(until, deadline)
-        try:
-            with self.pooled.outside_transaction():
-                rows, _ = await self.perform(self.pooled.execute, sql)
-        finally:
-            timed.deadline = deadline
-        return rows[0]
-
-    @property
-    def writes(self) -> Writes:
-        """The writes since the last commit, rollback or savepoint."""
-        return self.savepoints.writes
-
-    @property
-    def has_snapshot(self) -> bool:
-        """Whether all statements see the snapshot taken by the first one."""
-        return self.options.has_snapshot
-
-    def check_sees_present(self) -> None:
-        """Raise if the next statement would use a snapshot taken before concurrent transactions were locked out.
-
-        Raises:
-            InvalidInputError: A snapshot was already taken.
-        """
-        self.options.check_writable()
-        if self.has_snapshot and self.pooled.pgconn.transaction_status != TransactionStatus.IDLE:
-            raise InvalidInputError(
-                "in a 'repeatable read' or 'serializable' unit of work, this must be the first call", field="isolation"
-            )
-
-    async def join(self) -> sqlalchemy.Connection:
-        """Begin the transaction for an ORM session, and return its connection."""
-        self._changes_versions = True
-        database = self.as_sqlalchemy()
-        await self.perform(self._transaction.begin_for_session)
-        return database
-
-    def as_sqlalchemy(self) -> sqlalchemy.Connection:
-        """Return SQLAlchemy's connection, which considers itself in a transaction from its first statement on."""
-        self.joined.is_absent = False
-        self.pooled.connection.share()
-        return sync_connection(self.pooled.sqlalchemy)
-
-    async def begin_nested(self) -> AsyncTransaction:
-        """Create a savepoint, to be ended by `release` or `roll_back_to`."""
-        self.options.check_writable()
-        savepoint = await self.perform(self._transaction.begin_nested)
-        self.savepoints.push()
-        return savepoint
-
-    async def release(self, savepoint: AsyncTransaction) -> None:
-        """Release a savepoint."""
-        self.savepoints.pop()
-        await self.perform(savepoint.commit)
-
-    async def roll_back_to(self, savepoint: AsyncTransaction) -> None:
-        """Roll back to a savepoint, after which the transaction can continue."""
-        self.savepoints.pop()
-        self.pooled.purge_progress.forget()
-        if self.pooled.pgconn.transaction_status != TransactionStatus.UNKNOWN and not self.owner.closed:
-            self._failure = None
-            with self._deadline.extended():
-                if savepoint.is_active:
-                    await self.perform(savepoint.rollback)
-
-    async def commit(self) -> None:
-        """Commit everything since the last commit or rollback.
-
-        Raises:
-            MeshStorageError: A statement failed, so the transaction was rolled back; the failure is the cause.
-            StorageTimeoutError: It was committed on this server only; see `.committed`.
-        """
-        if (
-            self._failure is None
-            and (self.options.timeout is None or self.options.autocommit or not self._deadline.has_passed)
-            and self.joined.is_absent
-            and self.options.fence is None
-            and self.pooled.pgconn.transaction_status == TransactionStatus.IDLE
-        ):
-            self.savepoints.committed()  # there was nothing to write, or it is committed
-            if self._changes_versions:
-                self._commits.note()
-                self._changes_versions = False
-        else:
-            await self._commit()
-        if self.options.position:
-            await self._note_position()
-        if self.pooled.unreplicated:  # this commit, or that of a statement before it
-            self.pooled.unreplicated = False
-            raise committed_locally(None)
-
-    async def _commit(self) -> None:
-        if self.has_failed:
-            of_session = self.pooled.connection.aborted_by
-            failure = self._failure or of_session or MeshStorageError("a statement of the session failed")
-            await self.rollback()
-            if failure.committed != "no":  # an earlier COMMIT failed, and its error was caught
-                raise failure
-            raise not_committed(failure) from failure
-        shared = self.joined.is_used
-        try:
-            await self.perform(self._transaction.commit, (NOTICES,) if shared else ())
-        except BaseException as error:
-            if self._failure is None:  # COMMIT was not sent
-                raise
-            self._failure = self._outcome(error)
-            if self._failure.committed == "no":
-                self.savepoints.rolled_back()
-            self.pooled.purge_progress.forget()
-            if self._failure is error or not isinstance(error, MeshStorageError):
-                raise
-            raise self._failure from error
-        finally:
-            if self._changes_versions:
-                self._commits.note()  # also if it failed, since its outcome may be unknown
-        self._changes_versions = shared
-        self.savepoints.committed()
-        if shared:
-            await self.joined.follow_commit()
-
-    async def _note_position(self) -> None:
-        self.position = None
-        asked = now()
-        try:
-            found = server_state(await self.fetch_outside_transaction(SERVER_STATE), asked)
-        except MeshStorageError as error:  # it is committed all the same
-            logger.warning(
-                "the position of a commit could not be asked for",
-                extra={"event": "position", "error": type(error).__name__, "sqlstate": error.sqlstate},
-            )
-            if self.pooled.pgconn.transaction_status == TransactionStatus.IDLE:
-                self._failure = None
-        else:
-            waited = self.options.durability == "strict" and not self.joined.is_used  # it may have said SET LOCAL
-            self.position = str(found.committed if waited else found.position)
-
-    async def rollback(self) -> None:
-        """Roll back everything since the last commit or rollback."""
-        if self.owner.inherited or self.owner.closed:
-            return
-        self.owner.acquire()
-        try:
-            await self._rollback()
-        finally:
-            self.owner.release()
-
-    def end(self) -> bool:
-        """End the unit of work if nothing of it is open, and return whether that was so: the connection is reusable."""
-        if not self.joined.is_absent or not self.reusable():
-            return False
-        self.owner.closed = True
-        if self._deadline.moment is not None:
-            self._deadline.lift()
-        return True
-
-    async def close(self) -> None:
-        """Roll back uncommitted changes; afterwards the connection is reusable, or discarded."""
-        if self.end():
-            return
-        with self._deadline.extended():
-            try:
-                if not self.owner.closed and not self.owner.in_use() and (self.joined.is_used or not self.settled()):
-                    await self.joined.detach(in_doubt=self._failure is not None and self._failure.committed != "no")
-                    await self._rollback()
-            finally:
-                self.owner.closed = True
-                await self.joined.close()
-            self.pooled.connection.begin, self.pooled.connection.is_shared = b"", False
-            if self.joined.exposed and not self._pooled and self.reusable():
-                await self._reset()
-        self._deadline.lift()
-
-    async def after_interrupt(self) -> None:
-        """Limit what is left to do to the grace period, since the caller has been interrupted.
-
-        If a statement was interrupted, the connection is not used again, so the server may as well roll back by itself.
-        """
-        self._deadline.expire()
-        if self.pooled.connection.cancelled and not self.owner.in_use():
-            await self.pooled.cut()
-
-    def settled(self) -> bool:
-        """Whether there is nothing to roll back: no transaction is open, nor is a session or savepoint."""
-        return self.reusable() and not self._transaction.open
-
-    def reusable(self) -> bool:
-        """Whether the connection can serve another unit of work: it is open and idle."""
+        born = self.born
         return (
-            self.pooled.pgconn.transaction_status == TransactionStatus.IDLE
-            and not self.pooled.connection.cancelled
-            and not self.owner.in_use()  # by another thread or task, incorrectly
+            born > lost_at and self.pgconn.status != _BAD and not self._poll.poll(0) and now() - born < _LONGEST_LIFE_S
         )
 
-    def _outcome(self, error: BaseException) -> MeshStorageError:
-        """Return the failure of a COMMIT, which tells whether the transaction was committed all the same."""
-        if isinstance(error, MeshStorageError) and self.pooled.unreplicated:
-            return committed_locally(error)
-        failure = error if isinstance(error, MeshStorageError) else UnavailableError("the commit was interrupted")
-        if (
-            self.pooled.pgconn.transaction_status == TransactionStatus.UNKNOWN
-            or failure is not error
-            or failure.sqlstate == INTERNAL_ERROR
-        ):
-            failure.committed = "unknown"
-        return failure
+    async def run(
+        self, statement: Statement, parameters: Parameters | None, before: Sequence[bytes]
+    ) -> tuple[list[Row], int]:
+        """Execute it in one round trip with what goes `before`; return its rows, and how many it returned or affected.
 
-    async def _rollback(self) -> None:
-        if self._failure is not None and self._failure.committed == "locally":
-            self.savepoints.committed()
-        self._failure = None
-        self.savepoints.rolled_back()
-        self.pooled.purge_progress.forget()
-        with self._deadline.extended():
-            try:
-                await self.joined.follow_rollback()
-                await self._transaction.rollback()
-            except (sqlalchemy.exc.SQLAlchemyError, psycopg.Error) as error:
-                # The server rolls back the transaction of a lost connection; only our end is left to close.
-                logger.debug("rollback failed", exc_info=error)
-                await self.pooled.cut()
+        Raises:
+            psycopg.Error: The server refused it, or the connection is lost.
+        """
+        engine = self._engine
+        # The first two are SQLAlchemy's own marks that there ever was a listener; to look at them costs no call.
+        if (engine._has_events or engine.dialect._has_events) and events.are_listened(engine):  # noqa: SLF001
+            if before:
+                await self.command(b"; ".join(before))
+            return await self.run_by_cursor(statement.sql, parameters)
+        if self.is_shared or self._is_pooled:  # a caller may change them, and a pooler the session
+            self._follow_conventions()
+        prepared = self._statements.get(statement)
+        if prepared is None or now() >= prepared.outdated_at:
+            self._outdated += () if prepared is None else prepared.names.values()
+            prepared = self._statements[statement] = Prepared(statement, self._cursor)
+        transformer = prepared.transformer
+        values = transformer.dump_sequence(prepared.values(parameters), prepared.formats)
+        name = prepared.names.get(transformer.types)
+        if self.is_shared:
+            async with self.lock:
+                result = await self._run_in_pipeline(prepared, values, before)
+        elif before or name is None:
+            result = await self._run_in_pipeline(prepared, values, before)
+        else:
+            self.pgconn.send_query_prepared(name, values, transformer.formats, 1)
+            result = (await self.wait(generators.execute(self.pgconn)))[-1]
+        if result.status == _ROWS:
+            rows = prepared.load(result)
+            return rows, len(rows)
+        if result.status == _DONE:
+            return [], result.command_tuples or 0
+        error = errors.error_from_result(result)
+        self.note(error)
+        raise error
 
-    async def _reset(self) -> None:
-        """Reset the session, after a caller had access to it."""
+    async def run_by_cursor(self, sql: bytes, parameters: Parameters | None = None) -> tuple[list[Row], int]:
+        """Do as `run` does by a cursor, which is what listeners to engine events are told of."""
+        cursor = self._cursor
+        with events.told(self.sqlalchemy, cursor, sql, parameters) as (statement, values):
+            await cursor.execute(statement, values)
+        if cursor.pgresult is None or cursor.pgresult.status != _ROWS:
+            return [], cursor.rowcount
         try:
-            await self.pooled.reset()
-        except psycopg.Error as error:
-            logger.debug("reset failed", exc_info=error)
-            await self.pooled.cut()
+            return await cursor.fetchall(), cursor.rowcount
+        except psycopg.DataError:
+            return timestamps.read_again(cursor.pgresult, cursor), cursor.rowcount
+
+    async def copy(self, sql: bytes, rows: Iterable[Row]) -> None:
+        """Execute a COPY FROM STDIN; rows are consumed while the server processes the previous ones."""
+        async with self._cursor.copy(sql) as copy:
+            try:
+                for row in rows:
+                    await copy.write_row(row)
+            except Exception:
+                raise
+            except BaseException:  # ending the COPY would wait for the server
+                await self.cancel_statement()
+                raise
+
+    async def stream(self, sql: bytes, parameters: Parameters, take: Callable[[list[Row]], None], size: int) -> None:
+        """Execute a query; its rows are taken in parts of a size while the server goes on with the next ones."""
+        at_once = size if capabilities.has_stream_chunked() else 1  # before libpq 17
+        part: list[Row] = []
+        with events.told(self.sqlalchemy, self._cursor, sql, parameters) as (statement, values):
+            stream = self._cursor.stream(statement, values, binary=True, size=at_once)
+            async with aclosing(cast(AsyncGenerator[Row, None], stream)) as rows:
+                try:
+                    async for row in rows:
+                        part.append(row)
+                        if len(part) == size:
+                            take(part)
+                            part = []
+                except BaseException:  # the rest of the rows would have to be received
+                    if self.pgconn.transaction_status == ACTIVE:
+                        await self.cancel_statement()
+                    raise
+        if part:
+            take(part)
+
+    async def reset(self) -> None:
+        """Reset what a caller may have set for the session, or discard it if that were options of SQLAlchemy."""
+        if self.sqlalchemy.get_execution_options() != self._engine.get_execution_options():
+            await self.discard()
+        else:
+            await self.command(_RESET)
+
+    def unshare(self) -> None:
+        """Have it to ourselves again."""
+        self.begin, self.is_shared = b"", False
+        self._follow_conventions()
+
+    async def discard(self) -> None:
+        """Close it for good; a transaction that a session has open can still be rolled back on this side."""
+        if not self.sqlalchemy.closed:
+            await call_sqlalchemy(self.sqlalchemy.invalidate)
+            if not self.sqlalchemy.in_transaction():
+                await call_sqlalchemy(self.sqlalchemy.close)  # or it would connect again for whoever has kept it
+
+    def forget_prepared(self) -> None:
+        """Prepare each statement anew when it is executed next."""
+        for prepared in self._statements.values():
+            self._outdated += prepared.names.values()
+            prepared.names.clear()
+        self._statements.clear()
+
+    def _follow_conventions(self) -> None:
+        conventions = self.pgconn.parameter_status(b"client_encoding"), self.pgconn.parameter_status(b"TimeZone")
+        if conventions != self._conventions:
+            self._conventions = conventions
+            self.forget_prepared()
+
+    async def _run_in_pipeline(
+        self, prepared: Prepared, values: Sequence[Buffer | None], before: Sequence[bytes]
+    ) -> PGresult:
+        """Execute a statement with all that must come first, and return its result or the first error."""
+        pgconn, types, formats = self.pgconn, prepared.transformer.types, prepared.transformer.formats
+        name = prepared.names.get(types)
+        pgconn.enter_pipeline_mode()
+        try:
+            for sql in before:
+                pgconn.send_query_params(sql, None)
+            if name is None:
+                name = self._prepare(prepared, types)
+            pgconn.send_query_prepared(name, values, formats, 1)
+            pgconn.pipeline_sync()
+            result, is_last = await self.wait(pipeline_result(pgconn))
+        finally:
+            try:
+                pgconn.exit_pipeline_mode()
+            except psycopg.Error:  # lost, or interrupted twice
+                await self.close()
+        if name and is_last:  # what came before it succeeded
+            prepared.names[types] = name
+        return result
+
+    def _prepare(self, prepared: Prepared, types: tuple[int, ...] | None) -> bytes:
+        """Send what prepares a statement, and return its name: none behind a pooler, where sessions change."""
+        while CAN_CLOSE and self._outdated:
+            self.pgconn.send_close_prepared(self._outdated.pop())  # no error if it is gone
+        self._outdated.clear()
+        name = b"" if self._is_pooled else b"%s_%d_%d" % (_NAME, os.getpid(), next(_numbers))
+        prepared.has_loaders = False  # its columns may have other types by now
+        self.pgconn.send_prepare(name, prepared.sql, types)
+        return name
+
+    def _note_notice(self, diagnostic: errors.Diagnostic) -> None:
+        # Recognized by the server function: its SQLSTATE is that of any warning (PostgreSQL's syncrep.c).
+        self.unreplicated = self.unreplicated or diagnostic.source_function == "SyncRepWaitForLSN"

@@ -16,7 +16,7 @@ from psycopg.abc import PQGen
 from psycopg.waiting import READY_R, READY_W, WAIT_R, WAIT_W, Ready, Wait
 
 from mesh_storage.postgres import clock
-from mesh_storage.postgres.liveness import POLL_S
+from mesh_storage.postgres.limits import POLL_S
 
 T = TypeVar("T")
 

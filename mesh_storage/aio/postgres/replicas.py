@@ -6,10 +6,10 @@ import asyncio
 import math
 import random
 from collections.abc import Iterator
+from functools import partial
 
-from mesh_storage.aio.postgres.connection import AsyncUnitOfWorkConnection
 from mesh_storage.aio.postgres.pool import AsyncPool
-from mesh_storage.aio.postgres.replica_connection import AsyncReplicaConnection
+from mesh_storage.aio.postgres.transaction import AsyncTransaction
 from mesh_storage.errors import ClosedError, ConfigurationError, MeshStorageError, UnavailableError
 from mesh_storage.postgres.clock import now
 from mesh_storage.postgres.replica_choice import (
@@ -19,10 +19,11 @@ from mesh_storage.postgres.replica_choice import (
     ReplicaBackoff,
     ReplicaRequirements,
     Samples,
+    is_of_replica,
 )
 from mesh_storage.postgres.server import Server, replica_settings
 from mesh_storage.postgres.transaction_options import TransactionOptions
-from mesh_storage.postgres.wal import REPLAYED, SERVER_STATE, ServerState, after_replay, server_state
+from mesh_storage.postgres.wal import REPLAYED, ServerState, after_replay
 from mesh_storage.settings import Settings
 
 _FIRST_PAUSE_S = 0.001
@@ -36,7 +37,6 @@ class AsyncReplica:
 
     def __init__(self, pool: AsyncPool, server: Server) -> None:
         self.pool = pool
-        self.pool.connection_class = AsyncReplicaConnection
         self.address = server.address
         self.backoff = ReplicaBackoff()
 
@@ -48,24 +48,22 @@ class AsyncReplica:
     async def check(self, timeout: float) -> ServerState | MeshStorageError:
         """Return the state of the server, or why it does not answer within a time limit in seconds."""
         try:
-            connection = await self.pool.acquire(TransactionOptions(read_only=True, timeout=timeout), overflow=True)
-            try:
-                return server_state(await connection.fetch_outside_transaction(SERVER_STATE), now())
-            finally:
-                await self.pool.release(connection)
+            options = TransactionOptions(read_only=True, timeout=timeout, overflow=True)
+            async with await self.pool.acquire(options) as transaction:
+                return await transaction.server_state()
         except MeshStorageError as error:
             return error
 
-    async def look(self, connection: AsyncUnitOfWorkConnection, needed: int, until: float) -> ServerState:
+    async def look(self, transaction: AsyncTransaction, needed: int, until: float) -> ServerState:
         """Ask for the state of the server, with its timeline only if that may have changed or be too old."""
-        pooled, asked = connection.pooled, now()
-        known = pooled.state
-        if known is None or known.position.timeline < needed or asked - known.at >= FRESH_S:
-            found = server_state(await connection.fetch_outside_transaction(SERVER_STATE, until), asked)
-            pooled.state = found if known is None else found.on_timeline(known.position.timeline)
+        known = transaction.connection.state
+        if known is None or known.position.timeline < needed or now() - known.at >= FRESH_S:
+            state = await transaction.server_state(until)
+            state = state if known is None else state.on_timeline(known.position.timeline)
         else:
-            pooled.state = after_replay(known, await connection.fetch_outside_transaction(REPLAYED, until))
-        return pooled.state
+            state = after_replay(known, await transaction.fetch_outside(REPLAYED, until))
+        transaction.connection.state = state
+        return state
 
 
 class AsyncReplicas:
@@ -121,7 +119,7 @@ class AsyncReplicas:
             return
         self._asking_until = until
         try:
-            await self._ask_primary(TransactionOptions(read_only=True, timeout=max(0.001, until - moment)))
+            await self._ask_primary(max(0.001, until - moment))
         except ClosedError:
             raise
         except MeshStorageError:
@@ -135,15 +133,12 @@ class AsyncReplicas:
         Raises:
             ConfigurationError: The server is a standby.
         """
-        return str((await self._ask_primary(TransactionOptions(read_only=True))).position)
+        return str((await self._ask_primary(None)).position)
 
-    async def _ask_primary(self, options: TransactionOptions) -> ServerState:
-        asked = now()
-        connection = await self.primary.acquire(options, overflow=True)
-        try:
-            found = server_state(await connection.fetch_outside_transaction(SERVER_STATE), asked)
-        finally:
-            await self.primary.release(connection)
+    async def _ask_primary(self, timeout: float | None) -> ServerState:
+        options = TransactionOptions(read_only=True, timeout=timeout, overflow=True)
+        async with await self.primary.acquire(options) as transaction:
+            found = await transaction.server_state()
         if found.standby:
             raise ConfigurationError(
                 "the server is a standby, whose log is not its own; add target_session_attrs=read-write to the URL if "
@@ -154,19 +149,19 @@ class AsyncReplicas:
 
 
 class AsyncReplicaReader:
-    """The pool of one unit of work that reads from a replica."""
+    """Chooses the server of one unit of work that reads from a replica, and moves it to the primary if that fails."""
 
-    def __init__(self, replicas: AsyncReplicas, wanted: ReplicaRequirements, *, failed_before: bool = False) -> None:
-        """Initialize with what is wanted; after a failure in another unit of work, the primary answers."""
+    failed_before = False
+    """Whether the attempt before this one has failed, so that the primary answers."""
+
+    def __init__(self, replicas: AsyncReplicas, wanted: ReplicaRequirements) -> None:
         self._replicas = replicas
         self._wanted = wanted
-        self._failed_before = failed_before
-        self._replica: AsyncReplica | None = None
         self._options = TransactionOptions()
         self._deadline: float | None = None
         self._limit = replicas.timeout
 
-    async def acquire(self, options: TransactionOptions, *, overflow: bool = False) -> AsyncUnitOfWorkConnection:
+    async def acquire(self, options: TransactionOptions) -> AsyncTransaction:
         """Acquire a connection to a replica that is good enough, or else to the primary.
 
         Raises:
@@ -176,34 +171,20 @@ class AsyncReplicaReader:
             StorageTimeoutError: The timeout of the unit of work expired.
             ClosedError: The storage is closed.
         """
-        del overflow
-        options.check()
         self._wanted.check(options)
-        self._options, self._deadline = options, options.deadline()
-        self._replica = None
+        self._options, self._deadline = options, None if options.timeout is None else now() + options.timeout
         if len(self._replicas) == 0:
             return await self._from_primary()
         reason: Reason = "failed"
-        if not self._failed_before:
+        if not self.failed_before:
             found = await self._from_replica()
-            if isinstance(found, AsyncReplicaConnection):
+            if isinstance(found, AsyncTransaction):
                 return found
             reason = found
         self._replicas.fall_back(reason)
         return await self._from_primary()
 
-    async def release(self, connection: AsyncUnitOfWorkConnection) -> None:
-        """Release a connection, and that to the primary if it has moved there."""
-        if self._replica is None:
-            await self._replicas.primary.release(connection)
-            return
-        try:
-            if isinstance(connection, AsyncReplicaConnection) and connection.primary is not None:
-                await self._replicas.primary.release(connection.primary)
-        finally:
-            await self._replica.pool.release(connection)
-
-    async def _from_replica(self) -> AsyncReplicaConnection | Reason:
+    async def _from_replica(self) -> AsyncTransaction | Reason:
         """Return a connection to the first replica that is good enough, or why there is none."""
         longest, timeout = self._replicas.timeout, self._options.timeout
         # The other half of the timeout is the primary's.
@@ -223,7 +204,7 @@ class AsyncReplicaReader:
                     continue
                 # One that does not answer leaves time for the others.
                 found = await self._try(replica, _share(end, len(candidates) - number))
-                if isinstance(found, AsyncReplicaConnection):
+                if isinstance(found, AsyncTransaction):
                     return found
                 if found in ("behind", "lagging"):
                     waiting.append(replica)
@@ -244,10 +225,10 @@ class AsyncReplicaReader:
         await self._replicas.sample(FRESH_S, _share(end, 2))
         return self._wanted.is_of_another_cluster(self._replicas.samples)
 
-    async def _try(self, replica: AsyncReplica, end: float) -> AsyncReplicaConnection | Reason:
+    async def _try(self, replica: AsyncReplica, end: float) -> AsyncTransaction | Reason:
         begun = now()
         try:
-            connection = await replica.pool.acquire(self._left(), until=end)
+            transaction = await replica.pool.acquire(self._left(), end)
         except ClosedError:
             raise
         except MeshStorageError:
@@ -255,17 +236,16 @@ class AsyncReplicaReader:
                 return "busy"
             self._fail(replica, begun, end)
             return "unreachable"
-        assert isinstance(connection, AsyncReplicaConnection), "the pool lends no others"
         reason: Reason | None = "unreachable"
         try:
-            reason = await self._judge(replica, connection, end)
+            reason = await self._judge(replica, transaction, end)
         except ClosedError:
             raise
         except MeshStorageError:
             pass
         finally:
             if reason is not None:
-                await replica.pool.release(connection)
+                await replica.pool.release(transaction)
         if reason in ("unreachable", "promoted", "foreign"):
             self._fail(replica, begun, end)
         else:
@@ -273,8 +253,8 @@ class AsyncReplicaReader:
         if reason is None:
             if self._wanted.needs_freshness:
                 replica.backoff.behind.forget()
-            self._replica, connection.move = replica, self._move
-        return reason or connection
+            transaction.fall_back = partial(self._move, replica)
+        return reason or transaction
 
     def _fail(self, replica: AsyncReplica, begun: float, end: float) -> None:
         """Back off from a replica: for all callers, or only for those with no more time than it has just exceeded."""
@@ -284,56 +264,68 @@ class AsyncReplicaReader:
         else:
             replica.backoff.silent.note(self._limit)
 
-    async def _judge(self, replica: AsyncReplica, connection: AsyncReplicaConnection, end: float) -> Reason | None:
+    async def _judge(self, replica: AsyncReplica, transaction: AsyncTransaction, end: float) -> Reason | None:
         """Return why a replica is not good enough; it is asked unless what is known of it says that it is."""
         wanted, samples = self._wanted, self._replicas.samples
-        known = connection.pooled.state
+        known = transaction.connection.state
         if known is not None and now() - known.at < FRESH_S and wanted.judge(known, samples) is None:
             return None
         needed = 0 if wanted.after is None else wanted.after.timeline
         if samples.newest is not None and wanted.max_age < math.inf:
             needed = max(needed, samples.newest.position.timeline)
-        known = await replica.look(connection, needed, end)
+        known = await replica.look(transaction, needed, end)
         reason = wanted.judge(known, samples)
         if reason == "foreign":  # or the primary has been replaced
             await self._replicas.sample(FRESH_S, end)
             reason = wanted.judge(known, samples)
-        if reason is None and connection.pooled.connection.cancelled:  # a late request may hit a later statement
+        if reason is None and transaction.connection.cancelled:  # a late request may hit a later statement
             return "unreachable"
         return reason
 
-    async def _move(self, failed: AsyncUnitOfWorkConnection) -> AsyncUnitOfWorkConnection:
-        """Acquire a connection to the primary, since a statement has failed on the replica."""
-        if failed.is_lost and self._replica is not None:
-            self._replica.backoff.fail(0.0)
+    async def _move(self, replica: AsyncReplica, failed: AsyncTransaction, error: MeshStorageError) -> bool:
+        """Let a transaction go on at the primary after an error, if that may have an answer in time; return whether.
+
+        At READ COMMITTED this is invisible: every statement has a snapshot of its own, and the primary's is the newest.
+        With a snapshot for all, only the first statement moves. What a session executes does not move.
+        """
+        if failed.failure is not error or failed.session is not None or failed.connection.is_overdue:
+            return False
+        if (failed.options.has_snapshot and failed.has_answered) or not is_of_replica(error):
+            return False
+        if failed.is_lost:
+            replica.backoff.fail(0.0)
         self._replicas.fall_back("failed")
-        return await self._from_primary()
+        async with await self._from_primary() as other:  # which gives the replica's connection back
+            for name in ("pool", "connection", "options", "is_needed", "failure", "is_lost", "fall_back"):
+                ours, theirs = getattr(failed, name), getattr(other, name)
+                setattr(failed, name, theirs)
+                setattr(other, name, ours)
+        return True
 
-    async def _from_primary(self) -> AsyncUnitOfWorkConnection:
+    async def _from_primary(self) -> AsyncTransaction:
         """Acquire a connection to the primary; drop it if the server is a standby, or lacks the position."""
-        connection = await self._from_server() or await self._from_server()
-        if connection is None:
+        transaction = await self._from_server() or await self._from_server()
+        if transaction is None:
             raise UnavailableError("the server that the URL leads to is a standby, or a demoted primary")
-        return connection
+        return transaction
 
-    async def _from_server(self) -> AsyncUnitOfWorkConnection | None:
+    async def _from_server(self) -> AsyncTransaction | None:
         primary, wanted = self._replicas.primary, self._wanted
-        connection = await primary.acquire(self._left())
+        transaction = await primary.acquire(self._left())
         if not wanted.needs_freshness:
-            return connection
-        pooled, fit = connection.pooled, False
+            return transaction
+        connection, fit = transaction.connection, False
         try:
-            asked = now()
-            if pooled.state is None or asked - pooled.state.at > FRESH_S or not wanted.is_met(pooled.state):
-                pooled.state = server_state(await connection.fetch_outside_transaction(SERVER_STATE), asked)
-            fit = wanted.can_serve(pooled.state)
+            if connection.state is None or now() - connection.state.at > FRESH_S or not wanted.is_met(connection.state):
+                connection.state = await transaction.server_state()
+            fit = wanted.can_serve(connection.state)
             if not fit:
-                connection.is_lost = True  # as are all those that are as old
-                await pooled.cut()
+                transaction.is_lost = True  # as are all those that are as old
+                await connection.discard()
         finally:
             if not fit:
-                await primary.release(connection)
-        return connection if fit else None
+                await primary.release(transaction)
+        return transaction if fit else None
 
     def _left(self) -> TransactionOptions:
         """Return the options with what is left of the timeout."""

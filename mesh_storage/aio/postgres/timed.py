@@ -7,27 +7,35 @@ what is used of `wait`.
 
 from __future__ import annotations
 
-import math
 import threading
-from contextlib import suppress
-from typing import Any, Self, TypeAlias, TypeVar
+from collections.abc import Generator, Mapping
+from contextlib import contextmanager, suppress
+from typing import Any, Self, TypeVar
 
 import psycopg
 from psycopg import capabilities, errors, generators
 from psycopg.abc import Params, PQGen
 from psycopg.pq import ExecStatus, TransactionStatus
+from psycopg.rows import tuple_row
+from psycopg.types.json import set_json_dumps, set_json_loads
 
+from mesh_storage.aio.postgres.concurrency import result_within
 from mesh_storage.aio.postgres.readiness import AsyncReadiness
 from mesh_storage.errors import IN_FAILED_TRANSACTION, MeshStorageError, translate
-from mesh_storage.postgres import clock
-from mesh_storage.postgres.liveness import GRACE_S, POLL_S
+from mesh_storage.postgres import clock, connecting, jsonb
+from mesh_storage.postgres.engine import time_to_connect
+from mesh_storage.postgres.limits import GRACE_S, POLL_S
 from mesh_storage.postgres.statement import Row
 
 T = TypeVar("T")
 
-Conventions: TypeAlias = tuple[bytes | None, bytes | None]
-"""The encoding of text and the time zone of a session."""
+# As plain numbers, since to look a member of an enum up takes as long as a call.
+IDLE, ACTIVE = TransactionStatus.IDLE.value, TransactionStatus.ACTIVE.value
+ABORTED, LOST = TransactionStatus.INERROR.value, TransactionStatus.UNKNOWN.value
+_ERROR = ExecStatus.FATAL_ERROR.value
 _OUTDATING = ("ALTER", "DEALLOCATE", "DISCARD", "DROP")
+_PREPARED_AFTER = 5
+"""How often a cursor executes a statement before the server prepares it, where a session is ours alone."""
 
 
 class AsyncTimedConnection(psycopg.AsyncConnection[Row]):
@@ -37,37 +45,65 @@ class AsyncTimedConnection(psycopg.AsyncConnection[Row]):
     """The time, by `clock.now()`, at which every wait ends."""
     response_timeout: float | None = None
     """Maximum duration of one wait in seconds."""
-    cleaning_up = False
-    """Whether a deadline that passes closes the connection at once, since there is no statement worth cancelling."""
     cancelled = False
     """Whether a cancel request was sent, which may arrive late and cancel a later statement of this connection."""
     aborted_by: MeshStorageError | None = None
     """The error that aborted the current or an earlier transaction, whoever has caught it."""
     begin: bytes | None = None
     """What begins a transaction before a cursor executes a statement: none if empty, and what psycopg sends if None."""
-    is_shared = False
-    """Whether a caller has the session as well, and may execute something at the same time."""
-    conventions: Conventions | None = None
-    """Those of the session; None while a caller may change them, and until somebody looks."""
-    outdated_at = -math.inf
-    """When prepared statements were deallocated or became outdated last, by `clock.now()`."""
     silent = False
     """Whether the server did not respond even to a cancel request, so that the connection was closed."""
+    _cleaning_up = False
+    """Whether a deadline that passes closes the connection at once, since there is no statement worth cancelling."""
 
     def __init__(self, *args: Any) -> None:
         super().__init__(*args)
         self.cursor_factory = AsyncSessionCursor
         self._readiness = AsyncReadiness()
 
+    @classmethod
+    async def open(cls, parameters: Mapping[str, Any]) -> Self:
+        """Connect within the time limit, which stays as the deadline for SQLAlchemy's first statements.
+
+        Raises:
+            psycopg.OperationalError: No server accepted the connection, or none responded in time.
+        """
+        seconds = time_to_connect(parameters)
+        end = None if seconds is None else clock.now() + seconds
+        future = connecting.connecting(parameters, seconds)
+        try:
+            connection = cls(await result_within(future, seconds), tuple_row)
+        except BaseException as error:
+            connecting.abandon(future)
+            if isinstance(error, TimeoutError):
+                raise errors.ConnectionTimeout(f"no server responded within {seconds:g} s") from None
+            raise
+        connection.deadline = end
+        connection.prepare_threshold = parameters.get("prepare_threshold", _PREPARED_AFTER)
+        set_json_dumps(jsonb.dumps, connection)
+        set_json_loads(jsonb.loads, connection)
+        return connection
+
     async def close(self) -> None:
-        """Close the connection."""
+        """Close the socket, without a wait."""
         await super().close()
         self._readiness.close()
 
-    def finish(self) -> None:
-        """Close it at once, since nobody knows what it is still doing."""
-        self.pgconn.finish()
-        self._readiness.close()
+    @property
+    def is_overdue(self) -> bool:
+        """Whether there is a deadline, and it has passed."""
+        return self.deadline is not None and clock.now() >= self.deadline
+
+    @contextmanager
+    def grace(self) -> Generator[None]:
+        """Extend the deadline for cleaning up in the block; a block inside of another has no grace of its own."""
+        deadline, was_cleaning_up = self.deadline, self._cleaning_up
+        if deadline is not None and not was_cleaning_up:
+            self.deadline, self._cleaning_up = max(deadline, clock.now()) + GRACE_S, True
+        try:
+            yield
+        finally:
+            self.deadline, self._cleaning_up = deadline, was_cleaning_up
 
     async def wait(self, gen: PQGen[T], interval: float = POLL_S, timeout: float | None = None) -> T:
         """Wait for the server; once the deadline has passed or the wait is interrupted, cancel the statement.
@@ -84,17 +120,17 @@ class AsyncTimedConnection(psycopg.AsyncConnection[Row]):
         except psycopg.OperationalError as error:
             self.note(error)
             expired = limit is not None and limit != timeout and clock.now() - begun >= limit
-            if not expired or self.pgconn.transaction_status != TransactionStatus.ACTIVE:
+            if not expired or self.pgconn.transaction_status != ACTIVE:
                 raise
-            if self.cleaning_up:
-                raise self._given_up() from error
+            if self._cleaning_up:
+                raise await self._give_up() from error
         except psycopg.Error as error:
             self.note(error)
             raise
         except Exception:
             raise
         except BaseException as error:
-            if self.pgconn.transaction_status != TransactionStatus.ACTIVE:
+            if self.pgconn.transaction_status != ACTIVE:
                 raise
             interrupt = error
         return await self._cancel_and_wait(gen, interval, interrupt)
@@ -110,48 +146,38 @@ class AsyncTimedConnection(psycopg.AsyncConnection[Row]):
             request = self.pgconn.get_cancel()
             threading.Thread(target=request.cancel, name="mesh_storage cancel", daemon=True).start()
 
-    def share(self) -> None:
-        """Let a caller have the session as well."""
-        self.is_shared, self.conventions = True, None
-
-    def look_at_conventions(self) -> Conventions:
-        """Return the conventions that hold now."""
-        found = self.conventions
-        if found is None:
-            found = self.pgconn.parameter_status(b"client_encoding"), self.pgconn.parameter_status(b"TimeZone")
-            if not self.is_shared and self.prepare_threshold is not None:  # a pooler may change the session
-                self.conventions = found
-        return found
-
     async def command(self, sql: bytes) -> None:
-        """Execute statements that return nothing."""
+        """Execute statements without parameters or results, in one round trip."""
         async with self.lock:
             await self.wait(self._execute(sql))
+
+    def forget_prepared(self) -> None:
+        """Note that prepared statements are gone or outdated; those of cursors are psycopg's to look after."""
 
     def _execute(self, sql: bytes) -> PQGen[None]:
         self.pgconn.send_query(sql)
         for result in (yield from generators.execute(self.pgconn)):
-            if result.status == ExecStatus.FATAL_ERROR:
+            if result.status == _ERROR:
                 raise errors.error_from_result(result)
 
     def _start_query(self) -> PQGen[None]:
         if self.begin is None:
             yield from super()._start_query()
-        elif self.begin and self.pgconn.transaction_status == TransactionStatus.IDLE:
+        elif self.begin and self.pgconn.transaction_status == IDLE:
             yield from self._execute(self.begin)
 
     def _deallocate(self, name: bytes | None) -> PQGen[None]:
         if name is None:  # psycopg's own statements, and ours with them
-            self.outdated_at = clock.now()
+            self.forget_prepared()
         return super()._deallocate(name)
 
     def note(self, error: psycopg.Error) -> None:
         """Remember an error, if it has aborted the transaction."""
-        if self.pgconn.transaction_status == TransactionStatus.INERROR and error.sqlstate != IN_FAILED_TRANSACTION:
+        if self.pgconn.transaction_status == ABORTED and error.sqlstate != IN_FAILED_TRANSACTION:
             self.aborted_by = translate(error)
 
-    def _given_up(self) -> psycopg.OperationalError:
-        self.finish()
+    async def _give_up(self) -> psycopg.OperationalError:
+        await self.close()
         self.silent = True
         return psycopg.OperationalError("the server did not respond in time")
 
@@ -178,11 +204,11 @@ class AsyncTimedConnection(psycopg.AsyncConnection[Row]):
                 if interrupt is None:
                     raise
             elif interrupt is None:
-                raise self._given_up() from error
+                raise await self._give_up() from error
             else:
-                self.finish()
+                await self.close()
         except BaseException:  # interrupted again
-            self.finish()
+            await self.close()
             raise
         else:
             if interrupt is None:
@@ -200,5 +226,5 @@ class AsyncSessionCursor(psycopg.AsyncCursor[Row]):
         """Execute a statement."""
         await super().execute(query, params, prepare=prepare, binary=binary)
         if (self.statusmessage or "").startswith(_OUTDATING):
-            self.connection.outdated_at = clock.now()  # type: ignore[attr-defined]
+            self.connection.forget_prepared()  # type: ignore[attr-defined]
         return self

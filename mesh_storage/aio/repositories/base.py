@@ -6,7 +6,7 @@ from collections.abc import AsyncGenerator, Awaitable, Callable, Iterable
 from operator import itemgetter
 from typing import Any, Generic, TypeVar
 
-from mesh_storage.aio.postgres.connection import AsyncUnitOfWorkConnection
+from mesh_storage.aio.postgres.transaction import AsyncTransaction
 from mesh_storage.errors import NotFoundError
 from mesh_storage.postgres.statement import Row, Statement
 from mesh_storage.statements import checks
@@ -65,18 +65,18 @@ class AsyncRepository(Generic[M]):
 
     _aggregate: Aggregate[M]
 
-    def __init__(self, connection: AsyncUnitOfWorkConnection) -> None:
-        self._connection = connection
+    def __init__(self, transaction: AsyncTransaction) -> None:
+        self._transaction = transaction
 
     async def _fetch_all(self, statement: Statement, **parameters: object) -> list[M]:
-        return list(self._aggregate.load.many(await self._connection.fetch_all(statement, parameters)))
+        return list(self._aggregate.load.many(await self._transaction.fetch_all(statement, parameters)))
 
     async def _fetch_one(self, statement: Statement, **parameters: object) -> M | None:
-        row = await self._connection.fetch_one(statement, parameters)
+        row = await self._transaction.fetch_one(statement, parameters)
         return None if row is None else self._aggregate.load.one(row)
 
     async def _fetch_value(self, statement: Statement, **parameters: object) -> Any:
-        row = await self._connection.fetch_one(statement, parameters)
+        row = await self._transaction.fetch_one(statement, parameters)
         assert row is not None, "the statement always returns one row"
         return row[0]
 
@@ -85,10 +85,10 @@ class AsyncRepository(Generic[M]):
 
         Asked once a connection: a distributed database refuses such a statement.
         """
-        pooled = self._connection.pooled
-        if pooled.takes_several is None:
-            pooled.takes_several = not await self._fetch_value(IS_DISTRIBUTED)
-        return pooled.takes_several
+        connection = self._transaction.connection
+        if connection.is_distributed is None:
+            connection.is_distributed = bool(await self._fetch_value(IS_DISTRIBUTED))
+        return not connection.is_distributed
 
     def _get(self, key: object, found: M | None) -> M:
         if found is None:
@@ -102,7 +102,7 @@ class AsyncKeyedRepository(AsyncRepository[M]):
     async def find(self, key: str) -> M | None:
         """Return the aggregate with this key, or None."""
         aggregate = self._aggregate
-        row = await self._connection.fetch_one(aggregate.select, {"key": aggregate.check_key.one(key)})
+        row = await self._transaction.fetch_one(aggregate.select, {"key": aggregate.check_key.one(key)})
         return None if row is None else aggregate.load.one(row)
 
     async def get(self, key: str) -> M:
@@ -122,7 +122,7 @@ class AsyncKeyedRepository(AsyncRepository[M]):
         Raises:
             NotFoundError: There is none.
         """
-        if not await self._connection.execute(self._aggregate.delete, {"key": self._aggregate.check_key(key)}):
+        if not await self._transaction.execute(self._aggregate.delete, {"key": self._aggregate.check_key(key)}):
             raise NotFoundError(self._aggregate.name, key)
 
     async def page(self, *, after: str | None = None, limit: int = 100) -> Page[M]:
@@ -140,6 +140,6 @@ class AsyncKeyedRepository(AsyncRepository[M]):
     def _by_key(self) -> AsyncListing[M]:
         async def fetch(after: Position | None, limit: int) -> list[Row]:
             parameters = {"after": "" if after is None else after[0], "limit": limit}
-            return await self._connection.fetch_all(self._aggregate.page, parameters)
+            return await self._transaction.fetch_all(self._aggregate.page, parameters)
 
         return AsyncListing(fetch, self._aggregate.load.many)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 
-from mesh_storage.aio.postgres.connection import AsyncUnitOfWorkConnection
+from mesh_storage.aio.postgres.transaction import AsyncTransaction
 from mesh_storage.aio.selected import AsyncSelected
 from mesh_storage.statements.changelog import parameters
 from mesh_storage.statements.changes import Batch
@@ -19,8 +19,8 @@ class AsyncChangeRepository:
     Of `node_states`, it is who is lost and who is back.
     """
 
-    def __init__(self, connection: AsyncUnitOfWorkConnection) -> None:
-        self._connection = connection
+    def __init__(self, transaction: AsyncTransaction) -> None:
+        self._transaction = transaction
 
     async def since(self, cursor: str | None, aggregates: Iterable[str], prefix: str = "") -> Batch:
         """Return the last change of every key that changed since a cursor, or all that is there if it is None.
@@ -42,7 +42,7 @@ class AsyncChangeRepository:
         """
         selected, since = AsyncSelected(aggregates), decode("cursor", cursor)
         given = parameters(since, key_range(prefix), None)
-        selection, now, _, changed = await selected.read(self._connection, since, given)
+        selection, now, _, changed = await selected.read(self._transaction, since, given)
         return Batch(selection.changes(changed), str(now))
 
     async def cursor(self) -> str:
@@ -54,6 +54,6 @@ class AsyncChangeRepository:
         Raises:
             ConfigurationError: The server is a standby.
         """
-        row = await self._connection.fetch_one(MOMENT)
+        row = await self._transaction.fetch_one(MOMENT)
         assert row is not None, "the statement always returns one row"
         return str(position(row))

@@ -19,8 +19,8 @@ from mesh_storage.statements.loading import M
 from mesh_storage.statements.pages import MAX_ROWS
 from mesh_storage.statements.prefixes import key_range
 from mesh_storage.sync.cache.reader import Reader
-from mesh_storage.sync.postgres.connection import UnitOfWorkConnection
 from mesh_storage.sync.postgres.pool import Pool
+from mesh_storage.sync.postgres.transaction import Transaction
 from mesh_storage.sync.repositories import (
     MeshRepository,
     NodeRepository,
@@ -42,7 +42,7 @@ class CachedRepository(Generic[M]):
         self,
         reader: Reader,
         name: str,
-        repository: Callable[[UnitOfWorkConnection], KeyedRepository[M]],
+        repository: Callable[[Transaction], KeyedRepository[M]],
     ) -> None:
         self._reader = reader
         self._name = name
@@ -54,8 +54,8 @@ class CachedRepository(Generic[M]):
         """Return the aggregate with this key, or None."""
         self._aggregate.check_key(key)
 
-        def load(connection: UnitOfWorkConnection) -> list[M]:
-            found = self._repository(connection).find(key)
+        def load(transaction: Transaction) -> list[M]:
+            found = self._repository(transaction).find(key)
             return [] if found is None else [found]
 
         found = self._reader.read(CachedRead(self._name, "find", (key,)), self._encoding, load)
@@ -72,13 +72,13 @@ class CachedRepository(Generic[M]):
             raise NotFoundError(self._aggregate.name, key)
         return found
 
-    def _get_by_name(self, name: str, get: Callable[[UnitOfWorkConnection], M]) -> M:
+    def _get_by_name(self, name: str, get: Callable[[Transaction], M]) -> M:
         """Return the aggregate that `get` returns from the database."""
         checks.text("name", name, 255)
 
-        def load(connection: UnitOfWorkConnection) -> list[M]:
+        def load(transaction: Transaction) -> list[M]:
             try:
-                return [get(connection)]
+                return [get(transaction)]
             except NotFoundError:
                 return []
 
@@ -97,7 +97,7 @@ class CachedMeshes(CachedRepository[Mesh]):
         Raises:
             NotFoundError: There is none.
         """
-        return self._get_by_name(name, lambda connection: MeshRepository(connection).get_by_name(name))
+        return self._get_by_name(name, lambda transaction: MeshRepository(transaction).get_by_name(name))
 
 
 class CachedNodes(CachedRepository[Node]):
@@ -109,7 +109,7 @@ class CachedNodes(CachedRepository[Node]):
         Raises:
             NotFoundError: There is none.
         """
-        return self._get_by_name(name, lambda connection: NodeRepository(connection).get_by_name(name))
+        return self._get_by_name(name, lambda transaction: NodeRepository(transaction).get_by_name(name))
 
 
 class CachedRoutes(CachedRepository[Route]):
@@ -120,8 +120,8 @@ class CachedRoutes(CachedRepository[Route]):
         checks.text("a", a, 255)
         checks.text("b", b, 255)
 
-        def load(connection: UnitOfWorkConnection) -> list[Route]:
-            return RouteRepository(connection).between(a, b)
+        def load(transaction: Transaction) -> list[Route]:
+            return RouteRepository(transaction).between(a, b)
 
         return self._reader.read(CachedRead(self._name, "between", (a, b)), self._encoding, load)
 
@@ -129,8 +129,8 @@ class CachedRoutes(CachedRepository[Route]):
         """Return the routes that start at a node, and the bidirectional ones that end there, in id order."""
         checks.text("node_id", node_id, 255)
 
-        def load(connection: UnitOfWorkConnection) -> list[Route]:
-            return RouteRepository(connection).for_node(node_id)
+        def load(transaction: Transaction) -> list[Route]:
+            return RouteRepository(transaction).for_node(node_id)
 
         return self._reader.read(CachedRead(self._name, "for_node", (node_id,)), self._encoding, load)
 
@@ -155,9 +155,9 @@ class CachedRuntimeConfig(CachedRepository[ConfigEntry]):
         """Return the values of all keys that start with `prefix`, by key, in key order."""
         key_range(prefix)
 
-        def load(connection: UnitOfWorkConnection) -> list[ConfigEntry]:
+        def load(transaction: Transaction) -> list[ConfigEntry]:
             # Whole entries, whose expiry counts as long as they are cached.
-            repository = RuntimeConfigRepository(connection)
+            repository = RuntimeConfigRepository(transaction)
             return list(repository.stream(prefix, batch_size=MAX_ROWS))
 
         found = self._reader.read(CachedRead(self._name, "all", (prefix,)), self._encoding, load)
@@ -170,8 +170,8 @@ class CachedRoutingTable(CachedRepository[RoutingEntry]):
     def all(self) -> dict[str, JSON]:
         """Return the whole table as a dict of routes by destination, in destination order."""
 
-        def load(connection: UnitOfWorkConnection) -> list[RoutingEntry]:
-            repository = RoutingTableRepository(connection)
+        def load(transaction: Transaction) -> list[RoutingEntry]:
+            repository = RoutingTableRepository(transaction)
             return list(repository.stream(batch_size=MAX_ROWS))
 
         found = self._reader.read(CachedRead(self._name, "all", ()), self._encoding, load)

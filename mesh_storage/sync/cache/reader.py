@@ -17,16 +17,15 @@ from mesh_storage.cache.encoding import LAYOUT, Encoding
 from mesh_storage.errors import ClosedError, MeshStorageError, StorageTimeoutError
 from mesh_storage.postgres.clock import now
 from mesh_storage.postgres.durations import Duration, check_seconds
-from mesh_storage.postgres.forks import keep_for_parent
+from mesh_storage.postgres.forks import Process, keep_for_parent
 from mesh_storage.postgres.log_throttle import LogThrottle
-from mesh_storage.postgres.ownership import Ownership
 from mesh_storage.postgres.transaction_options import TransactionOptions
 from mesh_storage.statements.changed_keys import CHANGED_KEYS, read_changes
 from mesh_storage.statements.loading import M
 from mesh_storage.sync.cache.entries import Entries
 from mesh_storage.sync.postgres.concurrency import Repeated
-from mesh_storage.sync.postgres.connection import UnitOfWorkConnection
 from mesh_storage.sync.postgres.pool import Pool
+from mesh_storage.sync.postgres.transaction import Transaction
 
 if TYPE_CHECKING:  # OpenTelemetry is an extra
     from mesh_storage.telemetry.observed import Observed
@@ -41,7 +40,7 @@ _PAUSE_S = 1.0
 """How long the database is not asked after it could not be reached."""
 
 # One that takes long is given up, since readers wait for it.
-_REFRESHING = TransactionOptions(read_only=True, timeout=1.0)
+_REFRESHING = TransactionOptions(read_only=True, timeout=1.0, overflow=True)
 # The moment is that of the snapshot in which the content is read.
 _FILLING = TransactionOptions(read_only=True, isolation="repeatable read")
 _READING = TransactionOptions(read_only=True)
@@ -78,7 +77,7 @@ class Reader:
 
     def _prepare(self) -> None:
         """Begin anew in this process: connections, locks and threads do not survive a fork."""
-        self._owner = Ownership()
+        self._process = Process.current
         self._entries = Entries(self._url)
         self._changes = ChangeTracker(self._max_age)
         self._refreshing = threading.Lock()
@@ -86,11 +85,11 @@ class Reader:
         self._records = LogThrottle()
         self._following: Repeated | None = None
 
-    def read(self, read: CachedRead, encoding: Encoding[M], load: Callable[[UnitOfWorkConnection], list[M]]) -> list[M]:
+    def read(self, read: CachedRead, encoding: Encoding[M], load: Callable[[Transaction], list[M]]) -> list[M]:
         """Return what `load` reads, from Redis if that is as good."""
         if self.closed or self._pool.closed:
             raise ClosedError("the cache was closed" if self.closed else "the storage was closed")
-        if self._owner.inherited:
+        if self._process.is_parent:
             keep_for_parent((self._entries, self._following))
             self._prepare()
         if self._following is None:
@@ -98,7 +97,7 @@ class Reader:
         found = None
         if self._entries.available:
             self._refresh(self._fresh)
-            if self._changes.is_current(self._pool.commits.latest, self._max_age):
+            if self._changes.is_current(self._pool.last_commit, self._max_age):
                 found = self._find(read, encoding)
         if self._observed is not None:
             self._observed.count_cache_lookup(f"{read.aggregate}.{read.call}", hit=found is not None)
@@ -111,7 +110,7 @@ class Reader:
 
     def close(self) -> None:
         """Stop asking, and close the connections to Redis."""
-        if self.closed or self._owner.inherited:
+        if self.closed or self._process.is_parent:
             self.closed = True
             return
         self.closed = True
@@ -136,17 +135,12 @@ class Reader:
             return None
         return found if self._time_to_live(found) > 0 else None
 
-    def _load(
-        self, read: CachedRead, encoding: Encoding[M], load: Callable[[UnitOfWorkConnection], list[M]]
-    ) -> list[M]:
+    def _load(self, read: CachedRead, encoding: Encoding[M], load: Callable[[Transaction], list[M]]) -> list[M]:
         """Return what the database answers, and store it in Redis."""
         stores = self._entries.available
-        connection = self._pool.acquire(_FILLING if stores else _READING)
-        try:
-            moment = self._learn(connection) if stores else None
-            found = load(connection)
-        finally:
-            self._pool.release(connection)
+        with self._pool.acquire(_FILLING if stores else _READING) as transaction:
+            moment = self._learn(transaction) if stores else None
+            found = load(transaction)
         if moment is None:
             self._changes.doubt()
             return found
@@ -182,11 +176,8 @@ class Reader:
             if self._is_fresh(within, number) or now() < self._next_refresh:
                 return
             try:
-                connection = self._pool.acquire(_REFRESHING, overflow=True)
-                try:
-                    self._learn(connection)
-                finally:
-                    self._pool.release(connection)
+                with self._pool.acquire(_REFRESHING) as transaction:
+                    self._learn(transaction)
             except MeshStorageError as error:
                 if not error.retryable and not isinstance(error, StorageTimeoutError):
                     raise
@@ -201,13 +192,13 @@ class Reader:
             )
 
     def _is_fresh(self, within: float, number: int) -> bool:
-        return self._changes.is_current(self._pool.commits.latest, within) and self._changes.moment.number >= number
+        return self._changes.is_current(self._pool.last_commit, within) and self._changes.moment.number >= number
 
-    def _learn(self, connection: UnitOfWorkConnection) -> Moment:
+    def _learn(self, transaction: Transaction) -> Moment:
         """Ask what has changed, on a connection, and return the moment of its snapshot."""
         history, snapshot = self._changes.since
-        commit, asked = self._pool.commits.latest, now()
-        rows = connection.fetch_all(CHANGED_KEYS, {"snapshot": snapshot})
+        commit, asked = self._pool.last_commit, now()
+        rows = transaction.fetch_all(CHANGED_KEYS, {"snapshot": snapshot})
         return self._changes.learn(read_changes(rows, history), asked, commit)
 
 

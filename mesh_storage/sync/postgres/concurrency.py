@@ -4,15 +4,14 @@ from __future__ import annotations
 
 import threading
 from collections.abc import Callable, Sequence
-from concurrent.futures import ThreadPoolExecutor
+from concurrent.futures import Future, ThreadPoolExecutor
+from functools import partial
 from typing import ParamSpec, TypeVar, TypeVarTuple
 from weakref import WeakMethod
 
-import sqlalchemy
 from sqlalchemy.orm import Session
 
-from mesh_storage.postgres.ownership import Ownership
-from mesh_storage.postgres.session import Joinable, UnitOfWorkSession
+from mesh_storage.postgres.connecting import in_thread
 
 P = ParamSpec("P")
 S = TypeVar("S")
@@ -20,9 +19,24 @@ T = TypeVar("T")
 Ts = TypeVarTuple("Ts")
 
 
+def running_loop() -> object:
+    """Return None: no event loop has a say in where a storage is used."""
+    return None
+
+
 def call_sqlalchemy(function: Callable[[*Ts], T], *args: *Ts) -> T:
     """Call a function of SQLAlchemy that may wait for the server; asyncio does it in a greenlet."""
     return function(*args)
+
+
+def call_back(result: T) -> T:
+    """Return the result of a call of ours from within a function of SQLAlchemy; asyncio has yet to await it."""
+    return result
+
+
+def for_caller(session: Session) -> Session:
+    """Return a session as it is; asyncio wraps it."""
+    return session
 
 
 def call_blocking(function: Callable[P, T], *args: P.args, **kwargs: P.kwargs) -> T:
@@ -30,9 +44,28 @@ def call_blocking(function: Callable[P, T], *args: P.args, **kwargs: P.kwargs) -
     return function(*args, **kwargs)
 
 
-def run_to_end(work: Callable[[], T]) -> T:
+def start(_owner: object, work: Callable[[*Ts], T], *args: *Ts) -> Future[T]:
+    """Start work that goes on whether or not anybody waits for its `outcome`, and that no signal interrupts."""
+    return in_thread(partial(work, *args))
+
+
+def outcome(started: Future[T]) -> T:
+    """Wait for what was started."""
+    return started.result()
+
+
+def finished(_owner: object) -> None:
+    """Wait for nothing: threads need nobody to go on, where tasks need their event loop."""
+
+
+def result_within(future: Future[T], seconds: float | None) -> T:
+    """Wait for what another thread does, and raise `TimeoutError` after so many seconds."""
+    return future.result(seconds)
+
+
+def run_to_end(work: Callable[[*Ts], T], *args: *Ts) -> T:
     """Call a function that asyncio runs to completion in the background even if the task is cancelled."""
-    return work()
+    return work(*args)
 
 
 def happened(event: threading.Event, timeout: float | None) -> bool:
@@ -49,9 +82,9 @@ def together(own: Callable[[], T], others: Sequence[Callable[[], S]]) -> tuple[T
         return own(), [answer.result() for answer in answers]
 
 
-def uninterrupted(_owner: Ownership, work: Callable[P, T], *args: P.args, **kwargs: P.kwargs) -> T:
+def uninterrupted(_owner: object, work: Callable[[*Ts], T], *args: *Ts) -> T:
     """Call a function that asyncio runs to completion even if the task is cancelled."""
-    return work(*args, **kwargs)
+    return work(*args)
 
 
 def run_gracefully(work: Callable[[], T], _ending: Callable[[], None]) -> T:
@@ -59,14 +92,17 @@ def run_gracefully(work: Callable[[], T], _ending: Callable[[], None]) -> T:
     return work()
 
 
-def sync_connection(connection: sqlalchemy.Connection) -> sqlalchemy.Connection:
-    """Return the connection, for a session; asyncio has one beneath."""
-    return connection
+class Turn:
+    """What one thread waits for, and another gives it once: by a bare lock, so that a signal handler may give it."""
 
+    def __init__(self) -> None:
+        self._lock = threading.Lock()
+        self._lock.acquire()
+        self.give = self._lock.release
 
-def open_session(connection: Joinable) -> Session:
-    """Return an ORM session on the connection of a unit of work."""
-    return UnitOfWorkSession(connection, wait=lambda result: result)
+    def wait(self, timeout: float) -> bool:
+        """Return whether it was given within so many seconds."""
+        return self._lock.acquire(timeout=timeout)
 
 
 class Repeated:

@@ -8,6 +8,7 @@ import math
 import random
 import time
 from collections.abc import Iterator
+from functools import partial
 
 from mesh_storage.errors import ClosedError, ConfigurationError, MeshStorageError, UnavailableError
 from mesh_storage.postgres.clock import now
@@ -18,14 +19,14 @@ from mesh_storage.postgres.replica_choice import (
     ReplicaBackoff,
     ReplicaRequirements,
     Samples,
+    is_of_replica,
 )
 from mesh_storage.postgres.server import Server, replica_settings
 from mesh_storage.postgres.transaction_options import TransactionOptions
-from mesh_storage.postgres.wal import REPLAYED, SERVER_STATE, ServerState, after_replay, server_state
+from mesh_storage.postgres.wal import REPLAYED, ServerState, after_replay
 from mesh_storage.settings import Settings
-from mesh_storage.sync.postgres.connection import UnitOfWorkConnection
 from mesh_storage.sync.postgres.pool import Pool
-from mesh_storage.sync.postgres.replica_connection import ReplicaConnection
+from mesh_storage.sync.postgres.transaction import Transaction
 
 _FIRST_PAUSE_S = 0.001
 _LONGEST_PAUSE_S = 0.025
@@ -38,7 +39,6 @@ class Replica:
 
     def __init__(self, pool: Pool, server: Server) -> None:
         self.pool = pool
-        self.pool.connection_class = ReplicaConnection
         self.address = server.address
         self.backoff = ReplicaBackoff()
 
@@ -50,24 +50,22 @@ class Replica:
     def check(self, timeout: float) -> ServerState | MeshStorageError:
         """Return the state of the server, or why it does not answer within a time limit in seconds."""
         try:
-            connection = self.pool.acquire(TransactionOptions(read_only=True, timeout=timeout), overflow=True)
-            try:
-                return server_state(connection.fetch_outside_transaction(SERVER_STATE), now())
-            finally:
-                self.pool.release(connection)
+            options = TransactionOptions(read_only=True, timeout=timeout, overflow=True)
+            with self.pool.acquire(options) as transaction:
+                return transaction.server_state()
         except MeshStorageError as error:
             return error
 
-    def look(self, connection: UnitOfWorkConnection, needed: int, until: float) -> ServerState:
+    def look(self, transaction: Transaction, needed: int, until: float) -> ServerState:
         """Ask for the state of the server, with its timeline only if that may have changed or be too old."""
-        pooled, asked = connection.pooled, now()
-        known = pooled.state
-        if known is None or known.position.timeline < needed or asked - known.at >= FRESH_S:
-            found = server_state(connection.fetch_outside_transaction(SERVER_STATE, until), asked)
-            pooled.state = found if known is None else found.on_timeline(known.position.timeline)
+        known = transaction.connection.state
+        if known is None or known.position.timeline < needed or now() - known.at >= FRESH_S:
+            state = transaction.server_state(until)
+            state = state if known is None else state.on_timeline(known.position.timeline)
         else:
-            pooled.state = after_replay(known, connection.fetch_outside_transaction(REPLAYED, until))
-        return pooled.state
+            state = after_replay(known, transaction.fetch_outside(REPLAYED, until))
+        transaction.connection.state = state
+        return state
 
 
 class Replicas:
@@ -122,7 +120,7 @@ class Replicas:
             return
         self._asking_until = until
         try:
-            self._ask_primary(TransactionOptions(read_only=True, timeout=max(0.001, until - moment)))
+            self._ask_primary(max(0.001, until - moment))
         except ClosedError:
             raise
         except MeshStorageError:
@@ -136,15 +134,12 @@ class Replicas:
         Raises:
             ConfigurationError: The server is a standby.
         """
-        return str((self._ask_primary(TransactionOptions(read_only=True))).position)
+        return str((self._ask_primary(None)).position)
 
-    def _ask_primary(self, options: TransactionOptions) -> ServerState:
-        asked = now()
-        connection = self.primary.acquire(options, overflow=True)
-        try:
-            found = server_state(connection.fetch_outside_transaction(SERVER_STATE), asked)
-        finally:
-            self.primary.release(connection)
+    def _ask_primary(self, timeout: float | None) -> ServerState:
+        options = TransactionOptions(read_only=True, timeout=timeout, overflow=True)
+        with self.primary.acquire(options) as transaction:
+            found = transaction.server_state()
         if found.standby:
             raise ConfigurationError(
                 "the server is a standby, whose log is not its own; add target_session_attrs=read-write to the URL if "
@@ -155,19 +150,19 @@ class Replicas:
 
 
 class ReplicaReader:
-    """The pool of one unit of work that reads from a replica."""
+    """Chooses the server of one unit of work that reads from a replica, and moves it to the primary if that fails."""
 
-    def __init__(self, replicas: Replicas, wanted: ReplicaRequirements, *, failed_before: bool = False) -> None:
-        """Initialize with what is wanted; after a failure in another unit of work, the primary answers."""
+    failed_before = False
+    """Whether the attempt before this one has failed, so that the primary answers."""
+
+    def __init__(self, replicas: Replicas, wanted: ReplicaRequirements) -> None:
         self._replicas = replicas
         self._wanted = wanted
-        self._failed_before = failed_before
-        self._replica: Replica | None = None
         self._options = TransactionOptions()
         self._deadline: float | None = None
         self._limit = replicas.timeout
 
-    def acquire(self, options: TransactionOptions, *, overflow: bool = False) -> UnitOfWorkConnection:
+    def acquire(self, options: TransactionOptions) -> Transaction:
         """Acquire a connection to a replica that is good enough, or else to the primary.
 
         Raises:
@@ -177,34 +172,20 @@ class ReplicaReader:
             StorageTimeoutError: The timeout of the unit of work expired.
             ClosedError: The storage is closed.
         """
-        del overflow
-        options.check()
         self._wanted.check(options)
-        self._options, self._deadline = options, options.deadline()
-        self._replica = None
+        self._options, self._deadline = options, None if options.timeout is None else now() + options.timeout
         if len(self._replicas) == 0:
             return self._from_primary()
         reason: Reason = "failed"
-        if not self._failed_before:
+        if not self.failed_before:
             found = self._from_replica()
-            if isinstance(found, ReplicaConnection):
+            if isinstance(found, Transaction):
                 return found
             reason = found
         self._replicas.fall_back(reason)
         return self._from_primary()
 
-    def release(self, connection: UnitOfWorkConnection) -> None:
-        """Release a connection, and that to the primary if it has moved there."""
-        if self._replica is None:
-            self._replicas.primary.release(connection)
-            return
-        try:
-            if isinstance(connection, ReplicaConnection) and connection.primary is not None:
-                self._replicas.primary.release(connection.primary)
-        finally:
-            self._replica.pool.release(connection)
-
-    def _from_replica(self) -> ReplicaConnection | Reason:
+    def _from_replica(self) -> Transaction | Reason:
         """Return a connection to the first replica that is good enough, or why there is none."""
         longest, timeout = self._replicas.timeout, self._options.timeout
         # The other half of the timeout is the primary's.
@@ -224,7 +205,7 @@ class ReplicaReader:
                     continue
                 # One that does not answer leaves time for the others.
                 found = self._try(replica, _share(end, len(candidates) - number))
-                if isinstance(found, ReplicaConnection):
+                if isinstance(found, Transaction):
                     return found
                 if found in ("behind", "lagging"):
                     waiting.append(replica)
@@ -245,10 +226,10 @@ class ReplicaReader:
         self._replicas.sample(FRESH_S, _share(end, 2))
         return self._wanted.is_of_another_cluster(self._replicas.samples)
 
-    def _try(self, replica: Replica, end: float) -> ReplicaConnection | Reason:
+    def _try(self, replica: Replica, end: float) -> Transaction | Reason:
         begun = now()
         try:
-            connection = replica.pool.acquire(self._left(), until=end)
+            transaction = replica.pool.acquire(self._left(), end)
         except ClosedError:
             raise
         except MeshStorageError:
@@ -256,17 +237,16 @@ class ReplicaReader:
                 return "busy"
             self._fail(replica, begun, end)
             return "unreachable"
-        assert isinstance(connection, ReplicaConnection), "the pool lends no others"
         reason: Reason | None = "unreachable"
         try:
-            reason = self._judge(replica, connection, end)
+            reason = self._judge(replica, transaction, end)
         except ClosedError:
             raise
         except MeshStorageError:
             pass
         finally:
             if reason is not None:
-                replica.pool.release(connection)
+                replica.pool.release(transaction)
         if reason in ("unreachable", "promoted", "foreign"):
             self._fail(replica, begun, end)
         else:
@@ -274,8 +254,8 @@ class ReplicaReader:
         if reason is None:
             if self._wanted.needs_freshness:
                 replica.backoff.behind.forget()
-            self._replica, connection.move = replica, self._move
-        return reason or connection
+            transaction.fall_back = partial(self._move, replica)
+        return reason or transaction
 
     def _fail(self, replica: Replica, begun: float, end: float) -> None:
         """Back off from a replica: for all callers, or only for those with no more time than it has just exceeded."""
@@ -285,56 +265,68 @@ class ReplicaReader:
         else:
             replica.backoff.silent.note(self._limit)
 
-    def _judge(self, replica: Replica, connection: ReplicaConnection, end: float) -> Reason | None:
+    def _judge(self, replica: Replica, transaction: Transaction, end: float) -> Reason | None:
         """Return why a replica is not good enough; it is asked unless what is known of it says that it is."""
         wanted, samples = self._wanted, self._replicas.samples
-        known = connection.pooled.state
+        known = transaction.connection.state
         if known is not None and now() - known.at < FRESH_S and wanted.judge(known, samples) is None:
             return None
         needed = 0 if wanted.after is None else wanted.after.timeline
         if samples.newest is not None and wanted.max_age < math.inf:
             needed = max(needed, samples.newest.position.timeline)
-        known = replica.look(connection, needed, end)
+        known = replica.look(transaction, needed, end)
         reason = wanted.judge(known, samples)
         if reason == "foreign":  # or the primary has been replaced
             self._replicas.sample(FRESH_S, end)
             reason = wanted.judge(known, samples)
-        if reason is None and connection.pooled.connection.cancelled:  # a late request may hit a later statement
+        if reason is None and transaction.connection.cancelled:  # a late request may hit a later statement
             return "unreachable"
         return reason
 
-    def _move(self, failed: UnitOfWorkConnection) -> UnitOfWorkConnection:
-        """Acquire a connection to the primary, since a statement has failed on the replica."""
-        if failed.is_lost and self._replica is not None:
-            self._replica.backoff.fail(0.0)
+    def _move(self, replica: Replica, failed: Transaction, error: MeshStorageError) -> bool:
+        """Let a transaction go on at the primary after an error, if that may have an answer in time; return whether.
+
+        At READ COMMITTED this is invisible: every statement has a snapshot of its own, and the primary's is the newest.
+        With a snapshot for all, only the first statement moves. What a session executes does not move.
+        """
+        if failed.failure is not error or failed.session is not None or failed.connection.is_overdue:
+            return False
+        if (failed.options.has_snapshot and failed.has_answered) or not is_of_replica(error):
+            return False
+        if failed.is_lost:
+            replica.backoff.fail(0.0)
         self._replicas.fall_back("failed")
-        return self._from_primary()
+        with self._from_primary() as other:  # which gives the replica's connection back
+            for name in ("pool", "connection", "options", "is_needed", "failure", "is_lost", "fall_back"):
+                ours, theirs = getattr(failed, name), getattr(other, name)
+                setattr(failed, name, theirs)
+                setattr(other, name, ours)
+        return True
 
-    def _from_primary(self) -> UnitOfWorkConnection:
+    def _from_primary(self) -> Transaction:
         """Acquire a connection to the primary; drop it if the server is a standby, or lacks the position."""
-        connection = self._from_server() or self._from_server()
-        if connection is None:
+        transaction = self._from_server() or self._from_server()
+        if transaction is None:
             raise UnavailableError("the server that the URL leads to is a standby, or a demoted primary")
-        return connection
+        return transaction
 
-    def _from_server(self) -> UnitOfWorkConnection | None:
+    def _from_server(self) -> Transaction | None:
         primary, wanted = self._replicas.primary, self._wanted
-        connection = primary.acquire(self._left())
+        transaction = primary.acquire(self._left())
         if not wanted.needs_freshness:
-            return connection
-        pooled, fit = connection.pooled, False
+            return transaction
+        connection, fit = transaction.connection, False
         try:
-            asked = now()
-            if pooled.state is None or asked - pooled.state.at > FRESH_S or not wanted.is_met(pooled.state):
-                pooled.state = server_state(connection.fetch_outside_transaction(SERVER_STATE), asked)
-            fit = wanted.can_serve(pooled.state)
+            if connection.state is None or now() - connection.state.at > FRESH_S or not wanted.is_met(connection.state):
+                connection.state = transaction.server_state()
+            fit = wanted.can_serve(connection.state)
             if not fit:
-                connection.is_lost = True  # as are all those that are as old
-                pooled.cut()
+                transaction.is_lost = True  # as are all those that are as old
+                connection.discard()
         finally:
             if not fit:
-                primary.release(connection)
-        return connection if fit else None
+                primary.release(transaction)
+        return transaction if fit else None
 
     def _left(self) -> TransactionOptions:
         """Return the options with what is left of the timeout."""

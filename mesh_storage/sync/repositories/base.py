@@ -15,7 +15,7 @@ from mesh_storage.statements.aggregates import Aggregate
 from mesh_storage.statements.loading import M
 from mesh_storage.statements.pages import MAX_ROWS, Page, Position, decode, encode
 from mesh_storage.statements.queueing import IS_DISTRIBUTED
-from mesh_storage.sync.postgres.connection import UnitOfWorkConnection
+from mesh_storage.sync.postgres.transaction import Transaction
 
 T = TypeVar("T")
 
@@ -66,18 +66,18 @@ class Repository(Generic[M]):
 
     _aggregate: Aggregate[M]
 
-    def __init__(self, connection: UnitOfWorkConnection) -> None:
-        self._connection = connection
+    def __init__(self, transaction: Transaction) -> None:
+        self._transaction = transaction
 
     def _fetch_all(self, statement: Statement, **parameters: object) -> list[M]:
-        return list(self._aggregate.load.many(self._connection.fetch_all(statement, parameters)))
+        return list(self._aggregate.load.many(self._transaction.fetch_all(statement, parameters)))
 
     def _fetch_one(self, statement: Statement, **parameters: object) -> M | None:
-        row = self._connection.fetch_one(statement, parameters)
+        row = self._transaction.fetch_one(statement, parameters)
         return None if row is None else self._aggregate.load.one(row)
 
     def _fetch_value(self, statement: Statement, **parameters: object) -> Any:
-        row = self._connection.fetch_one(statement, parameters)
+        row = self._transaction.fetch_one(statement, parameters)
         assert row is not None, "the statement always returns one row"
         return row[0]
 
@@ -86,10 +86,10 @@ class Repository(Generic[M]):
 
         Asked once a connection: a distributed database refuses such a statement.
         """
-        pooled = self._connection.pooled
-        if pooled.takes_several is None:
-            pooled.takes_several = not self._fetch_value(IS_DISTRIBUTED)
-        return pooled.takes_several
+        connection = self._transaction.connection
+        if connection.is_distributed is None:
+            connection.is_distributed = bool(self._fetch_value(IS_DISTRIBUTED))
+        return not connection.is_distributed
 
     def _get(self, key: object, found: M | None) -> M:
         if found is None:
@@ -103,7 +103,7 @@ class KeyedRepository(Repository[M]):
     def find(self, key: str) -> M | None:
         """Return the aggregate with this key, or None."""
         aggregate = self._aggregate
-        row = self._connection.fetch_one(aggregate.select, {"key": aggregate.check_key.one(key)})
+        row = self._transaction.fetch_one(aggregate.select, {"key": aggregate.check_key.one(key)})
         return None if row is None else aggregate.load.one(row)
 
     def get(self, key: str) -> M:
@@ -123,7 +123,7 @@ class KeyedRepository(Repository[M]):
         Raises:
             NotFoundError: There is none.
         """
-        if not self._connection.execute(self._aggregate.delete, {"key": self._aggregate.check_key(key)}):
+        if not self._transaction.execute(self._aggregate.delete, {"key": self._aggregate.check_key(key)}):
             raise NotFoundError(self._aggregate.name, key)
 
     def page(self, *, after: str | None = None, limit: int = 100) -> Page[M]:
@@ -141,6 +141,6 @@ class KeyedRepository(Repository[M]):
     def _by_key(self) -> Listing[M]:
         def fetch(after: Position | None, limit: int) -> list[Row]:
             parameters = {"after": "" if after is None else after[0], "limit": limit}
-            return self._connection.fetch_all(self._aggregate.page, parameters)
+            return self._transaction.fetch_all(self._aggregate.page, parameters)
 
         return Listing(fetch, self._aggregate.load.many)

@@ -10,7 +10,7 @@ from mesh_storage.statements.changelog import parameters
 from mesh_storage.statements.changes import Batch
 from mesh_storage.statements.cursors import MOMENT, decode, position
 from mesh_storage.statements.prefixes import key_range
-from mesh_storage.sync.postgres.connection import UnitOfWorkConnection
+from mesh_storage.sync.postgres.transaction import Transaction
 from mesh_storage.sync.selected import Selected
 
 
@@ -21,8 +21,8 @@ class ChangeRepository:
     Of `node_states`, it is who is lost and who is back.
     """
 
-    def __init__(self, connection: UnitOfWorkConnection) -> None:
-        self._connection = connection
+    def __init__(self, transaction: Transaction) -> None:
+        self._transaction = transaction
 
     def since(self, cursor: str | None, aggregates: Iterable[str], prefix: str = "") -> Batch:
         """Return the last change of every key that changed since a cursor, or all that is there if it is None.
@@ -44,7 +44,7 @@ class ChangeRepository:
         """
         selected, since = Selected(aggregates), decode("cursor", cursor)
         given = parameters(since, key_range(prefix), None)
-        selection, now, _, changed = selected.read(self._connection, since, given)
+        selection, now, _, changed = selected.read(self._transaction, since, given)
         return Batch(selection.changes(changed), str(now))
 
     def cursor(self) -> str:
@@ -56,6 +56,6 @@ class ChangeRepository:
         Raises:
             ConfigurationError: The server is a standby.
         """
-        row = self._connection.fetch_one(MOMENT)
+        row = self._transaction.fetch_one(MOMENT)
         assert row is not None, "the statement always returns one row"
         return str(position(row))

@@ -21,13 +21,13 @@ class Maintenance(Repository[Any]):
     def step(self, changes_older_than: timedelta, messages_older_than: timedelta | None) -> Maintained:
         """Remove one step's rows of each kind, the oldest first, and return how many there were."""
         for log in (consensus.SEED, consensus.GROUPS):  # first, while each statement is still a transaction of its own
-            while self._connection.execute(log.clean, {"limit": consensus.STEP}):
+            while self._transaction.execute(log.clean, {"limit": consensus.STEP}):
                 pass
-        row = self._connection.fetch_one(removal.OUTDATED, {"limit": removal.STEP, "older_than": changes_older_than})
+        row = self._transaction.fetch_one(removal.OUTDATED, {"limit": removal.STEP, "older_than": changes_older_than})
         assert row is not None, "the statement always returns one row"
         expired, changes, distributed = row
-        self._connection.pooled.takes_several = not distributed  # so that the next statement need not ask
-        Handling(self._connection).drop_abandoned(removal.STEP, distributed=distributed)
+        self._transaction.connection.is_distributed = distributed  # so that the next statement need not ask
+        Handling(self._transaction).drop_abandoned(removal.STEP, distributed=distributed)
         messages = 0
         if messages_older_than is not None:
             messages = self.remove_messages(removal.MESSAGES, removal.STEP, older_than=messages_older_than)
@@ -40,12 +40,12 @@ class Maintenance(Repository[Any]):
         that others have locked are passed over.
         """
         statement = statements[not self._takes_several()]
-        progress, number = self._connection.pooled.purge_progress, 0
+        progress, number = self._transaction.connection.purge_progress, 0
         behind = progress.last
         from_the_beginning = behind == FIRST
         while True:
             left = limit - number
-            row = self._connection.fetch_one(statement, {**parameters, **behind._asdict(), "limit": left})
+            row = self._transaction.fetch_one(statement, {**parameters, **behind._asdict(), "limit": left})
             assert row is not None, "the statement always returns one row"
             deleted, found, *last = row
             number += int(deleted)

@@ -77,9 +77,9 @@ def test_a_message_is_not_purged_while_it_is_queued(storage: MeshStorage) -> Non
 
 def in_between(monkeypatch: pytest.MonkeyPatch, number: int, work: Callable[[], object]) -> None:
     """Have another unit of work do something between two statements of the next one."""
-    from mesh_storage.sync.postgres.connection import UnitOfWorkConnection
+    from mesh_storage.sync.postgres.transaction import Transaction
 
-    run, calls = UnitOfWorkConnection._run, itertools.count(1)
+    run, calls = Transaction._run, itertools.count(1)
 
     def run_between(connection: Any, *args: Any) -> Any:
         if next(calls) == number:
@@ -87,7 +87,7 @@ def in_between(monkeypatch: pytest.MonkeyPatch, number: int, work: Callable[[], 
             work()
         return run(connection, *args)
 
-    monkeypatch.setattr(UnitOfWorkConnection, "_run", run_between)
+    monkeypatch.setattr(Transaction, "_run", run_between)
 
 
 @pytest.mark.parametrize("many", [False, True])

@@ -37,15 +37,15 @@ class AsyncInfrastructureRepository(AsyncKeyedRepository[M]):
         [instance] = kind.new(kind.name, [entity])
         id_ = instance.get("id")
         values = kind.values({**instance, "id": new_id(kind.prefix) if id_ is None else id_})
-        with self._connection.joined.apart([entity]):
-            given = await self._connection.fetch_one(kind.add, values)
+        with self._transaction.apart([entity]):
+            given = await self._transaction.fetch_one(kind.add, values)
         assert given is not None, "a row was added"
         lacking = kind.lacking(instance)
         *times, instance[kind.version_name] = given
         values.update(zip(TIMES, times, strict=True))
         instance.update((name, value) for name, value in values.items() if instance.get(name) is None)
         kind.unlist(entity)
-        mark_written(entity, self._connection.writes, lacking)
+        mark_written(entity, self._transaction.writes, lacking)
         return entity
 
     async def add_many(self, entities: Iterable[M]) -> list[M]:
@@ -67,7 +67,7 @@ class AsyncInfrastructureRepository(AsyncKeyedRepository[M]):
             for name in kind.others
             if name in named
         }
-        with self._connection.joined.apart(given):
+        with self._transaction.apart(given):
             now = await self._fetch_value(_NOW)
             for name in TIMES:
                 if name in columns:
@@ -79,8 +79,8 @@ class AsyncInfrastructureRepository(AsyncKeyedRepository[M]):
             shared |= {name: now for name in TIMES if name in shared}
             columns["id"] = []
             rows = zip(_ids(kind.prefix, ids, columns["id"]), *sent.values(), strict=False)
-            await self._connection.copy(kind.table.name, [kind.columns[name].name for name in ("id", *sent)], rows)
-            versions: dict[str, int] = dict(await self._connection.fetch_all(kind.versions, {"id": columns["id"]}))
+            await self._transaction.copy(kind.table.name, [kind.columns[name].name for name in ("id", *sent)], rows)
+            versions: dict[str, int] = dict(await self._transaction.fetch_all(kind.versions, {"id": columns["id"]}))
         columns[kind.version_name] = [versions[id_] for id_ in columns["id"]]
         lacking = list(map(kind.lacking, instances))
         for name, values in columns.items():
@@ -90,7 +90,7 @@ class AsyncInfrastructureRepository(AsyncKeyedRepository[M]):
         for instance, entity, names in zip(instances, given, lacking, strict=True):
             instance.update(shared)
             kind.unlist(entity)
-            mark_written(entity, self._connection.writes, names)
+            mark_written(entity, self._transaction.writes, names)
         return given
 
     async def update(self, entity: M) -> M:
@@ -108,12 +108,12 @@ class AsyncInfrastructureRepository(AsyncKeyedRepository[M]):
         kind.attributes(kind.name, [entity])
         values = kind.values({name: getattr(entity, name) for name in kind.columns if name not in kind.deferred})
         expected = getattr(entity, kind.version_name)
-        with self._connection.joined.apart([entity]):
-            row = await self._connection.fetch_one(kind.update, {**values, "expected_version": expected})
+        with self._transaction.apart([entity]):
+            row = await self._transaction.fetch_one(kind.update, {**values, "expected_version": expected})
             while row is None:
                 own = await self._own_version(entity, values["id"], expected)
-                row = await self._connection.fetch_one(kind.update, {**values, "expected_version": own})
-        self._connection.writes.note_change(entity)
+                row = await self._transaction.fetch_one(kind.update, {**values, "expected_version": own})
+        self._transaction.writes.note_change(entity)
         # Mark the attributes as committed, so that a session does not flush them again.
         history = inspect(entity).committed_state
         for name in kind.changed:
@@ -122,7 +122,7 @@ class AsyncInfrastructureRepository(AsyncKeyedRepository[M]):
                 set_committed_value(entity, name, values[name] if given is None else given)
         for name, value in zip((*TIMES, kind.version_name), row, strict=True):
             set_committed_value(entity, name, value)
-        mark_written(entity, self._connection.writes)
+        mark_written(entity, self._transaction.writes)
         return entity
 
     async def _own_version(self, entity: M, id_: str, expected: int | None) -> int:

@@ -106,14 +106,14 @@ class AsyncNodeRepository(AsyncInfrastructureRepository[Node]):
 
         async def fetch(after: Position | None, limit: int) -> list[Row]:
             parameters = {"after": "" if after is None else after[0], "limit": limit}
-            return await self._connection.fetch_all(_WITH_STATE, parameters)
+            return await self._transaction.fetch_all(_WITH_STATE, parameters)
 
         return AsyncListing(fetch, _load_both).stream(batch_size)
 
     def _listed(self, nodes: NodeListing) -> AsyncListing[Node]:
         async def fetch(after: Position | None, limit: int) -> list[Row]:
             parameters = {**nodes.filters, **nodes.start(after), "limit": limit}
-            return await self._connection.fetch_all(nodes.page, parameters)
+            return await self._transaction.fetch_all(nodes.page, parameters)
 
         return AsyncListing(fetch, nodes.load, nodes.place, *nodes.shapes)
 

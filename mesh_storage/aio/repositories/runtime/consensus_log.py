@@ -23,11 +23,11 @@ class AsyncConsensusLogRepository(AsyncRaftStateRepository):
 
     def group(self, name: str) -> AsyncConsensusLogRepository:
         """Return the log of another Raft group (up to 255 characters) in the same database."""
-        return AsyncConsensusLogRepository(self._connection, name)
+        return AsyncConsensusLogRepository(self._transaction, name)
 
     async def groups(self) -> list[str]:
         """Return the names of all groups in the database, with "" as the first one."""
-        return [name for (name,) in await self._connection.fetch_all(sql.ALL_GROUPS)]
+        return [name for (name,) in await self._transaction.fetch_all(sql.ALL_GROUPS)]
 
     async def append(self, term: int, index: int, entry: JSON | bytes) -> LogEntry:
         """Append an entry after the last index; appending the same entry again has no effect.
@@ -225,7 +225,7 @@ class AsyncConsensusLogRepository(AsyncRaftStateRepository):
             raise ConflictError("another service appended to the log concurrently", retryable=True)
 
     async def _fetch_entries(self, statement: Statement, **parameters: object) -> list[LogEntry]:
-        return self._entries(await self._connection.fetch_all(statement, {"group": self._group, **parameters}))
+        return self._entries(await self._transaction.fetch_all(statement, {"group": self._group, **parameters}))
 
     def _entries(self, rows: list[Row]) -> list[LogEntry]:
         """Return the entries of rows, those of bytes as bytes."""

@@ -111,7 +111,7 @@ class AsyncDeliveryRepository(AsyncOpenDeliveries):
         extended: list[Delivery] = []
         for group in await self._together(deliveries):
             given = {**sql.leases(group), "lease": check_lease(lease)}
-            rows = await self._connection.fetch_all(sql.EXTEND[sql.of_several(group)], given)
+            rows = await self._transaction.fetch_all(sql.EXTEND[sql.of_several(group)], given)
             self._check_held(len(rows), group)
             found = {row[:3]: row[3:] for row in rows}
             for each in group:
@@ -134,7 +134,7 @@ class AsyncDeliveryRepository(AsyncOpenDeliveries):
         claimed: list[Claimed] = []
         for ahead in (0, claiming.AHEAD, 2 * MAX_ROWS):  # others may be claiming the first ones
             looked_at = limit + ahead
-            due = await self._connection.fetch_all(
+            due = await self._transaction.fetch_all(
                 claiming.DUE_BY_RECEIVER, {"receiver": receivers, "limit": looked_at}
             )
             for name, number in due:
@@ -146,7 +146,7 @@ class AsyncDeliveryRepository(AsyncOpenDeliveries):
 
     async def _claim(self, statement: Statement, queue: str | int, limit: int, given: dict[str, Any]) -> list[Claimed]:
         """Claim from what the connection knows as a queue, beginning where the last look did."""
-        marks, left = self._connection.pooled.low_water_marks, limit
+        marks, left = self._transaction.connection.low_water_marks, limit
         claimed: list[Claimed] = []
         while left:
             begun, since = marks.of(queue), clock.now()
@@ -184,17 +184,17 @@ class AsyncDeliveryRepository(AsyncOpenDeliveries):
         """
         held = 0
         if len(group) == 1 and group[0].key is None:
-            held = await self._connection.execute(sql.ACK_ONE, sql.lease(group[0]))
+            held = await self._transaction.execute(sql.ACK_ONE, sql.lease(group[0]))
         elif all(each.key is None for each in group):
-            held = await self._connection.execute(sql.ACK[sql.of_several(group)], sql.leases(group))
+            held = await self._transaction.execute(sql.ACK[sql.of_several(group)], sql.leases(group))
         if held < len(group):
             held += await self._remove(sql.ACK_ANY[sql.of_several(group)], group)
         return held
 
     async def _remove(self, statement: Statement, group: list[Delivery]) -> int:
         """Remove deliveries, let the next of their keys follow, and return how many these were."""
-        self._connection.keep_together()  # the lanes stay locked until the next ones follow
-        rows = await self._connection.fetch_all(statement, sql.leases(group))
+        self._transaction.keep_together()  # the lanes stay locked until the next ones follow
+        rows = await self._transaction.fetch_all(statement, sql.leases(group))
         await self._advance([(receiver, key, seq) for receiver, key, seq in rows if key is not None])
         return len(rows)
 
@@ -206,25 +206,25 @@ class AsyncDeliveryRepository(AsyncOpenDeliveries):
         for group in groups:
             receivers, keys, numbers = map(list, zip(*group, strict=True))
             parameters = {"receiver": receivers if several else receivers[0], "key": keys, "seq": numbers}
-            await self._connection.execute(sql.ADVANCE[several], parameters)
+            await self._transaction.execute(sql.ADVANCE[several], parameters)
 
     async def _settle(self, statements: dict[bool, Statement], group: list[Delivery], **parameters: object) -> None:
         statement = statements[sql.of_several(group)]
-        self._settled(await self._connection.execute(statement, {**sql.leases(group), **parameters}), group)
+        self._settled(await self._transaction.execute(statement, {**sql.leases(group), **parameters}), group)
 
     def _settled(self, held: int, group: list[Delivery]) -> None:
         """Check that all leases were held, and note if one is what a worker has in hand."""
         self._check_held(held, group)
-        in_hand = self._connection.in_hand
+        in_hand = self._transaction.in_hand
         if in_hand is not None and sql.lease(in_hand) in map(sql.lease, group):
-            self._connection.in_hand = None
-            self._connection.writes.before.append(partial(setattr, self._connection, "in_hand", in_hand))
+            self._transaction.in_hand = None
+            self._transaction.writes.before.append(partial(setattr, self._transaction, "in_hand", in_hand))
 
     def _check_held(self, held: int, group: list[Delivery]) -> None:
         if held < len(group):
             first = f"message {group[0].message.id!r} to {group[0].receiver!r}"
             those = first if len(group) == 1 else f"{first} and {len(group) - 1} more"
-            raise self._connection.fail(
+            raise self._transaction.fail(
                 ConflictError(
                     f"{len(group) - held} of {len(group)} leases are not held ({those}): they are over, another has "
                     "claimed the deliveries since, or these are settled, cancelled, or deleted with their messages"

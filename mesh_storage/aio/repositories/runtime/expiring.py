@@ -35,12 +35,12 @@ class AsyncExpiringRepository(AsyncPrefixRepository[M]):
             return
         checks.integer("if_version", if_version, 1)
         parameters = {"key": self._aggregate.check_key(key), "expected_version": if_version}
-        if not await self._connection.execute(self._expiring.delete_expected, parameters):
+        if not await self._transaction.execute(self._expiring.delete_expected, parameters):
             raise await self._conflict(key, if_version)
 
     async def delete_prefix(self, prefix: str) -> int:
         """Delete all entries whose key starts with `prefix`, in one statement, and return their number."""
-        return await self._connection.execute(self._expiring.delete_range, key_range(prefix))
+        return await self._transaction.execute(self._expiring.delete_range, key_range(prefix))
 
     async def touch(self, key: str, *, if_version: int, ttl: Duration | None) -> M:
         """Let the entry of this version expire after `ttl` from now, or never if None; it keeps its version.
@@ -80,7 +80,7 @@ class AsyncExpiringRepository(AsyncPrefixRepository[M]):
 
     async def _conflict(self, key: str, expected: int) -> ConflictError:
         """Return the error for an entry that has not the expected version."""
-        row = await self._connection.fetch_one(self._expiring.version, {"key": key})
+        row = await self._transaction.fetch_one(self._expiring.version, {"key": key})
         actual = 0 if row is None else row[0]
         there = "there is no such entry" if row is None else f"it has version {actual}"
         wanted = f"version {expected} of {self._aggregate.name} {key!r} was expected"

@@ -35,16 +35,16 @@ class AsyncHandling(AsyncDeliveryRepository):
 
     def take(self, delivery: Delivery) -> None:
         """Begin to handle a delivery, which may be settled in this unit of work."""
-        self._connection.in_hand = delivery
+        self._transaction.in_hand = delivery
 
     def is_settled(self) -> bool:
         """Return whether the delivery was settled, so that nothing is left but the commit."""
-        in_hand, self._connection.in_hand = self._connection.in_hand, None
+        in_hand, self._transaction.in_hand = self._transaction.in_hand, None
         return in_hand is None
 
     async def attempt(self, delivery: Delivery) -> bool:
         """Count an attempt at a delivery; return False if its lease was lost."""
-        return await self._connection.execute(sql.ATTEMPT, {**sql.lease(delivery), "attempts": delivery.attempts}) > 0
+        return await self._transaction.execute(sql.ATTEMPT, {**sql.lease(delivery), "attempts": delivery.attempts}) > 0
 
     async def ack_and_attempt(self, delivery: Delivery, following: Delivery) -> list[Delivery]:
         """Acknowledge a delivery, and count an attempt at the following one; errors are those of `ack`.
@@ -53,7 +53,7 @@ class AsyncHandling(AsyncDeliveryRepository):
         """
         several = delivery.receiver != following.receiver
         if delivery.key is not None or (several and not await self._takes_several()):
-            self._connection.keep_together()
+            self._transaction.keep_together()
             await self.ack([delivery])
             return [following] if await self.attempt(following) else []
         parameters = {
@@ -62,7 +62,7 @@ class AsyncHandling(AsyncDeliveryRepository):
             "next_token": following.token,
             "attempts": following.attempts,
         }
-        row = await self._connection.fetch_one(sql.ACK_AND_ATTEMPT[several], {**sql.lease(delivery), **parameters})
+        row = await self._transaction.fetch_one(sql.ACK_AND_ATTEMPT[several], {**sql.lease(delivery), **parameters})
         assert row is not None, "the statement always returns one row"
         held, attempted = row
         self._check_held(held, [delivery])
@@ -76,13 +76,13 @@ class AsyncHandling(AsyncDeliveryRepository):
         """Give back those deliveries whose leases are held, as if they had not been claimed."""
         for group in await self._together(deliveries):
             given = {**sql.leases(group), "delay": timedelta(0), "attempts": [each.attempts - 1 for each in group]}
-            await self._connection.execute(sql.PUT_BACK[sql.of_several(group)], given)
+            await self._transaction.execute(sql.PUT_BACK[sql.of_several(group)], given)
 
     async def extend_held(self, deliveries: Sequence[Delivery], lease: timedelta) -> None:
         """Extend the leases of those deliveries that are held, and wait for none that its handler has settled."""
         for group in await self._together(deliveries):
             given = {**sql.leases(group), "lease": lease}
-            await self._connection.execute(sql.EXTEND_UNLOCKED[sql.of_several(group)], given)
+            await self._transaction.execute(sql.EXTEND_UNLOCKED[sql.of_several(group)], given)
 
     async def is_due(self, receivers: Sequence[str]) -> bool:
         """Return whether anything is due for several receivers, which costs less than a claim that finds nothing.
@@ -91,9 +91,9 @@ class AsyncHandling(AsyncDeliveryRepository):
         """
         if not await self._takes_several():
             return True
-        marks, queue = self._connection.pooled.low_water_marks, hash(tuple(receivers))
+        marks, queue = self._transaction.connection.low_water_marks, hash(tuple(receivers))
         begun, since = marks.of(queue), clock.now()
-        row = await self._connection.fetch_one(claiming.IS_DUE, {"receiver": receivers, "floor": begun})
+        row = await self._transaction.fetch_one(claiming.IS_DUE, {"receiver": receivers, "floor": begun})
         assert row is not None, "the statement always returns one row"
         (now, is_due), seconds = row, clock.now() - since
         if begun == BEGINNING and not is_due and seconds > low_water_marks.LONG_S:
@@ -103,13 +103,13 @@ class AsyncHandling(AsyncDeliveryRepository):
     async def is_open(self, delivery: Delivery) -> bool:
         """Return whether a delivery is still there, whoever has it."""
         parameters = {"receiver": delivery.receiver, "message_id": delivery.message.id}
-        return await self._connection.fetch_one(sql.IS_OPEN, parameters) is not None
+        return await self._transaction.fetch_one(sql.IS_OPEN, parameters) is not None
 
     async def drop_abandoned(self, limit: int, *, distributed: bool) -> None:
         """Remove dead deliveries whose messages somebody has deleted, so that the next ones of their keys follow."""
-        rows = await self._connection.fetch_all(sql.ABANDONED[distributed], {"limit": limit})
-        self._connection.keep_together()  # the lanes stay locked until the next ones follow
+        rows = await self._transaction.fetch_all(sql.ABANDONED[distributed], {"limit": limit})
+        self._transaction.keep_together()  # the lanes stay locked until the next ones follow
         for receiver, group in groupby(sorted(rows), itemgetter(0)):
             _, ids, tokens = map(list, zip(*group, strict=True))
             parameters = {"receiver": receiver, "message_id": ids, "token": tokens}
-            await self._advance(await self._connection.fetch_all(sql.DROP_DEAD, parameters))
+            await self._advance(await self._transaction.fetch_all(sql.DROP_DEAD, parameters))

@@ -84,12 +84,12 @@ class AsyncMessageHistory(AsyncKeyedRepository[Message]):
             by_receiver = "receiver" in start
             if not by_receiver:
                 page = traffic.pages[False, newest_first, behind]
-                rows = await self._connection.fetch_all(page, {**parameters, **start, "limit": limit + 1})
+                rows = await self._transaction.fetch_all(page, {**parameters, **start, "limit": limit + 1})
                 if len(set(map(itemgetter(0), rows))) == len(rows):
                     return rows[:limit]
                 by_receiver = True
             page = traffic.pages[True, newest_first, behind]
-            return await self._connection.fetch_all(page, {"receiver": None, **parameters, **start, "limit": limit})
+            return await self._transaction.fetch_all(page, {"receiver": None, **parameters, **start, "limit": limit})
 
         def place(row: Row) -> Position:
             found: Position = sql.PLACE[by_receiver](row)

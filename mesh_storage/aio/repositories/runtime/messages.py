@@ -39,7 +39,7 @@ class AsyncMessageRepository(AsyncDeliveryRepository):
             AlreadyExistsError: A different message has this id.
             InvalidInputError: A value is invalid; names the field.
         """
-        with self._connection.joined.apart([message]):
+        with self._transaction.apart([message]):
             await self._store_by(sql.STORE, None, message)
         return message
 
@@ -93,7 +93,7 @@ class AsyncMessageRepository(AsyncDeliveryRepository):
             parameters["key"] = checks.text("key", key, queueing.KEY_LENGTH)
         keyed, to_others = key is not None, parameters["receivers"] != [given.get("to_node")]
         try:
-            with self._connection.joined.apart([message]):
+            with self._transaction.apart([message]):
                 await self._store_by(queueing.SEND[keyed, to_others], queueing.QUEUE[keyed], message, **parameters)
         except MeshStorageError as error:
             if to_others and error.sqlstate == queueing.NO_SUCH_KEY:
@@ -172,7 +172,7 @@ class AsyncMessageRepository(AsyncDeliveryRepository):
         if ids is not None:
             parameters["id"] = checked = self._aggregate.check_key.column(checks.many("ids", ids))
         own = await self._ack_in_hand(checked, receiver) if checks.flag("held", held) else 0
-        row = await self._connection.fetch_one(deleting.CANCEL[ids is not None, held], parameters)
+        row = await self._transaction.fetch_one(deleting.CANCEL[ids is not None, held], parameters)
         assert row is not None, "the statement always returns one row"
         cancelled, *heads = row
         await self._follow(heads)
@@ -181,7 +181,7 @@ class AsyncMessageRepository(AsyncDeliveryRepository):
     async def delete_many(self, ids: Iterable[str]) -> int:
         """Delete those messages with these ids that have no open delivery, dead ones included, and return how many."""
         checked = sorted(set(self._aggregate.check_key.column(checks.many("ids", ids))))
-        row = await self._connection.fetch_one(deleting.DELETE_UNDELIVERED, {"id": checked})
+        row = await self._transaction.fetch_one(deleting.DELETE_UNDELIVERED, {"id": checked})
         assert row is not None, "the statement always returns one row"
         deleted, settled, *heads = row
         await self._follow(heads)
@@ -193,7 +193,7 @@ class AsyncMessageRepository(AsyncDeliveryRepository):
         Those with a delivery stay, with a dead one as well.
         """
         before, limit = checks.integer("before", before), checks.integer("limit", limit, 1, MAX_ROWS)
-        return await AsyncMaintenance(self._connection).remove_messages(deleting.PURGE, limit, before=before)
+        return await AsyncMaintenance(self._transaction).remove_messages(deleting.PURGE, limit, before=before)
 
     async def _store_by(
         self, store: Statement, store_again: Statement | None, message: Message, **parameters: object
@@ -204,9 +204,9 @@ class AsyncMessageRepository(AsyncDeliveryRepository):
         key = {"to_node": values["to_node"], "id": values["id"]}
         queued = store_again is not None
         for _ in range(3):  # the conflicting row may be deleted before it is read
-            row = await self._connection.fetch_one(store, {**values, **parameters})
+            row = await self._transaction.fetch_one(store, {**values, **parameters})
             if row is None:
-                there = await self._connection.fetch_one(sql.SELECT_STORED, key)
+                there = await self._transaction.fetch_one(sql.SELECT_STORED, key)
                 if there is None:
                     if await self.find(message.id) is not None and not await self._is_distributed():
                         raise AlreadyExistsError(f"a different message with id {message.id!r} exists")
@@ -218,12 +218,12 @@ class AsyncMessageRepository(AsyncDeliveryRepository):
                 if store_again is None or there[sql.QUEUED]:
                     row = (found.timestamp, found.created_at)
                 else:
-                    row = await self._connection.fetch_one(store_again, {**key, **parameters})
+                    row = await self._transaction.fetch_one(store_again, {**key, **parameters})
                     if row is None:  # queued or deleted meanwhile
                         continue
             timestamp, created_at, *under_another_key = row
             if any(under_another_key):
-                raise self._connection.fail(
+                raise self._transaction.fail(
                     ConflictError(
                         f"an earlier message with id {message.id!r} was deleted beside this library, and its delivery "
                         "has another key"
@@ -231,7 +231,7 @@ class AsyncMessageRepository(AsyncDeliveryRepository):
                 )
             lacking = sql.GIVEN if given.get("timestamp") is None else sql.GIVEN[1:]
             given.update(timestamp=timestamp, created_at=created_at, queued=queued)
-            mark_written(message, self._connection.writes, lacking)
+            mark_written(message, self._transaction.writes, lacking)
             return
         raise ConflictError(f"message {message.id!r} is being stored and deleted concurrently", retryable=True)
 
@@ -240,7 +240,7 @@ class AsyncMessageRepository(AsyncDeliveryRepository):
         by_id = dict(zip(columns["id"], zip(*columns.values(), strict=True), strict=True))
         others: set[str] = set()
         same: list[Row] = []
-        rows = await self._connection.fetch_all(sql.SELECT_MANY, {"id": list(by_id)})
+        rows = await self._transaction.fetch_all(sql.SELECT_MANY, {"id": list(by_id)})
         for row, found in zip(rows, MESSAGES.load.many(rows), strict=True):
             values = dict(zip(sql.CHECKS, by_id[found.id], strict=True))
             if found.to_node != values["to_node"]:
@@ -248,15 +248,15 @@ class AsyncMessageRepository(AsyncDeliveryRepository):
             elif sql.is_same(found, values):
                 same.append(row)
             else:
-                raise self._connection.fail(AlreadyExistsError(f"a different message with id {found.id!r} exists"))
+                raise self._transaction.fail(AlreadyExistsError(f"a different message with id {found.id!r} exists"))
         others.difference_update(row[0] for row in same)
         if others and not await self._is_distributed():
-            raise self._connection.fail(AlreadyExistsError(f"a different message with id {min(others)!r} exists"))
+            raise self._transaction.fail(AlreadyExistsError(f"a different message with id {min(others)!r} exists"))
         return same
 
     async def _ack_in_hand(self, ids: list[str] | None, receiver: str | None = None) -> int:
         """Acknowledge what a worker has in hand if it is among those to be removed, since its lease must be held."""
-        in_hand = self._connection.in_hand
+        in_hand = self._transaction.in_hand
         if (
             in_hand is None
             or (ids is not None and in_hand.message.id not in ids)
@@ -267,7 +267,7 @@ class AsyncMessageRepository(AsyncDeliveryRepository):
         return 1
 
     async def _delete(self, ids: list[str]) -> int:
-        row = await self._connection.fetch_one(deleting.DELETE, {"id": ids})
+        row = await self._transaction.fetch_one(deleting.DELETE, {"id": ids})
         assert row is not None, "the statement always returns one row"
         deleted, *heads = row
         await self._follow(heads)

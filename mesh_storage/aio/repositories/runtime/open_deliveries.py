@@ -52,14 +52,14 @@ class AsyncOpenDeliveries(AsyncMessageHistory):
         """
         parameters: dict[str, object] = {"receiver": check_receiver("receiver", receiver)}
         if ids is None:
-            return await self._connection.execute(sql.REDRIVE_ALL, parameters)
+            return await self._transaction.execute(sql.REDRIVE_ALL, parameters)
         parameters["id"] = self._aggregate.check_key.column(checks.many("ids", ids))
-        return await self._connection.execute(sql.REDRIVE, parameters)
+        return await self._transaction.execute(sql.REDRIVE, parameters)
 
     async def backlog(self, receiver: str | None = None) -> Backlog:
         """Count the deliveries of a receiver, or of all, that are not acknowledged yet."""
         parameters = {} if receiver is None else {"receiver": check_receiver("receiver", receiver)}
-        row = await self._connection.fetch_one(sql.BACKLOG_OF_ALL if receiver is None else sql.BACKLOG, parameters)
+        row = await self._transaction.fetch_one(sql.BACKLOG_OF_ALL if receiver is None else sql.BACKLOG, parameters)
         assert row is not None, "the statement always returns one row"
         return sql.backlog(row)
 
@@ -86,7 +86,7 @@ class AsyncOpenDeliveries(AsyncMessageHistory):
 
     async def _with_messages(self, statement: Statement, parameters: Parameters) -> list[Row]:
         """Return deliveries with their messages, those that lack theirs by a second statement."""
-        rows = await self._connection.fetch_all(statement, parameters)
+        rows = await self._transaction.fetch_all(statement, parameters)
         if lacking := claiming.lacking(rows):
-            rows = claiming.completed(rows, await self._connection.fetch_all(claiming.MESSAGES_OF, {"id": lacking}))
+            rows = claiming.completed(rows, await self._transaction.fetch_all(claiming.MESSAGES_OF, {"id": lacking}))
         return rows

@@ -6,7 +6,7 @@ there.
 
 from __future__ import annotations
 
-from mesh_storage.aio.postgres.connection import AsyncUnitOfWorkConnection
+from mesh_storage.aio.postgres.transaction import AsyncTransaction
 from mesh_storage.aio.repositories.base import AsyncRepository
 from mesh_storage.errors import ConflictError, MeshStorageError, NotFoundError
 from mesh_storage.models import LogEntry
@@ -27,8 +27,8 @@ class AsyncRaftStateRepository(AsyncRepository[LogEntry]):
 
     _aggregate = Aggregate(LogEntry)
 
-    def __init__(self, connection: AsyncUnitOfWorkConnection, group: str = "") -> None:
-        super().__init__(connection)
+    def __init__(self, transaction: AsyncTransaction, group: str = "") -> None:
+        super().__init__(transaction)
         self._group = checks.text("group", group, _NAME_LENGTH, empty=True)
         self._log = sql.GROUPS if group else sql.SEED
 
@@ -135,7 +135,7 @@ class AsyncRaftStateRepository(AsyncRepository[LogEntry]):
 
         It reads the index and term of every entry, a million in about a second.
         """
-        found = await self._connection.fetch_all(self._log.verify, {"group": self._group, "limit": _BROKEN})
+        found = await self._transaction.fetch_all(self._log.verify, {"group": self._group, "limit": _BROKEN})
         return [broken(*row) for row in found]
 
     async def _state(self) -> StoredState:
@@ -178,7 +178,7 @@ class AsyncRaftStateRepository(AsyncRepository[LogEntry]):
         return None if row is None else int(row[0])
 
     async def _fetch_row(self, statement: Statement, **parameters: object) -> Row | None:
-        return await self._connection.fetch_one(statement, {"group": self._group, **parameters})
+        return await self._transaction.fetch_one(statement, {"group": self._group, **parameters})
 
     async def _execute(self, statement: Statement, **parameters: object) -> int:
-        return await self._connection.execute(statement, {"group": self._group, **parameters})
+        return await self._transaction.execute(statement, {"group": self._group, **parameters})

@@ -55,7 +55,7 @@ class AsyncRoutingTableRepository(AsyncEntryRepository[RoutingEntry]):
 
     async def all(self) -> dict[str, JSON]:
         """Return the whole table as a dict of routes by destination, in destination order."""
-        return values_by_key(await self._connection.fetch_all(_ALL))
+        return values_by_key(await self._transaction.fetch_all(_ALL))
 
     async def replace_all(self, routes: Mapping[str, JSON]) -> None:
         """Replace the contents of the table; readers see the old table or the new one, never a mixture.
@@ -63,8 +63,8 @@ class AsyncRoutingTableRepository(AsyncEntryRepository[RoutingEntry]):
         Unchanged routes are not rewritten. Other writers of the table wait until this unit of work ends.
         """
         arrays, _ = self._arrays(routes)
-        self._connection.check_sees_present()
-        await self._connection.execute(_LOCK)
-        await self._connection.execute(_DELETE_OTHERS, {"key": arrays["key"]})
+        self._transaction.check_sees_present()
+        await self._transaction.execute(_LOCK)
+        await self._transaction.execute(_DELETE_OTHERS, {"key": arrays["key"]})
         if routes:
-            await self._connection.execute(_PUT_CHANGED, arrays)
+            await self._transaction.execute(_PUT_CHANGED, arrays)

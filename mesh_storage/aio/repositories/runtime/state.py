@@ -71,7 +71,7 @@ class AsyncStateRepository(AsyncExpiringRepository[StateEntry]):
         """
         checks.integer("version", version, 1)
         parameters = {"key": self._aggregate.check_key(key), "version": version}
-        if await self._connection.fetch_one(_CHECK, parameters) is None:
+        if await self._transaction.fetch_one(_CHECK, parameters) is None:
             conflict = await self._conflict(key, version)
             present = await self.find(key)
             conflict.holder = None if present is None else present.value

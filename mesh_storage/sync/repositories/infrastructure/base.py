@@ -39,15 +39,15 @@ class InfrastructureRepository(KeyedRepository[M]):
         [instance] = kind.new(kind.name, [entity])
         id_ = instance.get("id")
         values = kind.values({**instance, "id": new_id(kind.prefix) if id_ is None else id_})
-        with self._connection.joined.apart([entity]):
-            given = self._connection.fetch_one(kind.add, values)
+        with self._transaction.apart([entity]):
+            given = self._transaction.fetch_one(kind.add, values)
         assert given is not None, "a row was added"
         lacking = kind.lacking(instance)
         *times, instance[kind.version_name] = given
         values.update(zip(TIMES, times, strict=True))
         instance.update((name, value) for name, value in values.items() if instance.get(name) is None)
         kind.unlist(entity)
-        mark_written(entity, self._connection.writes, lacking)
+        mark_written(entity, self._transaction.writes, lacking)
         return entity
 
     def add_many(self, entities: Iterable[M]) -> list[M]:
@@ -69,7 +69,7 @@ class InfrastructureRepository(KeyedRepository[M]):
             for name in kind.others
             if name in named
         }
-        with self._connection.joined.apart(given):
+        with self._transaction.apart(given):
             now = self._fetch_value(_NOW)
             for name in TIMES:
                 if name in columns:
@@ -81,8 +81,8 @@ class InfrastructureRepository(KeyedRepository[M]):
             shared |= {name: now for name in TIMES if name in shared}
             columns["id"] = []
             rows = zip(_ids(kind.prefix, ids, columns["id"]), *sent.values(), strict=False)
-            self._connection.copy(kind.table.name, [kind.columns[name].name for name in ("id", *sent)], rows)
-            versions: dict[str, int] = dict(self._connection.fetch_all(kind.versions, {"id": columns["id"]}))
+            self._transaction.copy(kind.table.name, [kind.columns[name].name for name in ("id", *sent)], rows)
+            versions: dict[str, int] = dict(self._transaction.fetch_all(kind.versions, {"id": columns["id"]}))
         columns[kind.version_name] = [versions[id_] for id_ in columns["id"]]
         lacking = list(map(kind.lacking, instances))
         for name, values in columns.items():
@@ -92,7 +92,7 @@ class InfrastructureRepository(KeyedRepository[M]):
         for instance, entity, names in zip(instances, given, lacking, strict=True):
             instance.update(shared)
             kind.unlist(entity)
-            mark_written(entity, self._connection.writes, names)
+            mark_written(entity, self._transaction.writes, names)
         return given
 
     def update(self, entity: M) -> M:
@@ -110,12 +110,12 @@ class InfrastructureRepository(KeyedRepository[M]):
         kind.attributes(kind.name, [entity])
         values = kind.values({name: getattr(entity, name) for name in kind.columns if name not in kind.deferred})
         expected = getattr(entity, kind.version_name)
-        with self._connection.joined.apart([entity]):
-            row = self._connection.fetch_one(kind.update, {**values, "expected_version": expected})
+        with self._transaction.apart([entity]):
+            row = self._transaction.fetch_one(kind.update, {**values, "expected_version": expected})
             while row is None:
                 own = self._own_version(entity, values["id"], expected)
-                row = self._connection.fetch_one(kind.update, {**values, "expected_version": own})
-        self._connection.writes.note_change(entity)
+                row = self._transaction.fetch_one(kind.update, {**values, "expected_version": own})
+        self._transaction.writes.note_change(entity)
         # Mark the attributes as committed, so that a session does not flush them again.
         history = inspect(entity).committed_state
         for name in kind.changed:
@@ -124,7 +124,7 @@ class InfrastructureRepository(KeyedRepository[M]):
                 set_committed_value(entity, name, values[name] if given is None else given)
         for name, value in zip((*TIMES, kind.version_name), row, strict=True):
             set_committed_value(entity, name, value)
-        mark_written(entity, self._connection.writes)
+        mark_written(entity, self._transaction.writes)
         return entity
 
     def _own_version(self, entity: M, id_: str, expected: int | None) -> int:

@@ -108,14 +108,14 @@ class NodeRepository(InfrastructureRepository[Node]):
 
         def fetch(after: Position | None, limit: int) -> list[Row]:
             parameters = {"after": "" if after is None else after[0], "limit": limit}
-            return self._connection.fetch_all(_WITH_STATE, parameters)
+            return self._transaction.fetch_all(_WITH_STATE, parameters)
 
         return Listing(fetch, _load_both).stream(batch_size)
 
     def _listed(self, nodes: NodeListing) -> Listing[Node]:
         def fetch(after: Position | None, limit: int) -> list[Row]:
             parameters = {**nodes.filters, **nodes.start(after), "limit": limit}
-            return self._connection.fetch_all(nodes.page, parameters)
+            return self._transaction.fetch_all(nodes.page, parameters)
 
         return Listing(fetch, nodes.load, nodes.place, *nodes.shapes)
 

@@ -25,11 +25,11 @@ class ConsensusLogRepository(RaftStateRepository):
 
     def group(self, name: str) -> ConsensusLogRepository:
         """Return the log of another Raft group (up to 255 characters) in the same database."""
-        return ConsensusLogRepository(self._connection, name)
+        return ConsensusLogRepository(self._transaction, name)
 
     def groups(self) -> list[str]:
         """Return the names of all groups in the database, with "" as the first one."""
-        return [name for (name,) in self._connection.fetch_all(sql.ALL_GROUPS)]
+        return [name for (name,) in self._transaction.fetch_all(sql.ALL_GROUPS)]
 
     def append(self, term: int, index: int, entry: JSON | bytes) -> LogEntry:
         """Append an entry after the last index; appending the same entry again has no effect.
@@ -227,7 +227,7 @@ class ConsensusLogRepository(RaftStateRepository):
             raise ConflictError("another service appended to the log concurrently", retryable=True)
 
     def _fetch_entries(self, statement: Statement, **parameters: object) -> list[LogEntry]:
-        return self._entries(self._connection.fetch_all(statement, {"group": self._group, **parameters}))
+        return self._entries(self._transaction.fetch_all(statement, {"group": self._group, **parameters}))
 
     def _entries(self, rows: list[Row]) -> list[LogEntry]:
         """Return the entries of rows, those of bytes as bytes."""

@@ -28,7 +28,7 @@ class EntryRepository(KeyedRepository[M]):
         """Store a value by a statement that returns what the database gives, or nothing if a condition fails."""
         [sent], [stored] = self._entries.check_values([value])
         sending = {"key": self._entries.check_key(key), "value": sent, **parameters}
-        row = self._connection.fetch_one(statement, sending)
+        row = self._transaction.fetch_one(statement, sending)
         return None if row is None else self._entries.load.of_values((key, stored, *row))
 
     def _put_many(self, entries: Mapping[str, object]) -> list[M]:
@@ -39,7 +39,7 @@ class EntryRepository(KeyedRepository[M]):
         if not entries:
             return []
         values = dict(zip(arrays["key"], stored, strict=True))
-        rows = self._connection.fetch_all(statement, {**arrays, **parameters})
+        rows = self._transaction.fetch_all(statement, {**arrays, **parameters})
         load = self._entries.load.of_values
         made = {key: load((key, values[key], *given)) for key, *given in rows}
         return [made[key] for key in entries]

@@ -37,12 +37,12 @@ class ExpiringRepository(PrefixRepository[M]):
             return
         checks.integer("if_version", if_version, 1)
         parameters = {"key": self._aggregate.check_key(key), "expected_version": if_version}
-        if not self._connection.execute(self._expiring.delete_expected, parameters):
+        if not self._transaction.execute(self._expiring.delete_expected, parameters):
             raise self._conflict(key, if_version)
 
     def delete_prefix(self, prefix: str) -> int:
         """Delete all entries whose key starts with `prefix`, in one statement, and return their number."""
-        return self._connection.execute(self._expiring.delete_range, key_range(prefix))
+        return self._transaction.execute(self._expiring.delete_range, key_range(prefix))
 
     def touch(self, key: str, *, if_version: int, ttl: Duration | None) -> M:
         """Let the entry of this version expire after `ttl` from now, or never if None; it keeps its version.
@@ -82,7 +82,7 @@ class ExpiringRepository(PrefixRepository[M]):
 
     def _conflict(self, key: str, expected: int) -> ConflictError:
         """Return the error for an entry that has not the expected version."""
-        row = self._connection.fetch_one(self._expiring.version, {"key": key})
+        row = self._transaction.fetch_one(self._expiring.version, {"key": key})
         actual = 0 if row is None else row[0]
         there = "there is no such entry" if row is None else f"it has version {actual}"
         wanted = f"version {expected} of {self._aggregate.name} {key!r} was expected"

@@ -37,16 +37,16 @@ class Handling(DeliveryRepository):
 
     def take(self, delivery: Delivery) -> None:
         """Begin to handle a delivery, which may be settled in this unit of work."""
-        self._connection.in_hand = delivery
+        self._transaction.in_hand = delivery
 
     def is_settled(self) -> bool:
         """Return whether the delivery was settled, so that nothing is left but the commit."""
-        in_hand, self._connection.in_hand = self._connection.in_hand, None
+        in_hand, self._transaction.in_hand = self._transaction.in_hand, None
         return in_hand is None
 
     def attempt(self, delivery: Delivery) -> bool:
         """Count an attempt at a delivery; return False if its lease was lost."""
-        return self._connection.execute(sql.ATTEMPT, {**sql.lease(delivery), "attempts": delivery.attempts}) > 0
+        return self._transaction.execute(sql.ATTEMPT, {**sql.lease(delivery), "attempts": delivery.attempts}) > 0
 
     def ack_and_attempt(self, delivery: Delivery, following: Delivery) -> list[Delivery]:
         """Acknowledge a delivery, and count an attempt at the following one; errors are those of `ack`.
@@ -55,7 +55,7 @@ class Handling(DeliveryRepository):
         """
         several = delivery.receiver != following.receiver
         if delivery.key is not None or (several and not self._takes_several()):
-            self._connection.keep_together()
+            self._transaction.keep_together()
             self.ack([delivery])
             return [following] if self.attempt(following) else []
         parameters = {
@@ -64,7 +64,7 @@ class Handling(DeliveryRepository):
             "next_token": following.token,
             "attempts": following.attempts,
         }
-        row = self._connection.fetch_one(sql.ACK_AND_ATTEMPT[several], {**sql.lease(delivery), **parameters})
+        row = self._transaction.fetch_one(sql.ACK_AND_ATTEMPT[several], {**sql.lease(delivery), **parameters})
         assert row is not None, "the statement always returns one row"
         held, attempted = row
         self._check_held(held, [delivery])
@@ -78,13 +78,13 @@ class Handling(DeliveryRepository):
         """Give back those deliveries whose leases are held, as if they had not been claimed."""
         for group in self._together(deliveries):
             given = {**sql.leases(group), "delay": timedelta(0), "attempts": [each.attempts - 1 for each in group]}
-            self._connection.execute(sql.PUT_BACK[sql.of_several(group)], given)
+            self._transaction.execute(sql.PUT_BACK[sql.of_several(group)], given)
 
     def extend_held(self, deliveries: Sequence[Delivery], lease: timedelta) -> None:
         """Extend the leases of those deliveries that are held, and wait for none that its handler has settled."""
         for group in self._together(deliveries):
             given = {**sql.leases(group), "lease": lease}
-            self._connection.execute(sql.EXTEND_UNLOCKED[sql.of_several(group)], given)
+            self._transaction.execute(sql.EXTEND_UNLOCKED[sql.of_several(group)], given)
 
     def is_due(self, receivers: Sequence[str]) -> bool:
         """Return whether anything is due for several receivers, which costs less than a claim that finds nothing.
@@ -93,9 +93,9 @@ class Handling(DeliveryRepository):
         """
         if not self._takes_several():
             return True
-        marks, queue = self._connection.pooled.low_water_marks, hash(tuple(receivers))
+        marks, queue = self._transaction.connection.low_water_marks, hash(tuple(receivers))
         begun, since = marks.of(queue), clock.now()
-        row = self._connection.fetch_one(claiming.IS_DUE, {"receiver": receivers, "floor": begun})
+        row = self._transaction.fetch_one(claiming.IS_DUE, {"receiver": receivers, "floor": begun})
         assert row is not None, "the statement always returns one row"
         (now, is_due), seconds = row, clock.now() - since
         if begun == BEGINNING and not is_due and seconds > low_water_marks.LONG_S:
@@ -105,13 +105,13 @@ class Handling(DeliveryRepository):
     def is_open(self, delivery: Delivery) -> bool:
         """Return whether a delivery is still there, whoever has it."""
         parameters = {"receiver": delivery.receiver, "message_id": delivery.message.id}
-        return self._connection.fetch_one(sql.IS_OPEN, parameters) is not None
+        return self._transaction.fetch_one(sql.IS_OPEN, parameters) is not None
 
     def drop_abandoned(self, limit: int, *, distributed: bool) -> None:
         """Remove dead deliveries whose messages somebody has deleted, so that the next ones of their keys follow."""
-        rows = self._connection.fetch_all(sql.ABANDONED[distributed], {"limit": limit})
-        self._connection.keep_together()  # the lanes stay locked until the next ones follow
+        rows = self._transaction.fetch_all(sql.ABANDONED[distributed], {"limit": limit})
+        self._transaction.keep_together()  # the lanes stay locked until the next ones follow
         for receiver, group in groupby(sorted(rows), itemgetter(0)):
             _, ids, tokens = map(list, zip(*group, strict=True))
             parameters = {"receiver": receiver, "message_id": ids, "token": tokens}
-            self._advance(self._connection.fetch_all(sql.DROP_DEAD, parameters))
+            self._advance(self._transaction.fetch_all(sql.DROP_DEAD, parameters))

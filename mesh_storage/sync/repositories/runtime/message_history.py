@@ -86,12 +86,12 @@ class MessageHistory(KeyedRepository[Message]):
             by_receiver = "receiver" in start
             if not by_receiver:
                 page = traffic.pages[False, newest_first, behind]
-                rows = self._connection.fetch_all(page, {**parameters, **start, "limit": limit + 1})
+                rows = self._transaction.fetch_all(page, {**parameters, **start, "limit": limit + 1})
                 if len(set(map(itemgetter(0), rows))) == len(rows):
                     return rows[:limit]
                 by_receiver = True
             page = traffic.pages[True, newest_first, behind]
-            return self._connection.fetch_all(page, {"receiver": None, **parameters, **start, "limit": limit})
+            return self._transaction.fetch_all(page, {"receiver": None, **parameters, **start, "limit": limit})
 
         def place(row: Row) -> Position:
             found: Position = sql.PLACE[by_receiver](row)

@@ -54,14 +54,14 @@ class OpenDeliveries(MessageHistory):
         """
         parameters: dict[str, object] = {"receiver": check_receiver("receiver", receiver)}
         if ids is None:
-            return self._connection.execute(sql.REDRIVE_ALL, parameters)
+            return self._transaction.execute(sql.REDRIVE_ALL, parameters)
         parameters["id"] = self._aggregate.check_key.column(checks.many("ids", ids))
-        return self._connection.execute(sql.REDRIVE, parameters)
+        return self._transaction.execute(sql.REDRIVE, parameters)
 
     def backlog(self, receiver: str | None = None) -> Backlog:
         """Count the deliveries of a receiver, or of all, that are not acknowledged yet."""
         parameters = {} if receiver is None else {"receiver": check_receiver("receiver", receiver)}
-        row = self._connection.fetch_one(sql.BACKLOG_OF_ALL if receiver is None else sql.BACKLOG, parameters)
+        row = self._transaction.fetch_one(sql.BACKLOG_OF_ALL if receiver is None else sql.BACKLOG, parameters)
         assert row is not None, "the statement always returns one row"
         return sql.backlog(row)
 
@@ -88,7 +88,7 @@ class OpenDeliveries(MessageHistory):
 
     def _with_messages(self, statement: Statement, parameters: Parameters) -> list[Row]:
         """Return deliveries with their messages, those that lack theirs by a second statement."""
-        rows = self._connection.fetch_all(statement, parameters)
+        rows = self._transaction.fetch_all(statement, parameters)
         if lacking := claiming.lacking(rows):
-            rows = claiming.completed(rows, self._connection.fetch_all(claiming.MESSAGES_OF, {"id": lacking}))
+            rows = claiming.completed(rows, self._transaction.fetch_all(claiming.MESSAGES_OF, {"id": lacking}))
         return rows

@@ -36,7 +36,7 @@ class PrefixRepository(EntryRepository[M]):
 
     def _all(self, prefix: str) -> dict[str, Any]:
         """Return keys and values by a single statement, which sees a consistent state of the table."""
-        return values_by_key(self._connection.fetch_all(self._expiring.all, key_range(prefix)))
+        return values_by_key(self._transaction.fetch_all(self._expiring.all, key_range(prefix)))
 
     def _by_prefix(self, prefix: str) -> Listing[M]:
         whole = key_range(prefix)
@@ -44,6 +44,6 @@ class PrefixRepository(EntryRepository[M]):
         def fetch(after: Position | None, limit: int) -> list[Row]:
             # Strings cannot contain NUL, so appending U+0001 yields the next string in order.
             start = prefix if after is None else max(prefix, f"{after[0]}\x01")
-            return self._connection.fetch_all(self._aggregate.page, {**whole, "start": start, "limit": limit})
+            return self._transaction.fetch_all(self._aggregate.page, {**whole, "start": start, "limit": limit})
 
         return Listing(fetch, self._aggregate.load.many)

@@ -15,7 +15,7 @@ from mesh_storage.statements import checks
 from mesh_storage.statements import consensus as sql
 from mesh_storage.statements.aggregates import Aggregate
 from mesh_storage.statements.hard_state import HardState, Snapshot, StoredState, broken
-from mesh_storage.sync.postgres.connection import UnitOfWorkConnection
+from mesh_storage.sync.postgres.transaction import Transaction
 from mesh_storage.sync.repositories.base import Repository
 
 _NAME_LENGTH = 255
@@ -29,8 +29,8 @@ class RaftStateRepository(Repository[LogEntry]):
 
     _aggregate = Aggregate(LogEntry)
 
-    def __init__(self, connection: UnitOfWorkConnection, group: str = "") -> None:
-        super().__init__(connection)
+    def __init__(self, transaction: Transaction, group: str = "") -> None:
+        super().__init__(transaction)
         self._group = checks.text("group", group, _NAME_LENGTH, empty=True)
         self._log = sql.GROUPS if group else sql.SEED
 
@@ -137,7 +137,7 @@ class RaftStateRepository(Repository[LogEntry]):
 
         It reads the index and term of every entry, a million in about a second.
         """
-        found = self._connection.fetch_all(self._log.verify, {"group": self._group, "limit": _BROKEN})
+        found = self._transaction.fetch_all(self._log.verify, {"group": self._group, "limit": _BROKEN})
         return [broken(*row) for row in found]
 
     def _state(self) -> StoredState:
@@ -180,7 +180,7 @@ class RaftStateRepository(Repository[LogEntry]):
         return None if row is None else int(row[0])
 
     def _fetch_row(self, statement: Statement, **parameters: object) -> Row | None:
-        return self._connection.fetch_one(statement, {"group": self._group, **parameters})
+        return self._transaction.fetch_one(statement, {"group": self._group, **parameters})
 
     def _execute(self, statement: Statement, **parameters: object) -> int:
-        return self._connection.execute(statement, {"group": self._group, **parameters})
+        return self._transaction.execute(statement, {"group": self._group, **parameters})

@@ -57,7 +57,7 @@ class RoutingTableRepository(EntryRepository[RoutingEntry]):
 
     def all(self) -> dict[str, JSON]:
         """Return the whole table as a dict of routes by destination, in destination order."""
-        return values_by_key(self._connection.fetch_all(_ALL))
+        return values_by_key(self._transaction.fetch_all(_ALL))
 
     def replace_all(self, routes: Mapping[str, JSON]) -> None:
         """Replace the contents of the table; readers see the old table or the new one, never a mixture.
@@ -65,8 +65,8 @@ class RoutingTableRepository(EntryRepository[RoutingEntry]):
         Unchanged routes are not rewritten. Other writers of the table wait until this unit of work ends.
         """
         arrays, _ = self._arrays(routes)
-        self._connection.check_sees_present()
-        self._connection.execute(_LOCK)
-        self._connection.execute(_DELETE_OTHERS, {"key": arrays["key"]})
+        self._transaction.check_sees_present()
+        self._transaction.execute(_LOCK)
+        self._transaction.execute(_DELETE_OTHERS, {"key": arrays["key"]})
         if routes:
-            self._connection.execute(_PUT_CHANGED, arrays)
+            self._transaction.execute(_PUT_CHANGED, arrays)

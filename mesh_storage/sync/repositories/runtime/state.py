@@ -71,7 +71,7 @@ class StateRepository(ExpiringRepository[StateEntry]):
         """
         checks.integer("version", version, 1)
         parameters = {"key": self._aggregate.check_key(key), "version": version}
-        if self._connection.fetch_one(_CHECK, parameters) is None:
+        if self._transaction.fetch_one(_CHECK, parameters) is None:
             conflict = self._conflict(key, version)
             present = self.find(key)
             conflict.holder = None if present is None else present.value

@@ -1,4 +1,4 @@
-"""The limits and errors of waiting for a connection of a pool."""
+"""How long a connection of the pool and an answer of the server are waited for, and the errors after that."""
 
 from __future__ import annotations
 
@@ -9,6 +9,10 @@ from mesh_storage.postgres import clock, presets
 from mesh_storage.postgres.server import Server
 from mesh_storage.settings import Settings
 
+GRACE_S = 0.4
+"""Seconds the server has to respond to a cancel request before the connection is closed."""
+POLL_S = 0.1
+"""Interval in seconds at which psycopg checks for signals, such as SIGINT."""
 _RESPONSE_GRACE_S = 5.0
 _DURATION = re.compile(r"(\d+)(us|ms|s|min|h|d)?")
 _UNITS_S = {"us": 1e-6, "ms": 1e-3, "s": 1.0, "min": 60.0, "h": 3600.0, "d": 86_400.0}
@@ -36,11 +40,6 @@ def check_open(*, closed: bool) -> None:
     """
     if closed:
         raise ClosedError("this storage is closed; open another one")
-
-
-def wait_limit(pool_timeout: float, timeout: float | None) -> float:
-    """Return the seconds to wait for a connection: the pool's limit or the caller's, whichever is shorter."""
-    return pool_timeout if timeout is None else min(pool_timeout, timeout)
 
 
 def exhausted(size: int, pool_timeout: float, timeout: float | None) -> UnavailableError | StorageTimeoutError:

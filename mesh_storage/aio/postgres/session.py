@@ -1,12 +1,16 @@
-"""The ORM session of a unit of work, sync or asyncio: a SQLAlchemy session that joins our transaction."""
+"""The ORM session of a unit of work: a SQLAlchemy session that joins our transaction, and follows how it ends.
+
+Its methods block, also on asyncio, where they run in SQLAlchemy's greenlet: see `call_sqlalchemy` and `call_back`.
+"""
 
 from __future__ import annotations
 
 import logging
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
+from functools import partial
 from itertools import chain
-from typing import Any, Protocol
-from weakref import WeakKeyDictionary, WeakSet
+from typing import Any
+from weakref import WeakSet
 
 import sqlalchemy
 from sqlalchemy import event, inspect
@@ -14,61 +18,27 @@ from sqlalchemy.orm import ORMExecuteState, Session, SessionTransaction
 from sqlalchemy.orm.attributes import flag_modified
 from sqlalchemy.orm.exc import StaleDataError
 
+from mesh_storage.aio.postgres.concurrency import call_back
+from mesh_storage.aio.postgres.transaction import AsyncTransaction
 from mesh_storage.errors import InvalidInputError, MeshStorageError, StaleVersionError
 from mesh_storage.models.base import Writes
 from mesh_storage.postgres.failure import DRIVER_ERRORS
 from mesh_storage.postgres.held import Held
-from mesh_storage.postgres.savepoints import Savepoints
 from mesh_storage.postgres.statement import Parameters, Statement
-from mesh_storage.postgres.transaction_options import TransactionOptions
 
 logger = logging.getLogger("mesh_storage")
 
-
-class Joined(Protocol):
-    """Where the connection of a unit of work keeps its session."""
-
-    session: UnitOfWorkSession | None
-    is_absent: bool
+_AT_ONCE = 10_000
+"""The number of objects that are read by one statement, which takes 65,535 parameters at most."""
 
 
-class Joinable(Protocol):
-    """What a session needs of its unit of work's connection; methods that return Any are coroutines for asyncio."""
-
-    @property
-    def joined(self) -> Joined:
-        """Where the session is kept."""
-        ...
-
-    @property
-    def options(self) -> TransactionOptions:
-        """Whether the unit of work is read-only, among others."""
-        ...
-
-    @property
-    def savepoints(self) -> Savepoints:
-        """The open savepoints."""
-        ...
-
-    def failed(self, error: BaseException) -> Any:
-        """Record why the transaction failed."""
-        ...
-
-    def fail(self, error: MeshStorageError) -> MeshStorageError:
-        """Mark the transaction as failed."""
-        ...
-
-    def settled(self) -> bool:
-        """Whether no transaction is open."""
-        ...
-
-    def rollback(self) -> Any:
-        """Roll back the transaction."""
-        ...
-
-    def join(self) -> Any:
-        """Begin the transaction, and return SQLAlchemy's sync connection."""
-        ...
+def session_of(transaction: AsyncTransaction) -> AsyncJoinedSession:
+    """Return the session of a transaction, which is made when it is first asked for."""
+    if transaction.session is None:
+        transaction.session = AsyncJoinedSession(transaction)
+        if transaction.savepoints:
+            transaction.session.enter_savepoint()
+    return transaction.session
 
 
 def _expected(entity: Any) -> tuple[object, object]:
@@ -78,62 +48,84 @@ def _expected(entity: Any) -> tuple[object, object]:
     return state.key, column is not None and state.dict.get(state.mapper.get_property_by_column(column).key)
 
 
-class UnitOfWorkSession(Session):
+class AsyncJoinedSession(Session):
     """An ORM session that joins its unit of work's transaction when it first needs the database."""
 
     awaits_commit = False
     """Whether its `commit()` was called, and that of the unit of work was not since."""
+    is_exposed = False
+    """Whether the caller has it, who may set something for the session of the server."""
 
-    def __init__(self, connection: Joinable, wait: Callable[[Any], Any], **_: Any) -> None:
-        """Initialize with the connection, and a function that awaits its coroutines, if any."""
+    def __init__(self, transaction: AsyncTransaction) -> None:
         super().__init__(expire_on_commit=False, join_transaction_mode="rollback_only")
-        self._connection = connection
-        self._wait = wait
+        self._joined = transaction
         self._written = WeakSet[Any]()
-        self._since = WeakKeyDictionary[SessionTransaction, Writes]()
+        self._followed: dict[int, SessionTransaction] = {}
+        """Its own savepoint for each of the unit of work, by how deep that is."""
+        self._splits: dict[SessionTransaction, tuple[Writes, Writes]] = {}
+        """For each savepoint that the caller has made by it, the writes before it and since."""
         self._following_rollback = False
-        self.held = Held(self)
-        connection.joined.session = self
-        connection.joined.is_absent = False
+        self._held = Held(self)
 
     def begin(self, nested: bool = False) -> SessionTransaction:  # noqa: FBT001, FBT002 - SQLAlchemy's signature
         """Begin a block now, and not when the session first needs the database: repositories may write in it before."""
         begun = super().begin(nested)
-        if not self._connection.savepoints.are_open:  # `savepoint()` begins that of the session itself
-            self.connection()
-            if nested:
-                self._since[begun] = self._connection.savepoints.writes.split()
+        self.connection()
+        if nested:
+            before = self._joined.writes
+            self._splits[begun] = before, before.split()
         return begun
 
-    def waits_for_flush(self, statement: Statement | None, parameters: Parameters) -> bool:
-        """Return whether there is something to flush ahead of a repository's statement, and it may be done unasked."""
-        if not self.autoflush:
-            return False
-        if self.new or self.deleted or self.dirty:
-            return True
-        return statement is not None and self.held.changed_ahead_of(statement, parameters)
+    def enter_savepoint(self) -> None:
+        """Follow the unit of work into a savepoint, so that objects can be restored to what they are now."""
+        self._followed[len(self._joined.savepoints)] = super().begin(nested=True).__enter__()
+
+    def leave_savepoint(self, error: BaseException | None) -> None:
+        """Follow it out of the innermost one, which is rolled back if there is an error."""
+        if (nested := self._followed.pop(len(self._joined.savepoints), None)) is not None:
+            nested.__exit__(None if error is None else type(error), error, None)
+
+    def flush_ahead_of(self, statement: Statement | None, parameters: Parameters) -> None:
+        """Flush what is not stored yet ahead of a repository's statement, as before the session's own queries."""
+        if self.autoflush and not self._joined.options.read_only:
+            has_changes = self.new or self.deleted or self.dirty
+            if has_changes or (statement is not None and self._held.changed_ahead_of(statement, parameters)):
+                self.flush()
+
+    def read_again(self, statement: Statement, parameters: Parameters) -> None:
+        """Read again what it holds of the rows that a repository has written; a rollback undoes that too."""
+        if not self.autoflush or not statement.written:
+            return
+        written, writes = self._held.concerned(statement, parameters), self._joined.writes
+        for each in written:
+            writes.before.append(partial(self._held.note, each))  # the last step, of what is undone in reverse
+            writes.note_change(each)
+        for begin in range(0, len(written), _AT_ONCE):
+            self._held.read_again(written[begin : begin + _AT_ONCE])
+        if self.in_nested_transaction():
+            writes.before.extend(partial(self.add, each) for each in written if each not in self)
 
     def flush(self, objects: Sequence[Any] | None = None) -> None:
         """Flush; after a failure SQLAlchemy has rolled back, so only a rollback may follow."""
-        if self._connection.options.read_only and (self.new or self.deleted or any(map(self.is_modified, self.dirty))):
-            self._connection.options.check_writable()
-        for entity, name in self.held.changed_in_place():
+        if self._joined.options.read_only and (self.new or self.deleted or any(map(self.is_modified, self.dirty))):
+            self._joined.options.check_writable()
+        for entity, name in self._held.changed_in_place():
             flag_modified(entity, name)
         self._written.update(chain(self.new, self.deleted))
         changed = list(filter(self.is_modified, self.dirty))
         for each in changed:
-            self._connection.savepoints.writes.note_change(each)
+            self._joined.writes.note_change(each)
         compared = frozenset(map(_expected, chain(changed, self.deleted)))
         try:
             with self.no_autoflush:  # for repositories that a listener calls
                 super().flush(objects)
             for each in changed:
-                self.held.note(each)
+                self._held.note(each)
         except BaseException as error:
             failure = StaleVersionError(str(error), compared) if isinstance(error, StaleDataError) else error
             # In a savepoint of the caller's, SQLAlchemy has rolled back to it, and the transaction can continue.
-            if self._connection.savepoints.are_open or not self.in_nested_transaction():
-                self._wait(self._connection.failed(failure))
+            if self._joined.savepoints or not self.in_nested_transaction():
+                call_back(self._joined.failed(failure))
             if failure is error:
                 raise
             raise failure from error
@@ -145,27 +137,32 @@ class UnitOfWorkSession(Session):
 
     def rollback(self) -> None:
         """Roll back everything, including the changes of the repositories."""
-        self._connection.savepoints.check_none_open()
-        self._wait(self._connection.rollback())
+        self._joined.check_may_end()
+        call_back(self._joined.rollback())  # type: ignore[func-returns-value, unused-ignore]
 
     def note_rollback(self) -> None:
         """Block the commit after SQLAlchemy has rolled everything back, as when a `session.begin()` block raises.
 
         If that was a savepoint, only what was written since is undone.
         """
-        savepoint = self.get_nested_transaction()
-        if savepoint is not None and savepoint in self._since:
-            self._since[savepoint].undo()
-        if not self._following_rollback and self._connection.settled():
-            self._connection.fail(
+        savepoint, joined = self.get_nested_transaction(), self._joined
+        if savepoint is not None and savepoint in self._splits:
+            self._splits[savepoint][1].undo()
+        if not self._following_rollback and joined.is_idle() and not joined.connection.sqlalchemy.in_transaction():
+            joined.fail(
                 MeshStorageError(
                     "a block of session.begin() raised, and all of the unit of work was rolled back; use savepoint()"
                 )
             )
 
+    def note_end(self, ended: SessionTransaction) -> None:
+        """Note that one of its transactions has ended: after a savepoint, writes count to those before it again."""
+        if ended in self._splits:
+            self._splits.pop(ended)[0].join()
+
     def note_stored(self, entity: Any) -> None:
         """Note that the session holds an object as it is stored."""
-        self.held.note(entity)
+        self._held.note(entity)
 
     def follow_rollback(self) -> None:
         """Follow a rollback: objects that were flushed become new again."""
@@ -186,17 +183,24 @@ class UnitOfWorkSession(Session):
             # The server rolls back the transaction of a lost connection.
             logger.debug("rollback failed", exc_info=error)
 
+    def prepare_commit(self) -> None:
+        """Flush, and release the savepoints that the caller has left open."""
+        self.flush()
+        while (nested := self.get_nested_transaction()) is not None and nested.is_active:
+            nested.commit()
+
     def follow_commit(self) -> None:
         """Follow a commit: flushed objects are persistent."""
         self.awaits_commit = False
         self._written.clear()
         super().commit()
 
-    def detach(self, *, in_doubt: bool) -> None:
+    def detach(self) -> None:
         """Expunge objects, so that they stay readable: a rollback makes SQLAlchemy expire all attributes.
 
         New and deleted ones are left to it, and changed ones if nobody knows whether the changes are stored.
         """
+        in_doubt = self._joined.failure is not None and self._joined.failure.committed != "no"
         self._written.update(chain(self.dirty if in_doubt else (), self.deleted))
         for read in set(self.identity_map.values()).difference(self._written):
             self.expunge(read)
@@ -204,17 +208,17 @@ class UnitOfWorkSession(Session):
     def get_bind(self, *_arguments: Any, clause: Any = None, **_keywords: Any) -> sqlalchemy.Connection:
         """Return the connection of the unit of work; called by SQLAlchemy before each statement."""
         if clause is not None and clause.is_dml:
-            self._connection.options.check_writable()
-        connection: sqlalchemy.Connection = self._wait(self._connection.join())
-        return connection
+            self._joined.options.check_writable()
+        return call_back(self._joined.perform(self._joined.share))
 
 
-event.listen(UnitOfWorkSession, "after_rollback", UnitOfWorkSession.note_rollback)
+event.listen(AsyncJoinedSession, "after_rollback", AsyncJoinedSession.note_rollback)
+event.listen(AsyncJoinedSession, "after_transaction_end", AsyncJoinedSession.note_end)
 for _becomes_stored in ("loaded_as_persistent", "pending_to_persistent", "detached_to_persistent"):
-    event.listen(UnitOfWorkSession, _becomes_stored, UnitOfWorkSession.note_stored)
+    event.listen(AsyncJoinedSession, _becomes_stored, AsyncJoinedSession.note_stored)
 
 
-@event.listens_for(UnitOfWorkSession, "do_orm_execute")
+@event.listens_for(AsyncJoinedSession, "do_orm_execute")
 def _check_versions(executed: ORMExecuteState) -> None:
     """Say what SQLAlchemy wants for an update of many rows by their keys, where it would end in a KeyError."""
     mapper, statement, rows = executed.bind_mapper, executed.statement, executed.parameters

@@ -1,0 +1,71 @@
+"""A repository of a storage with telemetry: tells of each call, but not of what that calls in turn."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import AsyncGenerator, Awaitable, Callable
+from contextlib import aclosing
+from functools import partial
+from typing import TYPE_CHECKING, Any
+
+if TYPE_CHECKING:  # OpenTelemetry is an extra
+    from mesh_storage.telemetry.unit import Operation, Unit
+
+STREAMS = frozenset({"stream", "with_state"})
+"""The methods that yield."""
+
+
+class AsyncMeasured:
+    """Stands for a repository in one unit of work."""
+
+    def __init__(self, repository: Any, name: str, unit: Unit) -> None:
+        self._repository = repository
+        self._name = name
+        self._unit = unit
+
+    @property  # type: ignore[misc]
+    def __class__(self) -> Any:  # pyright: ignore[reportIncompatibleMethodOverride]
+        return self._repository.__class__  # for `isinstance`
+
+    def __getattr__(self, name: str) -> Any:
+        method = getattr(self._repository, name)
+        if name.startswith("_"):
+            return method
+        if name == "group":  # it asks no server, and returns another repository
+            return lambda name: AsyncMeasured(method(name), self._name, self._unit)
+        operation = self._unit.operation(self._name, name)
+        return partial(_stream if name in STREAMS else _call, self._unit, operation, method)
+
+
+async def _call(
+    unit: Unit, operation: Operation, method: Callable[..., Awaitable[Any]], /, *args: Any, **kwargs: Any
+) -> Any:
+    begun = time.perf_counter()
+    span = unit.start(operation, args, kwargs)
+    try:
+        result = await method(*args, **kwargs)
+    except BaseException as error:
+        operation.end(begun, span, error)
+        raise
+    operation.end(begun, span, None)
+    return result
+
+
+def _stream(
+    unit: Unit, operation: Operation, method: Callable[..., AsyncGenerator[Any, None]], /, *args: Any, **kwargs: Any
+) -> AsyncGenerator[Any, None]:
+    """Measure what a method yields, from the first row until the last one or its closing."""
+
+    async def measured(rows: AsyncGenerator[Any, None]) -> AsyncGenerator[Any, None]:
+        begun = time.perf_counter()
+        span = unit.start(operation, args, kwargs, current=False)
+        try:
+            async with aclosing(rows):
+                async for row in rows:
+                    yield row
+        except BaseException as error:
+            operation.end(begun, span, None if isinstance(error, GeneratorExit) else error)
+            raise
+        operation.end(begun, span, None)
+
+    return measured(method(*args, **kwargs))  # wrong arguments are refused at once

@@ -1,0 +1,63 @@
+"""A savepoint of a transaction, which its session follows if there is one."""
+
+from __future__ import annotations
+
+from collections.abc import AsyncGenerator
+from contextlib import asynccontextmanager
+
+from mesh_storage.aio.postgres.concurrency import call_sqlalchemy, uninterrupted
+from mesh_storage.aio.postgres.session import session_of
+from mesh_storage.aio.postgres.timed import LOST
+from mesh_storage.aio.postgres.transaction import AsyncTransaction
+from mesh_storage.models.base import Writes
+
+
+@asynccontextmanager
+async def savepoint(transaction: AsyncTransaction) -> AsyncGenerator[None, None]:
+    """Roll back only what is done in the block if it raises."""
+    transaction.options.check_writable()
+    outer = transaction.savepoints
+    # SQLAlchemy sends the savepoints of a session when that first needs the database. Those of outer blocks must not
+    # come to lie in this one, whose end would release them.
+    session = session_of(transaction) if outer else transaction.session
+    if session is not None:
+        await transaction.in_session(session.flush)
+        await transaction.in_session(session.connection)
+    name = b"mesh_storage_%d" % len(outer)
+    await transaction.perform(_create, transaction, name)
+    transaction.savepoints = (*outer, Writes(transaction.writes))
+    try:
+        if session is not None:
+            await transaction.in_session(session.enter_savepoint)
+        yield
+        transaction.check_open()  # in a forked child, the savepoint is the parent's
+        if transaction.session is not None:
+            await transaction.in_session(transaction.session.flush)
+            await call_sqlalchemy(transaction.session.leave_savepoint, None)
+    except BaseException as error:
+        transaction.savepoints[-1].undo()  # before SQLAlchemy expires the changed attributes
+        await uninterrupted(transaction, _roll_back, transaction, name, error)
+        raise
+    transaction.savepoints = outer
+    await transaction.perform(transaction.connection.command, b"RELEASE " + name)
+
+
+async def _create(transaction: AsyncTransaction, name: bytes) -> None:
+    await transaction.connection.command(b"; ".join((*await transaction.beginning(), b"SAVEPOINT " + name)))
+
+
+async def _roll_back(transaction: AsyncTransaction, name: bytes, error: BaseException) -> None:
+    """Roll back to a savepoint, after which the transaction can continue."""
+    if transaction.process.is_parent:  # ending it in a forked child would end it for the parent
+        transaction.check_open()
+    connection = transaction.connection
+    try:
+        if transaction.session is not None:
+            await call_sqlalchemy(transaction.session.leave_savepoint, error)
+    finally:
+        transaction.savepoints = transaction.savepoints[:-1]
+        if not transaction.closed and connection.pgconn.transaction_status != LOST:
+            transaction.failure = None
+            connection.purge_progress.forget()
+            with connection.grace():
+                await transaction.perform(connection.command, b"ROLLBACK TO %b; RELEASE %b" % (name, name))

@@ -1,0 +1,102 @@
+"""The `with` block of a unit of work: takes a transaction from the pool, and gives it back whatever happens."""
+
+from __future__ import annotations
+
+import logging
+from contextlib import AbstractAsyncContextManager
+from functools import partial
+from types import TracebackType
+from typing import NoReturn
+
+from mesh_storage.aio.postgres.pool import AsyncPool
+from mesh_storage.aio.postgres.replicas import AsyncReplicaReader
+from mesh_storage.aio.unit_of_work import AsyncUnitOfWork
+from mesh_storage.errors import MeshStorageError
+from mesh_storage.postgres.clock import now
+from mesh_storage.postgres.failure import DRIVER_ERRORS
+from mesh_storage.postgres.retry import Retry
+from mesh_storage.postgres.slow_log import log_slow
+from mesh_storage.postgres.transaction_options import TransactionOptions
+
+logger = logging.getLogger("mesh_storage")
+
+
+class AsyncScope(AbstractAsyncContextManager[AsyncUnitOfWork]):
+    """The context manager of a unit of work; a class, since generator-based ones cost several times as much."""
+
+    reader: AsyncReplicaReader | None = None
+    """What chooses a replica, if one is asked for."""
+    retry: Retry | None = None
+    """Which attempt of `run` it is."""
+    handler: object = None
+    """What a worker calls in it."""
+
+    def __init__(self, storage: object, pool: AsyncPool, options: TransactionOptions, *, commits: bool) -> None:
+        self._storage = storage  # keeps the bundled server running
+        self._pool = pool
+        self._options = options
+        self._commits = commits
+        self._is_open = False
+
+    async def __aenter__(self) -> AsyncUnitOfWork:
+        if self._is_open:
+            raise MeshStorageError(
+                "this unit of work is already open; call begin() or unit_of_work() again for another one"
+            )
+        self._is_open, self._begun = True, now()
+        observed = self._pool.observed
+        self._unit = unit = None if observed is None or self._options.overflow else observed.begin(self.retry)
+        try:
+            self.transaction = await (self.reader or self._pool).acquire(self._options)
+        except BaseException as error:
+            self._is_open = False
+            if unit is not None:
+                unit.end(error)
+            raise
+        self._uow = AsyncUnitOfWork(self.transaction, unit)
+        return self._uow
+
+    async def __aexit__(
+        self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
+    ) -> None:
+        transaction, unit = self.transaction, self._unit
+        try:
+            try:
+                if error is None and self._commits:
+                    await self._uow.commit()
+                elif error is not None or transaction.session is not None:
+                    await self._leave_uncommitted(error)
+            finally:
+                self._is_open = False
+                await transaction.pool.release(transaction)
+                seconds = now() - self._begun
+                if 0 < self._pool.slow_s <= seconds and not self._options.overflow:
+                    log_slow(seconds, self._uow, None if unit is None else unit.calls, self.handler)
+        except BaseException as failure:
+            if unit is not None:
+                unit.end(failure)
+            raise
+        if unit is not None:
+            unit.end(error)
+
+    async def _leave_uncommitted(self, error: BaseException | None) -> None:
+        transaction = self.transaction
+        if error is None and transaction.session is not None and transaction.session.awaits_commit:
+            logger.warning(
+                "rolled back, since only the session was told to commit: call uow.commit(), or use begin()",
+                extra={"event": "rollback"},
+            )
+        elif isinstance(error, DRIVER_ERRORS):  # raised by the session
+            raise await transaction.failed(error) from error
+        elif error is not None and not isinstance(error, Exception):  # a cancelled task or KeyboardInterrupt
+            await transaction.after_interrupt()
+
+
+def _not_opened(name: str, scope: AsyncScope) -> NoReturn:
+    hint = f"open it by a with statement, `as uow`, and use uow.{name}"
+    raise AttributeError(f"{type(scope).__name__!r} object has no attribute {name!r}: {hint}", name=name, obj=scope)
+
+
+for _name in vars(AsyncUnitOfWork):  # a `__getattr__` would slow down the access to every attribute
+    if not _name.startswith("_"):
+        setattr(AsyncScope, _name, property(partial(_not_opened, _name)))
