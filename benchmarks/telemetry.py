@@ -39,7 +39,8 @@ def _measure(
 ) -> float:
     """Return the CPU in microseconds that is added to one, on request with the collection.
 
-    It is the difference between the cheapest rounds of both sides, since whatever else runs on the machine only adds.
+    It is the difference between the cheapest rounds of both sides, since whatever else runs on the machine only adds;
+    0 if it is lost in what that adds.
     """
     reader = InMemoryMetricReader()
     tracers = TracerProvider() if spans else NoOpTracerProvider()
@@ -54,7 +55,7 @@ def _measure(
                     reader.get_metrics_data()
                 costs.append(time.process_time() - begun)
             reader.get_metrics_data()
-    return (min(with_it) - min(without)) / _CALLS * 1e6
+    return max(0.0, min(with_it) - min(without)) / _CALLS * 1e6
 
 
 def call(database: Database) -> Fact:

@@ -117,8 +117,8 @@ def test_alembic_finds_the_migrations_in_the_package(installed: Installed, url: 
     installed.run(*alembic, "upgrade", "head", url=url)
     assert revision(url) == schema.head()
     assert "No new upgrade operations" in installed.run(*alembic, "check", url=url)
-    installed.run(*alembic, "downgrade", "0001", url=url)
-    assert revision(url, "alembic_version") == "0001"  # where the first releases look for it
+    installed.run(*alembic, "downgrade", "0009", url=url)
+    assert revision(url, "alembic_version") == "0009"  # where the first release looks for it
 
 
 def test_type_checkers_find_its_types(installed: Installed) -> None:

@@ -17,6 +17,7 @@ from sqlalchemy import event, insert, text
 from sqlalchemy.engine import Engine
 
 from mesh_storage import ConfigurationError, InvalidInputError, MeshStorage, Settings, StateEntry, StorageTimeoutError
+from mesh_storage.postgres import clock
 from tests.processes import eventually
 from tests.replicas.conftest import Open, pause, port_of, ports, put, read, read_from, reasons, resume
 from tests.servers import PASSWORD, Replication, execute
@@ -141,12 +142,14 @@ def test_max_lag_is_kept(servers: Replication, opens: Open, caplog: pytest.LogCa
 
 @pytest.mark.skipif(sys.platform != "linux", reason="other platforms have no such clock")
 def test_max_lag_is_kept_after_a_suspend(servers: Replication, opens: Open, monkeypatch: pytest.MonkeyPatch) -> None:
-    awake = time.clock_gettime
     with opens(servers, replica_timeout=0.5) as storage:
         read(storage, after=put(storage, b"before"), max_lag=timedelta(minutes=1))
         pause(*servers.standbys)
         put(storage, b"meanwhile")
-        monkeypatch.setattr(time, "clock_gettime", lambda clock: awake(clock) + 3600)
+        awake = clock.now
+        for module in [each for name, each in sys.modules.items() if name.startswith("mesh_storage.")]:
+            if vars(module).get("now") is awake:
+                monkeypatch.setattr(module, "now", lambda: awake() + 3600)
         assert read(storage, max_lag=timedelta(minutes=1)) == (b"meanwhile", servers.primary.port)
 
 
