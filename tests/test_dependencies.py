@@ -55,6 +55,7 @@ USED = {
     "psycopg.waiting:wait_async": "readiness.py: each wait for the server has a limit",
     "sqlalchemy:Engine._has_events": "events.py: whether to look for listeners costs no call",
     "sqlalchemy:Engine.dispatch": "events.py: listeners hear of the statements of repositories",
+    "sqlalchemy.event.attr:_EmptyListener.for_modify": "models/base.py: a constructor sees who listens to attributes",
     "sqlalchemy.util:await_only": "concurrency.py: a session of asyncio joins the unit of work",
     "sqlalchemy.util:greenlet_spawn": "concurrency.py: SQLAlchemy's blocking functions run in asyncio",
 }

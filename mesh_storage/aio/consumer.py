@@ -283,6 +283,6 @@ class AsyncConsumer:
             return await step(AsyncHandling(scope.transaction))
 
     def _unit_of_work(self, options: TransactionOptions) -> AsyncScope:
-        scope = AsyncScope(self._storage, self._pool, options, commits=True)
+        scope = AsyncScope(self._storage, self._pool, options)
         scope.handler = self._handle
         return scope

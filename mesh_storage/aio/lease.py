@@ -238,4 +238,4 @@ class AsyncLease:
 
     def _unit_of_work(self, timeout: float, *, read_only: bool = False, autocommit: bool = False) -> AsyncScope:
         options = TransactionOptions(read_only=read_only, timeout=timeout, autocommit=autocommit, overflow=True)
-        return AsyncScope(self._storage, self._pool, options, commits=True)
+        return AsyncScope(self._storage, self._pool, options)

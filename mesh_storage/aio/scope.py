@@ -31,7 +31,7 @@ class AsyncScope(AbstractAsyncContextManager[AsyncUnitOfWork]):
     handler: object = None
     """What a worker calls in it."""
 
-    def __init__(self, storage: object, pool: AsyncPool, options: TransactionOptions, *, commits: bool) -> None:
+    def __init__(self, storage: object, pool: AsyncPool, options: TransactionOptions, commits: bool = True) -> None:  # noqa: FBT001, FBT002 - by name it costs a call
         self._storage = storage  # keeps the bundled server running
         self._pool = pool
         self._options = options

@@ -172,7 +172,7 @@ class AsyncTransactions:
             messages_age = check_duration("messages_older_than", messages_older_than, CENTURY_S, shortest=0)
         made, options = Maintained(), TransactionOptions(autocommit=True)
         while True:
-            async with AsyncScope(self, self._pool, options, commits=True) as uow:
+            async with AsyncScope(self, self._pool, options) as uow:
                 removed = await uow.maintenance.step(changes_age, messages_age)
             made += removed
             if not removed:
@@ -202,7 +202,7 @@ class AsyncTransactions:
             seconds = None if timeout is None else check_seconds("timeout", timeout, YEAR_S)
             options = TransactionOptions(read_only, isolation, durability, seconds, position, fence=fence)
             options.check()
-        scope = AsyncScope(self, self._pool, options, commits=commits)
+        scope = AsyncScope(self, self._pool, options, commits)
         if replica is not False or after is not None or max_lag is not None:
             scope.reader = AsyncReplicaReader(self._replicas, ReplicaRequirements(replica, after, max_lag))
         return scope

@@ -209,19 +209,13 @@ class Entity(Base):
     def __init__(self, **values: Any) -> None:
         late = _LATE.get(type(self))
         if late is not None:
-            listeners, nobody = late.listeners, late.nobody
-            try:
-                for name in values:
-                    if (heard := listeners[name].set) is not nobody and heard:
-                        break
-                else:
-                    if len(late.init_listeners) == late.of_sqlalchemy:
-                        self._written = _NEVER  # objects loaded from the database lack it
-                        entity: Any = self  # pyright takes its attributes for those of the class
-                        entity.__dict__ = values
-                        return
-            except KeyError:
+            if not late.names.issuperset(values):
                 late.check_names(values)
+            elif not any(late.set_listeners) and len(late.init_listeners) == late.of_sqlalchemy:
+                self._written = _NEVER  # objects loaded from the database lack it
+                entity: Any = self  # pyright takes its attributes for those of the class
+                entity.__dict__ = values
+                return
             if "_sa_instance_state" not in self.__dict__:
                 late.construct(self, **values)  # calls this constructor again, with the state created
                 return
@@ -266,10 +260,10 @@ class _Late:
     def __init__(self, model: type[Entity]) -> None:
         manager = model.__mapper__.class_manager
         self._model = model
-        self.listeners = {name: manager[name].dispatch for name in attribute_names(model)}
-        self.nobody = self.listeners[attribute_names(model)[0]].set
-        """SQLAlchemy's placeholder for an attribute's listeners before there are any; replaced, and then empty,
-        afterwards."""
+        self.names = frozenset(attribute_names(model))
+        dispatchers: list[Any] = [manager[name].dispatch for name in self.names]
+        self.set_listeners = [each.set.for_modify(each).listeners for each in dispatchers]
+        """The listeners of each attribute, which SQLAlchemy adds and removes in place."""
         self.init_listeners = manager.dispatch.init.listeners
         self.of_sqlalchemy = len(self.init_listeners)
         self.construct = model.__init__

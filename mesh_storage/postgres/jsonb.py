@@ -12,6 +12,7 @@ from __future__ import annotations
 import json
 import marshal
 import math
+import re
 from collections.abc import Generator, Iterable, Sequence
 from decimal import Decimal
 from typing import Any, NamedTuple
@@ -81,12 +82,12 @@ def _write_plain(values: list[JSON], field: str) -> Written | None:
         for value in values:
             _check_size(value, field)
     try:
-        texts = list(map(_encode, values))
+        texts = list(map(bytes.decode, map(to_json, values)))
         together = f"[{','.join(texts)}]"
         found: list[JSON] = from_json(together, allow_inf_nan=False)
     except ValueError:
         return None
-    if found != values or any(mark in together for mark in _CHANGED_BY_JSONB):
+    if found != values or _may_be_changed(together):
         return None
     return Written(texts, found)
 
@@ -244,5 +245,16 @@ def _encode(value: JSON) -> str:
     return to_json(value).decode()
 
 
-# NUL, negative zero, and an exponent of 16 or more, as written by this version of pydantic-core.
-_CHANGED_BY_JSONB = (r"\u0000", "-0.0,", "-0.0]", "-0.0}", _encode(1e16).strip("0123456789."))
+def _may_be_changed(text: str) -> bool:
+    """Return whether JSON may have what jsonb refuses or changes: NUL, negative zero, an exponent of 16 or more."""
+    # A single character is found several times as fast as a longer text.
+    return (
+        ("\\" in text and r"\u0000" in text)
+        or (_EXPONENT[-1] in text and _EXPONENT in text)
+        or _NEGATIVE_ZERO.search(text) is not None
+    )
+
+
+_EXPONENT = _encode(_EXPONENT_FROM).strip("0123456789.")
+"""How this version of pydantic-core begins one."""
+_NEGATIVE_ZERO = re.compile(r"-0\.0[,\]}]")

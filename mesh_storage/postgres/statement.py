@@ -108,7 +108,11 @@ class Statement:
 
         sql = _PLACEHOLDER.sub(number, self.sql)
         names = [name.decode() for name in formats]
-        values: Callable[[Any], Sequence[Any]] = (
-            itemgetter(*names) if len(names) > 1 else lambda parameters: [parameters[name] for name in names]
-        )
-        return Numbered(sql, values, list(formats.values()))
+        return Numbered(sql, _values_of(*names), list(formats.values()))
+
+
+def _values_of(*names: str) -> Callable[[Any], Sequence[Any]]:
+    """Return what takes these values out of a mapping; of one name, `itemgetter` would not make a sequence."""
+    if len(names) > 1:
+        return itemgetter(*names)
+    return (lambda parameters: (parameters[names[0]],)) if names else lambda _: ()

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Mapping, Sequence
 from functools import cached_property
+from itertools import repeat
 from typing import Any, Generic, TypeAlias
 
 from sqlalchemy import (
@@ -233,12 +234,26 @@ class Entries(Aggregate[M]):
     def _replaced(self, new: ReadOnlyColumnCollection[str, Any]) -> dict[Column[Any], ColumnElement[Any]]:
         return {self.value: new[self.value.name], self.updated_at: new.updated_at}
 
-    def check_values(self, values: list[Any], keys: Sequence[object] = ()) -> tuple[list[Any], list[Any]]:
-        """Validate values; return the statement parameters, and the stored values, copied from the caller's."""
+    def check_value(self, value: object) -> tuple[Any, Any]:
+        """Validate a value; return the statement parameter, and the stored value, copied from the caller's."""
+        if self._check_bytes is None:
+            [text], [stored] = jsonb.write([value], self._field)
+            return text, stored
+        checked = self._check_bytes.one(value)
+        return checked, checked
+
+    def check_values(self, values: list[Any], keys: Sequence[object]) -> tuple[list[Any], list[Any]]:
+        """Do the same for many; an error names the key."""
         if self._check_bytes is None:
             return written(values, self._field, keys)
         checked = self._check_bytes.column(values, keys)
         return checked, checked
+
+
+def values_of(name: str, attributes: list[dict[str, Any]]) -> list[Any]:
+    """Return one attribute of many aggregates, None where it is missing."""
+    values: list[Any] = list(map(dict[str, Any].get, attributes, repeat(name)))
+    return values
 
 
 def written(values: list[Any], field: str, owners: Sequence[object]) -> jsonb.Written:

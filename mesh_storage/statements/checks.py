@@ -146,10 +146,6 @@ class Check:
         """Returns a value as it is sent; raises `InvalidInputError`, which names the field, if it cannot be stored."""
         self._plain = plain
 
-    def __call__(self, value: object) -> Any:
-        """Do as `one`."""
-        return self.one(value)
-
     def column(self, values: list[Any], owners: Sequence[object] = ()) -> list[Any]:
         """Return many values as they are sent; raises as for a single value, and says whose it is, of the `owners`."""
         if self._plain is not None and values and self._plain(values):
@@ -177,6 +173,24 @@ def integer_check(field: str, low: int, high: int = INT64_MAX) -> Check:
         lambda value: integer(field, value, low, high),
         lambda values: _all_are(int, values) and low <= min(values) and max(values) <= high,
     )
+
+
+def text_check(field: str, limit: int | None, *, empty: bool) -> Check:
+    """Return the check of texts of 1 (0 if `empty`) to `limit` characters; those in ASCII pass by functions in C."""
+    shortest, longest = int(not empty), INT64_MAX if limit is None else limit
+
+    def one(value: object) -> str:
+        if type(value) is str and shortest <= len(value) <= longest and value.isascii() and "\0" not in value:
+            return value
+        return text(field, value, limit, empty=empty)
+
+    def plain(values: list[Any]) -> bool:
+        if not _all_are(str, values) or not (empty or all(values)) or max(map(len, values)) > longest:
+            return False
+        together = "".join(values)
+        return together.isascii() and "\0" not in together
+
+    return Check(one, plain)
 
 
 def pattern_check(field: str, form: re.Pattern[str], meaning: str) -> Check:
@@ -218,28 +232,15 @@ def of_column(field: str, column: Column[Any]) -> Check:
         )
     if "form" in column.info:
         return pattern_check(field, column.info["form"], column.info["meaning"])
-    limit, empty = kind.length, not column.info.get("not_empty")
-    return Check(
-        lambda value: text(field, value, limit, empty=empty), lambda values: _plain_texts(values, limit, empty=empty)
-    )
+    return text_check(field, kind.length, empty=not column.info.get("not_empty"))
 
 
 def of_key(field: str, column: Column[Any]) -> Check:
     """Return the check of a key to look up: a string that is not a ULID is simply not found."""
     if column.info.get("ulid"):
-        return Check(lambda value: text(field, value, _ID_LENGTH))
+        return text_check(field, _ID_LENGTH, empty=False)
     return of_column(field, column)
 
 
 def _all_are(kind: type, values: list[Any]) -> bool:
     return set(map(type, values)) == {kind}
-
-
-def _plain_texts(values: list[Any], limit: int | None, *, empty: bool) -> bool:
-    """Return whether all are ASCII strings within the limits, using only C functions, so that many cost little."""
-    if not _all_are(str, values) or not (empty or all(values)):
-        return False
-    if limit is not None and max(map(len, values)) > limit:
-        return False
-    together = "".join(values)
-    return together.isascii() and "\0" not in together

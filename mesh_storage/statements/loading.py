@@ -31,6 +31,14 @@ def of_values(row):
     {unlisted}
     return entity
 
+def one(row):
+    {values} = row
+    {decode}
+    entity = new(model)
+    entity.__dict__ = {{{attributes}}}
+    {unlisted}
+    return entity
+
 def many(rows, *documents):
     for {each}:
         entity = new(model)
@@ -60,19 +68,18 @@ class Loader(Generic[M]):
         attributes = ", ".join(
             f"{name!r}: {value}" for name, value in zip(names, values, strict=True) if name not in deferred
         )
-        made: dict[str, Any] = {"model": model, "new": model.__new__}
+        made: dict[str, Any] = {"model": model, "new": model.__new__, "loads": jsonb.loads}
         aside = [
             f"entity.{unlisted(name)} = {value}" for name, value in zip(names, values, strict=True) if name in deferred
         ]
-        code = _CODE.format(values=", ".join(values), attributes=attributes, unlisted="; ".join(aside), each=each)
+        decode = "; ".join(f"_{number} = loads(_{number}[1:])" for number in self._json)  # behind a version byte
+        code = _CODE.format(
+            decode=decode, values=", ".join(values), attributes=attributes, unlisted="; ".join(aside), each=each
+        )
         exec(code, made)  # noqa: S102 - it contains only our own attribute names
         self._many: Callable[..., Iterator[M]] = made["many"]
-        self.of_values = made["of_values"]
-        self.one = self._one if self._json else self.of_values
+        self.of_values, self.one = made["of_values"], made["one"]
 
     def many(self, rows: Sequence[Row]) -> Iterator[M]:
         """Yield the aggregates of many rows lazily."""
         return self._many(rows, *(jsonb.read_all(map(itemgetter(number), rows)) for number in self._json))
-
-    def _one(self, row: Row) -> M:
-        return next(self.many([row]))

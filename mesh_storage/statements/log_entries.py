@@ -4,13 +4,14 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
 from itertools import pairwise
+from types import NoneType
 from typing import Any, NamedTuple
 
 from mesh_storage.errors import ConflictError, InvalidInputError
 from mesh_storage.models import JSON, LogEntry
 from mesh_storage.postgres import jsonb
 from mesh_storage.statements import checks
-from mesh_storage.statements.aggregates import written
+from mesh_storage.statements.aggregates import values_of, written
 
 CHECK_TERM, CHECK_INDEX = checks.integer_check("LogEntry.term", 0), checks.integer_check("LogEntry.index", 1)
 
@@ -63,8 +64,8 @@ def one(term: int, index: int, entry: JSON) -> tuple[NewEntries, JSON]:
     Raises:
         InvalidInputError: It cannot be stored; names the field.
     """
-    CHECK_TERM(term)
-    CHECK_INDEX(index)
+    CHECK_TERM.one(term)
+    CHECK_INDEX.one(index)
     texts, data, stored = _values([entry])
     return NewEntries(index, [term], texts, data), stored[0]
 
@@ -79,7 +80,7 @@ def many(entries: Iterable[LogEntry | tuple[int, int, JSON]], after: int | None 
     given = checks.many("entries", entries)
     if not given:
         return None
-    terms, indexes, values = map(list, zip(*map(_parts, given), strict=True))
+    terms, indexes, values = _columns(given)
     CHECK_INDEX.column(indexes)
     CHECK_TERM.column(terms, indexes)
     texts, data, _ = _values(values, indexes)
@@ -98,6 +99,15 @@ def _values(values: list[Any], indexes: Sequence[int] = ()) -> tuple[list[str], 
     data = [checks.content("LogEntry.entry", value) if type(value) is bytes else None for value in values]
     texts, decoded = written([None if type(value) is bytes else value for value in values], "LogEntry.entry", indexes)
     return texts, data, [each if there is None else there for each, there in zip(decoded, data, strict=True)]
+
+
+def _columns(entries: list[Any]) -> Iterable[list[Any]]:
+    """Return the terms, indexes and values of entries; by functions in C if all are objects that have an `entry`."""
+    if set(map(type, entries)) == {LogEntry}:
+        attributes = list(map(vars, entries))
+        if NoneType not in map(type, values := values_of("entry", attributes)):
+            return values_of("term", attributes), values_of("index", attributes), values
+    return map(list, zip(*map(_parts, entries), strict=True))
 
 
 def _parts(entry: LogEntry | tuple[int, int, JSON]) -> tuple[Any, Any, JSON]:

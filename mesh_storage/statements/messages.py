@@ -28,7 +28,7 @@ from mesh_storage.models.columns import NAME_LENGTH
 from mesh_storage.postgres.batch import Batch
 from mesh_storage.postgres.statement import Statement
 from mesh_storage.statements import checks
-from mesh_storage.statements.aggregates import LIMIT
+from mesh_storage.statements.aggregates import LIMIT, values_of
 from mesh_storage.statements.claiming import GIVEN_IDS, MESSAGE_COLUMNS, MESSAGES, TEXTS, statement
 
 _TABLE = MESSAGES.table
@@ -135,7 +135,7 @@ def columns_of(messages: Iterable[Message]) -> dict[str, list[Any]]:
         InvalidInputError: A value is invalid; names the field.
     """
     given = MESSAGES.attributes("message", messages)
-    return {name: check.column([instance.get(name) for instance in given], given) for name, check in CHECKS.items()}
+    return {name: check.column(values_of(name, given), given) for name, check in CHECKS.items()}
 
 
 def in_order(columns: dict[str, list[Any]]) -> dict[str, list[Any]]:
@@ -153,6 +153,12 @@ def in_order(columns: dict[str, list[Any]]) -> dict[str, list[Any]]:
             if row != by_id[row[0]]:
                 raise AlreadyExistsError(f"two different messages have the id {row[0]!r}")
     return dict(zip(columns, map(list, zip(*by_id.values(), strict=True)), strict=True))
+
+
+def arrays(columns: dict[str, list[Any]]) -> dict[str, list[Any]]:
+    """Return columns as they are sent: without timestamps if none has one, for which `unnest` fills in NULL."""
+    timestamps = columns["timestamp"]
+    return columns | {"timestamp": []} if timestamps.count(None) == len(timestamps) else columns
 
 
 def is_same(found: Message, values: dict[str, Any]) -> bool:

@@ -285,6 +285,6 @@ class Consumer:
             return step(Handling(scope.transaction))
 
     def _unit_of_work(self, options: TransactionOptions) -> Scope:
-        scope = Scope(self._storage, self._pool, options, commits=True)
+        scope = Scope(self._storage, self._pool, options)
         scope.handler = self._handle
         return scope

@@ -240,4 +240,4 @@ class Lease:
 
     def _unit_of_work(self, timeout: float, *, read_only: bool = False, autocommit: bool = False) -> Scope:
         options = TransactionOptions(read_only=read_only, timeout=timeout, autocommit=autocommit, overflow=True)
-        return Scope(self._storage, self._pool, options, commits=True)
+        return Scope(self._storage, self._pool, options)

@@ -33,7 +33,7 @@ class Scope(AbstractContextManager[UnitOfWork]):
     handler: object = None
     """What a worker calls in it."""
 
-    def __init__(self, storage: object, pool: Pool, options: TransactionOptions, *, commits: bool) -> None:
+    def __init__(self, storage: object, pool: Pool, options: TransactionOptions, commits: bool = True) -> None:  # noqa: FBT001, FBT002 - by name it costs a call
         self._storage = storage  # keeps the bundled server running
         self._pool = pool
         self._options = options

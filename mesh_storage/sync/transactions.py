@@ -174,7 +174,7 @@ class Transactions:
             messages_age = check_duration("messages_older_than", messages_older_than, CENTURY_S, shortest=0)
         made, options = Maintained(), TransactionOptions(autocommit=True)
         while True:
-            with Scope(self, self._pool, options, commits=True) as uow:
+            with Scope(self, self._pool, options) as uow:
                 removed = uow.maintenance.step(changes_age, messages_age)
             made += removed
             if not removed:
@@ -204,7 +204,7 @@ class Transactions:
             seconds = None if timeout is None else check_seconds("timeout", timeout, YEAR_S)
             options = TransactionOptions(read_only, isolation, durability, seconds, position, fence=fence)
             options.check()
-        scope = Scope(self, self._pool, options, commits=commits)
+        scope = Scope(self, self._pool, options, commits)
         if replica is not False or after is not None or max_lag is not None:
             scope.reader = ReplicaReader(self._replicas, ReplicaRequirements(replica, after, max_lag))
         return scope

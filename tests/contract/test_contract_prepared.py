@@ -20,8 +20,7 @@ CONNECTIONS = 4
 @pytest.fixture(autouse=True)
 def lasting_plans(monkeypatch: pytest.MonkeyPatch) -> None:
     """Keep what was prepared: on a busy machine, its second would be over before the tables are changed."""
-    for side in ("aio", "sync"):
-        monkeypatch.setattr(f"mesh_storage.{side}.postgres.prepared_statement.PLAN_LIFE_S", math.inf)
+    monkeypatch.setattr("mesh_storage.postgres.prepared.PLAN_LIFE_S", math.inf)
 
 
 def read(uow: UnitOfWork) -> None:

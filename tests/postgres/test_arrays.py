@@ -106,8 +106,10 @@ def test_a_callers_own_adapter_of_texts_is_used(cursors: list[psycopg.Cursor[Any
         assert written(cursor, ["a", "b"]) == written(ours, ["A", "B"])
 
 
-@pytest.mark.parametrize("values", [["a", "bc"], ["ab", "cd"], [b"a", b"bc"], [b"", b""]])
-def test_lists_of_texts_and_bytes_need_no_call_for_each(values: list[Any], monkeypatch: pytest.MonkeyPatch) -> None:
+@pytest.mark.parametrize("values", [["a", "bc"], ["ab", "cd"], [b"a", b"bc"], [b"", b""], [1, 2], [1, 2**40]])
+def test_lists_of_texts_bytes_and_integers_need_no_call_for_each(
+    values: list[Any], monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.delattr(arrays.ListBinaryDumper, "dump")
     dumper = arrays.ArrayDumper(list).upgrade(values, PyFormat.BINARY)
     assert dumper.dump(values)

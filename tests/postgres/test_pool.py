@@ -18,6 +18,7 @@ from sqlalchemy import text
 from mesh_storage import MeshStorage, MeshStorageError, Settings, StorageTimeoutError, UnavailableError, UnitOfWork
 from mesh_storage.aio import AsyncMeshStorage
 from mesh_storage.models import StateEntry
+from mesh_storage.postgres import clock
 from mesh_storage.postgres.limits import response_timeout
 from mesh_storage.postgres.server import Server
 from tests.conftest import frozen
@@ -182,7 +183,8 @@ def test_a_connection_that_is_older_than_half_an_hour_is_replaced(opens: Open, m
         for age in (0, 1790, 1801, 0):
             with storage.begin() as uow:
                 backends.append(backend(uow))
-                uow._transaction.connection.born = time.monotonic() - age  # when it is taken next
+                connection = uow._transaction.connection
+                getattr(connection, "_wrapped", connection).born = clock.now() - age  # when it is taken next
     assert backends[0] == backends[1] == backends[2] != backends[3]
 
 

@@ -113,6 +113,7 @@ UNITS: dict[str, tuple[dict[str, Any], Work, Cost]] = {
 POOLED = {
     **dict.fromkeys(("writing", "rolled back", "relaxed", "with a timeout"), Cost(3, 3)),
     **dict.fromkeys(("read-only, of one snapshot", "repeatable read", "serializable"), Cost(3, 3)),
+    **dict.fromkeys(("with a savepoint", "with a savepoint that raises"), Cost(5, 5)),
     "writing twice": Cost(6, 6),
     "read-only": Cost(3, 3),
     "read-only, with a timeout": Cost(3, 3),
@@ -225,7 +226,7 @@ def test_the_check_of_a_lease_goes_along_with_the_commit(opened: Opener, wire: W
 def test_run_and_health_cost_this_much(opened: Opener, wire: Wire) -> None:
     with opened.storage() as storage:
         assert wire.cost_of(partial(storage.run, put)) == Cost(3 if opened.pooled else 2, 3)
-        assert wire.cost_of(storage.health) == (Cost(7, 7) if opened.pooled else Cost(4, 4))
+        assert wire.cost_of(storage.health) == (Cost(7, 7) if opened.pooled else Cost(5, 5))
 
 
 def test_to_prepare_a_statement_costs_no_round_trip(opened: Opener, wire: Wire) -> None:

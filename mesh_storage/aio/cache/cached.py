@@ -50,7 +50,7 @@ class AsyncCachedRepository(Generic[M]):
 
     async def find(self, key: str) -> M | None:
         """Return the aggregate with this key, or None."""
-        self._aggregate.check_key(key)
+        self._aggregate.check_key.one(key)
 
         async def load(transaction: AsyncTransaction) -> list[M]:
             found = await self._repository(transaction).find(key)

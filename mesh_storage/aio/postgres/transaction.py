@@ -83,6 +83,8 @@ class AsyncTransaction:
             or (options.isolation is not None and options.has_snapshot)
         )
         """Whether statements need a BEGIN: reads at READ COMMITTED take a new snapshot each anyway."""
+        self._alone = (RELAX_ONE,) if options.autocommit and options.durability == "relaxed" else ()
+        """What goes before a statement that commits by itself."""
         self._writes: Writes | None = None
         self._changes_versions = False
         self._busy = threading.Lock()
@@ -149,22 +151,21 @@ class AsyncTransaction:
         if self.session is not None:
             await self.in_session(self.session.flush_ahead_of, statement, parameters or {})
         try:
-            answer = await self.perform(self._send, statement, parameters)
+            if self.is_needed:
+                answer = await self.perform(self._send, statement, parameters)
+            else:
+                answer = await self.perform(self.connection.run, statement, parameters, self._alone)
         except MeshStorageError as error:
             if self.fall_back is None or not await self.fall_back(self, error):
                 raise
-            answer = await self.perform(self._send, statement, parameters)
+            return await self._run(statement, parameters)
         self.has_answered = True
         if self.session is not None and statement.writes:
             await call_sqlalchemy(self.session.read_again, statement, parameters or {})
         return answer
 
     async def _send(self, statement: Statement, parameters: Parameters | None) -> tuple[list[Row], int]:
-        if self.is_needed:
-            before = await self.beginning()
-        else:
-            before = (RELAX_ONE,) if self.options.autocommit and self.options.durability == "relaxed" else ()
-        return await self.connection.run(statement, parameters, before)
+        return await self.connection.run(statement, parameters, await self.beginning())
 
     async def perform(self, action: Callable[[*Ts], Awaitable[T]], *args: *Ts) -> T:
         """Run an action on the connection, one at a time and within the timeout; its error fails the transaction."""

@@ -111,10 +111,11 @@ class AsyncKeyedRepository(AsyncRepository[M]):
         Raises:
             NotFoundError: There is none.
         """
-        found = await self.find(key)
-        if found is None:
-            raise NotFoundError(self._aggregate.name, key)
-        return found
+        aggregate = self._aggregate
+        rows = await self._transaction.fetch_all(aggregate.select, {"key": aggregate.check_key.one(key)})
+        if not rows:
+            raise NotFoundError(aggregate.name, key)
+        return aggregate.load.one(rows[0])
 
     async def delete(self, key: str) -> None:
         """Delete the aggregate with this key.
@@ -122,7 +123,7 @@ class AsyncKeyedRepository(AsyncRepository[M]):
         Raises:
             NotFoundError: There is none.
         """
-        if not await self._transaction.execute(self._aggregate.delete, {"key": self._aggregate.check_key(key)}):
+        if not await self._transaction.execute(self._aggregate.delete, {"key": self._aggregate.check_key.one(key)}):
             raise NotFoundError(self._aggregate.name, key)
 
     async def page(self, *, after: str | None = None, limit: int = 100) -> Page[M]:

@@ -52,7 +52,7 @@ class CachedRepository(Generic[M]):
 
     def find(self, key: str) -> M | None:
         """Return the aggregate with this key, or None."""
-        self._aggregate.check_key(key)
+        self._aggregate.check_key.one(key)
 
         def load(transaction: Transaction) -> list[M]:
             found = self._repository(transaction).find(key)

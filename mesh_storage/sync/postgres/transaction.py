@@ -85,6 +85,8 @@ class Transaction:
             or (options.isolation is not None and options.has_snapshot)
         )
         """Whether statements need a BEGIN: reads at READ COMMITTED take a new snapshot each anyway."""
+        self._alone = (RELAX_ONE,) if options.autocommit and options.durability == "relaxed" else ()
+        """What goes before a statement that commits by itself."""
         self._writes: Writes | None = None
         self._changes_versions = False
         self._busy = threading.Lock()
@@ -151,22 +153,21 @@ class Transaction:
         if self.session is not None:
             self.in_session(self.session.flush_ahead_of, statement, parameters or {})
         try:
-            answer = self.perform(self._send, statement, parameters)
+            if self.is_needed:
+                answer = self.perform(self._send, statement, parameters)
+            else:
+                answer = self.perform(self.connection.run, statement, parameters, self._alone)
         except MeshStorageError as error:
             if self.fall_back is None or not self.fall_back(self, error):
                 raise
-            answer = self.perform(self._send, statement, parameters)
+            return self._run(statement, parameters)
         self.has_answered = True
         if self.session is not None and statement.writes:
             call_sqlalchemy(self.session.read_again, statement, parameters or {})
         return answer
 
     def _send(self, statement: Statement, parameters: Parameters | None) -> tuple[list[Row], int]:
-        if self.is_needed:
-            before = self.beginning()
-        else:
-            before = (RELAX_ONE,) if self.options.autocommit and self.options.durability == "relaxed" else ()
-        return self.connection.run(statement, parameters, before)
+        return self.connection.run(statement, parameters, self.beginning())
 
     def perform(self, action: Callable[[*Ts], T], *args: *Ts) -> T:
         """Run an action on the connection, one at a time and within the timeout; its error fails the transaction."""

@@ -112,10 +112,11 @@ class KeyedRepository(Repository[M]):
         Raises:
             NotFoundError: There is none.
         """
-        found = self.find(key)
-        if found is None:
-            raise NotFoundError(self._aggregate.name, key)
-        return found
+        aggregate = self._aggregate
+        rows = self._transaction.fetch_all(aggregate.select, {"key": aggregate.check_key.one(key)})
+        if not rows:
+            raise NotFoundError(aggregate.name, key)
+        return aggregate.load.one(rows[0])
 
     def delete(self, key: str) -> None:
         """Delete the aggregate with this key.
@@ -123,7 +124,7 @@ class KeyedRepository(Repository[M]):
         Raises:
             NotFoundError: There is none.
         """
-        if not self._transaction.execute(self._aggregate.delete, {"key": self._aggregate.check_key(key)}):
+        if not self._transaction.execute(self._aggregate.delete, {"key": self._aggregate.check_key.one(key)}):
             raise NotFoundError(self._aggregate.name, key)
 
     def page(self, *, after: str | None = None, limit: int = 100) -> Page[M]:

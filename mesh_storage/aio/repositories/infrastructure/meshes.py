@@ -68,7 +68,7 @@ class AsyncMeshRepository(AsyncInfrastructureRepository[Mesh]):
             NotFoundError: The mesh does not exist.
         """
         hashed = None if key is None else await call_blocking(_hash, checks.text("key", key), secrets.token_bytes(16))
-        parameters = {"id": self._aggregate.check_key(mesh_id), "hash": hashed}
+        parameters = {"id": self._aggregate.check_key.one(mesh_id), "hash": hashed}
         if not await self._transaction.execute(_SET_JOIN_KEY_HASH, parameters):
             raise NotFoundError(Mesh.__name__, mesh_id)
 
@@ -80,7 +80,7 @@ class AsyncMeshRepository(AsyncInfrastructureRepository[Mesh]):
         """
         if key is not None:
             checks.text("key", key, empty=True)
-        row = await self._transaction.fetch_one(_ADMISSION, {"id": self._aggregate.check_key(mesh_id)})
+        row = await self._transaction.fetch_one(_ADMISSION, {"id": self._aggregate.check_key.one(mesh_id)})
         if row is None:
             raise NotFoundError(Mesh.__name__, mesh_id)
         allow_join, hashed = row

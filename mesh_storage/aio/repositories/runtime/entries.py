@@ -24,8 +24,8 @@ class AsyncEntryRepository(AsyncKeyedRepository[M]):
 
     async def _put_by(self, statement: Statement, key: str, value: object, **parameters: object) -> M | None:
         """Store a value by a statement that returns what the database gives, or nothing if a condition fails."""
-        [sent], [stored] = self._entries.check_values([value])
-        sending = {"key": self._entries.check_key(key), "value": sent, **parameters}
+        sent, stored = self._entries.check_value(value)
+        sending = {"key": self._entries.check_key.one(key), "value": sent, **parameters}
         row = await self._transaction.fetch_one(statement, sending)
         return None if row is None else self._entries.load.of_values((key, stored, *row))
 
@@ -37,10 +37,10 @@ class AsyncEntryRepository(AsyncKeyedRepository[M]):
         if not entries:
             return []
         values = dict(zip(arrays["key"], stored, strict=True))
-        rows = await self._transaction.fetch_all(statement, {**arrays, **parameters})
-        load = self._entries.load.of_values
-        made = {key: load((key, values[key], *given)) for key, *given in rows}
-        return [made[key] for key in entries]
+        keys, *given = zip(*await self._transaction.fetch_all(statement, {**arrays, **parameters}), strict=True)
+        rows = zip(keys, map(values.__getitem__, keys), *given, strict=True)
+        by_key = dict(zip(keys, map(self._entries.load.of_values, rows), strict=True))
+        return list(map(by_key.__getitem__, entries))
 
     def _arrays(self, entries: Mapping[str, object]) -> tuple[dict[str, list[Any]], list[Any]]:
         """Validate entries and sort them by key, so that concurrent upserts of the same keys cannot deadlock.

@@ -34,7 +34,7 @@ class AsyncExpiringRepository(AsyncPrefixRepository[M]):
             await super().delete(key)
             return
         checks.integer("if_version", if_version, 1)
-        parameters = {"key": self._aggregate.check_key(key), "expected_version": if_version}
+        parameters = {"key": self._aggregate.check_key.one(key), "expected_version": if_version}
         if not await self._transaction.execute(self._expiring.delete_expected, parameters):
             raise await self._conflict(key, if_version)
 
@@ -49,7 +49,7 @@ class AsyncExpiringRepository(AsyncPrefixRepository[M]):
             ConflictError: The entry has another version, or there is none; see `actual`.
         """
         checks.integer("if_version", if_version, 1)
-        expected = {"key": self._aggregate.check_key(key), "expected_version": if_version}
+        expected = {"key": self._aggregate.check_key.one(key), "expected_version": if_version}
         touched = await self._fetch_one(self._expiring.touch, **expected, ttl=check_ttl(ttl))
         if touched is None and ttl is None:  # it never expires: to write it would give it a new version
             touched = await self._fetch_one(self._expiring.select_expected, **expected)

@@ -53,7 +53,7 @@ class AsyncMessageRepository(AsyncDeliveryRepository):
         columns = sql.in_order(sql.columns_of(messages))
         if not columns["id"]:
             return 0
-        stored: int = await self._fetch_value(sql.STORE_MANY, **columns)
+        stored: int = await self._fetch_value(sql.STORE_MANY, **sql.arrays(columns))
         if stored < len(columns["id"]):
             await self._check_same(columns)
         return stored
@@ -87,7 +87,7 @@ class AsyncMessageRepository(AsyncDeliveryRepository):
         (given,) = MESSAGES.attributes("message", [message])
         parameters: dict[str, object] = {
             "delay": check_delay(delay),
-            "receivers": queueing.check_receivers(receivers, sql.CHECKS["to_node"](given.get("to_node"))),
+            "receivers": queueing.check_receivers(receivers, sql.CHECKS["to_node"].one(given.get("to_node"))),
         }
         if key is not None:
             parameters["key"] = checks.text("key", key, queueing.KEY_LENGTH)
@@ -122,7 +122,7 @@ class AsyncMessageRepository(AsyncDeliveryRepository):
         parameters = {"position": [places[key] for key in columns["id"]], "delay": check_delay(delay)}
         queued = 0
         for _ in range(3):  # what is there may be deleted before it is queued
-            queued += int(await self._fetch_value(queueing.SEND_MANY, **columns, **parameters))
+            queued += int(await self._fetch_value(queueing.SEND_MANY, **sql.arrays(columns), **parameters))
             if queued == len(columns["id"]):
                 return queued
             found = await self._check_same(columns)
@@ -149,7 +149,7 @@ class AsyncMessageRepository(AsyncDeliveryRepository):
         Raises:
             NotFoundError: There is none.
         """
-        checked = [self._aggregate.check_key(key)]
+        checked = [self._aggregate.check_key.one(key)]
         await self._ack_in_hand(checked)
         # One that is queued meanwhile is not deleted at first, since its deliveries are not seen.
         if not await self._delete(checked) and not await self._delete(checked):
@@ -200,7 +200,7 @@ class AsyncMessageRepository(AsyncDeliveryRepository):
     ) -> None:
         """Store a message by a statement, and what is there already and the same by another one."""
         (given,) = MESSAGES.attributes("message", [message])
-        values = {name: check(given.get(name)) for name, check in sql.CHECKS.items()}
+        values = {name: check.one(given.get(name)) for name, check in sql.CHECKS.items()}
         key = {"to_node": values["to_node"], "id": values["id"]}
         queued = store_again is not None
         for _ in range(3):  # the conflicting row may be deleted before it is read

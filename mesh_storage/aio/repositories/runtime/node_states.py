@@ -44,7 +44,7 @@ class AsyncNodeStateRepository(AsyncEntryRepository[NodeState]):
         """
         if not isinstance(patch, Mapping):
             raise InvalidInputError("patch must be a mapping", field="patch")
-        key = self._aggregate.check_key(node_id)
+        key = self._aggregate.check_key.one(node_id)
         merged = await self._fetch_one(sql.MERGE, key=key, patch=jsonb.dumps(dict(patch), "patch"))
         if merged is None:
             raise ConflictError(

@@ -70,7 +70,7 @@ class AsyncStateRepository(AsyncExpiringRepository[StateEntry]):
             ConflictError: The entry has another version, or there is none; see `actual`, and `holder` for its value.
         """
         checks.integer("version", version, 1)
-        parameters = {"key": self._aggregate.check_key(key), "version": version}
+        parameters = {"key": self._aggregate.check_key.one(key), "version": version}
         if await self._transaction.fetch_one(_CHECK, parameters) is None:
             conflict = await self._conflict(key, version)
             present = await self.find(key)

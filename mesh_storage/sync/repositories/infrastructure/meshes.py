@@ -70,7 +70,7 @@ class MeshRepository(InfrastructureRepository[Mesh]):
             NotFoundError: The mesh does not exist.
         """
         hashed = None if key is None else call_blocking(_hash, checks.text("key", key), secrets.token_bytes(16))
-        parameters = {"id": self._aggregate.check_key(mesh_id), "hash": hashed}
+        parameters = {"id": self._aggregate.check_key.one(mesh_id), "hash": hashed}
         if not self._transaction.execute(_SET_JOIN_KEY_HASH, parameters):
             raise NotFoundError(Mesh.__name__, mesh_id)
 
@@ -82,7 +82,7 @@ class MeshRepository(InfrastructureRepository[Mesh]):
         """
         if key is not None:
             checks.text("key", key, empty=True)
-        row = self._transaction.fetch_one(_ADMISSION, {"id": self._aggregate.check_key(mesh_id)})
+        row = self._transaction.fetch_one(_ADMISSION, {"id": self._aggregate.check_key.one(mesh_id)})
         if row is None:
             raise NotFoundError(Mesh.__name__, mesh_id)
         allow_join, hashed = row

@@ -26,8 +26,8 @@ class EntryRepository(KeyedRepository[M]):
 
     def _put_by(self, statement: Statement, key: str, value: object, **parameters: object) -> M | None:
         """Store a value by a statement that returns what the database gives, or nothing if a condition fails."""
-        [sent], [stored] = self._entries.check_values([value])
-        sending = {"key": self._entries.check_key(key), "value": sent, **parameters}
+        sent, stored = self._entries.check_value(value)
+        sending = {"key": self._entries.check_key.one(key), "value": sent, **parameters}
         row = self._transaction.fetch_one(statement, sending)
         return None if row is None else self._entries.load.of_values((key, stored, *row))
 
@@ -39,10 +39,10 @@ class EntryRepository(KeyedRepository[M]):
         if not entries:
             return []
         values = dict(zip(arrays["key"], stored, strict=True))
-        rows = self._transaction.fetch_all(statement, {**arrays, **parameters})
-        load = self._entries.load.of_values
-        made = {key: load((key, values[key], *given)) for key, *given in rows}
-        return [made[key] for key in entries]
+        keys, *given = zip(*self._transaction.fetch_all(statement, {**arrays, **parameters}), strict=True)
+        rows = zip(keys, map(values.__getitem__, keys), *given, strict=True)
+        by_key = dict(zip(keys, map(self._entries.load.of_values, rows), strict=True))
+        return list(map(by_key.__getitem__, entries))
 
     def _arrays(self, entries: Mapping[str, object]) -> tuple[dict[str, list[Any]], list[Any]]:
         """Validate entries and sort them by key, so that concurrent upserts of the same keys cannot deadlock.

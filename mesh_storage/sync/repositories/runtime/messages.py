@@ -55,7 +55,7 @@ class MessageRepository(DeliveryRepository):
         columns = sql.in_order(sql.columns_of(messages))
         if not columns["id"]:
             return 0
-        stored: int = self._fetch_value(sql.STORE_MANY, **columns)
+        stored: int = self._fetch_value(sql.STORE_MANY, **sql.arrays(columns))
         if stored < len(columns["id"]):
             self._check_same(columns)
         return stored
@@ -89,7 +89,7 @@ class MessageRepository(DeliveryRepository):
         (given,) = MESSAGES.attributes("message", [message])
         parameters: dict[str, object] = {
             "delay": check_delay(delay),
-            "receivers": queueing.check_receivers(receivers, sql.CHECKS["to_node"](given.get("to_node"))),
+            "receivers": queueing.check_receivers(receivers, sql.CHECKS["to_node"].one(given.get("to_node"))),
         }
         if key is not None:
             parameters["key"] = checks.text("key", key, queueing.KEY_LENGTH)
@@ -124,7 +124,7 @@ class MessageRepository(DeliveryRepository):
         parameters = {"position": [places[key] for key in columns["id"]], "delay": check_delay(delay)}
         queued = 0
         for _ in range(3):  # what is there may be deleted before it is queued
-            queued += int(self._fetch_value(queueing.SEND_MANY, **columns, **parameters))
+            queued += int(self._fetch_value(queueing.SEND_MANY, **sql.arrays(columns), **parameters))
             if queued == len(columns["id"]):
                 return queued
             found = self._check_same(columns)
@@ -151,7 +151,7 @@ class MessageRepository(DeliveryRepository):
         Raises:
             NotFoundError: There is none.
         """
-        checked = [self._aggregate.check_key(key)]
+        checked = [self._aggregate.check_key.one(key)]
         self._ack_in_hand(checked)
         # One that is queued meanwhile is not deleted at first, since its deliveries are not seen.
         if not self._delete(checked) and not self._delete(checked):
@@ -202,7 +202,7 @@ class MessageRepository(DeliveryRepository):
     ) -> None:
         """Store a message by a statement, and what is there already and the same by another one."""
         (given,) = MESSAGES.attributes("message", [message])
-        values = {name: check(given.get(name)) for name, check in sql.CHECKS.items()}
+        values = {name: check.one(given.get(name)) for name, check in sql.CHECKS.items()}
         key = {"to_node": values["to_node"], "id": values["id"]}
         queued = store_again is not None
         for _ in range(3):  # the conflicting row may be deleted before it is read
