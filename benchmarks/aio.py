@@ -28,7 +28,7 @@ from mesh_storage.aio import AsyncMeshStorage, AsyncUnitOfWork
 from mesh_storage.models.base import table_of
 
 TASKS = 8
-_AGAINST_PSYCOPG = Target(cpu=1.2, throughput=0.9)
+_AGAINST_PSYCOPG = Target(cpu=0.9, throughput=0.95)
 _AGAINST_SESSION = Target(cpu=1.15)
 _AGAINST_TASKS = Target(throughput=0.7)
 

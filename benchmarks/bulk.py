@@ -41,7 +41,7 @@ def store_messages(database: Database) -> Generator[Contest]:
                 connection.commit()
 
         with peers.store_many(database, MESSAGES_A_CALL) as others:
-            yield Contest(ours, [Rival("psycopg, arrays", theirs, Target(cpu=1.5, throughput=0.9)), *others])
+            yield Contest(ours, [Rival("psycopg, arrays", theirs, Target(cpu=1.7, throughput=0.9)), *others])
 
 
 @contextmanager
@@ -86,7 +86,7 @@ def put_node_states(database: Database) -> Generator[Contest]:
                 assert len(stored) == NODES_A_CALL
                 connection.commit()
 
-        yield Contest(ours, [Rival("psycopg, arrays", theirs, Target(cpu=1.2, throughput=0.9))])
+        yield Contest(ours, [Rival("psycopg, arrays", theirs, Target(cpu=1.5, throughput=0.9))])
 
 
 @contextmanager

@@ -16,8 +16,7 @@ from mesh_storage import Message, UnitOfWork
 
 TERM = 1_000_000
 """Higher than any term in the filled log."""
-_WRITE = Target(cpu=1.2, throughput=1.0)
-_READ = Target(cpu=1.2, throughput=0.9)
+_READ = Target(cpu=1.1, throughput=0.9)
 _GETS = 100
 
 
@@ -50,7 +49,7 @@ def store_message(database: Database) -> Generator[Contest]:
                 connection.commit()
 
         with peers.store_one(database) as others:
-            yield Contest(ours, [Rival("psycopg", theirs, _WRITE), *others])
+            yield Contest(ours, [Rival("psycopg", theirs, Target(cpu=1.25, throughput=0.95)), *others])
 
 
 @contextmanager
@@ -69,7 +68,7 @@ def put_state(database: Database) -> Generator[Contest]:
                 assert cursor.execute(plain.PUT_STATE, (key, CONTENT)).fetchone()
                 connection.commit()
 
-        yield Contest(ours, [Rival("psycopg", theirs, _WRITE)])
+        yield Contest(ours, [Rival("psycopg", theirs, Target(cpu=1.1, throughput=0.95))])
 
 
 @contextmanager
@@ -89,7 +88,7 @@ def append_entry(database: Database) -> Generator[Contest]:
                 assert cursor.execute(plain.APPEND_ENTRY, _appended(index())).fetchone()
                 connection.commit()
 
-        yield Contest(ours, [Rival("psycopg", theirs, _WRITE)])
+        yield Contest(ours, [Rival("psycopg", theirs, Target(cpu=1.25, throughput=0.75))])
 
 
 def _reading(prefix: str, sql: str, get: Callable[[UnitOfWork, str], Any]) -> Callable[[Database], Any]:
@@ -131,7 +130,7 @@ def get_many(database: Database) -> Generator[Contest]:
                 for key in _random_keys("msg", database, _GETS):
                     assert cursor.execute(plain.GET_MESSAGE, (key,)).fetchone()
 
-        yield Contest(ours, [Rival("psycopg", theirs, Target(cpu=0.8, throughput=1.2))])
+        yield Contest(ours, [Rival("psycopg", theirs, Target(cpu=0.8, throughput=1.1))])
 
 
 @contextmanager

@@ -227,7 +227,6 @@ FREEZE = (
 _OF_KEYS, _OF_ROWS = ("23503", "23505"), ("23502", "23514")
 # A pooler ran the statement in another session than the one that prepared it.
 _PREPARED_ELSEWHERE = ("26000", "42P05")
-LOCK_NOT_AVAILABLE = "55P03"
 NOT_SUPPORTED = "0A000"
 # 0A000 (feature_not_supported) has many causes; raised by this server function, it means a changed result type.
 _RESULT_TYPE_CHANGED = (NOT_SUPPORTED, "RevalidateCachedQuery")

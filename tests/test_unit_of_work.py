@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import logging
+import sys
 import threading
 import time
 from collections.abc import Callable
@@ -358,3 +359,19 @@ def test_the_pauses_of_run_double_from_20_ms_to_2_s_minus_half_of_that_by_chance
     assert len(set(pauses)) > 1000, "often the same"
     logged = [vars(record)["pause_s"] for record in caplog.records if vars(record).get("event") == "retry"]
     assert logged == pytest.approx(pauses, abs=0.001)
+
+
+def test_a_session_may_make_more_savepoints_than_python_nests_calls(storage: MeshStorage) -> None:
+    number = sys.getrecursionlimit()
+    with storage.begin() as uow:
+        for _ in range(number):
+            with uow.session.begin_nested():
+                pass
+        uow.nodes.add(Node(name="last", ip_address="10.0.0.1"))
+    assert storage.run(lambda uow: uow.nodes.count()) == 1
+
+
+def test_a_savepoint_opens_no_session(storage: MeshStorage) -> None:
+    with storage.begin() as uow, uow.savepoint():
+        uow.state.put("k", b"v")
+        assert uow._transaction.session is None

@@ -32,9 +32,12 @@ class AsyncMeasured:
         if name.startswith("_"):
             return method
         if name == "group":  # it asks no server, and returns another repository
-            return lambda name: AsyncMeasured(method(name), self._name, self._unit)
+            return self._group
         operation = self._unit.operation(self._name, name)
         return partial(_stream if name in STREAMS else _call, self._unit, operation, method)
+
+    def _group(self, name: str) -> AsyncMeasured:
+        return AsyncMeasured(self._repository.group(name), self._name, self._unit)
 
 
 async def _call(

@@ -104,7 +104,7 @@ def _values(values: list[Any], indexes: Sequence[int] = ()) -> tuple[list[str], 
 def _columns(entries: list[Any]) -> Iterable[list[Any]]:
     """Return the terms, indexes and values of entries; by functions in C if all are objects that have an `entry`."""
     if set(map(type, entries)) == {LogEntry}:
-        attributes = list(map(vars, entries))
+        attributes: list[Any] = list(map(vars, entries))
         if NoneType not in map(type, values := values_of("entry", attributes)):
             return values_of("term", attributes), values_of("index", attributes), values
     return map(list, zip(*map(_parts, entries), strict=True))

@@ -34,9 +34,12 @@ class Measured:
         if name.startswith("_"):
             return method
         if name == "group":  # it asks no server, and returns another repository
-            return lambda name: Measured(method(name), self._name, self._unit)
+            return self._group
         operation = self._unit.operation(self._name, name)
         return partial(_stream if name in STREAMS else _call, self._unit, operation, method)
+
+    def _group(self, name: str) -> Measured:
+        return Measured(self._repository.group(name), self._name, self._unit)
 
 
 def _call(unit: Unit, operation: Operation, method: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:

@@ -3,14 +3,16 @@
 from __future__ import annotations
 
 import asyncio
+import inspect
 from typing import Any
 
 import pytest
 from opentelemetry import trace
 from pydantic import SecretStr
 
-from mesh_storage import SerializationError, Settings, UnavailableError
-from mesh_storage.aio import AsyncMeshStorage, AsyncUnitOfWork
+from mesh_storage import SerializationError, Settings, UnavailableError, aio
+from mesh_storage.aio import AsyncConsensusLogRepository, AsyncMeshStorage, AsyncUnitOfWork
+from mesh_storage.aio.measured import STREAMS
 from tests.aio.conftest import Run, eventually, put
 from tests.contract.deliveries import message
 from tests.telemetry.recorder import Recorder
@@ -102,3 +104,22 @@ def test_attempts_connections_and_waits_are_counted(run: Run, mesh_storage_url: 
     assert recorder.by(f"{POOL}max") == {}  # closed
     spans = recorder.spans("unit_of_work work")
     assert [(span.attributes or {})["mesh_storage.attempt"] for span in spans] == [1, 2]
+
+
+def test_the_log_of_another_group_is_measured_too(run: Run, mesh_storage_url: str) -> None:
+    recorder = Recorder()
+
+    async def main() -> None:
+        async with opened(mesh_storage_url, recorder) as storage, storage.begin() as uow:
+            other = uow.consensus_log.group("other")
+            assert isinstance(other, AsyncConsensusLogRepository)
+            await other.append(1, 1, {})
+
+    run(main())
+    assert [span.name.split()[0] for span in recorder.spans()] == ["consensus_log.append", "unit_of_work"]
+
+
+def test_each_method_of_a_repository_is_awaited_or_known_to_be_none() -> None:
+    kinds = [getattr(aio, name) for name in aio.__all__ if name.endswith("Repository")]
+    methods = [(name, getattr(kind, name)) for kind in kinds for name in dir(kind) if not name.startswith("_")]
+    assert {name for name, method in methods if not inspect.iscoroutinefunction(method)} == STREAMS | {"group"}

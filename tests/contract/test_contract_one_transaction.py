@@ -153,3 +153,37 @@ def test_a_read_only_unit_of_work_reads_on_beside_a_changed_object(storage: Mesh
         assert uow.nodes.get(key).port == 8443
         with pytest.raises(InvalidInputError, match="read-only"):
             uow.session.flush()
+
+
+@pytest.mark.parametrize("first_use", range(5))
+@pytest.mark.parametrize("raising", [(), ("outer",), ("inner",), ("outer", "inner")], ids=str)
+def test_a_session_may_join_at_any_place_among_savepoints(
+    storage: MeshStorage, first_use: int, raising: tuple[str, ...]
+) -> None:
+    entries: dict[int, StateEntry] = {}
+
+    def write(place: int) -> None:
+        uow.runtime_config.put(str(place), place)
+        if place >= first_use:
+            entries[place] = StateEntry(key=str(place), value=b"")
+            uow.session.add(entries[place])
+            uow.session.flush()
+
+    with storage.begin() as uow:
+        write(0)
+        with suppress(ZeroDivisionError), uow.savepoint():
+            write(1)
+            with suppress(ZeroDivisionError), uow.savepoint():
+                write(2)
+                if "inner" in raising:
+                    raise ZeroDivisionError
+            write(3)
+            if "outer" in raising:
+                raise ZeroDivisionError
+        write(4)
+    kept = [0, 4] if "outer" in raising else [0, 1, 3, 4] if raising else [0, 1, 2, 3, 4]
+    of_session = [place for place in kept if place >= first_use]
+    with storage.begin(read_only=True) as uow:
+        assert list(uow.runtime_config.all().values()) == kept
+        assert [int(entry.key) for entry in uow.state.stream()] == of_session
+    assert [place for place, entry in entries.items() if not inspect(entry).transient] == of_session

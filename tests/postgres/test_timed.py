@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import inspect
 import os
+import re
 import signal
 import threading
 import time
@@ -14,6 +15,7 @@ import pytest
 from psycopg import waiting
 
 from mesh_storage.aio.postgres.timed import AsyncTimedConnection
+from mesh_storage.sync.postgres.connection import ServerConnection
 from mesh_storage.sync.postgres.timed import TimedConnection
 
 
@@ -70,3 +72,12 @@ def test_an_interrupt_returns_within_a_second(connection: TimedConnection, silen
             os.kill(pid, signal.SIGCONT)
     assert connection.cancelled
     assert bool(connection.closed) == silent
+
+
+def test_our_connections_take_no_name_of_psycopg_by_accident(mesh_storage_url: str) -> None:
+    with psycopg.connect(mesh_storage_url) as plain:
+        theirs = {name for name in dir(plain) if not name.startswith("__")}
+    ours = {name for kind in (TimedConnection, ServerConnection) for name in vars(kind)}
+    for kind in (TimedConnection, ServerConnection):
+        ours |= set(re.findall(r"self\.(\w+)(?:: [^=\n]+)? = ", inspect.getsource(kind)))
+    assert ours & theirs == {"_deallocate", "_start_query", "close", "cursor_factory", "wait"}

@@ -6,7 +6,7 @@ import asyncio
 from collections.abc import Awaitable, Callable, Coroutine, Sequence
 from concurrent.futures import Future
 from contextlib import suppress
-from typing import Any, ParamSpec, TypeVar, TypeVarTuple
+from typing import Any, ParamSpec, TypeVar, TypeVarTuple, cast
 from weakref import WeakKeyDictionary, WeakMethod
 
 from sqlalchemy.ext.asyncio import AsyncSession
@@ -36,8 +36,11 @@ def call_back(work: Awaitable[T]) -> T:
 
 def for_caller(session: Session) -> AsyncSession:
     """Return a session as callers on this side use it."""
-    factory: Any = lambda **_: session  # noqa: E731 - the documents allow any callable, the types a class
-    return AsyncSession(sync_session_class=factory)
+
+    def factory(**_: object) -> Session:
+        return session
+
+    return AsyncSession(sync_session_class=cast("Any", factory))  # its documents allow any callable
 
 
 async def call_blocking(function: Callable[P, T], *args: P.args, **kwargs: P.kwargs) -> T:

@@ -7,6 +7,7 @@ of both though they do not document it is listed in tests/test_dependencies.py.
 
 from __future__ import annotations
 
+import logging
 import os
 import select
 from collections.abc import AsyncGenerator, Callable, Iterable, Sequence
@@ -30,6 +31,8 @@ from mesh_storage.postgres.low_water_marks import LowWaterMarks, PurgeProgress
 from mesh_storage.postgres.prepared import CAN_CLOSE, Prepared, pipeline_result
 from mesh_storage.postgres.statement import Parameters, Row, Statement
 from mesh_storage.postgres.wal import ServerState
+
+logger = logging.getLogger("mesh_storage")
 
 _BAD, _ROWS, _DONE = ConnStatus.BAD.value, ExecStatus.TUPLES_OK.value, ExecStatus.COMMAND_OK.value
 _LONGEST_LIFE_S = 1800
@@ -180,17 +183,19 @@ class AsyncServerConnection(AsyncTimedConnection):
         if part:
             take(part)
 
-    async def reset(self) -> None:
-        """Reset what a caller may have set for the session, or discard it if that were options of SQLAlchemy."""
-        if self.sqlalchemy.get_execution_options() != self._engine.get_execution_options():
+    async def unshare(self, *, is_changed: bool) -> None:
+        """Have it to ourselves again, without what a caller may have set; discard it if that cannot be undone."""
+        self.begin, self.is_shared = b"", False
+        if is_changed and not self._is_pooled:
+            try:
+                await self.command(_RESET)
+            except psycopg.Error as error:
+                logger.debug("reset failed", exc_info=error)
+                await self.discard()
+        if self.closed or self.sqlalchemy.get_execution_options() != self._engine.get_execution_options():
             await self.discard()
         else:
-            await self.command(_RESET)
-
-    def unshare(self) -> None:
-        """Have it to ourselves again."""
-        self.begin, self.is_shared = b"", False
-        self._follow_conventions()
+            self._follow_conventions()
 
     async def discard(self) -> None:
         """Close it for good; a transaction that a session has open can still be rolled back on this side."""

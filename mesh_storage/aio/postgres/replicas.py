@@ -253,7 +253,7 @@ class AsyncReplicaReader:
         if reason is None:
             if self._wanted.needs_freshness:
                 replica.backoff.behind.forget()
-            transaction.fall_back = partial(self._move, replica)
+            transaction.fall_back = partial(self._move, replica, transaction)
         return reason or transaction
 
     def _fail(self, replica: AsyncReplica, begun: float, end: float) -> None:

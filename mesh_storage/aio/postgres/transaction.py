@@ -1,95 +1,44 @@
-"""The transaction of a unit of work, which lives as long as that: executes statements, commits, and rolls back.
+"""The transaction of a unit of work, which lives as long as that: how it commits, rolls back and ends.
 
-It is the only place where statements are executed and errors translated. Whether it has begun is recorded nowhere but
-in the status of its connection: BEGIN goes along with the first statement, also with the first one after a commit.
+Its statements are in `execution.py`.
 """
 
 from __future__ import annotations
 
 import logging
-import threading
-from collections.abc import Awaitable, Callable, Iterable, Sequence
+from collections.abc import Callable, Iterable
 from contextlib import AbstractContextManager, nullcontext
-from typing import TYPE_CHECKING, NoReturn, Self, TypeVar, TypeVarTuple
+from typing import NoReturn, Self
 
 import psycopg
 import sqlalchemy.exc
 
-from mesh_storage.aio.postgres.beginning import begin_through, local_settings
+from mesh_storage.aio.postgres.beginning import local_settings
 from mesh_storage.aio.postgres.concurrency import call_sqlalchemy, finished
-from mesh_storage.aio.postgres.connection import AsyncServerConnection
+from mesh_storage.aio.postgres.execution import AsyncExecution
 from mesh_storage.aio.postgres.timed import ABORTED, IDLE, LOST
-from mesh_storage.errors import (
-    IN_FAILED_TRANSACTION,
-    NOT_SUPPORTED,
-    ClosedError,
-    InvalidInputError,
-    MeshStorageError,
-    StorageTimeoutError,
-    UnavailableError,
-)
+from mesh_storage.errors import InvalidInputError, MeshStorageError, UnavailableError
 from mesh_storage.models.base import Writes
 from mesh_storage.postgres.clock import now
-from mesh_storage.postgres.failure import committed_locally, failed_before, judge, not_committed, of_commit
-from mesh_storage.postgres.forks import Process
-from mesh_storage.postgres.statement import Parameters, Row, Statement
-from mesh_storage.postgres.transaction_options import BEGIN, COMMIT, NOTICES, RELAX_ONE, TransactionOptions
-from mesh_storage.postgres.wal import SERVER_STATE, ServerState, server_state
-
-if TYPE_CHECKING:  # they know the transaction
-    from mesh_storage.aio.postgres.pool import AsyncPool
-    from mesh_storage.aio.postgres.session import AsyncJoinedSession
-    from mesh_storage.statements.deliveries import Delivery
+from mesh_storage.postgres.failure import committed_locally, not_committed, of_commit
+from mesh_storage.postgres.transaction_options import BEGIN, COMMIT, NOTICES
+from mesh_storage.statements.deliveries import Delivery
 
 logger = logging.getLogger("mesh_storage")
-
-Ts = TypeVarTuple("Ts")
-T = TypeVar("T")
 
 _AS_IT_IS = nullcontext()
 
 
-class AsyncTransaction:
-    """The use of a connection by one unit of work, one call at a time.
+class AsyncTransaction(AsyncExecution):
+    """The use of a connection by one unit of work; at the end of a `with` block it goes back to its pool."""
 
-    After a statement has failed, only a rollback is possible, as in PostgreSQL itself.
-    """
-
-    is_lost = False
-    """Whether the connection is lost; connections of the same age or older may be lost too."""
     position: str | None = None
     """Where the last commit is in the write-ahead log, if that was asked for."""
     in_hand: Delivery | None = None
     """What a worker handles in this unit of work, unless that has settled it."""
     savepoints: tuple[Writes, ...] = ()
     """The writes since each open savepoint."""
-    fall_back: Callable[[AsyncTransaction, MeshStorageError], Awaitable[bool]] | None = None
-    """On a replica, what moves it to the primary after an error, and says whether it did."""
-
-    def __init__(
-        self, pool: AsyncPool, connection: AsyncServerConnection, options: TransactionOptions, deadline: float | None
-    ) -> None:
-        self.pool = pool
-        self.connection = connection
-        self.options = options
-        self.process = Process.current
-        self.closed = False
-        self.has_answered = False
-        self.failure: MeshStorageError | None = None
-        self.session: AsyncJoinedSession | None = None
-        self.is_needed = (
-            pool.pooler is not None
-            or not (options.read_only or options.autocommit)
-            or (options.isolation is not None and options.has_snapshot)
-        )
-        """Whether statements need a BEGIN: reads at READ COMMITTED take a new snapshot each anyway."""
-        self._alone = (RELAX_ONE,) if options.autocommit and options.durability == "relaxed" else ()
-        """What goes before a statement that commits by itself."""
-        self._writes: Writes | None = None
-        self._changes_versions = False
-        self._busy = threading.Lock()
-        self._is_abandoned = False
-        connection.deadline, connection.unreplicated = deadline, False
+    _writes: Writes | None = None
 
     async def __aenter__(self) -> Self:
         return self
@@ -97,98 +46,7 @@ class AsyncTransaction:
     async def __aexit__(self, *_: object) -> None:
         await self.pool.release(self)
 
-    # Statements
-
-    async def fetch_all(self, statement: Statement, parameters: Parameters | None = None) -> list[Row]:
-        """Execute a statement and return all its rows."""
-        return (await self._run(statement, parameters))[0]
-
-    async def fetch_one(self, statement: Statement, parameters: Parameters | None = None) -> Row | None:
-        """Execute a statement that returns at most one row, and return that row."""
-        rows = (await self._run(statement, parameters))[0]
-        return rows[0] if rows else None
-
-    async def execute(self, statement: Statement, parameters: Parameters | None = None) -> int:
-        """Execute a statement and return the number of rows selected or affected."""
-        return (await self._run(statement, parameters))[1]
-
-    async def stream(
-        self, statement: Statement, parameters: Parameters, take: Callable[[list[Row]], None], size: int
-    ) -> None:
-        """Execute a query of ours in parts of a size; their times must be within the range of Python's datetime."""
-        await self.perform(self.begin)
-        await self.perform(self.connection.stream, statement.sql, parameters, take, size)
-
-    async def copy(self, table: str, columns: Sequence[str], rows: Iterable[Row]) -> None:
-        """Insert rows by COPY, encoding each while the server processes the previous ones."""
-        self.options.check_writable()
-        self._changes_versions = True
-        if self.session is not None:
-            await self.in_session(self.session.flush_ahead_of, None, {})
-        await self.perform(self.begin)
-        await self.perform(self.connection.copy, f"COPY {table} ({', '.join(columns)}) FROM STDIN".encode(), rows)
-
-    async def fetch_outside(self, sql: bytes, until: float | None = None) -> Row:
-        """Return the row of a query between transactions, with a snapshot of its own; wait until a moment at most."""
-        connection = self.connection
-        begin, deadline = connection.begin, connection.deadline
-        connection.begin, connection.deadline = b"", min(filter(None, (deadline, until)), default=None)
-        try:
-            return (await self.perform(connection.run_by_cursor, sql))[0][0]
-        finally:
-            connection.begin, connection.deadline = begin, deadline
-
-    async def server_state(self, until: float | None = None) -> ServerState:
-        """Ask where the server stands in its write-ahead log, as `fetch_outside` does."""
-        asked = now()
-        return server_state(await self.fetch_outside(SERVER_STATE, until), asked)
-
-    async def _run(self, statement: Statement, parameters: Parameters | None) -> tuple[list[Row], int]:
-        if statement.writes:
-            if self.options.read_only:
-                self.options.check_writable()
-            self._changes_versions |= statement.changes_versions
-        if self.session is not None:
-            await self.in_session(self.session.flush_ahead_of, statement, parameters or {})
-        try:
-            if self.is_needed:
-                answer = await self.perform(self._send, statement, parameters)
-            else:
-                answer = await self.perform(self.connection.run, statement, parameters, self._alone)
-        except MeshStorageError as error:
-            if self.fall_back is None or not await self.fall_back(self, error):
-                raise
-            return await self._run(statement, parameters)
-        self.has_answered = True
-        if self.session is not None and statement.writes:
-            await call_sqlalchemy(self.session.read_again, statement, parameters or {})
-        return answer
-
-    async def _send(self, statement: Statement, parameters: Parameters | None) -> tuple[list[Row], int]:
-        return await self.connection.run(statement, parameters, await self.beginning())
-
-    async def perform(self, action: Callable[[*Ts], Awaitable[T]], *args: *Ts) -> T:
-        """Run an action on the connection, one at a time and within the timeout; its error fails the transaction."""
-        if self.closed or self.process.is_parent or not self._busy.acquire(False):
-            raise self._refusal()
-        try:
-            if self.failure is not None:
-                raise failed_before(self.failure) from self.failure
-            try:
-                if self.connection.deadline is not None and self.connection.is_overdue:
-                    raise StorageTimeoutError("the unit of work exceeded its timeout")  # noqa: TRY301 - it fails it too
-                return await action(*args)
-            except BaseException as error:
-                failure = await self.failed(error)
-                if failure is error:
-                    raise
-                raise failure from error
-        finally:
-            self._busy.release()
-            if self._is_abandoned:
-                await self.discard()
-
-    # What repositories say and ask
+    # For repositories, sessions and savepoints
 
     @property
     def writes(self) -> Writes:
@@ -221,81 +79,6 @@ class AsyncTransaction:
                 "in a 'repeatable read' or 'serializable' unit of work, this must be the first call", field="isolation"
             )
 
-    # Failures
-
-    @property
-    def has_failed(self) -> bool:
-        """Whether a statement failed, so that only a rollback is possible."""
-        return self.failure is not None or self.connection.pgconn.transaction_status == ABORTED
-
-    def fail(self, error: MeshStorageError) -> MeshStorageError:
-        """Mark the transaction as failed, because a call was only partly carried out, and return the error to raise."""
-        self.failure = error
-        return error
-
-    async def failed(self, error: BaseException) -> BaseException:
-        """Record why the transaction failed, and return the error to raise."""
-        if not isinstance(error, Exception):  # KeyboardInterrupt or a cancelled task
-            self.failure = UnavailableError("a statement was interrupted")
-            return error
-        if self.closed:  # its connection is another's by now
-            return self._refusal()
-        connection = self.connection
-        failure, is_lost = judge(
-            error,
-            read_only=self.options.read_only,
-            connected=connection.pgconn.transaction_status != LOST,
-            silent=connection.silent,
-            timed_out=connection.is_overdue,
-        )
-        if failure.sqlstate == IN_FAILED_TRANSACTION and connection.aborted_by is not None:
-            # The caller has caught an error of the session, which alone says whether to try again.
-            failure = failed_before(connection.aborted_by)
-        if failure.sqlstate == NOT_SUPPORTED and connection.is_distributed is False:
-            # Perhaps the database was distributed since the connection asked: another attempt asks anew.
-            connection.is_distributed, failure.retryable = None, True
-        self.failure = failure
-        if is_lost and not self.is_lost:  # a session's error is seen more than once
-            logger.warning("connection lost", extra={"event": "connection_lost", "sqlstate": failure.sqlstate})
-            self.is_lost = True
-            await connection.discard()
-        return failure
-
-    async def in_session(self, work: Callable[[*Ts], T], *args: *Ts) -> T:
-        """Call a method of the session, and translate its errors."""
-        try:
-            return await call_sqlalchemy(work, *args)
-        except MeshStorageError:
-            raise
-        except Exception as error:
-            raise await self.failed(error) from error
-
-    def check_open(self) -> None:
-        """Raise `ClosedError` if the unit of work has ended, or belongs to the parent process."""
-        if self.closed or self.process.is_parent:
-            raise self._refusal()
-
-    def check_may_end(self) -> None:
-        """Raise `MeshStorageError` if a savepoint is open, within which the transaction cannot be ended."""
-        if self.savepoints:
-            raise MeshStorageError(
-                "a unit of work cannot be committed or rolled back inside a savepoint() block; leave the block first"
-            )
-
-    def _refusal(self) -> MeshStorageError:
-        if self.closed:
-            return ClosedError("this unit of work has ended; open another one")
-        if self.process.is_parent:
-            return ClosedError("this unit of work belongs to the parent process; open another one")
-        return MeshStorageError("a unit of work is used by two threads or tasks at once; open one for each")
-
-    # Beginning
-
-    async def begin(self) -> None:
-        """Begin now, unless it has begun, for what BEGIN cannot go along with; an action for `perform`."""
-        if statements := await self.beginning():
-            await self.connection.command(b"; ".join(statements))
-
     async def share(self) -> sqlalchemy.Connection:
         """Begin for SQLAlchemy, also later transactions that it does not ask us for; an action for `perform`."""
         connection = self.connection
@@ -309,18 +92,17 @@ class AsyncTransaction:
             await call_sqlalchemy(connection.sqlalchemy.begin)
         return connection.sqlalchemy
 
-    async def beginning(self) -> tuple[bytes, ...]:
-        """Return what is to be sent before the next statement, so that the transaction has begun."""
-        connection, pooler = self.connection, self.pool.pooler
-        if connection.pgconn.transaction_status != IDLE:
-            return ()
-        statements = BEGIN[self.options.isolation, self.options.read_only]
-        if pooler is not None or connection.deadline is not None:
-            statements += await local_settings(connection, pooler)
-        if pooler is None:
-            return statements
-        await begin_through(pooler, connection, statements)
-        return ()
+    def check_open(self) -> None:
+        """Raise `ClosedError` if the unit of work has ended, or belongs to the parent process."""
+        if self.closed or self.process.is_parent:
+            raise self._refusal()
+
+    def check_may_end(self) -> None:
+        """Raise `MeshStorageError` if a savepoint is open, within which the transaction cannot be ended."""
+        if self.savepoints:
+            raise MeshStorageError(
+                "a unit of work cannot be committed or rolled back inside a savepoint() block; leave the block first"
+            )
 
     # Committing and rolling back
 
@@ -335,7 +117,7 @@ class AsyncTransaction:
             self.check_open()
             self.check_may_end()
         connection, options = self.connection, self.options
-        if self.session is not None and not self.has_failed:
+        if self.session is not None and self.failure is None and connection.pgconn.transaction_status != ABORTED:
             await self.in_session(self.session.prepare_commit)
         status = connection.pgconn.transaction_status
         if self.failure or status == ABORTED:
@@ -442,7 +224,7 @@ class AsyncTransaction:
             waited = self.options.durability == "strict" and self.session is None  # it may have said SET LOCAL
             self.position = str(state.committed if waited else state.position)
 
-    # The end: the pool takes the connection back, after `close` if anything is left, or it is discarded
+    # The end: the pool takes the connection back, after `close` if anything is left, or else it calls `discard`
 
     def is_idle(self) -> bool:
         """Return whether the connection is open, outside a transaction, and used by no other thread or task."""
@@ -460,36 +242,21 @@ class AsyncTransaction:
         if connection.cancelled and not self._busy.locked():
             await connection.discard()
 
-    async def close(self) -> None:
-        """Roll back what is not committed, and reset what a caller may have set."""
+    async def close(self) -> bool:
+        """Roll back what is not committed, reset what a caller may have set, and return whether all of that worked."""
         await finished(self)  # a rollback whose task was cancelled twice
         connection, session = self.connection, self.session
+        is_ours = not self._busy.locked()  # another thread or task may use it, incorrectly
         with connection.grace():
             try:
-                if not self._busy.locked():
-                    if session is not None:
-                        await call_sqlalchemy(session.detach)
+                if is_ours and session is not None:
+                    await call_sqlalchemy(session.detach)
+                if is_ours:
                     await self._rollback()
             finally:
                 self.closed = True
                 if session is not None:
                     await call_sqlalchemy(session.close)
-            if session is not None and session.is_exposed and self.pool.pooler is None and self.is_idle():
-                try:
-                    await connection.reset()
-                except psycopg.Error as error:
-                    logger.debug("reset failed", exc_info=error)
-                    await connection.discard()
-        if self.is_idle():
-            connection.unshare()
-
-    async def discard(self) -> None:
-        """Close the connection, or let a call that another task or thread still has in progress do so at its end.
-
-        Closed beneath that call, its socket might already be that of another connection.
-        """
-        self.closed = self._is_abandoned = True
-        if self._busy.acquire(False):  # for good
-            await self.connection.discard()
-        else:
-            await self.connection.cancel_statement()
+            if is_ours and self.is_idle():
+                await connection.unshare(is_changed=session is not None and session.is_exposed)
+        return is_ours and self.is_idle()

@@ -9,6 +9,7 @@ of both though they do not document it is listed in tests/test_dependencies.py.
 
 from __future__ import annotations
 
+import logging
 import os
 import select
 from collections.abc import Callable, Generator, Iterable, Sequence
@@ -32,6 +33,8 @@ from mesh_storage.postgres.statement import Parameters, Row, Statement
 from mesh_storage.postgres.wal import ServerState
 from mesh_storage.sync.postgres.concurrency import call_sqlalchemy
 from mesh_storage.sync.postgres.timed import ACTIVE, TimedConnection
+
+logger = logging.getLogger("mesh_storage")
 
 _BAD, _ROWS, _DONE = ConnStatus.BAD.value, ExecStatus.TUPLES_OK.value, ExecStatus.COMMAND_OK.value
 _LONGEST_LIFE_S = 1800
@@ -182,17 +185,19 @@ class ServerConnection(TimedConnection):
         if part:
             take(part)
 
-    def reset(self) -> None:
-        """Reset what a caller may have set for the session, or discard it if that were options of SQLAlchemy."""
-        if self.sqlalchemy.get_execution_options() != self._engine.get_execution_options():
+    def unshare(self, *, is_changed: bool) -> None:
+        """Have it to ourselves again, without what a caller may have set; discard it if that cannot be undone."""
+        self.begin, self.is_shared = b"", False
+        if is_changed and not self._is_pooled:
+            try:
+                self.command(_RESET)
+            except psycopg.Error as error:
+                logger.debug("reset failed", exc_info=error)
+                self.discard()
+        if self.closed or self.sqlalchemy.get_execution_options() != self._engine.get_execution_options():
             self.discard()
         else:
-            self.command(_RESET)
-
-    def unshare(self) -> None:
-        """Have it to ourselves again."""
-        self.begin, self.is_shared = b"", False
-        self._follow_conventions()
+            self._follow_conventions()
 
     def discard(self) -> None:
         """Close it for good; a transaction that a session has open can still be rolled back on this side."""

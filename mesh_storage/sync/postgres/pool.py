@@ -216,10 +216,9 @@ class Pool:
         """Take the connection of a transaction that has left something behind, or discard it."""
         connection, is_fit = transaction.connection, False
         try:
-            transaction.close()
             if transaction.is_lost:
                 self._lost_at = now()
-            is_fit = connection in self._lent and transaction.is_idle() and connection.born > self._lost_at
+            is_fit = transaction.close() and connection in self._lent and connection.born > self._lost_at
         finally:
             try:
                 if not is_fit:

@@ -254,7 +254,7 @@ class ReplicaReader:
         if reason is None:
             if self._wanted.needs_freshness:
                 replica.backoff.behind.forget()
-            transaction.fall_back = partial(self._move, replica)
+            transaction.fall_back = partial(self._move, replica, transaction)
         return reason or transaction
 
     def _fail(self, replica: Replica, begun: float, end: float) -> None:
