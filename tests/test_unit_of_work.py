@@ -375,3 +375,12 @@ def test_a_savepoint_opens_no_session(storage: MeshStorage) -> None:
     with storage.begin() as uow, uow.savepoint():
         uow.state.put("k", b"v")
         assert uow._transaction.session is None
+
+
+def test_a_block_that_is_left_twice_leaves_the_next_user_of_its_connection_alone(storage: MeshStorage) -> None:
+    with (earlier := storage.unit_of_work()):
+        pass
+    with storage.begin() as uow:
+        uow.state.put("k", b"v")
+        earlier.__exit__(None, None, None)
+    assert storage.run(lambda uow: uow.state.get("k")).value == b"v"

@@ -94,7 +94,7 @@ class AsyncLease:
         """Give the lease back; if that fails it is logged, and the lease expires by itself."""
         term, renewal = self._term, self._renewal
         self._renewal = None
-        if term is None or renewal is None or term.process.is_parent:  # in a forked child, it is the parent's
+        if term is None or renewal is None or term.process.is_inherited:  # in a forked child, it is the parent's
             return
         await uninterrupted(self, self._leave, term, renewal)
 

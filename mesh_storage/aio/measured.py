@@ -5,7 +5,7 @@ from __future__ import annotations
 import time
 from collections.abc import AsyncGenerator, Awaitable, Callable
 from contextlib import aclosing
-from functools import partial
+from functools import partial, update_wrapper
 from typing import TYPE_CHECKING, Any
 
 if TYPE_CHECKING:  # OpenTelemetry is an extra
@@ -34,7 +34,9 @@ class AsyncMeasured:
         if name == "group":  # it asks no server, and returns another repository
             return self._group
         operation = self._unit.operation(self._name, name)
-        return partial(_stream if name in STREAMS else _call, self._unit, operation, method)
+        measured = partial(_stream if name in STREAMS else _call, self._unit, operation, method)
+        setattr(self, name, update_wrapper(measured, method))
+        return measured
 
     def _group(self, name: str) -> AsyncMeasured:
         return AsyncMeasured(self._repository.group(name), self._name, self._unit)

@@ -93,7 +93,7 @@ class AsyncMirror(Mirrored):
         self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
     ) -> None:
         """Follow no longer; what it holds stays as it is."""
-        if self._following is None or self._process.is_parent:  # in a forked child, the parent follows
+        if self._following is None or self._process.is_inherited:  # in a forked child, the parent follows
             return
         try:
             await self._following.stop()
@@ -146,5 +146,5 @@ class AsyncMirror(Mirrored):
         self._next_change.set()
 
     def _check_open(self) -> None:
-        if self._has_ended or self._process.is_parent:
+        if self._has_ended or self._process.is_inherited:
             raise ClosedError("this mirror follows no changes any more, or only in the parent process; open another")

@@ -45,21 +45,21 @@ class AsyncScope(AbstractAsyncContextManager[AsyncUnitOfWork]):
             )
         self._is_open, self._begun = True, now()
         observed = self._pool.observed
-        self._unit = unit = None if observed is None or self._options.overflow else observed.begin(self.retry)
+        self._telemetry = telemetry = None if observed is None or self._options.overflow else observed.begin(self.retry)
         try:
             self.transaction = await (self.reader or self._pool).acquire(self._options)
         except BaseException as error:
             self._is_open = False
-            if unit is not None:
-                unit.end(error)
+            if telemetry is not None:
+                telemetry.end(error)
             raise
-        self._uow = AsyncUnitOfWork(self.transaction, unit)
+        self._uow = AsyncUnitOfWork(self.transaction, telemetry)
         return self._uow
 
     async def __aexit__(
         self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
     ) -> None:
-        transaction, unit = self.transaction, self._unit
+        transaction, telemetry = self.transaction, self._telemetry
         try:
             try:
                 if error is None and self._commits:
@@ -71,13 +71,13 @@ class AsyncScope(AbstractAsyncContextManager[AsyncUnitOfWork]):
                 await transaction.pool.release(transaction)
                 seconds = now() - self._begun
                 if 0 < self._pool.slow_s <= seconds and not self._options.overflow:
-                    log_slow(seconds, self._uow, None if unit is None else unit.calls, self.handler)
+                    log_slow(seconds, self._uow, None if telemetry is None else telemetry.calls, self.handler)
         except BaseException as failure:
-            if unit is not None:
-                unit.end(failure)
+            if telemetry is not None:
+                telemetry.end(failure)
             raise
-        if unit is not None:
-            unit.end(error)
+        if telemetry is not None:
+            telemetry.end(error)
 
     async def _leave_uncommitted(self, error: BaseException | None) -> None:
         transaction = self.transaction
@@ -87,7 +87,7 @@ class AsyncScope(AbstractAsyncContextManager[AsyncUnitOfWork]):
                 extra={"event": "rollback"},
             )
         elif isinstance(error, DRIVER_ERRORS):  # raised by the session
-            raise await transaction.failed(error) from error
+            raise await transaction.note_failure(error) from error
         elif error is not None and not isinstance(error, Exception):  # a cancelled task or KeyboardInterrupt
             await transaction.after_interrupt()
 

@@ -47,8 +47,8 @@ class _OnFirstUse(Generic[T]):
         if uow is None:
             return self  # type: ignore[return-value]
         repository: Any = self._make(uow._transaction)  # noqa: SLF001 - a part of it
-        if uow._unit is not None:  # noqa: SLF001 - a part of it
-            repository = AsyncMeasured(repository, self._name, uow._unit)  # noqa: SLF001 - a part of it
+        if uow._telemetry is not None:  # noqa: SLF001 - a part of it
+            repository = AsyncMeasured(repository, self._name, uow._telemetry)  # noqa: SLF001 - a part of it
         setattr(uow, self._name, repository)
         return repository  # type: ignore[no-any-return]
 
@@ -85,9 +85,9 @@ class AsyncUnitOfWork:
     """The steps of `maintain`."""
     _session: AsyncSession | None = None
 
-    def __init__(self, transaction: AsyncTransaction, unit: Unit | None) -> None:
+    def __init__(self, transaction: AsyncTransaction, telemetry: Unit | None) -> None:
         self._transaction = transaction
-        self._unit = unit
+        self._telemetry = telemetry
 
     @property
     def session(self) -> AsyncSession:
@@ -132,11 +132,11 @@ class AsyncUnitOfWork:
         try:
             await (self._transaction.commit() if self._transaction.options.fence is None else self._commit_fenced())
         except BaseException as error:
-            if self._unit is not None:
-                self._unit.note_commit(error)
+            if self._telemetry is not None:
+                self._telemetry.note_commit(error)
             raise
-        if self._unit is not None:
-            self._unit.note_commit(None)
+        if self._telemetry is not None:
+            self._telemetry.note_commit(None)
 
     async def rollback(self) -> None:
         """Roll back everything since the last commit."""
@@ -151,6 +151,7 @@ class AsyncUnitOfWork:
         """Commit under a lease, and say who holds it if that is why the server refuses."""
         transaction, fence = self._transaction, self._transaction.options.fence
         assert fence is not None, "there is a lease"
+        await transaction.prepare_commit()  # whose errors are not about the lease
         try:
             await transaction.commit()
         except InvalidInputError as error:

@@ -22,8 +22,8 @@ class Process:
 
     def __init__(self) -> None:
         self.id = os.getpid()
-        self.is_parent = False
-        """Whether this is no longer the running process, but the one that it was forked from."""
+        self.is_inherited = False
+        """Whether the running process is a forked child of this one, and has only inherited what this one owns."""
 
 
 Process.current = Process()
@@ -43,7 +43,7 @@ def keep_for_parent(inherited: object) -> None:
 
 def renew_pools() -> None:
     """Renew all pools in a forked child; a pool does so if the fork did not run Python's hooks, as uWSGI's."""
-    Process.current.is_parent = True
+    Process.current.is_inherited = True
     Process.current = Process()
     for pool in list(_forked):
         pool.after_fork()

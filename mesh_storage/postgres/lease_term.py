@@ -20,7 +20,7 @@ class LeaseTerm:
     @property
     def left(self) -> float:
         """The seconds until it is over unless it is renewed; 0 once it is over, and in a forked child."""
-        if self.over or self.process.is_parent:
+        if self.over or self.process.is_inherited:
             return 0.0
         return max(0.0, self._end - now())
 

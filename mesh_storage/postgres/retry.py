@@ -74,7 +74,8 @@ class Retry:
 
     def _can_wait_again(self, error: MeshStorageError) -> bool:
         """Return whether there is time for another attempt after one that was too short, as for a lock."""
-        return self._end is not None and isinstance(error, StorageTimeoutError) and error.committed == "no"
+        cause = error.__cause__ if type(error) is MeshStorageError else error  # the work may have caught it
+        return self._end is not None and isinstance(cause, StorageTimeoutError) and cause.committed == "no"
 
     def _can_read_again(self, error: MeshStorageError) -> bool:
         """Return whether work that reads again may succeed, since only the version was another than expected."""

@@ -16,7 +16,7 @@ def log_slow(seconds: float, uow: object, calls: Mapping[str, int] | None, handl
     for units of work that are not slow. Calls are known only to telemetry.
     """
     place = _definition(handler) or _place()
-    used = [name.removeprefix("_") for name in vars(uow) if name not in ("_transaction", "_unit")]
+    used = [name.removeprefix("_") for name in vars(uow) if name not in ("_transaction", "_telemetry")]
     said = used if calls is None else [*_counted(calls), *(name for name in used if name == "session")]
     logger.warning(
         "slow unit of work: %.3f s, opened at %s, used %s",

@@ -30,7 +30,7 @@ class TransactionOptions(NamedTuple):
     fence: Fence | None = None
     """The lease that must be held at each commit."""
     overflow: bool = False
-    """Whether it is our own work in the background, which makes one more connection rather than wait for one."""
+    """Whether it is our work in the background, not measured, which connects once more rather than wait its turn."""
 
     def check(self) -> None:
         """Validate the parameters.

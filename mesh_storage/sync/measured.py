@@ -7,7 +7,7 @@ from __future__ import annotations
 import time
 from collections.abc import Callable, Generator
 from contextlib import closing
-from functools import partial
+from functools import partial, update_wrapper
 from typing import TYPE_CHECKING, Any
 
 if TYPE_CHECKING:  # OpenTelemetry is an extra
@@ -36,7 +36,9 @@ class Measured:
         if name == "group":  # it asks no server, and returns another repository
             return self._group
         operation = self._unit.operation(self._name, name)
-        return partial(_stream if name in STREAMS else _call, self._unit, operation, method)
+        measured = partial(_stream if name in STREAMS else _call, self._unit, operation, method)
+        setattr(self, name, update_wrapper(measured, method))
+        return measured
 
     def _group(self, name: str) -> Measured:
         return Measured(self._repository.group(name), self._name, self._unit)

@@ -49,8 +49,8 @@ class _OnFirstUse(Generic[T]):
         if uow is None:
             return self  # type: ignore[return-value]
         repository: Any = self._make(uow._transaction)  # noqa: SLF001 - a part of it
-        if uow._unit is not None:  # noqa: SLF001 - a part of it
-            repository = Measured(repository, self._name, uow._unit)  # noqa: SLF001 - a part of it
+        if uow._telemetry is not None:  # noqa: SLF001 - a part of it
+            repository = Measured(repository, self._name, uow._telemetry)  # noqa: SLF001 - a part of it
         setattr(uow, self._name, repository)
         return repository  # type: ignore[no-any-return]
 
@@ -87,9 +87,9 @@ class UnitOfWork:
     """The steps of `maintain`."""
     _session: Session | None = None
 
-    def __init__(self, transaction: Transaction, unit: Unit | None) -> None:
+    def __init__(self, transaction: Transaction, telemetry: Unit | None) -> None:
         self._transaction = transaction
-        self._unit = unit
+        self._telemetry = telemetry
 
     @property
     def session(self) -> Session:
@@ -134,11 +134,11 @@ class UnitOfWork:
         try:
             self._transaction.commit() if self._transaction.options.fence is None else self._commit_fenced()
         except BaseException as error:
-            if self._unit is not None:
-                self._unit.note_commit(error)
+            if self._telemetry is not None:
+                self._telemetry.note_commit(error)
             raise
-        if self._unit is not None:
-            self._unit.note_commit(None)
+        if self._telemetry is not None:
+            self._telemetry.note_commit(None)
 
     def rollback(self) -> None:
         """Roll back everything since the last commit."""
@@ -153,6 +153,7 @@ class UnitOfWork:
         """Commit under a lease, and say who holds it if that is why the server refuses."""
         transaction, fence = self._transaction, self._transaction.options.fence
         assert fence is not None, "there is a lease"
+        transaction.prepare_commit()  # whose errors are not about the lease
         try:
             transaction.commit()
         except InvalidInputError as error:

@@ -55,7 +55,6 @@ class Observed:
         self.watches = WeakKeyDictionary["AsyncWatch | Watch", str]()
         """The names of what they watch."""
         self.operations: dict[tuple[str, str], Operation] = {}
-        self._lent: dict[object, float] = {}
         self._telemetry = telemetry
         self._statistics = Statistics(server.connect) if statistics and telemetry.statistics else None
 
@@ -74,25 +73,22 @@ class Observed:
             self._statistics.close()
 
     def after_fork(self) -> None:
-        """Forget in a forked child who waits for connections of the parent, and who has one."""
+        """Forget in a forked child who waits for connections of the parent."""
         self.waiting.clear()
-        self._lent = {}
 
     def begin(self, retry: Retry | None) -> Unit:
         """Begin to record a unit of work; `retry` says which attempt of which function it is."""
         return Unit(self, retry)
 
-    def lent(self, connection: object, begun: float) -> None:
-        """Record how long a connection was waited for, since a moment by `clock.now()`."""
-        self._lent[connection] = now = clock.now()
+    def lent(self, begun: float) -> float:
+        """Record how long a connection was waited for, since a moment by `clock.now()`, and return the present one."""
+        now = clock.now()
         self.instruments.deferred.add(self.instruments.wait_time.record, now - begun, self.pool_attributes)
+        return now
 
-    def returned(self, connection: object) -> None:
+    def returned(self, lent_at: float) -> None:
         """Record how long a connection was in use."""
-        begun = self._lent.pop(connection, None)
-        if begun is not None:
-            seconds = clock.now() - begun
-            self.instruments.deferred.add(self.instruments.use_time.record, seconds, self.pool_attributes)
+        self.instruments.deferred.add(self.instruments.use_time.record, clock.now() - lent_at, self.pool_attributes)
 
     def connected(self, seconds: float) -> None:
         """Record how long it took to make a connection."""

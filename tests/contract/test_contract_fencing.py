@@ -12,7 +12,15 @@ import psycopg
 import pytest
 from sqlalchemy import text
 
-from mesh_storage import ConflictError, InvalidInputError, MeshStorage, SerializationError, UnitOfWork
+from mesh_storage import (
+    ConflictError,
+    InvalidInputError,
+    MeshStorage,
+    MeshStorageError,
+    Node,
+    SerializationError,
+    UnitOfWork,
+)
 from tests.contract.conftest import Open
 
 LONG = timedelta(hours=1)
@@ -228,3 +236,15 @@ def test_a_lease_that_does_not_fit_is_refused_at_once(
             assert error.value.field == "lease"
         with pytest.raises(InvalidInputError, match="read_only"), other.begin(read_only=True, lease=lease):
             pass
+
+
+def test_what_the_session_could_not_store_fails_the_unit_of_work_under_a_lease_too(
+    storage: MeshStorage, raw: psycopg.Connection[Any]
+) -> None:
+    with storage.lease("leader", b"a", ttl=LONG) as lease:
+        with pytest.raises(MeshStorageError, match="an earlier call"), storage.begin(lease=lease) as uow:
+            uow.session.add(Node(name="x" * 5000, ip_address="10.0.0.1"))
+            with pytest.raises(InvalidInputError):
+                uow.commit()
+            work(uow)
+        assert there(raw) == 0

@@ -9,7 +9,7 @@ from typing import Any
 
 import psycopg
 import pytest
-from sqlalchemy import select
+from sqlalchemy import select, text
 from sqlalchemy.exc import DBAPIError
 
 from mesh_storage import (
@@ -21,6 +21,7 @@ from mesh_storage import (
     Node,
     Route,
     SerializationError,
+    StorageTimeoutError,
     UnitOfWork,
 )
 from mesh_storage.aio.postgres.transaction import AsyncTransaction
@@ -317,3 +318,25 @@ def test_a_join_key_of_ones_own_is_no_conflict_with_an_update(storage: MeshStora
         uow.meshes.update(mesh)
     with storage.begin(read_only=True) as uow:
         assert (uow.meshes.get(mesh.id).description, uow.meshes.admits(mesh.id, "other")) == ("changed", True)
+
+
+@pytest.mark.parametrize("goes_on", [False, True])
+def test_within_a_time_a_timeout_is_tried_again_though_the_work_caught_it(
+    storage: MeshStorage, mesh_storage_url: str, goes_on: bool
+) -> None:
+    attempts: list[None] = []
+
+    def work(uow: UnitOfWork) -> None:
+        attempts.append(None)
+        uow.session.execute(text("SET LOCAL lock_timeout = 1"))
+        try:
+            uow.state.put("k", b"v")
+        except StorageTimeoutError:
+            other.rollback()
+        if goes_on:
+            uow.state.count()
+
+    with psycopg.connect(mesh_storage_url) as other:
+        other.execute("LOCK mesh_state")
+        storage.run(work, within=60)
+    assert len(attempts) == 2

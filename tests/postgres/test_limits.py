@@ -72,7 +72,7 @@ def test_an_interrupt_while_a_connection_is_given_back_costs_none(
 ) -> None:
     with opened(mesh_storage_url, pool_size=1, pool_timeout=0.2) as storage:
         with monkeypatch.context() as interrupted:
-            interrupted.setattr(Transaction, "is_untouched", lambda _: signal.raise_signal(signal.SIGINT))
+            interrupted.setattr(Transaction, "is_reusable", lambda _: signal.raise_signal(signal.SIGINT))
             with pytest.raises(KeyboardInterrupt), storage.begin():
                 pass
         with storage.begin() as uow:

@@ -89,7 +89,7 @@ class AsyncReader:
         """Return what `load` reads, from Redis if that is as good."""
         if self.closed or self._pool.closed:
             raise ClosedError("the cache was closed" if self.closed else "the storage was closed")
-        if self._process.is_parent:
+        if self._process.is_inherited:
             keep_for_parent((self._entries, self._following))
             self._prepare()
         if self._following is None:
@@ -110,7 +110,7 @@ class AsyncReader:
 
     async def close(self) -> None:
         """Stop asking, and close the connections to Redis."""
-        if self.closed or self._process.is_parent:
+        if self.closed or self._process.is_inherited:
             self.closed = True
             return
         self.closed = True

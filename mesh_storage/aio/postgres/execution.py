@@ -1,7 +1,7 @@
-"""The first half of a transaction: executes its statements one at a time, and remembers which one failed.
+"""The base of a transaction: executes its statements one at a time, and remembers which one failed.
 
-It is the only place where errors are translated. Whether a transaction has begun is recorded nowhere but in the status
-of its connection: BEGIN goes along with the first statement, also with the first one after a commit.
+Errors reach a caller through here, translated. Whether a transaction has begun is recorded nowhere but in the status of
+its connection: BEGIN goes along with the first statement, also with the first one after a commit.
 """
 
 from __future__ import annotations
@@ -45,6 +45,8 @@ class AsyncExecution:
 
     is_lost = False
     """Whether the connection is lost; connections of the same age or older may be lost too."""
+    lent_at = 0.0
+    """When it got its connection; only telemetry notes that."""
     fall_back: Callable[[MeshStorageError], Awaitable[bool]] | None = None
     """On a replica, what moves it to the primary after an error, and says whether it did."""
 
@@ -59,7 +61,7 @@ class AsyncExecution:
         self.has_answered = False
         self.failure: MeshStorageError | None = None
         self.session: AsyncJoinedSession | None = None
-        self.is_needed = (
+        self.needs_begin = (
             pool.pooler is not None
             or not (options.read_only or options.autocommit)
             or (options.isolation is not None and options.has_snapshot)
@@ -71,6 +73,13 @@ class AsyncExecution:
         self._busy = threading.Lock()
         self._is_abandoned = False
         connection.deadline, connection.unreplicated = deadline, False
+
+    def exchange(self, other: AsyncExecution) -> None:
+        """Go on with the connection of another transaction, which gets ours; neither has a session or has written."""
+        for name in ("pool", "connection", "options", "needs_begin", "failure", "is_lost", "lent_at", "fall_back"):
+            ours = getattr(self, name)
+            setattr(self, name, getattr(other, name))
+            setattr(other, name, ours)
 
     async def fetch_all(self, statement: Statement, parameters: Parameters | None = None) -> list[Row]:
         """Execute a statement and return all its rows."""
@@ -124,7 +133,7 @@ class AsyncExecution:
         if self.session is not None:
             await self.in_session(self.session.flush_ahead_of, statement, parameters)
         try:
-            if self.is_needed:
+            if self.needs_begin:
                 answer = await self.perform(self._send, statement, parameters)
             else:
                 answer = await self.perform(self.connection.run, statement, parameters, self._alone)
@@ -142,7 +151,7 @@ class AsyncExecution:
 
     async def perform(self, action: Callable[[*Ts], Awaitable[T]], *args: *Ts) -> T:
         """Run an action on the connection, one at a time and within the timeout; its error fails the transaction."""
-        if self.closed or self.process.is_parent or not self._busy.acquire(False):
+        if self.closed or self.process.is_inherited or not self._busy.acquire(False):
             raise self._refusal()
         try:
             if self.failure is not None:
@@ -152,7 +161,7 @@ class AsyncExecution:
                     raise StorageTimeoutError("the unit of work exceeded its timeout")  # noqa: TRY301 - it fails it too
                 return await action(*args)
             except BaseException as error:
-                failure = await self.failed(error)
+                failure = await self.note_failure(error)
                 if failure is error:
                     raise
                 raise failure from error
@@ -184,7 +193,7 @@ class AsyncExecution:
         self.failure = error
         return error
 
-    async def failed(self, error: BaseException) -> BaseException:
+    async def note_failure(self, error: BaseException) -> BaseException:
         """Record why the transaction failed, and return the error to raise."""
         if not isinstance(error, Exception):  # KeyboardInterrupt or a cancelled task
             self.failure = UnavailableError("a statement was interrupted")
@@ -219,12 +228,12 @@ class AsyncExecution:
         except MeshStorageError:
             raise
         except Exception as error:
-            raise await self.failed(error) from error
+            raise await self.note_failure(error) from error
 
     def _refusal(self) -> MeshStorageError:
         if self.closed:
             return ClosedError("this unit of work has ended; open another one")
-        if self.process.is_parent:
+        if self.process.is_inherited:
             return ClosedError("this unit of work belongs to the parent process; open another one")
         return MeshStorageError("a unit of work is used by two threads or tasks at once; open one for each")
 

@@ -99,16 +99,16 @@ class AsyncPool:
             if connection is None:
                 # Apart from the caller: a half-made connection would leak if that is interrupted, and a signal handler
                 # would wait for ever for the lock that SQLAlchemy holds during an engine's first connection.
-                connecting = start(self, self._connect, until or deadline)
+                connecting = start(self._slots, self._connect, until or deadline)
                 connection = await outcome(connecting)
             transaction = AsyncTransaction(self, connection, options, deadline)
             if self.observed is not None:
-                self.observed.lent(connection, begun)
+                transaction.lent_at = self.observed.lent(begun)
         except BaseException:
             if connecting is None or connecting.done():
                 await self._give_up(connection, connecting, has_slot)
             else:
-                start(self, self._give_up, connection, connecting, has_slot)
+                start(self._slots, self._give_up, connection, connecting, has_slot)
             raise
         if has_slot:
             self._lent.add(connection)
@@ -116,31 +116,32 @@ class AsyncPool:
 
     async def release(self, transaction: AsyncTransaction) -> None:
         """End a transaction, rolling back what is not committed, even if the caller is interrupted meanwhile."""
-        connection = transaction.connection
-        if transaction.process.is_parent:
+        if transaction.process.is_inherited:
             keep_for_parent(transaction)
             return
-        is_back = False
+        if transaction.closed:  # its connection may be another's by now
+            return
+        connection, transaction.fall_back = transaction.connection, None
         try:
-            if transaction.is_untouched() and connection in self._lent:
-                transaction.closed = is_back = True
+            transaction.closed = transaction.is_reusable() and connection in self._lent
+        finally:  # also after Ctrl-C
+            if transaction.closed:
                 self._lent.remove(connection)
                 self._idle.append(connection)
                 self._slots.release()
-        finally:
-            if self.observed is not None:
-                self.observed.returned(connection)
-            if not is_back:
+            else:
                 await run_to_end(self._clean_up, transaction)
-            elif self.closed:
-                await self._discard_idle()
+        if self.observed is not None:
+            self.observed.returned(transaction.lent_at)
+        if self.closed:
+            await self._discard_idle()
 
     async def close(self) -> None:
         """Close the idle connections; those in use are closed on release."""
         self.closed = True
         self._slots.release()  # wakes one waiter with `ClosedError`, which in turn wakes the next
         await self._discard_idle()
-        await finished(self)
+        await finished(self._slots)
 
     def after_fork(self) -> None:
         """Start with no connections in a forked child, leaving the parent's open."""
@@ -153,6 +154,7 @@ class AsyncPool:
         self._idle = deque[AsyncServerConnection]()
         self._lent = set[AsyncServerConnection]()
         self._slots = AsyncSlots(self.size)
+        """Also the owner of what is started in the background, so that a forked child waits for nothing of that."""
         self._loop: object = None
 
     def _settle_in_loop(self) -> None:
@@ -224,11 +226,13 @@ class AsyncPool:
             finally:
                 if connection in self._lent:
                     self._lent.remove(connection)
-                    self._idle += [connection] * is_fit
+                    if is_fit:
+                        self._idle.append(connection)
                     self._slots.release()
             if self.closed or transaction.is_lost:
                 await self._discard_idle()
 
     async def _discard_idle(self) -> None:
-        while (connection := await self._idle_connection()) is not None:
-            await connection.discard()
+        with suppress(IndexError):
+            while True:
+                await self._idle.pop().discard()

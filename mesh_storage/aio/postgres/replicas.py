@@ -295,11 +295,10 @@ class AsyncReplicaReader:
         if failed.is_lost:
             replica.backoff.fail(0.0)
         self._replicas.fall_back("failed")
-        async with await self._from_primary() as other:  # which gives the replica's connection back
-            for name in ("pool", "connection", "options", "is_needed", "failure", "is_lost", "fall_back"):
-                ours, theirs = getattr(failed, name), getattr(other, name)
-                setattr(failed, name, theirs)
-                setattr(other, name, ours)
+        async with await self._from_primary() as other:  # which gives back the connection that is left to it
+            if failed.fall_back is None:  # the unit of work has ended meanwhile
+                return False
+            failed.exchange(other)
         return True
 
     async def _from_primary(self) -> AsyncTransaction:

@@ -125,7 +125,7 @@ class AsyncJoinedSession(Session):
             failure = StaleVersionError(str(error), compared) if isinstance(error, StaleDataError) else error
             # In a savepoint of the caller's, SQLAlchemy has rolled back to it, and the transaction can continue.
             if self._joined.savepoints or not self.in_nested_transaction():
-                call_back(self._joined.failed(failure))
+                call_back(self._joined.note_failure(failure))
             if failure is error:
                 raise
             raise failure from error

@@ -64,12 +64,12 @@ class AsyncTransaction(AsyncExecution):
 
     def keep_together(self) -> None:
         """Let all statements from now on be one transaction, also where each would commit by itself."""
-        self.is_needed = True
+        self.needs_begin = True
 
     def end_with_next(self) -> None:
         """Let the next statement commit by itself if nothing was done before it: it is the first and the last one."""
-        if self.is_untouched():
-            self.is_needed = self.pool.pooler is not None
+        if self.is_reusable():
+            self.needs_begin = self.pool.pooler is not None
 
     def check_sees_present(self) -> None:
         """Raise `InvalidInputError` if the next statement would see a snapshot from before others were locked out."""
@@ -94,7 +94,7 @@ class AsyncTransaction(AsyncExecution):
 
     def check_open(self) -> None:
         """Raise `ClosedError` if the unit of work has ended, or belongs to the parent process."""
-        if self.closed or self.process.is_parent:
+        if self.closed or self.process.is_inherited:
             raise self._refusal()
 
     def check_may_end(self) -> None:
@@ -106,6 +106,13 @@ class AsyncTransaction(AsyncExecution):
 
     # Committing and rolling back
 
+    async def prepare_commit(self) -> None:
+        """Raise if it cannot be committed now, and let the session store what it has not stored yet."""
+        self.check_open()
+        self.check_may_end()
+        if self.session is not None and self.failure is None and self.connection.pgconn.transaction_status != ABORTED:
+            await self.in_session(self.session.prepare_commit)
+
     async def commit(self) -> None:
         """Commit everything since the last commit or rollback.
 
@@ -113,12 +120,9 @@ class AsyncTransaction(AsyncExecution):
             MeshStorageError: A statement failed, so the transaction was rolled back; the failure is the cause.
             StorageTimeoutError: It was committed on this server only; see `.committed`.
         """
-        if self.closed or self.process.is_parent or self.savepoints:
-            self.check_open()
-            self.check_may_end()
+        if self.session is not None or self.savepoints or self.closed or self.process.is_inherited:
+            await self.prepare_commit()
         connection, options = self.connection, self.options
-        if self.session is not None and self.failure is None and connection.pgconn.transaction_status != ABORTED:
-            await self.in_session(self.session.prepare_commit)
         status = connection.pgconn.transaction_status
         if self.failure or status == ABORTED:
             await self._refuse_commit()
@@ -145,7 +149,7 @@ class AsyncTransaction(AsyncExecution):
 
     async def rollback(self) -> None:
         """Roll back everything since the last commit or rollback."""
-        if self.closed or self.process.is_parent:
+        if self.closed or self.process.is_inherited:
             return
         if not self._busy.acquire(False):
             raise self._refusal()
@@ -231,7 +235,7 @@ class AsyncTransaction(AsyncExecution):
         connection = self.connection
         return connection.pgconn.transaction_status == IDLE and not connection.cancelled and not self._busy.locked()
 
-    def is_untouched(self) -> bool:
+    def is_reusable(self) -> bool:
         """Return whether the connection could serve another unit of work as it is."""
         return self.session is None and not self.connection.is_shared and self.is_idle()
 

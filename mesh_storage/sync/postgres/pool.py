@@ -101,16 +101,16 @@ class Pool:
             if connection is None:
                 # Apart from the caller: a half-made connection would leak if that is interrupted, and a signal handler
                 # would wait for ever for the lock that SQLAlchemy holds during an engine's first connection.
-                connecting = start(self, self._connect, until or deadline)
+                connecting = start(self._slots, self._connect, until or deadline)
                 connection = outcome(connecting)
             transaction = Transaction(self, connection, options, deadline)
             if self.observed is not None:
-                self.observed.lent(connection, begun)
+                transaction.lent_at = self.observed.lent(begun)
         except BaseException:
             if connecting is None or connecting.done():
                 self._give_up(connection, connecting, has_slot)
             else:
-                start(self, self._give_up, connection, connecting, has_slot)
+                start(self._slots, self._give_up, connection, connecting, has_slot)
             raise
         if has_slot:
             self._lent.add(connection)
@@ -118,31 +118,32 @@ class Pool:
 
     def release(self, transaction: Transaction) -> None:
         """End a transaction, rolling back what is not committed, even if the caller is interrupted meanwhile."""
-        connection = transaction.connection
-        if transaction.process.is_parent:
+        if transaction.process.is_inherited:
             keep_for_parent(transaction)
             return
-        is_back = False
+        if transaction.closed:  # its connection may be another's by now
+            return
+        connection, transaction.fall_back = transaction.connection, None
         try:
-            if transaction.is_untouched() and connection in self._lent:
-                transaction.closed = is_back = True
+            transaction.closed = transaction.is_reusable() and connection in self._lent
+        finally:  # also after Ctrl-C
+            if transaction.closed:
                 self._lent.remove(connection)
                 self._idle.append(connection)
                 self._slots.release()
-        finally:
-            if self.observed is not None:
-                self.observed.returned(connection)
-            if not is_back:
+            else:
                 run_to_end(self._clean_up, transaction)
-            elif self.closed:
-                self._discard_idle()
+        if self.observed is not None:
+            self.observed.returned(transaction.lent_at)
+        if self.closed:
+            self._discard_idle()
 
     def close(self) -> None:
         """Close the idle connections; those in use are closed on release."""
         self.closed = True
         self._slots.release()  # wakes one waiter with `ClosedError`, which in turn wakes the next
         self._discard_idle()
-        finished(self)
+        finished(self._slots)
 
     def after_fork(self) -> None:
         """Start with no connections in a forked child, leaving the parent's open."""
@@ -155,6 +156,7 @@ class Pool:
         self._idle = deque[ServerConnection]()
         self._lent = set[ServerConnection]()
         self._slots = Slots(self.size)
+        """Also the owner of what is started in the background, so that a forked child waits for nothing of that."""
         self._loop: object = None
 
     def _settle_in_loop(self) -> None:
@@ -226,11 +228,13 @@ class Pool:
             finally:
                 if connection in self._lent:
                     self._lent.remove(connection)
-                    self._idle += [connection] * is_fit
+                    if is_fit:
+                        self._idle.append(connection)
                     self._slots.release()
             if self.closed or transaction.is_lost:
                 self._discard_idle()
 
     def _discard_idle(self) -> None:
-        while (connection := self._idle_connection()) is not None:
-            connection.discard()
+        with suppress(IndexError):
+            while True:
+                self._idle.pop().discard()

@@ -296,11 +296,10 @@ class ReplicaReader:
         if failed.is_lost:
             replica.backoff.fail(0.0)
         self._replicas.fall_back("failed")
-        with self._from_primary() as other:  # which gives the replica's connection back
-            for name in ("pool", "connection", "options", "is_needed", "failure", "is_lost", "fall_back"):
-                ours, theirs = getattr(failed, name), getattr(other, name)
-                setattr(failed, name, theirs)
-                setattr(other, name, ours)
+        with self._from_primary() as other:  # which gives back the connection that is left to it
+            if failed.fall_back is None:  # the unit of work has ended meanwhile
+                return False
+            failed.exchange(other)
         return True
 
     def _from_primary(self) -> Transaction:

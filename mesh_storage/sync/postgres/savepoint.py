@@ -50,7 +50,7 @@ def _create(transaction: Transaction, name: bytes) -> None:
 
 def _roll_back(transaction: Transaction, name: bytes, error: BaseException) -> None:
     """Roll back to a savepoint, after which the transaction can continue."""
-    if transaction.process.is_parent:  # ending it in a forked child would end it for the parent
+    if transaction.process.is_inherited:  # ending it in a forked child would end it for the parent
         transaction.check_open()
     connection = transaction.connection
     try:
