@@ -13,6 +13,9 @@ from contextlib import suppress
 from functools import cache
 from typing import Any
 
+from sqlalchemy import event
+from sqlalchemy.pool import Pool
+
 OURS = "compares_mesh_storage"
 """The option of `context.configure` by which our own environment compares our tables."""
 # What is in a schema with our tables and has such a name, with the triggers that call it; and all of extensions.
@@ -33,6 +36,19 @@ _ALONE = """
     )
     SELECT nspname, name FROM found JOIN pg_namespace ON pg_namespace.oid = home
 """
+
+
+def follow_alembic() -> None:
+    """Register both with Alembic, now or when somebody connects after it was imported, as each environment does."""
+    if not _try_to_register():
+        event.listen(Pool, "checkout", _try_to_register)
+
+
+def _try_to_register(*_: object) -> bool:
+    is_imported = hasattr(sys.modules.get("alembic.autogenerate"), "comparators")
+    if is_imported:
+        register()
+    return is_imported
 
 
 @cache

@@ -9,6 +9,7 @@ import copy
 import inspect
 import re
 import traceback
+from collections.abc import Iterable
 from typing import Literal
 
 import psycopg
@@ -67,7 +68,7 @@ class NotFoundError(MeshStorageError):
         if self.entity == "Backup":
             return f"no backup found at {self.key!r}"
         hint = ""
-        if self.entity in ("Mesh", "Node") and not str(self.key).startswith(f"{self.entity.lower()}_"):
+        if self.entity in ("Mesh", "Node") and not re.fullmatch(r"[a-z]+_[0-9A-Z]{26}", str(self.key)):
             hint = "; it is looked up by its id, and by its name with get_by_name()"
         return f"there is no {self.entity} under {self.key!r}{hint}"
 
@@ -198,6 +199,11 @@ _MISSING = (
     "A table or column is missing: if it is one of mesh_storage's, run: mesh-storage upgrade; if it is your own, run "
     "your service's migrations."
 )
+_LOG_MISSING = (
+    "The log of changes is missing: run mesh-storage upgrade. If that does not bring it back, somebody has dropped it: "
+    "as the owner, DROP TABLE IF EXISTS mesh_changes, mesh_changes_epoch, mesh_revision, mesh_alembic_version; and "
+    "upgrade again, which keeps all aggregates."
+)
 _DAMAGED = "The server found damaged data: look at its log, and restore a backup."
 _ADVICE = {
     "0A000": "The server cannot do this; if the database is distributed, docs/scaling.md says what it refuses.",
@@ -278,13 +284,15 @@ def translate(error: Exception) -> MeshStorageError:
     return MeshStorageError(f"{type(error).__name__} during a database operation; see the cause")
 
 
-def waited_for(error: Exception) -> str:
-    """Return what to add to the error of a statement that was cancelled while it waited for a row."""
+def waited_for(error: Exception, tables: Iterable[str] = ()) -> str:
+    """Return what to add to the error of a statement on some tables that was cancelled, perhaps in a wait."""
     cancelled = error.orig if isinstance(error, sqlalchemy.exc.DBAPIError) else error
     context = cancelled.diag.context if isinstance(cancelled, psycopg.Error) else None
     # In whatever language, the server names the row by its place, and then the table.
     row = re.search(r"\(\d+,\d+\).*?(\w+)\W*$", context or "", re.MULTILINE)
-    return f", while it waited for a row of {row[1]} that another transaction has written" if row else ""
+    if row:
+        return f", while it waited for a row of {row[1]} that another transaction has written"
+    return f", in a statement on {', '.join(sorted(tables))} that was slow or waited for a lock" if tables else ""
 
 
 def connection_refused(error: Exception) -> tuple[MeshStorageError, Exception | None]:
@@ -327,7 +335,8 @@ def _translate_psycopg(error: psycopg.Error) -> MeshStorageError:
             sqlstate=sqlstate,
         )
     kind = _BY_SQLSTATE.get(sqlstate) or _BY_CLASS.get(sqlstate[:2], MeshStorageError)
-    advice = _ADVICE.get(sqlstate) or inspect.getdoc(kind)
+    is_of_log = sqlstate == "42P01" and re.search(r"\bmesh_changes(_epoch)?\b", error.diag.message_primary or "")
+    advice = _LOG_MISSING if is_of_log else _ADVICE.get(sqlstate) or inspect.getdoc(kind)
     if (sqlstate, error.diag.source_function) in _WRAPAROUND:
         kind, advice = UnavailableError, f"The server refuses writes, to protect itself from wraparound: {FREEZE}."
     message = f"{advice} PostgreSQL reports {error.diag.message_primary!r} (SQLSTATE {sqlstate}"

@@ -13,7 +13,7 @@ from typing import Any
 import psycopg
 import pytest
 from pydantic import SecretStr
-from sqlalchemy import text
+from sqlalchemy import select, text
 from sqlalchemy.exc import DBAPIError
 
 from mesh_storage import (
@@ -25,6 +25,7 @@ from mesh_storage import (
     MeshStorage,
     MeshStorageError,
     Node,
+    NodeState,
     SerializationError,
     Settings,
     StateEntry,
@@ -384,3 +385,10 @@ def test_a_block_that_is_left_twice_leaves_the_next_user_of_its_connection_alone
         uow.state.put("k", b"v")
         earlier.__exit__(None, None, None)
     assert storage.run(lambda uow: uow.state.get("k")).value == b"v"
+
+
+def test_a_session_keeps_few_of_the_objects_with_json_that_pass_through_it(storage: MeshStorage) -> None:
+    with storage.begin() as uow:
+        uow.node_states.put_many({str(each): {} for each in range(5000)})
+        passing = uow.session.scalars(select(NodeState).execution_options(yield_per=100))
+        assert max(len(uow.session.identity_map) for _ in passing) < 1500

@@ -1,7 +1,5 @@
 """The mapped classes, one per table; importing this package populates the metadata that Alembic compares."""
 
-import sys
-
 from mesh_storage import environments
 from mesh_storage.models.base import JSON, Base, make_late
 from mesh_storage.models.consensus import ENTRIES, GROUPS, HARD_STATE
@@ -13,8 +11,7 @@ from mesh_storage.models.runtime import ConfigEntry, LogEntry, Message, NodeStat
 Base.registry.configure()
 for model in (Mesh, Node, Route, Message, StateEntry, NodeState, LogEntry, RoutingEntry, ConfigEntry):
     make_late(model)
-if "alembic.autogenerate" in sys.modules:
-    environments.register()
+environments.follow_alembic()
 
 __all__ = [
     "DELIVERIES",

@@ -16,6 +16,7 @@ from mesh_storage.errors import (
     translate,
     waited_for,
 )
+from mesh_storage.postgres.statement import Statement
 
 DRIVER_ERRORS = (sqlalchemy.exc.StatementError, sqlalchemy.orm.exc.StaleDataError, psycopg.Error)
 
@@ -24,12 +25,13 @@ _QUERY_CANCELED = "57014"
 
 
 def judge(
-    error: Exception, *, read_only: bool, connected: bool, silent: bool, timed_out: bool
+    error: Exception, statement: object, *, read_only: bool, connected: bool, silent: bool, timed_out: bool
 ) -> tuple[MeshStorageError, bool]:
     """Translate an error raised in a unit of work, and return it with whether the connection is lost.
 
     Args:
         error: The error raised by the driver, SQLAlchemy or a check.
+        statement: What was executed, if that is known.
         read_only: Whether the unit of work is read-only, so that the server's refusal to write is expected.
         connected: Whether psycopg still considers the connection open.
         silent: Whether the connection was closed because the server did not respond.
@@ -42,7 +44,8 @@ def judge(
         refused = InvalidInputError("this unit of work is read-only", field="read_only", sqlstate=translated.sqlstate)
         return refused, False
     if translated.sqlstate == _QUERY_CANCELED and timed_out:
-        message = f"the unit of work exceeded its timeout{waited_for(error)}"
+        tables = statement.tables if isinstance(statement, Statement) else ()
+        message = f"the unit of work exceeded its timeout{waited_for(error, tables)}"
         translated = StorageTimeoutError(message, sqlstate=translated.sqlstate)
     if prepared_in_vain(translated):
         return translated, True

@@ -16,6 +16,9 @@ from sqlalchemy.orm.attributes import set_committed_value
 from mesh_storage.models.base import Base
 from mesh_storage.postgres.statement import Parameters, Statement
 
+_FEW = 1000
+"""So many objects with JSON are kept before those are let go that nobody has any more."""
+
 
 class Held:
     """The objects of a session that are stored."""
@@ -24,6 +27,9 @@ class Held:
         self._session = session
         self._documents = WeakKeyDictionary[object, dict[str, tuple[Any, bytes]]]()
         """The JSON of each object as it was stored last."""
+        self._kept: list[object] = []
+        """The same objects: SQLAlchemy forgets one that it takes for unchanged as soon as the caller does."""
+        self._most = _FEW
 
     def note(self, entity: object) -> None:
         """Note the JSON of an object, which is as it is stored."""
@@ -31,6 +37,17 @@ class Held:
         documents = {name: values[name] for name in _json(inspect(entity).mapper) if values.get(name) is not None}
         if documents:
             self._documents[entity] = {name: (value, _form(value)) for name, value in documents.items()}
+            self._kept.append(entity)
+            if len(self._kept) > self._most:
+                self.sweep()
+
+    def sweep(self) -> list[tuple[object, str]]:
+        """Return all that `changed_in_place` yields, and let go of unchanged objects that nobody else has."""
+        changed = list(self.changed_in_place())
+        self._kept.clear()
+        self._kept += self._documents
+        self._most = max(_FEW, 2 * len(self._kept))
+        return changed
 
     def changed_in_place(self, entities: Iterable[object] | None = None) -> Iterator[tuple[object, str]]:
         """Yield those of the objects, or of all, whose JSON was changed in place since, with its attribute's name."""

@@ -188,12 +188,12 @@ def _check(values: Iterable[JSON], field: str, depth: int) -> bool:
 
 
 def _kind(value: JSON) -> type[object]:
-    """Return the type of a value; a subclass of str, dict or list counts as its base."""
+    """Return the type of a value; a subclass of str, dict, list or int counts as its base."""
     own: type[object] = value.__class__
     return next((kind for kind in _KINDS if issubclass(own, kind)), own)
 
 
-_KINDS: tuple[type[object], ...] = (str, dict, list)
+_KINDS: tuple[type[object], ...] = (str, dict, list, bool, int)
 
 
 def _members(value: JSON, kind: type[object], field: str, depth: int) -> Iterable[JSON]:

@@ -127,9 +127,10 @@ class Infrastructure(Aggregate[M]):
         found = super().attributes(field, entities)
         if self._different:
             one, other = self._different
-            if any(each.get(one) == each.get(other) is not None for each in found):
-                name = f"{self.name}.{other}"
-                raise InvalidInputError(f"{name} must not be the same as {one}", field=name)
+            for each in found:
+                if each.get(one) == each.get(other) is not None:
+                    name = f"{self.name}.{other}"
+                    raise InvalidInputError(f"{name} must not be the same as {one} ({each[one]!r})", field=name)
         return found
 
     def _add(self) -> ReturningInsert[Any]:

@@ -27,7 +27,7 @@ _HELD = f"{_SAME} AND {_IS_HELD}"
 _LEASED = "unnest(:message_id, :token) AS lease (message_id, token)"
 
 
-def _settle(sql: str, *more: str, **types: Any) -> dict[bool, Statement]:
+def _settle(sql: str, *more: str, returning: str = "d.receiver, d.message_id", **types: Any) -> dict[bool, Statement]:
     """Return a statement about `{leases}`, each with what `more` there is of it, that are `{held}`."""
     made: dict[bool, Statement] = {}
     for several in (False, True):
@@ -35,7 +35,7 @@ def _settle(sql: str, *more: str, **types: Any) -> dict[bool, Statement]:
         leases = f"unnest({', '.join(f':{name}' for name in names)}) AS lease ({', '.join(names)})"
         held = _HELD.format(receiver="lease.receiver" if several else ":receiver")
         given: dict[str, Any] = {**_TYPES, **types, **({"receiver": TEXTS} if several else {})}
-        made[several] = statement(sql.format(leases=leases, held=held), **given)
+        made[several] = statement(f"{sql.format(leases=leases, held=held)} RETURNING {returning}", **given)
     return made
 
 
@@ -70,8 +70,8 @@ PUT_BACK = _settle(
 EXTEND = _settle(
     f"""
     UPDATE mesh_deliveries AS d SET available_at = {MOMENT} + :lease FROM {{leases}} WHERE {{held}}
-    RETURNING d.receiver, d.message_id, d.token, d.attempts, d.available_at, d.key
     """,  # noqa: S608 - our own names
+    returning="d.receiver, d.message_id, d.token, d.attempts, d.available_at, d.key",
     lease=Interval,
 )
 EXTEND_UNLOCKED = _settle(
@@ -146,7 +146,7 @@ def _remove(condition: str, leases: str = _LEASED, *, several: bool = False, **t
         f"""
         WITH lanes AS MATERIALIZED ({lanes})
         DELETE FROM mesh_deliveries AS d USING {leases} WHERE (SELECT count(*) FROM lanes) >= 0 AND {condition}
-        RETURNING d.receiver, d.key, d.seq
+        RETURNING d.receiver, d.message_id, d.key, d.seq
         """,  # noqa: S608 - our own names
         **_TYPES,
         **types,

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import gc
 import hashlib
+import multiprocessing
 import os
 import subprocess
 import sys
@@ -202,3 +203,22 @@ def test_checking_a_join_key_does_not_block_the_event_loop(
         assert threading.get_ident() not in threads
 
     run_at_rest(work)
+
+
+@pytest.mark.filterwarnings("ignore:This process .* is multi-threaded")
+def test_a_forked_child_waits_for_no_connection_that_its_parent_is_making(run: Run, mesh_storage_url: str) -> None:
+    async def use_and_close(storage: AsyncMeshStorage) -> None:
+        await put(storage, "child")
+        await asyncio.wait_for(storage.close(), 20)
+
+    async def main() -> int | None:
+        async with AsyncMeshStorage.open(mesh_storage_url) as storage:
+            connecting = asyncio.create_task(put(storage, "parent"))
+            await asyncio.sleep(0)
+            child = multiprocessing.get_context("fork").Process(target=lambda: asyncio.run(use_and_close(storage)))
+            child.start()
+            await connecting
+            await asyncio.to_thread(child.join)
+            return child.exitcode
+
+    assert run(main()) == 0

@@ -382,3 +382,14 @@ def test_two_never_claim_the_same(storage: MeshStorage) -> None:
     with ThreadPoolExecutor(4) as threads:
         found = [each for part in threads.map(work, range(4)) for each in part]
     assert sorted(found) == sorted({f"m-{number}" for number in range(200)})
+
+
+@pytest.mark.parametrize("key", [None, "k"])
+@pytest.mark.parametrize("how", SETTLING)
+def test_of_several_leases_the_one_is_named_that_is_lost(storage: MeshStorage, how: str, key: str | None) -> None:
+    for number in range(3):
+        send(storage, number, key=key and f"{key}{number}")
+    claimed = claim(storage)
+    storage.run(lambda uow: uow.messages.ack([claimed[1]]))
+    with pytest.raises(ConflictError, match=r"1 of 3 leases are not held \(message 'm-1' to 'b'\)"):
+        storage.run(lambda uow: getattr(uow.messages, how)(claimed, *SETTLING[how]))

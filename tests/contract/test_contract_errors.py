@@ -149,6 +149,12 @@ WHOSE: dict[str, tuple[Any, str]] = {
         f"Route.source_node_id 'node_{0:026}'",
     ),
     "the name of a node": (lambda uow: uow.nodes.get("n1"), "'n1'.*get_by_name"),
+    "a name like an id": (lambda uow: uow.nodes.get("node_1"), "'node_1'.*get_by_name"),
+    "an id": (lambda uow: uow.nodes.add_many(_nodes(id="none")), "Node.id .*'n7'"),
+    "a route to itself": (
+        lambda uow: uow.routes.add_many([Route(source_node_id=f"node_{1:026}", target_node_id=f"node_{1:026}")]),
+        f"Route.target_node_id .*'node_{1:026}'",
+    ),
     "a message": (
         lambda uow: uow.messages.send_many(
             [Message(id=f"m{number}", from_node="a", to_node="b" if number else "", content=b"") for number in range(3)]
@@ -183,6 +189,13 @@ def test_an_error_says_for_which_table_a_lock_was_waited_for(
             other.state.put("k", b"2")
 
 
+def test_a_timeout_behind_the_lock_of_a_table_names_it(storage: MeshStorage) -> None:
+    with storage.begin() as uow:
+        uow.routing_table.replace_all({})
+        with pytest.raises(StorageTimeoutError, match=r"mesh_routing_table.*lock"), storage.begin(timeout=0.3) as other:
+            other.routing_table.put("a", 1)
+
+
 class Status(str, Enum):  # noqa: UP042 - a StrEnum is a plain str already
     """As pydantic's users have it: a member is a str, and `str()` of it is something else."""
 
@@ -207,6 +220,9 @@ def test_a_member_of_an_enum_is_its_value(storage: MeshStorage) -> None:
         assert uow.state.get("STATUS_CONNECTED").key == "STATUS_CONNECTED"
         assert list(uow.state.get_many([Status.CONNECTED])) == ["STATUS_CONNECTED"]
         assert len(items) == 3
+        for value in (Port.HTTPS, {"port": Port.HTTPS, "large": 1e300}):
+            uow.runtime_config.put("k", value)
+            assert uow.runtime_config.value("k") == value
 
 
 @pytest.mark.parametrize("scope", [Scope, AsyncScope])

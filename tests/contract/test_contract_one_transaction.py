@@ -16,6 +16,7 @@ from mesh_storage import (
     Node,
     NodeState,
     Route,
+    RoutingEntry,
     StateEntry,
 )
 
@@ -187,3 +188,26 @@ def test_a_session_may_join_at_any_place_among_savepoints(
         assert list(uow.runtime_config.all().values()) == kept
         assert [int(entry.key) for entry in uow.state.stream()] == of_session
     assert [place for place, entry in entries.items() if not inspect(entry).transient] == of_session
+
+
+@pytest.mark.parametrize("number", [3, 2500])
+def test_json_that_is_changed_in_place_is_stored_though_nobody_keeps_its_object(
+    storage: MeshStorage, number: int
+) -> None:
+    with storage.begin() as uow:
+        uow.node_states.put_many({str(each): {} for each in range(number)})
+    with storage.begin() as uow:
+        for each in range(number):
+            uow.session.get_one(NodeState, str(each)).state["seen"] = each
+    with storage.begin(read_only=True) as uow:
+        assert {each.node_id: each.state for each in uow.node_states.stream()} == {
+            str(each): {"seen": each} for each in range(number)
+        }
+
+
+def test_the_session_lets_go_of_what_replace_all_has_removed(storage: MeshStorage) -> None:
+    with storage.begin() as uow:
+        uow.routing_table.put("removed", 1)
+        held = uow.session.get(RoutingEntry, "removed")
+        uow.routing_table.replace_all({"kept": 2})
+        assert (held is None, uow.session.get(RoutingEntry, "removed")) == (False, None)

@@ -269,3 +269,20 @@ def test_a_task_that_is_cancelled_while_it_waits_for_a_replica_leaves_nothing(se
         pause(*servers.standbys)
         put(storage, b"not yet replayed")
     asyncio.run(main())
+
+
+def test_a_read_that_waits_for_the_primary_beyond_its_unit_of_work_touches_no_connection(servers: Replication) -> None:
+    async def main() -> None:
+        async with AsyncMeshStorage.open(settings=settings_of(servers, pool_size=1)) as storage:
+            async with storage.begin():  # noqa: SIM117 - has the primary's only connection, also after the other
+                async with storage.unit_of_work(**READING) as uow:
+                    await uow.state.find("k")
+                    await uow._transaction.connection.close()
+                    reading = asyncio.create_task(uow.state.find("k"))
+                    while not storage._pool._slots._waiting:  # noqa: ASYNC110 - nothing else tells
+                        await asyncio.sleep(0)
+            with pytest.raises(UnavailableError):
+                await reading
+            assert [pool.in_use for pool in (storage._pool, *(each.pool for each in storage._replicas))] == [0, 0, 0]
+
+    asyncio.run(main())

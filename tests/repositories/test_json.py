@@ -8,7 +8,7 @@ from collections import OrderedDict
 from collections.abc import Callable
 from contextlib import nullcontext
 from decimal import Decimal
-from enum import Enum, IntEnum
+from enum import Enum
 from typing import Any, NamedTuple
 
 import pytest
@@ -108,7 +108,6 @@ REFUSED = {
     "a tuple": (1, 2),
     "bytes": b"x",
     "a Decimal": Decimal(1),
-    "an int subclass": IntEnum("Number", "ONE").ONE,
     "an int as key": {1: 2},
     "None as key": {"a": {None: 1}},
     "NUL": "a\0",

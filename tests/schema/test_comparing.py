@@ -47,8 +47,8 @@ target_metadata = Base.metadata
 TARGETS["beside others"] = ENTITIES
 
 
-def compared(url: str, directory: Path, target: str) -> str:
-    """Return what `alembic check` says in a new environment."""
+def compared(url: str, directory: Path, target: str, first: str = "") -> str:
+    """Return what `alembic check` says in a new environment, in a program that begins with some code."""
     command.init(Config(directory / "alembic.ini"), str(directory / "migrations"))
     env = directory / "migrations" / "env.py"
     env.write_text(env.read_text().replace("target_metadata = None", TARGETS[target]))
@@ -57,7 +57,7 @@ def compared(url: str, directory: Path, target: str) -> str:
     ini.write_text(
         re.sub("^sqlalchemy.url = .*$", lambda _: f"sqlalchemy.url = {address}", ini.read_text(), flags=re.MULTILINE)
     )
-    run = [sys.executable, "-m", "alembic", "-c", ini, "check"]
+    run = [sys.executable, "-c", f"{first}\nfrom alembic.config import main\nmain()", "-c", ini, "check"]
     process = subprocess.run(run, cwd=directory, capture_output=True, text=True, check=False)
     return process.stdout + process.stderr
 
@@ -83,6 +83,11 @@ def test_what_is_ours_or_an_extensions_is_left_alone(mesh_storage_url: str, tmp_
     )
 
 
+def test_our_models_may_be_imported_before_alembic(mesh_storage_url: str, tmp_path: Path) -> None:
+    first = "import sys, mesh_storage.models; assert 'alembic' not in sys.modules"
+    assert "No new upgrade operations" in compared(mesh_storage_url, tmp_path, "our Base", first)
+
+
 UNKNOWN = (*tables.LOG_TABLES, tables.REVISION_TABLE, tables.VERSION_TABLE, "mesh_consensus_log_stale")
 """Our tables that have no model."""
 STORED = "SELECT relname, reloptions FROM pg_class WHERE relkind = 'r' AND relname LIKE 'mesh%' ORDER BY 1"
@@ -106,6 +111,23 @@ def test_an_upgrade_knows_tables_again_that_have_no_revision(url: str, mesh_stor
         assert storage.health().ok
         assert uow.state.count() == (made != "by create_all")
         uow.state.put("kept", b"")
+
+
+@pytest.mark.parametrize("dropped", [tables.LOG, tables.EPOCH, f"{tables.LOG}, {tables.REVISION_TABLE}"])
+def test_a_log_of_changes_that_was_dropped_comes_back_as_the_error_says(
+    url: str, mesh_storage_url: str, dropped: str
+) -> None:
+    schema.upgrade(url)
+    execute(url, "INSERT INTO mesh_state (key, value) VALUES ('kept', '')", f"DROP TABLE {dropped}")
+    with pytest.raises(SchemaMismatchError) as error:
+        schema.upgrade(url)
+        schema.repair(url)
+    execute(url, *re.findall(r"DROP TABLE [\w, ]+(?=;)", str(error.value)))
+    schema.upgrade(url)
+    assert legacy.structure(url) == legacy.structure(mesh_storage_url)
+    with MeshStorage.open(url) as storage:
+        assert storage.health().ok
+        assert storage.run(lambda uow: uow.state.count()) == 1
 
 
 def test_tables_of_the_same_names_in_another_database_are_not_ours(url: str, tmp_path: Path) -> None:

@@ -161,7 +161,7 @@ class AsyncExecution:
                     raise StorageTimeoutError("the unit of work exceeded its timeout")  # noqa: TRY301 - it fails it too
                 return await action(*args)
             except BaseException as error:
-                failure = await self.note_failure(error)
+                failure = await self.note_failure(error, args[0] if args else None)
                 if failure is error:
                     raise
                 raise failure from error
@@ -193,7 +193,7 @@ class AsyncExecution:
         self.failure = error
         return error
 
-    async def note_failure(self, error: BaseException) -> BaseException:
+    async def note_failure(self, error: BaseException, statement: object = None) -> BaseException:
         """Record why the transaction failed, and return the error to raise."""
         if not isinstance(error, Exception):  # KeyboardInterrupt or a cancelled task
             self.failure = UnavailableError("a statement was interrupted")
@@ -203,6 +203,7 @@ class AsyncExecution:
         connection = self.connection
         failure, is_lost = judge(
             error,
+            statement,
             read_only=self.options.read_only,
             connected=connection.pgconn.transaction_status != LOST,
             silent=connection.silent,

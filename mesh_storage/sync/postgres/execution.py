@@ -163,7 +163,7 @@ class Execution:
                     raise StorageTimeoutError("the unit of work exceeded its timeout")  # noqa: TRY301 - it fails it too
                 return action(*args)
             except BaseException as error:
-                failure = self.note_failure(error)
+                failure = self.note_failure(error, args[0] if args else None)
                 if failure is error:
                     raise
                 raise failure from error
@@ -195,7 +195,7 @@ class Execution:
         self.failure = error
         return error
 
-    def note_failure(self, error: BaseException) -> BaseException:
+    def note_failure(self, error: BaseException, statement: object = None) -> BaseException:
         """Record why the transaction failed, and return the error to raise."""
         if not isinstance(error, Exception):  # KeyboardInterrupt or a cancelled task
             self.failure = UnavailableError("a statement was interrupted")
@@ -205,6 +205,7 @@ class Execution:
         connection = self.connection
         failure, is_lost = judge(
             error,
+            statement,
             read_only=self.options.read_only,
             connected=connection.pgconn.transaction_status != LOST,
             silent=connection.silent,

@@ -111,7 +111,7 @@ class JoinedSession(Session):
         """Flush; after a failure SQLAlchemy has rolled back, so only a rollback may follow."""
         if self._joined.options.read_only and (self.new or self.deleted or any(map(self.is_modified, self.dirty))):
             self._joined.options.check_writable()
-        for entity, name in self._held.changed_in_place():
+        for entity, name in self._held.sweep():
             flag_modified(entity, name)
         self._written.update(chain(self.new, self.deleted))
         changed = list(filter(self.is_modified, self.dirty))

@@ -15,7 +15,7 @@ from mesh_storage.postgres import clock, low_water_marks
 from mesh_storage.postgres.backoff import with_jitter
 from mesh_storage.postgres.durations import Duration
 from mesh_storage.postgres.low_water_marks import BEGINNING
-from mesh_storage.postgres.statement import Statement
+from mesh_storage.postgres.statement import Row, Statement
 from mesh_storage.statements import checks, claiming
 from mesh_storage.statements import settling as sql
 from mesh_storage.statements.claiming import Claimed
@@ -112,7 +112,7 @@ class AsyncDeliveryRepository(AsyncOpenDeliveries):
         for group in await self._together(deliveries):
             given = {**sql.leases(group), "lease": check_lease(lease)}
             rows = await self._transaction.fetch_all(sql.EXTEND[sql.of_several(group)], given)
-            self._check_held(len(rows), group)
+            self._check_held(rows, group)
             found = {row[:3]: row[3:] for row in rows}
             for each in group:
                 attempts, end, key = found[each.receiver, each.message.id, each.token]
@@ -177,26 +177,27 @@ class AsyncDeliveryRepository(AsyncOpenDeliveries):
             await self._remove(sql.DROP, group)
         return [each for each in found if each.outcome == "leased"]
 
-    async def _acknowledge(self, group: list[Delivery]) -> int:
-        """Remove deliveries whose leases are held, and return how many these were.
+    async def _acknowledge(self, group: list[Delivery]) -> list[Row]:
+        """Remove deliveries whose leases are held, and return their receivers and message ids.
 
         Those that seem to have no key go by a cheaper statement, which leaves what has one after all.
         """
-        held = 0
+        held: list[Row] = []
         if len(group) == 1 and group[0].key is None:
-            held = await self._transaction.execute(sql.ACK_ONE, sql.lease(group[0]))
+            if await self._transaction.execute(sql.ACK_ONE, sql.lease(group[0])):
+                return [(group[0].receiver, group[0].message.id)]
         elif all(each.key is None for each in group):
-            held = await self._transaction.execute(sql.ACK[sql.of_several(group)], sql.leases(group))
-        if held < len(group):
+            held = await self._transaction.fetch_all(sql.ACK[sql.of_several(group)], sql.leases(group))
+        if len(held) < len(group):
             held += await self._remove(sql.ACK_ANY[sql.of_several(group)], group)
         return held
 
-    async def _remove(self, statement: Statement, group: list[Delivery]) -> int:
-        """Remove deliveries, let the next of their keys follow, and return how many these were."""
+    async def _remove(self, statement: Statement, group: list[Delivery]) -> list[Row]:
+        """Remove deliveries, let the next of their keys follow, and return their receivers and message ids."""
         self._transaction.keep_together()  # the lanes stay locked until the next ones follow
         rows = await self._transaction.fetch_all(statement, sql.leases(group))
-        await self._advance([(receiver, key, seq) for receiver, key, seq in rows if key is not None])
-        return len(rows)
+        await self._advance([(receiver, key, seq) for receiver, _, key, seq in rows if key is not None])
+        return rows
 
     async def _advance(self, heads: list[tuple[str, str, int]]) -> None:
         """Let the next message of each key follow the removed first one; its lane is locked."""
@@ -210,9 +211,9 @@ class AsyncDeliveryRepository(AsyncOpenDeliveries):
 
     async def _settle(self, statements: dict[bool, Statement], group: list[Delivery], **parameters: object) -> None:
         statement = statements[sql.of_several(group)]
-        self._settled(await self._transaction.execute(statement, {**sql.leases(group), **parameters}), group)
+        self._settled(await self._transaction.fetch_all(statement, {**sql.leases(group), **parameters}), group)
 
-    def _settled(self, held: int, group: list[Delivery]) -> None:
+    def _settled(self, held: list[Row], group: list[Delivery]) -> None:
         """Check that all leases were held, and note if one is what a worker has in hand."""
         self._check_held(held, group)
         in_hand = self._transaction.in_hand
@@ -220,13 +221,16 @@ class AsyncDeliveryRepository(AsyncOpenDeliveries):
             self._transaction.in_hand = None
             self._transaction.writes.before.append(partial(setattr, self._transaction, "in_hand", in_hand))
 
-    def _check_held(self, held: int, group: list[Delivery]) -> None:
-        if held < len(group):
-            first = f"message {group[0].message.id!r} to {group[0].receiver!r}"
-            those = first if len(group) == 1 else f"{first} and {len(group) - 1} more"
+    def _check_held(self, held: list[Row], group: list[Delivery]) -> None:
+        """Raise unless there is a row for each delivery, which begins with its receiver and its message id."""
+        if len(held) < len(group):
+            names = {row[:2] for row in held}
+            lost = next((each for each in group if (each.receiver, each.message.id) not in names), group[0])
+            number = len(group) - len(held)
+            those = f"message {lost.message.id!r} to {lost.receiver!r}" + (f" and {number - 1} more" * (number > 1))
             raise self._transaction.fail(
                 ConflictError(
-                    f"{len(group) - held} of {len(group)} leases are not held ({those}): they are over, another has "
-                    "claimed the deliveries since, or these are settled, cancelled, or deleted with their messages"
+                    f"{number} of {len(group)} leases are not held ({those}): they are over, another has claimed the "
+                    "deliveries since, or these are settled, cancelled, or deleted with their messages"
                 )
             )

@@ -65,7 +65,8 @@ class AsyncHandling(AsyncDeliveryRepository):
         row = await self._transaction.fetch_one(sql.ACK_AND_ATTEMPT[several], {**sql.lease(delivery), **parameters})
         assert row is not None, "the statement always returns one row"
         held, attempted = row
-        self._check_held(held, [delivery])
+        if not held:
+            self._check_held([], [delivery])
         return [following] if attempted else []
 
     async def put_back(self, delivery: Delivery, delay: timedelta) -> None:
@@ -112,4 +113,5 @@ class AsyncHandling(AsyncDeliveryRepository):
         for receiver, group in groupby(sorted(rows), itemgetter(0)):
             _, ids, tokens = map(list, zip(*group, strict=True))
             parameters = {"receiver": receiver, "message_id": ids, "token": tokens}
-            await self._advance(await self._transaction.fetch_all(sql.DROP_DEAD, parameters))
+            dropped = await self._transaction.fetch_all(sql.DROP_DEAD, parameters)
+            await self._advance([(receiver, key, seq) for _, _, key, seq in dropped])

@@ -32,10 +32,10 @@ def _put_changed() -> Insert:
 def _delete_others() -> Delete:
     keys = _KEYS.table()
     # Not NOT IN: its hash table must fit in memory, else PostgreSQL scans all keys for each row.
-    return delete(_TABLE).where(~exists().where(keys.c.key == _TABLE.c.destination))
+    return delete(_TABLE).where(~exists().where(keys.c.kept == _TABLE.c.destination))
 
 
-_KEYS = Batch({"key": Text()})
+_KEYS = Batch({"kept": Text()})  # a session would take `key` for the rows that are written
 _DELETE_OTHERS = Statement(_delete_others)
 _PUT_CHANGED = Statement(_put_changed)
 
@@ -65,6 +65,6 @@ class AsyncRoutingTableRepository(AsyncEntryRepository[RoutingEntry]):
         arrays, _ = self._arrays(routes)
         self._transaction.check_sees_present()
         await self._transaction.execute(_LOCK)
-        await self._transaction.execute(_DELETE_OTHERS, {"key": arrays["key"]})
+        await self._transaction.execute(_DELETE_OTHERS, {"kept": arrays["key"]})
         if routes:
             await self._transaction.execute(_PUT_CHANGED, arrays)

@@ -61,7 +61,8 @@ class InfrastructureRepository(KeyedRepository[M]):
             return given
         named = set(chain.from_iterable(instances))
         ids = [instance.get("id") for instance in instances]
-        kind.checks["id"].column([id_ for id_ in ids if id_ is not None])
+        with_id = [instance for instance in instances if instance.get("id") is not None]
+        kind.checks["id"].column([instance["id"] for instance in with_id], with_id)
         # An attribute that no entity sets has the same value in all rows; a time defaults to now() in the database.
         shared = {name: kind.column(name, [None])[0] for name in kind.others if name not in named}
         columns = {

@@ -67,7 +67,8 @@ class Handling(DeliveryRepository):
         row = self._transaction.fetch_one(sql.ACK_AND_ATTEMPT[several], {**sql.lease(delivery), **parameters})
         assert row is not None, "the statement always returns one row"
         held, attempted = row
-        self._check_held(held, [delivery])
+        if not held:
+            self._check_held([], [delivery])
         return [following] if attempted else []
 
     def put_back(self, delivery: Delivery, delay: timedelta) -> None:
@@ -114,4 +115,5 @@ class Handling(DeliveryRepository):
         for receiver, group in groupby(sorted(rows), itemgetter(0)):
             _, ids, tokens = map(list, zip(*group, strict=True))
             parameters = {"receiver": receiver, "message_id": ids, "token": tokens}
-            self._advance(self._transaction.fetch_all(sql.DROP_DEAD, parameters))
+            dropped = self._transaction.fetch_all(sql.DROP_DEAD, parameters)
+            self._advance([(receiver, key, seq) for _, _, key, seq in dropped])
