@@ -227,11 +227,17 @@ def create_index(
 
 
 def announce_lost_grants(*names: str) -> None:
-    """Log the privileges on tables that a downgrade drops, except those that the next upgrade grants by itself."""
+    """Log the privileges on tables that a downgrade drops; as a warning those that the next upgrade does not grant."""
     if op.get_context().as_sql:
         return
     there = [name for name in names if op.get_bind().exec_driver_sql(f"SELECT to_regclass('{name}')").scalar()]
     lost = [grant for (grant,) in rows(op.get_bind(), _GRANTS, there, [*kept(op.get_bind())])]
+    restored = [grant for (grant,) in rows(op.get_bind(), _GRANTS, there, []) if grant not in lost]
+    if restored:
+        logger.info(
+            "the downgrade drops tables with privileges that the next upgrade grants again by itself",
+            extra={"event": "downgrade", "grants": restored},
+        )
     if lost:
         logger.warning(
             "the downgrade drops tables with their privileges; after the next upgrade, run: %s",

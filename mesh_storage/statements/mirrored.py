@@ -10,6 +10,9 @@ from typing import Any, NoReturn
 class Snapshot(dict[str, Any]):
     """What was there at one moment, for all who read it, and for other processes."""
 
+    # What can be done with it, for tools that list a class without its built-in base.
+    get, items, keys, values = dict.get, dict.items, dict.keys, dict.values
+
     def __reduce__(self) -> tuple[Any, ...]:
         return Snapshot, (dict(self),)
 

@@ -56,18 +56,22 @@ def test_each_role_has_what_it_needs_and_keeps_it(log_in: As, tmp_path: Path) ->
     assert "mesh_consensus_log_stale" in made.rows
 
 
-def test_a_downgrade_tells_only_of_grants_that_the_next_upgrade_does_not_restore(
+def test_a_downgrade_warns_only_of_grants_that_the_next_upgrade_does_not_restore(
     admin: Connection, log_in: As, caplog: pytest.LogCaptureFixture
 ) -> None:
     grant(log_in)
     before = privileges(admin, SERVICE), privileges(admin, READER)
     admin.execute("GRANT SELECT ON mesh_consensus_state TO PUBLIC")
     caplog.clear()
+    caplog.set_level("INFO", "mesh_storage")
     for _ in range(2):
         schema.downgrade("0014", log_in(MIGRATOR))
         schema.upgrade(log_in(MIGRATOR))
-    told = [vars(record)["grants"] for record in caplog.records if vars(record)["event"] == "downgrade"]
-    assert told == [["GRANT SELECT ON mesh_consensus_state TO PUBLIC"]]
+    told = [(each.levelname, vars(each)["grants"]) for each in caplog.records if vars(each)["event"] == "downgrade"]
+    assert [grants for level, grants in told if level == "WARNING"] == [
+        ["GRANT SELECT ON mesh_consensus_state TO PUBLIC"]
+    ]
+    assert any(level == "INFO" and SERVICE in str(grants) for level, grants in told)
     assert (privileges(admin, SERVICE), privileges(admin, READER)) == before
 
 
@@ -92,6 +96,7 @@ def test_what_others_have_granted_is_told(admin: Connection, log_in: As, caplog:
     admin.execute("GRANT TRUNCATE ON routes TO PUBLIC")
     admin.execute("GRANT CREATE ON SCHEMA public TO PUBLIC")
     caplog.clear()
+    caplog.set_level("INFO", "mesh_storage")
     grant(log_in)
     for role, record in zip((SERVICE, READER), caplog.records, strict=False):
         assert record.getMessage().startswith(f"{role} may do more than it needs")
