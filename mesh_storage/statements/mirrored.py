@@ -11,7 +11,7 @@ class Snapshot(dict[str, Any]):
     """What was there at one moment, for all who read it, and for other processes."""
 
     # What can be done with it, for tools that list a class without its built-in base.
-    get, items, keys, values = dict.get, dict.items, dict.keys, dict.values
+    get, items, values = (vars(dict)[name] for name in ("get", "items", "values"))
 
     def __reduce__(self) -> tuple[Any, ...]:
         return Snapshot, (dict(self),)
