@@ -18,6 +18,8 @@ import sqlalchemy.orm.exc
 
 from mesh_storage.sanitizing import printable
 
+_ID = re.compile(r"[a-z]+_[0-9A-Z]{26}")
+
 Committed = Literal["no", "unknown", "locally"]
 
 
@@ -57,8 +59,9 @@ class MeshStorageError(Exception):
 class NotFoundError(MeshStorageError):
     """No aggregate has this key."""
 
-    def __init__(self, entity: str, key: object) -> None:
+    def __init__(self, entity: str, key: object, *, by_name: bool = False) -> None:
         super().__init__(entity, key)
+        self._is_by_id = entity in ("Mesh", "Node") and not by_name
         self.entity = entity
         """The class name of the aggregate."""
         self.key = key
@@ -68,7 +71,7 @@ class NotFoundError(MeshStorageError):
         if self.entity == "Backup":
             return f"no backup found at {self.key!r}"
         hint = ""
-        if self.entity in ("Mesh", "Node") and not re.fullmatch(r"[a-z]+_[0-9A-Z]{26}", str(self.key)):
+        if self._is_by_id and isinstance(self.key, str) and not _ID.fullmatch(self.key):
             hint = "; it is looked up by its id, and by its name with get_by_name()"
         return f"there is no {self.entity} under {self.key!r}{hint}"
 

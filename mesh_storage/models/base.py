@@ -413,6 +413,16 @@ class Unlisted:
 WITHHELD = "withheld"
 
 
+class StandIn(str):
+    """What is shown in place of a value that is withheld; a repository that is given it stores that value."""
+
+    __slots__ = ("stands_for",)
+    stands_for: object
+
+    def __reduce_ex__(self, _protocol: object) -> tuple[Any, ...]:
+        return str, (WITHHELD,)
+
+
 class Withheld(Unlisted):
     """A deferred attribute that is read under another name, and withheld from those who read whatever is mapped.
 
@@ -423,8 +433,9 @@ class Withheld(Unlisted):
         if entity is None:
             return self._attribute
         key = self._attribute.key
-        stored = inspect(entity).has_identity and getattr(entity, unlisted(key), WITHHELD) is not None
-        return vars(entity).get(key, WITHHELD if stored else None)
+        shown = StandIn(WITHHELD)
+        shown.stands_for = getattr(entity, unlisted(key), WITHHELD)
+        return vars(entity).get(key, shown if inspect(entity).has_identity and shown.stands_for is not None else None)
 
     def __set__(self, entity: Entity, value: Any) -> None:
         """Leave it as it is."""

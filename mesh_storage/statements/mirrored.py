@@ -4,14 +4,15 @@ from __future__ import annotations
 
 from abc import abstractmethod
 from collections.abc import ItemsView, Iterator, KeysView, Mapping, ValuesView
-from typing import Any, NoReturn
+from typing import TYPE_CHECKING, Any, NoReturn
 
 
 class Snapshot(dict[str, Any]):
     """What was there at one moment, for all who read it, and for other processes."""
 
     # What can be done with it, for tools that list a class without its built-in base.
-    get, items, values = (vars(dict)[name] for name in ("get", "items", "values"))
+    if not TYPE_CHECKING:
+        get, items, values = dict.get, dict.items, dict.values
 
     def __reduce__(self) -> tuple[Any, ...]:
         return Snapshot, (dict(self),)

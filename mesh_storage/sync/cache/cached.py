@@ -84,7 +84,7 @@ class CachedRepository(Generic[M]):
 
         found = self._reader.read(CachedRead(self._name, "get_by_name", (name,)), self._encoding, load)
         if not found:
-            raise NotFoundError(self._aggregate.name, name)
+            raise NotFoundError(self._aggregate.name, name, by_name=True)
         return found[0]
 
 

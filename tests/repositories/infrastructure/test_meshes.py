@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import pickle
 from typing import Any
 
 import pytest
@@ -87,3 +88,14 @@ def test_a_join_key_never_gets_into_the_column_of_its_hash(uow: UnitOfWork) -> N
     with pytest.raises(InvalidInputError) as error:
         uow.meshes.add(Mesh(name="main", allow_join=True, join_key_hash="secret"))
     assert error.value.field == "Mesh.join_key_hash"
+
+
+def test_a_mesh_that_is_copied_by_all_that_is_mapped_keeps_its_join_key_and_shows_no_hash(uow: UnitOfWork) -> None:
+    mesh = uow.meshes.add(Mesh(name="m", allow_join=True))
+    uow.meshes.set_join_key(mesh.id, "key")
+    mesh = uow.meshes.get(mesh.id)
+    mapped = {each.key: getattr(mesh, each.key) for each in Mesh.__mapper__.column_attrs}
+    assert str(mesh.join_key_hash).encode() not in pickle.dumps(mapped) + repr(mapped).encode()
+    uow.meshes.delete(mesh.id)
+    uow.meshes.add(Mesh(**mapped))
+    assert [uow.meshes.admits(mesh.id, key) for key in ("key", "other")] == [True, False]

@@ -13,6 +13,7 @@ from mesh_storage.aio.postgres.concurrency import call_blocking
 from mesh_storage.aio.repositories.infrastructure.base import AsyncInfrastructureRepository
 from mesh_storage.errors import InvalidInputError, NotFoundError
 from mesh_storage.models import Mesh
+from mesh_storage.models.base import StandIn
 from mesh_storage.postgres.statement import Statement
 from mesh_storage.statements import checks
 from mesh_storage.statements.aggregates import Infrastructure
@@ -20,6 +21,8 @@ from mesh_storage.statements.aggregates import Infrastructure
 
 def _check_hash(value: object) -> str:
     """Reject a join key passed instead of its hash; the hash of another row, as in a copy, is accepted."""
+    if isinstance(value, StandIn):  # of a mesh that is copied by all that is mapped
+        value = value.stands_for
     if not isinstance(value, str) or not _HASH.match(value):
         raise InvalidInputError(
             "Mesh.join_key_hash must not be set directly; call set_join_key()", field="Mesh.join_key_hash"
@@ -59,7 +62,7 @@ class AsyncMeshRepository(AsyncInfrastructureRepository[Mesh]):
         Raises:
             NotFoundError: There is none.
         """
-        return self._get(name, await self._fetch_one(_BY_NAME, name=checks.text("name", name, 255)))
+        return self._get(name, await self._fetch_one(_BY_NAME, name=checks.text("name", name, 255)), by_name=True)
 
     async def set_join_key(self, mesh_id: str, key: str | None) -> None:
         """Set the key that a node must present to join, or remove it with None; only a salted hash is stored.

@@ -45,7 +45,7 @@ class AsyncNodeRepository(AsyncInfrastructureRepository[Node]):
         Raises:
             NotFoundError: There is none.
         """
-        return self._get(name, await self._fetch_one(_BY_NAME, name=checks.text("name", name, 255)))
+        return self._get(name, await self._fetch_one(_BY_NAME, name=checks.text("name", name, 255)), by_name=True)
 
     async def page(
         self,

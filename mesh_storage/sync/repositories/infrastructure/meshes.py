@@ -13,6 +13,7 @@ from sqlalchemy import bindparam, func, select, update
 
 from mesh_storage.errors import InvalidInputError, NotFoundError
 from mesh_storage.models import Mesh
+from mesh_storage.models.base import StandIn
 from mesh_storage.postgres.statement import Statement
 from mesh_storage.statements import checks
 from mesh_storage.statements.aggregates import Infrastructure
@@ -22,6 +23,8 @@ from mesh_storage.sync.repositories.infrastructure.base import InfrastructureRep
 
 def _check_hash(value: object) -> str:
     """Reject a join key passed instead of its hash; the hash of another row, as in a copy, is accepted."""
+    if isinstance(value, StandIn):  # of a mesh that is copied by all that is mapped
+        value = value.stands_for
     if not isinstance(value, str) or not _HASH.match(value):
         raise InvalidInputError(
             "Mesh.join_key_hash must not be set directly; call set_join_key()", field="Mesh.join_key_hash"
@@ -61,7 +64,7 @@ class MeshRepository(InfrastructureRepository[Mesh]):
         Raises:
             NotFoundError: There is none.
         """
-        return self._get(name, self._fetch_one(_BY_NAME, name=checks.text("name", name, 255)))
+        return self._get(name, self._fetch_one(_BY_NAME, name=checks.text("name", name, 255)), by_name=True)
 
     def set_join_key(self, mesh_id: str, key: str | None) -> None:
         """Set the key that a node must present to join, or remove it with None; only a salted hash is stored.

@@ -47,7 +47,7 @@ class NodeRepository(InfrastructureRepository[Node]):
         Raises:
             NotFoundError: There is none.
         """
-        return self._get(name, self._fetch_one(_BY_NAME, name=checks.text("name", name, 255)))
+        return self._get(name, self._fetch_one(_BY_NAME, name=checks.text("name", name, 255)), by_name=True)
 
     def page(
         self,
