@@ -234,7 +234,12 @@ def test_a_table_of_the_same_name_in_a_schema_of_the_services_is_the_services(me
 def to_former(url: str, *theirs: str) -> None:
     """Put the revision into the table where it was up to 0009, beside revisions of a service."""
     downgrade(url, min(*rows(url, OURS)[0], "0009"))
-    execute(url, f"ALTER TABLE IF EXISTS {tables.VERSION_TABLE} RENAME TO alembic_version")  # as left at revision 0001
+    execute(  # at revision 0001, a downgrade leaves the name as it is
+        url,
+        f"DROP TABLE IF EXISTS {tables.REVISION_TABLE}",
+        f"ALTER INDEX IF EXISTS {tables.VERSION_TABLE}_pkc RENAME TO alembic_version_pkc",
+        f"ALTER TABLE IF EXISTS {tables.VERSION_TABLE} RENAME TO alembic_version",
+    )
     execute(url, *(f"INSERT INTO alembic_version VALUES ('{revision}')" for revision in theirs))
 
 
