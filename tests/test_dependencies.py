@@ -53,7 +53,7 @@ USED = {
     "psycopg.waiting:READY_W": "readiness.py: a connection stays with the event loop from one wait to the next",
     "psycopg.waiting:wait": "readiness.py: each wait for the server has a limit",
     "psycopg.waiting:wait_async": "readiness.py: each wait for the server has a limit",
-    "sqlalchemy:Engine._has_events": "events.py: whether to look for listeners costs no call",
+    "sqlalchemy:Engine._has_events": "connection.py: whether to look for listeners costs no call",
     "sqlalchemy:Engine.dispatch": "events.py: listeners hear of the statements of repositories",
     "sqlalchemy.event.attr:_EmptyListener.for_modify": "models/base.py: a constructor sees who listens to attributes",
     "sqlalchemy.util:await_only": "concurrency.py: a session of asyncio joins the unit of work",

@@ -380,7 +380,7 @@ def _given_names(model: type[Base]) -> tuple[str, ...]:
 
 
 def public_name(name: str) -> str:
-    """Return the name under which an attribute is read: a serialiser, which goes by what is mapped, finds None."""
+    """Return the name under which an attribute is read: a serialiser goes by what is mapped, and misses it."""
     return name.removeprefix("withheld_")
 
 

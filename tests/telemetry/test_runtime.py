@@ -14,6 +14,7 @@ from pydantic import SecretStr
 
 from mesh_storage import Delivery, MeshStorage, Settings, StorageTimeoutError, UnavailableError, UnitOfWork
 from mesh_storage.models.base import new_id
+from mesh_storage.sync.postgres.connection import ServerConnection
 from mesh_storage.testing import Databases, MessageFactory
 from tests.processes import eventually
 from tests.telemetry.recorder import Recorder
@@ -98,6 +99,22 @@ def test_times_are_those_between_the_steps_of_a_connection(mesh_storage_url: str
     for name in ("wait_time", "use_time"):
         assert second[name][0] == 3
         assert second[name][1] - first[name][1] > 0.2
+
+
+def test_a_connection_is_in_use_until_its_rollback_is_over(
+    measured: MeshStorage, recorder: Recorder, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    rollback = ServerConnection.rollback
+
+    def slowly(connection: ServerConnection) -> None:
+        time.sleep(0.3)
+        rollback(connection)
+
+    with measured.unit_of_work() as uow:
+        uow.state.put("k", b"v")
+        monkeypatch.setattr(ServerConnection, "rollback", slowly)
+    (point,) = recorder.metrics()[f"{POOL}use_time"].data.data_points
+    assert (point.count, point.sum >= 0.3) == (1, True)
 
 
 def test_each_open_storage_has_a_pool(mesh_storage_databases: Databases, recorder: Recorder) -> None:

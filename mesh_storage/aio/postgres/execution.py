@@ -194,7 +194,7 @@ class AsyncExecution:
         return error
 
     async def note_failure(self, error: BaseException, statement: object = None) -> BaseException:
-        """Record why the transaction failed, and return the error to raise."""
+        """Record why the transaction failed, and return the error to raise; a timeout names a statement's tables."""
         if not isinstance(error, Exception):  # KeyboardInterrupt or a cancelled task
             self.failure = UnavailableError("a statement was interrupted")
             return error
