@@ -153,9 +153,8 @@ def test_a_volume_that_was_opened_to_a_group_is_closed_to_it_again(tmp_path: Pat
     home = tmp_path / "mesh"
     with hold(f"embedded:{home}") as process:
         _, sockets = places(process)
-        process.kill()  # so that the directory of the sockets is still there
-    assert eventually(lambda: postmaster(home) is None)
-    sockets.mkdir(exist_ok=True)
+    assert eventually(lambda: not (home / "control").exists())  # the last that the supervisor removes
+    sockets.mkdir()  # as a container that was killed leaves it
     os.chown(sockets, *(home / "data").stat()[4:6])
     subprocess.run(["chmod", "-R", "g+rwX", home], check=True)
     with MeshStorage.open(f"embedded:{home}") as storage:
