@@ -88,14 +88,26 @@ def _take_turns(alembic: Any) -> None:
 
 def _filter(connection: Any) -> Callable[..., bool]:
     from mesh_storage.models import Base
+    from mesh_storage.models.base import OURS as ours  # noqa: N811 - beside the option
     from mesh_storage.schema.tables import FIRST, TABLES
 
     listed = {"tables": TABLES, "routines": [f"{table}_log" for table in FIRST]}
     query = _ALONE.format(**{each: ", ".join(f"'{name}'" for name in names) for each, names in listed.items()})
     alone = {(schema, name) for schema, name in connection.exec_driver_sql(query)}
     default = connection.dialect.default_schema_name
+    extended = {
+        name
+        for name, table in Base.metadata.tables.items()
+        if name in TABLES
+        and not ours.isdisjoint(table.columns)
+        and not ours.issuperset([*table.columns, *table.indexes, *table.constraints])
+    }
 
     def include(item: Any, name: str, kind: str, reflected: bool, compare_to: object) -> bool:  # noqa: FBT001 - Alembic's signature
+        table = item if kind == "table" else getattr(item, "table", None)
+        if getattr(table, "name", None) in extended and getattr(table, "schema", None) is None:
+            # Of these, only what the service's subclasses of our models have added.
+            return compare_to is not None if kind == "table" else not reflected and item not in ours
         if kind == "table" and not reflected:
             is_there = (default, name) in alone
             return name not in TABLES or item.schema is not None or not (is_there or item.metadata is Base.metadata)

@@ -7,6 +7,7 @@ from collections.abc import Iterable
 from mesh_storage.aio.postgres.transaction import AsyncTransaction
 from mesh_storage.postgres.statement import Parameters, Row
 from mesh_storage.statements.changelog import Selection, check, select
+from mesh_storage.statements.changes import Watchable
 from mesh_storage.statements.cursors import Cursor
 from mesh_storage.statements.own_tables import LOOK_UP, own_tables
 
@@ -14,7 +15,7 @@ from mesh_storage.statements.own_tables import LOOK_UP, own_tables
 class AsyncSelected:
     """Some aggregates, with the statements that read their changes."""
 
-    def __init__(self, aggregates: Iterable[str]) -> None:
+    def __init__(self, aggregates: Iterable[Watchable]) -> None:
         """Check the names.
 
         Raises:
@@ -31,7 +32,7 @@ class AsyncSelected:
             SchemaMismatchError: The primary key of one has changed since it is.
         """
         if self._own:
-            rows = await transaction.fetch_all(LOOK_UP, {"names": self._own})
+            rows = await transaction.fetch_all(LOOK_UP, {"names": list(self._own)})
             self._known = select(*self._ours, *own_tables(self._own, rows))
         assert self._known is not None, "ours need not be looked up"
         return self._known

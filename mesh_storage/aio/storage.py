@@ -33,7 +33,7 @@ from mesh_storage.postgres.server import Server
 from mesh_storage.postgres.url import as_url
 from mesh_storage.sanitizing import hidden
 from mesh_storage.settings import Settings, settings_of
-from mesh_storage.statements.changes import Batch
+from mesh_storage.statements.changes import Batch, Watchable
 from mesh_storage.statements.consuming import LONGEST_POLL_S, SHORTEST_LEASE_S, ConsumeOptions, Stop
 from mesh_storage.statements.deliveries import LEASE, Delivery
 from mesh_storage.telemetry import Telemetry
@@ -123,7 +123,7 @@ class AsyncMeshStorage(AsyncTransactions):
         return AsyncLease(self, self._pool, name, holder, ttl=ttl, wait=wait)
 
     def watch(
-        self, *aggregates: str, prefix: str = "", after: str | None = None, poll: Duration = 0.25
+        self, *aggregates: Watchable, prefix: str = "", after: str | None = None, poll: Duration = 0.25
     ) -> AsyncGenerator[Batch, None]:
         """Yield what changes in some repositories, in batches, until the storage is closed or the caller stops.
 
@@ -136,7 +136,7 @@ class AsyncMeshStorage(AsyncTransactions):
         Args:
             aggregates: `meshes`, `nodes`, `routes`, `state`, `runtime_config`, `routing_table`, `node_states` for who
                 is lost and who is back, or own tables for which a migration has called `schema.watch_table`; one or
-                more.
+                more. A model such as `Device` stands for its table, and the entries are its objects.
             prefix: Only keys that start with it.
             after: The cursor of a batch, also of another process, to go on after it.
             poll: The time between two looks, at most 60 s; a connection is in use only during one, and waited for by
@@ -153,7 +153,7 @@ class AsyncMeshStorage(AsyncTransactions):
         check_open(closed=self._pool.closed)
         return AsyncWatch(self, self._pool, aggregates, prefix=prefix, after=after, poll=poll).batches()
 
-    def mirror(self, *aggregates: str, prefix: str = "", poll: Duration = 0.25) -> AsyncMirror:
+    def mirror(self, *aggregates: Watchable, prefix: str = "", poll: Duration = 0.25) -> AsyncMirror:
         """Return a mapping of what some repositories hold, kept in the memory of this process for a block.
 
         It maps keys to aggregates or, of several repositories, their names to such mappings. The block begins when all
@@ -161,7 +161,7 @@ class AsyncMeshStorage(AsyncTransactions):
         one moment, and `snapshot()` keeps one for several. Nobody else may change the aggregates.
 
         Args:
-            aggregates: What can be watched, such as `routing_table`; one or more.
+            aggregates: What can be watched, such as `routing_table` or a model; one or more.
             prefix: Only keys that start with it.
             poll: The time between two looks at what has changed, at most 60 s.
 

@@ -18,6 +18,7 @@ from mesh_storage.aio.repositories import (
     AsyncConsensusLogRepository,
     AsyncMeshRepository,
     AsyncMessageRepository,
+    AsyncModelRepository,
     AsyncNodeRepository,
     AsyncNodeStateRepository,
     AsyncRouteRepository,
@@ -27,6 +28,8 @@ from mesh_storage.aio.repositories import (
 )
 from mesh_storage.aio.repositories.maintenance import AsyncMaintenance
 from mesh_storage.errors import InvalidInputError, MeshStorageError
+from mesh_storage.statements.loading import M
+from mesh_storage.statements.mapped.model import model_of
 
 if TYPE_CHECKING:  # OpenTelemetry is an extra
     from mesh_storage.telemetry.unit import Unit
@@ -88,6 +91,18 @@ class AsyncUnitOfWork:
     def __init__(self, transaction: AsyncTransaction, telemetry: Unit | None) -> None:
         self._transaction = transaction
         self._telemetry = telemetry
+
+    def repository(self, model: type[M]) -> AsyncModelRepository[M]:
+        """Return the repository of any class that is mapped on `mesh_storage.models.Base`.
+
+        Raises:
+            InvalidInputError: It is not, or it has no table with a primary key, or more than one.
+        """
+        known = model_of(model)
+        repository: Any = AsyncModelRepository(self._transaction, known)
+        if self._telemetry is not None:
+            repository = AsyncMeasured(repository, known.table.name, self._telemetry)
+        return repository  # type: ignore[no-any-return]
 
     @property
     def session(self) -> AsyncSession:

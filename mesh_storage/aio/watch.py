@@ -15,7 +15,7 @@ from mesh_storage.postgres.spool import Spool
 from mesh_storage.postgres.statement import Row
 from mesh_storage.postgres.transaction_options import TransactionOptions
 from mesh_storage.statements.changelog import LARGEST_WHOLE, PART_SIZE, Selection, parameters
-from mesh_storage.statements.changes import Batch
+from mesh_storage.statements.changes import Batch, Watchable, name_of
 from mesh_storage.statements.cursors import BEGINNING, MOMENT, Cursor, decode, position
 from mesh_storage.statements.prefixes import key_range
 
@@ -35,7 +35,7 @@ class AsyncWatch:
         self,
         storage: object,
         pool: AsyncPool,
-        aggregates: tuple[str, ...],
+        aggregates: tuple[Watchable, ...],
         *,
         prefix: str,
         after: str | None,
@@ -55,7 +55,7 @@ class AsyncWatch:
         self.seen_at: float | None = None
         """The time, by `clock.now()`, up to which the caller has seen everything; None before the first look."""
         if pool.observed is not None:
-            pool.observed.watches[self] = ",".join(sorted(set(aggregates)))
+            pool.observed.watches[self] = ",".join(sorted(set(map(name_of, aggregates))))
 
     async def batches(self) -> AsyncGenerator[Batch, None]:
         """Yield batches until the storage is closed."""

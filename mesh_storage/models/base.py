@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Mapping
 from datetime import datetime
 from functools import cache, partial
 from typing import TYPE_CHECKING, Any, ClassVar, Self, TypeAlias, cast, dataclass_transform
@@ -102,12 +102,13 @@ class Writes:
         self.inner.clear()
 
 
-def _forget(reference: ref[Entity], names: Iterable[str]) -> None:
-    """Take from an object what the database has given it."""
+def _forget(reference: ref[Base], names: Iterable[str], before: Mapping[str, Any]) -> None:
+    """Take from an object what the database has given it, and give back what that has replaced."""
     entity = reference()
     if entity is not None:
         for name in names:
             vars(entity).pop(name, None)
+        vars(entity).update(before)
 
 
 def _restore(reference: ref[Base], values: dict[str, Any], originals: dict[str, Any]) -> None:
@@ -141,11 +142,33 @@ _NEVER = Writes()
 _NEVER.stand = False
 
 
+class _LateState:
+    """SQLAlchemy's instance state, created when a session or an attribute change first needs it.
+
+    It costs several times as much as the object itself and burdens the garbage collector; most aggregates are read or
+    stored by a repository and never need one. The constructor of a service's model makes it, as usual.
+    """
+
+    def __get__(self, entity: Base | None, owner: type[Base]) -> InstanceState[Any]:
+        if entity is None or not (_is_new(entity) or vars(entity).keys() >= {*_key_names(owner.__mapper__)}):
+            raise AttributeError("_sa_instance_state")
+        values, mapper = vars(entity), owner.__mapper__
+        state = InstanceState(entity, mapper.class_manager)
+        if not _is_new(entity):
+            state.key = mapper.identity_key_from_primary_key(tuple(values[name] for name in _key_names(mapper)))
+            written = getattr(entity, _WRITTEN, None)
+            if written is not None:
+                written.states.append(ref(state))
+        made: InstanceState[Any] = values.setdefault("_sa_instance_state", state)
+        return made
+
+
 class Base(DeclarativeBase):
     """The declarative base of all models: of this library, and of a service's own models that refer to them."""
 
     metadata = MetaData(naming_convention=NAMING_CONVENTION)
     type_annotation_map: ClassVar[dict[Any, Any]] = {datetime: DateTime(timezone=True)}
+    _sa_instance_state = _LateState()
 
     def __repr__(self) -> str:
         # The key only: it is always loaded, and no stored value ends up in a log by accident.
@@ -156,28 +179,6 @@ class Base(DeclarativeBase):
         return (
             f"{type(self).__name__}({', '.join(f'{name}={value!r}' for name, value in zip(names, key, strict=True))})"
         )
-
-
-class _LateState:
-    """SQLAlchemy's instance state, created when a session or an attribute change first needs it.
-
-    It costs several times as much as the object itself and burdens the garbage collector; most aggregates are read or
-    stored by a repository and never need one. A subclass defined elsewhere gets its state eagerly, as usual.
-    """
-
-    def __get__(self, entity: Entity | None, owner: type[Entity]) -> InstanceState[Any]:
-        if entity is None or owner not in _LATE or not (vars(entity) or _is_new(entity)):
-            raise AttributeError("_sa_instance_state")
-        values = vars(entity)
-        mapper = owner.__mapper__
-        state = InstanceState(entity, mapper.class_manager)
-        if not _is_new(entity):
-            state.key = mapper.identity_key_from_primary_key(tuple(values[name] for name in _key_names(mapper)))
-            written = getattr(entity, _WRITTEN, None)
-            if written is not None:
-                written.states.append(ref(state))
-        made: InstanceState[Any] = values.setdefault("_sa_instance_state", state)
-        return made
 
 
 @dataclass_transform(eq_default=False, kw_only_default=True, field_specifiers=(mapped_column,))
@@ -195,7 +196,6 @@ class Entity(Base):
     __slots__ = (_WRITTEN,)
     if TYPE_CHECKING:
         _written: Writes | None
-    _sa_instance_state = _LateState()
 
     def __init_subclass__(cls, **keywords: Any) -> None:
         mapped = next((each for each in cls.__mro__[1:] if "__mapper__" in vars(each)), None)
@@ -282,6 +282,8 @@ class _Late:
 
 
 _LATE: dict[type[Entity], _Late] = {}
+OURS: set[Any] = set()
+"""The columns, indexes and constraints of our models, to whose tables a service's subclasses may add others."""
 
 
 def make_late(model: type[Entity]) -> None:
@@ -292,21 +294,22 @@ def make_late(model: type[Entity]) -> None:
         if public_name(name) != name:
             type.__setattr__(model, name, Withheld(attribute))
     _LATE[model] = _Late(model)
+    OURS.update(table_of(model).columns, table_of(model).indexes, table_of(model).constraints)
     delattr(model, "__init__")  # SQLAlchemy's, which would create the state eagerly
 
 
-def _is_new(entity: Entity) -> bool:
+def _is_new(entity: Base) -> bool:
     written: Writes | None = getattr(entity, _WRITTEN, None)
     return written is not None and not written.stand
 
 
-def mark_written(entity: Entity, writes: Writes, given: Iterable[str] = ()) -> None:
+def mark_written(entity: Base, writes: Writes, given: Iterable[str], before: Mapping[str, Any] | None = None) -> None:
     """Mark an aggregate as persistent for any session it is added to, unless these writes are rolled back.
 
-    Then it also loses the attributes that the database has given it.
+    Then it also loses the attributes that the database has given it, and has the values from `before` again.
     """
-    if given:
-        writes.before.append(partial(_forget, ref(entity), given))
+    if given or before:
+        writes.before.append(partial(_forget, ref(entity), given, before or {}))
     if "_sa_instance_state" not in vars(entity):
         if _is_new(entity):
             setattr(entity, _WRITTEN, writes)
@@ -375,7 +378,8 @@ def _given_names(model: type[Base]) -> tuple[str, ...]:
     return tuple(
         each.key
         for each in model.__mapper__.column_attrs
-        if any(isinstance(column, Column) and (column.onupdate or column.server_onupdate) for column in each.columns)
+        if each.columns[0] is model.__mapper__.version_id_col
+        or any(isinstance(column, Column) and (column.onupdate or column.server_onupdate) for column in each.columns)
     )
 
 
@@ -443,8 +447,18 @@ class Withheld(Unlisted):
 
 @cache
 def deferred_names(model: type[Base]) -> frozenset[str]:
-    """Return the names of the deferred attributes, which only a session loads, on request."""
-    return frozenset(prop.key for prop in model.__mapper__.column_attrs if prop.deferred)
+    """Return the names of our deferred attributes, which only a session loads, on request."""
+    attributes = model.__mapper__.column_attrs
+    return frozenset(each.key for each in attributes if each.deferred and hasattr(model, unlisted(each.key)))
+
+
+def differ_unlisted(stored: Base, entity: Base) -> bool:
+    """Return whether only deferred attributes have changed since an object was read, which an update leaves alone."""
+    read, model = vars(entity) | inspect(entity).committed_state, type(stored)
+    places = map(unlisted, deferred_names(model))
+    return any(getattr(stored, place) != getattr(entity, place, None) for place in places) and all(
+        value == read.get(name) for name, value in vars(stored).items() if name not in _given_names(model)
+    )
 
 
 @cache

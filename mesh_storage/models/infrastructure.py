@@ -53,13 +53,16 @@ class Mesh(Versioned):
     public_key: Mapped[str] = mapped_column("mesh_public_key", Text, default="", server_default="")
     """Public key of the mesh, in the format of the mesh services."""
     withheld_join_key_hash: Mapped[str | None] = mapped_column(
-        "mesh_join_key_hash", Text, default=None, deferred=True, deferred_raiseload=True
+        "mesh_join_key_hash", Text, default=None, deferred=True, deferred_raiseload=True, info={"hash": True}
     )
     """The salted scrypt hash (RFC 7914) of the join key, as `meshes.set_join_key` stores it. Neither `vars` nor
     pickles nor serialisers have it, and a session loads it only with `undefer(Mesh.join_key_hash)`."""
     if TYPE_CHECKING:
         join_key_hash: Mapped[str | None] = mapped_column(default=None)
     mesh_id = synonym("id")
+
+    nodes: Mapped[list["Node"]] = relationship(back_populates="mesh", lazy="raise_on_sql", passive_deletes="all")
+    """The nodes that belong to it."""
 
 
 class Node(Versioned):
@@ -74,6 +77,8 @@ class Node(Versioned):
         status(),
         Index(None, "status", "node_id"),
         Index(None, "region_id", "node_id"),
+        Index(None, "mesh_id", "node_name", unique=True, postgresql_nulls_not_distinct=True),
+        Index(None, "mesh_id", "node_id", postgresql_where=text("mesh_id IS NOT NULL")),
         Index("nodes_created_node_id_idx", text(in_python("created")), "node_id", info=NOT_REFLECTED),
     )
 
@@ -102,9 +107,15 @@ class Node(Versioned):
     updated: Mapped[UpdatedAt] = mapped_column(default=None)
     row_version: Mapped[Version] = mapped_column("version", default=None)
     """The version of the row, which is `version` in other models."""
+    mesh_id: Mapped[str | None] = mapped_column(
+        Text, ForeignKey("mesh.mesh_id", ondelete="CASCADE", onupdate="CASCADE"), default=None, info=ULID
+    )
+    """The mesh that it belongs to, if any; when that is deleted, so is the node."""
     node_id = synonym("id")
 
     # Relationships are loaded only by explicit options such as `selectinload()`; the database cascades deletes.
+    mesh: Mapped[Mesh | None] = relationship(back_populates="nodes", lazy="raise_on_sql")
+    """The mesh that it belongs to."""
     routes_out: Mapped[list["Route"]] = relationship(
         foreign_keys="Route.source_node_id", back_populates="source", lazy="raise_on_sql", passive_deletes="all"
     )

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import marshal
 from collections import defaultdict
 from collections.abc import Collection, Iterable, Iterator
 from functools import cache
@@ -14,6 +13,7 @@ from sqlalchemy.orm import Mapper, Session
 from sqlalchemy.orm.attributes import set_committed_value
 
 from mesh_storage.models.base import Base
+from mesh_storage.postgres.documents import form
 from mesh_storage.postgres.statement import Parameters, Statement
 
 _FEW = 1000
@@ -36,7 +36,7 @@ class Held:
         values = vars(entity)
         documents = {name: values[name] for name in _json(inspect(entity).mapper) if values.get(name) is not None}
         if documents:
-            self._documents[entity] = {name: (value, _form(value)) for name, value in documents.items()}
+            self._documents[entity] = {name: (value, form(value)) for name, value in documents.items()}
             self._kept.append(entity)
             if len(self._kept) > self._most:
                 self.sweep()
@@ -54,7 +54,7 @@ class Held:
         for entity in list(self._documents) if entities is None else entities:
             values = vars(entity)
             for name, (value, stored) in self._documents.get(entity, {}).items():
-                if values.get(name) is value and _form(value) != stored:
+                if values.get(name) is value and form(value) != stored:
                     yield entity, name
 
     def changed_ahead_of(self, statement: Statement, parameters: Parameters) -> bool:
@@ -93,14 +93,6 @@ class Held:
                 self.note(entity)
             for deleted in held.values():
                 self._session.expunge(deleted)
-
-
-def _form(value: Any) -> bytes:
-    """Return bytes that differ if a JSON value does: 1, 1.0 and True are equal in Python."""
-    try:
-        return marshal.dumps(value, 2)  # a version that does not depend on which objects are the same
-    except ValueError:  # not of built-in types alone
-        return repr(value).encode(errors="surrogatepass")
 
 
 @cache

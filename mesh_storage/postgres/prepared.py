@@ -19,6 +19,8 @@ PLAN_LIFE_S = 1.0 if CAN_CLOSE else math.inf
 """Seconds after which a statement is prepared anew. The server goes on with a plan that was made for a few rows until
 it has analyzed the table, which may take it a minute: a claim from a queue that has filled up took 50 times as long.
 Before libpq 17, the earlier ones would stay on the server."""
+MOST_PREPARED = 500
+"""The number of statements that a connection keeps, however many kinds of criteria its callers make up."""
 _ERROR, _END = ExecStatus.FATAL_ERROR.value, ExecStatus.PIPELINE_SYNC.value
 
 
@@ -27,6 +29,7 @@ class Prepared:
 
     def __init__(self, statement: Statement, context: AdaptContext) -> None:
         self.sql, self.values, self.formats = statement.numbered
+        self.format = int(statement.binary)
         self.transformer = Transformer(context)
         self.names: dict[tuple[int, ...] | None, bytes] = {}
         """The names by which the server knows it, by the types of the parameters."""

@@ -22,12 +22,12 @@ Row = tuple[Any, ...]
 Parameters = Mapping[str, Any]
 
 # In text format, psycopg would escape each array element with a regular expression, at four times the cost of binary.
-_ARRAY_PARAMETER = re.compile(r"%\((\w+)\)s(::[^,)%]*?\[\])")
+_ARRAY_PARAMETER = re.compile(r"%\((\w+)\)s(::(?:(?! AS )[^,)%])*?\[\])")
 _SEEN_ARRAY = r"%(\1)b\2"
 # Seeing a short array, the server would expect less work than for one of any length, and plan each execution anew: that
 # took three times as long as acknowledging a delivery.
 _HIDDEN_ARRAY = rf"(SELECT {_SEEN_ARRAY})\2"
-_PLACEHOLDER = re.compile(rb"%(?:\((\w+)\)(s|b)|%)")
+_PLACEHOLDER = re.compile(rb"%(?:\(([^)]+)\)(s|b)|%)")
 
 
 class Numbered(NamedTuple):
@@ -41,12 +41,18 @@ class Numbered(NamedTuple):
 
 
 @cache
-def _dialect() -> sqlalchemy.Dialect:
-    return make_url("postgresql+psycopg://").get_dialect()()
+def dialect() -> sqlalchemy.Dialect:
+    """Return the dialect that statements are compiled for, with what that of an engine learns at its first connection."""
+    made: Any = make_url("postgresql+psycopg://").get_dialect()()
+    made._backslash_escapes = made._has_native_hstore = False  # noqa: SLF001 - see test_dependencies.py
+    return made  # type: ignore[no-any-return]
 
 
 class Statement:
     """A SQL statement from SQLAlchemy Core elements, built and compiled on first use."""
+
+    binary = True
+    """Whether its rows come in the binary format, in which psycopg knows fewer types than in text."""
 
     def __init__(
         self, build: Callable[[], Executable], *, writes: bool | None = None, planned_by_length: bool = False
@@ -58,6 +64,16 @@ class Statement:
         self._build = build
         self._writes = writes
         self._array = _SEEN_ARRAY if planned_by_length else _HIDDEN_ARRAY
+
+    @classmethod
+    def of_sql(cls, sql: str, *, table: str, binary: bool, writes: bool, of_arrays: bool) -> Statement:
+        """Return a compiled statement about a table; `of_arrays` if its rows are given as arrays."""
+        made = cls(lambda: sqlalchemy.text(sql), writes=writes)
+        made.sql = (_ARRAY_PARAMETER.sub(_HIDDEN_ARRAY, sql) if of_arrays else sql).encode()
+        made.tables |= {table}
+        made.written = frozenset({table} if writes else ())
+        made.binary, made.changes_versions = binary, writes
+        return made
 
     @cached_property
     def _element(self) -> Executable:
@@ -90,7 +106,7 @@ class Statement:
     def sql(self) -> bytes:
         """The SQL with psycopg's named placeholders."""
         assert isinstance(self._element, CompilerElement)
-        compiled = self._element.compile(dialect=_dialect())
+        compiled = self._element.compile(dialect=dialect())
         fixed = [name for name, value in (compiled.params or {}).items() if value is not None]
         assert not fixed, f"make {fixed} a named parameter or a literal of the statement"
         return _ARRAY_PARAMETER.sub(self._array, str(compiled)).encode()

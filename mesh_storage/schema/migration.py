@@ -12,8 +12,8 @@ from __future__ import annotations
 import logging
 import time
 from collections.abc import Callable, Generator
-from contextlib import contextmanager, nullcontext
-from itertools import chain, repeat
+from contextlib import contextmanager, nullcontext, suppress
+from itertools import chain, cycle, repeat
 from typing import Any, LiteralString
 
 import sqlalchemy.exc
@@ -81,7 +81,7 @@ _OTHER_TRANSACTIONS = """
 """
 
 
-def lock(table: str) -> None:
+def lock(table: str, referring: str | None = None) -> None:
     """Lock one table exclusively for the statements that follow, up to the next call, or the end of the revision.
 
     Services use the tables in an order of their own. One that has what is locked next, and waits for what is locked
@@ -92,12 +92,24 @@ def lock(table: str) -> None:
     have begun, so that none is held up by one table after the other; then all transactions that use it get
     `HOLD_UP_MS` to end, again and again.
 
+    A foreign key alone needs the `referring` table at the same time. Those who have one and wait for the other are let
+    pass, and both are asked for again at once, before they come back; with each attempt, the other one is first.
+
     Raises:
         InUseError: They did not end in time.
         StorageTimeoutError: One of them is prepared, and ends only by a statement.
     """
     limits = chain([_MOMENT_MS], repeat(HOLD_UP_MS))
-    begin_with(lambda: _lock(table, next(limits)))
+    orders = cycle([(table,)] if referring is None else [(table, referring), (referring, table)])
+
+    def attempt() -> None:
+        tables, limit_ms = next(orders), next(limits)
+        for _ in range(2 * (len(tables) - 1)):
+            with suppress(InUseError):
+                return _lock(tables, limit_ms)
+        return _lock(tables, limit_ms)
+
+    begin_with(attempt)
 
 
 def begin_with(work: Callable[[], None]) -> None:
@@ -117,22 +129,24 @@ def begin_with(work: Callable[[], None]) -> None:
         patiently(attempt)
 
 
-def _lock(table: str, limit_ms: int) -> None:
-    offline = op.get_context().as_sql
-    found = None if offline else op.get_bind().exec_driver_sql(f"SELECT to_regclass('{table}')::oid::bigint").scalar()
-    if not (offline or found):
+def _lock(tables: tuple[str, ...], limit_ms: int) -> None:
+    offline, query = op.get_context().as_sql, "SELECT to_regclass('{}')::oid::bigint"
+    oids: list[Any] = [] if offline else [op.get_bind().exec_driver_sql(query.format(each)).scalar() for each in tables]
+    if not all(oids):
         return
     wait_longer()
+    table = tables[0]
     try:
         with nullcontext() if offline else op.get_bind().begin_nested():
             # First only against other migrations and vacuum, which may take a while and blocks no service.
-            op.execute(f"LOCK TABLE {table} IN SHARE UPDATE EXCLUSIVE MODE")
-            op.execute(f"SET LOCAL lock_timeout TO '{limit_ms}ms'")
-            op.execute(f"LOCK TABLE {table} IN ACCESS EXCLUSIVE MODE")
+            op.execute(f"LOCK TABLE {', '.join(tables)} IN SHARE UPDATE EXCLUSIVE MODE")
+            for table, wait_ms in zip(tables, (limit_ms, limit_ms // 3), strict=False):
+                op.execute(f"SET LOCAL lock_timeout TO '{wait_ms}ms'")
+                op.execute(f"LOCK TABLE {table} IN ACCESS EXCLUSIVE MODE")
     except sqlalchemy.exc.DBAPIError as error:
         if not isinstance(error.orig, IN_USE):
             raise
-        refuse_prepared_transactions(op.get_bind(), [found] if found else [])
+        refuse_prepared_transactions(op.get_bind(), oids)
         raise InUseError(
             f"transactions that use {table} did not end within {LOCK_PATIENCE_S:.0f} s: {_holders(table)}"
         ) from error
@@ -194,7 +208,14 @@ def beside_traffic() -> Generator[None]:
 
 
 def create_index(
-    name: str, table: str, columns: str, *, where: str = "", unique: bool = False, repair: str = ""
+    name: str,
+    table: str,
+    columns: str,
+    *,
+    where: str = "",
+    unique: bool = False,
+    nulls_distinct: bool = True,
+    repair: str = "",
 ) -> None:
     """Create an index concurrently; an invalid one left by an interrupted migration is rebuilt.
 
@@ -211,6 +232,8 @@ def create_index(
     if online and concurrently:
         _await_old_transactions()
     statement = f"CREATE {'UNIQUE ' if unique else ''}INDEX {concurrently}IF NOT EXISTS {name} ON {table} ({columns})"
+    if not nulls_distinct:
+        statement += " NULLS NOT DISTINCT"
     if where:
         statement += f" WHERE {where}"
     for repairs_left in reversed(range(_REPAIRS if online and repair else 1)):

@@ -8,7 +8,6 @@ from itertools import repeat
 from typing import Any, Generic, TypeAlias
 
 from sqlalchemy import (
-    BigInteger,
     Column,
     ColumnElement,
     Integer,
@@ -19,20 +18,16 @@ from sqlalchemy import (
     cast,
     delete,
     func,
-    inspect,
     select,
-    update,
 )
 from sqlalchemy.dialects.postgresql import JSONB, Insert, insert
 from sqlalchemy.sql.base import ReadOnlyColumnCollection
-from sqlalchemy.sql.dml import ReturningInsert, ReturningUpdate
-from sqlalchemy.sql.schema import ScalarElementColumnDefault
 
 from mesh_storage.errors import InvalidInputError
 from mesh_storage.models import JSON
-from mesh_storage.models.base import attribute_names, columns_of, deferred_names, table_of, unlisted
+from mesh_storage.models.base import attribute_names, columns_of, table_of
 from mesh_storage.postgres import jsonb
-from mesh_storage.postgres.batch import Batch, parameter_type
+from mesh_storage.postgres.batch import Batch
 from mesh_storage.postgres.statement import Row, Statement
 from mesh_storage.statements import checks
 from mesh_storage.statements.loading import Loader, M
@@ -40,8 +35,6 @@ from mesh_storage.statements.loading import Loader, M
 LIMIT = bindparam("limit", type_=Integer)
 Rows: TypeAlias = Select[*tuple[Any, ...]]
 """A select of any columns."""
-TIMES = ("created", "updated")
-"""The attributes of infrastructure that are set by the database's clock."""
 
 
 class Aggregate(Generic[M]):
@@ -69,133 +62,8 @@ class Aggregate(Generic[M]):
         return Loader(self.model)
 
     def attributes(self, field: str, entities: Iterable[M]) -> list[dict[str, Any]]:
-        """Return the `__dict__` of each aggregate: there is nothing to load, and instrumented access is 5 times slower.
-
-        Raises:
-            InvalidInputError: An object is not an aggregate of this kind; names the field.
-        """
-        given = checks.many(field, entities)
-        for kind in set(map(type, given)):
-            if not issubclass(kind, self.model):
-                raise InvalidInputError(f"a {self.name} is required, not {kind.__name__}", field=field)
-            if len(columns_of(kind)) > len(self.stored):
-                raise InvalidInputError(
-                    f"a {kind.__name__} has columns of its own, which this repository does not store; add it to "
-                    "uow.session instead",
-                    field=field,
-                )
-        return list(map(vars, given))
-
-
-class Infrastructure(Aggregate[M]):
-    """The statements that add and update one kind of infrastructure, with all its columns."""
-
-    def __init__(self, model: type[M], *, prefix: str, different: tuple[str, ...] = ()) -> None:
-        """Build the statements; `prefix` starts new ids, and updates skip deferred attributes.
-
-        The attributes in `different` may not have the same value.
-        """
-        super().__init__(model)
-        self.prefix = prefix
-        self._different = different
-        table_version: Column[Any] = self.table.c.version
-        self.generated = table_version
-        self.version_name = self.names[self.stored.index(table_version)]
-        """The attribute with the version of the row, which the database gives."""
-        self.columns: dict[str, Column[Any]] = {
-            name: column for name, column in zip(self.names, self.stored, strict=True) if column is not table_version
-        }
-        self.checks = {
-            name: check.optional() if column.nullable else check
-            for name, column in self.columns.items()
-            for check in [checks.of_column(f"{self.name}.{name}", column)]
-        }
-        self.defaults: dict[str, Any] = {
-            name: column.default.arg
-            for name, column in self.columns.items()
-            if isinstance(column.default, ScalarElementColumnDefault)
-        }
-        self.others = [name for name in self.columns if name != "id"]
-        self.deferred = deferred_names(model)
-        self.changed = [name for name in self.columns if name not in ("id", *TIMES, *self.deferred)]
-        self.add = Statement(self._add)
-        self.update = Statement(self._update)
-        self.versions = Statement(self._versions)
-
-    def attributes(self, field: str, entities: Iterable[M]) -> list[dict[str, Any]]:
-        """Return the `__dict__` of each aggregate; raises also for one with the same value in two attributes."""
-        found = super().attributes(field, entities)
-        if self._different:
-            one, other = self._different
-            for each in found:
-                if each.get(one) == each.get(other) is not None:
-                    name = f"{self.name}.{other}"
-                    raise InvalidInputError(f"{name} must not be the same as {one} ({each[one]!r})", field=name)
-        return found
-
-    def _add(self) -> ReturningInsert[Any]:
-        values: dict[str, ColumnElement[Any]] = {
-            name: bindparam(name, type_=parameter_type(column.type)) for name, column in self.columns.items()
-        }
-        values |= {name: func.coalesce(values[name], func.now()) for name in TIMES}
-        added = insert(self.table).values({self.columns[name]: value for name, value in values.items()})
-        return added.returning(*[self.columns[name] for name in TIMES] + [self.generated])
-
-    def _update(self) -> ReturningUpdate[Any]:
-        values: dict[Column[Any], ColumnElement[Any]] = {self.columns[name]: bindparam(name) for name in self.changed}
-        values[self.columns["updated"]] = func.now()
-        expected = bindparam("expected_version", type_=BigInteger)
-        unchanged = self.generated == func.coalesce(expected, self.generated)
-        changed = update(self.table).where(self.columns["id"] == bindparam("id"), unchanged).values(values)
-        return changed.returning(*[self.columns[name] for name in TIMES] + [self.generated])
-
-    def _versions(self) -> Rows:
-        ids = Batch({"id": Text()}).table()
-        return select(ids.c.id, self.generated).select_from(ids.join(self.table, self.columns["id"] == ids.c.id))
-
-    def new(self, field: str, entities: Iterable[M]) -> list[dict[str, Any]]:
-        """Return the attribute values of new aggregates, which may hold no related objects: only columns are stored.
-
-        Raises:
-            InvalidInputError: One is not of this kind, or holds related objects; names the field.
-        """
-        instances = self.attributes(field, entities)
-        for relationship in self.model.__mapper__.relationships:
-            name = relationship.key
-            if any(instance.get(name) for instance in instances):
-                raise InvalidInputError(
-                    f"{self.name}.{name} holds related objects, which repositories do not store; add the {self.name} "
-                    "to uow.session instead",
-                    field=f"{self.name}.{name}",
-                )
-        return instances
-
-    def lacking(self, instance: Mapping[str, Any]) -> list[str]:
-        """Return which attributes a new aggregate lacks that the database gives."""
-        return [name for name in (*TIMES, self.version_name) if instance.get(name) is None]
-
-    def unlist(self, entity: M) -> None:
-        """Move the deferred attributes of a new aggregate out of its `__dict__`, as reading one does."""
-        for name in self.deferred:
-            setattr(entity, unlisted(name), vars(entity).pop(name))
-
-    def differ_unlisted(self, stored: M, entity: M) -> bool:
-        """Return whether only deferred attributes have changed since it was read, which an update leaves alone."""
-        read = vars(entity) | inspect(entity).committed_state
-        return any(
-            getattr(stored, unlisted(name)) != getattr(entity, unlisted(name), None) for name in self.deferred
-        ) and all(vars(stored)[name] == read.get(name) for name in self.changed)
-
-    def values(self, attributes: Mapping[str, Any]) -> dict[str, Any]:
-        """Validate an aggregate's attributes and return the statement parameters, with defaults in place of None."""
-        return {name: self.column(name, [attributes.get(name)])[0] for name in self.columns}
-
-    def column(self, name: str, values: list[Any], owners: Sequence[object] = ()) -> list[Any]:
-        """Validate the values of one attribute and return the statement parameters, the default in place of None."""
-        default = self.defaults.get(name)
-        if default is not None and None in values:
-            values = [default if value is None else value for value in values]
-        return self.checks[name].column(values, owners)
+        """Return the `__dict__` of each aggregate; raises as `attributes_of`."""
+        return attributes_of(self.model, field, checks.many(field, entities))
 
 
 class Entries(Aggregate[M]):
@@ -249,6 +117,24 @@ class Entries(Aggregate[M]):
             return written(values, self._field, keys)
         checked = self._check_bytes.column(values, keys)
         return checked, checked
+
+
+def attributes_of(model: type[M], field: str, entities: list[M]) -> list[dict[str, Any]]:
+    """Return the `__dict__` of each object: there is nothing to load, and instrumented access is 5 times slower.
+
+    Raises:
+        InvalidInputError: One is not of this class, or has more columns; names the field.
+    """
+    for kind in set(map(type, entities)):
+        if not issubclass(kind, model):
+            raise InvalidInputError(f"a {model.__name__} is required, not {kind.__name__}", field=field)
+        if len(columns_of(kind)) > len(columns_of(model)):
+            raise InvalidInputError(
+                f"a {kind.__name__} has columns of its own, which this repository does not store; give it to "
+                f"uow.repository({kind.__name__}) or uow.session instead",
+                field=field,
+            )
+    return list(map(vars, entities))
 
 
 def values_of(name: str, attributes: list[dict[str, Any]]) -> list[Any]:

@@ -10,6 +10,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
 from functools import cache
+from typing import Any
 
 from sqlalchemy import text
 
@@ -17,7 +18,7 @@ from mesh_storage.errors import CompactedError, InvalidInputError
 from mesh_storage.postgres.statement import Row, Statement
 from mesh_storage.schema.own_changes import REPOSITORIES
 from mesh_storage.statements import checks
-from mesh_storage.statements.changes import AGGREGATES, Change, Entry
+from mesh_storage.statements.changes import AGGREGATES, Change, Entry, Watchable, name_of
 from mesh_storage.statements.cursors import (
     LATEST,
     LATEST_READ,
@@ -63,6 +64,9 @@ class Selection:
         self._present = Statement(lambda: text(self._whole(self._tables(limited=True), _ALL, LATEST)), writes=False)
         self._stream_changed = Statement(lambda: text(self._streamed(self._log(limited=False), _LAST)), writes=False)
         self._stream_present = Statement(lambda: text(self._streamed(self._tables(limited=False), _ALL)), writes=False)
+        self._binary = all(each.model is None for each in watched)  # a service's model is read as its repository does
+        for statement in (self._changed, self._present, self._stream_changed, self._stream_present):
+            statement.binary = self._binary
 
     def whole(self, since: Cursor | None) -> Statement:
         """Return the statement that reads a whole batch, or only its moment if there are `limit` changes or more."""
@@ -109,7 +113,9 @@ class Selection:
         for watched, columns in zip(self._watched, self._columns, strict=True):
             # The first column is NULL where there is no entry.
             there = [n for n, row in enumerate(rows) if row[0] == watched.logged and row[columns.start] is not None]
-            for n, entry in zip(there, watched.load([rows[n][columns] for n in there]), strict=True):
+            for n, entry in zip(
+                there, watched.load([rows[n][columns] for n in there], binary=self._binary), strict=True
+            ):
                 entries[n] = entry
         return [Change(self._names[row[0]], row[1], row[2], entry) for row, entry in zip(rows, entries, strict=True)]
 
@@ -225,18 +231,25 @@ def select(*watched: Watched) -> Selection:
 _UNWATCHED = {*REPOSITORIES} - AGGREGATES.keys()
 
 
-def check(aggregates: Iterable[str]) -> tuple[list[Watched], list[str]]:
-    """Return which of our aggregates are named, and the other names: those of a service's own tables.
+def check(aggregates: Iterable[Watchable]) -> tuple[list[Watched], dict[str, Any]]:
+    """Return which of our aggregates are named, and the names of a service's own tables, each with its model or None.
 
     Raises:
         InvalidInputError: There is none, or one cannot be watched.
     """
-    given = checks.many("aggregates", aggregates)
-    unknown = [name for name in given if not isinstance(name, str) or not name or name in _UNWATCHED]
+    given: list[Any] = checks.many("aggregates", aggregates)
+    named = [(name_of(each), each if isinstance(each, type) else None) for each in given]
+    unknown = [name for name, _ in named if not isinstance(name, str) or not name or name in _UNWATCHED]
     if unknown or not given:
         names = ", ".join(AGGREGATES)
         raise InvalidInputError(
             f"aggregates must be one or more of {names} and the service's own tables; not {unknown}", field="aggregates"
         )
-    own = [checks.text("aggregates", name) for name in dict.fromkeys(given) if name not in AGGREGATES]
-    return [ours(name) for name in AGGREGATES if name in given], own
+    models: dict[str, Any] = dict(named)
+    if len(models) < len(set(named)):
+        raise InvalidInputError("aggregates must not name a table in two ways; watch twice", field="aggregates")
+    own = {checks.text("aggregates", name): model for name, model in models.items() if name not in AGGREGATES}
+    of_subclasses = {
+        name: model for name, model in models.items() if name not in own and model is not AGGREGATES[name].model
+    }
+    return [ours(name, of_subclasses.get(name)) for name in AGGREGATES if name in models], own

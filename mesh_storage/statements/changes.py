@@ -5,11 +5,14 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import Any, NamedTuple, TypeAlias
 
-from mesh_storage.models import ConfigEntry, Mesh, Node, NodeState, Route, RoutingEntry, StateEntry
+from mesh_storage.models import Base, ConfigEntry, Mesh, Node, NodeState, Route, RoutingEntry, StateEntry
 from mesh_storage.statements.aggregates import Aggregate
+from mesh_storage.statements.mapped.model import model_of
 
-Entry: TypeAlias = Mesh | Node | NodeState | Route | StateEntry | ConfigEntry | RoutingEntry | dict[str, Any]
-"""One of ours, or a row of a service's own table: its values by the names of the columns."""
+Entry: TypeAlias = Mesh | Node | NodeState | Route | StateEntry | ConfigEntry | RoutingEntry | dict[str, Any] | Any
+"""One of ours, an object of a service's model, or a row of its table: its values by the names of the columns."""
+Watchable: TypeAlias = str | type[Base]
+"""The name of a repository or of a service's own table, or a model."""
 
 AGGREGATES: dict[str, Aggregate[Any]] = {
     "meshes": Aggregate(Mesh),
@@ -21,6 +24,14 @@ AGGREGATES: dict[str, Aggregate[Any]] = {
     "node_states": Aggregate(NodeState),
 }
 """What can be watched, by the names of the repositories; of the node states, those of lost nodes."""
+
+
+def name_of(aggregate: Any) -> Any:
+    """Return what changes call a model: the name of our repository, or of its table; a name as it is."""
+    if not isinstance(aggregate, type):
+        return aggregate
+    table = model_of(aggregate).table  # pyright: ignore[reportUnknownArgumentType, reportUnknownMemberType]
+    return next((name for name, each in AGGREGATES.items() if each.table is table), table.fullname)
 
 
 class Change(NamedTuple):

@@ -13,6 +13,7 @@ from typing import Any, TypeVar
 from sqlalchemy import BigInteger, Boolean, Column, DateTime, Integer, LargeBinary, Numeric, String
 
 from mesh_storage.errors import InvalidInputError
+from mesh_storage.models.base import StandIn
 from mesh_storage.postgres.jsonb import check_text
 
 T = TypeVar("T")
@@ -31,6 +32,7 @@ _ID_LENGTH = 255
 _NAMES = ("name", "id", "key", "node_id", "destination", "index")
 """The attributes by which people know an aggregate, the best one first."""
 _ULID = re.compile(r"[a-z]{2,10}_[0-9A-HJKMNP-TV-Z]{26}\Z")
+HASH = re.compile(r"scrypt(\$\d+){3}(\$[0-9a-f]+){2}\Z")
 
 
 def text(field: str, value: object, limit: int | None = None, *, empty: bool = False) -> str:
@@ -97,6 +99,15 @@ def time(field: str, value: object) -> datetime:
         raise InvalidInputError(f"{field} is outside the years 1 to 9999 in UTC", field=field) from None
     # psycopg may adapt an instance of a subclass differently.
     return moment if type(moment) is datetime else datetime.combine(moment.date(), moment.time(), UTC)
+
+
+def join_key_hash(field: str, value: object) -> str:
+    """Refuse a join key in place of its hash; that of another mesh, as a copy has it, is accepted."""
+    if isinstance(value, StandIn):  # of a mesh that is copied by all that is mapped
+        value = value.stands_for
+    if not isinstance(value, str) or not HASH.match(value):
+        raise InvalidInputError(f"{field} must not be set directly; call set_join_key()", field=field)
+    return value
 
 
 def flag(field: str, value: object) -> bool:
@@ -216,20 +227,17 @@ def of_column(field: str, column: Column[Any]) -> Check:
     if isinstance(kind, DateTime):
         return Check(lambda value: time(field, value))
     if isinstance(kind, Boolean):
-        return Check(lambda value: flag(field, value), lambda values: _all_are(bool, values))
+        return Check(lambda value: flag(field, value))
     if isinstance(kind, Integer):
         low, high = column.info.get("range", (0, _INT32_MAX))
         return integer_check(field, INT64_MIN) if isinstance(kind, BigInteger) else integer_check(field, low, high)
     if isinstance(kind, Numeric):
-        return Check(
-            lambda value: number(field, value),
-            lambda values: _all_are(int, values) and min(values) >= 0 and max(values) <= INT64_MAX,
-        )
+        return Check(lambda value: number(field, value))
     assert isinstance(kind, String), kind
     if column.info.get("ulid"):
-        return Check(
-            lambda value: ulid(field, value), lambda values: _all_are(str, values) and all(map(_ULID.match, values))
-        )
+        return Check(lambda value: ulid(field, value))
+    if "hash" in column.info:
+        return Check(lambda value: join_key_hash(field, value))
     if "form" in column.info:
         return pattern_check(field, column.info["form"], column.info["meaning"])
     return text_check(field, kind.length, empty=not column.info.get("not_empty"))

@@ -16,23 +16,23 @@ from typing import Any, Generic, TypeVar
 
 from sqlalchemy.dialects.postgresql import JSONB
 
-from mesh_storage.models.base import Entity, attribute_names, columns_of, deferred_names, unlisted
+from mesh_storage.models.base import Base, attribute_names, columns_of, deferred_names, unlisted
 from mesh_storage.postgres import jsonb
 from mesh_storage.postgres.statement import Row
 
-M = TypeVar("M", bound=Entity)
+M = TypeVar("M", bound=Base)
 
 # Generated code, as in dataclasses.
 _CODE = """
 def of_values(row):
-    {values} = row
+    {values}, = row
     entity = new(model)
     entity.__dict__ = {{{attributes}}}
     {unlisted}
     return entity
 
 def one(row):
-    {values} = row
+    {values}, = row
     {decode}
     entity = new(model)
     entity.__dict__ = {{{attributes}}}
@@ -56,10 +56,11 @@ class Loader(Generic[M]):
     one: Callable[[Row], M]
     """Creates an aggregate from a row."""
 
-    def __init__(self, model: type[M]) -> None:
-        names = attribute_names(model)
+    def __init__(self, model: type[M], names: tuple[str, ...] = ()) -> None:
+        """Initialize for the columns of the table, or for some attributes, whose JSON is then decoded before."""
+        columns, names = () if names else columns_of(model), names or attribute_names(model)
         values = [f"_{number}" for number in range(len(names))]
-        self._json = [number for number, column in enumerate(columns_of(model)) if isinstance(column.type, JSONB)]
+        self._json = [number for number, column in enumerate(columns) if isinstance(column.type, JSONB)]
         each = f"{', '.join(values)} in rows"
         if self._json:
             received = ", ".join("_" if number in self._json else value for number, value in enumerate(values))
@@ -76,7 +77,7 @@ class Loader(Generic[M]):
         code = _CODE.format(
             decode=decode, values=", ".join(values), attributes=attributes, unlisted="; ".join(aside), each=each
         )
-        exec(code, made)  # noqa: S102 - it contains only our own attribute names
+        exec(code, made)  # noqa: S102 - it contains only the names of attributes
         self._many: Callable[..., Iterator[M]] = made["many"]
         self.of_values, self.one = made["of_values"], made["one"]
 

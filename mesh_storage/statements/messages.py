@@ -22,7 +22,7 @@ from sqlalchemy import (
 from sqlalchemy.dialects.postgresql import insert
 from sqlalchemy.sql.dml import ReturningInsert
 
-from mesh_storage.errors import AlreadyExistsError
+from mesh_storage.errors import AlreadyExistsError, InvalidInputError
 from mesh_storage.models import Message
 from mesh_storage.models.columns import NAME_LENGTH
 from mesh_storage.postgres.batch import Batch
@@ -30,6 +30,7 @@ from mesh_storage.postgres.statement import Statement
 from mesh_storage.statements import checks
 from mesh_storage.statements.aggregates import LIMIT, values_of
 from mesh_storage.statements.claiming import GIVEN_IDS, MESSAGE_COLUMNS, MESSAGES, TEXTS, statement
+from mesh_storage.statements.mapped.model import model_of
 
 _TABLE = MESSAGES.table
 _COLUMNS: list[Column[Any]] = [_TABLE.c.id, _TABLE.c.from_node, _TABLE.c.to_node, _TABLE.c.content, _TABLE.c.timestamp]
@@ -39,6 +40,8 @@ CHECKS["timestamp"] = CHECKS["timestamp"].optional()
 GIVEN = ("timestamp", "created_at", "queued")
 """The attributes that the database gives, the first one only where it is missing."""
 QUEUED = MESSAGES.names.index("queued")
+MAPPED = model_of(Message)
+MAPPED.ties.append(_TABLE.c.to_node)  # in a distributed database, an id is unique for each receiver
 
 
 def _or_now(timestamp: ColumnElement[Any]) -> ColumnElement[Any]:
@@ -97,7 +100,6 @@ class Traffic:
         }
         """By whether receivers count for the order, whether the newest come first, and whether there is a place behind
         which the listing starts: the oldest first, there always is."""
-        self.count = Statement(lambda: select(func.count()).select_from(_TABLE).where(*self._within(by_time)))
 
     def _listing(self, order: tuple[Column[Any], ...], *, newest_first: bool, behind: bool) -> Statement:
         def build() -> Select[Any]:
@@ -108,7 +110,7 @@ class Traffic:
         return Statement(build)
 
     def _within(
-        self, order: tuple[Column[Any], ...], *, newest_first: bool = False, behind: bool = True
+        self, order: tuple[Column[Any], ...], *, newest_first: bool, behind: bool
     ) -> Iterable[ColumnElement[bool]]:
         yield from (end == bindparam(end.name) for end in self._ends)
         start: list[ColumnElement[Any]] = [bindparam(name, type_=kind) for name, kind in START.items()]
@@ -185,3 +187,17 @@ def traffic_of(
         if node is not None:
             parameters[name] = checks.text(name, node, NAME_LENGTH)
     return _TRAFFIC[to_node is not None, from_node is not None], parameters
+
+
+def criteria_of(to_node: str | None, from_node: str | None, since: int | None, until: int | None) -> list[Any]:
+    """Return the same filter as criteria."""
+    _, given = traffic_of(to_node, from_node, since, until)
+    ends = [_TABLE.c[name] == given[name] for name in ("to_node", "from_node") if name in given]
+    return [*ends, _TABLE.c.timestamp.between(given["time"], given["last"])]
+
+
+def order_of(order_by: Any, newest_first: bool) -> Any:  # noqa: FBT001 - as the caller has named it
+    """Return the order of a listing by criteria: that of time, unless another is given."""
+    if checks.flag("newest_first", newest_first) and order_by is not None:
+        raise InvalidInputError("newest_first and order_by are two orders; give one", field="order_by")
+    return order_by if order_by is not None else Message.timestamp.desc() if newest_first else Message.timestamp

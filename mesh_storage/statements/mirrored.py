@@ -6,6 +6,8 @@ from abc import abstractmethod
 from collections.abc import ItemsView, Iterator, KeysView, Mapping, ValuesView
 from typing import TYPE_CHECKING, Any, NoReturn
 
+from mesh_storage.statements.changes import name_of
+
 
 class Snapshot(dict[str, Any]):
     """What was there at one moment, for all who read it, and for other processes."""
@@ -16,6 +18,11 @@ class Snapshot(dict[str, Any]):
 
     def __reduce__(self) -> tuple[Any, ...]:
         return Snapshot, (dict(self),)
+
+    def __missing__(self, key: object) -> Any:
+        if not isinstance(key, type):
+            raise KeyError(key)
+        return self[name_of(key)]  # one of several kinds, by its model
 
     def take(self, key: str, entry: object) -> None:
         """Take in a change, as long as nobody reads it."""

@@ -5,12 +5,11 @@ Their columns are those of the catalog. A statement says whether it still knows 
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 import psycopg
-from psycopg import sql
 from psycopg.pq import Format
 from sqlalchemy import text
 
@@ -20,7 +19,8 @@ from mesh_storage.postgres import jsonb, timestamps
 from mesh_storage.postgres.statement import Row, Statement
 from mesh_storage.schema import own_changes
 from mesh_storage.statements.changes import AGGREGATES, Entry
-from mesh_storage.statements.watched import Watched
+from mesh_storage.statements.mapped.model import model_of
+from mesh_storage.statements.watched import Watched, quoted
 
 
 def _columns(relation: str) -> str:
@@ -96,17 +96,19 @@ class OwnTable(Watched):
     json: tuple[bool, ...] = ()
     """Whether each column comes as JSON that is not decoded."""
 
-    def load(self, rows: Sequence[Row]) -> Iterator[Entry]:
-        """Yield the rows as dicts of their columns."""
+    def load(self, rows: Sequence[Row], *, binary: bool) -> Iterator[Entry]:
+        """Yield the rows as objects of the model, or else as dicts of their columns."""
+        if self.model is not None:
+            return model_of(self.model).load([row[1:] for row in rows])
         columns = [
-            _decoded([row[number] for row in rows]) if is_json else [row[number] for row in rows]
+            _decoded([row[number] for row in rows]) if is_json and binary else [row[number] for row in rows]
             for number, is_json in enumerate(self.json, start=1)
         ]
         return (dict(zip(self.names, values, strict=True)) for values in zip(*columns, strict=True))
 
 
-def own_tables(names: Sequence[str], rows: Sequence[Row]) -> list[Watched]:
-    """Return the tables of some names, from the rows of `LOOK_UP`.
+def own_tables(names: Mapping[str, Any], rows: Sequence[Row]) -> list[Watched]:
+    """Return the tables of some names, each with its model or None, from the rows of `LOOK_UP`.
 
     Raises:
         InvalidInputError: There is no such table that is watched, or two names are of the same one.
@@ -131,10 +133,10 @@ def own_tables(names: Sequence[str], rows: Sequence[Row]) -> list[Watched]:
             f"row-level security hides rows of {', '.join(hiding)} from this role, and their changes would show: watch "
             "as a role with BYPASSRLS"
         )
-    return [_own_table(each) for each in found.values()]
+    return [_own_table(each, names[each.given]) for each in found.values()]
 
 
-def _own_table(found: _Found) -> OwnTable:
+def _own_table(found: _Found, model: Any) -> OwnTable:
     alias, logged = f"own_{found.oid}", f"{found.oid}.{found.signature}"
     # What other aggregates have as a key need not be a value of these types.
     key = f"CASE changed.aggregate WHEN '{logged}' THEN changed.key END"
@@ -144,19 +146,20 @@ def _own_table(found: _Found) -> OwnTable:
         f"own.{column} = CAST({value}{cast}"
         for column, value, cast in zip(found.key_columns, texts, found.casts, strict=True)
     ]
-    columns = [
-        f"{_readable(f'own.{sql.Identifier(name).as_string()}', kind)} AS c{number}"
-        for number, (name, kind) in enumerate(zip(found.names, found.types, strict=True), start=1)
-    ]
+    selected = [_readable(f"own.{quoted(name)}", kind) for name, kind in zip(found.names, found.types, strict=True)]
+    if model is not None:
+        selected = [f"own.{quoted(each.name)}" for each in model_of(model).columns.values()]
+    columns = [f"{each} AS c{number}" for number, each in enumerate(selected, start=1)]
     return OwnTable(
         name=found.given,
+        model=model,
         logged=logged,
         alias=alias,
         table=_plain(f"{found.place} AS own"),
         key=_plain(found.key or ""),
         # Of equal values, such as 1.0 and 1.00, only one has this text.
         found=_plain(" AND ".join([*equal, f"{found.key} = changed.key"])),
-        columns=("true AS c0", *map(_plain, columns)),
+        columns=("true AS c0", *columns),
         readable=tuple(f"{alias}.c{number}" for number in range(len(columns) + 1)),
         lost=str(found.oid),
         is_as_known=f"{_columns(str(found.oid))} = '{found.columns}' AND NOT row_security_active({found.oid}::oid)",

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import base64
 import json
+from collections.abc import Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from typing import Any, Generic, TypeAlias, TypeVar
@@ -16,8 +17,8 @@ T = TypeVar("T")
 MAX_ROWS = 10_000
 """Maximum number of rows per page or batch."""
 
-_LONGEST = 2**13
-"""Longer than any cursor of a page."""
+_LONGEST = 2**20
+"""Characters that a cursor may have."""
 
 Position: TypeAlias = tuple[str | int, ...]
 """The sort key of a row."""
@@ -33,23 +34,36 @@ class Page(Generic[T]):
     """The cursor to pass as `after` for the next page; None on the last page. Its format is opaque."""
 
 
-def encode(position: Position) -> str:
-    """Return the cursor for a position."""
-    return base64.urlsafe_b64encode(json.dumps(position).encode()).decode()
+def encode(position: Sequence[object]) -> str:
+    """Return the cursor for a position.
+
+    Raises:
+        InvalidInputError: Its values are too long for one.
+    """
+    cursor = base64.urlsafe_b64encode(json.dumps(position).encode()).decode()
+    if len(cursor) > _LONGEST:
+        raise InvalidInputError("order_by has values that are too long for a cursor", field="order_by")
+    return cursor
 
 
 def decode(cursor: str, *shapes: tuple[type[str | int], ...]) -> Position:
     """Return the position of a cursor, whose values must have the types of one of these shapes.
 
+    Without shapes, they may be any integers, texts and None.
+
     Raises:
         InvalidInputError: It is not a cursor of this listing.
     """
-    values: list[Any] = []
+    values: Any = None
     with suppress(TypeError, ValueError, RecursionError):
         if len(cursor) <= _LONGEST:
             values = json.loads(base64.b64decode(cursor, altchars=b"-_", validate=True))
-    if not isinstance(values, list) or tuple(map(type, values)) not in shapes:
+    position: tuple[Any, ...] = (*values,) if type(values) is list else ()
+    if not position or (shapes and tuple(map(type, position)) not in shapes):
         raise InvalidInputError("after must be the `next` attribute of a page of this listing", field="after")
-    return tuple(
-        checks.text("after", value) if isinstance(value, str) else checks.integer("after", value) for value in values
-    )
+    for value in position:
+        if isinstance(value, str):
+            checks.text("after", value, empty=not shapes and len(position) > 1)
+        elif value is not None:
+            checks.integer("after", value)
+    return position

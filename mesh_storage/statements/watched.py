@@ -5,12 +5,16 @@ from __future__ import annotations
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 from functools import cache
+from typing import Any
 
+from psycopg import sql
 from sqlalchemy import DateTime
 
+from mesh_storage.models.base import OURS
 from mesh_storage.postgres import timestamps
 from mesh_storage.postgres.statement import Row
 from mesh_storage.statements.changes import AGGREGATES, Entry
+from mesh_storage.statements.mapped.model import model_of
 
 
 @dataclass(frozen=True)
@@ -41,17 +45,24 @@ class Watched:
     is_as_known: str = ""
     """Whether the table still has the columns for which this was made; not of ours, which have them."""
 
-    def load(self, rows: Sequence[Row]) -> Iterator[Entry]:
-        """Yield the entries of rows of the columns."""
-        return AGGREGATES[self.name].load.many(rows)
+    model: Any = None
+    """The class of its entries, if it was asked for by one."""
+
+    def load(self, rows: Sequence[Row], *, binary: bool) -> Iterator[Entry]:
+        """Yield the entries of rows of the columns; in the text format, their JSON is decoded."""
+        if self.model is not None:
+            return model_of(self.model).load(rows)
+        loader = AGGREGATES[self.name].load
+        return loader.many(rows) if binary else map(loader.of_values, rows)
 
 
 @cache
-def ours(name: str) -> Watched:
-    """Return what is known of one of our repositories."""
+def ours(name: str, model: Any = None) -> Watched:
+    """Return what is known of one of our repositories, for its model or for a service's that derives from it."""
     table = AGGREGATES[name].table
     key = f"{name}.{table.primary_key.columns[0].name}"
-    columns = {f"{name}.{column.name}": isinstance(column.type, DateTime) for column in AGGREGATES[name].stored}
+    stored = AGGREGATES[name].stored if model is None else model_of(model).columns.values()
+    columns = {f"{name}.{quoted(each.name)}": isinstance(each.type, DateTime) and each in OURS for each in stored}
     live = "true"
     if name == "node_states":
         live = "node_states.lost_at IS NOT NULL"
@@ -59,6 +70,7 @@ def ours(name: str) -> Watched:
         live = f"({name}.expires_at IS NULL OR {name}.expires_at > (SELECT now FROM clock))"  # noqa: S608 - our own name
     return Watched(
         name=name,
+        model=model,
         logged=name,
         alias=name,
         table=f"{table.name} AS {name}",
@@ -69,3 +81,8 @@ def ours(name: str) -> Watched:
         columns=tuple(columns),
         readable=tuple(timestamps.nearest(column) if is_time else column for column, is_time in columns.items()),
     )
+
+
+def quoted(name: str) -> str:
+    """Return the name of a column for SQL in which SQLAlchemy looks for parameters."""
+    return sql.Identifier(name).as_string().replace(":", "\\:")

@@ -17,6 +17,7 @@ from mesh_storage.postgres.durations import YEAR_S, Duration, check_seconds
 from mesh_storage.postgres.forks import Process
 from mesh_storage.postgres.outage import MirrorOutage, Outage
 from mesh_storage.postgres.spool import Spool
+from mesh_storage.statements.changes import Watchable, name_of
 from mesh_storage.statements.mirrored import Mirrored, MirroredAggregate, Snapshot
 from mesh_storage.sync.postgres.concurrency import Repeated, happened
 from mesh_storage.sync.watch import Watch
@@ -28,13 +29,13 @@ class Mirror(Mirrored):
     Any thread or task may read it.
     """
 
-    def __init__(self, watch: Watch, aggregates: Iterable[str]) -> None:
+    def __init__(self, watch: Watch, aggregates: Iterable[Watchable]) -> None:
         self._watch = watch
-        self._names = tuple(dict.fromkeys(aggregates))
-        self._kinds = {name: MirroredAggregate(self, name) for name in self._names if len(self._names) > 1}
+        self._names = tuple(dict.fromkeys(map(name_of, aggregates)))
+        self._kinds = Snapshot({name: MirroredAggregate(self, name) for name in self._names if len(self._names) > 1})
         self._tables = Snapshot()
         """The content by the names of the aggregates, which is never changed but replaced; none until all is read."""
-        self._entries: Mapping[str, Any] = self._kinds
+        self._entries: Mapping[Any, Any] = self._kinds
         """What a lookup finds: that never changes if there are several kinds, else it is replaced as well."""
         self._outage = Outage()
         self._process = Process.current
@@ -50,7 +51,7 @@ class Mirror(Mirrored):
             raise MeshStorageError("this mirror has not been filled yet: use it in a `with` block")
         return self._tables if self._kinds else self._tables[self._names[0]]
 
-    def __getitem__(self, key: str) -> Any:
+    def __getitem__(self, key: Watchable) -> Any:
         return (self._entries or self.snapshot())[key]  # a lookup, and no call unless it may have to be refused
 
     @property

@@ -8,6 +8,7 @@ from collections.abc import Iterable
 
 from mesh_storage.postgres.statement import Parameters, Row
 from mesh_storage.statements.changelog import Selection, check, select
+from mesh_storage.statements.changes import Watchable
 from mesh_storage.statements.cursors import Cursor
 from mesh_storage.statements.own_tables import LOOK_UP, own_tables
 from mesh_storage.sync.postgres.transaction import Transaction
@@ -16,7 +17,7 @@ from mesh_storage.sync.postgres.transaction import Transaction
 class Selected:
     """Some aggregates, with the statements that read their changes."""
 
-    def __init__(self, aggregates: Iterable[str]) -> None:
+    def __init__(self, aggregates: Iterable[Watchable]) -> None:
         """Check the names.
 
         Raises:
@@ -33,7 +34,7 @@ class Selected:
             SchemaMismatchError: The primary key of one has changed since it is.
         """
         if self._own:
-            rows = transaction.fetch_all(LOOK_UP, {"names": self._own})
+            rows = transaction.fetch_all(LOOK_UP, {"names": list(self._own)})
             self._known = select(*self._ours, *own_tables(self._own, rows))
         assert self._known is not None, "ours need not be looked up"
         return self._known

@@ -11,6 +11,8 @@ from typing import TYPE_CHECKING, Any, Generic, TypeVar
 from sqlalchemy.orm import Session
 
 from mesh_storage.errors import InvalidInputError, MeshStorageError
+from mesh_storage.statements.loading import M
+from mesh_storage.statements.mapped.model import model_of
 from mesh_storage.sync.measured import Measured
 from mesh_storage.sync.postgres.concurrency import for_caller, uninterrupted
 from mesh_storage.sync.postgres.savepoint import savepoint
@@ -21,6 +23,7 @@ from mesh_storage.sync.repositories import (
     ConsensusLogRepository,
     MeshRepository,
     MessageRepository,
+    ModelRepository,
     NodeRepository,
     NodeStateRepository,
     RouteRepository,
@@ -90,6 +93,18 @@ class UnitOfWork:
     def __init__(self, transaction: Transaction, telemetry: Unit | None) -> None:
         self._transaction = transaction
         self._telemetry = telemetry
+
+    def repository(self, model: type[M]) -> ModelRepository[M]:
+        """Return the repository of any class that is mapped on `mesh_storage.models.Base`.
+
+        Raises:
+            InvalidInputError: It is not, or it has no table with a primary key, or more than one.
+        """
+        known = model_of(model)
+        repository: Any = ModelRepository(self._transaction, known)
+        if self._telemetry is not None:
+            repository = Measured(repository, known.table.name, self._telemetry)
+        return repository  # type: ignore[no-any-return]
 
     @property
     def session(self) -> Session:

@@ -15,7 +15,7 @@ from mesh_storage.postgres.spool import Spool
 from mesh_storage.postgres.statement import Row
 from mesh_storage.postgres.transaction_options import TransactionOptions
 from mesh_storage.statements.changelog import LARGEST_WHOLE, PART_SIZE, Selection, parameters
-from mesh_storage.statements.changes import Batch
+from mesh_storage.statements.changes import Batch, Watchable, name_of
 from mesh_storage.statements.cursors import BEGINNING, MOMENT, Cursor, decode, position
 from mesh_storage.statements.prefixes import key_range
 from mesh_storage.sync.postgres.pool import Pool
@@ -37,7 +37,7 @@ class Watch:
         self,
         storage: object,
         pool: Pool,
-        aggregates: tuple[str, ...],
+        aggregates: tuple[Watchable, ...],
         *,
         prefix: str,
         after: str | None,
@@ -57,7 +57,7 @@ class Watch:
         self.seen_at: float | None = None
         """The time, by `clock.now()`, up to which the caller has seen everything; None before the first look."""
         if pool.observed is not None:
-            pool.observed.watches[self] = ",".join(sorted(set(aggregates)))
+            pool.observed.watches[self] = ",".join(sorted(set(map(name_of, aggregates))))
 
     def batches(self) -> Generator[Batch, None, None]:
         """Yield batches until the storage is closed."""

@@ -27,7 +27,7 @@ class Operation:
 
     def __init__(self, observed: Observed, repository: str, method: str) -> None:
         self.name = f"{repository}.{method}"
-        of_repository = (COLLECTIONS[repository],) if repository in COLLECTIONS else ()
+        of_repository = () if repository in ("changes", "maintenance") else (COLLECTIONS.get(repository, repository),)
         collections = _SEVERAL.get(self.name, of_repository)
         self.attributes = observed.attributes | {"db.operation.name": self.name}
         if len(collections) == 1:

@@ -11,6 +11,7 @@ from mesh_storage.aio.postgres.pool import AsyncPool
 from mesh_storage.aio.postgres.transaction import AsyncTransaction
 from mesh_storage.aio.repositories import (
     AsyncMeshRepository,
+    AsyncModelRepository,
     AsyncNodeRepository,
     AsyncRouteRepository,
     AsyncRoutingTableRepository,
@@ -40,7 +41,7 @@ class AsyncCachedRepository(Generic[M]):
         self,
         reader: AsyncReader,
         name: str,
-        repository: Callable[[AsyncTransaction], AsyncKeyedRepository[M]],
+        repository: Callable[[AsyncTransaction], AsyncKeyedRepository[M] | AsyncModelRepository[M]],
     ) -> None:
         self._reader = reader
         self._name = name
@@ -70,7 +71,7 @@ class AsyncCachedRepository(Generic[M]):
             raise NotFoundError(self._aggregate.name, key)
         return found
 
-    async def _get_by_name(self, name: str, get: Callable[[AsyncTransaction], Awaitable[M]]) -> M:
+    async def _get_by_name(self, name: str, get: Callable[[AsyncTransaction], Awaitable[M]], *mesh_id: str) -> M:
         """Return the aggregate that `get` returns from the database."""
         checks.text("name", name, 255)
 
@@ -80,7 +81,7 @@ class AsyncCachedRepository(Generic[M]):
             except NotFoundError:
                 return []
 
-        found = await self._reader.read(CachedRead(self._name, "get_by_name", (name,)), self._encoding, load)
+        found = await self._reader.read(CachedRead(self._name, "get_by_name", (name, *mesh_id)), self._encoding, load)
         if not found:
             raise NotFoundError(self._aggregate.name, name, by_name=True)
         return found[0]
@@ -101,13 +102,14 @@ class AsyncCachedMeshes(AsyncCachedRepository[Mesh]):
 class AsyncCachedNodes(AsyncCachedRepository[Node]):
     """The nodes, read through the cache."""
 
-    async def get_by_name(self, name: str) -> Node:
-        """Return the node with this name.
+    async def get_by_name(self, name: str, mesh_id: str | None = None) -> Node:
+        """Return the node with this name in a mesh or, without one, the only node with this name.
 
         Raises:
             NotFoundError: There is none.
         """
-        return await self._get_by_name(name, lambda transaction: AsyncNodeRepository(transaction).get_by_name(name))
+        mesh = [] if mesh_id is None else [checks.text("mesh_id", mesh_id)]
+        return await self._get_by_name(name, lambda each: AsyncNodeRepository(each).get_by_name(name, *mesh), *mesh)
 
 
 class AsyncCachedRoutes(AsyncCachedRepository[Route]):

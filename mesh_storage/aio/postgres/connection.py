@@ -10,7 +10,7 @@ from __future__ import annotations
 import logging
 import os
 import select
-from collections.abc import AsyncGenerator, Callable, Iterable, Sequence
+from collections.abc import AsyncGenerator, Callable, Sequence
 from contextlib import aclosing
 from itertools import count
 from secrets import token_hex
@@ -28,7 +28,7 @@ from mesh_storage.aio.postgres.timed import ACTIVE, AsyncTimedConnection
 from mesh_storage.postgres import arrays, events, jsonb, timestamps
 from mesh_storage.postgres.clock import now
 from mesh_storage.postgres.low_water_marks import LowWaterMarks, PurgeProgress
-from mesh_storage.postgres.prepared import CAN_CLOSE, Prepared, pipeline_result
+from mesh_storage.postgres.prepared import CAN_CLOSE, MOST_PREPARED, Prepared, pipeline_result
 from mesh_storage.postgres.statement import Parameters, Row, Statement
 from mesh_storage.postgres.wal import ServerState
 
@@ -69,6 +69,8 @@ class AsyncServerConnection(AsyncTimedConnection):
         self._statements: dict[Statement, Prepared] = {}
         self._outdated: list[bytes] = []
         """The names of prepared statements that are to be closed on the server."""
+        self._named = 0
+        """The number of statements that the server has prepared."""
         self._conventions: tuple[bytes | None, ...] = ()
         """The encoding and the time zone that the adapters of prepared statements were made for."""
         self._poll = select.poll()
@@ -112,12 +114,15 @@ class AsyncServerConnection(AsyncTimedConnection):
         if (engine._has_events or engine.dialect._has_events) and events.are_listened(engine):  # noqa: SLF001
             if before:
                 await self.command(b"; ".join(before))
-            return await self.run_by_cursor(statement.sql, parameters)
+            return await self.run_by_cursor(statement.sql, parameters, binary=statement.binary)
         if self.is_shared or self._is_pooled:  # a caller may change them, and a pooler the session
             self._follow_conventions()
         prepared = self._statements.get(statement)
         if prepared is None or now() >= prepared.outdated_at:
-            self._outdated += () if prepared is None else prepared.names.values()
+            if prepared is not None:
+                self._outdated += self._statements.pop(statement).names.values()
+            if len(self._statements) >= MOST_PREPARED:
+                self.forget_prepared()
             prepared = self._statements[statement] = Prepared(statement, self._cursor)
         transformer = prepared.transformer
         values = transformer.dump_sequence(prepared.values(parameters), prepared.formats)
@@ -128,7 +133,7 @@ class AsyncServerConnection(AsyncTimedConnection):
         elif before or name is None:
             result = await self._run_in_pipeline(prepared, values, before)
         else:
-            self.pgconn.send_query_prepared(name, values, transformer.formats, 1)
+            self.pgconn.send_query_prepared(name, values, transformer.formats, prepared.format)
             result = (await self.wait(generators.execute(self.pgconn)))[-1]
         if result.status == _ROWS:
             rows = prepared.load(result)
@@ -139,11 +144,13 @@ class AsyncServerConnection(AsyncTimedConnection):
         self.note(error)
         raise error
 
-    async def run_by_cursor(self, sql: bytes, parameters: Parameters | None = None) -> tuple[list[Row], int]:
+    async def run_by_cursor(
+        self, sql: bytes, parameters: Parameters | None = None, *, binary: bool = True
+    ) -> tuple[list[Row], int]:
         """Do as `run` does by a cursor, which is what listeners to engine events are told of."""
         cursor = self._cursor
         with events.told(self.sqlalchemy, cursor, sql, parameters) as (statement, values):
-            await cursor.execute(statement, values)
+            await cursor.execute(statement, values, binary=binary)
         if cursor.pgresult is None or cursor.pgresult.status != _ROWS:
             return [], cursor.rowcount
         try:
@@ -151,24 +158,14 @@ class AsyncServerConnection(AsyncTimedConnection):
         except psycopg.DataError:
             return timestamps.read_again(cursor.pgresult, cursor), cursor.rowcount
 
-    async def copy(self, sql: bytes, rows: Iterable[Row]) -> None:
-        """Execute a COPY FROM STDIN; rows are consumed while the server processes the previous ones."""
-        async with self._cursor.copy(sql) as copy:
-            try:
-                for row in rows:
-                    await copy.write_row(row)
-            except Exception:
-                raise
-            except BaseException:  # ending the COPY would wait for the server
-                await self.cancel_statement()
-                raise
-
-    async def stream(self, sql: bytes, parameters: Parameters, take: Callable[[list[Row]], None], size: int) -> None:
+    async def stream(
+        self, query: Statement, parameters: Parameters, take: Callable[[list[Row]], None], size: int
+    ) -> None:
         """Execute a query; its rows are taken in parts of a size while the server goes on with the next ones."""
         at_once = size if capabilities.has_stream_chunked() else 1  # before libpq 17
         part: list[Row] = []
-        with events.told(self.sqlalchemy, self._cursor, sql, parameters) as (statement, values):
-            stream = self._cursor.stream(statement, values, binary=True, size=at_once)
+        with events.told(self.sqlalchemy, self._cursor, query.sql, parameters) as (statement, values):
+            stream = self._cursor.stream(statement, values, binary=query.binary, size=at_once)
             async with aclosing(cast(AsyncGenerator[Row, None], stream)) as rows:
                 try:
                     async for row in rows:
@@ -229,7 +226,7 @@ class AsyncServerConnection(AsyncTimedConnection):
                 pgconn.send_query_params(sql, None)
             if name is None:
                 name = self._prepare(prepared, types)
-            pgconn.send_query_prepared(name, values, formats, 1)
+            pgconn.send_query_prepared(name, values, formats, prepared.format)
             pgconn.pipeline_sync()
             result, is_last = await self.wait(pipeline_result(pgconn))
         finally:
@@ -242,11 +239,14 @@ class AsyncServerConnection(AsyncTimedConnection):
         return result
 
     def _prepare(self, prepared: Prepared, types: tuple[int, ...] | None) -> bytes:
-        """Send what prepares a statement, and return its name: none behind a pooler, where sessions change."""
+        """Send what prepares a statement, and return its name: none behind a pooler, nor if there are too many."""
         while CAN_CLOSE and self._outdated:
             self.pgconn.send_close_prepared(self._outdated.pop())  # no error if it is gone
+            self._named -= 1
         self._outdated.clear()
-        name = b"" if self._is_pooled else b"%s_%d_%d" % (_NAME, os.getpid(), next(_numbers))
+        is_kept = not self._is_pooled and self._named < MOST_PREPARED
+        name = b"%s_%d_%d" % (_NAME, os.getpid(), next(_numbers)) if is_kept else b""
+        self._named += is_kept
         prepared.has_loaders = False  # its columns may have other types by now
         self.pgconn.send_prepare(name, prepared.sql, types)
         return name

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import logging
 import threading
-from collections.abc import Awaitable, Callable, Iterable, Sequence
+from collections.abc import Awaitable, Callable
 from typing import TYPE_CHECKING, TypeVar, TypeVarTuple
 
 from mesh_storage.aio.postgres.beginning import begin_through, local_settings
@@ -99,16 +99,7 @@ class AsyncExecution:
     ) -> None:
         """Execute a query of ours in parts of a size; their times must be within the range of Python's datetime."""
         await self.perform(self.begin)
-        await self.perform(self.connection.stream, statement.sql, parameters, take, size)
-
-    async def copy(self, table: str, columns: Sequence[str], rows: Iterable[Row]) -> None:
-        """Insert rows by COPY, encoding each while the server processes the previous ones."""
-        self.options.check_writable()
-        self._changes_versions = True
-        if self.session is not None:
-            await self.in_session(self.session.flush_ahead_of, None, None)
-        await self.perform(self.begin)
-        await self.perform(self.connection.copy, f"COPY {table} ({', '.join(columns)}) FROM STDIN".encode(), rows)
+        await self.perform(self.connection.stream, statement, parameters, take, size)
 
     async def fetch_outside(self, sql: bytes, until: float | None = None) -> Row:
         """Return the row of a query between transactions, with a snapshot of its own; wait until a moment at most."""
@@ -131,7 +122,7 @@ class AsyncExecution:
                 self.options.check_writable()
             self._changes_versions |= statement.changes_versions
         if self.session is not None:
-            await self.in_session(self.session.flush_ahead_of, statement, parameters)
+            await self.in_session(self.session.flush_ahead_of, statement, parameters or {})
         try:
             if self.needs_begin:
                 answer = await self.perform(self._send, statement, parameters)

@@ -4,6 +4,7 @@ from mesh_storage.aio.repositories.changes import AsyncChangeRepository
 from mesh_storage.aio.repositories.infrastructure.meshes import AsyncMeshRepository
 from mesh_storage.aio.repositories.infrastructure.nodes import AsyncNodeRepository
 from mesh_storage.aio.repositories.infrastructure.routes import AsyncRouteRepository
+from mesh_storage.aio.repositories.models import AsyncModelRepository
 from mesh_storage.aio.repositories.runtime.consensus_log import AsyncConsensusLogRepository
 from mesh_storage.aio.repositories.runtime.messages import AsyncMessageRepository
 from mesh_storage.aio.repositories.runtime.node_states import AsyncNodeStateRepository
@@ -16,6 +17,7 @@ __all__ = [
     "AsyncConsensusLogRepository",
     "AsyncMeshRepository",
     "AsyncMessageRepository",
+    "AsyncModelRepository",
     "AsyncNodeRepository",
     "AsyncNodeStateRepository",
     "AsyncRouteRepository",

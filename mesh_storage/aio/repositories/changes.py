@@ -7,7 +7,7 @@ from collections.abc import Iterable
 from mesh_storage.aio.postgres.transaction import AsyncTransaction
 from mesh_storage.aio.selected import AsyncSelected
 from mesh_storage.statements.changelog import parameters
-from mesh_storage.statements.changes import Batch
+from mesh_storage.statements.changes import Batch, Watchable
 from mesh_storage.statements.cursors import MOMENT, decode, position
 from mesh_storage.statements.prefixes import key_range
 
@@ -22,7 +22,7 @@ class AsyncChangeRepository:
     def __init__(self, transaction: AsyncTransaction) -> None:
         self._transaction = transaction
 
-    async def since(self, cursor: str | None, aggregates: Iterable[str], prefix: str = "") -> Batch:
+    async def since(self, cursor: str | None, aggregates: Iterable[Watchable], prefix: str = "") -> Batch:
         """Return the last change of every key that changed since a cursor, or all that is there if it is None.
 
         One statement reads all of it into memory, as of one moment: of the statement, or of the transaction's snapshot
@@ -31,7 +31,7 @@ class AsyncChangeRepository:
         Args:
             cursor: The cursor of a batch, or None.
             aggregates: Names of repositories, such as `["state", "runtime_config"]`, and of own tables for which a
-                migration has called `schema.watch_table`.
+                migration has called `schema.watch_table`; or models, whose objects the entries are then.
             prefix: Only keys that start with it.
 
         Raises:

@@ -23,6 +23,7 @@ from mesh_storage.sync.postgres.pool import Pool
 from mesh_storage.sync.postgres.transaction import Transaction
 from mesh_storage.sync.repositories import (
     MeshRepository,
+    ModelRepository,
     NodeRepository,
     RouteRepository,
     RoutingTableRepository,
@@ -42,7 +43,7 @@ class CachedRepository(Generic[M]):
         self,
         reader: Reader,
         name: str,
-        repository: Callable[[Transaction], KeyedRepository[M]],
+        repository: Callable[[Transaction], KeyedRepository[M] | ModelRepository[M]],
     ) -> None:
         self._reader = reader
         self._name = name
@@ -72,7 +73,7 @@ class CachedRepository(Generic[M]):
             raise NotFoundError(self._aggregate.name, key)
         return found
 
-    def _get_by_name(self, name: str, get: Callable[[Transaction], M]) -> M:
+    def _get_by_name(self, name: str, get: Callable[[Transaction], M], *mesh_id: str) -> M:
         """Return the aggregate that `get` returns from the database."""
         checks.text("name", name, 255)
 
@@ -82,7 +83,7 @@ class CachedRepository(Generic[M]):
             except NotFoundError:
                 return []
 
-        found = self._reader.read(CachedRead(self._name, "get_by_name", (name,)), self._encoding, load)
+        found = self._reader.read(CachedRead(self._name, "get_by_name", (name, *mesh_id)), self._encoding, load)
         if not found:
             raise NotFoundError(self._aggregate.name, name, by_name=True)
         return found[0]
@@ -103,13 +104,14 @@ class CachedMeshes(CachedRepository[Mesh]):
 class CachedNodes(CachedRepository[Node]):
     """The nodes, read through the cache."""
 
-    def get_by_name(self, name: str) -> Node:
-        """Return the node with this name.
+    def get_by_name(self, name: str, mesh_id: str | None = None) -> Node:
+        """Return the node with this name in a mesh or, without one, the only node with this name.
 
         Raises:
             NotFoundError: There is none.
         """
-        return self._get_by_name(name, lambda transaction: NodeRepository(transaction).get_by_name(name))
+        mesh = [] if mesh_id is None else [checks.text("mesh_id", mesh_id)]
+        return self._get_by_name(name, lambda each: NodeRepository(each).get_by_name(name, *mesh), *mesh)
 
 
 class CachedRoutes(CachedRepository[Route]):

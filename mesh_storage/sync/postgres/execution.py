@@ -10,7 +10,7 @@ from __future__ import annotations
 
 import logging
 import threading
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable
 from typing import TYPE_CHECKING, TypeVar, TypeVarTuple
 
 from mesh_storage.errors import (
@@ -101,16 +101,7 @@ class Execution:
     ) -> None:
         """Execute a query of ours in parts of a size; their times must be within the range of Python's datetime."""
         self.perform(self.begin)
-        self.perform(self.connection.stream, statement.sql, parameters, take, size)
-
-    def copy(self, table: str, columns: Sequence[str], rows: Iterable[Row]) -> None:
-        """Insert rows by COPY, encoding each while the server processes the previous ones."""
-        self.options.check_writable()
-        self._changes_versions = True
-        if self.session is not None:
-            self.in_session(self.session.flush_ahead_of, None, None)
-        self.perform(self.begin)
-        self.perform(self.connection.copy, f"COPY {table} ({', '.join(columns)}) FROM STDIN".encode(), rows)
+        self.perform(self.connection.stream, statement, parameters, take, size)
 
     def fetch_outside(self, sql: bytes, until: float | None = None) -> Row:
         """Return the row of a query between transactions, with a snapshot of its own; wait until a moment at most."""
@@ -133,7 +124,7 @@ class Execution:
                 self.options.check_writable()
             self._changes_versions |= statement.changes_versions
         if self.session is not None:
-            self.in_session(self.session.flush_ahead_of, statement, parameters)
+            self.in_session(self.session.flush_ahead_of, statement, parameters or {})
         try:
             if self.needs_begin:
                 answer = self.perform(self._send, statement, parameters)

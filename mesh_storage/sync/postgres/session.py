@@ -87,11 +87,11 @@ class JoinedSession(Session):
         if (nested := self._followed.pop(len(self._joined.savepoints), None)) is not None:
             nested.__exit__(None if error is None else type(error), error, None)
 
-    def flush_ahead_of(self, statement: Statement | None, parameters: Parameters | None) -> None:
+    def flush_ahead_of(self, statement: Statement, parameters: Parameters) -> None:
         """Flush what is not stored yet ahead of a repository's statement, as before the session's own queries."""
         if self.autoflush and not self._joined.options.read_only:
             has_changes = self.new or self.deleted or self.dirty
-            if has_changes or (statement is not None and self._held.changed_ahead_of(statement, parameters or {})):
+            if has_changes or self._held.changed_ahead_of(statement, parameters):
                 self.flush()
 
     def read_again(self, statement: Statement, parameters: Parameters) -> None:

@@ -4,6 +4,7 @@ from mesh_storage.sync.repositories.changes import ChangeRepository
 from mesh_storage.sync.repositories.infrastructure.meshes import MeshRepository
 from mesh_storage.sync.repositories.infrastructure.nodes import NodeRepository
 from mesh_storage.sync.repositories.infrastructure.routes import RouteRepository
+from mesh_storage.sync.repositories.models import ModelRepository
 from mesh_storage.sync.repositories.runtime.consensus_log import ConsensusLogRepository
 from mesh_storage.sync.repositories.runtime.messages import MessageRepository
 from mesh_storage.sync.repositories.runtime.node_states import NodeStateRepository
@@ -16,6 +17,7 @@ __all__ = [
     "ConsensusLogRepository",
     "MeshRepository",
     "MessageRepository",
+    "ModelRepository",
     "NodeRepository",
     "NodeStateRepository",
     "RouteRepository",

@@ -91,11 +91,6 @@ class Repository(Generic[M]):
             connection.is_distributed = bool(self._fetch_value(IS_DISTRIBUTED))
         return not connection.is_distributed
 
-    def _get(self, key: object, found: M | None, *, by_name: bool = False) -> M:
-        if found is None:
-            raise NotFoundError(self._aggregate.name, key, by_name=by_name)
-        return found
-
 
 class KeyedRepository(Repository[M]):
     """A kind of aggregate with a string as its primary key."""

@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Iterable
 
 from mesh_storage.aio.repositories.runtime.raft_state import AsyncRaftStateRepository
-from mesh_storage.errors import AlreadyExistsError, ConflictError, InvalidInputError
+from mesh_storage.errors import AlreadyExistsError, ConflictError, InvalidInputError, NotFoundError
 from mesh_storage.models import JSON, LogEntry
 from mesh_storage.postgres.statement import Row, Statement
 from mesh_storage.statements import checks, log_entries
@@ -115,7 +115,10 @@ class AsyncConsensusLogRepository(AsyncRaftStateRepository):
         Raises:
             NotFoundError: There is none.
         """
-        return self._get(index, await self.find(index))
+        entry = await self.find(index)
+        if entry is None:
+            raise NotFoundError(self._aggregate.name, index)
+        return entry
 
     async def range(self, start: int, end: int, *, max_bytes: int | None = None) -> list[LogEntry]:
         """Return the existing entries from index `start` to index `end`, inclusive, in index order.

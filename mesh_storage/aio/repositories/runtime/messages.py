@@ -6,6 +6,7 @@ from collections.abc import Iterable
 from typing import Any
 
 from mesh_storage.aio.repositories.maintenance import AsyncMaintenance
+from mesh_storage.aio.repositories.reading import EXPRESSIONS
 from mesh_storage.aio.repositories.runtime.deliveries import AsyncDeliveryRepository
 from mesh_storage.errors import (
     AlreadyExistsError,
@@ -22,6 +23,7 @@ from mesh_storage.statements import checks, deleting, queueing
 from mesh_storage.statements import messages as sql
 from mesh_storage.statements.claiming import MESSAGES
 from mesh_storage.statements.deliveries import check_delay, check_receiver
+from mesh_storage.statements.mapped.queries import Criterion
 from mesh_storage.statements.pages import MAX_ROWS
 
 
@@ -178,8 +180,13 @@ class AsyncMessageRepository(AsyncDeliveryRepository):
         await self._follow(heads)
         return int(cancelled) + own
 
-    async def delete_many(self, ids: Iterable[str]) -> int:
-        """Delete those messages with these ids that have no open delivery, dead ones included, and return how many."""
+    async def delete_many(self, ids: Iterable[str] | Criterion, *criteria: Criterion) -> int:
+        """Delete the messages with these ids, or that match these criteria, and return how many.
+
+        Those with an open delivery stay, with a dead one as well.
+        """
+        if isinstance(ids, EXPRESSIONS) or criteria:
+            return await self._delete_matching(ids, *criteria)
         checked = sorted(set(self._aggregate.check_key.column(checks.many("ids", ids))))
         row = await self._transaction.fetch_one(deleting.DELETE_UNDELIVERED, {"id": checked})
         assert row is not None, "the statement always returns one row"
@@ -265,6 +272,14 @@ class AsyncMessageRepository(AsyncDeliveryRepository):
             return 0
         await self.ack(in_hand)
         return 1
+
+    async def _delete_matching(self, *criteria: Any) -> int:
+        page = await self.page(*criteria, limit=1000)
+        deleted = await self.delete_many([each.id for each in page.items])
+        while page.next is not None:
+            page = await self.page(*criteria, after=page.next, limit=1000)
+            deleted += await self.delete_many([each.id for each in page.items])
+        return deleted
 
     async def _delete(self, ids: list[str]) -> int:
         row = await self._transaction.fetch_one(deleting.DELETE, {"id": ids})

@@ -6,37 +6,20 @@ from __future__ import annotations
 
 import hashlib
 import hmac
-import re
 import secrets
 
 from sqlalchemy import bindparam, func, select, update
 
-from mesh_storage.errors import InvalidInputError, NotFoundError
+from mesh_storage.errors import NotFoundError
 from mesh_storage.models import Mesh
-from mesh_storage.models.base import StandIn
 from mesh_storage.postgres.statement import Statement
 from mesh_storage.statements import checks
-from mesh_storage.statements.aggregates import Infrastructure
+from mesh_storage.statements.mapped.model import model_of
 from mesh_storage.sync.postgres.concurrency import call_blocking
-from mesh_storage.sync.repositories.infrastructure.base import InfrastructureRepository
+from mesh_storage.sync.repositories.models import ModelRepository
 
-
-def _check_hash(value: object) -> str:
-    """Reject a join key passed instead of its hash; the hash of another row, as in a copy, is accepted."""
-    if isinstance(value, StandIn):  # of a mesh that is copied by all that is mapped
-        value = value.stands_for
-    if not isinstance(value, str) or not _HASH.match(value):
-        raise InvalidInputError(
-            "Mesh.join_key_hash must not be set directly; call set_join_key()", field="Mesh.join_key_hash"
-        )
-    return value
-
-
-_HASH = re.compile(r"scrypt(\$\d+){3}(\$[0-9a-f]+){2}\Z")
-_MESHES = Infrastructure(Mesh, prefix="mesh")
-_MESHES.checks["withheld_join_key_hash"] = checks.Check(_check_hash).optional()
+_MESHES = model_of(Mesh)
 _TABLE = _MESHES.table
-_BY_NAME = Statement(lambda: select(*_MESHES.stored).where(_TABLE.c.mesh_name == bindparam("name")))
 _ADMISSION = Statement(
     lambda: select(_TABLE.c.allow_join, _TABLE.c.mesh_join_key_hash).where(_TABLE.c.mesh_id == bindparam("id"))
 )
@@ -53,10 +36,10 @@ _SET_JOIN_KEY_HASH = Statement(
 _COST, _BLOCK_SIZE, _PARALLELIZATION = 2**14, 8, 1
 
 
-class MeshRepository(InfrastructureRepository[Mesh]):
+class MeshRepository(ModelRepository[Mesh]):
     """The repository of meshes."""
 
-    _aggregate = _infrastructure = _MESHES
+    _model = _MESHES
 
     def get_by_name(self, name: str) -> Mesh:
         """Return the mesh with this name.
@@ -64,7 +47,7 @@ class MeshRepository(InfrastructureRepository[Mesh]):
         Raises:
             NotFoundError: There is none.
         """
-        return self._get(name, self._fetch_one(_BY_NAME, name=checks.text("name", name, 255)), by_name=True)
+        return self._named(name)
 
     def set_join_key(self, mesh_id: str, key: str | None) -> None:
         """Set the key that a node must present to join, or remove it with None; only a salted hash is stored.
@@ -73,7 +56,7 @@ class MeshRepository(InfrastructureRepository[Mesh]):
             NotFoundError: The mesh does not exist.
         """
         hashed = None if key is None else call_blocking(_hash, checks.text("key", key), secrets.token_bytes(16))
-        parameters = {"id": self._aggregate.check_key.one(mesh_id), "hash": hashed}
+        parameters = {"id": checks.text("Mesh.id", mesh_id, 255), "hash": hashed}
         if not self._transaction.execute(_SET_JOIN_KEY_HASH, parameters):
             raise NotFoundError(Mesh.__name__, mesh_id)
 
@@ -85,7 +68,7 @@ class MeshRepository(InfrastructureRepository[Mesh]):
         """
         if key is not None:
             checks.text("key", key, empty=True)
-        row = self._transaction.fetch_one(_ADMISSION, {"id": self._aggregate.check_key.one(mesh_id)})
+        row = self._transaction.fetch_one(_ADMISSION, {"id": checks.text("Mesh.id", mesh_id, 255)})
         if row is None:
             raise NotFoundError(Mesh.__name__, mesh_id)
         allow_join, hashed = row
@@ -102,7 +85,7 @@ def _hash(
 
 
 def _matches(key: str, hashed: str) -> bool:
-    if not _HASH.match(hashed):  # such as what a copy of all that is mapped holds
+    if not checks.HASH.match(hashed):  # such as what a copy of all that is mapped holds
         return False
     _, cost, block_size, lanes, salt, _ = hashed.split("$")
     return hmac.compare_digest(hashed, _hash(key, bytes.fromhex(salt), int(cost), int(block_size), int(lanes)))

@@ -5,127 +5,119 @@
 from __future__ import annotations
 
 from collections.abc import Generator, Iterable
+from typing import Any
 
-from sqlalchemy import Text, bindparam, select
+from sqlalchemy.orm import QueryableAttribute
 
 from mesh_storage.models import Node, NodeState
-from mesh_storage.postgres.statement import Row, Statement
+from mesh_storage.postgres.statement import Row
 from mesh_storage.postgres.timestamps import FIRST
 from mesh_storage.statements import checks
-from mesh_storage.statements.aggregates import LIMIT, Aggregate, Rows
-from mesh_storage.statements.node_listings import NODES, NodeListing, NodeOrder, listing
-from mesh_storage.statements.pages import Page, Position
-from mesh_storage.sync.repositories.base import Listing
-from mesh_storage.sync.repositories.infrastructure.base import InfrastructureRepository
-
-_TABLE = NODES.table
-_STATES = Aggregate(NodeState)
-_BY_NAME = Statement(lambda: select(*NODES.stored).where(_TABLE.c.node_name == bindparam("name")))
+from mesh_storage.statements.changes import AGGREGATES
+from mesh_storage.statements.mapped.listing import Listing, OrderBy
+from mesh_storage.statements.mapped.queries import Criterion
+from mesh_storage.statements.node_listings import NODES, WITH_STATES, NodeListing, NodeOrder
+from mesh_storage.statements.pages import MAX_ROWS, Page
+from mesh_storage.sync.repositories.models import ModelRepository
+from mesh_storage.sync.repositories.reading import Load
 
 
-def _with_state() -> Rows:
-    by_id, by_name = _STATES.table.alias(), _STATES.table.alias()
-    joined = _TABLE.outerjoin(by_id, by_id.c.node_id == _TABLE.c.node_id)
-    joined = joined.outerjoin(by_name, by_name.c.node_id == _TABLE.c.node_name)
-    behind = _TABLE.c.node_id > bindparam("after", type_=Text)
-    states = [each.c[column.name] for each in (by_id, by_name) for column in _STATES.stored]
-    found = select(*NODES.stored, *states).select_from(joined).where(behind)
-    return found.order_by(_TABLE.c.node_id).limit(LIMIT)
-
-
-_WITH_STATE = Statement(_with_state)
-
-
-class NodeRepository(InfrastructureRepository[Node]):
+class NodeRepository(ModelRepository[Node]):
     """The repository of nodes."""
 
-    _aggregate = _infrastructure = NODES
+    _model = NODES
 
-    def get_by_name(self, name: str) -> Node:
-        """Return the node with this name.
+    def get_by_name(self, name: str, mesh_id: str | None = None) -> Node:
+        """Return the node with this name in a mesh or, without one, the only node with this name.
 
         Raises:
             NotFoundError: There is none.
         """
-        return self._get(name, self._fetch_one(_BY_NAME, name=checks.text("name", name, 255)), by_name=True)
+        return self._named(name, **{} if mesh_id is None else {"mesh_id": checks.text("mesh_id", mesh_id)})
+
+    def put_many(self, entities: Iterable[Node], *, by: Iterable[QueryableAttribute[Any]] | None = None) -> list[Node]:
+        """Register nodes, as `put` does with one: by their mesh and name, so that one that is known keeps its id."""
+        return super().put_many(entities, by=(Node.mesh_id, Node.name) if by is None else by)
 
     def page(
         self,
-        *,
+        *criteria: Criterion,
+        mesh_id: str | None = None,
         status: str | Iterable[str] | None = None,
         region_id: str | None = None,
         name_contains: str | None = None,
-        order_by: NodeOrder = "id",
+        order_by: NodeOrder | OrderBy = "id",
+        load: Load = (),
         after: str | None = None,
         limit: int = 100,
     ) -> Page[Node]:
         """Return up to `limit` (at most 10,000) nodes in an order, starting after the cursor `after`.
 
         Args:
+            criteria: Conditions on its attributes, such as `Node.port == 8443`.
+            mesh_id: Only nodes of this mesh.
             status: Only nodes with this status, or one of several.
             region_id: Only nodes in this region.
             name_contains: Only nodes whose name contains this text, upper and lower case alike; `%` and `_` are text.
-            order_by: `id`, `name`, `created` (the oldest first), or `last_seen`: the longest silent first, by the time
-                of their state, and those without one last. That reads all nodes and states, and a node that reports
-                meanwhile comes again on a later page.
+            order_by: Attributes, as in `Node.created.desc()`; or `id`, `name`, `created` (the oldest first), or
+                `last_seen`: the longest silent first, by the time of their state, and those without one last. That
+                reads all nodes and states, and a node that reports meanwhile comes again on a later page.
+            load: Relationships that the nodes bring along, by one more statement each.
             after: The cursor of a page in the same order and with the same filters.
             limit: The number of nodes.
 
         Raises:
             InvalidInputError: An argument is invalid; names it.
         """
-        return self._listed(listing(status, region_id, name_contains, order_by)).page(after, limit)
+        listing = NodeListing(criteria, order_by, mesh_id, status, region_id, name_contains)
+        return self._page(listing, load, after, limit)
 
     def stream(
         self,
-        *,
+        *criteria: Criterion,
+        mesh_id: str | None = None,
         status: str | Iterable[str] | None = None,
         region_id: str | None = None,
         name_contains: str | None = None,
-        order_by: NodeOrder = "id",
+        order_by: NodeOrder | OrderBy = "id",
+        load: Load = (),
         batch_size: int = 1000,
     ) -> Generator[Node, None, None]:
         """Yield all nodes that `page` lists, with at most `batch_size` in memory."""
-        return self._listed(listing(status, region_id, name_contains, order_by)).stream(batch_size)
+        listing = NodeListing(criteria, order_by, mesh_id, status, region_id, name_contains)
+        return self._stream(listing, load, batch_size)
 
     def count(
         self,
-        *,
+        *criteria: Criterion,
+        mesh_id: str | None = None,
         status: str | Iterable[str] | None = None,
         region_id: str | None = None,
         name_contains: str | None = None,
-        order_by: NodeOrder = "id",
+        order_by: NodeOrder | OrderBy = "id",
     ) -> int:
         """Return the exact number of nodes that `page` lists, which takes a full scan, in whatever order."""
-        found = listing(status, region_id, name_contains, order_by)
-        return int(self._fetch_value(found.count, **found.filters))
+        return super().count(*NodeListing(criteria, order_by, mesh_id, status, region_id, name_contains).criteria)
 
-    def with_state(self, *, batch_size: int = 1000) -> Generator[tuple[Node, NodeState | None], None, None]:
-        """Yield each node with its runtime state (None if it has none), in id order.
+    def with_state(
+        self, *criteria: Criterion, mesh_id: str | None = None, batch_size: int = 1000
+    ) -> Generator[tuple[Node, NodeState | None], None, None]:
+        """Yield each node that matches with its runtime state (None if it has none), in id order.
 
         That is the state under the id or the name of the node, whichever was stored last.
         """
-
-        def fetch(after: Position | None, limit: int) -> list[Row]:
-            parameters = {"after": "" if after is None else after[0], "limit": limit}
-            return self._transaction.fetch_all(_WITH_STATE, parameters)
-
-        return Listing(fetch, _load_both).stream(batch_size)
-
-    def _listed(self, nodes: NodeListing) -> Listing[Node]:
-        def fetch(after: Position | None, limit: int) -> list[Row]:
-            parameters = {**nodes.filters, **nodes.start(after), "limit": limit}
-            return self._transaction.fetch_all(nodes.page, parameters)
-
-        return Listing(fetch, nodes.load, nodes.place, *nodes.shapes)
+        of_mesh = [] if mesh_id is None else [Node.mesh_id == checks.text("mesh_id", mesh_id)]
+        listing = Listing(NODES, [*criteria, *of_mesh], None, WITH_STATES)
+        batches = self._batches(listing, checks.integer("batch_size", batch_size, 1, MAX_ROWS))
+        return (both for rows in batches for both in _load_both(rows))
 
 
 def _load_both(rows: list[Row]) -> list[tuple[Node, NodeState | None]]:
-    width, of_state = len(NODES.names), len(_STATES.names)
-    nodes = NODES.load.many([row[:width] for row in rows])
-    found = [row[begin : begin + of_state] for begin in (width, width + of_state) for row in rows if row[begin]]
-    states = {state.node_id: state for state in _STATES.load.many(found)}
-    return [(node, _latest(states.get(node.id), states.get(node.name))) for node in nodes]
+    of_states = AGGREGATES["node_states"]
+    start, width = len(NODES.columns), len(of_states.names)
+    found = [row[begin : begin + width] for begin in (start, start + width) for row in rows if row[begin]]
+    states = {state.node_id: state for state in of_states.load.many(found)}
+    return [(node, _latest(states.get(node.id), states.get(node.name))) for node in NODES.load(rows)]
 
 
 def _latest(by_id: NodeState | None, by_name: NodeState | None) -> NodeState | None:

@@ -6,22 +6,22 @@ from __future__ import annotations
 
 from typing import Any
 
-from sqlalchemy import ColumnElement, CompoundSelect, bindparam, select, union_all
+from sqlalchemy import ColumnElement, CompoundSelect, bindparam, union_all
 
 from mesh_storage.models import Route
 from mesh_storage.postgres.statement import Statement
 from mesh_storage.statements import checks
-from mesh_storage.statements.aggregates import Infrastructure
-from mesh_storage.sync.repositories.infrastructure.base import InfrastructureRepository
+from mesh_storage.statements.mapped.model import model_of
+from mesh_storage.sync.repositories.models import ModelRepository
 
-_ROUTES = Infrastructure(Route, prefix="route", different=("source_node_id", "target_node_id"))
+_ROUTES = model_of(Route)
 _TABLE = _ROUTES.table
 _SOURCE, _TARGET = _TABLE.c.source_node_id, _TABLE.c.target_node_id
 
 
 def _both(there: ColumnElement[bool], back: ColumnElement[bool]) -> CompoundSelect[Any]:
     """Combine two conditions by UNION ALL, so that each uses its own index, which a single OR would not."""
-    halves = select(*_ROUTES.stored).where(there), select(*_ROUTES.stored).where(back, _TABLE.c.route_bidirectional)
+    halves = _ROUTES.selected.where(there), _ROUTES.selected.where(back, _TABLE.c.route_bidirectional)
     return union_all(*halves).order_by(_TABLE.c.route_id.name)
 
 
@@ -34,15 +34,17 @@ _BETWEEN = Statement(
 )
 
 
-class RouteRepository(InfrastructureRepository[Route]):
+class RouteRepository(ModelRepository[Route]):
     """The repository of routes."""
 
-    _aggregate = _infrastructure = _ROUTES
+    _model = _ROUTES
 
     def between(self, a: str, b: str) -> list[Route]:
         """Return the routes from node `a` to node `b`, including bidirectional ones from `b` to `a`, in id order."""
-        return self._fetch_all(_BETWEEN, a=checks.text("a", a, 255), b=checks.text("b", b, 255))
+        ends = {"a": checks.text("a", a, 255), "b": checks.text("b", b, 255)}
+        return list(_ROUTES.load(self._transaction.fetch_all(_BETWEEN, ends)))
 
     def for_node(self, node_id: str) -> list[Route]:
         """Return the routes that start at a node, and the bidirectional ones that end there, in id order."""
-        return self._fetch_all(_FOR_NODE, node_id=checks.text("node_id", node_id, 255))
+        end = {"node_id": checks.text("node_id", node_id, 255)}
+        return list(_ROUTES.load(self._transaction.fetch_all(_FOR_NODE, end)))

@@ -10,7 +10,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 
-from mesh_storage.errors import AlreadyExistsError, ConflictError, InvalidInputError
+from mesh_storage.errors import AlreadyExistsError, ConflictError, InvalidInputError, NotFoundError
 from mesh_storage.models import JSON, LogEntry
 from mesh_storage.postgres.statement import Row, Statement
 from mesh_storage.statements import checks, log_entries
@@ -117,7 +117,10 @@ class ConsensusLogRepository(RaftStateRepository):
         Raises:
             NotFoundError: There is none.
         """
-        return self._get(index, self.find(index))
+        entry = self.find(index)
+        if entry is None:
+            raise NotFoundError(self._aggregate.name, index)
+        return entry
 
     def range(self, start: int, end: int, *, max_bytes: int | None = None) -> list[LogEntry]:
         """Return the existing entries from index `start` to index `end`, inclusive, in index order.

@@ -7,65 +7,100 @@ from __future__ import annotations
 from collections.abc import Generator
 from operator import itemgetter
 
+from mesh_storage.errors import NotFoundError
 from mesh_storage.models import Message
 from mesh_storage.postgres.statement import Row
 from mesh_storage.statements import checks
 from mesh_storage.statements import messages as sql
 from mesh_storage.statements.claiming import MESSAGES
+from mesh_storage.statements.mapped.listing import OrderBy
+from mesh_storage.statements.mapped.queries import Criterion
 from mesh_storage.statements.pages import Page, Position
 from mesh_storage.sync.repositories.base import KeyedRepository, Listing
+from mesh_storage.sync.repositories.reading import Load, ModelReader
 
 
 class MessageHistory(KeyedRepository[Message]):
     """The messages that are stored, whatever became of their deliveries."""
 
+    def find(self, key: str | Criterion, *more: Criterion) -> Message | None:
+        """Return the message with this id, or the only one that matches these criteria, or None.
+
+        Raises:
+            ConflictError: Several match.
+        """
+        if isinstance(key, str) and not more:
+            return super().find(key)
+        return self._by_criteria.find(key, *more)
+
+    def get(self, key: str | Criterion, *more: Criterion) -> Message:
+        """Return what `find` does.
+
+        Raises:
+            NotFoundError: There is none.
+        """
+        if not isinstance(key, str) or more:
+            return self._by_criteria.get(key, *more)
+        rows = self._transaction.fetch_all(MESSAGES.select, {"key": MESSAGES.check_key.one(key)})
+        if not rows:
+            raise NotFoundError(MESSAGES.name, key)
+        return MESSAGES.load.one(rows[0])
+
     def page(
         self,
-        *,
+        *criteria: Criterion,
         to_node: str | None = None,
         from_node: str | None = None,
         since: int | None = None,
         until: int | None = None,
         newest_first: bool = False,
+        order_by: OrderBy = None,
+        load: Load = (),
         after: str | None = None,
         limit: int = 100,
     ) -> Page[Message]:
         """Return up to `limit` (at most 10,000) messages in time order, starting after the cursor `after`.
 
-        `since` (inclusive) and `until` (exclusive) are Unix times in seconds. A cursor goes on in either direction.
+        `since` (inclusive) and `until` (exclusive) are Unix times in seconds. `criteria`, `order_by` and `load` are as
+        for any model; without them, a cursor goes on in either direction.
         """
+        if criteria or order_by is not None or load:
+            matching, order = sql.criteria_of(to_node, from_node, since, until), sql.order_of(order_by, newest_first)
+            return self._by_criteria.page(*criteria, *matching, order_by=order, load=load, after=after, limit=limit)
         return self._by_time(to_node, from_node, since, until, newest_first=newest_first).page(after, limit)
 
     def stream(
         self,
-        *,
+        *criteria: Criterion,
         to_node: str | None = None,
         from_node: str | None = None,
         since: int | None = None,
         until: int | None = None,
         newest_first: bool = False,
+        order_by: OrderBy = None,
+        load: Load = (),
         batch_size: int = 1000,
     ) -> Generator[Message, None, None]:
-        """Yield all messages in time order, with at most `batch_size` in memory.
-
-        `since` (inclusive) and `until` (exclusive) are Unix times in seconds.
-        """
+        """Yield all messages that `page` lists, with at most `batch_size` in memory."""
+        if criteria or order_by is not None or load:
+            matching, order = sql.criteria_of(to_node, from_node, since, until), sql.order_of(order_by, newest_first)
+            return self._by_criteria.stream(*criteria, *matching, order_by=order, load=load, batch_size=batch_size)
         return self._by_time(to_node, from_node, since, until, newest_first=newest_first).stream(batch_size)
 
     def count(
         self,
-        *,
+        *criteria: Criterion,
         to_node: str | None = None,
         from_node: str | None = None,
         since: int | None = None,
         until: int | None = None,
     ) -> int:
-        """Return the exact number of messages, which takes an index scan over all that are counted.
+        """Return the exact number of messages that `page` lists, which takes an index scan over all of them."""
+        return self._by_criteria.count(*criteria, *sql.criteria_of(to_node, from_node, since, until))
 
-        `since` (inclusive) and `until` (exclusive) are Unix times in seconds.
-        """
-        traffic, parameters = sql.traffic_of(to_node, from_node, since, until)
-        return int(self._fetch_value(traffic.count, **parameters))
+    @property
+    def _by_criteria(self) -> ModelReader[Message]:
+        return ModelReader(self._transaction, sql.MAPPED)
 
     def _by_time(
         self, to_node: str | None, from_node: str | None, since: int | None, until: int | None, *, newest_first: bool

@@ -22,8 +22,10 @@ from mesh_storage.statements import checks, deleting, queueing
 from mesh_storage.statements import messages as sql
 from mesh_storage.statements.claiming import MESSAGES
 from mesh_storage.statements.deliveries import check_delay, check_receiver
+from mesh_storage.statements.mapped.queries import Criterion
 from mesh_storage.statements.pages import MAX_ROWS
 from mesh_storage.sync.repositories.maintenance import Maintenance
+from mesh_storage.sync.repositories.reading import EXPRESSIONS
 from mesh_storage.sync.repositories.runtime.deliveries import DeliveryRepository
 
 
@@ -180,8 +182,13 @@ class MessageRepository(DeliveryRepository):
         self._follow(heads)
         return int(cancelled) + own
 
-    def delete_many(self, ids: Iterable[str]) -> int:
-        """Delete those messages with these ids that have no open delivery, dead ones included, and return how many."""
+    def delete_many(self, ids: Iterable[str] | Criterion, *criteria: Criterion) -> int:
+        """Delete the messages with these ids, or that match these criteria, and return how many.
+
+        Those with an open delivery stay, with a dead one as well.
+        """
+        if isinstance(ids, EXPRESSIONS) or criteria:
+            return self._delete_matching(ids, *criteria)
         checked = sorted(set(self._aggregate.check_key.column(checks.many("ids", ids))))
         row = self._transaction.fetch_one(deleting.DELETE_UNDELIVERED, {"id": checked})
         assert row is not None, "the statement always returns one row"
@@ -267,6 +274,14 @@ class MessageRepository(DeliveryRepository):
             return 0
         self.ack(in_hand)
         return 1
+
+    def _delete_matching(self, *criteria: Any) -> int:
+        page = self.page(*criteria, limit=1000)
+        deleted = self.delete_many([each.id for each in page.items])
+        while page.next is not None:
+            page = self.page(*criteria, after=page.next, limit=1000)
+            deleted += self.delete_many([each.id for each in page.items])
+        return deleted
 
     def _delete(self, ids: list[str]) -> int:
         row = self._transaction.fetch_one(deleting.DELETE, {"id": ids})

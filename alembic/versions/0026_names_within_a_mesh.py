@@ -1,0 +1,30 @@
+"""The indexes of the nodes of a mesh. Names stay unique among all nodes too, which the release before relies on."""
+
+from __future__ import annotations
+
+from alembic import op
+
+from mesh_storage.schema import migration
+
+revision = "0026"
+down_revision = "0025"
+oldest_release = "0014"
+branch_labels = None
+depends_on = None
+
+BY_NAME, BY_ID = "nodes_mesh_id_node_name_idx", "nodes_mesh_id_node_id_idx"
+
+
+def upgrade() -> None:
+    """Create the indexes concurrently, and validate the foreign key."""
+    with migration.beside_traffic():
+        migration.create_index(BY_NAME, "nodes", "mesh_id, node_name", unique=True, nulls_distinct=False)
+        migration.create_index(BY_ID, "nodes", "mesh_id, node_id", where="mesh_id IS NOT NULL")
+        op.execute("ALTER TABLE nodes VALIDATE CONSTRAINT nodes_mesh_id_fkey")
+
+
+def downgrade() -> None:
+    """Drop the indexes concurrently."""
+    with migration.beside_traffic():
+        migration.drop_index(BY_ID)
+        migration.drop_index(BY_NAME)

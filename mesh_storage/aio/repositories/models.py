@@ -1,0 +1,180 @@
+"""The repository of any mapped class, which those of meshes, nodes and routes are too; its reads are in reading.py."""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Iterable, Sequence
+from itertools import groupby
+from typing import Any
+
+from sqlalchemy.orm import QueryableAttribute
+
+from mesh_storage.aio.repositories.reading import AsyncModelReader
+from mesh_storage.errors import ConflictError, InvalidInputError, MeshStorageError, NotFoundError
+from mesh_storage.models.base import UNDONE, differ_unlisted
+from mesh_storage.postgres.statement import Row
+from mesh_storage.statements import checks
+from mesh_storage.statements.loading import M
+from mesh_storage.statements.mapped.objects import objects_of
+from mesh_storage.statements.mapped.queries import Criterion
+from mesh_storage.statements.mapped.writing import Names, Sent
+
+_ROUNDS = 5
+"""How often `put` looks for rows that others are adding and deleting."""
+
+
+class AsyncModelRepository(AsyncModelReader[M]):
+    """The repository of a mapped class, as `uow.repository(Device)` returns it."""
+
+    async def add(self, entity: M) -> M:
+        """Add an object, and return it with its key, its defaults and all else that the database gives.
+
+        Raises:
+            AlreadyExistsError: Its key is taken, or another value that is unique.
+            MissingReferenceError: It refers to a row that does not exist.
+            InvalidInputError: A value is invalid; names the field.
+        """
+        return (await self.add_many([entity]))[0]
+
+    async def add_many(self, entities: Iterable[M]) -> list[M]:
+        """Add many objects by one statement, all or none, and return them as `add` does."""
+        objects, given = objects_of(self._model), checks.many("entities", entities)
+        rows = objects.new(objects.checked(given, are_new=True))
+        with self._transaction.apart(given):
+            stored = await self._insert(rows)
+        return self._take(given, stored, is_added=True)
+
+    async def put(self, entity: M, *, by: Iterable[QueryableAttribute[Any]] | None = None) -> M:
+        """Add an object, or replace the attributes that it holds in the stored one; return it as it is stored.
+
+        Any number of processes may do so at once. No version is compared, and nothing is written if nothing differs.
+
+        Args:
+            entity: The object.
+            by: The attributes of a unique key by which it is found, in place of the primary key, which then stays.
+
+        Raises:
+            AlreadyExistsError, MissingReferenceError, InvalidInputError: As for `add`.
+        """
+        return (await self.put_many([entity], by=by))[0]
+
+    async def put_many(self, entities: Iterable[M], *, by: Iterable[QueryableAttribute[Any]] | None = None) -> list[M]:
+        """Put many objects, all or none, and return them as `put` does; no two may have the same key."""
+        objects, given = objects_of(self._model), checks.many("entities", entities)
+        held = objects.checked(given, are_new=False)
+        keys, rows = objects.identified(held, by)
+        alike = defaultdict[tuple[Names, tuple[bool, ...]], list[int]](list)
+        for number, row in enumerate(rows):
+            if row is not None:
+                alike[objects.replaced(held[number], keys), tuple(row[name] is None for name in keys)].append(number)
+        stored: dict[int, Row] = {}
+        self._transaction.keep_together()
+        with self._transaction.apart(given):
+            # Not ON CONFLICT DO UPDATE, which fails now and then if two add the same and it has a second unique key.
+            for left in reversed(range(_ROUNDS)):
+                for (names, _), numbers in alike.items():
+                    stored |= await self._replace(
+                        {n: rows[n] or {} for n in numbers if n not in stored}, held, keys, names
+                    )
+                # In the same order everywhere, so that two who add the same ones do not wait for each other.
+                new = sorted(
+                    set(range(len(given))) - stored.keys(),
+                    key=lambda n: ((rows[n] and repr([rows[n][name] for name in keys])) or "", n),
+                )
+                sent = objects.new([held[number] for number in new], as_held=True)
+                keyless = sum(rows[number] is None for number in new)
+                stored |= zip(new, await self._insert(sent[:keyless]), strict=False)
+                added = await self._insert(sent[keyless:], unless_there=left > 0)  # at last, it says what is taken
+                if len(added) == len(new) - keyless:
+                    stored |= zip(new[keyless:], added, strict=True)
+                    break
+        return self._take(given, [stored[number] for number in range(len(given))])
+
+    async def update(self, entity: M) -> M:
+        """Store what was changed of an object, and return it with its new version and what else the database sets.
+
+        It is found by its primary key. One that was never read, and so has no version, replaces what is stored.
+
+        Raises:
+            NotFoundError: It does not exist.
+            ConflictError: It was changed since it was read, so it has another version; see `actual`.
+            AlreadyExistsError, MissingReferenceError, InvalidInputError: As for `add`.
+        """
+        objects = objects_of(self._model)
+        objects.checked([entity], are_new=False)
+        key = [getattr(entity, name) for name in self._model.keys]
+        values, expected = objects.changes(entity)
+        with self._transaction.apart([entity]):
+            while not (rows := await self._transaction.fetch_all(*objects.sql.update(key, values, expected))):
+                expected = self._own_version(entity, await self.get(*key), key, expected)
+        return self._take([entity], rows)[0]
+
+    async def delete(self, key: Any, *more: Any) -> None:
+        """Delete the object with this primary key.
+
+        Raises:
+            NotFoundError: There is none.
+            MissingReferenceError: A row refers to it whose foreign key does not cascade.
+        """
+        if not await self._transaction.execute(*self._model.delete.bound(self._model.key((key, *more)))):
+            raise NotFoundError(self._model.name, (key, *more) if more else key)
+
+    async def delete_many(self, *criteria: Criterion) -> int:
+        """Delete the objects that match all criteria, of which there must be one, and return how many."""
+        if not criteria:
+            raise InvalidInputError("delete_many takes at least one criterion; for all, true()", field="criteria")
+        return await self._transaction.execute(*self._model.matching("delete", criteria))
+
+    async def _insert(self, rows: list[Sent], *, unless_there: bool = False) -> list[Row]:
+        """Insert rows by one statement; by another from where they begin or cease to bring a key that is counted."""
+        objects = objects_of(self._model)
+        stored: list[Row] = []
+        runs = [list(run) for _, run in groupby(rows, lambda row: [name in row for name in objects.servers_own])]
+        runs = [each for run in runs for each in ([run] if any(run) else [[row] for row in run])]  # of defaults alone
+        if len(runs) > 1:
+            self._transaction.keep_together()
+        for run in runs:
+            stored += await self._transaction.fetch_all(*objects.sql.insert(run, unless_there=unless_there))
+        if len(stored) < len(rows) and not unless_there:
+            raise self._transaction.fail(MeshStorageError(f"a trigger or a rule has left out a {self._model.name}"))
+        return stored
+
+    async def _replace(self, rows: dict[int, Sent], held: Sequence[Any], by: Names, names: Names) -> dict[int, Row]:
+        """Replace those of some rows that are there and differ; return all that are there, by their numbers."""
+        if not rows:
+            return {}
+        objects, numbers = objects_of(self._model), list(rows)
+        compared = await self._transaction.fetch_all(*objects.sql.compare(list(rows.values()), by, names))
+        stored = {numbers[row[-1]]: row[:-2] for row in compared if not row[-2]}
+        if numbers := [numbers[row[-1]] for row in compared if row[-2]]:
+            sent = [rows[number] | objects.renewed(held[number]) for number in numbers]
+            statement, parameters = objects.sql.replace(sent, by, (*names, *sent[0].keys() - {*names, *by}))
+            replaced = await self._transaction.fetch_all(statement, {**parameters, "id": None})
+            stored |= {numbers[row[-1]]: row[:-1] for row in replaced}
+        return stored
+
+    def _take(self, entities: list[M], rows: list[Row], *, is_added: bool = False) -> list[M]:
+        objects, writes = objects_of(self._model), self._transaction.writes
+        for entity, row in zip(entities, self._model.read(rows), strict=True):
+            objects.take(entity, row, writes, is_added=is_added)
+        return entities
+
+    def _own_version(self, entity: M, stored: M, key: list[Any], expected: object) -> Any:
+        """Return the stored version, if it is not the expected one because of what the object does not hold.
+
+        Raises:
+            ConflictError: Somebody has changed what it holds.
+        """
+        name, version, named = self._model.name, objects_of(self._model).version, key[0] if len(key) == 1 else (*key,)
+        actual: Any = version and getattr(stored, version)
+        if expected is None or actual == expected:
+            raise ConflictError(
+                f"the {name} {named!r} was added anew meanwhile, or a policy or trigger keeps it as it is"
+            )
+        if actual == getattr(entity, UNDONE, None) or differ_unlisted(stored, entity):
+            return actual
+        raise ConflictError(
+            f"the {name} {named!r} was read in version {expected}, but has version {actual}; read it and change it again",
+            actual=actual,
+            compared=(name, named, expected),
+        )

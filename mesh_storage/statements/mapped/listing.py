@@ -1,0 +1,193 @@
+"""Keyset pages in any order: the statement that goes on behind a place, and the cursor that stands for it.
+
+A place is the text of what the order goes by, which the server reads back: so it may be of any type.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator, Sequence
+from hashlib import blake2s
+from typing import Any, Generic, NamedTuple, TypeAlias
+
+import sqlalchemy as sa
+from sqlalchemy.dialects.postgresql import JSONB
+from sqlalchemy.sql import operators, visitors
+
+from mesh_storage.errors import InvalidInputError
+from mesh_storage.postgres.statement import Row
+from mesh_storage.statements import pages
+from mesh_storage.statements.aggregates import LIMIT, Rows
+from mesh_storage.statements.loading import M
+from mesh_storage.statements.mapped.model import Model
+from mesh_storage.statements.mapped.queries import Bound, Expressions, form_of
+from mesh_storage.statements.mapped.values import stored_type
+
+OrderBy: TypeAlias = sa.ColumnExpressionArgument[Any] | Sequence[sa.ColumnExpressionArgument[Any]] | None
+"""An attribute or an expression, such as `Node.created.desc()`, or several."""
+Place: TypeAlias = Sequence[Any]
+
+_CHANGING = {"random", "gen_random_uuid", "now", "clock_timestamp", "current_timestamp", "localtimestamp"}
+_MODIFIERS = (operators.asc_op, operators.desc_op, operators.nulls_first_op, operators.nulls_last_op)
+
+
+class _Key(NamedTuple):
+    """One of the expressions of an order."""
+
+    element: Any
+    descending: bool
+    nulls_first: bool = False
+
+    @property
+    def nullable(self) -> bool:
+        return getattr(self.element, "nullable", True)
+
+    def ordered(self, *, has_nulls: bool) -> Any:
+        """Return it for ORDER BY; where it says nothing of NULLs, an ordinary index has this order."""
+        ordered = self.element.desc() if self.descending else self.element
+        if not has_nulls or not self.nullable or self.nulls_first == self.descending:
+            return ordered
+        return ordered.nulls_first() if self.nulls_first else ordered.nulls_last()
+
+    def behind(self, value: Any) -> list[Any]:
+        """Return the conditions of what comes after a value or NULL, in their order."""
+        if value is None:
+            return [self.element.is_not(None)] if self.nulls_first else []
+        after = self.element < value if self.descending else self.element > value
+        return [after, self.element.is_(None)] if self.nullable and not self.nulls_first else [after]
+
+
+def _key(element: Any) -> _Key:
+    modifiers: list[Any] = []
+    while getattr(element, "modifier", None) in _MODIFIERS or isinstance(element, sa.Label):
+        modifiers.append(getattr(element, "modifier", None))
+        element = element.element
+    kind = stored_type(element.type)
+    parts: list[Any] = list(visitors.iterate(element))
+    if (
+        not any(isinstance(each, sa.Column) for each in parts)
+        or any(
+            isinstance(each, sa.Over) or getattr(each, "name", "") in _CHANGING
+            for each in parts
+            if not isinstance(each, sa.Column)
+        )
+        or (isinstance(kind, sa.JSON) and not isinstance(kind, JSONB))
+    ):
+        raise InvalidInputError(
+            f"a page cannot go on in the order of '{element}': order_by takes attributes, and expressions of them "
+            "that can be compared and give the same each time",
+            field="order_by",
+        )
+    return _Key(element, operators.desc_op in modifiers, operators.nulls_first_op in modifiers)
+
+
+def _ranges(keys: Sequence[_Key], place: Place | None) -> Iterator[tuple[list[Any], int]]:
+    """Yield all that is behind a place in ranges that an index finds at once, which it would not if they were one OR.
+
+    Each is its conditions, and the number of keys that are NULL in all of its rows or in none.
+    """
+    first = keys[0]
+    if place is None:
+        if not first.nullable or first.nulls_first == first.descending:
+            yield [], 0
+        else:
+            halves = [first.element.is_not(None), first.element.is_(None)]
+            yield from (([half], 1) for half in (halves[::-1] if first.nulls_first else halves))
+        return
+    values = [None if value is None else sa.text(f":place_{number}") for number, value in enumerate(place)]
+    if all(key.descending == first.descending and not key.nullable for key in keys):
+        row = _Key(sa.tuple_(*(key.element for key in keys)), first.descending, nulls_first=True)
+        yield row.behind(sa.tuple_(*values)), 0
+        return
+    for number in reversed(range(len(keys))):
+        same = [key.element == value for key, value in zip(keys[:number], values, strict=False)]
+        yield from (([*same, after], number + 1) for after in keys[number].behind(values[number]))
+
+
+class Listing(Generic[M]):
+    """The objects that match some criteria, in an order that ends with the primary key."""
+
+    def __init__(self, model: Model[M], criteria: Iterable[Any], order_by: Any, selected: Rows | None = None) -> None:
+        """Check what is given; `selected` are the rows, if they are joined with others.
+
+        Raises:
+            InvalidInputError: Criteria are none, or the order cannot be continued.
+        """
+        self._model, self._selected = model, model.selected if selected is None else selected
+        self._given = given = Expressions(criteria, order_by)
+        self._width, self._order, values = given.kept((model, self._selected), self._describe)
+        if values:  # to order by another member of a document is another order
+            self._order += repr([each.effective_value for each in given.form.bindparams[:values]])
+        self._is_by_text = self._width == 1 and not given.order and isinstance(model.ties[0].type, sa.Text)
+
+    def page(self, place: Place | None, limit: int) -> Bound:
+        """Return the statement of the rows behind a place, each of which ends with its own."""
+        nulls = place and tuple(value is None for value in place)
+        purpose = (self._model, self._selected, self._purpose(), nulls)
+        query = self._given.kept(purpose, lambda: self._model.query(self._page(place), self._given.form))
+        places = {f"place_{number}": value for number, value in enumerate(place or ())}
+        return query.bound({**places, "limit": limit}, self._given.form)
+
+    def place(self, row: Row) -> Place:
+        """Return the place of a row."""
+        return row[-self._width :]
+
+    def cursor(self, place: Place) -> str:
+        """Return the cursor for a place; of meshes and routes by their id, that is all."""
+        return pages.encode(place if self._is_plain() else (self._mark(place), *place))
+
+    def after(self, cursor: str) -> Place:
+        """Return the place of a cursor.
+
+        Raises:
+            InvalidInputError: It is none, or that of another order.
+        """
+        position = pages.decode(cursor)
+        if self._is_plain() and [*map(type, position)] == [str]:
+            return position
+        mark, *place = position
+        if len(place) != self._width or mark != self._mark(place) or any(isinstance(each, int) for each in place):
+            raise InvalidInputError(
+                "after is the cursor of a listing in another order or with other filters: pass the same again",
+                field="after",
+            )
+        return place
+
+    def _is_plain(self) -> bool:
+        return self._is_by_text and self._model.is_binary
+
+    def _mark(self, place: Place) -> str:
+        """Return what stands for the order; and for the place, unless the server takes any text for it."""
+        marked = self._order + ("" if self._is_by_text and place[0] is not None else repr([*place]))
+        return blake2s(marked.encode(errors="surrogatepass"), digest_size=6).hexdigest()
+
+    def _purpose(self) -> object:
+        return "page"
+
+    def _keys(self) -> list[_Key]:
+        keys = [_key(each) for each in self._given.order]
+        named, descending = {key.element for key in keys}, bool(keys) and keys[-1].descending
+        return keys + [_Key(column, descending) for column in self._model.ties if column not in named]
+
+    def _describe(self) -> tuple[int, str, int]:
+        """Return the number of keys, the order in words, and the number of values in it."""
+        keys, form = self._keys(), self._given.form and form_of(self._given.order)
+        self._given.conditions(self._selected)
+        words = repr([(str(key.element), key.descending, key.nulls_first) for key in keys])
+        return len(keys), words, len(form.bindparams) if form else 0
+
+    def _page(self, place: Place | None) -> Any:
+        keys, conditions = self._keys(), self._given.conditions(self._selected)
+        places = [sa.cast(key.element, sa.Text).label(f"place_{number}") for number, key in enumerate(keys)]
+        parts = [
+            self._part(
+                self._selected.add_columns(*places).where(*within),
+                conditions,
+                [key.ordered(has_nulls=number >= decided) for number, key in enumerate(keys)],
+            )
+            for within, decided in _ranges(keys, place)
+        ]
+        # They follow each other, and the server reads no more of them than it needs.
+        return parts[0] if len(parts) == 1 else sa.union_all(*parts).limit(LIMIT)
+
+    def _part(self, rows: Rows, conditions: list[Any], order: list[Any]) -> Any:
+        return rows.where(*conditions).order_by(*order).limit(LIMIT)

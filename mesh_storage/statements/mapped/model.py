@@ -1,0 +1,184 @@
+"""What is known of a mapped class: its columns and its key, and how objects are made of its rows."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+from functools import cache, cached_property
+from typing import Any, Generic
+
+import sqlalchemy as sa
+from sqlalchemy.orm import Mapper
+
+from mesh_storage.errors import InvalidInputError
+from mesh_storage.models.base import OURS, Base, public_name, table_of
+from mesh_storage.postgres import documents
+from mesh_storage.postgres.statement import Row
+from mesh_storage.statements import checks
+from mesh_storage.statements.aggregates import Rows
+from mesh_storage.statements.loading import Loader, M
+from mesh_storage.statements.mapped.queries import Bound, Expressions, Query, kept
+from mesh_storage.statements.mapped.values import Values, reader, stored_type
+
+
+class Model(Generic[M]):
+    """A class that is mapped to one table."""
+
+    def __init__(self, model: type[M]) -> None:
+        self.model, self.name = model, model.__name__
+        self.mapper: Mapper[Any] = model.__mapper__
+        self.mapper.registry.configure()
+        self.table = table_of(model)
+        mapped: dict[str, Any] = {each.key: each.columns[0] for each in self.mapper.column_attrs}
+        self.columns: dict[str, sa.Column[Any]] = {
+            name: column for name, column in mapped.items() if self.table.c.contains_column(column)
+        }
+        """The columns of its table, by the names of their attributes."""
+        self._read = self.columns | mapped  # behind these, what `column_property` computes
+        self.keys = tuple(self.mapper.get_property_by_column(column).key for column in self.mapper.primary_key)
+        self.ties: list[sa.Column[Any]] = [self.columns[name] for name in self.keys]
+        """What tells rows apart that are equal in an order."""
+        self.values = {name: _values(f"{self.name}.{public_name(name)}", each) for name, each in self.columns.items()}
+        self._keys = [_values(f"{self.name}.{name}", self.columns[name], is_key=True) for name in self.keys]
+        self.documents = [name for name, each in self.columns.items() if documents.is_one(stored_type(each.type))]
+        """The attributes whose values can be changed in place."""
+        # Of a service's columns, the server may have other types than the model, which psycopg reads as text alone.
+        self.is_binary = not self.documents and OURS.issuperset(self._read.values())
+        readers = [] if self.is_binary else [reader(each.type) for each in self._read.values()]
+        self._readers = [(number, read) for number, read in enumerate(readers) if read is not None]
+        self.selected: Rows = sa.select(*self._read.values()).select_from(self.table)
+        """All its rows."""
+        if self.mapper.polymorphic_on is not None:
+            self.selected = self.selected.where(self.mapper.polymorphic_on == self.mapper.polymorphic_identity)
+
+    def query(self, element: Any, form: Any = None, *, writes: bool = False, of_arrays: bool = False) -> Query:
+        """Return a statement about its table, compiled."""
+        return Query(element, self.table.name, form, binary=self.is_binary, writes=writes, of_arrays=of_arrays)
+
+    def key(self, key: Sequence[Any]) -> dict[str, Any]:
+        """Return the parameters for a primary key.
+
+        Raises:
+            InvalidInputError: It has another number of values, or one that no row can have.
+        """
+        if len(key) != len(self.keys):
+            raise InvalidInputError(f"the key of {self.name} is ({', '.join(self.keys)})", field="key")
+        if len(key) == 1:  # `id` tells a session which of its objects is concerned
+            return {"key_0": self._keys[0].send(key[0]), "id": key}
+        return {f"key_{number}": each.send(key[number]) for number, each in enumerate(self._keys)}
+
+    @cached_property
+    def has_key(self) -> sa.ColumnElement[bool]:
+        """Whether a row is that of the parameters of `key`."""
+        sent = [each.received(sa.bindparam(f"key_{n}", type_=each.sent_as)) for n, each in enumerate(self._keys)]
+        return sa.and_(*(self.columns[name] == value for name, value in zip(self.keys, sent, strict=True)))
+
+    @cached_property
+    def find(self) -> Query:
+        """Selects the row of a key."""
+        return self.query(self.selected.where(self.has_key))
+
+    @cached_property
+    def delete(self) -> Query:
+        """Deletes the row of a key."""
+        return self.query(self._deleting(self.selected.where(self.has_key)), writes=True)
+
+    def matching(self, purpose: str, criteria: Sequence[Any]) -> Bound:
+        """Return the statement that does `find`, `count` or `delete` of the rows that match."""
+        given = Expressions(criteria)
+
+        def make() -> Query:
+            rows = self.selected.where(*given.conditions(self.selected))
+            if purpose == "delete":
+                return self.query(self._deleting(rows), given.form, writes=True)
+            two = rows.limit(sa.literal_column("2"))
+            return self.query(rows.with_only_columns(sa.func.count()) if purpose == "count" else two, given.form)
+
+        return given.kept((self, purpose), make).bound({}, given.form)
+
+    def named(self, name: str, **others: str) -> Bound:
+        """Return the statement that finds rows by their name, and by the values of other attributes."""
+        values = {"name": checks.text("name", name, 255), **others}
+
+        def make() -> Query:
+            return self.query(self.selected.where(*(self.columns[each] == sa.bindparam(each) for each in values)))
+
+        return kept((self, "named", *others), make).bound(values)
+
+    def read(self, rows: Sequence[Row]) -> Sequence[Sequence[Any]]:
+        """Return the values of the attributes in rows that begin with the `columns`."""
+        if not self._readers or not rows:
+            return rows
+        columns = list(zip(*rows, strict=True))
+        for number, read in self._readers:
+            if number < len(columns):
+                columns[number] = tuple(map(read, columns[number]))
+        return list(zip(*columns, strict=True))
+
+    def load(self, rows: Sequence[Row]) -> Iterator[M]:
+        """Yield the objects of rows that begin with what is `selected`, or that have the `columns` alone."""
+        width = min(len(rows[0]), len(self._read)) if rows else 0
+        if rows and len(rows[0]) > width:
+            rows = [row[:width] for row in rows]
+        entities = map(self._loader(width).of_values, self.read(rows)) if rows else iter(())
+        return map(self._loaded, entities) if self.documents or self._listens("load") else entities
+
+    def one(self, row: Row) -> M:
+        """Return the object of a row."""
+        return self._loader(len(row)).of_values(row) if self.is_binary else next(self.load([row]))
+
+    def note_stored(self, entity: M) -> None:
+        """Note that an object is as it is stored; tell composites and mutable types, which wrap its values."""
+        if self._listens("refresh"):
+            self.mapper.class_manager.dispatch.refresh(sa.inspect(entity), None, None)
+        documents.note(entity, self.documents)
+
+    def _loaded(self, entity: M) -> M:
+        if self._listens("load"):
+            self.mapper.class_manager.dispatch.load(sa.inspect(entity), None)
+        documents.note(entity, self.documents)
+        return entity
+
+    def _listens(self, event: str) -> bool:
+        """Return whether a service's model has listeners: only for them is the state of an object made at once."""
+        return not self.is_binary and bool(getattr(self.mapper.class_manager.dispatch, event))
+
+    @cache  # noqa: B019 - a model lives as long as the process
+    def _loader(self, width: int) -> Loader[M]:
+        return Loader(self.model, tuple(self._read)[:width])
+
+    def _deleting(self, rows: Rows) -> sa.Delete:
+        assert rows.whereclause is not None, "there is a key or a criterion"
+        return sa.delete(self.table).where(rows.whereclause)
+
+
+def _values(field: str, column: sa.Column[Any], *, is_key: bool = False) -> Values:
+    check = checks.of_key if is_key else checks.of_column
+    is_json = isinstance(column.type, sa.JSON)
+    return Values(field, column.type, check(field, column) if column in OURS and not is_json else None)
+
+
+_MODELS: dict[object, Model[Any]] = {}
+
+
+def model_of(model: type[M]) -> Model[M]:
+    """Return what is known of a class.
+
+    Raises:
+        InvalidInputError: It is not mapped on `Base`, or not to one table with a key.
+    """
+    given: Any = model
+    known = _MODELS.get(model) if isinstance(given, type) else None
+    if known is not None:
+        return known
+    name = given.__name__ if isinstance(given, type) else f"this {type(given).__name__}"
+    if not isinstance(given, type) or not issubclass(given, Base):
+        reason = "is no class that derives from mesh_storage.models.Base"
+    elif "__mapper__" not in vars(model):
+        reason = "is not mapped: it needs a __tablename__ and a primary key"
+    elif not isinstance(model.__mapper__.persist_selectable, sa.Table):
+        reason = "is mapped to more than one table: let it refer to the other by a foreign key, or use uow.session"
+    elif model.__mapper__.polymorphic_on is not None and len(model.__mapper__.self_and_descendants) > 1:
+        reason = "stands for several classes: use the repository of each, or uow.session"
+    else:
+        return _MODELS.setdefault(model, Model(model))
+    raise InvalidInputError(f"{name} {reason}", field="model")

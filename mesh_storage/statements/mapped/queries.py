@@ -1,0 +1,154 @@
+"""Statements with a caller's criteria: those that differ only in their values are one, which is compiled once.
+
+SQLAlchemy's own cache keys tell which do. So a criterion costs what it takes to build it, and the server prepares it.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Hashable, Iterable
+from functools import lru_cache, partial
+from typing import Any, TypeAlias, TypeVar
+
+import sqlalchemy as sa
+from sqlalchemy.sql import operators, visitors
+from sqlalchemy.sql.expression import ClauseList, Grouping
+
+from mesh_storage.errors import InvalidInputError
+from mesh_storage.postgres.statement import Parameters, Statement, dialect
+from mesh_storage.statements import checks
+from mesh_storage.statements.mapped.values import sendable, stored_type
+
+T = TypeVar("T")
+Criterion: TypeAlias = sa.ColumnExpressionArgument[bool]
+"""A condition on the attributes of a model, such as `Node.port == 8443`."""
+Bound: TypeAlias = tuple[Statement, Parameters]
+
+_MOST = 1000
+"""The number of statements that the process keeps."""
+_KEPT: dict[Hashable, Any] = {}
+_statement = lru_cache(_MOST)(Statement.of_sql)
+
+
+def kept(key: Hashable, make: Callable[[], T]) -> T:
+    """Return what was made under a key; when there are too many, all are made anew."""
+    known: T | None = _KEPT.get(key)
+    if known is None:
+        if len(_KEPT) >= _MOST:
+            _KEPT.clear()
+        known = _KEPT[key] = make()
+    return known
+
+
+class Query:
+    """A compiled statement about a table, with the values that it holds."""
+
+    def __init__(self, element: Any, table: str, form: Any = None, **kind: bool) -> None:
+        """Compile it; `form` is the cache key of the caller's expressions in it, `kind` as for `Statement.of_sql`."""
+        self._compiled = compiled = element.compile(dialect=dialect(), cache_key=form)
+        self._of_sql = partial(_statement, table=table, **kind)
+        self._expands = bool(compiled.post_compile_params or compiled.literal_execute_params)
+        self.statement = self._of_sql(str(compiled))
+        self._processors = {
+            compiled.escaped_bind_names.get(name, name): _processor(each.type)
+            for each, name in compiled.bind_names.items()
+            if not each.required and not each.expanding
+        }
+
+    def bound(self, parameters: Parameters, form: Any = None) -> Bound:
+        """Return the statement, and its parameters: these, and the values of expressions of its form."""
+        if not self._processors and not self._expands:
+            return self.statement, parameters
+        statement, processors = self.statement, self._processors
+        values = self._compiled.construct_params(parameters, form and form.bindparams, not self._expands)
+        if self._expands:  # as a list of tuples does
+            expanded = self._compiled.construct_expanded_state(values)
+            statement, values = self._of_sql(expanded.statement), expanded.parameters
+            processors = {**expanded.processors, **processors}
+        for name in values.keys() - parameters.keys():
+            process = processors.get(name)
+            values[name] = sendable("criteria", values[name] if process is None else process(values[name]))
+        return statement, values | parameters
+
+
+def _processor(kind: sa.types.TypeEngine[Any]) -> Callable[[Any], Any] | None:
+    stored = stored_type(kind)
+    if isinstance(stored, sa.DateTime) and stored.timezone and not isinstance(kind, sa.TypeDecorator):
+        return lambda value: checks.time("criteria", value) if hasattr(value, "tzinfo") else value
+    return kind.dialect_impl(dialect()).bind_processor(dialect())
+
+
+class Expressions:
+    """What a caller has given: an order, and criteria."""
+
+    def __init__(self, criteria: Iterable[Any], order_by: Any = None) -> None:
+        """Check that they are SQLAlchemy's.
+
+        Raises:
+            InvalidInputError: One is something else.
+        """
+        order: Any = order_by if isinstance(order_by, (tuple, list)) else () if order_by is None else (order_by,)
+        self.order = [_element("order_by", each, "Node.name.desc()") for each in order]
+        self._criteria = [_element("criteria", each, "Node.port == 8443") for each in criteria]
+        self.form = form_of([*self.order, *self._criteria])
+
+    def kept(self, purpose: Hashable, make: Callable[[], T]) -> T:
+        """Return what was made for expressions of this form; anew if they have none, as with types of no `cache_ok`."""
+        return make() if self.form is None else kept((purpose, len(self.order), self.form.key), make)
+
+    def conditions(self, selected: sa.Select[Any]) -> list[Any]:
+        """Return the criteria, for a statement about these rows.
+
+        Raises:
+            InvalidInputError: One is no condition, or an expression is about another table.
+        """
+        for each in self._criteria:
+            is_empty = isinstance(each, sa.BooleanClauseList) and not len(each)
+            if is_empty or not isinstance(stored_type(each.type), (sa.Boolean, sa.types.NullType)):
+                raise InvalidInputError(
+                    f"criteria must be conditions such as Node.port == 8443, and '{each}' is none", field="criteria"
+                )
+        for field, expressions in (("criteria", self._criteria), ("order_by", self.order)):
+            if len(selected.where(*expressions).get_final_froms()) > 1:
+                raise InvalidInputError(
+                    f"{field} must be about the attributes of this model; reach another by any() or has() of a "
+                    "relationship, or by a subquery",
+                    field=field,
+                )
+        traverse: Any = visitors.replacement_traverse
+        return [
+            Grouping(each) if isinstance(each, sa.TextClause) else traverse(each, {}, _list_as_array)
+            for each in self._criteria
+        ]
+
+
+def form_of(elements: list[Any]) -> Any:
+    """Return SQLAlchemy's cache key: `.key` is the same whatever the values, and `.bindparams` has these."""
+    return ClauseList(*elements, group_contents=False)._generate_cache_key()  # noqa: SLF001 # pyright: ignore[reportPrivateUsage]
+
+
+def _element(field: str, given: Any, example: str) -> Any:
+    element = given.__clause_element__() if hasattr(given, "__clause_element__") else given
+    if not isinstance(element, (sa.ColumnElement, sa.TextClause)):
+        hint = "; compare an attribute of the class, with None by is_(None)" if isinstance(given, bool) else ""
+        raise InvalidInputError(
+            f"{field} must be expressions of SQLAlchemy such as {example}, not {type(given).__name__}{hint}",
+            field=field,
+        )
+    return element  # pyright: ignore[reportUnknownVariableType]
+
+
+def _list_as_array(element: Any) -> Any:
+    """Let IN of a list be ANY of an array, which is one statement for lists of any length."""
+    if getattr(element, "operator", None) not in (operators.in_op, operators.not_in_op):
+        return None
+    left, right = getattr(element, "left", None), getattr(element, "right", None)
+    if left is None or not isinstance(right, sa.BindParameter):
+        return None
+    listed: sa.BindParameter[Any] = right  # pyright: ignore[reportUnknownVariableType]
+    kind = stored_type(listed.type)
+    if isinstance(kind, (sa.TupleType, sa.ARRAY, sa.JSON, sa.types.NullType)) or listed.literal_execute:
+        return None
+    is_text = isinstance(listed.type, sa.String) and not isinstance(listed.type, sa.Enum) and listed.type.length
+    array = listed._clone(maintain_key=True)  # noqa: SLF001 # pyright: ignore[reportPrivateUsage]
+    array.expanding, array.type = False, sa.ARRAY(sa.Text() if is_text else listed.type, dimensions=1)
+    return left == sa.any_(array) if element.operator is operators.in_op else left != sa.all_(array)

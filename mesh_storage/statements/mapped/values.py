@@ -1,0 +1,150 @@
+"""The values of a column of any type: how they are checked and sent, and what becomes of those that are read.
+
+Texts, integers, booleans and bytes are sent as they are. All else is sent as its text, which the server casts: so many
+rows are one array for each column, also if their values are arrays, ranges, or of a type that psycopg does not know.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from datetime import date, datetime, time, timedelta
+from decimal import Decimal
+from typing import Any
+from uuid import UUID
+
+import psycopg
+import sqlalchemy as sa
+from psycopg.adapt import PyFormat, Transformer
+from psycopg.types.json import Json, Jsonb
+from sqlalchemy.dialects import postgresql as pg
+from sqlalchemy.types import TypeEngine
+
+from mesh_storage.errors import InvalidInputError
+from mesh_storage.postgres import jsonb
+from mesh_storage.postgres.statement import dialect
+from mesh_storage.statements import checks
+
+_AS_THEY_ARE: dict[type[TypeEngine[Any]], TypeEngine[Any]] = {
+    sa.String: sa.Text(),
+    sa.Integer: sa.BigInteger(),
+    sa.Boolean: sa.Boolean(),
+    sa.LargeBinary: sa.LargeBinary(),
+}
+_NUMBERS = (int, float, Decimal)
+_CLASSES: dict[type[TypeEngine[Any]], tuple[type, ...]] = {
+    sa.Numeric: _NUMBERS,
+    sa.Float: _NUMBERS,
+    sa.ARRAY: (list, tuple),
+    sa.Uuid: (UUID, str),
+    sa.DateTime: (datetime,),
+    sa.Date: (date,),
+    sa.Time: (time,),
+    pg.INTERVAL: (timedelta,),
+}
+"""What values of other types may be: the server would make something of many more."""
+
+
+class Values:
+    """The values of a column."""
+
+    def __init__(self, field: str, kind: TypeEngine[Any], ours: checks.Check | None = None) -> None:
+        """Initialize with the name that errors use; one of our columns brings its check, with its limits."""
+        self._field, self._kind, self._stored = field, kind.dialect_impl(dialect()), stored_type(kind)
+        plain = None if isinstance(self._stored, (sa.Enum, pg.CITEXT)) else _of(self._stored, _AS_THEY_ARE)
+        self.sent_as: TypeEngine[Any] = plain or sa.Text()
+        self._cast = None if plain else _without_length(kind)
+        self._check = self._check_of_type() if ours is None else ours.one
+        self._process = self._kind.bind_processor(dialect()) if ours is None else None
+        self._transformer = Transformer()
+        self.send: Callable[[Any], Any] = self._check if plain and self._kind is self._stored else self._send
+        """Returns a value as it is sent; raises `InvalidInputError`, which names the field, if it cannot be stored."""
+
+    def received(self, sent: sa.ColumnElement[Any]) -> sa.ColumnElement[Any]:
+        """Return the SQL that makes a value of the column of what was sent."""
+        own = self._kind.bind_expression(sent)  # type: ignore[arg-type]
+        return own if own is not None else sent if self._cast is None else sa.cast(sent, self._cast)
+
+    def _send(self, given: Any) -> Any:
+        classes = _of(self._kind, _CLASSES) if self._process or self._kind is self._stored else None
+        try:
+            if classes is None or self._check != self._check_other or isinstance(given, classes):
+                value = given if self._process is None else self._process(given)
+                value = None if value is None else self._check(value)
+                if value is None or self._cast is None or type(value) is str:
+                    return value
+                return bytes(self._transformer.get_dumper(value, PyFormat.TEXT).dump(value) or b"").decode()
+            cause = None
+        except InvalidInputError:
+            raise
+        except (TypeError, ValueError, LookupError, AttributeError, psycopg.Error) as error:
+            cause = error
+        refusal = f"{self._field} is of the type {self._kind.compile(dialect())}; this {type(given).__name__} is not"
+        raise InvalidInputError(refusal, field=self._field) from cause
+
+    def _check_of_type(self) -> Callable[[Any], Any]:
+        field, kind = self._field, self._stored
+        if isinstance(kind, sa.Integer):
+            bits = 63 if isinstance(kind, sa.BigInteger) else 15 if isinstance(kind, sa.SmallInteger) else 31
+            return checks.integer_check(field, -(2**bits), 2**bits - 1).one
+        if isinstance(kind, sa.Enum) or not (_of(kind, _AS_THEY_ARE) or getattr(kind, "timezone", False)):
+            return self._check_other
+        return self._check_other if isinstance(kind, sa.Time) else checks.of_column(field, sa.Column(kind)).one
+
+    def _check_other(self, value: Any) -> Any:
+        """Refuse what the server would cut or round, and what could not be read again."""
+        kind, scale = self._stored, getattr(self._stored, "scale", None)
+        if isinstance(value, (Json, Jsonb)):
+            return jsonb.dumps(value.obj, self._field)
+        if isinstance(kind, sa.Uuid):
+            return str(UUID(str(value)))
+        if isinstance(kind, sa.Enum) and value not in kind.enums:
+            reason = f"must be one of {', '.join(kind.enums)}"
+        elif isinstance(kind, sa.Date) and isinstance(value, datetime):
+            reason = "must be a date without a time"
+        elif isinstance(value, (datetime, time)) and bool(value.tzinfo) != getattr(kind, "timezone", False):
+            reason = f"must have {'no' if value.tzinfo else 'a'} time zone"
+        elif isinstance(value, (float, Decimal)) and Decimal(value).is_nan():
+            reason = "must not be NaN"
+        elif scale is not None and 10**scale % Decimal(str(value)).as_integer_ratio()[1]:
+            reason = f"must have at most {scale} decimal places"
+        else:
+            return sendable(self._field, value)
+        raise InvalidInputError(f"{self._field} {reason}", field=self._field)
+
+
+def sendable(field: str, value: Any) -> Any:
+    """Return a value as psycopg takes it: of a member of an enumeration, it would send the name."""
+    if isinstance(value, str):
+        return checks.text(field, value, empty=True)
+    if isinstance(value, list):
+        return [sendable(field, each) for each in checks.many(field, value)]  # pyright: ignore[reportUnknownArgumentType, reportUnknownVariableType]
+    return int(value) if isinstance(value, int) and not isinstance(value, bool) else value
+
+
+def reader(kind: TypeEngine[Any]) -> Callable[[Any], Any] | None:
+    """Return what makes the value of an attribute of what psycopg reads as text, if it is not that."""
+    stored = stored_type(kind)
+    is_float = isinstance(stored_type(stored.item_type) if isinstance(stored, sa.ARRAY) else stored, sa.Float)  # pyright: ignore[reportUnknownMemberType, reportUnknownArgumentType]
+    oid = psycopg.adapters.types["float8" if is_float else "numeric"].oid  # only numbers ask for it
+    return kind.dialect_impl(dialect()).result_processor(dialect(), oid)
+
+
+def stored_type(kind: TypeEngine[Any]) -> TypeEngine[Any]:
+    """Return the type that is behind variants, decorators and domains."""
+    kind = kind.dialect_impl(dialect())
+    while isinstance(kind, sa.TypeDecorator):
+        kind = kind.impl_instance
+    return stored_type(kind.data_type) if isinstance(kind, pg.DOMAIN) else kind
+
+
+def _without_length(kind: TypeEngine[Any]) -> TypeEngine[Any]:
+    """Return the type to cast to: a cast cuts what is too long, which a column refuses."""
+    stored = stored_type(kind)
+    if isinstance(stored, sa.ARRAY):
+        item: TypeEngine[Any] = stored.item_type  # pyright: ignore[reportUnknownMemberType, reportUnknownVariableType]
+        return sa.ARRAY(sa.Text) if getattr(item, "length", None) and not isinstance(item, sa.Enum) else kind  # pyright: ignore[reportUnknownArgumentType, reportUnknownVariableType]
+    return pg.BIT(varying=True) if isinstance(stored, pg.BIT) else kind
+
+
+def _of(kind: TypeEngine[Any], by_type: dict[type[TypeEngine[Any]], Any]) -> Any:
+    return next((by_type[each] for each in type(kind).__mro__ if each in by_type), None)

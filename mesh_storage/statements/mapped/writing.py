@@ -1,0 +1,157 @@
+"""The statements that add, update and replace objects of any mapped class, one or many."""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Mapping, Sequence
+from typing import Any, TypeAlias
+
+import sqlalchemy as sa
+from sqlalchemy.dialects.postgresql import insert
+
+from mesh_storage.models.base import OURS
+from mesh_storage.postgres.batch import Batch
+from mesh_storage.statements.mapped.model import Model
+from mesh_storage.statements.mapped.queries import Bound, Query, kept
+
+Sent: TypeAlias = dict[str, Any]
+"""The values of an object as they are sent, by the names of its attributes."""
+Names: TypeAlias = tuple[str, ...]
+
+
+class Writing:
+    """The statements that write the rows of a model; each returns all its columns."""
+
+    def __init__(
+        self, model: Model[Any], defaults: Mapping[str, Any], renewed: Mapping[str, Any], version: str | None
+    ) -> None:
+        """Initialize with the SQL for attributes that a new row lacks, and for those that each update sets."""
+        self._model, self._defaults, self._renewed, self._version = model, defaults, renewed, version
+        self._declared = [name for name in defaults if model.columns[name].default is not None]
+        self._numbers = {name: f"value_{number}" for number, name in enumerate(model.columns)}
+        # On the table itself, SQLAlchemy would also write the defaults of columns that a subclass has added.
+        self._columns = {name: sa.column(each.name, each.type) for name, each in model.columns.items()}
+        self._table = sa.table(model.table.name, *self._columns.values(), schema=model.table.schema)
+
+    def insert(self, rows: Sequence[Sent], *, unless_there: bool = False) -> Bound:
+        """Insert rows, in their order; all or none of them have what only the server knows the default of."""
+        many = len(rows) > 1
+        everywhere = set(rows[0]).intersection(*rows)
+        names = self._in_order(set(rows[0]).union(*rows) if many else everywhere)
+        partly = tuple(name for name in names if name not in everywhere and name in self._defaults)
+
+        def make() -> Query:
+            given, values = self._input(names, many=many)
+            values |= {name: sa.func.coalesce(values[name], self._defaults[name]) for name in partly}
+            values |= {name: self._defaults[name] for name in self._declared if name not in values}
+            columns = {self._columns[name]: value for name, value in values.items()}
+            added = insert(self._table)
+            if many:
+                added = added.from_select([*columns], sa.select(*columns.values()).select_from(given))
+            else:
+                added = added.values(columns)
+            # What cannot be but NULL is not asked for, so that nodes are added also on the way to their newest column.
+            returned = [
+                sa.null().label(None)
+                if each in OURS and name not in values and each.server_default is None
+                else self._columns[name]
+                for name, each in self._model.columns.items()
+            ]
+            added = added.on_conflict_do_nothing() if unless_there else added
+            return self._model.query(added.returning(*returned), writes=True, of_arrays=many)
+
+        query = kept((self, "insert", names, partly, many, unless_there), make)
+        return query.bound(self._parameters(names, rows, many=many))
+
+    def update(self, key: Sequence[Any], values: Sent, expected: object) -> Bound:
+        """Update the row of a key if it has the version, unless that is None; without values, only select it."""
+        model, names, version = self._model, self._in_order(values), None if expected is None else self._version
+
+        def make() -> Query:
+            condition = self._as_own(model.has_key)
+            if version is not None:
+                sent = model.values[version].received(sa.bindparam("expected", type_=model.values[version].sent_as))
+                condition &= ~_differs(self._columns[version], sent)
+            if not names:
+                return model.query(sa.select(*self._columns.values()).where(condition), writes=True)
+            return self._query(self._setting(self._input(names, many=False)[1]).where(condition), many=False)
+
+        parameters = self._parameters(names, [values], many=False) | model.key(key)
+        if version is not None:
+            parameters["expected"] = model.values[version].send(expected)
+        parameters["id"] = parameters.get("id")
+        return kept((self, "update", names, version), make).bound(parameters)
+
+    def compare(self, rows: Sequence[Sent], by: Names, names: Names) -> Bound:
+        """Select the stored rows by some attributes, each with its number and whether it differs in others."""
+        known = tuple(name for name in by if rows[0][name] is not None)
+
+        def make() -> Query:
+            stored, values = self._matching(by, known, names)
+            differs = sa.or_(sa.false(), *(_differs(self._model.columns[name], values[name]) for name in names))
+            selected = stored.with_only_columns(*self._model.columns.values(), differs, *stored.selected_columns)
+            return self._model.query(selected, writes=True, of_arrays=True)
+
+        return kept((self, "compare", by, known, names), make).bound(self._parameters(known + names, rows, many=True))
+
+    def replace(self, rows: Sequence[Sent], by: Names, names: Names) -> Bound:
+        """Set attributes of the stored rows, and return each with its number; they are locked in the order of keys."""
+        known, model = tuple(name for name in by if rows[0][name] is not None), self._model
+
+        def make() -> Query:
+            stored, values = self._matching(by, known, names)
+            keys = [model.columns[name] for name in model.keys]
+            columns = [*(values[name].label(self._numbers[name]) for name in names), *(key.label(None) for key in keys)]
+            locking = stored.add_columns(*columns).order_by(*keys).with_for_update(of=model.table, key_share=True)
+            number, *locked = locking.subquery("locked").c
+            same = [self._columns[name] == key for name, key in zip(model.keys, locked[len(names) :], strict=True)]
+            replaced = self._setting(dict(zip(names, locked, strict=False))).where(*same)
+            return self._query(replaced, number, many=True)
+
+        return kept((self, "replace", by, known, names), make).bound(self._parameters(known + names, rows, many=True))
+
+    def _matching(self, by: Names, known: Names, names: Names) -> tuple[sa.Select[Any], dict[str, Any]]:
+        """Return the numbers of the rows given that are stored, and their values."""
+        given, values = self._input(known + names, many=True)
+        same = [self._model.columns[name] == values.get(name) for name in by]  # with None, that is IS NULL
+        numbers = self._model.selected.with_only_columns(given.c.number)
+        return numbers.join_from(self._model.table, given, sa.and_(*same)), values
+
+    def _setting(self, values: Mapping[str, Any]) -> sa.Update:
+        renewed = {name: self._as_own(value) for name, value in self._renewed.items()}
+        return sa.update(self._table).values(
+            {self._columns[name]: each for name, each in {**renewed, **values}.items()}
+        )
+
+    def _as_own(self, expression: Any) -> Any:
+        """Return an expression about the table of the model as one about the table that is written."""
+        columns = {column: self._columns[name] for name, column in self._model.columns.items()}
+        traverse: Any = sa.sql.visitors.replacement_traverse
+        return traverse(expression, {}, columns.get)
+
+    def _input(self, names: Names, *, many: bool) -> tuple[Any, dict[str, Any]]:
+        """Return the rows given as a table, if they are many, and the value of each attribute."""
+        values = self._model.values
+        kinds = {self._numbers[name]: values[name].sent_as for name in names}
+        given = Batch({"number": sa.Integer(), **kinds}).table()
+        sent: Any = given.c if many else {name: sa.bindparam(name, type_=kind) for name, kind in kinds.items()}
+        return given, {name: values[name].received(sent[self._numbers[name]]) for name in names}
+
+    def _parameters(self, names: Names, rows: Sequence[Sent], *, many: bool) -> dict[str, Any]:
+        """Return the parameters for `_input`; `id` tells a session that none of its objects is concerned."""
+        if not many:
+            return {"id": (), **{self._numbers[name]: rows[0][name] for name in names}}
+        columns = {self._numbers[name]: [row.get(name) for row in rows] for name in names}
+        # psycopg cannot tell the type of an array of NULLs, and `unnest` fills them in.
+        arrays = {name: [] if each.count(None) == len(each) else each for name, each in columns.items()}
+        return {"id": (), "number": list(range(len(rows))), **arrays}
+
+    def _query(self, written: Any, *others: Any, many: bool) -> Query:
+        return self._model.query(written.returning(*self._columns.values(), *others), writes=True, of_arrays=many)
+
+    def _in_order(self, names: Collection[str]) -> Names:
+        return tuple(filter(names.__contains__, self._numbers))
+
+
+def _differs(column: Any, value: Any) -> sa.ColumnElement[bool]:
+    """Compare as text, which all types have: json has no equality, and that of citext or numeric overlooks changes."""
+    return sa.cast(column, sa.Text).is_distinct_from(sa.cast(value, sa.Text))
