@@ -73,11 +73,11 @@ def _workloads() -> list[Workload]:
         *startup.WORKLOADS,
     ]
     try:
-        from benchmarks import aio
+        from benchmarks import aio, own_models
     except ImportError as error:
         print(f"skipping asyncio: {error}")
     else:
-        found += aio.WORKLOADS
+        found += [*aio.WORKLOADS, *own_models.WORKLOADS]
     return [*found, *delivery.WORKLOADS]  # the last, since they empty the messages
 
 

@@ -56,7 +56,7 @@ class Rival:
 
 @dataclass(frozen=True)
 class Contest:
-    """The library and its rivals, ready for their rounds; the first rival is plain psycopg."""
+    """The library and its rivals, ready for their rounds; the first rival is the one to keep up with."""
 
     ours: Round
     rivals: list[Rival]

@@ -56,6 +56,10 @@ USED = {
     "sqlalchemy:Engine._has_events": "connection.py: whether to look for listeners costs no call",
     "sqlalchemy:Engine.dispatch": "events.py: listeners hear of the statements of repositories",
     "sqlalchemy.event.attr:_EmptyListener.for_modify": "models/base.py: a constructor sees who listens to attributes",
+    "sqlalchemy:BindParameter._clone": "queries.py: the list of an IN becomes an array with the same key",
+    "sqlalchemy:ClauseElement._generate_cache_key": "queries.py: criteria that differ in values are one statement",
+    "sqlalchemy.dialects.postgresql.psycopg:dialect._backslash_escapes": "statement.py: the ESCAPE of a LIKE",
+    "sqlalchemy.dialects.postgresql.psycopg:dialect._has_native_hstore": "statement.py: hstore is sent as text",
     "sqlalchemy.util:await_only": "concurrency.py: a session of asyncio joins the unit of work",
     "sqlalchemy.util:greenlet_spawn": "concurrency.py: SQLAlchemy's blocking functions run in asyncio",
 }

@@ -20,7 +20,8 @@ def upgrade() -> None:
     with migration.beside_traffic():
         migration.create_index(BY_NAME, "nodes", "mesh_id, node_name", unique=True, nulls_distinct=False)
         migration.create_index(BY_ID, "nodes", "mesh_id, node_id", where="mesh_id IS NOT NULL")
-        op.execute("ALTER TABLE nodes VALIDATE CONSTRAINT nodes_mesh_id_fkey")
+    migration.wait_longer()
+    op.execute("ALTER TABLE nodes VALIDATE CONSTRAINT nodes_mesh_id_fkey")
 
 
 def downgrade() -> None:

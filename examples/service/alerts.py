@@ -27,12 +27,7 @@ class Alert(Base):
 
 async def alerts(uow: AsyncUnitOfWork) -> list[Alert]:
     """Return the alerts that have not ended."""
-    return list(await uow.session.scalars(select(Alert).where(Alert.ended_at.is_(None))))
-
-
-async def open_alerts(uow: AsyncUnitOfWork, lost: list[NodeState]) -> None:
-    """Open an alert for each of these nodes."""
-    uow.session.add_all([Alert(node_id=state.node_id) for state in lost])
+    return [alert async for alert in uow.repository(Alert).stream(Alert.ended_at.is_(None))]
 
 
 async def end_alerts(uow: AsyncUnitOfWork) -> None:

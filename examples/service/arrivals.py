@@ -5,8 +5,8 @@ from __future__ import annotations
 from datetime import datetime
 from typing import Any
 
-from sqlalchemy import ForeignKey, func, select
-from sqlalchemy.orm import Mapped, mapped_column
+from sqlalchemy import ForeignKey, func
+from sqlalchemy.orm import Mapped, mapped_column, relationship
 
 from mesh_storage import Delivery, Message
 from mesh_storage.aio import AsyncUnitOfWork
@@ -28,6 +28,7 @@ class Arrival(Base):
     hops: Mapped[int]
     latency_ms: Mapped[float]
     arrived_at: Mapped[datetime] = mapped_column(server_default=func.now())
+    message: Mapped[Message] = relationship()
 
 
 class NoRouteError(Exception):
@@ -47,19 +48,9 @@ async def carry(uow: AsyncUnitOfWork, delivery: Delivery) -> None:
     if found is None:
         raise NoRouteError("no route leads there")
     route: Any = found.route
-    uow.session.add(Arrival(message_id=message.id, hops=route["hops"], latency_ms=route["latency_ms"]))
-
-
-async def last_arrivals(uow: AsyncUnitOfWork, limit: int) -> list[tuple[Message, Arrival]]:
-    """Return the messages that arrived last, the latest first."""
-    query = select(Message, Arrival).join(Arrival, Arrival.message_id == Message.id)
-    found = await uow.session.execute(query.order_by(Arrival.id.desc()).limit(limit))
-    return [(message, arrival) for message, arrival in found]
-
-
-async def count_arrivals(uow: AsyncUnitOfWork) -> int:
-    """Return how many messages have arrived."""
-    return await uow.session.scalar(select(func.count()).select_from(Arrival)) or 0
+    await uow.repository(Arrival).add(
+        Arrival(message_id=message.id, hops=route["hops"], latency_ms=route["latency_ms"])
+    )
 
 
 def dead_as_json(delivery: Delivery) -> dict[str, Any]:

@@ -11,7 +11,7 @@ from typing import Any
 
 from mesh_storage import MeshStorageError
 from mesh_storage.aio import AsyncLease, AsyncMeshStorage, AsyncMirror
-from service.alerts import end_alerts, open_alerts
+from service.alerts import Alert, end_alerts
 from service.arrivals import QUEUE, carry
 from service.routing import best_routes
 
@@ -99,7 +99,8 @@ async def watch_over_nodes(storage: AsyncMeshStorage, lease: AsyncLease, config:
     while lease.held:
         async with storage.begin(lease=lease) as uow:
             await end_alerts(uow)
-            await open_alerts(uow, await uow.node_states.mark_lost(silent_after_s(config)))
+            lost = await uow.node_states.mark_lost(silent_after_s(config))
+            await uow.repository(Alert).add_many(Alert(node_id=state.node_id) for state in lost)
         await asyncio.sleep(_LOOK_EVERY_S)
 
 

@@ -9,6 +9,7 @@ from mesh_storage import Node, NodeState
 from mesh_storage.aio import AsyncMeshStorage, AsyncMirror, AsyncUnitOfWork
 from service import arrivals
 from service.alerts import alerts
+from service.arrivals import Arrival
 from service.background import LEASE
 from service.routing import UP
 
@@ -52,6 +53,8 @@ async def overview(storage: AsyncMeshStorage, table: AsyncMirror) -> dict[str, A
 async def _delivery(uow: AsyncUnitOfWork) -> dict[str, Any]:
     backlog = await uow.messages.backlog(arrivals.QUEUE)
     dead = await uow.messages.dead(arrivals.QUEUE, limit=_LAST_MESSAGES)
+    arrived = uow.repository(Arrival)
+    last = await arrived.page(order_by=Arrival.id.desc(), load=[Arrival.message], limit=_LAST_MESSAGES)
     return {
         "backlog": {
             "due": backlog.due,
@@ -62,16 +65,16 @@ async def _delivery(uow: AsyncUnitOfWork) -> dict[str, Any]:
             "oldest_due_s": backlog.oldest_due and backlog.oldest_due.total_seconds(),
         },
         "dead": [arrivals.dead_as_json(delivery) for delivery in dead.items],
-        "arrived": await arrivals.count_arrivals(uow),
+        "arrived": await arrived.count(),
         "arrivals": [
             {
-                "id": message.id,
-                "from": message.from_node,
-                "to": message.to_node,
+                "id": arrival.message.id,
+                "from": arrival.message.from_node,
+                "to": arrival.message.to_node,
                 "hops": arrival.hops,
                 "latency_ms": arrival.latency_ms,
             }
-            for message, arrival in await arrivals.last_arrivals(uow, _LAST_MESSAGES)
+            for arrival in last.items
         ],
     }
 

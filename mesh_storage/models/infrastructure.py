@@ -61,8 +61,8 @@ class Mesh(Versioned):
         join_key_hash: Mapped[str | None] = mapped_column(default=None)
     mesh_id = synonym("id")
 
-    nodes: Mapped[list["Node"]] = relationship(back_populates="mesh", lazy="raise_on_sql", passive_deletes="all")
-    """The nodes that belong to it."""
+    nodes: Mapped[list["Node"]] = relationship(back_populates="mesh", passive_deletes="all")
+    """The nodes that belong to it; a session loads them when they are used, as the form of an admin page does."""
 
 
 class Node(Versioned):

@@ -88,7 +88,7 @@ class Held:
                 values: tuple[Any, ...] = tuple(row)
                 entity = held.pop(values[: len(key)])
                 for name, value in zip(names, values[len(key) :], strict=True):
-                    if name in vars(entity):  # an expired one is read when it is needed
+                    if name not in inspect(entity).expired_attributes:  # an expired one is read when it is needed
                         set_committed_value(entity, name, value)
                 self.note(entity)
             for deleted in held.values():

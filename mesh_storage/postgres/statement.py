@@ -42,7 +42,7 @@ class Numbered(NamedTuple):
 
 @cache
 def dialect() -> sqlalchemy.Dialect:
-    """Return the dialect that statements are compiled for, with what that of an engine learns at its first connection."""
+    """Return the dialect that statements are compiled for, with what an engine learns when it connects."""
     made: Any = make_url("postgresql+psycopg://").get_dialect()()
     made._backslash_escapes = made._has_native_hstore = False  # noqa: SLF001 - see test_dependencies.py
     return made  # type: ignore[no-any-return]

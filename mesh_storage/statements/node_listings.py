@@ -53,6 +53,7 @@ class NodeListing(Listing[Node]):
         self,
         criteria: Iterable[Any],
         order_by: Any,
+        *,
         mesh_id: str | None,
         status: str | Iterable[str] | None,
         region_id: str | None,
@@ -110,7 +111,7 @@ class NodeListing(Listing[Node]):
     def _part(self, rows: Rows, conditions: list[Any], order: list[Any]) -> Any:
         """Where no index has both the order and the filters, look at the next 10,000 nodes in their order.
 
-        Only if too few of these match, look for all that do, and sort them: no index has an order that begins with that.
+        Only if too few of these match, look for all that do and sort them: no index has the order that this asks for.
         """
         if not self._may_walk_far:
             return super()._part(rows, conditions, order)

@@ -90,11 +90,6 @@ class Watch:
         )
         return len(self.connection.execute(query).fetchall())
 
-    def copying(self) -> bool:
-        """Return whether the server has taken some rows of a COPY, and not all."""
-        query = "SELECT FROM pg_stat_progress_copy WHERE datname = current_database() AND tuples_processed > 0"
-        return self.connection.execute(query).fetchone() is not None
-
     def keys(self) -> list[str]:
         """Return the keys of the shared state that are committed."""
         return [row[0] for row in self.connection.execute('SELECT key FROM mesh_state ORDER BY key COLLATE "C"')]

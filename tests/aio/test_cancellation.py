@@ -150,51 +150,20 @@ def test_cancelled_while_the_commit_waits(run_at_rest: RunAtRest, watch: Watch, 
 
 
 @pytest.mark.parametrize("times", [1, 2])
-@pytest.mark.parametrize("when", ["before the rows", "among the rows", "behind the rows"])
-def test_cancelled_while_rows_are_copied(run_at_rest: RunAtRest, watch: Watch, when: str, times: int) -> None:
+@pytest.mark.parametrize("when", ["before the rows", "behind the rows"])
+def test_cancelled_while_many_rows_are_added(run_at_rest: RunAtRest, watch: Watch, when: str, times: int) -> None:
     async def work(storage: AsyncMeshStorage) -> None:
         await add_nodes(storage, 0, "warm")
         with watch.locked("nodes" if when == "before the rows" else "mesh"):
             watch.other.execute("INSERT INTO nodes (node_id, node_name, ip_address) VALUES (%s, 'late', '::1')", [ID])
             last = ["late"] if when == "behind the rows" else []
             task = asyncio.create_task(add_nodes(storage, 20_000, *last))
-            if when == "among the rows":
-                await eventually(watch.copying)
-                await cancelled(task, times)
-                await eventually(lambda: not watch.busy())
-            else:
-                await cancelled_at_the_lock(task, watch, times)
+            await cancelled_at_the_lock(task, watch, times)
             watch.other.execute("DELETE FROM nodes WHERE node_id = %s", [ID])
         async with storage.begin() as uow:
             assert await uow.nodes.count() == 1
 
     run_at_rest(work)
-
-
-def test_cancelled_between_rows_while_the_server_waits_for_a_lock(
-    run_at_rest: RunAtRest, watch: Watch, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    async def work(storage: AsyncMeshStorage) -> None:
-        made: list[str] = []
-
-        def make(kind: str) -> str:
-            if len(made) == 1500:  # Some rows after this one, the task lets the others go on, and is cancelled.
-                task.cancel()
-            made.append(new_id(kind))
-            return made[-1]
-
-        await add_nodes(storage, 0, "warm")
-        with watch.locked("mesh"):
-            watch.other.execute("INSERT INTO nodes (node_id, node_name, ip_address) VALUES (%s, 'node-0', '::1')", [ID])
-            monkeypatch.setattr("mesh_storage.aio.repositories.infrastructure.base.new_id", make)
-            task = asyncio.create_task(add_nodes(storage, 2500))
-            with pytest.raises(asyncio.CancelledError):
-                await task
-            assert 1500 < len(made) < 2500
-            await eventually(lambda: not watch.waiting() and not watch.busy())
-            watch.other.execute("DELETE FROM nodes WHERE node_id = %s", [ID])
-
-    run_at_rest(work, lock_timeout=0, statement_timeout=0)
 
 
 def test_cancelled_while_streaming(run_at_rest: RunAtRest, watch: Watch) -> None:

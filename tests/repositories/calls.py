@@ -96,7 +96,6 @@ def compact(uow: UnitOfWork) -> None:
 DAY = timedelta(days=1)
 ONE = Cost(1, 1)
 TWO = Cost(2, 2)  # The first call makes what the second one needs.
-COPY = Cost(4, 3)  # It asks for the time and the versions, and the server for the rows.
 MESH, NODE, ROUTE = id_of("mesh", 1), id_of("node", 1), id_of("route", 1)
 
 # The repositories whose calls below are the same, with a key that each holds.
@@ -120,12 +119,34 @@ def calls_of(name: str, key: str) -> dict[str, tuple[Work, Cost]]:
     }
 
 
+def puts_of(make: Callable[[int], Any], name: str) -> dict[str, tuple[Work, Cost]]:
+    """Return the calls that meshes, nodes and routes have as the repositories of any model."""
+
+    def changed(number: int) -> Any:
+        entity = make(number)
+        entity.status = "STATUS_CHANGED"
+        return entity
+
+    return {
+        f"{name}.put": (lambda uow: getattr(uow, name).put(make(1)), ONE),
+        f"{name}.put of what differs": (lambda uow: getattr(uow, name).put(changed(1)), TWO),
+        f"{name}.put of a new one": (lambda uow: getattr(uow, name).put(make(4)), TWO),
+        f"{name}.put_many": (lambda uow: getattr(uow, name).put_many(map(changed, range(1, 9))), Cost(3, 3)),
+        f"{name}.delete_many": (lambda uow: getattr(uow, name).delete_many(type(make(1)).id == KEYS[name]), ONE),
+    }
+
+
 # A method, and behind it the case where it costs something else in another one. A stream costs one for each batch, and
 # one more where the last batch was full.
 METHODS: dict[str, tuple[Work, Cost]] = {
     **{name: call for kind, key in KEYS.items() for name, call in calls_of(kind, key).items()},
+    **{
+        name: call
+        for each in ((mesh, "meshes"), (node, "nodes"), (route, "routes"))
+        for name, call in puts_of(*each).items()
+    },
     "meshes.add": (lambda uow: uow.meshes.add(mesh(4)), ONE),
-    "meshes.add_many": (lambda uow: uow.meshes.add_many(map(mesh, range(4, 400))), COPY),
+    "meshes.add_many": (lambda uow: uow.meshes.add_many(map(mesh, range(4, 400))), ONE),
     "meshes.admits": (lambda uow: uow.meshes.admits(MESH), ONE),
     "meshes.get_by_name": (lambda uow: uow.meshes.get_by_name("mesh-1"), ONE),
     "meshes.set_join_key": (lambda uow: uow.meshes.set_join_key(MESH, "secret"), ONE),
@@ -133,14 +154,14 @@ METHODS: dict[str, tuple[Work, Cost]] = {
     "meshes.stream in full batches": (lambda uow: list(uow.meshes.stream(batch_size=3)), Cost(2, 2)),
     "meshes.update": (lambda uow: uow.meshes.update(uow.meshes.get(MESH)), TWO),
     "nodes.add": (lambda uow: uow.nodes.add(node(4)), ONE),
-    "nodes.add_many": (lambda uow: uow.nodes.add_many(map(node, range(4, 400))), COPY),
+    "nodes.add_many": (lambda uow: uow.nodes.add_many(map(node, range(4, 400))), ONE),
     "nodes.get_by_name": (lambda uow: uow.nodes.get_by_name("node-1"), ONE),
     "nodes.page of a part of a name": (lambda uow: uow.nodes.page(name_contains="-", order_by="name"), ONE),
     "nodes.page by last contact": (lambda uow: uow.nodes.page(order_by="last_seen"), ONE),
     "nodes.update": (lambda uow: uow.nodes.update(uow.nodes.get(NODE)), TWO),
     "nodes.with_state": (lambda uow: list(uow.nodes.with_state()), ONE),
     "routes.add": (lambda uow: uow.routes.add(route(4)), ONE),
-    "routes.add_many": (lambda uow: uow.routes.add_many(map(route, range(4, 400))), COPY),
+    "routes.add_many": (lambda uow: uow.routes.add_many(map(route, range(4, 400))), ONE),
     "routes.between": (lambda uow: uow.routes.between(NODE, id_of("node", 2)), ONE),
     "routes.for_node": (lambda uow: uow.routes.for_node(NODE), ONE),
     "routes.update": (lambda uow: uow.routes.update(uow.routes.get(ROUTE)), TWO),

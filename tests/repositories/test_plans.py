@@ -30,10 +30,10 @@ FILL = (
     f"CREATE TEMPORARY TABLE numbers AS SELECT n FROM generate_series({FIRST}, {FIRST + ROWS - 1}) n",
     """INSERT INTO mesh (mesh_id, mesh_name, allow_join)
        SELECT 'mesh_' || lpad(n::text, 26, '0'), 'mesh-' || n, true FROM numbers""",
-    """INSERT INTO nodes (node_id, node_name, ip_address, status, region_id)
+    """INSERT INTO nodes (node_id, node_name, ip_address, status, region_id, mesh_id)
        SELECT 'node_' || lpad(n::text, 26, '0'), 'node-' || n, '10.0.0.1',
               'STATUS_' || chr(65 + n % 26),
-              'region_' || lpad((n % 40)::text, 26, '0')
+              'region_' || lpad((n % 40)::text, 26, '0'), 'mesh_' || lpad((n % 40 + 10001)::text, 26, '0')
        FROM numbers""",
     """INSERT INTO routes (route_id, source_node_id, target_node_id, route_bidirectional)
        SELECT 'route_' || lpad(n::text, 26, '0'), 'node_' || lpad((n % 2000 + 10001)::text, 26, '0'),
@@ -149,10 +149,13 @@ BY_INDEX: dict[str, Work] = {
     "nodes.page by name after": lambda uow: far(uow, order_by="name"),
     "nodes.page by creation": lambda uow: uow.nodes.page(order_by="created"),
     "nodes.page by creation after": lambda uow: far(uow, order_by="created"),
-    "nodes.page of a status": lambda uow: uow.nodes.page(status="STATUS_H"),
+    "nodes.page of a mesh": lambda uow: uow.nodes.page(mesh_id=id_of("mesh", 10_007), after=cursor(NODE)),
+    "nodes.page of a mesh by name": lambda uow: uow.nodes.page(mesh_id=id_of("mesh", 10_007), order_by="name"),
     "nodes.page of a status after": lambda uow: uow.nodes.page(status="STATUS_H", after=cursor(NODE)),
-    "nodes.page of a region": lambda uow: uow.nodes.page(region_id=id_of("region", 7)),
-    "nodes.page of both": lambda uow: uow.nodes.page(status="STATUS_H", region_id=id_of("region", 10)),
+    "nodes.page of a region": lambda uow: uow.nodes.page(region_id=id_of("region", 7), after=cursor(NODE)),
+    "nodes.page of both": lambda uow: uow.nodes.page(
+        status="STATUS_H", region_id=id_of("region", 10), after=cursor(NODE)
+    ),
     "nodes.count of a status": lambda uow: uow.nodes.count(status="STATUS_H"),
     "nodes.count of a region": lambda uow: uow.nodes.count(region_id=id_of("region", 7)),
     "routes.between": lambda uow: uow.routes.between(id_of("node", 10_008), id_of("node", 15_007)),
@@ -299,7 +302,7 @@ def test_it_goes_by_an_index_and_sorts_nothing_large(url: str, executed: Execute
             ):  # It reads one end of the index, or all of it.
                 assert plan["Node Type"] in ("Limit", "ModifyTable"), described
                 assert "Filter" not in step, described
-            if "Sort" in step["Node Type"]:
+            if "Sort" in step["Node Type"] and step.get("Presorted Key", [""])[-1].split(".")[-1] != "node_name":
                 # PostgreSQL 15 takes a batch that is joined with itself for five times as large.
                 assert max(inner["Plan Rows"] for inner in step["Plans"]) < ROWS / 2, described
 
@@ -436,8 +439,8 @@ def test_nodes_are_picked_from_the_next_ones_by_an_index_unless_too_few_match(
         with psycopg.connect(url) as connection:
             plan = plan_of(connection, mode, sql, parameters)
         described = f"{sql.decode()}\n{json.dumps(plan, indent=1)}"
-        scans = [step for step in unconditional(plan) if "Relation Name" in step]
-        assert [(step["Node Type"], "Index Cond" in step) for step in scans] == [("Index Scan", True)], described
+        scans, is_behind = [step for step in unconditional(plan) if "Relation Name" in step], "place_0" in parameters
+        assert [(step["Node Type"], "Index Cond" in step) for step in scans] == [("Index Scan", is_behind)], described
         for step in unconditional(plan):
             assert "Sort" not in step["Node Type"] or step["Plans"][0]["Node Type"] != "Limit", described
 

@@ -119,11 +119,7 @@ class AsyncServerConnection(AsyncTimedConnection):
             self._follow_conventions()
         prepared = self._statements.get(statement)
         if prepared is None or now() >= prepared.outdated_at:
-            if prepared is not None:
-                self._outdated += self._statements.pop(statement).names.values()
-            if len(self._statements) >= MOST_PREPARED:
-                self.forget_prepared()
-            prepared = self._statements[statement] = Prepared(statement, self._cursor)
+            prepared = self._anew(statement)
         transformer = prepared.transformer
         values = transformer.dump_sequence(prepared.values(parameters), prepared.formats)
         name = prepared.names.get(transformer.types)
@@ -207,6 +203,14 @@ class AsyncServerConnection(AsyncTimedConnection):
             self._outdated += prepared.names.values()
             prepared.names.clear()
         self._statements.clear()
+
+    def _anew(self, statement: Statement) -> Prepared:
+        """Keep a statement that is yet to be prepared; if there are too many, in place of all others."""
+        if statement in self._statements:
+            self._outdated += self._statements.pop(statement).names.values()
+        if len(self._statements) >= MOST_PREPARED:
+            self.forget_prepared()
+        return self._statements.setdefault(statement, Prepared(statement, self._cursor))
 
     def _follow_conventions(self) -> None:
         conventions = self.pgconn.parameter_status(b"client_encoding"), self.pgconn.parameter_status(b"TimeZone")

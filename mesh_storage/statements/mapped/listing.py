@@ -48,11 +48,15 @@ class _Key(NamedTuple):
             return ordered
         return ordered.nulls_first() if self.nulls_first else ordered.nulls_last()
 
+    def compared(self, operator: Any, value: Any) -> Any:
+        """Return a comparison as the server means it, whatever operators SQLAlchemy's type has."""
+        return sa.BinaryExpression(self.element, value, operator, sa.Boolean())
+
     def behind(self, value: Any) -> list[Any]:
         """Return the conditions of what comes after a value or NULL, in their order."""
         if value is None:
             return [self.element.is_not(None)] if self.nulls_first else []
-        after = self.element < value if self.descending else self.element > value
+        after = self.compared(operators.lt if self.descending else operators.gt, value)
         return [after, self.element.is_(None)] if self.nullable and not self.nulls_first else [after]
 
 
@@ -99,7 +103,10 @@ def _ranges(keys: Sequence[_Key], place: Place | None) -> Iterator[tuple[list[An
         yield row.behind(sa.tuple_(*values)), 0
         return
     for number in reversed(range(len(keys))):
-        same = [key.element == value for key, value in zip(keys[:number], values, strict=False)]
+        same = [
+            key.element.is_(None) if value is None else key.compared(operators.eq, value)
+            for key, value in zip(keys[:number], values, strict=False)
+        ]
         yield from (([*same, after], number + 1) for after in keys[number].behind(values[number]))
 
 

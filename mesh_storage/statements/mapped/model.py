@@ -3,14 +3,14 @@
 from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
-from functools import cache, cached_property
+from functools import cache, cached_property, partial
 from typing import Any, Generic
 
 import sqlalchemy as sa
 from sqlalchemy.orm import Mapper
 
 from mesh_storage.errors import InvalidInputError
-from mesh_storage.models.base import OURS, Base, public_name, table_of
+from mesh_storage.models.base import OURS, Base, Writes, public_name, table_of
 from mesh_storage.postgres import documents
 from mesh_storage.postgres.statement import Row
 from mesh_storage.statements import checks
@@ -64,7 +64,7 @@ class Model(Generic[M]):
             raise InvalidInputError(f"the key of {self.name} is ({', '.join(self.keys)})", field="key")
         if len(key) == 1:  # `id` tells a session which of its objects is concerned
             return {"key_0": self._keys[0].send(key[0]), "id": key}
-        return {f"key_{number}": each.send(key[number]) for number, each in enumerate(self._keys)}
+        return {"id": None, **{f"key_{number}": each.send(key[number]) for number, each in enumerate(self._keys)}}
 
     @cached_property
     def has_key(self) -> sa.ColumnElement[bool]:
@@ -126,11 +126,13 @@ class Model(Generic[M]):
         """Return the object of a row."""
         return self._loader(len(row)).of_values(row) if self.is_binary else next(self.load([row]))
 
-    def note_stored(self, entity: M) -> None:
+    def note_stored(self, entity: M, writes: Writes) -> None:
         """Note that an object is as it is stored; tell composites and mutable types, which wrap its values."""
         if self._listens("refresh"):
             self.mapper.class_manager.dispatch.refresh(sa.inspect(entity), None, None)
-        documents.note(entity, self.documents)
+        if self.documents:
+            documents.note(entity, self.documents)
+            writes.before.append(partial(documents.forget, id(entity)))
 
     def _loaded(self, entity: M) -> M:
         if self._listens("load"):

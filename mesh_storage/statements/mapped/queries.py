@@ -148,6 +148,8 @@ def _list_as_array(element: Any) -> Any:
     kind = stored_type(listed.type)
     if isinstance(kind, (sa.TupleType, sa.ARRAY, sa.JSON, sa.types.NullType)) or listed.literal_execute:
         return None
+    if listed.type.bind_expression(listed) is not None:
+        return None
     is_text = isinstance(listed.type, sa.String) and not isinstance(listed.type, sa.Enum) and listed.type.length
     array = listed._clone(maintain_key=True)  # noqa: SLF001 # pyright: ignore[reportPrivateUsage]
     array.expanding, array.type = False, sa.ARRAY(sa.Text() if is_text else listed.type, dimensions=1)

@@ -55,6 +55,7 @@ class Values:
         self._cast = None if plain else _without_length(kind)
         self._check = self._check_of_type() if ours is None else ours.one
         self._process = self._kind.bind_processor(dialect()) if ours is None else None
+        self._classes = _of(self._kind, _CLASSES) if self._check == self._check_other else None
         self._transformer = Transformer()
         self.send: Callable[[Any], Any] = self._check if plain and self._kind is self._stored else self._send
         """Returns a value as it is sent; raises `InvalidInputError`, which names the field, if it cannot be stored."""
@@ -65,21 +66,19 @@ class Values:
         return own if own is not None else sent if self._cast is None else sa.cast(sent, self._cast)
 
     def _send(self, given: Any) -> Any:
-        classes = _of(self._kind, _CLASSES) if self._process or self._kind is self._stored else None
         try:
-            if classes is None or self._check != self._check_other or isinstance(given, classes):
-                value = given if self._process is None else self._process(given)
-                value = None if value is None else self._check(value)
-                if value is None or self._cast is None or type(value) is str:
-                    return value
-                return bytes(self._transformer.get_dumper(value, PyFormat.TEXT).dump(value) or b"").decode()
-            cause = None
+            if not isinstance(given, self._classes or object):
+                raise TypeError  # noqa: TRY301 - as what SQLAlchemy or psycopg make of it
+            value = given if self._process is None else self._process(given)
+            value = None if value is None else self._check(value)
+            if value is None or self._cast is None or type(value) is str:
+                return value
+            return bytes(self._transformer.get_dumper(value, PyFormat.TEXT).dump(value) or b"").decode()
         except InvalidInputError:
             raise
-        except (TypeError, ValueError, LookupError, AttributeError, psycopg.Error) as error:
-            cause = error
-        refusal = f"{self._field} is of the type {self._kind.compile(dialect())}; this {type(given).__name__} is not"
-        raise InvalidInputError(refusal, field=self._field) from cause
+        except (TypeError, ValueError, LookupError, ArithmeticError, AttributeError, psycopg.Error) as error:
+            refusal = f"{self._field} cannot store this {type(given).__name__}: it is {self._kind.compile(dialect())}"
+            raise InvalidInputError(refusal, field=self._field) from error
 
     def _check_of_type(self) -> Callable[[Any], Any]:
         field, kind = self._field, self._stored

@@ -10,23 +10,19 @@ from sqlalchemy.dialects.postgresql import insert
 
 from mesh_storage.models.base import OURS
 from mesh_storage.postgres.batch import Batch
+from mesh_storage.statements.mapped.columns import Columns, Names
 from mesh_storage.statements.mapped.model import Model
 from mesh_storage.statements.mapped.queries import Bound, Query, kept
 
 Sent: TypeAlias = dict[str, Any]
 """The values of an object as they are sent, by the names of its attributes."""
-Names: TypeAlias = tuple[str, ...]
 
 
 class Writing:
     """The statements that write the rows of a model; each returns all its columns."""
 
-    def __init__(
-        self, model: Model[Any], defaults: Mapping[str, Any], renewed: Mapping[str, Any], version: str | None
-    ) -> None:
-        """Initialize with the SQL for attributes that a new row lacks, and for those that each update sets."""
-        self._model, self._defaults, self._renewed, self._version = model, defaults, renewed, version
-        self._declared = [name for name in defaults if model.columns[name].default is not None]
+    def __init__(self, model: Model[Any], columns: Columns) -> None:
+        self._model, self._set_by = model, columns
         self._numbers = {name: f"value_{number}" for number, name in enumerate(model.columns)}
         # On the table itself, SQLAlchemy would also write the defaults of columns that a subclass has added.
         self._columns = {name: sa.column(each.name, each.type) for name, each in model.columns.items()}
@@ -37,12 +33,12 @@ class Writing:
         many = len(rows) > 1
         everywhere = set(rows[0]).intersection(*rows)
         names = self._in_order(set(rows[0]).union(*rows) if many else everywhere)
-        partly = tuple(name for name in names if name not in everywhere and name in self._defaults)
+        partly = tuple(name for name in names if name not in everywhere and name in self._set_by.fallbacks)
 
         def make() -> Query:
             given, values = self._input(names, many=many)
-            values |= {name: sa.func.coalesce(values[name], self._defaults[name]) for name in partly}
-            values |= {name: self._defaults[name] for name in self._declared if name not in values}
+            values |= {name: sa.func.coalesce(values[name], self._set_by.fallbacks[name]) for name in partly}
+            values = self._set_by.defaults.in_sql | values
             columns = {self._columns[name]: value for name, value in values.items()}
             added = insert(self._table)
             if many:
@@ -64,7 +60,7 @@ class Writing:
 
     def update(self, key: Sequence[Any], values: Sent, expected: object) -> Bound:
         """Update the row of a key if it has the version, unless that is None; without values, only select it."""
-        model, names, version = self._model, self._in_order(values), None if expected is None else self._version
+        model, names, version = self._model, self._in_order(values), None if expected is None else self._set_by.version
 
         def make() -> Query:
             condition = self._as_own(model.has_key)
@@ -78,12 +74,11 @@ class Writing:
         parameters = self._parameters(names, [values], many=False) | model.key(key)
         if version is not None:
             parameters["expected"] = model.values[version].send(expected)
-        parameters["id"] = parameters.get("id")
         return kept((self, "update", names, version), make).bound(parameters)
 
-    def compare(self, rows: Sequence[Sent], by: Names, names: Names) -> Bound:
+    def compare(self, rows: Sequence[Sent], by: Names) -> Bound:
         """Select the stored rows by some attributes, each with its number and whether it differs in others."""
-        known = tuple(name for name in by if rows[0][name] is not None)
+        known, names = self._split(rows[0], by)
 
         def make() -> Query:
             stored, values = self._matching(by, known, names)
@@ -93,9 +88,9 @@ class Writing:
 
         return kept((self, "compare", by, known, names), make).bound(self._parameters(known + names, rows, many=True))
 
-    def replace(self, rows: Sequence[Sent], by: Names, names: Names) -> Bound:
+    def replace(self, rows: Sequence[Sent], by: Names) -> Bound:
         """Set attributes of the stored rows, and return each with its number; they are locked in the order of keys."""
-        known, model = tuple(name for name in by if rows[0][name] is not None), self._model
+        (known, names), model = self._split(rows[0], by), self._model
 
         def make() -> Query:
             stored, values = self._matching(by, known, names)
@@ -107,7 +102,12 @@ class Writing:
             replaced = self._setting(dict(zip(names, locked, strict=False))).where(*same)
             return self._query(replaced, number, many=True)
 
-        return kept((self, "replace", by, known, names), make).bound(self._parameters(known + names, rows, many=True))
+        parameters = self._parameters(known + names, rows, many=True) | {"id": None}  # any may be concerned
+        return kept((self, "replace", by, known, names), make).bound(parameters)
+
+    def _split(self, row: Sent, by: Names) -> tuple[Names, Names]:
+        """Return the attributes of the key that are not None, and those outside of it."""
+        return tuple(name for name in by if row[name] is not None), self._in_order(row.keys() - by)
 
     def _matching(self, by: Names, known: Names, names: Names) -> tuple[sa.Select[Any], dict[str, Any]]:
         """Return the numbers of the rows given that are stored, and their values."""
@@ -117,7 +117,7 @@ class Writing:
         return numbers.join_from(self._model.table, given, sa.and_(*same)), values
 
     def _setting(self, values: Mapping[str, Any]) -> sa.Update:
-        renewed = {name: self._as_own(value) for name, value in self._renewed.items()}
+        renewed = {name: self._as_own(value) for name, value in self._set_by.renewed.in_sql.items()}
         return sa.update(self._table).values(
             {self._columns[name]: each for name, each in {**renewed, **values}.items()}
         )

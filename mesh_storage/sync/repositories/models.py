@@ -16,9 +16,10 @@ from mesh_storage.models.base import UNDONE, differ_unlisted
 from mesh_storage.postgres.statement import Row
 from mesh_storage.statements import checks
 from mesh_storage.statements.loading import M
+from mesh_storage.statements.mapped.columns import Names
 from mesh_storage.statements.mapped.objects import objects_of
 from mesh_storage.statements.mapped.queries import Criterion
-from mesh_storage.statements.mapped.writing import Names, Sent
+from mesh_storage.statements.mapped.writing import Sent
 from mesh_storage.sync.repositories.reading import ModelReader
 
 _ROUNDS = 5
@@ -65,29 +66,9 @@ class ModelRepository(ModelReader[M]):
         objects, given = objects_of(self._model), checks.many("entities", entities)
         held = objects.checked(given, are_new=False)
         keys, rows = objects.identified(held, by)
-        alike = defaultdict[tuple[Names, tuple[bool, ...]], list[int]](list)
-        for number, row in enumerate(rows):
-            if row is not None:
-                alike[objects.replaced(held[number], keys), tuple(row[name] is None for name in keys)].append(number)
-        stored: dict[int, Row] = {}
         self._transaction.keep_together()
         with self._transaction.apart(given):
-            # Not ON CONFLICT DO UPDATE, which fails now and then if two add the same and it has a second unique key.
-            for left in reversed(range(_ROUNDS)):
-                for (names, _), numbers in alike.items():
-                    stored |= self._replace({n: rows[n] or {} for n in numbers if n not in stored}, held, keys, names)
-                # In the same order everywhere, so that two who add the same ones do not wait for each other.
-                new = sorted(
-                    set(range(len(given))) - stored.keys(),
-                    key=lambda n: ((rows[n] and repr([rows[n][name] for name in keys])) or "", n),
-                )
-                sent = objects.new([held[number] for number in new], as_held=True)
-                keyless = sum(rows[number] is None for number in new)
-                stored |= zip(new, self._insert(sent[:keyless]), strict=False)
-                added = self._insert(sent[keyless:], unless_there=left > 0)  # at last, it says what is taken
-                if len(added) == len(new) - keyless:
-                    stored |= zip(new[keyless:], added, strict=True)
-                    break
+            stored = self._put(held, rows, keys)
         return self._take(given, [stored[number] for number in range(len(given))])
 
     def update(self, entity: M) -> M:
@@ -102,8 +83,7 @@ class ModelRepository(ModelReader[M]):
         """
         objects = objects_of(self._model)
         objects.checked([entity], are_new=False)
-        key = [getattr(entity, name) for name in self._model.keys]
-        values, expected = objects.changes(entity)
+        key, values, expected = objects.changes(entity)
         with self._transaction.apart([entity]):
             while not (rows := self._transaction.fetch_all(*objects.sql.update(key, values, expected))):
                 expected = self._own_version(entity, self.get(*key), key, expected)
@@ -129,7 +109,7 @@ class ModelRepository(ModelReader[M]):
         """Insert rows by one statement; by another from where they begin or cease to bring a key that is counted."""
         objects = objects_of(self._model)
         stored: list[Row] = []
-        runs = [list(run) for _, run in groupby(rows, lambda row: [name in row for name in objects.servers_own])]
+        runs = [list(run) for _, run in groupby(rows, lambda row: [name in row for name in objects.columns.counted])]
         runs = [each for run in runs for each in ([run] if any(run) else [[row] for row in run])]  # of defaults alone
         if len(runs) > 1:
             self._transaction.keep_together()
@@ -139,17 +119,37 @@ class ModelRepository(ModelReader[M]):
             raise self._transaction.fail(MeshStorageError(f"a trigger or a rule has left out a {self._model.name}"))
         return stored
 
-    def _replace(self, rows: dict[int, Sent], held: Sequence[Any], by: Names, names: Names) -> dict[int, Row]:
-        """Replace those of some rows that are there and differ; return all that are there, by their numbers."""
-        if not rows:
-            return {}
+    def _put(self, held: list[dict[str, Any]], rows: list[Sent], by: Names) -> dict[int, Row]:
+        """Replace the rows that are there and add the others; return all by their numbers.
+
+        Not by ON CONFLICT DO UPDATE, which fails now and then if two add the same row and it has a second unique key.
+        """
+        objects = objects_of(self._model)
+        alike = defaultdict[object, list[int]](list)
+        for number, row in enumerate(rows):
+            alike[(*row, *(row[name] is None for name in by)) if row else None].append(number)
+        keyless = alike.pop(None, [])
+        added = self._insert(objects.new([held[number] for number in keyless], as_held=True))
+        stored = dict(zip(keyless, added, strict=True))
+        for left in reversed(range(_ROUNDS)):
+            for numbers in alike.values():
+                stored |= self._replace({each: rows[each] for each in numbers if each not in stored}, held, by)
+            # In the same order everywhere, so that two who add the same ones do not each wait for the other.
+            new = sorted({*range(len(rows))} - {*stored}, key=lambda each: repr([rows[each][name] for name in by]))
+            sent = objects.new([held[number] for number in new], as_held=True)
+            added = self._insert(sent, unless_there=left > 0)  # the last time, the server says what is taken
+            if len(added) == len(new):
+                break
+        return stored | dict(zip(new, added, strict=True))  # pyright: ignore[reportPossiblyUnboundVariable]
+
+    def _replace(self, rows: dict[int, Sent], held: Sequence[Any], by: Names) -> dict[int, Row]:
+        """Replace those of some alike rows that are there and differ; return all that are there, by their numbers."""
         objects, numbers = objects_of(self._model), list(rows)
-        compared = self._transaction.fetch_all(*objects.sql.compare(list(rows.values()), by, names))
+        compared = self._transaction.fetch_all(*objects.sql.compare([*rows.values()], by)) if rows else []
         stored = {numbers[row[-1]]: row[:-2] for row in compared if not row[-2]}
         if numbers := [numbers[row[-1]] for row in compared if row[-2]]:
             sent = [rows[number] | objects.renewed(held[number]) for number in numbers]
-            statement, parameters = objects.sql.replace(sent, by, (*names, *sent[0].keys() - {*names, *by}))
-            replaced = self._transaction.fetch_all(statement, {**parameters, "id": None})
+            replaced = self._transaction.fetch_all(*objects.sql.replace(sent, by))
             stored |= {numbers[row[-1]]: row[:-1] for row in replaced}
         return stored
 
@@ -165,16 +165,19 @@ class ModelRepository(ModelReader[M]):
         Raises:
             ConflictError: Somebody has changed what it holds.
         """
-        name, version, named = self._model.name, objects_of(self._model).version, key[0] if len(key) == 1 else (*key,)
+        name, version, named = (
+            self._model.name,
+            objects_of(self._model).columns.version,
+            key[0] if len(key) == 1 else (*key,),
+        )
         actual: Any = version and getattr(stored, version)
         if expected is None or actual == expected:
-            raise ConflictError(
-                f"the {name} {named!r} was added anew meanwhile, or a policy or trigger keeps it as it is"
-            )
+            raise ConflictError(f"the {name} {named!r} was added anew meanwhile, or a policy keeps it as it is")
         if actual == getattr(entity, UNDONE, None) or differ_unlisted(stored, entity):
             return actual
         raise ConflictError(
-            f"the {name} {named!r} was read in version {expected}, but has version {actual}; read it and change it again",
+            f"the {name} {named!r} was read in version {expected}, but has version {actual}; read it and "
+            "change it again",
             actual=actual,
             compared=(name, named, expected),
         )

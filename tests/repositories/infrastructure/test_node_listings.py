@@ -5,6 +5,7 @@ from __future__ import annotations
 import itertools
 from collections.abc import Callable, Iterator
 from datetime import UTC, datetime, timedelta
+from hashlib import blake2s
 from typing import Any
 
 import pytest
@@ -15,6 +16,7 @@ from sqlalchemy import text
 from mesh_storage import InvalidInputError, MeshStorage, Node, UnitOfWork
 from mesh_storage.models.base import new_id
 from mesh_storage.testing import Databases, NodeFactory
+from tests.repositories.test_cursors import encoded
 
 ORDERS = ("id", "name", "created", "last_seen")
 THEN = datetime(2024, 2, 29, 12, tzinfo=UTC)
@@ -123,11 +125,29 @@ def test_a_cursor_is_for_one_order_and_the_same_filters(uow: UnitOfWork) -> None
     assert uow.nodes.page(status=iter(["STATUS_A", "STATUS_B", "STATUS_A"]), after=cursor, limit=9).items
 
 
+@pytest.mark.parametrize("order_by", ORDERS)
+def test_a_cursor_of_the_release_of_revision_0022_goes_on(uow: UnitOfWork, order_by: Any) -> None:
+    nodes = fill(uow)[order_by]
+    last, statuses = nodes[2], ["STATUS_A", "STATUS_B", "STATUS_C"]
+    mark = blake2s(repr((order_by, {"statuses": statuses, "name_contains": "-"})).encode(), digest_size=6).hexdigest()
+    times = {
+        "created": last.created,
+        "last_seen": uow.node_states.find(last.id) and uow.node_states.get(last.id).updated_at,
+    }
+    time: Any = times.get(order_by)
+    between = [(time - datetime.min.replace(tzinfo=UTC)) // timedelta(microseconds=1)] if time else []
+    cursor = encoded([mark, *between, last.name if order_by == "name" else last.id])
+    page = uow.nodes.page(status=statuses, name_contains="-", order_by=order_by, after=cursor)
+    assert ids(page.items) == ids(nodes[3:])
+    if order_by == "id":  # that release takes ours too
+        assert uow.nodes.page(status=statuses, name_contains="-", limit=3).next == cursor
+
+
 @pytest.mark.parametrize(
     ("arguments", "field"),
     [
         ({"order_by": "age"}, "order_by"),
-        ({"order_by": None}, "order_by"),
+        ({"order_by": 3}, "order_by"),
         ({"order_by": ["id"]}, "order_by"),
         ({"status": 3}, "status"),
         ({"status": ["STATUS_A", None]}, "status"),

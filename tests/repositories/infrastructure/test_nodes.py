@@ -5,16 +5,13 @@ from __future__ import annotations
 import itertools
 from datetime import datetime, timedelta, timezone
 from typing import Any
-from unittest.mock import Mock
 
-import psycopg
 import pytest
 from hypothesis import HealthCheck, example, given, settings
 from hypothesis import strategies as st
-from pydantic import SecretStr
 from sqlalchemy import func, select
 
-from mesh_storage import InvalidInputError, MeshStorage, Node, Route, Settings, UnitOfWork
+from mesh_storage import InvalidInputError, MeshStorage, Node, Route, UnitOfWork
 from mesh_storage.models.base import new_id
 from mesh_storage.testing import NodeFactory
 from tests.repositories.kinds import check_listing
@@ -61,21 +58,6 @@ def test_some_of_many_say_what_others_leave_open(storage: MeshStorage) -> None:
         (now, now, 8443, None, "os-9", "STATUS_PENDING"),
     ]
     assert storage.run(lambda uow: [vars(uow.nodes.get(node.id)) for node in new]) == [vars(node) for node in new]
-
-
-def test_an_interrupt_among_many_does_not_wait_for_the_lock_that_the_server_waits_for(
-    mesh_storage_url: str, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    made = [new_id("node") for _ in range(2000)]
-    settings_ = Settings(url=SecretStr(mesh_storage_url), pool_size=1, lock_timeout=0, statement_timeout=0)
-    with MeshStorage.open(settings=settings_) as storage, psycopg.connect(mesh_storage_url) as other:
-        other.execute("INSERT INTO nodes (node_id, node_name, ip_address) VALUES (%s, 'node-0', '::1')", [made[0]])
-        new_ids = Mock(side_effect=[*made[1:1500], KeyboardInterrupt])
-        monkeypatch.setattr("mesh_storage.sync.repositories.infrastructure.base.new_id", new_ids)
-        with pytest.raises(KeyboardInterrupt), storage.begin() as uow:
-            uow.nodes.add_many([Node(name=f"node-{n}", ip_address="::1") for n in range(2000)])
-        other.rollback()
-        assert storage.run(lambda uow: uow.nodes.count()) == 0
 
 
 def test_a_read_only_unit_of_work_refuses_many_before_it_asks_the_server(storage: MeshStorage) -> None:

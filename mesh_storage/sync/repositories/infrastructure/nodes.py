@@ -69,7 +69,9 @@ class NodeRepository(ModelRepository[Node]):
         Raises:
             InvalidInputError: An argument is invalid; names it.
         """
-        listing = NodeListing(criteria, order_by, mesh_id, status, region_id, name_contains)
+        listing = NodeListing(
+            criteria, order_by, mesh_id=mesh_id, status=status, region_id=region_id, name_contains=name_contains
+        )
         return self._page(listing, load, after, limit)
 
     def stream(
@@ -84,7 +86,9 @@ class NodeRepository(ModelRepository[Node]):
         batch_size: int = 1000,
     ) -> Generator[Node, None, None]:
         """Yield all nodes that `page` lists, with at most `batch_size` in memory."""
-        listing = NodeListing(criteria, order_by, mesh_id, status, region_id, name_contains)
+        listing = NodeListing(
+            criteria, order_by, mesh_id=mesh_id, status=status, region_id=region_id, name_contains=name_contains
+        )
         return self._stream(listing, load, batch_size)
 
     def count(
@@ -97,7 +101,11 @@ class NodeRepository(ModelRepository[Node]):
         order_by: NodeOrder | OrderBy = "id",
     ) -> int:
         """Return the exact number of nodes that `page` lists, which takes a full scan, in whatever order."""
-        return super().count(*NodeListing(criteria, order_by, mesh_id, status, region_id, name_contains).criteria)
+        return super().count(
+            *NodeListing(
+                criteria, order_by, mesh_id=mesh_id, status=status, region_id=region_id, name_contains=name_contains
+            ).criteria
+        )
 
     def with_state(
         self, *criteria: Criterion, mesh_id: str | None = None, batch_size: int = 1000

@@ -1,0 +1,1 @@
+"""Repositories for the models of a service."""

@@ -1,0 +1,53 @@
+"""One database with the tables of a service, and a storage of each side on it."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from contextlib import ExitStack
+from typing import Any
+
+import psycopg
+import pytest
+
+from mesh_storage import MeshStorage, UnitOfWork, schema
+from mesh_storage.testing import Databases
+from tests.contract.conftest import opener
+from tests.own_models.models import Own
+from tests.own_tables import migrate
+from tests.pgbouncer import pgbouncer
+
+
+@pytest.fixture(scope="module")
+def url(mesh_storage_databases: Databases) -> Iterator[str]:
+    with mesh_storage_databases.fresh() as made:
+        migrate(made, lambda op: Own.metadata.create_all(op.get_bind()), lambda op: schema.watch_table(op, "people"))
+        yield made
+
+
+@pytest.fixture(scope="module", params=["sync", "asyncio", pytest.param("PgBouncer", marks=pytest.mark.slow)])
+def opened(request: pytest.FixtureRequest, url: str) -> Iterator[MeshStorage]:
+    is_pooled = request.param == "PgBouncer"
+    with ExitStack() as stack:
+        address = stack.enter_context(pgbouncer(url, sessions=20)) if is_pooled else url
+        opens = stack.enter_context(opener("sync" if is_pooled else request.param))
+        yield stack.enter_context(opens(address, transaction_pooling=is_pooled))
+
+
+@pytest.fixture
+def raw(url: str) -> Iterator[psycopg.Connection[Any]]:
+    with psycopg.connect(url, autocommit=True) as connection:
+        yield connection
+
+
+@pytest.fixture
+def storage(opened: MeshStorage, raw: psycopg.Connection[Any]) -> MeshStorage:
+    """Return a storage whose tables are empty."""
+    for table in ("people", "teams", '"Runs of commands"', "nodes", "mesh", "mesh_messages", "mesh_node_state"):
+        raw.execute(f"DELETE FROM {table}".encode())
+    return opened
+
+
+@pytest.fixture
+def uow(storage: MeshStorage) -> Iterator[UnitOfWork]:
+    with storage.unit_of_work() as unit:
+        yield unit

@@ -1,0 +1,90 @@
+"""A node may belong to a mesh, in which it is registered by its name."""
+
+from __future__ import annotations
+
+import threading
+from concurrent.futures import ThreadPoolExecutor
+from typing import Any
+
+import pytest
+from sqlalchemy import text
+
+from mesh_storage import (
+    AlreadyExistsError,
+    ConflictError,
+    Mesh,
+    MeshStorage,
+    MissingReferenceError,
+    Node,
+    NotFoundError,
+    UnitOfWork,
+)
+from mesh_storage.models.base import new_id
+from tests.own_models.test_listings import paged
+
+
+def node(name: str, **values: Any) -> Node:
+    return Node(**{"name": name, "ip_address": "::1", **values})
+
+
+def test_nodes_are_listed_and_named_by_their_mesh_and_go_with_it(uow: UnitOfWork) -> None:
+    a, b = uow.meshes.add_many([Mesh(name="a"), Mesh(name="b")])
+    uow.nodes.add_many([node("2", mesh_id=a.id), node("1", mesh_id=a.id), node("3", mesh_id=b.id), node("4")])
+    assert [each.name for each in paged(uow.nodes, mesh_id=a.id, order_by="name", limit=1)] == ["1", "2"]
+    assert [each.name for each in uow.nodes.stream(mesh_id=b.id)] == ["3"]
+    assert [each.name for each, _ in uow.nodes.with_state(mesh_id=b.id)] == ["3"]
+    assert [uow.nodes.count(mesh_id=a.id), uow.nodes.count(Node.mesh_id.is_(None))] == [2, 1]
+    assert [len(each.nodes) for each in uow.meshes.stream(order_by=Mesh.name, load=[Mesh.nodes])] == [2, 1]
+    assert uow.nodes.get_by_name("3").id == uow.nodes.get_by_name("3", b.id).id
+    with pytest.raises(NotFoundError):
+        uow.nodes.get_by_name("3", mesh_id=a.id)
+    with pytest.raises(MissingReferenceError, match=r"Node\.mesh_id"), uow.savepoint():
+        uow.nodes.add(node("5", mesh_id=new_id("mesh")))
+    with pytest.raises(AlreadyExistsError, match=r"Node\.name '3'"), uow.savepoint():
+        uow.nodes.put(node("3", mesh_id=a.id))
+    uow.meshes.delete(a.id)
+    assert [each.name for each in uow.nodes.stream(order_by="name")] == ["3", "4"]
+
+
+@pytest.mark.one_server
+def test_this_release_works_where_names_are_unique_within_a_mesh_alone(uow: UnitOfWork) -> None:
+    uow.session.execute(text("ALTER TABLE nodes DROP CONSTRAINT nodes_node_name_key"))
+    meshes = [None, *(each.id for each in uow.meshes.add_many([Mesh(name="a"), Mesh(name="b")]))]
+    ids = [each.id for each in uow.nodes.put_many(node("same", mesh_id=mesh) for mesh in meshes)]
+    assert [each.id for each in uow.nodes.put_many(node("same", mesh_id=mesh, port=1) for mesh in meshes)] == ids
+    assert [each.id for each in paged(uow.nodes, order_by="name", limit=1)] == sorted(ids)
+    assert uow.nodes.get_by_name("same", meshes[2]).id == ids[2]
+    with pytest.raises(ConflictError, match="more than one Node"):
+        uow.nodes.get_by_name("same")
+
+
+@pytest.mark.parametrize("has_mesh", [True, False])
+def test_a_node_that_registers_again_keeps_its_id_and_wakes_nobody(storage: MeshStorage, has_mesh: bool) -> None:
+    mesh_id = storage.run(lambda uow: uow.meshes.add(Mesh(name="a"))).id if has_mesh else None
+
+    def register(**values: Any) -> Node:
+        return storage.run(lambda uow: uow.nodes.put(node("n", mesh_id=mesh_id, **values)))
+
+    first = register(status="STATUS_UP")
+    cursor = storage.run(lambda uow: uow.changes.cursor())
+    assert vars(register()) == vars(first)
+    assert storage.run(lambda uow: uow.changes.since(cursor, ["nodes"])).changes == []
+    moved = register(ip_address="::2", id=new_id("node"))
+    assert (moved.id, moved.created, moved.status, moved.ip_address) == (first.id, first.created, "STATUS_UP", "::2")
+    assert (moved.row_version, moved.updated) > (first.row_version, first.updated)  # type: ignore[operator]
+
+
+def test_any_number_register_at_once(storage: MeshStorage) -> None:
+    together = threading.Barrier(8)
+
+    def register(turn: int) -> list[str]:
+        ids = []
+        for number in range(30):
+            together.wait(30)
+            with storage.begin() as uow:
+                ids.append(uow.nodes.put(node(str(number), port=1 + turn % 2)).id)
+        return ids
+
+    with ThreadPoolExecutor(8) as threads:
+        first, *others = threads.map(register, range(8))
+    assert others == [first] * 7

@@ -1,0 +1,284 @@
+"""Objects of a service's models are added, found, put, updated and deleted as ours are."""
+
+from __future__ import annotations
+
+import pickle
+import threading
+from concurrent.futures import ThreadPoolExecutor
+from typing import Any
+
+import pytest
+from sqlalchemy import and_, true
+from sqlalchemy.orm import DeclarativeBase, Mapped, mapped_column
+
+from mesh_storage import (
+    AlreadyExistsError,
+    ConflictError,
+    InvalidInputError,
+    MeshStorage,
+    MissingReferenceError,
+    NotFoundError,
+    UnitOfWork,
+)
+from tests.own_models.models import Own, Person, Run, Team
+
+BY_EMAIL = (Person.tenant, Person.email)
+
+
+def test_what_is_added_has_all_that_the_database_gives(uow: UnitOfWork) -> None:
+    people, ada = uow.repository(Person), Person(email="ada")
+    assert people.add(ada) is ada
+    assert (ada.tenant, ada.role, ada.labels, ada.version, ada.nick) == ("main", "member", {}, 1, None)
+    read = people.get(ada.id)
+    assert (type(read), read.joined, read.address) == (Person, ada.joined, "ada@main")
+
+
+def test_many_are_added_in_their_order_whatever_each_of_them_holds(uow: UnitOfWork) -> None:
+    given = [Person(email=str(n), **[{}, {"role": "admin"}, {"nick": "n"}][n % 3]) for n in range(9)]
+    given.insert(4, Person(id=-1, email="own id"))
+    assert uow.repository(Person).add_many(iter(given)) == given
+    counted = [each for each in given if each.id > 0]
+    assert [each.id - counted[0].id for each in counted] == list(range(9))
+    read = list(uow.repository(Person).stream(Person.id > 0))
+    assert [(each.email, each.role) for each in read] == [(each.email, each.role) for each in counted]
+    assert [each.role for each in read] == ["member", "admin", "member"] * 3
+    assert uow.repository(Person).add_many([]) == uow.repository(Person).put_many([]) == []
+
+
+def test_a_key_may_have_several_columns_of_any_names(uow: UnitOfWork) -> None:
+    runs = uow.repository(Run)
+    runs.add_many([Run(command="c", number=1), Run(command="c", number=2, status="done")])
+    assert runs.get("c", 1).status == runs.get(Run.command == "c", Run.number < 2).status == "100% pending"
+    assert runs.put(Run(command="c", number=1, status="failed")).status == runs.get("c", 1).status == "failed"
+    runs.delete("c", 2)
+    assert runs.find("c", 2) is None
+    for call in (runs.get, runs.delete):
+        with pytest.raises(NotFoundError) as error:
+            call("c", 2)
+        assert (error.value.entity, error.value.key) == ("Run", ("c", 2))
+        with pytest.raises(InvalidInputError, match=r"key of Run is \(command, number\)"):
+            call("c")
+        with pytest.raises(InvalidInputError, match=r"Run\.number must be an int"):
+            call("c", "1")
+
+
+def test_criteria_find_the_only_match(uow: UnitOfWork) -> None:
+    people = uow.repository(Person)
+    people.add_many([Person(email="a", age=3), Person(email="b", age=3)])
+    assert people.get(Person.email == "b").email == "b"
+    assert people.find(Person.email == "c") is None
+    with pytest.raises(NotFoundError, match=r"people\.email") as error:
+        people.get(Person.email == "a secret")
+    assert "secret" not in str(error.value)
+    for call in (people.get, people.find):
+        with pytest.raises(ConflictError, match="more than one Person"):
+            call(Person.age == 3)
+
+
+def test_errors_are_ours(uow: UnitOfWork) -> None:
+    people = uow.repository(Person)
+    people.add(Person(email="a", badge="1"))
+    for write in (people.add, people.put, lambda one: people.put_many([Person(email="c"), one], by=BY_EMAIL)):
+        with pytest.raises(AlreadyExistsError) as taken, uow.savepoint():
+            write(Person(email="b", badge="1"))
+        assert taken.value.constraint == "people_badge_key"
+        with pytest.raises(MissingReferenceError), uow.savepoint():
+            write(Person(email="b", team_name="none"))
+        wrong: dict[str, Any] = {"email": "x" * 41, "nick": "\0", "age": 2**31, "labels": {"a": float("nan")}}
+        for name, value in wrong.items():
+            with pytest.raises(InvalidInputError) as refused:
+                write(Person(**{"email": "b", name: value}))
+            assert (refused.value.field, refused.value.sqlstate) == (f"Person.{name}", None)
+        with pytest.raises(InvalidInputError, match=r"Person\.team holds related"):
+            write(Person(email="b", team=Team(name="t")))
+        with pytest.raises(InvalidInputError, match="a Person is required, not Team"):
+            write(Team(name="t"))
+    assert people.count() == 1
+
+
+def test_an_update_compares_the_version(storage: MeshStorage) -> None:
+    key = storage.run(lambda uow: uow.repository(Person).add(Person(email="a"))).id
+    with storage.begin() as uow:
+        people = uow.repository(Person)
+        first, second = people.get(key), people.get(key)
+        assert people.update(first).version == 1
+        first.nick, second.nick = "first", "second"
+        assert (people.update(first).version, first.changed is not None) == (2, True)
+        with pytest.raises(ConflictError) as error:
+            people.update(second)
+        assert (error.value.actual, people.get(key).nick) == (2, "first")
+        assert people.update(Person(id=key, age=5)).nick == "first"  # never read, so it has no version
+        people.delete(key)
+        with pytest.raises(NotFoundError):
+            people.update(first)
+
+
+def test_an_update_writes_what_was_changed_also_in_place_and_nothing_else(uow: UnitOfWork) -> None:
+    teams = uow.repository(Team)
+    added = teams.add(Team(name="t"))
+    one, other = teams.get("t"), teams.get("t")
+    added.labels["added"] = 1
+    assert teams.get(teams.update(added).name).labels == {"added": 1}
+    one.labels["k"] = [1]
+    other.floor, other.motto = 2, None
+    teams.update(one)
+    teams.update(other)
+    stored = teams.get("t")
+    assert (stored.labels, stored.floor, stored.motto) == ({"k": [1]}, 2, None)
+    copy = pickle.loads(pickle.dumps(stored))  # noqa: S301 - our own
+    copy.labels["k"].append(2)
+    assert teams.get(teams.update(copy).name).labels == {"k": [1, 2]}
+
+
+def test_an_update_refuses_what_it_would_lose(uow: UnitOfWork) -> None:
+    teams = uow.repository(Team)
+    first, second = teams.add_many([Team(name="a"), Team(name="b")])
+    first.parent, second.name = Team(name="c"), "a"
+    with pytest.raises(InvalidInputError, match=r"Team\.parent"):
+        teams.update(first)
+    with pytest.raises(InvalidInputError, match=r"Team\.name was changed"):
+        teams.update(second)
+
+
+def test_after_a_rollback_the_same_objects_are_written_again(storage: MeshStorage) -> None:
+    known = storage.run(lambda uow: uow.repository(Person).add(Person(email="known", age=1)))
+    new, registered = Person(email="new"), Person(email="known", age=2)
+    known.nick, known.labels["k"] = "nick", 1
+
+    def work(uow: UnitOfWork) -> None:
+        people = uow.repository(Person)
+        people.update(known)
+        people.add(new)
+        people.put(registered, by=BY_EMAIL)
+
+    with storage.unit_of_work() as uow:
+        work(uow)
+    assert (known.version, new.id, registered.id, registered.nick) == (1, None, None, None)
+    storage.run(work)
+    stored = storage.run(lambda uow: uow.repository(Person).get(known.id))
+    assert (stored.nick, stored.labels, stored.age, stored.version) == ("nick", {"k": 1}, 2, 3)
+
+
+def test_a_put_replaces_what_the_object_holds_and_writes_nothing_if_nothing_differs(
+    storage: MeshStorage, raw: Any
+) -> None:
+    def put(**values: Any) -> tuple[Person, Any]:
+        stored = storage.run(lambda uow: uow.repository(Person).put(Person(**values), by=BY_EMAIL))
+        return stored, raw.execute("SELECT xmin::text, xmax::text FROM people").fetchone()
+
+    first, _ = put(email="a", nick="n", age=1, labels={"k": 1}, role="admin")
+    second, written = put(email="a", age=2, version=77, id=-5)
+    assert (second.id, second.nick, second.age, second.role, second.version) == (first.id, "n", 2, "admin", 2)
+    same, after = put(email="a", age=2, labels={"k": 1})
+    assert (same.version, same.changed, after) == (2, second.changed, written)
+    assert put(email="a", nick=None)[0].nick is None
+
+
+def test_many_are_put_by_their_key(uow: UnitOfWork) -> None:
+    teams = uow.repository(Team)
+    teams.add_many([Team(name="same", floor=1), Team(name="other", floor=1), Team(name="part", floor=1)])
+    given = [Team(name="z", motto=None), Team(name="other", floor=2), Team(name="same", floor=1), Team(name="a")]
+    given.append(Team(name="part", motto="m"))
+    expected = [("z", None, None), ("other", 2, "none yet"), ("same", 1, "none yet"), ("a", None, "none yet")]
+    expected.append(("part", 1, "m"))
+    assert [(each.name, each.floor, each.motto) for each in teams.put_many(given)] == expected
+    assert [(each.name, each.floor, each.motto) for each in teams.stream()] == sorted(expected)
+    with pytest.raises(InvalidInputError, match="two with the same name"):
+        teams.put_many([Team(name="b"), Team(name="b")])
+
+
+@pytest.mark.parametrize("by", [[Person.email], [Team.name], ["badge"], [], "badge", [Person.team]])
+def test_a_put_by_what_is_not_unique_is_refused(uow: UnitOfWork, by: Any) -> None:
+    with pytest.raises(InvalidInputError) as error:
+        uow.repository(Person).put(Person(email="a"), by=by)
+    assert error.value.field == "by"
+
+
+def test_many_who_put_the_same_at_once_all_succeed(storage: MeshStorage) -> None:
+    together = threading.Barrier(6)
+
+    def put(turn: int) -> list[dict[str, int]]:
+        ids = []
+        for round_ in range(20):
+            names = [f"{round_ // 2}-{(n + turn) % 6}" for n in range(6)]
+            given = [Person(email=name, badge=name, age=turn) for name in names]
+            together.wait(30)
+            with storage.begin() as uow:
+                ids.append({each.email: each.id for each in uow.repository(Person).put_many(given, by=BY_EMAIL)})
+        return ids
+
+    with ThreadPoolExecutor(6) as threads:
+        first, *others = threads.map(put, range(6))
+    assert others == [first] * 5
+
+
+def test_many_are_deleted_by_at_least_one_criterion(uow: UnitOfWork) -> None:
+    people = uow.repository(Person)
+    uow.repository(Team).add(Team(name="t"))
+    people.add_many(Person(email=str(n), age=n) for n in range(5))
+    with pytest.warns(DeprecationWarning, match="and_"):
+        empty = and_(*[])
+    wrong: list[Any] = [[], [empty], [True], [Team.name == "t"]]
+    for criteria in wrong:
+        with pytest.raises(InvalidInputError) as error:
+            people.delete_many(*criteria)
+        assert error.value.field == "criteria"
+    assert people.delete_many(Person.age > 1, Person.email != "4") == 2
+    assert people.delete_many(true()) == 3
+
+
+def test_a_unit_of_work_that_only_reads_refuses_writes_that_change_nothing_too(storage: MeshStorage) -> None:
+    team = storage.run(lambda uow: uow.repository(Team).add(Team(name="t")))
+    with storage.begin(read_only=True) as uow:
+        for write in (uow.repository(Team).put, uow.repository(Team).update):
+            with pytest.raises(InvalidInputError, match="read-only"):
+                write(team)
+
+
+def test_the_session_and_the_repository_see_what_the_other_has_done(uow: UnitOfWork) -> None:
+    runs, held = uow.repository(Run), Run(command="c", number=1)
+    uow.session.add_all([held, team := Team(name="t")])
+    read = runs.get("c", 1)
+    read.status = "done"
+    runs.update(read)
+    uow.repository(Team).put(Team(name="t", floor=3))
+    assert (held.status, team.floor) == ("done", 3)
+    runs.delete_many(Run.status == "done")
+    assert uow.session.get(Run, ("c", 1)) is None
+    person = uow.repository(Person).get(uow.repository(Person).add(Person(email="a")).id)
+    uow.session.add(person)
+    person.age = 4
+    assert uow.repository(Person).get(Person.age == 4).version == 2
+
+
+def test_a_model_is_watched_and_mirrored_as_its_objects(storage: MeshStorage) -> None:
+    ada = storage.run(lambda uow: uow.repository(Person).add(Person(email="ada", labels={"k": [1]})))
+    storage.run(lambda uow: uow.runtime_config.put("k", {"a": 1}))
+    with storage.mirror(Person, "runtime_config", poll=0.01) as mirror:
+        seen = mirror["people"][str(ada.id)]
+        assert (type(seen), seen.labels, seen.joined) == (Person, {"k": [1]}, ada.joined)
+        assert mirror["runtime_config"]["k"].value == {"a": 1}
+        storage.run(lambda uow: uow.repository(Person).put(Person(id=ada.id, nick="n")))
+        assert mirror.wait(10)
+        assert mirror[Person][str(ada.id)].nick == "n"  # type: ignore[index]
+    storage.run(lambda uow: uow.repository(Person).add_many([Person(email=str(n)) for n in range(1100)]))
+    assert {type(change.entry) for change in next(storage.watch(Person)).changes} == {Person}
+
+
+class Elsewhere(DeclarativeBase):
+    pass
+
+
+class Stranger(Elsewhere):
+    __tablename__ = "strangers"
+
+    id: Mapped[int] = mapped_column(primary_key=True)
+
+
+@pytest.mark.parametrize(
+    ("model", "reason"),
+    [(Stranger, "derives from"), (Own, "primary key"), ("people", "derives from"), ([], "derives from")],
+)
+def test_what_is_no_model_of_our_base_has_no_repository(uow: UnitOfWork, model: Any, reason: str) -> None:
+    with pytest.raises(InvalidInputError, match=reason):
+        uow.repository(model)
