@@ -57,6 +57,7 @@ USED = {
     "sqlalchemy:Engine.dispatch": "events.py: listeners hear of the statements of repositories",
     "sqlalchemy.event.attr:_EmptyListener.for_modify": "models/base.py: a constructor sees who listens to attributes",
     "sqlalchemy:BindParameter._clone": "queries.py: the list of an IN becomes an array with the same key",
+    "sqlalchemy:ClauseList._construct_raw": "queries.py: criteria have one cache key together, at no more cost",
     "sqlalchemy:ClauseElement._generate_cache_key": "queries.py: criteria that differ in values are one statement",
     "sqlalchemy.dialects.postgresql.psycopg:dialect._backslash_escapes": "statement.py: the ESCAPE of a LIKE",
     "sqlalchemy.dialects.postgresql.psycopg:dialect._has_native_hstore": "statement.py: hstore is sent as text",

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import marshal
 from collections.abc import Sequence
+from functools import partial
 from typing import Any
 from weakref import ref
 
@@ -24,10 +25,7 @@ def note(entity: object, names: Sequence[str]) -> None:
     """Note that these attributes of an object are as they are stored."""
     if names:
         key, held = id(entity), vars(entity)
-        _STORED[key] = (
-            ref(entity, lambda _, forget=_STORED.pop: forget(key, None)),
-            [form(held.get(each)) for each in names],
-        )  # type: ignore[misc]
+        _STORED[key] = ref(entity, partial(_STORED.pop, key)), [form(held.get(each)) for each in names]
 
 
 def forget(key: int) -> None:

@@ -64,13 +64,13 @@ class _Context(NamedTuple):
     connection: BaseConnection[Any] | None
 
 
-def register(connection: psycopg.Connection[Any] | psycopg.AsyncConnection[Any]) -> None:
-    """Register a loader of such times for the text format, which sessions use.
+def register(cursor: psycopg.Cursor[Any] | psycopg.AsyncCursor[Any]) -> None:
+    """Register a loader of such times on the connection of the repositories' cursor, for sessions.
 
-    The repositories use the binary format, and there psycopg's own loader is kept, since one in Python takes half as
-    much again as the rest of a row. They call `read_again` instead.
+    The cursor keeps psycopg's own, since one in Python takes half as much again as the rest of a row. Repositories
+    call `read_again` instead.
     """
-    connection.adapters.register_loader(_TYPE, _TextLoader)
+    cursor.connection.adapters.register_loader(_TYPE, _TextLoader)
 
 
 def nearest(time: str, kind: str = _TYPE) -> str:
@@ -83,6 +83,7 @@ def read_again(result: PGresult, context: AdaptContext) -> list[tuple[Any, ...]]
     """Return all rows of a result in which psycopg's own loader failed on such a time."""
     adapters = AdaptersMap(context.adapters)
     adapters.register_loader(_TYPE, _BinaryLoader)
+    adapters.register_loader(_TYPE, _TextLoader)
     transformer = Transformer(_Context(adapters, context.connection))
     transformer.set_pgresult(result)
     return transformer.load_rows(0, result.ntuples, tuple)

@@ -25,7 +25,7 @@ M = TypeVar("M", bound=Base)
 # Generated code, as in dataclasses.
 _CODE = """
 def of_values(row):
-    {values}, = row
+    {values}, {others} = row
     entity = new(model)
     entity.__dict__ = {{{attributes}}}
     {unlisted}
@@ -57,7 +57,7 @@ class Loader(Generic[M]):
     """Creates an aggregate from a row."""
 
     def __init__(self, model: type[M], names: tuple[str, ...] = ()) -> None:
-        """Initialize for the columns of the table, or for some attributes, whose JSON is then decoded before."""
+        """Initialize for the columns of the table, or for attributes with which rows begin, whose JSON is decoded."""
         columns, names = () if names else columns_of(model), names or attribute_names(model)
         values = [f"_{number}" for number in range(len(names))]
         self._json = [number for number, column in enumerate(columns) if isinstance(column.type, JSONB)]
@@ -75,7 +75,12 @@ class Loader(Generic[M]):
         ]
         decode = "; ".join(f"_{number} = loads(_{number}[1:])" for number in self._json)  # behind a version byte
         code = _CODE.format(
-            decode=decode, values=", ".join(values), attributes=attributes, unlisted="; ".join(aside), each=each
+            others="" if columns else "*_",
+            decode=decode,
+            values=", ".join(values),
+            attributes=attributes,
+            unlisted="; ".join(aside),
+            each=each,
         )
         exec(code, made)  # noqa: S102 - it contains only the names of attributes
         self._many: Callable[..., Iterator[M]] = made["many"]

@@ -100,6 +100,8 @@ class Traffic:
         }
         """By whether receivers count for the order, whether the newest come first, and whether there is a place behind
         which the listing starts: the oldest first, there always is."""
+        within = list(self._within(by_time, newest_first=False, behind=True))
+        self.count = Statement(lambda: select(func.count()).select_from(_TABLE).where(*within))
 
     def _listing(self, order: tuple[Column[Any], ...], *, newest_first: bool, behind: bool) -> Statement:
         def build() -> Select[Any]:

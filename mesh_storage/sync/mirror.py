@@ -51,7 +51,7 @@ class Mirror(Mirrored):
             raise MeshStorageError("this mirror has not been filled yet: use it in a `with` block")
         return self._tables if self._kinds else self._tables[self._names[0]]
 
-    def __getitem__(self, key: Watchable) -> Any:
+    def __getitem__(self, key: Any) -> Any:
         return (self._entries or self.snapshot())[key]  # a lookup, and no call unless it may have to be refused
 
     @property

@@ -150,7 +150,7 @@ BY_INDEX: dict[str, Work] = {
     "nodes.page by creation": lambda uow: uow.nodes.page(order_by="created"),
     "nodes.page by creation after": lambda uow: far(uow, order_by="created"),
     "nodes.page of a mesh": lambda uow: uow.nodes.page(mesh_id=id_of("mesh", 10_007), after=cursor(NODE)),
-    "nodes.page of a mesh by name": lambda uow: uow.nodes.page(mesh_id=id_of("mesh", 10_007), order_by="name"),
+    "nodes.page of a mesh by name": lambda uow: uow.nodes.page(mesh_id=id_of("mesh", 20_007), order_by="name"),
     "nodes.page of a status after": lambda uow: uow.nodes.page(status="STATUS_H", after=cursor(NODE)),
     "nodes.page of a region": lambda uow: uow.nodes.page(region_id=id_of("region", 7), after=cursor(NODE)),
     "nodes.page of both": lambda uow: uow.nodes.page(

@@ -3,12 +3,12 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Mapping
-from typing import Any, NamedTuple, TypeAlias
+from typing import Any, NamedTuple, TypeAlias, cast
 
 import sqlalchemy as sa
 
 from mesh_storage.errors import InvalidInputError
-from mesh_storage.models.base import OURS, deferred_names
+from mesh_storage.models.base import OURS
 from mesh_storage.statements import checks
 from mesh_storage.statements.mapped.model import Model
 
@@ -23,9 +23,15 @@ class Context(NamedTuple):
 
     def get_current_parameters(self, *_: object, **__: object) -> dict[str, Any]:
         """Return them by their columns."""
-        return {column.key: self.values.get(name) for name, column in self.columns.items()}
+        constants: dict[str, Any] = {
+            name: getattr(each.default, "arg", None) for name, each in self.columns.items() if _has_constant(each)
+        }
+        return {column.key: self.values.get(name, constants.get(name)) for name, column in self.columns.items()}
 
-    current_parameters = property(get_current_parameters)
+    @property
+    def current_parameters(self) -> dict[str, Any]:
+        """The same."""
+        return self.get_current_parameters()
 
 
 class Setters:
@@ -68,19 +74,25 @@ class Columns:
         self.required = self.ours & self.writable - named(lambda each: each.nullable) - self.defaults.in_python.keys()
         self.given = {*fixed, *self.renewed.in_sql, *self.renewed.in_python, *named(lambda each: each.server_onupdate)}
         """What is set at each write, whatever an object holds."""
-        self.kept = {*model.keys, *deferred_names(model.model), *self.ours & {"created"}}
+        self.kept = {*model.keys, *model.unlisted, *self.ours & {"created"}}
         """What only a new row gets from an object."""
         by_server = named(lambda each: each.server_default is not None or each is model.table.autoincrement_column)
         self.generated = {*fixed, *by_server, *self.defaults.in_sql} - self.defaults.in_python.keys()
         """What the database gives to a new row that lacks it."""
-        self.fallbacks = self.defaults.in_sql | {
-            name: sa.cast(each.server_default.arg, each.type)
-            for name, each in columns.items()
-            if isinstance(each.server_default, sa.DefaultClause) and name not in self.defaults.in_sql
-        }
-        """The SQL for that, where the model says it: for a statement in which some rows lack it."""
-        self.counted = sorted(self.generated - self.fallbacks.keys() - fixed)
-        """Where it does not, as with a key that the server counts."""
+        self.constants = {name: _constant(model, name) for name in self.writable & named(_has_constant)}
+        """The SQL of the defaults that are always the same, which are not sent for each row."""
+        self.fallbacks = (
+            self.defaults.in_sql
+            | self.constants
+            | {
+                name: sa.cast(each.server_default.arg, each.type)
+                for name, each in columns.items()
+                if isinstance(each.server_default, sa.DefaultClause) and each.default is None
+            }
+        )
+        """The SQL of all defaults that the model says, for a statement in which some rows have a value."""
+        self.counted = self.generated - self.fallbacks.keys() - fixed
+        """Those whose default the server alone knows, as with a key that it counts."""
 
     def unique(self, by: Iterable[Any] | None) -> tuple[Names, bool]:
         """Return the attributes by which rows are told apart, and whether None counts as a value in them.
@@ -111,6 +123,15 @@ class Columns:
                 self.renewed.in_sql[version] = self._model.columns[version] + sa.literal_column("1")
             else:
                 self.renewed.in_python[version] = lambda _: generator(None)
+
+
+def _has_constant(column: sa.Column[Any]) -> bool:
+    return column.default is not None and column.default.is_scalar
+
+
+def _constant(model: Model[Any], name: str) -> Any:
+    values, default = model.values[name], cast("Any", model.columns[name].default)
+    return values.received(sa.literal(values.send(default.arg), values.sent_as))
 
 
 def _always(value: object) -> Callable[[Context], Any]:

@@ -19,7 +19,7 @@ from mesh_storage.statements import pages
 from mesh_storage.statements.aggregates import LIMIT, Rows
 from mesh_storage.statements.loading import M
 from mesh_storage.statements.mapped.model import Model
-from mesh_storage.statements.mapped.queries import Bound, Expressions, form_of
+from mesh_storage.statements.mapped.queries import Bound, Expressions, Query, form_of
 from mesh_storage.statements.mapped.values import stored_type
 
 OrderBy: TypeAlias = sa.ColumnExpressionArgument[Any] | Sequence[sa.ColumnExpressionArgument[Any]] | None
@@ -121,16 +121,17 @@ class Listing(Generic[M]):
         """
         self._model, self._selected = model, model.selected if selected is None else selected
         self._given = given = Expressions(criteria, order_by)
-        self._width, self._order, values = given.kept((model, self._selected), self._describe)
+        self._width, self._order, values, self._pages = given.kept((model, self._selected), self._describe)
         if values:  # to order by another member of a document is another order
             self._order += repr([each.effective_value for each in given.form.bindparams[:values]])
         self._is_by_text = self._width == 1 and not given.order and isinstance(model.ties[0].type, sa.Text)
 
     def page(self, place: Place | None, limit: int) -> Bound:
         """Return the statement of the rows behind a place, each of which ends with its own."""
-        nulls = place and tuple(value is None for value in place)
-        purpose = (self._model, self._selected, self._purpose(), nulls)
-        query = self._given.kept(purpose, lambda: self._model.query(self._page(place), self._given.form))
+        kind = self._purpose(), place and tuple(value is None for value in place)
+        query = self._pages.get(kind) or self._pages.setdefault(
+            kind, self._model.query(self._page(place), self._given.form)
+        )
         places = {f"place_{number}": value for number, value in enumerate(place or ())}
         return query.bound({**places, "limit": limit}, self._given.form)
 
@@ -175,12 +176,12 @@ class Listing(Generic[M]):
         named, descending = {key.element for key in keys}, bool(keys) and keys[-1].descending
         return keys + [_Key(column, descending) for column in self._model.ties if column not in named]
 
-    def _describe(self) -> tuple[int, str, int]:
-        """Return the number of keys, the order in words, and the number of values in it."""
+    def _describe(self) -> tuple[int, str, int, dict[object, Query]]:
+        """Return the number of keys, the order in words, the number of values in it, and room for its statements."""
         keys, form = self._keys(), self._given.form and form_of(self._given.order)
         self._given.conditions(self._selected)
         words = repr([(str(key.element), key.descending, key.nulls_first) for key in keys])
-        return len(keys), words, len(form.bindparams) if form else 0
+        return len(keys), words, len(form.bindparams) if form else 0, {}
 
     def _page(self, place: Place | None) -> Any:
         keys, conditions = self._keys(), self._given.conditions(self._selected)

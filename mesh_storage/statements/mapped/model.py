@@ -10,7 +10,7 @@ import sqlalchemy as sa
 from sqlalchemy.orm import Mapper
 
 from mesh_storage.errors import InvalidInputError
-from mesh_storage.models.base import OURS, Base, Writes, public_name, table_of
+from mesh_storage.models.base import OURS, Base, Writes, deferred_names, public_name, table_of
 from mesh_storage.postgres import documents
 from mesh_storage.postgres.statement import Row
 from mesh_storage.statements import checks
@@ -34,6 +34,7 @@ class Model(Generic[M]):
         }
         """The columns of its table, by the names of their attributes."""
         self._read = self.columns | mapped  # behind these, what `column_property` computes
+        self.unlisted = deferred_names(model)
         self.keys = tuple(self.mapper.get_property_by_column(column).key for column in self.mapper.primary_key)
         self.ties: list[sa.Column[Any]] = [self.columns[name] for name in self.keys]
         """What tells rows apart that are equal in an order."""
@@ -104,7 +105,7 @@ class Model(Generic[M]):
 
         return kept((self, "named", *others), make).bound(values)
 
-    def read(self, rows: Sequence[Row]) -> Sequence[Sequence[Any]]:
+    def read(self, rows: Sequence[Row]) -> Sequence[Row]:
         """Return the values of the attributes in rows that begin with the `columns`."""
         if not self._readers or not rows:
             return rows
@@ -116,10 +117,9 @@ class Model(Generic[M]):
 
     def load(self, rows: Sequence[Row]) -> Iterator[M]:
         """Yield the objects of rows that begin with what is `selected`, or that have the `columns` alone."""
-        width = min(len(rows[0]), len(self._read)) if rows else 0
-        if rows and len(rows[0]) > width:
-            rows = [row[:width] for row in rows]
-        entities = map(self._loader(width).of_values, self.read(rows)) if rows else iter(())
+        entities = (
+            map(self._loader(min(len(rows[0]), len(self._read))).of_values, self.read(rows)) if rows else iter(())
+        )
         return map(self._loaded, entities) if self.documents or self._listens("load") else entities
 
     def one(self, row: Row) -> M:

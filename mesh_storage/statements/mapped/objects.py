@@ -14,7 +14,7 @@ from sqlalchemy.orm import make_transient
 from sqlalchemy.orm.attributes import set_committed_value
 
 from mesh_storage.errors import InvalidInputError
-from mesh_storage.models.base import Writes, deferred_names, mark_written, unlisted
+from mesh_storage.models.base import Writes, mark_written, unlisted
 from mesh_storage.postgres import documents
 from mesh_storage.statements import checks
 from mesh_storage.statements.aggregates import attributes_of
@@ -36,6 +36,9 @@ class Objects(Generic[M]):
         self._send = {name: each.send for name, each in model.values.items()}
         self._nulls = {name for name, each in model.columns.items() if each.nullable} - self.columns.json_nulls
         self._replaced = [name for name in model.columns if name not in self.columns.kept | self.columns.given]
+        self._made = {
+            name: each for name, each in self.columns.defaults.in_python.items() if name not in self.columns.constants
+        }
 
     def checked(self, entities: list[M], *, are_new: bool) -> list[dict[str, Any]]:
         """Return what each object holds.
@@ -67,7 +70,7 @@ class Objects(Generic[M]):
                 name: each[name] for name in columns.writable & each.keys() if each[name] is not None or name in nones
             }
             context = Context(self._model.columns, values)
-            for name, default in columns.defaults.in_python.items():
+            for name, default in self._made.items():
                 if name not in values:
                     values[name] = default(context)
             return self._sent(values)
@@ -111,7 +114,7 @@ class Objects(Generic[M]):
         if state.has_identity and (moved := changed.intersection(model.keys) - columns.ours):
             field = f"{model.name}.{min(moved)}"
             raise InvalidInputError(f"{field} was changed, by which update finds the row; use uow.session", field=field)
-        ours = {name: getattr(entity, name) for name in columns.ours - deferred_names(model.model) - columns.given}
+        ours = {name: getattr(entity, name) for name in columns.ours - model.unlisted - columns.given}
         sent = self._sent(
             self._as_stored(held | ours, [*ours, *(changed - columns.ours) & columns.writable & held.keys()])
         )
@@ -130,13 +133,15 @@ class Objects(Generic[M]):
         """Give an object what it lacks of its stored row, and what the database has set; a rollback undoes that."""
         held, model, columns = vars(entity), self._model, self.columns
         given = columns.given if is_added else columns.given | columns.kept
-        gained = {
-            name: value
-            for name, value in zip(model.columns, row, strict=True)
-            if held.get(name) is None or name in given
-        }
-        lacked = [name for name in (columns.generated if is_added else gained) if held.get(name) is None]
-        before = {name: held[name] for name in given if held.get(name) is not None}
+        gained, before = dict(zip(model.columns, row, strict=True)), dict[str, Any]()
+        lacked = set(columns.generated if is_added else gained)
+        for name, value in held.items():
+            if value is not None and name in gained:
+                lacked.discard(name)
+                if name in given:
+                    before[name] = value
+                else:
+                    del gained[name]
         state = held.get(_STATE)
         if state is not None and (state.has_identity or not is_added):
             writes.note_change(entity)
@@ -146,15 +151,16 @@ class Objects(Generic[M]):
             for name in state.committed_state.keys() & model.columns.keys():
                 set_committed_value(entity, name, gained.get(name, held.get(name)))
         held.update(gained)
-        for name in deferred_names(model.model):
+        for name in model.unlisted:
             setattr(entity, unlisted(name), held.pop(name))
-        mark_written(entity, writes, lacked, before)
-        model.note_stored(entity, writes)
+        mark_written(entity, writes, tuple(lacked), before)
+        if not model.is_binary:
+            model.note_stored(entity, writes)
 
     def _sent(self, values: Mapping[str, Any]) -> Sent:
         send, nulls = self._send, self._nulls
         sent = {name: None if value is None and name in nulls else send[name](value) for name, value in values.items()}
-        if "source_node_id" in self.columns.ours and sent.get("source_node_id", 0) == sent.get("target_node_id"):
+        if "source_node_id" in sent and sent["source_node_id"] == sent.get("target_node_id") and self.columns.ours:
             field = f"{self._model.name}.target_node_id"
             raise InvalidInputError(
                 f"{field} must not be the same as source_node_id ({sent['source_node_id']!r})", field=field
@@ -182,7 +188,7 @@ class Objects(Generic[M]):
             return False
         changed = {self._model.columns.get(each) for each in state.committed_state}
         related = self._model.mapper.relationships[name]
-        return changed.isdisjoint(related.local_columns) or (related.uselist and bool(held[name]))
+        return changed.isdisjoint(related.local_columns) or bool(related.uselist and held[name])
 
 
 objects_of: Callable[[Model[Any]], Objects[Any]] = cache(Objects)

@@ -6,7 +6,7 @@ SQLAlchemy's own cache keys tell which do. So a criterion costs what it takes to
 from __future__ import annotations
 
 from collections.abc import Callable, Hashable, Iterable
-from functools import lru_cache, partial
+from functools import cached_property, lru_cache, partial
 from typing import Any, TypeAlias, TypeVar
 
 import sqlalchemy as sa
@@ -56,8 +56,16 @@ class Query:
 
     def bound(self, parameters: Parameters, form: Any = None) -> Bound:
         """Return the statement, and its parameters: these, and the values of expressions of its form."""
-        if not self._processors and not self._expands:
-            return self.statement, parameters
+        if form is not None or self._expands:
+            return self._bound(parameters, form)
+        return self.statement, {**self._fixed, **parameters} if self._processors else parameters
+
+    @cached_property
+    def _fixed(self) -> Parameters:
+        required = {name: None for each, name in self._compiled.bind_names.items() if each.required}
+        return self._bound(required, None)[1]
+
+    def _bound(self, parameters: Parameters, form: Any) -> Bound:
         statement, processors = self.statement, self._processors
         values = self._compiled.construct_params(parameters, form and form.bindparams, not self._expands)
         if self._expands:  # as a list of tuples does
@@ -123,7 +131,7 @@ class Expressions:
 
 def form_of(elements: list[Any]) -> Any:
     """Return SQLAlchemy's cache key: `.key` is the same whatever the values, and `.bindparams` has these."""
-    return ClauseList(*elements, group_contents=False)._generate_cache_key()  # noqa: SLF001 # pyright: ignore[reportPrivateUsage]
+    return ClauseList._construct_raw(operators.comma_op, elements)._generate_cache_key()  # noqa: SLF001 # pyright: ignore[reportPrivateUsage]
 
 
 def _element(field: str, given: Any, example: str) -> Any:

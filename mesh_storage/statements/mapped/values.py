@@ -73,6 +73,8 @@ class Values:
             value = None if value is None else self._check(value)
             if value is None or self._cast is None or type(value) is str:
                 return value
+            if type(value) is Decimal:
+                return str(value)
             return bytes(self._transformer.get_dumper(value, PyFormat.TEXT).dump(value) or b"").decode()
         except InvalidInputError:
             raise

@@ -36,9 +36,12 @@ class Writing:
         partly = tuple(name for name in names if name not in everywhere and name in self._set_by.fallbacks)
 
         def make() -> Query:
-            given, values = self._input(names, many=many)
-            values |= {name: sa.func.coalesce(values[name], self._set_by.fallbacks[name]) for name in partly}
-            values = self._set_by.defaults.in_sql | values
+            given, values = self._input(names, many=many, flags=partly)
+            values |= {
+                name: sa.case((given.c[f"has_{self._numbers[name]}"], values[name]), else_=self._set_by.fallbacks[name])
+                for name in partly
+            }
+            values = self._set_by.defaults.in_sql | self._set_by.constants | values
             columns = {self._columns[name]: value for name, value in values.items()}
             added = insert(self._table)
             if many:
@@ -56,7 +59,8 @@ class Writing:
             return self._model.query(added.returning(*returned), writes=True, of_arrays=many)
 
         query = kept((self, "insert", names, partly, many, unless_there), make)
-        return query.bound(self._parameters(names, rows, many=many))
+        flags = {f"has_{self._numbers[name]}": [name in row for row in rows] for name in partly}
+        return query.bound(self._parameters(names, rows, many=many) | flags)
 
     def update(self, key: Sequence[Any], values: Sent, expected: object) -> Bound:
         """Update the row of a key if it has the version, unless that is None; without values, only select it."""
@@ -128,11 +132,12 @@ class Writing:
         traverse: Any = sa.sql.visitors.replacement_traverse
         return traverse(expression, {}, columns.get)
 
-    def _input(self, names: Names, *, many: bool) -> tuple[Any, dict[str, Any]]:
+    def _input(self, names: Names, *, many: bool, flags: Names = ()) -> tuple[Any, dict[str, Any]]:
         """Return the rows given as a table, if they are many, and the value of each attribute."""
         values = self._model.values
         kinds = {self._numbers[name]: values[name].sent_as for name in names}
-        given = Batch({"number": sa.Integer(), **kinds}).table()
+        has = {f"has_{self._numbers[name]}": sa.Boolean() for name in flags}
+        given = Batch({"number": sa.Integer(), **kinds, **has}).table()
         sent: Any = given.c if many else {name: sa.bindparam(name, type_=kind) for name, kind in kinds.items()}
         return given, {name: values[name].received(sent[self._numbers[name]]) for name in names}
 

@@ -86,8 +86,8 @@ class ServerConnection(TimedConnection):
         self.response_timeout = response_timeout
         self.begin = b""  # units of work begin their transactions themselves
         self._is_pooled = self.prepare_threshold is None
-        timestamps.register(self)
         self._cursor = self.cursor(binary=True)
+        timestamps.register(self._cursor)
         jsonb.register(self._cursor)
         arrays.register(self._cursor)
         self.add_notice_handler(self._note_notice)

@@ -109,7 +109,7 @@ class ModelRepository(ModelReader[M]):
         """Insert rows by one statement; by another from where they begin or cease to bring a key that is counted."""
         objects = objects_of(self._model)
         stored: list[Row] = []
-        runs = [list(run) for _, run in groupby(rows, lambda row: [name in row for name in objects.columns.counted])]
+        runs = [list(run) for _, run in groupby(rows, objects.columns.counted.intersection)]
         runs = [each for run in runs for each in ([run] if any(run) else [[row] for row in run])]  # of defaults alone
         if len(runs) > 1:
             self._transaction.keep_together()

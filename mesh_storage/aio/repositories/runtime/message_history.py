@@ -96,7 +96,10 @@ class AsyncMessageHistory(AsyncKeyedRepository[Message]):
         until: int | None = None,
     ) -> int:
         """Return the exact number of messages that `page` lists, which takes an index scan over all of them."""
-        return await self._by_criteria.count(*criteria, *sql.criteria_of(to_node, from_node, since, until))
+        if criteria:
+            return await self._by_criteria.count(*criteria, *sql.criteria_of(to_node, from_node, since, until))
+        traffic, parameters = sql.traffic_of(to_node, from_node, since, until)
+        return int(await self._fetch_value(traffic.count, **parameters))
 
     @property
     def _by_criteria(self) -> AsyncModelReader[Message]:

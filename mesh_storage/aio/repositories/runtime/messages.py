@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterable
-from typing import Any
+from typing import Any, cast
 
 from mesh_storage.aio.repositories.maintenance import AsyncMaintenance
 from mesh_storage.aio.repositories.reading import EXPRESSIONS
@@ -187,7 +187,7 @@ class AsyncMessageRepository(AsyncDeliveryRepository):
         """
         if isinstance(ids, EXPRESSIONS) or criteria:
             return await self._delete_matching(ids, *criteria)
-        checked = sorted(set(self._aggregate.check_key.column(checks.many("ids", ids))))
+        checked = sorted(set(self._aggregate.check_key.column(checks.many("ids", cast("Iterable[str]", ids)))))
         row = await self._transaction.fetch_one(deleting.DELETE_UNDELIVERED, {"id": checked})
         assert row is not None, "the statement always returns one row"
         deleted, settled, *heads = row

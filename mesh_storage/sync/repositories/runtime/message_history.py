@@ -96,7 +96,10 @@ class MessageHistory(KeyedRepository[Message]):
         until: int | None = None,
     ) -> int:
         """Return the exact number of messages that `page` lists, which takes an index scan over all of them."""
-        return self._by_criteria.count(*criteria, *sql.criteria_of(to_node, from_node, since, until))
+        if criteria:
+            return self._by_criteria.count(*criteria, *sql.criteria_of(to_node, from_node, since, until))
+        traffic, parameters = sql.traffic_of(to_node, from_node, since, until)
+        return int(self._fetch_value(traffic.count, **parameters))
 
     @property
     def _by_criteria(self) -> ModelReader[Message]:

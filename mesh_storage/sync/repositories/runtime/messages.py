@@ -5,7 +5,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterable
-from typing import Any
+from typing import Any, cast
 
 from mesh_storage.errors import (
     AlreadyExistsError,
@@ -189,7 +189,7 @@ class MessageRepository(DeliveryRepository):
         """
         if isinstance(ids, EXPRESSIONS) or criteria:
             return self._delete_matching(ids, *criteria)
-        checked = sorted(set(self._aggregate.check_key.column(checks.many("ids", ids))))
+        checked = sorted(set(self._aggregate.check_key.column(checks.many("ids", cast("Iterable[str]", ids)))))
         row = self._transaction.fetch_one(deleting.DELETE_UNDELIVERED, {"id": checked})
         assert row is not None, "the statement always returns one row"
         deleted, settled, *heads = row
