@@ -11,6 +11,7 @@ nav:
   - Overview: index.md
   - Use:
       - Guide: guide.md
+      - Own models: own-models.md
       - Semantics: semantics.md
       - Coordination: coordination.md
       - Delivery: delivery.md

@@ -25,8 +25,8 @@ NodeOrder: TypeAlias = Literal["id", "name", "created", "last_seen"]
 """By id, by name, the oldest first, or the longest silent first."""
 
 _STATES = [table_of(NodeState).alias(name) for name in ("by_id", "by_name")]
-_JOINED = NODES.selected.outerjoin(_STATES[0], _STATES[0].c.node_id == NODES.columns["id"])
-_JOINED = _JOINED.outerjoin(_STATES[1], _STATES[1].c.node_id == NODES.columns["name"])
+_BY_ID = NODES.selected.outerjoin(_STATES[0], _STATES[0].c.node_id == NODES.columns["id"])
+_JOINED = _BY_ID.outerjoin(_STATES[1], _STATES[1].c.node_id == NODES.columns["name"])
 WITH_STATES = _JOINED.add_columns(*_STATES[0].c, *_STATES[1].c)
 """Each node with the state under its id, and that under its name."""
 

@@ -58,7 +58,7 @@ def decode(cursor: str, *shapes: tuple[type[str | int], ...]) -> Position:
     with suppress(TypeError, ValueError, RecursionError):
         if len(cursor) <= _LONGEST:
             values = json.loads(base64.b64decode(cursor, altchars=b"-_", validate=True))
-    position: tuple[Any, ...] = (*values,) if type(values) is list else ()
+    position: tuple[Any, ...] = (*values,) if values.__class__ is list else ()
     if not position or (shapes and tuple(map(type, position)) not in shapes):
         raise InvalidInputError("after must be the `next` attribute of a page of this listing", field="after")
     for value in position:

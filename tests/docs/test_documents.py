@@ -61,6 +61,10 @@ def test_python_runs(
     monkeypatch.chdir(tmp_path)
     monkeypatch.setenv("REDIS_URL", redis_url)
     code = "\n" * block.line + block.text  # So that a traceback names the line of the document.
+    if re.search(r"^class \w+\((Base|Node)\)", code, re.MULTILINE):  # It would stay in the metadata of this process.
+        status, said = run("python", "-c", code, cwd=tmp_path)
+        assert status == 0, said
+        return
     exec(compile(code, block.document, "exec"), {"storage": mesh_storage, "__name__": "document"})  # noqa: S102
 
 

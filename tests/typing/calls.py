@@ -173,6 +173,17 @@ def of_the_models(now: datetime) -> None:
     assert_type(Alert(node=node).node, Node)
 
 
+def of_own_models(uow: UnitOfWork, alert: Alert, node: Node) -> None:
+    alerts = uow.repository(Alert)
+    assert_type(alerts.get(1), Alert)
+    assert_type(alerts.find(Alert.node.has(Node.port == 1)), Alert | None)
+    assert_type(alerts.page(order_by=(Alert.id.desc(), Alert.id), load=[Alert.node]).items, list[Alert])
+    assert_type(alerts.put_many([alert], by=[Alert.id]), list[Alert])
+    assert_type(uow.nodes.page(Node.port == 8443, order_by=Node.created.desc()).items, list[Node])
+    alerts.add(node)  # wrong
+    uow.repository(int)  # wrong
+
+
 def of_the_settings() -> None:
     assert_type(Settings(pool_size=3, url=SecretStr("memory:"), port="5432,5433").pool_size, int)
     Settings(pool_sze=3)  # wrong

@@ -21,7 +21,7 @@ from mesh_storage.statements.pages import MAX_ROWS, Page
 
 Load: TypeAlias = Iterable[QueryableAttribute[Any]]
 """Relationships, such as `[Node.state]`."""
-EXPRESSIONS = (ClauseElement, QueryableAttribute)
+EXPRESSIONS: tuple[type, ...] = (ClauseElement, QueryableAttribute)
 """What tells criteria from the values of a key."""
 
 

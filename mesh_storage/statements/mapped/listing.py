@@ -62,7 +62,7 @@ class _Key(NamedTuple):
 
 def _key(element: Any) -> _Key:
     modifiers: list[Any] = []
-    while getattr(element, "modifier", None) in _MODIFIERS or isinstance(element, sa.Label):
+    while getattr(element, "modifier", None) in _MODIFIERS or issubclass(element.__class__, sa.Label):
         modifiers.append(getattr(element, "modifier", None))
         element = element.element
     kind = stored_type(element.type)

@@ -94,7 +94,9 @@ class Expressions:
         Raises:
             InvalidInputError: One is something else.
         """
-        order: Any = order_by if isinstance(order_by, (tuple, list)) else () if order_by is None else (order_by,)
+        order: Any = (
+            order_by if issubclass(order_by.__class__, (tuple, list)) else () if order_by is None else (order_by,)
+        )
         self.order = [_element("order_by", each, "Node.name.desc()") for each in order]
         self._criteria = [_element("criteria", each, "Node.port == 8443") for each in criteria]
         self.form = form_of([*self.order, *self._criteria])

@@ -146,11 +146,11 @@ class ModelRepository(ModelReader[M]):
         """Replace those of some alike rows that are there and differ; return all that are there, by their numbers."""
         objects, numbers = objects_of(self._model), list(rows)
         compared = self._transaction.fetch_all(*objects.sql.compare([*rows.values()], by)) if rows else []
-        stored = {numbers[row[-1]]: row[:-2] for row in compared if not row[-2]}
-        if numbers := [numbers[row[-1]] for row in compared if row[-2]]:
-            sent = [rows[number] | objects.renewed(held[number]) for number in numbers]
+        stored = {numbers[int(row[-1])]: row[:-2] for row in compared if not row[-2]}
+        if differing := [numbers[int(row[-1])] for row in compared if row[-2]]:
+            sent = [rows[number] | objects.renewed(held[number]) for number in differing]
             replaced = self._transaction.fetch_all(*objects.sql.replace(sent, by))
-            stored |= {numbers[row[-1]]: row[:-1] for row in replaced}
+            stored |= {differing[int(row[-1])]: row[:-1] for row in replaced}
         return stored
 
     def _take(self, entities: list[M], rows: list[Row], *, is_added: bool = False) -> list[M]:

@@ -23,7 +23,7 @@ from mesh_storage.sync.postgres.transaction import Transaction
 
 Load: TypeAlias = Iterable[QueryableAttribute[Any]]
 """Relationships, such as `[Node.state]`."""
-EXPRESSIONS = (ClauseElement, QueryableAttribute)
+EXPRESSIONS: tuple[type, ...] = (ClauseElement, QueryableAttribute)
 """What tells criteria from the values of a key."""
 
 
