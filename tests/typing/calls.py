@@ -30,6 +30,7 @@ from mesh_storage import (
     RoutingEntry,
     Settings,
     StateEntry,
+    UnitOfWork,
 )
 from mesh_storage.aio import AsyncCached, AsyncLease, AsyncMeshStorage, AsyncMirror, AsyncUnitOfWork
 from mesh_storage.models import Base
