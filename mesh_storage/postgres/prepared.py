@@ -15,10 +15,14 @@ from mesh_storage.postgres import clock, timestamps
 from mesh_storage.postgres.statement import Row, Statement
 
 CAN_CLOSE = capabilities.has_send_close_prepared()
-PLAN_LIFE_S = 1.0 if CAN_CLOSE else math.inf
-"""Seconds after which a statement is prepared anew. The server goes on with a plan that was made for a few rows until
-it has analyzed the table, which may take it a minute: a claim from a queue that has filled up took 50 times as long.
+PLAN_LIFE_S = 60.0 if CAN_CLOSE else math.inf
+"""Seconds after which a statement is prepared anew, whose first five executions the server then plans one by one.
 Before libpq 17, the earlier ones would stay on the server."""
+_BAD_PLAN_LIFE = 1 / 60
+"""The part of that for one that has become slow. The server goes on with a plan that was made for a few rows until it
+has analyzed the table, which may take it a minute: a claim from a queue that has filled up took 50 times as long."""
+_SLOWER, _MARGIN_S = 3, 0.001
+"""An execution is slow if it takes so many times as long as the fastest, and this more."""
 MOST_PREPARED = 500
 """The number of statements that a connection keeps, however many kinds of criteria its callers make up."""
 _ERROR, _END = ExecStatus.FATAL_ERROR.value, ExecStatus.PIPELINE_SYNC.value
@@ -33,9 +37,20 @@ class Prepared:
         self.transformer = Transformer(context)
         self.names: dict[tuple[int, ...] | None, bytes] = {}
         """The names by which the server knows it, by the types of the parameters."""
-        self.outdated_at = clock.now() + PLAN_LIFE_S
+        self._made = clock.now()
+        self.outdated_at = self._made + PLAN_LIFE_S
+        self._fastest, self._was_slow = math.inf, False
         self.has_loaders = False
         self._context = context
+
+    def took(self, seconds: float) -> None:
+        """Note how long an execution took; after two slow ones in a row, its plan counts as bad."""
+        is_slow = seconds > _SLOWER * self._fastest + _MARGIN_S
+        if is_slow and self._was_slow:
+            self.outdated_at = self._made + PLAN_LIFE_S * _BAD_PLAN_LIFE
+        elif seconds < self._fastest:
+            self._fastest = seconds
+        self._was_slow = is_slow
 
     def load(self, result: PGresult) -> list[Row]:
         """Return the rows of a result."""

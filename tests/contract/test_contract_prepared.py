@@ -19,7 +19,7 @@ CONNECTIONS = 4
 
 @pytest.fixture(autouse=True)
 def lasting_plans(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Keep what was prepared: on a busy machine, its second would be over before the tables are changed."""
+    """Keep what was prepared: on a busy machine, a slow one would be prepared anew before the tables are changed."""
     monkeypatch.setattr("mesh_storage.postgres.prepared.PLAN_LIFE_S", math.inf)
 
 

@@ -16,8 +16,12 @@ import pytest
 from sqlalchemy import Engine, event, text
 
 from mesh_storage import Delivery, MeshStorage, Message, UnitOfWork
+from mesh_storage.postgres import clock
+from mesh_storage.postgres.prepared import Prepared
+from mesh_storage.statements.claiming import MESSAGES
 from mesh_storage.statements.deliveries import State
 from mesh_storage.testing import Databases
+from tests.processes import eventually
 from tests.repositories.calls import DAY, METHODS, Work, compact, fill, id_of, message, version
 
 pytestmark = pytest.mark.one_server  # The plans of a distributed database are those of its shards.
@@ -396,6 +400,31 @@ def plans_made(url: str, work: Work) -> int:
 @pytest.mark.parametrize("name", SETTLING)
 def test_who_settles_one_delivery_after_the_other_has_that_planned_once(url: str, name: str) -> None:
     assert plans_made(url, partial(SETTLING[name], fleet_leases(keyed=False)[:1])) <= 5
+
+
+def test_a_plan_stays_for_a_minute_unless_it_has_become_slow() -> None:
+    begun, prepared = clock.now(), Prepared(MESSAGES.select, psycopg.adapters)
+    for seconds in (0.02, 0.0002, 0.5, 0.0003, 0.001, 0.001, 0.5):  # a wait for a lock now and then
+        prepared.took(seconds)
+    assert prepared.outdated_at >= begun + 60
+    prepared.took(0.002)
+    assert prepared.outdated_at <= clock.now() + 1
+
+
+def test_a_table_that_has_outgrown_the_plan_for_an_empty_one_is_soon_read_by_its_index(mesh_storage_url: str) -> None:
+    scans = text("SELECT seq_scan FROM pg_stat_xact_user_tables WHERE relname = 'mesh_node_state'")
+    rows = "INSERT INTO mesh_node_state (node_id, state) SELECT n, '1' FROM generate_series({}) n"
+    with MeshStorage.open(mesh_storage_url) as storage, storage.unit_of_work() as uow:
+
+        def is_scanned() -> bool:
+            before = uow.session.scalar(scans)
+            assert uow.node_states.find("nobody") is None
+            return bool(uow.session.scalar(scans) > before)
+
+        uow.session.execute(text(f"{rows.format('0, 0')}; ANALYZE mesh_node_state"))
+        assert all(is_scanned() for _ in range(10))
+        uow.session.execute(text(rows.format("1, 100000")))
+        assert eventually(lambda: not is_scanned(), 20)
 
 
 @pytest.mark.parametrize("limit", [1, 50])

@@ -117,8 +117,8 @@ class AsyncServerConnection(AsyncTimedConnection):
             return await self.run_by_cursor(statement.sql, parameters, binary=statement.binary)
         if self.is_shared or self._is_pooled:  # a caller may change them, and a pooler the session
             self._follow_conventions()
-        prepared = self._statements.get(statement)
-        if prepared is None or now() >= prepared.outdated_at:
+        prepared, begun = self._statements.get(statement), now()
+        if prepared is None or begun >= prepared.outdated_at:
             prepared = self._anew(statement)
         transformer = prepared.transformer
         values = transformer.dump_sequence(prepared.values(parameters), prepared.formats)
@@ -131,6 +131,7 @@ class AsyncServerConnection(AsyncTimedConnection):
         else:
             self.pgconn.send_query_prepared(name, values, transformer.formats, prepared.format)
             result = (await self.wait(generators.execute(self.pgconn)))[-1]
+        prepared.took(now() - begun)
         if result.status == _ROWS:
             rows = prepared.load(result)
             return rows, len(rows)
