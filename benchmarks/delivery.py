@@ -2,14 +2,19 @@
 
 from __future__ import annotations
 
+import asyncio
 import importlib.util
+import itertools
 import multiprocessing
+import random
 import time
 from collections.abc import Callable, Generator
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
 from dataclasses import dataclass
 from functools import partial
 from multiprocessing.synchronize import Barrier
+from pathlib import Path
 from statistics import median
 from threading import Event, Timer
 from typing import Any
@@ -20,7 +25,10 @@ from benchmarks import queues
 from benchmarks.contest import Contest, Rival, Sample, Target, Workload
 from benchmarks.database import Database
 from benchmarks.limits import Fact
+from benchmarks.samples import new_number
 from benchmarks.single import new_message
+from mesh_storage import Delivery, Message
+from mesh_storage.aio import AsyncMeshStorage, AsyncUnitOfWork
 
 WORKERS = 4
 _MESSAGES = 20_000
@@ -163,6 +171,60 @@ def idle(database: Database) -> Fact:
     return Fact("queue: CPU of a worker for 1,000 receivers without messages", 100 * used / seconds, "%", limit=2)
 
 
+def waiting(database: Database) -> Fact:
+    """Measure the server's CPU for a process with a mirror of five repositories, two leases and three workers."""
+    seconds, stop, storage = 30.0 if database.rows > _QUICK_ROWS else 0.5, Event(), database.storage
+    _queued(database, 0)
+
+    def wait_for_lease() -> None:
+        with storage.lease("leader", b"next", ttl=10):
+            pass
+
+    def used() -> float:
+        backends = connection.execute("SELECT pid FROM pg_stat_activity WHERE backend_type = 'client backend'")
+        return sum(int(Path(f"/proc/{pid}/schedstat").read_text().split()[0]) for (pid,) in backends) / 1e9
+
+    mirror = storage.mirror("meshes", "nodes", "routes", "runtime_config", "routing_table", prefix="none")
+    with database.connection(autocommit=True) as connection, ThreadPoolExecutor(4) as threads, mirror:
+        with storage.lease("leader", b"first", ttl=10):
+            others = [threads.submit(storage.consume, f"nobody-{n}", lambda *_: None, stop=stop) for n in range(3)]
+            others.append(threads.submit(wait_for_lease))
+            stop.wait(seconds / 10)
+            before = used()
+            stop.wait(seconds)
+            after = used()
+            stop.set()
+        for each in others:
+            each.result()
+    return Fact("queue: CPU of the server for a process that waits", 100 * (after - before) / seconds, "%", limit=0.4)
+
+
+def fleet(database: Database) -> Fact:
+    """Measure two commands of one key to each of 1,000 devices, which answer within 0.3 to 0.7 s, on asyncio."""
+    names = [f"device-{number}" for number in range(1000 if database.rows > _QUICK_ROWS else 10)]
+    _queued(database, 0)
+    with database.storage.begin() as uow:
+        for name in names * 2:
+            command = Message(id=f"command-{next(new_number)}", from_node="hub", to_node=name, content=b"")
+            uow.messages.send(command, key="commands")
+
+    async def work() -> None:
+        stop, answered = asyncio.Event(), itertools.count(1)
+
+        async def handle(uow: AsyncUnitOfWork, delivery: Delivery) -> None:
+            await asyncio.sleep(random.uniform(0.3, 0.7))
+            await uow.messages.ack(delivery, result=b"done")
+            if next(answered) == 2 * len(names):
+                stop.set()
+
+        async with AsyncMeshStorage.open(database.url) as storage:
+            await storage.consume(names, handle, concurrency=1000, stop=stop)
+
+    begun = time.perf_counter()
+    asyncio.run(work())
+    return Fact("queue: two commands to each of 1,000 slow devices", time.perf_counter() - begun, "s", limit=5)
+
+
 def old_snapshot(database: Database) -> Fact:
     """Measure a claim behind the rows that were acknowledged while an old snapshot is held."""
     dead = 100_000 if database.rows > _QUICK_ROWS else 500
@@ -219,6 +281,8 @@ FACTS: dict[str, Callable[[Database], Fact]] = {
     "queue: growth for many": partial(growth, "a claim for 1,000 receivers", _claim_of_many_ms),
     "queue: growth of pages": partial(growth, "a page of what is open", _page_ms),
     "queue: idle": idle,
+    "queue: idle server": waiting,
+    "queue: fleet": fleet,
     "queue: old snapshot": old_snapshot,
     "queue: send": send_against_store,
     "queue: WAL": wal,

@@ -35,6 +35,7 @@ if TYPE_CHECKING:
     from mesh_storage.statements.changes import Batch, Change
     from mesh_storage.statements.deliveries import Backlog, Delivery
     from mesh_storage.statements.hard_state import HardState, Snapshot
+    from mesh_storage.statements.outcomes import Result
     from mesh_storage.statements.pages import Page
     from mesh_storage.sync.cache.cached import Cached
     from mesh_storage.sync.lease import Lease
@@ -74,6 +75,7 @@ __all__ = [
     "NotFoundError",
     "Page",
     "ReplicaHealth",
+    "Result",
     "Route",
     "RoutingEntry",
     "SchemaMismatchError",
@@ -100,6 +102,7 @@ if not TYPE_CHECKING:  # A checker would take it for a promise of any name.
         "MeshStorage": "sync.storage",
         "Mirror": "sync.mirror",
         "Page": "statements.pages",
+        "Result": "statements.outcomes",
         "Snapshot": "statements.hard_state",
         "UnitOfWork": "sync.unit_of_work",
     }

@@ -41,7 +41,10 @@ REFERENCE = {
     ],
     "repositories": [
         *(f"mesh_storage.sync.repositories.{name}" for name in repositories.__all__),
-        *(f"mesh_storage.{name}" for name in ("Backlog", "Batch", "Change", "Delivery", "HardState", "Snapshot")),
+        *(
+            f"mesh_storage.{name}"
+            for name in ("Backlog", "Batch", "Change", "Delivery", "HardState", "Result", "Snapshot")
+        ),
     ],
     "asyncio": [f"mesh_storage.aio.{name}" for name in aio.__all__],
     "errors": [f"mesh_storage.{name}" for name in mesh_storage.__all__ if name.endswith("Error")],

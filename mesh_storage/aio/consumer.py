@@ -4,15 +4,18 @@ from __future__ import annotations
 
 import asyncio
 import logging
+from collections import deque
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from datetime import timedelta
+from itertools import islice
 from typing import TypeVar
 from weakref import WeakMethod
 
 from mesh_storage.aio.handlers import call_handler
 from mesh_storage.aio.postgres.concurrency import AsyncRepeated, run_gracefully
 from mesh_storage.aio.postgres.pool import AsyncPool
+from mesh_storage.aio.postgres.pulse import AsyncWaiter
 from mesh_storage.aio.repositories.runtime.handling import AsyncHandling
 from mesh_storage.aio.scope import AsyncScope
 from mesh_storage.aio.unit_of_work import AsyncUnitOfWork
@@ -36,7 +39,7 @@ _MOST_CONFLICTS = 10
 """How often a handler may lose against others in one attempt."""
 _HANDLING = TransactionOptions()
 # A claim may be lost in a crash of the server: then the acknowledgement finds its token gone, and another claims anew.
-_CLAIMING = TransactionOptions(durability="relaxed", autocommit=True)
+CLAIMING = TransactionOptions(durability="relaxed", autocommit=True)
 _LOOKING = TransactionOptions(read_only=True)
 
 
@@ -57,10 +60,8 @@ class AsyncConsumer:
         self._ended = False
         self._outage = ConsumingOutage(terms.title)
         self._dependencies = DependencyOutage(terms.title)
-        self._attempted: Delivery | None = None
-        """The last one whose attempt is counted: of a batch, one after the other."""
-        self._held: tuple[Delivery, ...] = ()
-        """Those in hand, whose leases are extended; replaced as a whole, since a thread reads it."""
+        self._held = set[Delivery]()
+        """Those in hand, whose leases are extended."""
 
     async def run(self) -> None:
         """Consume until it is stopped, cancelled, or the storage is closed, and then give back what is not begun."""
@@ -78,75 +79,74 @@ class AsyncConsumer:
         return self._ended or self._terms.stopped or self._pool.closed
 
     async def _consume(self) -> None:
-        idle = False
         while not self._over:
             try:
-                claimed = [] if idle and not await self._is_due() else await self._claim()
+                claimed = await self._claim()
+                self._outage.over()
+                if not claimed:
+                    await self._await_news()
             except ClosedError:
                 return
             except MeshStorageError as error:
                 await self._sleep(self._outage.pause(error))
                 continue
-            self._outage.over()
-            idle = not claimed
-            if claimed:
-                await self._handle_all(claimed)
-            else:
-                await self._sleep(self._terms.poll)
+            self._held.update(claimed)
+            # Of a batch, the first attempt is counted by itself: if that fails, what was claimed is still in hand.
+            await self._handle_in_turn(claimed, is_counted=self._terms.batch == 1)
 
-    async def _is_due(self) -> bool:
-        """Return whether a claim may find anything; for one receiver, it tells as fast itself."""
-        if len(self._terms.receivers) == 1:
-            return True
-        return await self._alone(_LOOKING, lambda handling: handling.is_due(self._terms.receivers))
+    async def _await_news(self) -> None:
+        """Wait until a claim may find something, for a `poll` at least."""
+        waiter, pause = AsyncWaiter(self._pool, self._terms.poll), self._terms.poll
+        while True:
+            await self._sleep(pause)
+            if self._over:
+                return
+            if await waiter.has_news():
+                is_due, until = await self._alone(_LOOKING, lambda handling: handling.next_due(self._terms.receivers))
+                if is_due:
+                    return
+                waiter.looked(until)
+            pause = waiter.pause
 
     async def _claim(self) -> list[Delivery]:
         terms = self._terms
-        scope = self._unit_of_work(_CLAIMING)
+        scope = self._unit_of_work(CLAIMING)
         async with scope as uow:
             if terms.batch > 1:
-                claimed = await AsyncHandling(scope.transaction).claim_batch(terms)
-            else:
-                claimed = await uow.messages.claim(terms.receivers, lease=terms.lease, max_attempts=terms.max_attempts)
-        # Of a batch, the first attempt is counted by itself: if that fails, what was claimed is still in hand.
-        self._attempted = claimed[0] if claimed and terms.batch == 1 else None
-        return claimed
+                return await AsyncHandling(scope.transaction).claim_batch(terms)
+            return await uow.messages.claim(terms.receivers, lease=terms.lease, max_attempts=terms.max_attempts)
 
-    async def _handle_all(self, claimed: list[Delivery]) -> None:
-        self._held = tuple(claimed)
-        in_hand: list[Delivery] = []
+    async def _handle_in_turn(self, claimed: list[Delivery], *, is_counted: bool) -> None:
+        """Handle deliveries one after the other; `is_counted` says whether the attempt at the first one is."""
+        left, in_hand = deque(claimed), list[Delivery]()
         try:
-            for number, delivery in enumerate(claimed):
-                if self._over:
-                    break
-                in_hand = [delivery]
-                await self._handle_one(delivery, claimed[number + 1 : number + 2])
-                in_hand = []
-                self._held = tuple(claimed[number + 1 :])
+            while left and not self._over:
+                in_hand = [left.popleft()]
+                is_counted = await self._handle_one(in_hand[0], [*islice(left, 1)], is_counted=is_counted)
+                self._held.discard(in_hand.pop())
         finally:
-            left, self._held = self._held, ()
-            if left:
-                with suppress(MeshStorageError):  # then the leases lapse
-                    if in_hand:  # interrupted: that was an attempt
-                        async with self._unit_of_work(_CLAIMING) as uow:
-                            await uow.messages.nack(in_hand, delay=timedelta(0))
-                with suppress(MeshStorageError):
-                    await self._return(left[len(in_hand) :])
+            self._held.difference_update(claimed)
+            with suppress(MeshStorageError):  # then the leases lapse
+                if in_hand:  # interrupted: that was an attempt
+                    async with self._unit_of_work(CLAIMING) as uow:
+                        await uow.messages.nack(in_hand, delay=timedelta(0))
+            with suppress(MeshStorageError):
+                await self._return([*left])
 
-    async def _return(self, left: tuple[Delivery, ...]) -> None:
+    async def _return(self, left: list[Delivery]) -> None:
         """Give back what was not begun, which is no attempt."""
         if left:
-            await self._alone(_CLAIMING, lambda handling: handling.return_held(left))
+            await self._alone(CLAIMING, lambda handling: handling.return_held(left))
 
-    async def _handle_one(self, delivery: Delivery, following: list[Delivery]) -> None:
+    async def _handle_one(self, delivery: Delivery, following: list[Delivery], *, is_counted: bool) -> bool:
+        """Handle a delivery, and return whether the attempt at the following one was counted along with that."""
         conflicts: Retry | None = None
         while True:
-            scope, begun = self._unit_of_work(_HANDLING), False
+            scope, begun = self._for_handler(_HANDLING), False
             try:
-                if delivery is not self._attempted:  # the one before has failed
-                    if not await self._attempt(delivery):
-                        return  # somebody else has it
-                    self._attempted = delivery
+                if not is_counted and not await self._attempt(delivery):
+                    return False  # somebody else has it
+                is_counted = True
                 async with scope as uow:
                     begun, handling = True, AsyncHandling(scope.transaction)
                     handling.take(delivery)
@@ -157,6 +157,7 @@ class AsyncConsumer:
                     elif following and not self._over:
                         following = await handling.ack_and_attempt(delivery, *following)
                     else:
+                        following = []
                         await uow.messages.ack([delivery])
             except Exception as error:  # noqa: BLE001 - `_fail` logs it
                 if isinstance(error, (ConflictError, SerializationError)):
@@ -164,10 +165,9 @@ class AsyncConsumer:
                     if await self._may_repeat(conflicts, error):
                         continue
                 await self._fail(delivery, error, lost=begun and scope.transaction.is_lost)
-            else:
-                self._dependencies.over()
-                self._attempted = following[0] if following else None
-            return
+                return False
+            self._dependencies.over()
+            return bool(following)
 
     async def _may_repeat(self, conflicts: Retry, error: MeshStorageError) -> bool:
         """Return whether to call the handler again, after a pause: others were faster, which is no fault of its own."""
@@ -195,7 +195,7 @@ class AsyncConsumer:
             await self._give_back(delivery, error)
 
     async def _attempt(self, delivery: Delivery) -> bool:
-        return await self._alone(_CLAIMING, lambda handling: handling.attempt(delivery))
+        return await self._alone(CLAIMING, lambda handling: handling.attempt(delivery))
 
     async def _give_back(self, delivery: Delivery, failure: Exception, put_off: timedelta | None = None) -> bool:
         """Have a failed delivery tried again later, or set aside, as soon as the server is there within its lease.
@@ -238,7 +238,7 @@ class AsyncConsumer:
 
     async def _extend(self) -> float | None:
         """Extend the leases of those in hand, and return the seconds until the next time."""
-        held, timeout = self._held, min(self._extension_interval, _LONGEST_ATTEMPT_S)
+        held, timeout = tuple(self._held), min(self._extension_interval, _LONGEST_ATTEMPT_S)
         if held:
             options = TransactionOptions(timeout=timeout, autocommit=True, overflow=True)
             try:
@@ -286,3 +286,6 @@ class AsyncConsumer:
         scope = AsyncScope(self._storage, self._pool, options)
         scope.handler = self._handle
         return scope
+
+    def _for_handler(self, options: TransactionOptions) -> AsyncScope:
+        return self._unit_of_work(options)

@@ -111,7 +111,8 @@ class AsyncMirror(Mirrored):
 
     async def _look(self) -> float:
         """Take in what has changed, and return the seconds until the next time."""
-        due = clock.now() + self._watch.poll
+        if not await self._watch.has_news():
+            return self._watch.waiter.pause
         with Spool() as spool:
             try:
                 await self._watch.look(spool)
@@ -122,7 +123,7 @@ class AsyncMirror(Mirrored):
                 return self._outage.pause(error)
             self._outage.over()
             await self._take(spool)
-        return max(0.0, due - clock.now())
+        return self._watch.waiter.pause
 
     async def _take(self, spool: Spool) -> None:
         """Replace the content by one with all changes, as soon as that is complete."""

@@ -8,8 +8,10 @@ from functools import partial
 from types import TracebackType
 from typing import NoReturn
 
+from mesh_storage.aio.postgres.late import AsyncLateTransaction
 from mesh_storage.aio.postgres.pool import AsyncPool
 from mesh_storage.aio.postgres.replicas import AsyncReplicaReader
+from mesh_storage.aio.postgres.transaction import AsyncTransaction
 from mesh_storage.aio.unit_of_work import AsyncUnitOfWork
 from mesh_storage.errors import MeshStorageError
 from mesh_storage.postgres.clock import now
@@ -34,6 +36,7 @@ class AsyncScope(AbstractAsyncContextManager[AsyncUnitOfWork]):
     def __init__(self, storage: object, pool: AsyncPool, options: TransactionOptions, commits: bool = True) -> None:  # noqa: FBT001, FBT002 - by name it costs a call
         self._storage = storage  # keeps the bundled server running
         self._pool = pool
+        self._lender: AsyncPool | AsyncLateScope = pool
         self._options = options
         self._commits = commits
         self._is_open = False
@@ -47,7 +50,7 @@ class AsyncScope(AbstractAsyncContextManager[AsyncUnitOfWork]):
         observed = self._pool.observed
         self._telemetry = telemetry = None if observed is None or self._options.overflow else observed.begin(self.retry)
         try:
-            self.transaction = await (self.reader or self._pool).acquire(self._options)
+            self.transaction = await (self.reader or self._lender).acquire(self._options)
         except BaseException as error:
             self._is_open = False
             if telemetry is not None:
@@ -90,6 +93,26 @@ class AsyncScope(AbstractAsyncContextManager[AsyncUnitOfWork]):
             raise await transaction.note_failure(error) from error
         elif error is not None and not isinstance(error, Exception):  # a cancelled task or KeyboardInterrupt
             await transaction.after_interrupt()
+
+
+class AsyncLateScope(AsyncScope):
+    """The same for a unit of work that takes its connection at its first call, and counts as slow from then on."""
+
+    async def __aenter__(self) -> AsyncUnitOfWork:
+        self._lender = self
+        return await super().__aenter__()
+
+    async def acquire(self, options: TransactionOptions) -> AsyncTransaction:
+        """Return its transaction, in place of the pool."""
+        self._late = AsyncLateTransaction(self._pool, options)
+        return self._late
+
+    async def __aexit__(
+        self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
+    ) -> None:
+        self._begun = self._late.connected_at or now()
+        await self._late.abandon()
+        await super().__aexit__(kind, error, traceback)
 
 
 def _not_opened(name: str, scope: AsyncScope) -> NoReturn:

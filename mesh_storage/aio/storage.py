@@ -11,6 +11,7 @@ from types import TracebackType
 from typing import TYPE_CHECKING, Self, TypeVar
 
 from mesh_storage.aio.consumer import AsyncConsumer
+from mesh_storage.aio.crowd import AsyncCrowd
 from mesh_storage.aio.handlers import check_handler
 from mesh_storage.aio.health import check
 from mesh_storage.aio.lease import AsyncLease
@@ -208,6 +209,7 @@ class AsyncMeshStorage(AsyncTransactions):
         poll: Duration = 0.25,
         max_attempts: int = 10,
         stop: Stop | None = None,
+        concurrency: int = 1,
     ) -> None:
         """Handle the deliveries of one receiver or several as they come, until `stop` is set or the storage is closed.
 
@@ -229,6 +231,9 @@ class AsyncMeshStorage(AsyncTransactions):
             poll: The time until the next look when nothing is due, at most 60 s.
             max_attempts: How often one is tried, from 1 to 1,000,000.
             stop: An `Event` that ends it after the delivery in hand; the others of a batch are given back.
+            concurrency: How many are handled at once, at most 10,000, each in a task or thread; never two of one key
+                and receiver. With more than 1, as many are claimed as there is room for, whatever `batch` is, and a
+                unit of work takes its connection at its first call.
 
         Raises:
             InvalidInputError: An argument is invalid; `handle` takes other arguments, or is a generator function; or
@@ -239,10 +244,10 @@ class AsyncMeshStorage(AsyncTransactions):
         check_open(closed=self._pool.closed)
         lasting = check_duration("lease", lease, CENTURY_S, shortest=SHORTEST_LEASE_S)
         pause = check_seconds("poll", poll, LONGEST_POLL_S)
-        options = ConsumeOptions(receiver, batch, lasting, pause, max_attempts, stop)
+        options = ConsumeOptions(receiver, batch, lasting, pause, max_attempts, stop, concurrency)
         check_handler("handle", handle)
         check_arguments("handle", handle, "uow", "delivery")
-        await AsyncConsumer(self, self._pool, handle, options).run()
+        await (AsyncCrowd if concurrency > 1 else AsyncConsumer)(self, self._pool, handle, options).run()
 
     async def health(self) -> Health:
         """Check that the database responds, accepts writes and has the current schema; takes at most 2 s.

@@ -6,6 +6,7 @@ import asyncio
 from collections.abc import AsyncGenerator, Iterator
 
 from mesh_storage.aio.postgres.pool import AsyncPool
+from mesh_storage.aio.postgres.pulse import AsyncWaiter
 from mesh_storage.aio.selected import AsyncSelected
 from mesh_storage.errors import ClosedError, MeshStorageError, SchemaMismatchError
 from mesh_storage.postgres import clock
@@ -51,7 +52,7 @@ class AsyncWatch:
         self._selected = AsyncSelected(aggregates)
         self._prefix = key_range(prefix)
         self._cursor: Cursor | None = decode("after", after)
-        self.poll = check_seconds("poll", poll, _LONGEST_POLL_S)
+        self.waiter = AsyncWaiter(pool, check_seconds("poll", poll, _LONGEST_POLL_S))
         self.seen_at: float | None = None
         """The time, by `clock.now()`, up to which the caller has seen everything; None before the first look."""
         if pool.observed is not None:
@@ -63,7 +64,10 @@ class AsyncWatch:
         bookmark = clock.now() + _BOOKMARK_S
         self.seen_at = clock.now()
         while True:
-            due = clock.now() + self.poll
+            if not await self.has_news() and clock.now() < bookmark:
+                await self._sleep_until(clock.now() + self.waiter.pause)
+                continue
+            due = clock.now() + self.waiter.pause
             with Spool() as spool:
                 try:
                     await self.look(spool)
@@ -80,6 +84,13 @@ class AsyncWatch:
                     for batch in self.parts(spool):
                         yield batch
             await self._sleep_until(due)
+
+    async def has_news(self) -> bool:
+        """Return whether a look may find anything; if not, the caller has seen everything up to now."""
+        if await self.waiter.has_news():
+            return True
+        self.seen_at = max(self.seen_at or 0.0, self.waiter.asked_at)
+        return False
 
     async def look(self, spool: Spool) -> None:
         """Write what changed since the last look to an empty spool, for `parts`."""
@@ -100,6 +111,7 @@ class AsyncWatch:
             more = number < len(spool)
             yield Batch(selection.changes(rows), before if more else str(cursor), more)
         self._cursor, self.seen_at = cursor, begun
+        self.waiter.looked()
 
     @property
     def is_at_beginning(self) -> bool:

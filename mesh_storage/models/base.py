@@ -170,6 +170,16 @@ class Base(DeclarativeBase):
     type_annotation_map: ClassVar[dict[Any, Any]] = {datetime: DateTime(timezone=True)}
     _sa_instance_state = _LateState()
 
+    def __copy__(self) -> Self:
+        copied = type(self).__new__(type(self))
+        vars(copied).update(vars(self))
+        if (state := vars(self).get("_sa_instance_state")) is not None:
+            # A copy of SQLAlchemy's state would still refer to the original.
+            own = vars(copied)["_sa_instance_state"] = InstanceState(copied, state.manager)
+            own.key, own.expired_attributes = state.key, set(state.expired_attributes)
+            own.committed_state, own.modified = dict(state.committed_state), state.modified
+        return copied
+
     def __repr__(self) -> str:
         # The key only: it is always loaded, and no stored value ends up in a log by accident.
         names = _key_names(inspect(type(self)))
@@ -225,16 +235,11 @@ class Entity(Base):
         return vars(self), {_WRITTEN: _NEVER if _is_new(self) else None}
 
     def __copy__(self) -> Self:
-        copied = type(self).__new__(type(self))
-        vars(copied).update(vars(self))
+        copied = super().__copy__()
         setattr(copied, _WRITTEN, _NEVER if _is_new(self) else None)
         for place in map(unlisted, deferred_names(type(self))):
             if hasattr(self, place):
                 setattr(copied, place, getattr(self, place))
-        if (state := vars(self).get("_sa_instance_state")) is not None:
-            # A copy of SQLAlchemy's state would still refer to the original.
-            own = vars(copied)["_sa_instance_state"] = InstanceState(copied, state.manager)
-            own.key, own.expired_attributes = state.key, set(state.expired_attributes)
         return copied
 
 

@@ -2,7 +2,7 @@
 
 from typing import Any
 
-from sqlalchemy import BigInteger, CheckConstraint, Column, DateTime, Identity, Index, Table, Text, text
+from sqlalchemy import BigInteger, CheckConstraint, Column, DateTime, Identity, Index, LargeBinary, Table, Text, text
 
 from mesh_storage.models.base import Base
 from mesh_storage.models.columns import NOT_REFLECTED, not_empty
@@ -25,6 +25,7 @@ DELIVERIES: Table[Any] = Table(
     Column("key", Text),
     Column("dead_at", DateTime(timezone=True)),
     Column("reason", Text),
+    Column("expires_at", DateTime(timezone=True)),
     CheckConstraint("state IN ('queued', 'leased', 'waiting', 'dead')", name="state"),
     not_empty("receiver"),
     Index(None, "receiver", "available_at", "seq", postgresql_where=text(_CLAIMABLE)),
@@ -38,10 +39,22 @@ DELIVERIES: Table[Any] = Table(
     Index("mesh_deliveries_open_of_one_idx", text(STATE_OF_LISTS), "receiver", "seq", info=NOT_REFLECTED),
     Index(None, "receiver", "key", "seq", postgresql_where=text("key IS NOT NULL")),
     Index(None, "receiver", "seq", postgresql_where=text("state = 'dead'")),
+    Index(None, "expires_at", postgresql_where=text("expires_at IS NOT NULL")),
 )
 LANES: Table[Any] = Table(
     "mesh_delivery_lanes",
     Base.metadata,
     Column("receiver", Text, primary_key=True),
     Column("key", Text, primary_key=True),
+)
+OUTCOMES: Table[Any] = Table(
+    "mesh_outcomes",
+    Base.metadata,
+    Column("message_id", Text, primary_key=True),
+    Column("receiver", Text, primary_key=True),
+    Column("state", Text, nullable=False),
+    Column("token", BigInteger, nullable=False),  # of the claim, so that the same acknowledgement again succeeds
+    Column("settled_at", DateTime(timezone=True), nullable=False),
+    Column("result", LargeBinary),
+    CheckConstraint("state IN ('done', 'expired')", name="state"),
 )

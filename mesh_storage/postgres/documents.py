@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import marshal
-from collections.abc import Sequence
+import pickle
+from collections.abc import Callable, Mapping, Sequence
+from contextlib import suppress
 from functools import partial
 from typing import Any
 from weakref import ref
@@ -12,8 +14,8 @@ from sqlalchemy import ARRAY, JSON
 from sqlalchemy.dialects.postgresql import HSTORE
 from sqlalchemy.types import TypeEngine
 
-_STORED: dict[int, tuple[ref[Any], list[bytes]]] = {}
-"""By the `id` of each object that a repository has read or written, and as long as it lives: what its values were."""
+_STORED: dict[int, tuple[ref[Any], Mapping[str, bytes]]] = {}
+"""By the `id` of each object that was read or written, and as long as it lives: the forms of its values then."""
 
 
 def is_one(kind: TypeEngine[Any]) -> bool:
@@ -21,27 +23,24 @@ def is_one(kind: TypeEngine[Any]) -> bool:
     return isinstance(kind, (JSON, ARRAY, HSTORE))
 
 
-def note(entity: object, names: Sequence[str]) -> None:
-    """Note that these attributes of an object are as they are stored."""
-    if names:
-        key, held = id(entity), vars(entity)
-        _STORED[key] = ref(entity, partial(_STORED.pop, key)), [form(held.get(each)) for each in names]
-
-
-def forget(key: int) -> None:
-    """Forget what was noted of the object with this `id`."""
-    _STORED.pop(key, None)
+def note(entity: object, forms: Mapping[str, bytes]) -> Callable[[], object]:
+    """Note how some attributes of an object are stored, and return what undoes that."""
+    key = id(entity)
+    reference, before = _STORED.get(key) or (ref(entity, partial(_STORED.pop, key)), {})
+    _STORED[key] = reference, forms
+    return lambda: (alive := reference()) is not None and note(alive, before)
 
 
 def changed(entity: object, names: Sequence[str]) -> list[str]:
     """Return those of the attributes that may have been changed in place: of a copy, all that are not None."""
-    held, (_, stored) = vars(entity), _STORED.get(id(entity), (None, [form(None)] * len(names)))
-    return [name for name, before in zip(names, stored, strict=True) if form(held.get(name)) != before]
+    held, (_, stored) = vars(entity), _STORED.get(id(entity), (None, {}))
+    return [name for name in names if held.get(name) is not None and form(held[name]) != stored.get(name)]
 
 
 def form(value: Any) -> bytes:
     """Return bytes that differ if a value does: 1, 1.0 and True are equal in Python."""
-    try:
+    with suppress(ValueError):  # not of built-in types alone
         return marshal.dumps(value, 2)  # a version that does not depend on which objects are the same
-    except ValueError:  # not of built-in types alone
-        return repr(value).encode(errors="surrogatepass")
+    with suppress(pickle.PicklingError, TypeError, AttributeError):
+        return pickle.dumps(value)
+    return repr(value).encode(errors="surrogatepass")

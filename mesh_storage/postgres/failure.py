@@ -21,6 +21,7 @@ from mesh_storage.postgres.statement import Statement
 DRIVER_ERRORS = (sqlalchemy.exc.StatementError, sqlalchemy.orm.exc.StaleDataError, psycopg.Error)
 
 _READ_ONLY_SQL_TRANSACTION = "25006"
+_OF_TYPES = ("42883", "42804", "42803")  # no such operator or function, another type, an aggregate
 _QUERY_CANCELED = "57014"
 
 
@@ -43,6 +44,9 @@ def judge(
             return translated, True
         refused = InvalidInputError("this unit of work is read-only", field="read_only", sqlstate=translated.sqlstate)
         return refused, False
+    if translated.sqlstate in _OF_TYPES and isinstance(statement, Statement) and statement.is_callers:
+        reason = f"an expression does not fit the types of its columns: {str(translated).partition('. ')[2]}"
+        return InvalidInputError(reason, field="criteria", sqlstate=translated.sqlstate), False
     if translated.sqlstate == _QUERY_CANCELED and timed_out:
         tables = statement.tables if isinstance(statement, Statement) else ()
         message = f"the unit of work exceeded its timeout{waited_for(error, tables)}"

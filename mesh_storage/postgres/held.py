@@ -13,7 +13,7 @@ from sqlalchemy.orm import Mapper, Session
 from sqlalchemy.orm.attributes import set_committed_value
 
 from mesh_storage.models.base import Base
-from mesh_storage.postgres.documents import form
+from mesh_storage.postgres.documents import form, note
 from mesh_storage.postgres.statement import Parameters, Statement
 
 _FEW = 1000
@@ -36,7 +36,9 @@ class Held:
         values = vars(entity)
         documents = {name: values[name] for name in _json(inspect(entity).mapper) if values.get(name) is not None}
         if documents:
-            self._documents[entity] = {name: (value, form(value)) for name, value in documents.items()}
+            forms = {name: form(value) for name, value in documents.items()}
+            self._documents[entity] = {name: (value, forms[name]) for name, value in documents.items()}
+            note(entity, forms)  # for a repository that is given it
             self._kept.append(entity)
             if len(self._kept) > self._most:
                 self.sweep()

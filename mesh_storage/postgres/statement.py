@@ -53,6 +53,8 @@ class Statement:
 
     binary = True
     """Whether its rows come in the binary format, in which psycopg knows fewer types than in text."""
+    is_callers = False
+    """Whether it may hold a caller's expressions."""
 
     def __init__(
         self, build: Callable[[], Executable], *, writes: bool | None = None, planned_by_length: bool = False
@@ -72,7 +74,7 @@ class Statement:
         made.sql = (_ARRAY_PARAMETER.sub(_HIDDEN_ARRAY, sql) if of_arrays else sql).encode()
         made.tables |= {table}
         made.written = frozenset({table} if writes else ())
-        made.binary, made.changes_versions = binary, writes
+        made.binary, made.changes_versions, made.is_callers = binary, writes, not of_arrays
         return made
 
     @cached_property

@@ -31,6 +31,7 @@ SINCE: Mapping[str, str] = {
     "mesh_consensus_groups": "0019",
     "mesh_consensus_state": "0019",
     "mesh_consensus_entries": "0019",
+    "mesh_outcomes": "0027",
 }
 """The tables and the revision that creates each; a service's own models on our `Base` are not included."""
 LOG = "mesh_changes"

@@ -3,11 +3,12 @@
 from __future__ import annotations
 
 from dataclasses import dataclass
-from typing import Any, NamedTuple, TypeAlias
+from typing import Any, NamedTuple, TypeAlias, cast
 
+from mesh_storage.errors import InvalidInputError
 from mesh_storage.models import Base, ConfigEntry, Mesh, Node, NodeState, Route, RoutingEntry, StateEntry
 from mesh_storage.statements.aggregates import Aggregate
-from mesh_storage.statements.mapped.model import model_of
+from mesh_storage.statements.mapped.model import Model, model_of
 
 Entry: TypeAlias = Mesh | Node | NodeState | Route | StateEntry | ConfigEntry | RoutingEntry | dict[str, Any] | Any
 """One of ours, an object of a service's model, or a row of its table: its values by the names of the columns."""
@@ -30,8 +31,13 @@ def name_of(aggregate: Any) -> Any:
     """Return what changes call a model: the name of our repository, or of its table; a name as it is."""
     if not isinstance(aggregate, type):
         return aggregate
-    table = model_of(aggregate).table  # pyright: ignore[reportUnknownArgumentType, reportUnknownMemberType]
-    return next((name for name, each in AGGREGATES.items() if each.table is table), table.fullname)
+    known: Model[Any] = model_of(cast("Any", aggregate))
+    if known.mapper.polymorphic_on is not None or any(
+        each.type.column_expression(each) is not None for each in known.columns.values()
+    ):
+        refusal = f"{known.name} shares its table with other classes, or the server decodes a column: watch by the name"
+        raise InvalidInputError(refusal, field="aggregates")
+    return next((name for name, each in AGGREGATES.items() if each.table is known.table), known.table.fullname)
 
 
 class Change(NamedTuple):

@@ -18,6 +18,11 @@ from mesh_storage.statements.pages import MAX_ROWS
 
 # Not now(), which is the start of the transaction. As a subquery it is evaluated once, and Citus accepts it in UPDATE.
 MOMENT = "(SELECT clock_timestamp())"
+HAS_EXPIRED = """(
+    expires_at <= statement_timestamp() AND state <> 'dead'
+    AND (state <> 'leased' OR available_at <= statement_timestamp())
+)"""
+"""Whether an open delivery is handed out no more, and only waits to be removed; NULL if it never expires."""
 TEXTS = ARRAY(Text)
 NUMBERS = ARRAY(BigInteger)
 GIVEN_IDS = f"""(
@@ -57,17 +62,18 @@ def _claim(due: str, claimed_by: str, to_node: str, **types: Any) -> Statement:
         f"""
         WITH {due}, claimed AS (
             UPDATE mesh_deliveries AS d SET
-                state = CASE WHEN attempts < :max_attempts THEN 'leased' ELSE 'dead' END,
-                attempts = CASE WHEN attempts < :max_attempts THEN attempts + :counted ELSE attempts END,
+                state = CASE WHEN {_IS_SPENT} THEN 'dead' ELSE 'leased' END,
+                attempts = attempts + CASE
+                    WHEN attempts >= :max_attempts THEN 0 WHEN due.has_lapsed THEN :counted_again ELSE :counted
+                END,
                 token = greatest(token + 1, due.number),
                 available_at = due.leased_until,
-                reason = CASE WHEN attempts >= :max_attempts
-                    THEN 'not acknowledged in ' || CAST(attempts AS text) || ' claims' END,
-                dead_at = CASE WHEN attempts >= :max_attempts THEN due.moment END
+                reason = CASE WHEN {_IS_SPENT} THEN 'not acknowledged in ' || CAST(attempts AS text) || ' claims' END,
+                dead_at = CASE WHEN {_IS_SPENT} THEN due.moment END
             FROM due WHERE d.receiver = {claimed_by} AND d.message_id = due.message_id
-            RETURNING {DELIVERY_COLUMNS}, due.due_at
+            RETURNING {DELIVERY_COLUMNS}, d.expires_at <= due.moment AS has_expired, due.has_lapsed, due.due_at
         )
-        SELECT {DELIVERY_COLUMNS}, {MESSAGE_COLUMNS}, d.due_at
+        SELECT {DELIVERY_COLUMNS}, {MESSAGE_COLUMNS}, d.has_expired, d.has_lapsed, d.due_at
         FROM claimed AS d LEFT JOIN mesh_messages AS m ON m.to_node = {to_node} COLLATE "POSIX" AND m.id = d.message_id
         ORDER BY d.due_at, d.seq
         """,  # noqa: S608 - our own names
@@ -77,6 +83,8 @@ def _claim(due: str, claimed_by: str, to_node: str, **types: Any) -> Statement:
     )
 
 
+_IS_SPENT = "attempts >= :max_attempts AND (expires_at <= due.moment) IS NOT TRUE"
+_FOUND = "message_id, available_at AS due_at, state = 'leased' AS has_lapsed"
 _CLAIMABLE = "state IN ('queued', 'leased')"
 _CLAIMABLE_OF_ALL = f"{STATE_OF_LISTS} IN ('queued', 'leased')"
 """The same for the index of all receivers."""
@@ -89,8 +97,8 @@ _TERMS = f"""
 CLAIM = _claim(
     f"""
     due AS MATERIALIZED (
-        SELECT message_id, available_at AS due_at, {_TERMS} FROM (
-            SELECT message_id, available_at FROM mesh_deliveries
+        SELECT *, {_TERMS} FROM (
+            SELECT {_FOUND} FROM mesh_deliveries
             WHERE receiver = :receiver AND {_CLAIMABLE}
             AND available_at >= :floor AND available_at <= {MOMENT}
             ORDER BY available_at, seq LIMIT {MAX_ROWS} FOR UPDATE SKIP LOCKED
@@ -118,7 +126,7 @@ CLAIM_OF_SEVERAL = _claim(
             ORDER BY available_at, seq LIMIT :limit + {AHEAD}
         ) AS first
     ), near AS MATERIALIZED (
-        SELECT receiver, message_id, available_at AS due_at FROM mesh_deliveries
+        SELECT receiver, {_FOUND} FROM mesh_deliveries
         WHERE {_CLAIMABLE_OF_ALL} AND available_at <= (SELECT until FROM ahead) AND (available_at, seq) >= (:floor, 0)
         AND (receiver = ANY (SELECT unnest(:receiver))) IS TRUE
         ORDER BY available_at, seq LIMIT :limit FOR UPDATE SKIP LOCKED
@@ -139,7 +147,7 @@ CLAIM_OF_SEVERAL = _claim(
         ) AS each ORDER BY available_at, seq
     ), far AS MATERIALIZED (
         SELECT locked.* FROM candidates CROSS JOIN LATERAL (
-            SELECT receiver, message_id, available_at AS due_at FROM mesh_deliveries AS d
+            SELECT receiver, {_FOUND} FROM mesh_deliveries AS d
             WHERE d.message_id = candidates.message_id AND d.receiver = candidates.receiver AND ({_DUE}) IS TRUE
             FOR UPDATE SKIP LOCKED
         ) AS locked LIMIT :limit
@@ -155,21 +163,27 @@ CLAIM_OF_SEVERAL = _claim(
     receiver=TEXTS,
 )
 """The same for several receivers, which a distributed database refuses."""
-IS_DUE = statement(
+NEXT_DUE = statement(
     f"""
-    WITH clock AS MATERIALIZED (SELECT clock_timestamp() AS now)
-    SELECT now, EXISTS (SELECT FROM mesh_deliveries WHERE {_DUE_OF_ALL} AND available_at >= :floor) AND EXISTS (
-        SELECT FROM unnest(:receiver) AS name CROSS JOIN LATERAL (
-            SELECT FROM mesh_deliveries WHERE receiver = name AND {_DUE} AND available_at >= :floor LIMIT 1
-        ) AS one
+    WITH clock AS MATERIALIZED (SELECT clock_timestamp() AS now),
+    first AS MATERIALIZED (
+        SELECT available_at FROM mesh_deliveries WHERE {_CLAIMABLE_OF_ALL} AND available_at >= (SELECT :floor)
+        ORDER BY available_at, seq LIMIT 1
     )
-    FROM clock
+    SELECT now, CASE WHEN first.available_at <= now THEN (
+        SELECT min(one.available_at) FROM unnest(:receiver) AS name CROSS JOIN LATERAL (
+            SELECT available_at FROM mesh_deliveries
+            WHERE receiver = name AND {_CLAIMABLE} AND available_at >= (SELECT :floor)
+            ORDER BY available_at, seq LIMIT 1
+        ) AS one
+    ) ELSE first.available_at END
+    FROM clock LEFT JOIN first ON true
     """,  # noqa: S608 - our own names
     writes=False,
     floor=DateTime(timezone=True),
     receiver=TEXTS,
 )
-"""Returns the time, and whether anything is due for one of several receivers."""
+"""Returns the time, and another before which nothing is due for some receivers; NULL if nothing will be."""
 DUE_BY_RECEIVER = statement(
     f"""
     SELECT receiver, count(*) FROM (
@@ -205,14 +219,16 @@ class Claimed(NamedTuple):
     delivery: Delivery
     due_at: datetime
     outcome: str
-    """`leased`, `dead`, or `gone` if somebody deleted the message beside this library."""
+    """`leased`, `dead`, `expired`, or `gone` if somebody deleted the message beside this library."""
+    has_lapsed: bool
+    """Whether somebody had it before, and said nothing until the lease was over."""
 
 
 def claimed(row: Row) -> Claimed:
     """Read a row of `CLAIM`."""
-    made = delivery(row)
-    lost = row[len(DELIVERY)] is None
-    return Claimed(made, row[-1], "gone" if lost else row[DELIVERY.index("state")])
+    has_expired, has_lapsed, due_at = row[-3:]
+    outcome = "gone" if row[len(DELIVERY)] is None else "expired" if has_expired else row[DELIVERY.index("state")]
+    return Claimed(delivery(row), due_at, outcome, has_lapsed)
 
 
 def delivery(row: Row, state: State | None = None) -> Delivery:

@@ -43,6 +43,7 @@ class ConsumeOptions:
     poll: float
     max_attempts: int
     stop: Stop | None
+    concurrency: int
     receivers: list[str] = field(init=False)
     """The names, each once."""
 
@@ -56,6 +57,7 @@ class ConsumeOptions:
         if not self.receivers:
             raise InvalidInputError("receiver must be at least one name", field="receiver")
         checks.integer("batch", self.batch, 1, MAX_ROWS)
+        checks.integer("concurrency", self.concurrency, 1, MAX_ROWS)
         checks.integer("max_attempts", self.max_attempts, 1, MOST_ATTEMPTS)
         if self.stop is not None and not callable(getattr(self.stop, "is_set", None)):
             raise InvalidInputError("stop must be an Event", field="stop")

@@ -30,8 +30,17 @@ _DELETED = """
     ),
     deleted AS (SELECT id FROM queued UNION ALL SELECT id FROM others)
 """
+_FORGOTTEN = "forgotten AS (DELETE FROM mesh_outcomes WHERE message_id = ANY(ARRAY(SELECT id FROM deleted)))"
+
+
+def _deleting(sql: str) -> dict[bool, Statement]:
+    """Return a statement with the outcomes on one server; in a distributed database, `maintain` removes these."""
+    with_outcomes = sql.replace(_DELETED, f"{_DELETED}, {_FORGOTTEN}")
+    return {False: statement(with_outcomes, id=TEXTS), True: statement(sql, id=TEXTS)}
+
+
 _HEADS = "array_agg(receiver), array_agg(key), array_agg(seq) FROM heads"
-DELETE = statement(
+DELETE = _deleting(
     f"""
     WITH lanes AS ({_LANES}),
     old AS MATERIALIZED (SELECT id, queued FROM mesh_messages WHERE id IN {GIVEN_IDS}),
@@ -47,7 +56,6 @@ DELETE = statement(
     )
     SELECT (SELECT count(*) FROM deleted), {_HEADS}
     """,  # noqa: S608 - our own names
-    id=TEXTS,
 )
 """Deletes messages with their deliveries; returns how many, and the removed first ones of keys."""
 
@@ -94,7 +102,7 @@ CANCEL = {
 returns how many, and the removed first ones of keys."""
 # Updating a dead delivery locks it: one that was driven back since the snapshot is no longer dead then. The IN keeps
 # PostgreSQL 15 from choosing the partial index of the dead ones, which it would read as a whole.
-DELETE_UNDELIVERED = statement(
+DELETE_UNDELIVERED = _deleting(
     f"""
     WITH lanes AS ({_LANES}),
     dead AS (
@@ -115,7 +123,6 @@ DELETE_UNDELIVERED = statement(
     heads AS (SELECT receiver, key, 0 AS seq FROM lanes WHERE is_new)
     SELECT (SELECT count(*) FROM deleted), ARRAY(SELECT message_id FROM settled ORDER BY message_id), {_HEADS}
     """,  # noqa: S608 - our own names
-    id=TEXTS,
 )
 """Deletes messages without a delivery; returns how many, and the ids of those with dead ones only, now locked."""
 
@@ -146,7 +153,8 @@ def purge(condition: str, **types: Any) -> dict[bool, Statement]:
                 FOR UPDATE SKIP LOCKED
             ) AS locked
         ),
-        deleted AS (DELETE FROM mesh_messages WHERE id = ANY(ARRAY(SELECT id FROM free)) RETURNING id)
+        deleted AS (DELETE FROM mesh_messages WHERE id = ANY(ARRAY(SELECT id FROM free)) RETURNING id),
+        {_FORGOTTEN}
         {counts}
     """  # noqa: S608 - our own names
     distributed = f"""

@@ -11,7 +11,7 @@ from mesh_storage.errors import InvalidInputError
 from mesh_storage.models import Message
 from mesh_storage.models.columns import NAME_LENGTH
 from mesh_storage.postgres.durations import CENTURY_S, check_duration
-from mesh_storage.statements import checks
+from mesh_storage.statements import checks, receipts
 
 LEASE = timedelta(seconds=30)
 """How long a lease lasts by default."""
@@ -47,6 +47,15 @@ class Delivery:
     state: State = field(default="leased", compare=False)
     """What it was at that moment: `due`, `delayed`, `leased`, `waiting` behind another one of its key, or `dead`."""
 
+    @property
+    def receipt(self) -> str:
+        """A URL-safe text that stands for this claim, which any process may settle it by; no secret."""
+        return receipts.encode(self.receiver, self.message.id, self.token)
+
+
+Claims: TypeAlias = Iterable[Delivery | str] | Delivery | str
+"""Deliveries that were claimed, or their receipts; or a single one."""
+
 
 @dataclass(frozen=True, slots=True)
 class Backlog:
@@ -69,18 +78,27 @@ class Backlog:
     back or deleted: up to 1,000, in the order of sending."""
 
 
-def by_receiver(deliveries: Iterable[Delivery] | Delivery) -> dict[str, list[Delivery]]:
+def by_receiver(deliveries: Claims) -> dict[str, list[Delivery]]:
     """Group deliveries, or a single one, by receiver, all in the order in which rows are locked, without repetitions.
 
     Raises:
-        InvalidInputError: They are not deliveries.
+        InvalidInputError: They are neither deliveries nor receipts.
     """
     found: dict[str, dict[tuple[str, int], Delivery]] = {}
-    for each in [deliveries] if isinstance(deliveries, Delivery) else checks.many("deliveries", deliveries):
+    for given in [deliveries] if isinstance(deliveries, (Delivery, str)) else checks.many("deliveries", deliveries):
+        each = _of_receipt(given) if isinstance(given, str) else given
         if not isinstance(each, Delivery):
-            raise InvalidInputError(f"a Delivery is required, not {type(each).__name__}", field="deliveries")
+            raise InvalidInputError(
+                f"a Delivery or a receipt is required, not {type(each).__name__}", field="deliveries"
+            )
         found.setdefault(each.receiver, {})[each.message.id, each.token] = each
     return {receiver: [group[key] for key in sorted(group)] for receiver, group in sorted(found.items())}
+
+
+def _of_receipt(receipt: str) -> Delivery:
+    """Return a delivery whose message has nothing but its id, and so no `to_node`."""
+    receiver, message_id, token = receipts.decode(receipt)
+    return Delivery(Message(id=message_id, from_node="", to_node="", content=b""), receiver, 0, token, None)
 
 
 def check_receiver(field: str, receiver: object) -> str:
@@ -142,3 +160,15 @@ def check_delay(delay: object) -> timedelta:
         InvalidInputError: It is not from 0 to 100 years.
     """
     return timedelta(0) if delay is None else check_duration("delay", delay, CENTURY_S, shortest=0)
+
+
+def check_times(delay: object, expires: object) -> dict[str, timedelta]:
+    """Return the parameters that say when a message is due and, if it does, expires: it is due then at the latest.
+
+    Raises:
+        InvalidInputError: One is not up to 100 years, or it would expire at once.
+    """
+    if expires is None:
+        return {"delay": check_delay(delay)}
+    lasting = check_duration("expires", expires, CENTURY_S)
+    return {"delay": min(check_delay(delay), lasting), "expires": lasting}

@@ -10,6 +10,7 @@ from mesh_storage.statements.claiming import (
     DELIVERY,
     DELIVERY_COLUMNS,
     GIVEN_IDS,
+    HAS_EXPIRED,
     MESSAGE_COLUMNS,
     MESSAGES,
     MOMENT,
@@ -43,6 +44,7 @@ def _open(stored: tuple[str, ...], *, of_one: bool, newest_first: bool) -> State
     parts = " UNION ALL ".join(
         f"""(
             SELECT d.* FROM mesh_deliveries AS d WHERE {receiver}d.{condition} AND d.seq {behind} :seq
+            AND {HAS_EXPIRED} IS NOT TRUE
             ORDER BY d.seq {order} LIMIT :limit
         )"""  # noqa: S608 - our own names
         for condition in stored
@@ -94,7 +96,8 @@ DEAD_OF_ALL = statement(
 )
 
 
-def _backlog(condition: str) -> Statement:
+def _backlog(whose: str) -> Statement:
+    condition = f"{whose} AND {HAS_EXPIRED} IS NOT TRUE"
     # One part for each index. The time comes from a CTE, since Citus pushes down no subquery beside an aggregate.
     return statement(
         f"""
@@ -109,7 +112,7 @@ def _backlog(condition: str) -> Statement:
         waiting AS MATERIALIZED (
             SELECT count(*) AS number FROM mesh_deliveries WHERE {condition} AND key IS NOT NULL AND state = 'waiting'
         ),
-        dead AS MATERIALIZED (SELECT count(*) AS number FROM mesh_deliveries WHERE {condition} AND state = 'dead'),
+        dead AS MATERIALIZED (SELECT count(*) AS number FROM mesh_deliveries WHERE {whose} AND state = 'dead'),
         held AS MATERIALIZED (
             SELECT seq, key FROM mesh_deliveries, clock WHERE {condition} AND key IS NOT NULL
             AND (state = 'dead' OR state = 'queued' AND attempts > 0 AND available_at > moment)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterable
+from typing import Any
 
 from sqlalchemy import ARRAY, Interval, LargeBinary
 
@@ -39,8 +40,16 @@ _REPLACE_ORPHAN = """
 """
 
 
-def _send(stored: str) -> Statement:
-    return statement(
+def _queueing(sql: str, **types: Any) -> dict[bool, Statement]:
+    """Return a statement that queues, by whether the deliveries expire."""
+    due = f"{MOMENT} + :delay"
+    expiring = sql.replace(", available_at)", ", expires_at, available_at)").replace(due, f"{MOMENT} + :expires, {due}")
+    expiring = expiring.replace("reason = NULL", "expires_at = excluded.expires_at, reason = NULL")
+    return {False: statement(sql, **types), True: statement(expiring, expires=Interval, **types)}
+
+
+def _send(stored: str) -> dict[bool, Statement]:
+    return _queueing(
         f"""
         WITH stored AS ({stored}),
         queued AS (
@@ -55,12 +64,12 @@ def _send(stored: str) -> Statement:
     )
 
 
-def _send_keyed(stored: str) -> Statement:
+def _send_keyed(stored: str) -> dict[bool, Statement]:
     # A lane is there for as long as its key has a delivery, and is locked until the commit, so the numbers that the
     # deliveries of a key get are in the order of their commits. One that is there is written all the same: so who
     # acknowledges in a snapshot from before cannot take it for empty, but has a serialization failure. Only the xmax of
     # a row that was just inserted is 0.
-    return statement(
+    return _queueing(
         f"""
         WITH stored AS ({stored}),
         lanes AS (
@@ -94,7 +103,7 @@ Returns no row if the id is taken.
 """
 QUEUE = {False: _send(_STORED), True: _send_keyed(_STORED)}
 """The same for a message that is there already; returns no row if it was queued before."""
-SEND_MANY = statement(
+SEND_MANY = _queueing(
     f"""
     WITH stored AS (
         INSERT INTO mesh_messages (id, from_node, to_node, content, timestamp, queued)
@@ -119,7 +128,7 @@ SEND_MANY = statement(
     position=NUMBERS,
     delay=Interval,
 )
-QUEUE_MANY = statement(
+QUEUE_MANY = _queueing(
     f"""
     WITH stored AS (
         UPDATE mesh_messages AS m SET queued = true

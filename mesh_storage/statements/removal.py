@@ -24,7 +24,7 @@ class Maintained:
     """What `maintain` removed."""
 
     expired: int = 0
-    """Entries of the shared state and the runtime configuration that had expired."""
+    """Entries of the shared state and the runtime configuration that had expired, and deliveries that had."""
     changes: int = 0
     """Changes that watchers can no longer go back to."""
     messages: int = 0

@@ -11,7 +11,7 @@ from typing import Any
 from sqlalchemy import ARRAY, BigInteger, Float, Interval
 
 from mesh_storage.postgres.statement import Statement
-from mesh_storage.statements.claiming import MOMENT, NUMBERS, TEXTS, statement
+from mesh_storage.statements.claiming import HAS_EXPIRED, MOMENT, NUMBERS, TEXTS, statement
 from mesh_storage.statements.deliveries import FIRST_PAUSE_S, LONGEST_PAUSE_S, Delivery
 
 _TYPES: dict[str, Any] = {"message_id": TEXTS, "token": NUMBERS}
@@ -24,6 +24,8 @@ _SAME = f"""
 # So written, no index of what can be claimed fits, which would be read as a whole for each message.
 _IS_HELD = f"(d.state = 'leased') IS TRUE AND d.available_at > {MOMENT}"
 _HELD = f"{_SAME} AND {_IS_HELD}"
+# What expires is due then at the latest, so that the next of its key follows.
+_DELAYED = "least(d.expires_at, (SELECT clock_timestamp() + :delay))"
 _LEASED = "unnest(:message_id, :token) AS lease (message_id, token)"
 
 
@@ -43,14 +45,16 @@ ACK = _settle("DELETE FROM mesh_deliveries AS d USING {leases} WHERE {held} AND 
 """Removes those without a key."""
 NACK = _settle(
     f"""
-    UPDATE mesh_deliveries AS d SET state = 'queued', available_at = {MOMENT} + :delay FROM {{leases}} WHERE {{held}}
+    UPDATE mesh_deliveries AS d SET state = 'queued', available_at = {_DELAYED} FROM {{leases}} WHERE {{held}}
     """,  # noqa: S608 - our own names
     delay=Interval,
 )
 RETRY = _settle(
     f"""
-    UPDATE mesh_deliveries AS d SET state = 'queued', available_at = {MOMENT} + lease.share * interval '1 second'
-        * least({LONGEST_PAUSE_S}, {FIRST_PAUSE_S} * power(2.0, least(greatest(d.attempts, 1) - 1, 20)))
+    UPDATE mesh_deliveries AS d SET state = 'queued', available_at = least(
+        d.expires_at, {MOMENT} + lease.share * interval '1 second'
+            * least({LONGEST_PAUSE_S}, {FIRST_PAUSE_S} * power(2.0, least(greatest(d.attempts, 1) - 1, 20)))
+    )
     FROM {{leases}} WHERE {{held}}
     """,  # noqa: S608 - our own names
     "share",
@@ -59,7 +63,7 @@ RETRY = _settle(
 """Gives deliveries back for a share of the pause after as many attempts as they have had."""
 PUT_BACK = _settle(
     f"""
-    UPDATE mesh_deliveries AS d SET state = 'queued', attempts = lease.attempts, available_at = {MOMENT} + :delay
+    UPDATE mesh_deliveries AS d SET state = 'queued', attempts = lease.attempts, available_at = {_DELAYED}
     FROM {{leases}} WHERE {{held}}
     """,  # noqa: S608 - our own names
     "attempts",
@@ -146,7 +150,7 @@ def _remove(condition: str, leases: str = _LEASED, *, several: bool = False, **t
         f"""
         WITH lanes AS MATERIALIZED ({lanes})
         DELETE FROM mesh_deliveries AS d USING {leases} WHERE (SELECT count(*) FROM lanes) >= 0 AND {condition}
-        RETURNING d.receiver, d.message_id, d.key, d.seq
+        RETURNING d.receiver, d.message_id, CASE WHEN d.state <> 'waiting' THEN d.key END, d.seq, d.token, d.expires_at
         """,  # noqa: S608 - our own names
         **_TYPES,
         **types,
@@ -155,7 +159,8 @@ def _remove(condition: str, leases: str = _LEASED, *, several: bool = False, **t
 
 _SAME_OF_ONE = _SAME.format(receiver=":receiver")
 DROP = _remove(_SAME_OF_ONE)
-"""Removes what was just claimed although its message is gone, also if that was once too often."""
+"""Removes what was just claimed although its message is gone or it has expired, also if that was once too often."""
+EXPIRE = _remove(f"{_SAME_OF_ONE} AND {HAS_EXPIRED} IS TRUE")
 DROP_DEAD = _remove(f"{_SAME_OF_ONE} AND d.state = 'dead'")
 ACK_ANY = {
     False: _remove(_HELD.format(receiver=":receiver")),

@@ -13,15 +13,16 @@ from weakref import WeakMethod
 
 from mesh_storage.errors import ClosedError, ConflictError, InvalidInputError, MeshStorageError, StorageTimeoutError
 from mesh_storage.models import StateEntry
-from mesh_storage.postgres.backoff import with_jitter
 from mesh_storage.postgres.clock import now
 from mesh_storage.postgres.durations import CENTURY_S, YEAR_S, Duration, check_duration, check_seconds
 from mesh_storage.postgres.fence import Fence
 from mesh_storage.postgres.lease_term import LeaseTerm
+from mesh_storage.postgres.timestamps import LAST
 from mesh_storage.postgres.transaction_options import TransactionOptions
 from mesh_storage.statements import checks
 from mesh_storage.sync.postgres.concurrency import Repeated, uninterrupted
 from mesh_storage.sync.postgres.pool import Pool
+from mesh_storage.sync.postgres.pulse import Waiter
 from mesh_storage.sync.scope import Scope
 
 logger = logging.getLogger("mesh_storage")
@@ -102,26 +103,32 @@ class Lease:
 
     def _await_turn(self) -> None:
         end = None if self._wait is None else now() + self._wait
+        waiter = Waiter(self._pool, _POLL_S)
+        refusal: MeshStorageError | None = None
         while True:
             try:
-                refusal: MeshStorageError | None = self._attempt(end)
+                if waiter.has_news():
+                    present = self._attempt(end)
+                    if present is None:
+                        return
+                    refusal = self._refused(present)
+                    waiter.looked(present.expires_at or LAST)
             except MeshStorageError as error:
                 # What is committed here alone was given back.
                 passes = error.retryable or error.committed == "locally" or isinstance(error, StorageTimeoutError)
                 if not passes:
                     raise
                 refusal = error
-            if refusal is None:
-                return
-            pause = with_jitter(_POLL_S)
+            assert refusal is not None, "the first time, there are always news"
+            pause = waiter.pause
             if end is not None:
                 pause = min(pause, end - now())
                 if pause <= 0:
                     raise refusal
             time.sleep(pause)
 
-    def _attempt(self, end: float | None) -> ConflictError | None:
-        """Acquire the lease, or return why not."""
+    def _attempt(self, end: float | None) -> StateEntry | None:
+        """Acquire the lease, or return the entry of who has it."""
         longest = min(_LONGEST_ATTEMPT_S, self._ttl.total_seconds())
         while True:
             left = longest if end is None else min(longest, end - now())
@@ -130,7 +137,7 @@ class Lease:
             with self._unit_of_work(timeout, read_only=True) as uow:
                 present = uow.state.find(self._name)
             if present is not None:
-                return self._refused(present)
+                return present
             with suppress(ConflictError):  # another was faster
                 self._acquire(timeout)
                 return None

@@ -114,7 +114,8 @@ class Mirror(Mirrored):
 
     def _look(self) -> float:
         """Take in what has changed, and return the seconds until the next time."""
-        due = clock.now() + self._watch.poll
+        if not self._watch.has_news():
+            return self._watch.waiter.pause
         with Spool() as spool:
             try:
                 self._watch.look(spool)
@@ -125,7 +126,7 @@ class Mirror(Mirrored):
                 return self._outage.pause(error)
             self._outage.over()
             self._take(spool)
-        return max(0.0, due - clock.now())
+        return self._watch.waiter.pause
 
     def _take(self, spool: Spool) -> None:
         """Replace the content by one with all changes, as soon as that is complete."""

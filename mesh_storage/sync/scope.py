@@ -16,8 +16,10 @@ from mesh_storage.postgres.failure import DRIVER_ERRORS
 from mesh_storage.postgres.retry import Retry
 from mesh_storage.postgres.slow_log import log_slow
 from mesh_storage.postgres.transaction_options import TransactionOptions
+from mesh_storage.sync.postgres.late import LateTransaction
 from mesh_storage.sync.postgres.pool import Pool
 from mesh_storage.sync.postgres.replicas import ReplicaReader
+from mesh_storage.sync.postgres.transaction import Transaction
 from mesh_storage.sync.unit_of_work import UnitOfWork
 
 logger = logging.getLogger("mesh_storage")
@@ -36,6 +38,7 @@ class Scope(AbstractContextManager[UnitOfWork]):
     def __init__(self, storage: object, pool: Pool, options: TransactionOptions, commits: bool = True) -> None:  # noqa: FBT001, FBT002 - by name it costs a call
         self._storage = storage  # keeps the bundled server running
         self._pool = pool
+        self._lender: Pool | LateScope = pool
         self._options = options
         self._commits = commits
         self._is_open = False
@@ -49,7 +52,7 @@ class Scope(AbstractContextManager[UnitOfWork]):
         observed = self._pool.observed
         self._telemetry = telemetry = None if observed is None or self._options.overflow else observed.begin(self.retry)
         try:
-            self.transaction = (self.reader or self._pool).acquire(self._options)
+            self.transaction = (self.reader or self._lender).acquire(self._options)
         except BaseException as error:
             self._is_open = False
             if telemetry is not None:
@@ -92,6 +95,26 @@ class Scope(AbstractContextManager[UnitOfWork]):
             raise transaction.note_failure(error) from error
         elif error is not None and not isinstance(error, Exception):  # a cancelled task or KeyboardInterrupt
             transaction.after_interrupt()
+
+
+class LateScope(Scope):
+    """The same for a unit of work that takes its connection at its first call, and counts as slow from then on."""
+
+    def __enter__(self) -> UnitOfWork:
+        self._lender = self
+        return super().__enter__()
+
+    def acquire(self, options: TransactionOptions) -> Transaction:
+        """Return its transaction, in place of the pool."""
+        self._late = LateTransaction(self._pool, options)
+        return self._late
+
+    def __exit__(
+        self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
+    ) -> None:
+        self._begun = self._late.connected_at or now()
+        self._late.abandon()
+        super().__exit__(kind, error, traceback)
 
 
 def _not_opened(name: str, scope: Scope) -> NoReturn:

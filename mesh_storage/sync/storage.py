@@ -26,6 +26,7 @@ from mesh_storage.statements.changes import Batch, Watchable
 from mesh_storage.statements.consuming import LONGEST_POLL_S, SHORTEST_LEASE_S, ConsumeOptions, Stop
 from mesh_storage.statements.deliveries import LEASE, Delivery
 from mesh_storage.sync.consumer import Consumer
+from mesh_storage.sync.crowd import Crowd
 from mesh_storage.sync.handlers import check_handler
 from mesh_storage.sync.health import check
 from mesh_storage.sync.lease import Lease
@@ -210,6 +211,7 @@ class MeshStorage(Transactions):
         poll: Duration = 0.25,
         max_attempts: int = 10,
         stop: Stop | None = None,
+        concurrency: int = 1,
     ) -> None:
         """Handle the deliveries of one receiver or several as they come, until `stop` is set or the storage is closed.
 
@@ -231,6 +233,9 @@ class MeshStorage(Transactions):
             poll: The time until the next look when nothing is due, at most 60 s.
             max_attempts: How often one is tried, from 1 to 1,000,000.
             stop: An `Event` that ends it after the delivery in hand; the others of a batch are given back.
+            concurrency: How many are handled at once, at most 10,000, each in a task or thread; never two of one key
+                and receiver. With more than 1, as many are claimed as there is room for, whatever `batch` is, and a
+                unit of work takes its connection at its first call.
 
         Raises:
             InvalidInputError: An argument is invalid; `handle` takes other arguments, or is a generator function; or
@@ -241,10 +246,10 @@ class MeshStorage(Transactions):
         check_open(closed=self._pool.closed)
         lasting = check_duration("lease", lease, CENTURY_S, shortest=SHORTEST_LEASE_S)
         pause = check_seconds("poll", poll, LONGEST_POLL_S)
-        options = ConsumeOptions(receiver, batch, lasting, pause, max_attempts, stop)
+        options = ConsumeOptions(receiver, batch, lasting, pause, max_attempts, stop, concurrency)
         check_handler("handle", handle)
         check_arguments("handle", handle, "uow", "delivery")
-        Consumer(self, self._pool, handle, options).run()
+        (Crowd if concurrency > 1 else Consumer)(self, self._pool, handle, options).run()
 
     def health(self) -> Health:
         """Check that the database responds, accepts writes and has the current schema; takes at most 2 s.

@@ -19,6 +19,7 @@ from mesh_storage.statements.changes import Batch, Watchable, name_of
 from mesh_storage.statements.cursors import BEGINNING, MOMENT, Cursor, decode, position
 from mesh_storage.statements.prefixes import key_range
 from mesh_storage.sync.postgres.pool import Pool
+from mesh_storage.sync.postgres.pulse import Waiter
 from mesh_storage.sync.selected import Selected
 
 _LONGEST_POLL_S = 60.0
@@ -53,7 +54,7 @@ class Watch:
         self._selected = Selected(aggregates)
         self._prefix = key_range(prefix)
         self._cursor: Cursor | None = decode("after", after)
-        self.poll = check_seconds("poll", poll, _LONGEST_POLL_S)
+        self.waiter = Waiter(pool, check_seconds("poll", poll, _LONGEST_POLL_S))
         self.seen_at: float | None = None
         """The time, by `clock.now()`, up to which the caller has seen everything; None before the first look."""
         if pool.observed is not None:
@@ -65,7 +66,10 @@ class Watch:
         bookmark = clock.now() + _BOOKMARK_S
         self.seen_at = clock.now()
         while True:
-            due = clock.now() + self.poll
+            if not self.has_news() and clock.now() < bookmark:
+                self._sleep_until(clock.now() + self.waiter.pause)
+                continue
+            due = clock.now() + self.waiter.pause
             with Spool() as spool:
                 try:
                     self.look(spool)
@@ -81,6 +85,13 @@ class Watch:
                         bookmark = clock.now() + _BOOKMARK_S
                     yield from self.parts(spool)
             self._sleep_until(due)
+
+    def has_news(self) -> bool:
+        """Return whether a look may find anything; if not, the caller has seen everything up to now."""
+        if self.waiter.has_news():
+            return True
+        self.seen_at = max(self.seen_at or 0.0, self.waiter.asked_at)
+        return False
 
     def look(self, spool: Spool) -> None:
         """Write what changed since the last look to an empty spool, for `parts`."""
@@ -101,6 +112,7 @@ class Watch:
             more = number < len(spool)
             yield Batch(selection.changes(rows), before if more else str(cursor), more)
         self._cursor, self.seen_at = cursor, begun
+        self.waiter.looked()
 
     @property
     def is_at_beginning(self) -> bool:

@@ -18,7 +18,7 @@ from sqlalchemy.dialects import postgresql as pg
 from sqlalchemy.ext.mutable import MutableDict
 from sqlalchemy.orm import Mapped, composite, mapped_column, reconstructor
 
-from mesh_storage import ConflictError, InvalidInputError, MeshStorage, UnitOfWork
+from mesh_storage import ConflictError, InvalidInputError, MeshStorage, NotFoundError, UnitOfWork
 from mesh_storage.models import Base
 from mesh_storage.testing import Databases
 from tests.own_models.test_listings import paged
@@ -126,8 +126,8 @@ KINDS: dict[str, tuple[Any, ...]] = {
     **ranges(pg.TSTZRANGE, pg.TSTZMULTIRANGE, *DAYS),
 }
 WITHOUT_ORDER = ("json", "jsonpath", "regclass", "regconfig")
-WITHOUT_CRITERIA = ("real", "money", "domain")
-"""SQLAlchemy compares them as another type, or warns of its own."""
+WITHOUT_CRITERIA = ("money", "domain")
+"""SQLAlchemy warns of its own types when they are compared."""
 EXTENSIONS = ("citext", "hstore")
 MODELS: dict[str, Any] = {
     name: type(
@@ -289,10 +289,46 @@ def test_classes_that_share_a_table_see_their_own_rows(uow: UnitOfWork) -> None:
     cats, dogs = create(uow, Cat), uow.repository(Dog)
     cat, dog = cats.add(Cat()), dogs.add(Dog())
     assert ([each.id for each in cats.stream()], cats.find(dog.id), dogs.count()) == ([cat.id], None, 1)
+    with pytest.raises(NotFoundError):
+        cats.update(Cat(id=dog.id))
+    with pytest.raises(InvalidInputError, match="shares its table"):
+        uow.changes.since(None, [Cat])
     assert (cats.delete_many(sa.true()), dogs.count()) == (1, 1)
     for model, reason in ((Animal, "several classes"), (Bird, "more than one table")):
         with pytest.raises(InvalidInputError, match=reason):
             uow.repository(model)
+
+
+class Odd(Kinds):
+    __tablename__ = "odd"
+    __table_args__ = (sa.UniqueConstraint("place", deferrable=True),)
+
+    id: Mapped[int] = mapped_column(primary_key=True)
+    place: Mapped[int | None]
+    document: Mapped[Any] = mapped_column(pg.JSONB, server_default="{}")
+    tags: Mapped[list[str]] = mapped_column(pg.ARRAY(sa.Text), server_default="{}")
+    flag: Mapped[bool] = mapped_column(server_default="false")
+    seen: Mapped[int | None] = mapped_column(onupdate=sa.literal_column("0"))
+    version: Mapped[int] = mapped_column()
+
+    __mapper_args__ = {"version_id_col": version, "version_id_generator": lambda old: 0 if old is None else old + 2}  # noqa: RUF012
+
+
+def test_server_defaults_of_some_rows_deferrable_keys_and_versions_from_the_last_one(uow: UnitOfWork) -> None:
+    rows = create(uow, Odd)
+    _, bare = rows.add_many([Odd(id=1, document=[1], tags=["a"], flag=True), Odd(id=2)])
+    assert (bare.document, bare.tags, bare.flag, bare.version) == ({}, [], False, 0)
+    bare.place = 2
+    assert rows.update(bare).version == 2
+    assert [(each.seen, each.version) for each in rows.put_many([Odd(id=2, seen=7), Odd(id=3)])] == [(7, 4), (None, 0)]
+
+
+@pytest.mark.parametrize(("name", "other"), [("numeric", Decimal("1.995")), ("decorated", "?ab   "), ("char", "cde")])
+def test_a_list_is_not_cut_or_rounded_to_match(uow: UnitOfWork, name: str, other: Any) -> None:
+    model = MODELS[name]
+    rows = create(uow, model)
+    rows.add(model(x=KINDS[name][2]))
+    assert rows.delete_many(model.x.in_([other])) == 0
 
 
 class Ticket(Kinds):

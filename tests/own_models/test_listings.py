@@ -92,6 +92,7 @@ CRITERIA: dict[str, Any] = {
     "relationship": lambda n: Person.team.has(Team.name.in_(["a", "b"][: n + 1])),
     "subquery": lambda n: Person.team_name.in_(select(Team.name).where(Team.name == "ab"[n])),
     "computed": lambda n: Person.address == f"p0{n}@main",
+    "a parameter called limit": lambda n: text("age < :limit").bindparams(limit=n * 10),
     "modulo": lambda n: Person.age % 2 == n,
     "text": lambda n: text("(age = :age OR nick = 'x')").bindparams(age=9 + n),
 }
@@ -146,6 +147,12 @@ def test_an_order_that_cannot_be_continued_is_refused(uow: UnitOfWork, order_by:
     with pytest.raises(InvalidInputError) as error:
         uow.repository(Person).page(order_by=order_by)
     assert error.value.field == "order_by"
+
+
+def test_a_criterion_of_the_wrong_type_is_invalid_input(uow: UnitOfWork) -> None:
+    with pytest.raises(InvalidInputError, match="integer = character varying") as error:
+        uow.repository(Person).count(Person.age == "9")
+    assert error.value.field == "criteria"
 
 
 def test_a_cursor_goes_on_in_its_own_order_alone(uow: UnitOfWork) -> None:

@@ -17,10 +17,12 @@ from mesh_storage import (
     MissingReferenceError,
     Node,
     NotFoundError,
+    Route,
     UnitOfWork,
 )
 from mesh_storage.models.base import new_id
 from tests.own_models.test_listings import paged
+from tests.processes import eventually
 
 
 def node(name: str, **values: Any) -> Node:
@@ -42,6 +44,7 @@ def test_nodes_are_listed_and_named_by_their_mesh_and_go_with_it(uow: UnitOfWork
         uow.nodes.add(node("5", mesh_id=new_id("mesh")))
     with pytest.raises(AlreadyExistsError, match=r"Node\.name '3'"), uow.savepoint():
         uow.nodes.put(node("3", mesh_id=a.id))
+    assert uow.nodes.update(node("3", id=uow.nodes.get_by_name("3").id)).mesh_id == b.id
     uow.meshes.delete(a.id)
     assert [each.name for each in uow.nodes.stream(order_by="name")] == ["3", "4"]
 
@@ -88,3 +91,16 @@ def test_any_number_register_at_once(storage: MeshStorage) -> None:
     with ThreadPoolExecutor(8) as threads:
         first, *others = threads.map(register, range(8))
     assert others == [first] * 7
+
+
+def test_what_gets_a_new_id_is_put_once_although_another_row_was_added_meanwhile(
+    storage: MeshStorage, raw: Any
+) -> None:
+    a, b = storage.run(lambda uow: uow.nodes.add_many([node("a"), node("b")]))
+    key, ends = new_id("route"), {"source_node_id": a.id, "target_node_id": b.id}
+    with storage.begin() as first, ThreadPoolExecutor(1) as thread:
+        first.routes.put(Route(id=key, **ends))
+        second = thread.submit(storage.run, lambda uow: uow.routes.put_many([Route(**ends), Route(id=key, **ends)]))
+        assert eventually(lambda: bool(raw.execute("SELECT FROM pg_locks WHERE NOT granted").fetchall()))
+        first.commit()
+        assert len(second.result(30)) == first.routes.count() == 2

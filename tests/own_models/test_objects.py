@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+import copy
 import pickle
 import threading
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
 from typing import Any
 
 import pytest
@@ -125,9 +127,36 @@ def test_an_update_writes_what_was_changed_also_in_place_and_nothing_else(uow: U
     teams.update(other)
     stored = teams.get("t")
     assert (stored.labels, stored.floor, stored.motto) == ({"k": [1]}, 2, None)
-    copy = pickle.loads(pickle.dumps(stored))  # noqa: S301 - our own
-    copy.labels["k"].append(2)
-    assert teams.get(teams.update(copy).name).labels == {"k": [1, 2]}
+    restored = pickle.loads(pickle.dumps(stored))  # noqa: S301 - our own
+    restored.labels["k"].append(2)
+    assert teams.get(teams.update(restored).name).labels == {"k": [1, 2]}
+
+
+def test_an_update_knows_the_changes_of_copies_of_session_objects_and_after_a_rollback(storage: MeshStorage) -> None:
+    def label(number: int) -> None:
+        storage.run(lambda uow: uow.repository(Team).put(Team(name="t", labels={"k": number})))
+
+    label(0)
+    with storage.unit_of_work() as uow:
+        teams = uow.repository(Team)
+        of_session, read = uow.session.get_one(Team, "t"), teams.get("t")
+        read.floor = 1
+        with suppress(ZeroDivisionError), uow.savepoint():
+            teams.update(read)
+            raise ZeroDivisionError
+        label(1)
+        of_session.motto = "m"
+        teams.update(of_session)
+        stored = teams.get(teams.update(read).name)
+        assert (stored.labels, stored.floor, stored.motto) == ({"k": 1}, 1, "m")
+        stored.floor = 2
+        copied = copy.copy(stored)
+        del copied.motto
+        stored = teams.get(teams.update(copied).name)
+        assert (stored.floor, stored.motto) == (2, None)
+        uow.session.expire(of_session)
+        with pytest.raises(InvalidInputError, match="expired"):
+            teams.put(of_session)
 
 
 def test_an_update_refuses_what_it_would_lose(uow: UnitOfWork) -> None:
@@ -201,7 +230,14 @@ def test_many_who_put_the_same_at_once_all_succeed(storage: MeshStorage) -> None
         ids = []
         for round_ in range(20):
             names = [f"{round_ // 2}-{(n + turn) % 6}" for n in range(6)]
-            given = [Person(email=name, badge=name, age=turn) for name in names]
+            given = [
+                Person(
+                    email=name,
+                    badge=name,
+                    **{"age" if name[-1] < "3" else "nick": turn if name[-1] < "3" else str(turn)},
+                )
+                for name in names
+            ]
             together.wait(30)
             with storage.begin() as uow:
                 ids.append({each.email: each.id for each in uow.repository(Person).put_many(given, by=BY_EMAIL)})

@@ -171,6 +171,8 @@ METHODS: dict[str, tuple[Work, Cost]] = {
     "messages.ack": (lambda uow: uow.messages.ack(uow.messages.claim("queue")), TWO),
     "messages.ack of a key": (lambda uow: uow.messages.ack(uow.messages.claim("keyed")), Cost(3, 3)),
     "messages.ack of several": (lambda uow: uow.messages.ack(claim_of_several(uow)), Cost(4, 4)),
+    "messages.ack with a result": (lambda uow: uow.messages.ack(uow.messages.claim("queue"), result=b""), Cost(3, 3)),
+    "messages.results": (lambda uow: uow.messages.results("msg-1005"), Cost(3, 3)),
     "messages.backlog": (lambda uow: uow.messages.backlog(), ONE),
     "messages.backlog of a receiver": (lambda uow: uow.messages.backlog("queue"), ONE),
     "messages.bury": (lambda uow: uow.messages.bury(uow.messages.claim("queue"), "reason"), TWO),

@@ -68,6 +68,15 @@ async def finished(owner: object) -> None:
         await asyncio.wait(unfinished)
 
 
+async def joined(started: Sequence[asyncio.Task[Any]], *, is_interrupted: bool) -> None:
+    """Wait for all that was started, and raise its first error; a cancellation, now or before, reaches it."""
+    for task in started if is_interrupted else ():
+        task.cancel()
+    for result in await asyncio.gather(*started, return_exceptions=True):
+        if isinstance(result, BaseException) and not is_interrupted:
+            raise result
+
+
 async def result_within(future: Future[T], seconds: float | None) -> T:
     """Wait for what a thread does, and raise `TimeoutError` after so many seconds."""
     async with asyncio.timeout(seconds):

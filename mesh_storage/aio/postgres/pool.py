@@ -22,6 +22,7 @@ from mesh_storage.aio.postgres.beginning import Pooler
 from mesh_storage.aio.postgres.concurrency import call_sqlalchemy, finished, outcome, run_to_end, running_loop, start
 from mesh_storage.aio.postgres.connection import AsyncServerConnection
 from mesh_storage.aio.postgres.engine import create_engine
+from mesh_storage.aio.postgres.pulse import AsyncPulse
 from mesh_storage.aio.postgres.slots import AsyncSlots
 from mesh_storage.aio.postgres.transaction import AsyncTransaction
 from mesh_storage.errors import MeshStorageError
@@ -155,6 +156,7 @@ class AsyncPool:
         self._lent = set[AsyncServerConnection]()
         self._slots = AsyncSlots(self.size)
         """Also the owner of what is started in the background, so that a forked child waits for nothing of that."""
+        self.pulse = AsyncPulse()
         self._loop: object = None
 
     def _settle_in_loop(self) -> None:

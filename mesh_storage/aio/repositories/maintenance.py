@@ -27,7 +27,10 @@ class AsyncMaintenance(AsyncRepository[Any]):
         assert row is not None, "the statement always returns one row"
         expired, changes, distributed = row
         self._transaction.connection.is_distributed = distributed  # so that the next statement need not ask
-        await AsyncHandling(self._transaction).drop_abandoned(removal.STEP, distributed=distributed)
+        handling = AsyncHandling(self._transaction)
+        await handling.drop_abandoned(removal.STEP, distributed=distributed)
+        expired += await handling.expire(removal.STEP)
+        await handling.forget_outcomes()
         messages = 0
         if messages_older_than is not None:
             messages = await self.remove_messages(removal.MESSAGES, removal.STEP, older_than=messages_older_than)

@@ -85,7 +85,7 @@ class Columns:
             self.defaults.in_sql
             | self.constants
             | {
-                name: sa.cast(each.server_default.arg, each.type)
+                name: sa.cast(_as_sql(each.server_default.arg), each.type)
                 for name, each in columns.items()
                 if isinstance(each.server_default, sa.DefaultClause) and each.default is None
             }
@@ -119,10 +119,14 @@ class Columns:
         """Let each write give a new version; the server counts, so that it is new whichever is there."""
         if generator:
             self.defaults.in_python[version] = lambda _: generator(None)
-            if generator(None) == 1:
+            if isinstance(self._model.columns[version].type, sa.Integer) and (generator(1), generator(9)) == (2, 10):
                 self.renewed.in_sql[version] = self._model.columns[version] + sa.literal_column("1")
             else:
-                self.renewed.in_python[version] = lambda _: generator(None)
+                self.renewed.in_python[version] = lambda context: generator(context.values.get(version))
+
+
+def _as_sql(default: Any) -> Any:
+    return sa.literal(default, sa.Text) if isinstance(default, str) else default
 
 
 def _has_constant(column: sa.Column[Any]) -> bool:

@@ -5,6 +5,7 @@ A place is the text of what the order goes by, which the server reads back: so i
 
 from __future__ import annotations
 
+import re
 from collections.abc import Iterable, Iterator, Sequence
 from hashlib import blake2s
 from typing import Any, Generic, NamedTuple, TypeAlias
@@ -16,17 +17,22 @@ from sqlalchemy.sql import operators, visitors
 from mesh_storage.errors import InvalidInputError
 from mesh_storage.postgres.statement import Row
 from mesh_storage.statements import pages
-from mesh_storage.statements.aggregates import LIMIT, Rows
+from mesh_storage.statements.aggregates import Rows
 from mesh_storage.statements.loading import M
 from mesh_storage.statements.mapped.model import Model
-from mesh_storage.statements.mapped.queries import Bound, Expressions, Query, form_of
+from mesh_storage.statements.mapped.queries import Bound, Expressions, Query, form_of, with_arrays
 from mesh_storage.statements.mapped.values import stored_type
 
 OrderBy: TypeAlias = sa.ColumnExpressionArgument[Any] | Sequence[sa.ColumnExpressionArgument[Any]] | None
 """An attribute or an expression, such as `Node.created.desc()`, or several."""
 Place: TypeAlias = Sequence[Any]
 
-_CHANGING = {"random", "gen_random_uuid", "now", "clock_timestamp", "current_timestamp", "localtimestamp"}
+LIMIT = sa.bindparam("rows_of_page", type_=sa.Integer)
+_CHANGING = re.compile(
+    r"random|gen_random_uuid|uuid_generate_v[14]|uuidv\d|now|(clock_|current_|local|statement_|transaction_)timestamp"
+    r"|timeofday|current_(date|time)|localtime|nextval"
+)
+"""The functions that give something else each time."""
 _MODIFIERS = (operators.asc_op, operators.desc_op, operators.nulls_first_op, operators.nulls_last_op)
 
 
@@ -52,12 +58,16 @@ class _Key(NamedTuple):
         """Return a comparison as the server means it, whatever operators SQLAlchemy's type has."""
         return sa.BinaryExpression(self.element, value, operator, sa.Boolean())
 
+    def null(self, operator: Any = operators.is_) -> Any:
+        """Return whether it is NULL, or is not."""
+        return self.compared(operator, sa.null())
+
     def behind(self, value: Any) -> list[Any]:
         """Return the conditions of what comes after a value or NULL, in their order."""
         if value is None:
-            return [self.element.is_not(None)] if self.nulls_first else []
+            return [self.null(operators.is_not)] if self.nulls_first else []
         after = self.compared(operators.lt if self.descending else operators.gt, value)
-        return [after, self.element.is_(None)] if self.nullable and not self.nulls_first else [after]
+        return [after, self.null()] if self.nullable and not self.nulls_first else [after]
 
 
 def _key(element: Any) -> _Key:
@@ -70,7 +80,7 @@ def _key(element: Any) -> _Key:
     if (
         not any(isinstance(each, sa.Column) for each in parts)
         or any(
-            isinstance(each, sa.Over) or getattr(each, "name", "") in _CHANGING
+            isinstance(each, sa.Over) or _CHANGING.fullmatch(str(getattr(each, "name", "")))
             for each in parts
             if not isinstance(each, sa.Column)
         )
@@ -94,7 +104,7 @@ def _ranges(keys: Sequence[_Key], place: Place | None) -> Iterator[tuple[list[An
         if not first.nullable or first.nulls_first == first.descending:
             yield [], 0
         else:
-            halves = [first.element.is_not(None), first.element.is_(None)]
+            halves = [first.null(operators.is_not), first.null()]
             yield from (([half], 1) for half in (halves[::-1] if first.nulls_first else halves))
         return
     values = [None if value is None else sa.text(f":place_{number}") for number, value in enumerate(place)]
@@ -104,7 +114,7 @@ def _ranges(keys: Sequence[_Key], place: Place | None) -> Iterator[tuple[list[An
         return
     for number in reversed(range(len(keys))):
         same = [
-            key.element.is_(None) if value is None else key.compared(operators.eq, value)
+            key.null() if value is None else key.compared(operators.eq, value)
             for key, value in zip(keys[:number], values, strict=False)
         ]
         yield from (([*same, after], number + 1) for after in keys[number].behind(values[number]))
@@ -133,7 +143,7 @@ class Listing(Generic[M]):
             kind, self._model.query(self._page(place), self._given.form)
         )
         places = {f"place_{number}": value for number, value in enumerate(place or ())}
-        return query.bound({**places, "limit": limit}, self._given.form)
+        return query.bound({**places, LIMIT.key: limit}, self._given.form)
 
     def place(self, row: Row) -> Place:
         """Return the place of a row."""
@@ -155,7 +165,7 @@ class Listing(Generic[M]):
         mark, *place = position
         if len(place) != self._width or mark != self._mark(place) or any(isinstance(each, int) for each in place):
             raise InvalidInputError(
-                "after is the cursor of a listing in another order or with other filters: pass the same again",
+                "after is the cursor of another listing: pass the same order and filters again",
                 field="after",
             )
         return place
@@ -172,7 +182,7 @@ class Listing(Generic[M]):
         return "page"
 
     def _keys(self) -> list[_Key]:
-        keys = [_key(each) for each in self._given.order]
+        keys = [_key(with_arrays(each)) for each in self._given.order]
         named, descending = {key.element for key in keys}, bool(keys) and keys[-1].descending
         return keys + [_Key(column, descending) for column in self._model.ties if column not in named]
 

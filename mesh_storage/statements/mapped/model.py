@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
-from functools import cache, cached_property, partial
+from collections.abc import Callable, Iterator, Sequence
+from functools import cache, cached_property
 from typing import Any, Generic
 
 import sqlalchemy as sa
@@ -34,6 +34,7 @@ class Model(Generic[M]):
         }
         """The columns of its table, by the names of their attributes."""
         self._read = self.columns | mapped  # behind these, what `column_property` computes
+        self._computed = [name for name in mapped if name not in self.columns]
         self.unlisted = deferred_names(model)
         self.keys = tuple(self.mapper.get_property_by_column(column).key for column in self.mapper.primary_key)
         self.ties: list[sa.Column[Any]] = [self.columns[name] for name in self.keys]
@@ -120,7 +121,7 @@ class Model(Generic[M]):
         entities = (
             map(self._loader(min(len(rows[0]), len(self._read))).of_values, self.read(rows)) if rows else iter(())
         )
-        return map(self._loaded, entities) if self.documents or self._listens("load") else entities
+        return map(self._loaded, entities) if self.documents or self._computed or self._listens("load") else entities
 
     def one(self, row: Row) -> M:
         """Return the object of a row."""
@@ -131,14 +132,26 @@ class Model(Generic[M]):
         if self._listens("refresh"):
             self.mapper.class_manager.dispatch.refresh(sa.inspect(entity), None, None)
         if self.documents:
-            documents.note(entity, self.documents)
-            writes.before.append(partial(documents.forget, id(entity)))
+            writes.before.append(self._note_documents(entity))
+        for name in self._computed:
+            vars(entity).pop(name, None)
+        self._lacks_computed(entity)
 
     def _loaded(self, entity: M) -> M:
         if self._listens("load"):
             self.mapper.class_manager.dispatch.load(sa.inspect(entity), None)
-        documents.note(entity, self.documents)
+        if self.documents:
+            self._note_documents(entity)
+        self._lacks_computed(entity)
         return entity
+
+    def _note_documents(self, entity: M) -> Callable[[], Any]:
+        return documents.note(entity, {name: documents.form(vars(entity).get(name)) for name in self.documents})
+
+    def _lacks_computed(self, entity: M) -> None:
+        """Let what a `column_property` computes raise where it was not read: it would be None."""
+        if self._computed and self._computed[0] not in vars(entity):
+            sa.inspect(entity).expired_attributes.update(self._computed)
 
     def _listens(self, event: str) -> bool:
         """Return whether a service's model has listeners: only for them is the state of an object made at once."""

@@ -35,7 +35,7 @@ class Objects(Generic[M]):
         self.sql = Writing(model, self.columns)
         self._send = {name: each.send for name, each in model.values.items()}
         self._nulls = {name for name, each in model.columns.items() if each.nullable} - self.columns.json_nulls
-        self._replaced = [name for name in model.columns if name not in self.columns.kept | self.columns.given]
+        self._replaced = model.columns.keys() - self.columns.kept - self.columns.given
         self._made = {
             name: each for name, each in self.columns.defaults.in_python.items() if name not in self.columns.constants
         }
@@ -86,10 +86,22 @@ class Objects(Generic[M]):
         keys, nulls_count = self.columns.unique(by)
 
         def send(each: dict[str, Any]) -> Sent:
+            state = each.get(_STATE)
+            if state is not None and not state.expired_attributes.isdisjoint(keys):
+                raise InvalidInputError(
+                    f"this {self._model.name} is expired: let its session refresh it", field="entities"
+                )
             key = {name: self._or_default(each, name) for name in keys}
             if not nulls_count and any(value is None for value in key.values()):
                 return {}
-            values = self._as_stored(each, filter(each.__contains__, self._replaced))
+            # What is set at each write counts only where the caller has set it.
+            chosen = (self.columns.writable - self.columns.ours - self.columns.kept) & (
+                {*state.committed_state} if state else set[str]()
+            )
+            values = self._as_stored(
+                each,
+                [name for name in self._model.columns if name in each and (name in self._replaced or name in chosen)],
+            )
             nones = self._nulls | self.columns.json_nulls
             return self._sent(
                 {name: value for name, value in values.items() if value is not None or name in nones} | key
@@ -114,19 +126,22 @@ class Objects(Generic[M]):
         if state.has_identity and (moved := changed.intersection(model.keys) - columns.ours):
             field = f"{model.name}.{min(moved)}"
             raise InvalidInputError(f"{field} was changed, by which update finds the row; use uow.session", field=field)
-        ours = {name: getattr(entity, name) for name in columns.ours - model.unlisted - columns.given}
-        sent = self._sent(
-            self._as_stored(held | ours, [*ours, *(changed - columns.ours) & columns.writable & held.keys()])
-        )
+        # Who knows nothing of meshes takes no node out of its own.
+        left = model.unlisted | columns.given | {"mesh_id"} - held.keys()
+        ours = {name: getattr(entity, name) for name in columns.ours - left}
+        sent = self._sent(self._as_stored(held | ours, [*ours, *(changed - columns.ours) & columns.writable]))
         sent = {name: value for name, value in sent.items() if name not in columns.kept}
         expected = None if columns.version is None else getattr(entity, columns.version)
         if columns.version in columns.writable and state.has_identity:  # the caller counts
             expected = state.committed_state.get(columns.version, expected)
         return [getattr(entity, name) for name in model.keys], sent and self.renewed(held) | sent, expected
 
-    def renewed(self, held: Mapping[str, Any]) -> Sent:
-        """Return what is sent for the attributes that Python sets at each update."""
-        context = Context(self._model.columns, held)
+    def renewed(self, held: dict[str, Any], stored: Sequence[Any] = ()) -> Sent:
+        """Return what is sent for the attributes that Python sets at each update; a version follows the stored one."""
+        version = {
+            name: each for name, each in zip(self._model.columns, stored, strict=False) if name == self.columns.version
+        }
+        context = Context(self._model.columns, held | version)
         return self._sent({name: renew(context) for name, renew in self.columns.renewed.in_python.items()})
 
     def take(self, entity: M, row: Sequence[Any], writes: Writes, *, is_added: bool) -> None:
@@ -168,7 +183,7 @@ class Objects(Generic[M]):
         return sent
 
     def _as_stored(self, held: Mapping[str, Any], names: Iterable[str]) -> dict[str, Any]:
-        return {name: self._or_default(held, name) if name in self.columns.ours else held[name] for name in names}
+        return {name: self._or_default(held, name) if name in self.columns.ours else held.get(name) for name in names}
 
     def _or_default(self, held: Mapping[str, Any], name: str) -> Any:
         value, default = held.get(name), self.columns.defaults.in_python.get(name)

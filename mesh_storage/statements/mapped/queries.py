@@ -23,6 +23,7 @@ Criterion: TypeAlias = sa.ColumnExpressionArgument[bool]
 """A condition on the attributes of a model, such as `Node.port == 8443`."""
 Bound: TypeAlias = tuple[Statement, Parameters]
 
+_EXACT = (sa.String, sa.Integer, sa.Uuid, sa.Date, sa.LargeBinary)
 _MOST = 1000
 """The number of statements that the process keeps."""
 _KEPT: dict[Hashable, Any] = {}
@@ -121,14 +122,16 @@ class Expressions:
             if len(selected.where(*expressions).get_final_froms()) > 1:
                 raise InvalidInputError(
                     f"{field} must be about the attributes of this model; reach another by any() or has() of a "
-                    "relationship, or by a subquery",
+                    "relationship, or by a scalar subquery",
                     field=field,
                 )
-        traverse: Any = visitors.replacement_traverse
-        return [
-            Grouping(each) if isinstance(each, sa.TextClause) else traverse(each, {}, _list_as_array)
-            for each in self._criteria
-        ]
+        return [Grouping(each) if isinstance(each, sa.TextClause) else with_arrays(each) for each in self._criteria]
+
+
+def with_arrays(expression: Any) -> Any:
+    """Return an expression in which IN of a list is ANY of an array: one statement for lists of any length."""
+    traverse: Any = visitors.replacement_traverse
+    return traverse(expression, {}, _list_as_array)
 
 
 def form_of(elements: list[Any]) -> Any:
@@ -148,19 +151,19 @@ def _element(field: str, given: Any, example: str) -> Any:
 
 
 def _list_as_array(element: Any) -> Any:
-    """Let IN of a list be ANY of an array, which is one statement for lists of any length."""
     if getattr(element, "operator", None) not in (operators.in_op, operators.not_in_op):
         return None
     left, right = getattr(element, "left", None), getattr(element, "right", None)
     if left is None or not isinstance(right, sa.BindParameter):
         return None
     listed: sa.BindParameter[Any] = right  # pyright: ignore[reportUnknownVariableType]
-    kind = stored_type(listed.type)
-    if isinstance(kind, (sa.TupleType, sa.ARRAY, sa.JSON, sa.types.NullType)) or listed.literal_execute:
+    kind = listed.type
+    # A cast to others may cut, round or pad a value, which would then match another row.
+    if not isinstance(kind, _EXACT) or isinstance(kind, (sa.CHAR, sa.NCHAR)) or listed.literal_execute:
         return None
-    if listed.type.bind_expression(listed) is not None:
+    if isinstance(kind, sa.Enum) and not kind.native_enum:
         return None
-    is_text = isinstance(listed.type, sa.String) and not isinstance(listed.type, sa.Enum) and listed.type.length
+    is_text = isinstance(kind, sa.String) and not isinstance(kind, sa.Enum) and kind.length
     array = listed._clone(maintain_key=True)  # noqa: SLF001 # pyright: ignore[reportPrivateUsage]
     array.expanding, array.type = False, sa.ARRAY(sa.Text() if is_text else listed.type, dimensions=1)
     return left == sa.any_(array) if element.operator is operators.in_op else left != sa.all_(array)

@@ -28,7 +28,7 @@ class Writing:
         self._columns = {name: sa.column(each.name, each.type) for name, each in model.columns.items()}
         self._table = sa.table(model.table.name, *self._columns.values(), schema=model.table.schema)
 
-    def insert(self, rows: Sequence[Sent], *, unless_there: bool = False) -> Bound:
+    def insert(self, rows: Sequence[Sent], *, unless_there: Names = ()) -> Bound:
         """Insert rows, in their order; all or none of them have what only the server knows the default of."""
         many = len(rows) > 1
         everywhere = set(rows[0]).intersection(*rows)
@@ -55,7 +55,11 @@ class Writing:
                 else self._columns[name]
                 for name, each in self._model.columns.items()
             ]
-            added = added.on_conflict_do_nothing() if unless_there else added
+            if unless_there:  # without a key it is about all of them, which the server refuses if one is deferrable
+                is_deferrable = any(each.deferrable for each in self._model.table.constraints)
+                added = added.on_conflict_do_nothing(
+                    None, [self._columns[name] for name in unless_there] if is_deferrable else None
+                )
             return self._model.query(added.returning(*returned), writes=True, of_arrays=many)
 
         query = kept((self, "insert", names, partly, many, unless_there), make)
@@ -67,7 +71,7 @@ class Writing:
         model, names, version = self._model, self._in_order(values), None if expected is None else self._set_by.version
 
         def make() -> Query:
-            condition = self._as_own(model.has_key)
+            condition = self._as_own(model.selected.where(model.has_key).whereclause)
             if version is not None:
                 sent = model.values[version].received(sa.bindparam("expected", type_=model.values[version].sent_as))
                 condition &= ~_differs(self._columns[version], sent)

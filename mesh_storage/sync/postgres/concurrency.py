@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import threading
 from collections.abc import Callable, Sequence
-from concurrent.futures import Future, ThreadPoolExecutor
+from concurrent.futures import Future, ThreadPoolExecutor, wait
 from functools import partial
-from typing import ParamSpec, TypeVar, TypeVarTuple
+from typing import Any, ParamSpec, TypeVar, TypeVarTuple
 from weakref import WeakMethod
 
 from sqlalchemy.orm import Session
@@ -56,6 +56,13 @@ def outcome(started: Future[T]) -> T:
 
 def finished(_owner: object) -> None:
     """Wait for nothing: threads need nobody to go on, where tasks need their event loop."""
+
+
+def joined(started: Sequence[Future[Any]], *, is_interrupted: bool) -> None:
+    """Wait for all that was started, and raise its first error unless the caller was interrupted."""
+    wait(started)
+    for future in () if is_interrupted else started:
+        future.result()
 
 
 def result_within(future: Future[T], seconds: float | None) -> T:

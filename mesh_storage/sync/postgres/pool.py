@@ -33,6 +33,7 @@ from mesh_storage.sync.postgres.beginning import Pooler
 from mesh_storage.sync.postgres.concurrency import call_sqlalchemy, finished, outcome, run_to_end, running_loop, start
 from mesh_storage.sync.postgres.connection import ServerConnection
 from mesh_storage.sync.postgres.engine import create_engine
+from mesh_storage.sync.postgres.pulse import Pulse
 from mesh_storage.sync.postgres.slots import Slots
 from mesh_storage.sync.postgres.transaction import Transaction
 
@@ -157,6 +158,7 @@ class Pool:
         self._lent = set[ServerConnection]()
         self._slots = Slots(self.size)
         """Also the owner of what is started in the background, so that a forked child waits for nothing of that."""
+        self.pulse = Pulse()
         self._loop: object = None
 
     def _settle_in_loop(self) -> None:

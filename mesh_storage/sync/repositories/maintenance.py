@@ -27,7 +27,10 @@ class Maintenance(Repository[Any]):
         assert row is not None, "the statement always returns one row"
         expired, changes, distributed = row
         self._transaction.connection.is_distributed = distributed  # so that the next statement need not ask
-        Handling(self._transaction).drop_abandoned(removal.STEP, distributed=distributed)
+        handling = Handling(self._transaction)
+        handling.drop_abandoned(removal.STEP, distributed=distributed)
+        expired += handling.expire(removal.STEP)
+        handling.forget_outcomes()
         messages = 0
         if messages_older_than is not None:
             messages = self.remove_messages(removal.MESSAGES, removal.STEP, older_than=messages_older_than)

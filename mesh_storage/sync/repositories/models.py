@@ -5,7 +5,7 @@
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Iterable, Sequence
+from collections.abc import Callable, Iterable
 from itertools import groupby
 from typing import Any
 
@@ -18,7 +18,7 @@ from mesh_storage.statements import checks
 from mesh_storage.statements.loading import M
 from mesh_storage.statements.mapped.columns import Names
 from mesh_storage.statements.mapped.objects import objects_of
-from mesh_storage.statements.mapped.queries import Criterion
+from mesh_storage.statements.mapped.queries import Bound, Criterion
 from mesh_storage.statements.mapped.writing import Sent
 from mesh_storage.sync.repositories.reading import ModelReader
 
@@ -105,7 +105,7 @@ class ModelRepository(ModelReader[M]):
             raise InvalidInputError("delete_many takes at least one criterion; for all, true()", field="criteria")
         return self._transaction.execute(*self._model.matching("delete", criteria))
 
-    def _insert(self, rows: list[Sent], *, unless_there: bool = False) -> list[Row]:
+    def _insert(self, rows: list[Sent], *, unless_there: Names = ()) -> list[Row]:
         """Insert rows by one statement; by another from where they begin or cease to bring a key that is counted."""
         objects = objects_of(self._model)
         stored: list[Row] = []
@@ -131,27 +131,39 @@ class ModelRepository(ModelReader[M]):
         keyless = alike.pop(None, [])
         added = self._insert(objects.new([held[number] for number in keyless], as_held=True))
         stored = dict(zip(keyless, added, strict=True))
+        groups = [numbers for _, numbers in sorted(alike.items(), key=repr)]
         for left in reversed(range(_ROUNDS)):
-            for numbers in alike.values():
-                stored |= self._replace({each: rows[each] for each in numbers if each not in stored}, held, by)
-            # In the same order everywhere, so that two who add the same ones do not each wait for the other.
-            new = sorted({*range(len(rows))} - {*stored}, key=lambda each: repr([rows[each][name] for name in by]))
+            differing: dict[int, Row] = {}
+            for numbers in groups:
+                for number, row in self._numbered(
+                    objects.sql.compare, {n: rows[n] for n in numbers if n not in stored}, by
+                ):
+                    (differing if row[-1] else stored)[number] = row[:-1]
+            # Nothing is locked before all are there, and all add in one order: so no two wait for each other.
+            new = sorted(
+                {*range(len(rows))} - {*stored, *differing}, key=lambda n: repr([rows[n][name] for name in by])
+            )
             sent = objects.new([held[number] for number in new], as_held=True)
-            added = self._insert(sent, unless_there=left > 0)  # the last time, the server says what is taken
+            sent = [row | {name: rows[number][name] for name in by} for row, number in zip(sent, new, strict=True)]
+            added = self._insert(sent, unless_there=by if left else ())  # at last, the server says what is taken
             if len(added) == len(new):
-                break
-        return stored | dict(zip(new, added, strict=True))  # pyright: ignore[reportPossiblyUnboundVariable]
+                stored |= zip(new, added, strict=True)
+                for numbers in groups:
+                    changes = {n: objects.renewed(held[n], differing[n]) | rows[n] for n in numbers if n in differing}
+                    stored |= self._numbered(objects.sql.replace, changes, by)
+            if len(stored) == len(rows):
+                return stored
+        raise self._transaction.fail(
+            ConflictError(f"a {self._model.name} is deleted as often as it is put", retryable=True)
+        )
 
-    def _replace(self, rows: dict[int, Sent], held: Sequence[Any], by: Names) -> dict[int, Row]:
-        """Replace those of some alike rows that are there and differ; return all that are there, by their numbers."""
-        objects, numbers = objects_of(self._model), list(rows)
-        compared = self._transaction.fetch_all(*objects.sql.compare([*rows.values()], by)) if rows else []
-        stored = {numbers[int(row[-1])]: row[:-2] for row in compared if not row[-2]}
-        if differing := [numbers[int(row[-1])] for row in compared if row[-2]]:
-            sent = [rows[number] | objects.renewed(held[number]) for number in differing]
-            replaced = self._transaction.fetch_all(*objects.sql.replace(sent, by))
-            stored |= {differing[int(row[-1])]: row[:-1] for row in replaced}
-        return stored
+    def _numbered(
+        self, statement: Callable[[list[Sent], Names], Bound], rows: dict[int, Sent], by: Names
+    ) -> list[tuple[int, Row]]:
+        """Execute a statement about some alike rows, and return what it has of each with the number of that."""
+        numbers = list(rows)
+        answered = self._transaction.fetch_all(*statement([*rows.values()], by)) if rows else []
+        return [(numbers[int(row[-1])], row[:-1]) for row in answered]
 
     def _take(self, entities: list[M], rows: list[Row], *, is_added: bool = False) -> list[M]:
         objects, writes = objects_of(self._model), self._transaction.writes

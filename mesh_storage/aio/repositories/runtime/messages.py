@@ -22,7 +22,7 @@ from mesh_storage.postgres.statement import Row, Statement
 from mesh_storage.statements import checks, deleting, queueing
 from mesh_storage.statements import messages as sql
 from mesh_storage.statements.claiming import MESSAGES
-from mesh_storage.statements.deliveries import check_delay, check_receiver
+from mesh_storage.statements.deliveries import check_receiver, check_times
 from mesh_storage.statements.mapped.queries import Criterion
 from mesh_storage.statements.pages import MAX_ROWS
 
@@ -67,6 +67,7 @@ class AsyncMessageRepository(AsyncDeliveryRepository):
         delay: Duration | None = None,
         key: str | None = None,
         receivers: Iterable[str] | None = None,
+        expires: Duration | None = None,
     ) -> Message:
         """Store a message and queue it for its receivers, in the same commit; sending the same again has no effect.
 
@@ -79,6 +80,7 @@ class AsyncMessageRepository(AsyncDeliveryRepository):
                 message that is delayed, fails or is dead holds up the others of its key. Two units of work that send
                 to the same key and receiver wait for one another.
             receivers: To whom, one delivery each; to its `to_node` if None. In a distributed database, nobody else.
+            expires: How long after now it is handed out no more; a lease that runs then may finish.
 
         Raises:
             AlreadyExistsError: A different message has this id.
@@ -88,7 +90,7 @@ class AsyncMessageRepository(AsyncDeliveryRepository):
         """
         (given,) = MESSAGES.attributes("message", [message])
         parameters: dict[str, object] = {
-            "delay": check_delay(delay),
+            **check_times(delay, expires),
             "receivers": queueing.check_receivers(receivers, sql.CHECKS["to_node"].one(given.get("to_node"))),
         }
         if key is not None:
@@ -96,7 +98,8 @@ class AsyncMessageRepository(AsyncDeliveryRepository):
         keyed, to_others = key is not None, parameters["receivers"] != [given.get("to_node")]
         try:
             with self._transaction.apart([message]):
-                await self._store_by(queueing.SEND[keyed, to_others], queueing.QUEUE[keyed], message, **parameters)
+                send, queue = queueing.SEND[keyed, to_others], queueing.QUEUE[keyed]
+                await self._store_by(send[expires is not None], queue[expires is not None], message, **parameters)
         except MeshStorageError as error:
             if to_others and error.sqlstate == queueing.NO_SUCH_KEY:
                 raise InvalidInputError(
@@ -107,10 +110,12 @@ class AsyncMessageRepository(AsyncDeliveryRepository):
             raise
         return message
 
-    async def send_many(self, messages: Iterable[Message], *, delay: Duration | None = None) -> int:
+    async def send_many(
+        self, messages: Iterable[Message], *, delay: Duration | None = None, expires: Duration | None = None
+    ) -> int:
         """Store many messages and queue each for its `to_node`, in one statement and in the order given.
 
-        Returns the number of those queued: the others were before.
+        Returns the number of those queued: the others were before. `delay` and `expires` are as for `send`.
 
         Raises:
             AlreadyExistsError: A different message has one of the ids; the unit of work can only be rolled back.
@@ -121,16 +126,17 @@ class AsyncMessageRepository(AsyncDeliveryRepository):
         if not columns["id"]:
             return 0
         places = {key: place for place, key in reversed(list(enumerate(given["id"])))}
-        parameters = {"position": [places[key] for key in columns["id"]], "delay": check_delay(delay)}
+        parameters = {"position": [places[key] for key in columns["id"]], **check_times(delay, expires)}
+        send, queue = queueing.SEND_MANY[expires is not None], queueing.QUEUE_MANY[expires is not None]
         queued = 0
         for _ in range(3):  # what is there may be deleted before it is queued
-            queued += int(await self._fetch_value(queueing.SEND_MANY, **sql.arrays(columns), **parameters))
+            queued += int(await self._fetch_value(send, **sql.arrays(columns), **parameters))
             if queued == len(columns["id"]):
                 return queued
             found = await self._check_same(columns)
             left = sum(not row[sql.QUEUED] for row in found)
             receivers = {"id": columns["id"], "to_node": columns["to_node"]}
-            again = int(await self._fetch_value(queueing.QUEUE_MANY, **receivers, **parameters)) if left else 0
+            again = int(await self._fetch_value(queue, **receivers, **parameters)) if left else 0
             queued += again
             if len(found) == len(columns["id"]) and again == left:
                 return queued
@@ -188,7 +194,9 @@ class AsyncMessageRepository(AsyncDeliveryRepository):
         if isinstance(ids, EXPRESSIONS) or criteria:
             return await self._delete_matching(ids, *criteria)
         checked = sorted(set(self._aggregate.check_key.column(checks.many("ids", cast("Iterable[str]", ids)))))
-        row = await self._transaction.fetch_one(deleting.DELETE_UNDELIVERED, {"id": checked})
+        row = await self._transaction.fetch_one(
+            deleting.DELETE_UNDELIVERED[not await self._takes_several()], {"id": checked}
+        )
         assert row is not None, "the statement always returns one row"
         deleted, settled, *heads = row
         await self._follow(heads)
@@ -282,7 +290,7 @@ class AsyncMessageRepository(AsyncDeliveryRepository):
         return deleted
 
     async def _delete(self, ids: list[str]) -> int:
-        row = await self._transaction.fetch_one(deleting.DELETE, {"id": ids})
+        row = await self._transaction.fetch_one(deleting.DELETE[not await self._takes_several()], {"id": ids})
         assert row is not None, "the statement always returns one row"
         deleted, *heads = row
         await self._follow(heads)

@@ -17,17 +17,19 @@ from mesh_storage.postgres.backoff import with_jitter
 from mesh_storage.postgres.durations import Duration
 from mesh_storage.postgres.low_water_marks import BEGINNING
 from mesh_storage.postgres.statement import Row, Statement
-from mesh_storage.statements import checks, claiming
+from mesh_storage.statements import checks, claiming, outcomes
 from mesh_storage.statements import settling as sql
 from mesh_storage.statements.claiming import Claimed
 from mesh_storage.statements.deliveries import (
     LEASE,
     MOST_ATTEMPTS,
+    Claims,
     Delivery,
     by_receiver,
     check_delay,
     check_lease,
     check_reason,
+    check_receiver,
     check_receivers,
 )
 from mesh_storage.statements.pages import MAX_ROWS
@@ -36,9 +38,6 @@ from mesh_storage.sync.repositories.runtime.open_deliveries import OpenDeliverie
 
 class DeliveryRepository(OpenDeliveries):
     """The deliveries of messages, each to one receiver."""
-
-    _counted = 1
-    """How many attempts a claim counts as."""
 
     def claim(
         self,
@@ -57,36 +56,37 @@ class DeliveryRepository(OpenDeliveries):
         Raises:
             InvalidInputError: An argument is invalid; names it.
         """
-        receivers = check_receivers("receiver", receiver)
-        given = {
-            "lease": check_lease(lease),
-            "max_attempts": checks.integer("max_attempts", max_attempts, 1, MOST_ATTEMPTS),
-            "counted": self._counted,
-        }
-        limit = checks.integer("limit", limit, 1, MAX_ROWS)
-        if len(receivers) == 1:
-            claimed = self._claim(claiming.CLAIM, receivers[0], limit, {"receiver": receivers[0], **given})
-        elif not receivers:
-            claimed = []
-        elif self._takes_several():
-            queue = hash(tuple(receivers))
-            claimed = self._claim(claiming.CLAIM_OF_SEVERAL, queue, limit, {"receiver": receivers, **given})
-        else:
-            claimed = self._claim_one_by_one(receivers, limit, given)
+        claimed = self._claim_for(check_receivers("receiver", receiver), limit, lease, max_attempts, (1, 1))
         return [each.delivery for each in claimed]
 
-    def ack(self, deliveries: Iterable[Delivery] | Delivery) -> None:
+    def ack(self, deliveries: Claims, *, receiver: str | None = None, result: bytes | None = None) -> bool:
         """Acknowledge deliveries, which are then done; in the unit of work of their effects, so that these happen once.
 
-        Raises:
-            ConflictError: A lease was lost: it is over, or another has claimed it since. The unit of work can only be
-                rolled back.
-            InvalidInputError: They are not deliveries.
-        """
-        for group in self._together(deliveries):
-            self._settled(self._acknowledge(group), group)
+        Returns False if nothing has changed, as when an answer comes a second time: then leave out its effects.
 
-    def nack(self, deliveries: Iterable[Delivery] | Delivery, *, delay: Duration | None = None) -> None:
+        Args:
+            deliveries: One or several, or their receipts.
+            receiver: Whose they must be, since whoever has a receipt can send it.
+            result: The answer, up to 256 MiB, which `results` lists. With it, the same call again succeeds.
+
+        Raises:
+            ConflictError: A lease was lost: it is over, or another has claimed it since. Or it is another receiver's,
+                or was acknowledged with another result. The unit of work can only be rolled back.
+            InvalidInputError: An argument is invalid; names it.
+        """
+        answer = None if result is None else checks.content("result", result)
+        groups, has_changed = self._together(deliveries), False
+        if receiver is not None and {each.receiver for each in chain(*groups)} - {check_receiver("receiver", receiver)}:
+            raise self._transaction.fail(ConflictError(f"a delivery is another receiver's than {receiver!r}"))
+        if answer is not None:
+            self._transaction.keep_together()
+        for group in groups:
+            held = self._acknowledge(group)
+            has_changed = has_changed or bool(held)
+            self._settled(held if answer is None else self._answered(held, group, answer), group)
+        return has_changed
+
+    def nack(self, deliveries: Claims, *, delay: Duration | None = None) -> None:
         """Give deliveries back, to be delivered again after a delay.
 
         Without one, they wait for 1 s after the first attempt, twice as long after each further one and at most 5
@@ -103,7 +103,7 @@ class DeliveryRepository(OpenDeliveries):
             else:
                 self._settle(sql.NACK, group, delay=fixed)
 
-    def extend(self, deliveries: Iterable[Delivery] | Delivery, lease: Duration) -> list[Delivery]:
+    def extend(self, deliveries: Claims, lease: Duration) -> list[Delivery]:
         """Let the leases of deliveries last for `lease` from now, and return the deliveries with their new end.
 
         Raises:
@@ -116,12 +116,12 @@ class DeliveryRepository(OpenDeliveries):
             rows = self._transaction.fetch_all(sql.EXTEND[sql.of_several(group)], given)
             self._check_held(rows, group)
             found = {row[:3]: row[3:] for row in rows}
-            for each in group:
+            for each in self._whole(group):
                 attempts, end, key = found[each.receiver, each.message.id, each.token]
                 extended.append(replace(each, attempts=attempts, leased_until=end, key=key, state="leased"))
         return extended
 
-    def bury(self, deliveries: Iterable[Delivery] | Delivery, reason: str) -> None:
+    def bury(self, deliveries: Claims, reason: str) -> None:
         """Set deliveries aside as dead, for a reason of up to 10,000 characters; a key stays held by one.
 
         Raises:
@@ -130,6 +130,28 @@ class DeliveryRepository(OpenDeliveries):
         """
         for group in self._together(deliveries):
             self._settle(sql.BURY, group, reason=check_reason(reason))
+
+    def _claim_for(
+        self, receivers: list[str], limit: int, lease: Duration, max_attempts: int, counted: tuple[int, int]
+    ) -> list[Claimed]:
+        """Claim, which counts as so many attempts: of most, and of those whose lease has lapsed."""
+        given = {
+            "lease": check_lease(lease),
+            "max_attempts": checks.integer("max_attempts", max_attempts, 1, MOST_ATTEMPTS),
+            "counted": counted[0],
+            "counted_again": counted[1],
+        }
+        limit = checks.integer("limit", limit, 1, MAX_ROWS)
+        if len(receivers) == 1:
+            claimed = self._claim(claiming.CLAIM, receivers[0], limit, {"receiver": receivers[0], **given})
+        elif not receivers:
+            claimed = []
+        elif self._takes_several():
+            queue = hash(tuple(receivers))
+            claimed = self._claim(claiming.CLAIM_OF_SEVERAL, queue, limit, {"receiver": receivers, **given})
+        else:
+            claimed = self._claim_one_by_one(receivers, limit, given)
+        return claimed
 
     def _claim_one_by_one(self, receivers: list[str], limit: int, given: dict[str, Any]) -> list[Claimed]:
         """Claim for several receivers by a statement for each that gets something."""
@@ -159,12 +181,13 @@ class DeliveryRepository(OpenDeliveries):
                 before = self._fetch_value(claiming.BEFORE, seconds=clock.now() - since)
                 marks.note(queue, before, begun, 0, seconds)
             claimed += self._leased(found)
-            if len(rows) < left and (begun == BEGINNING or not marks.begin_anew(queue)):
+            is_all = len(rows) < left and all(each.outcome != "expired" for each in found)  # else the next may be due
+            if is_all and (begun == BEGINNING or not marks.begin_anew(queue)):
                 break
             left = limit - len(claimed)
         return claimed
 
-    def _together(self, deliveries: Iterable[Delivery] | Delivery) -> list[list[Delivery]]:
+    def _together(self, deliveries: Claims) -> list[list[Delivery]]:
         """Return deliveries in the groups that one statement settles: all, or in a distributed database by receiver."""
         groups = [*by_receiver(deliveries).values()]
         if len(groups) > 1 and self._takes_several():
@@ -172,9 +195,11 @@ class DeliveryRepository(OpenDeliveries):
         return groups
 
     def _leased(self, found: list[Claimed]) -> list[Claimed]:
-        """Return what was claimed, without what was set aside; remove that whose message is gone."""
+        """Return what was claimed, without what was set aside; remove what has expired or lost its message."""
         for group in by_receiver(each.delivery for each in found if each.outcome == "gone").values():
             self._remove(sql.DROP, group)
+        for group in by_receiver(each.delivery for each in found if each.outcome == "expired").values():
+            self._keep_expired(self._remove(sql.DROP, group))
         return [each for each in found if each.outcome == "leased"]
 
     def _acknowledge(self, group: list[Delivery]) -> list[Row]:
@@ -192,11 +217,43 @@ class DeliveryRepository(OpenDeliveries):
             held += self._remove(sql.ACK_ANY[sql.of_several(group)], group)
         return held
 
+    def _answered(self, held: list[Row], group: list[Delivery], result: bytes) -> list[Row]:
+        """Keep the result of those that were held, and return them with those that had this result before."""
+        names = {row[:2] for row in held}
+        # Of two claims of one delivery, only the later one can have been held.
+        latest = {(each.receiver, each.message.id): each for each in group}
+        if kept := [each for name, each in latest.items() if name in names]:
+            outcome = {**outcomes.claims(kept), "at": [], "state": "done", "result": result}
+            self._transaction.execute(outcomes.KEEP, outcome)
+        if len(held) == len(group):
+            return held
+        before = self._transaction.fetch_all(outcomes.ANSWERED, {**outcomes.claims(group), "result": result})
+        if other := next((row for row in before if not row[2]), None):
+            error = ConflictError(f"message {other[1]!r} to {other[0]!r} was acknowledged with another result")
+            raise self._transaction.fail(error)
+        return before
+
+    def _keep_expired(self, removed: list[Row]) -> int:
+        return self._transaction.execute(outcomes.KEEP, outcomes.of_removed(removed)) if removed else 0
+
+    def _whole(self, group: list[Delivery]) -> list[Delivery]:
+        """Return deliveries with their messages, which those of receipts lack."""
+        lacking = sorted({each.message.id for each in group if not each.message.to_node})
+        rows = self._transaction.fetch_all(claiming.MESSAGES_OF, {"id": lacking}) if lacking else []
+        messages = list(claiming.MESSAGES.load.many([row[1:] for row in rows]))
+        stored = {each.id: each for each in messages} | {(each.id, each.to_node): each for each in messages}
+        return [
+            replace(
+                each, message=stored.get((each.message.id, each.receiver)) or stored.get(each.message.id, each.message)
+            )
+            for each in group
+        ]
+
     def _remove(self, statement: Statement, group: list[Delivery]) -> list[Row]:
         """Remove deliveries, let the next of their keys follow, and return their receivers and message ids."""
         self._transaction.keep_together()  # the lanes stay locked until the next ones follow
         rows = self._transaction.fetch_all(statement, sql.leases(group))
-        self._advance([(receiver, key, seq) for receiver, _, key, seq in rows if key is not None])
+        self._advance([(receiver, key, seq) for receiver, _, key, seq, *_ in rows if key is not None])
         return rows
 
     def _advance(self, heads: list[tuple[str, str, int]]) -> None:

@@ -6,14 +6,17 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from dataclasses import replace
-from datetime import timedelta
+from datetime import datetime, timedelta
 from itertools import groupby
 from operator import itemgetter
 
 from mesh_storage.postgres import clock, low_water_marks
 from mesh_storage.postgres.low_water_marks import BEGINNING
-from mesh_storage.statements import claiming
+from mesh_storage.postgres.statement import Row, Statement
+from mesh_storage.postgres.timestamps import LAST
+from mesh_storage.statements import claiming, outcomes
 from mesh_storage.statements import settling as sql
+from mesh_storage.statements.claiming import Claimed
 from mesh_storage.statements.consuming import ConsumeOptions
 from mesh_storage.statements.deliveries import Delivery
 from mesh_storage.sync.repositories.runtime.deliveries import DeliveryRepository
@@ -26,14 +29,20 @@ class Handling(DeliveryRepository):
     and takes no other with it.
     """
 
-    _counted = 0
-
     _aggregate = claiming.MESSAGES
 
     def claim_batch(self, terms: ConsumeOptions) -> list[Delivery]:
         """Claim deliveries, each with the number that its attempt will have."""
-        found = self.claim(terms.receivers, limit=terms.batch, lease=terms.lease, max_attempts=terms.max_attempts)
-        return [replace(each, attempts=each.attempts + 1) for each in found]
+        found = self._claim_for(terms.receivers, terms.batch, terms.lease, terms.max_attempts, (0, 0))
+        return [replace(each.delivery, attempts=each.delivery.attempts + 1) for each in found]
+
+    def claim_many(self, terms: ConsumeOptions, limit: int) -> list[Claimed]:
+        """Do the same for those that are begun at once; but one whose lease has lapsed may have to wait its turn."""
+        found = self._claim_for(terms.receivers, limit, terms.lease, terms.max_attempts, (1, 0))
+        return [
+            each._replace(delivery=replace(each.delivery, attempts=each.delivery.attempts + each.has_lapsed))
+            for each in found
+        ]
 
     def take(self, delivery: Delivery) -> None:
         """Begin to handle a delivery, which may be settled in this unit of work."""
@@ -87,21 +96,21 @@ class Handling(DeliveryRepository):
             given = {**sql.leases(group), "lease": lease}
             self._transaction.execute(sql.EXTEND_UNLOCKED[sql.of_several(group)], given)
 
-    def is_due(self, receivers: Sequence[str]) -> bool:
-        """Return whether anything is due for several receivers, which costs less than a claim that finds nothing.
+    def next_due(self, receivers: Sequence[str]) -> tuple[bool, datetime | None]:
+        """Return whether anything may be due, which costs less than a claim in vain; if not, until when that holds.
 
-        In a distributed database it may be, since a claim begins with the same question.
+        That is None if it is not known. In a distributed database it never is, and a claim begins with this question.
         """
         if not self._takes_several():
-            return True
-        marks, queue = self._transaction.connection.low_water_marks, hash(tuple(receivers))
+            return True, None
+        marks = self._transaction.connection.low_water_marks
+        queue = receivers[0] if len(receivers) == 1 else hash(tuple(receivers))
         begun, since = marks.of(queue), clock.now()
-        row = self._transaction.fetch_one(claiming.IS_DUE, {"receiver": receivers, "floor": begun})
-        assert row is not None, "the statement always returns one row"
-        (now, is_due), seconds = row, clock.now() - since
+        ((now, due_at),) = self._transaction.fetch_all(claiming.NEXT_DUE, {"receiver": receivers, "floor": begun})
+        is_due, seconds = due_at is not None and due_at <= now, clock.now() - since
         if begun == BEGINNING and not is_due and seconds > low_water_marks.LONG_S:
             marks.note(queue, now, begun, 0, seconds)
-        return bool(is_due)
+        return is_due, None if is_due or begun != BEGINNING else due_at or LAST
 
     def is_open(self, delivery: Delivery) -> bool:
         """Return whether a delivery is still there, whoever has it."""
@@ -111,9 +120,28 @@ class Handling(DeliveryRepository):
     def drop_abandoned(self, limit: int, *, distributed: bool) -> None:
         """Remove dead deliveries whose messages somebody has deleted, so that the next ones of their keys follow."""
         rows = self._transaction.fetch_all(sql.ABANDONED[distributed], {"limit": limit})
+        self._drop(sql.DROP_DEAD, rows)
+
+    def expire(self, limit: int) -> int:
+        """Remove deliveries that have expired while nobody claimed them, and return how many."""
+        rows = self._transaction.fetch_all(outcomes.EXPIRED, {"limit": limit})
+        return self._keep_expired(self._drop(sql.EXPIRE, rows))
+
+    def forget_outcomes(self) -> None:
+        """Remove some of the outcomes whose messages were deleted without them."""
+        if ids := [row[0] for row in self._transaction.fetch_all(outcomes.SOME)]:
+            ((now, stored),) = self._transaction.fetch_all(outcomes.STORED, {"id": ids})
+            if gone := sorted({*ids} - {*stored}):
+                self._transaction.execute(outcomes.FORGET, {"id": gone, "before": now})
+
+    def _drop(self, statement: Statement, rows: list[Row]) -> list[Row]:
+        """Remove deliveries by their receivers, ids and tokens, and let the next ones of their keys follow."""
         self._transaction.keep_together()  # the lanes stay locked until the next ones follow
+        removed: list[Row] = []
         for receiver, group in groupby(sorted(rows), itemgetter(0)):
             _, ids, tokens = map(list, zip(*group, strict=True))
-            parameters = {"receiver": receiver, "message_id": ids, "token": tokens}
-            dropped = self._transaction.fetch_all(sql.DROP_DEAD, parameters)
-            self._advance([(receiver, key, seq) for _, _, key, seq in dropped])
+            removed += self._transaction.fetch_all(
+                statement, {"receiver": receiver, "message_id": ids, "token": tokens}
+            )
+        self._advance([(receiver, key, seq) for receiver, _, key, seq, *_ in removed if key is not None])
+        return removed

@@ -5,11 +5,13 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable
+from itertools import starmap
 
 from mesh_storage.postgres.statement import Parameters, Row, Statement
-from mesh_storage.statements import checks, claiming
+from mesh_storage.statements import checks, claiming, outcomes
 from mesh_storage.statements import open_deliveries as sql
 from mesh_storage.statements.deliveries import Backlog, Delivery, State, check_receiver
+from mesh_storage.statements.outcomes import Result
 from mesh_storage.statements.pages import Page, Position
 from mesh_storage.sync.repositories.base import Listing
 from mesh_storage.sync.repositories.runtime.message_history import MessageHistory
@@ -46,6 +48,24 @@ class OpenDeliveries(MessageHistory):
         """Return up to `limit` (at most 10,000) dead deliveries, by receiver and in the order of sending."""
         statement = sql.DEAD_OF_ALL if receiver is None else sql.DEAD
         return self._in_order(statement, receiver, 0, claiming.delivery).page(after, limit)
+
+    def results(self, message_id: str, *, after: str | None = None, limit: int = 100) -> Page[Result]:
+        """Return what became of a message for up to `limit` (at most 10,000) receivers, by their names.
+
+        Not listed are those who acknowledged it without a result, and cancelled deliveries; nobody if it is deleted.
+        """
+        message = self.find(message_id)
+
+        def fetch(position: Position | None, number: int) -> list[Row]:
+            if message is None:
+                return []
+            given = {"message_id": message.id, "after": position[0] if position else "", "limit": number}
+            # In this order, one that is settled between the two is in both.
+            rows = self._transaction.fetch_all(outcomes.OPEN, given)
+            rows += self._transaction.fetch_all(outcomes.SETTLED, {**given, "stored_at": message.created_at})
+            return [row for _, row in sorted({row[0]: row for row in rows}.items())][:number]
+
+        return Listing(fetch, lambda rows: starmap(Result, rows)).page(after, limit)
 
     def redrive(self, receiver: str, ids: Iterable[str] | None = None) -> int:
         """Queue dead deliveries of a receiver anew, with no attempt made: all, or those of some messages.

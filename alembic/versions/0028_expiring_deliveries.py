@@ -1,0 +1,25 @@
+"""An index of the deliveries that expire, by which `maintain` finds those that nobody has come for."""
+
+from __future__ import annotations
+
+from mesh_storage.schema import migration
+
+revision = "0028"
+down_revision = "0027"
+oldest_release = "0014"
+branch_labels = None
+depends_on = None
+
+INDEX = "mesh_deliveries_expires_at_idx"
+
+
+def upgrade() -> None:
+    """Create the index concurrently."""
+    with migration.beside_traffic():
+        migration.create_index(INDEX, "mesh_deliveries", "expires_at", where="expires_at IS NOT NULL")
+
+
+def downgrade() -> None:
+    """Drop the index concurrently."""
+    with migration.beside_traffic():
+        migration.drop_index(INDEX)

@@ -1,0 +1,101 @@
+"""The loop behind `consume(..., concurrency=)`: many deliveries at once, each in a task or thread of its own.
+
+Never two of a key and receiver, since the others of a key wait in the database.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections import deque
+from contextlib import suppress
+from typing import Any
+
+from mesh_storage.aio.consumer import CLAIMING, AsyncConsumer
+from mesh_storage.aio.postgres.concurrency import happened, joined, start
+from mesh_storage.aio.scope import AsyncLateScope, AsyncScope
+from mesh_storage.errors import ClosedError, MeshStorageError
+from mesh_storage.postgres.transaction_options import TransactionOptions
+from mesh_storage.statements.claiming import Claimed
+from mesh_storage.statements.deliveries import Delivery
+
+_SUSPECT_FROM = 3
+"""From this attempt on, or at the last one, a delivery whose lease has lapsed is handled beside no other such."""
+_MANY, _GATHERING_S = 20, 0.01
+"""With so many in hand, a claim waits a moment for more of them to end: it costs hardly more for many."""
+
+
+class AsyncCrowd(AsyncConsumer):
+    """A worker with many deliveries in hand.
+
+    If it dies, each has paid one attempt. One of them may be why: so those that this has happened to again and again go
+    one after the other, and do not all end as dead.
+    """
+
+    async def _consume(self) -> None:
+        self._has_room, self._suspects = asyncio.Event(), deque[Delivery]()
+        self._suspect: Delivery | None = None
+        self._running: list[Any] = []
+        try:
+            while not self._over:
+                await self._fill()
+        except Exception:
+            self._end()
+            await self._finish(is_interrupted=False)
+            raise
+        except BaseException:
+            self._end()
+            await self._finish(is_interrupted=True)
+            raise
+        await self._finish(is_interrupted=False)
+
+    async def _fill(self) -> None:
+        """Claim what there is room for and begin with it, then wait until that is worth doing again."""
+        self._has_room.clear()
+        for ended in [each for each in self._running if each.done()]:
+            self._running.remove(ended)
+            ended.result()  # what a handler raises that is no `Exception` ends the worker
+        try:
+            if room := self._terms.concurrency - len(self._held):
+                claimed = await self._alone(CLAIMING, lambda handling: handling.claim_many(self._terms, room))
+                self._outage.over()
+                self._begin(claimed)
+            if not self._held:
+                return await self._await_news()
+        except ClosedError:
+            return self._end()
+        except MeshStorageError as error:
+            return await self._sleep(self._outage.pause(error))
+        if self._suspects and self._suspect not in self._held:
+            self._suspect = self._suspects.popleft()
+            self._running.append(start(self, self._handle_beside_others, self._suspect, False))
+        if await happened(self._has_room, self._terms.poll) and len(self._held) >= _MANY:
+            await asyncio.sleep(_GATHERING_S)
+        return None
+
+    def _begin(self, claimed: list[Claimed]) -> None:
+        self._held.update(each.delivery for each in claimed)
+        for delivery, _, _, has_lapsed in claimed:
+            if has_lapsed and delivery.attempts >= min(_SUSPECT_FROM, self._terms.max_attempts):
+                self._suspects.append(delivery)
+            else:
+                self._running.append(start(self, self._handle_beside_others, delivery, not has_lapsed))
+
+    async def _handle_beside_others(self, delivery: Delivery, is_counted: bool) -> None:  # noqa: FBT001
+        try:
+            await self._handle_in_turn([delivery], is_counted=is_counted)
+        finally:
+            self._has_room.set()
+
+    async def _finish(self, *, is_interrupted: bool) -> None:
+        """Give back what is not begun, and wait for the rest."""
+        try:
+            self._held.difference_update(self._suspects)
+            with suppress(MeshStorageError):  # then the leases lapse
+                await self._return([*self._suspects])
+        finally:
+            await joined(self._running, is_interrupted=is_interrupted)
+
+    def _for_handler(self, options: TransactionOptions) -> AsyncScope:
+        scope = AsyncLateScope(self._storage, self._pool, options)
+        scope.handler = self._handle
+        return scope

@@ -1,0 +1,78 @@
+"""A transaction that takes its connection at its first call: a thousand handlers that wait for devices need none."""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable
+from types import SimpleNamespace
+from typing import Any, TypeVar, TypeVarTuple
+
+from mesh_storage.aio.postgres.concurrency import call_sqlalchemy
+from mesh_storage.aio.postgres.pool import AsyncPool
+from mesh_storage.aio.postgres.timed import IDLE
+from mesh_storage.aio.postgres.transaction import AsyncTransaction
+from mesh_storage.postgres.clock import now
+from mesh_storage.postgres.low_water_marks import LowWaterMarks, PurgeProgress
+from mesh_storage.postgres.statement import Parameters, Row, Statement
+from mesh_storage.postgres.transaction_options import TransactionOptions
+
+Ts = TypeVarTuple("Ts")
+T = TypeVar("T")
+
+
+class AsyncLateTransaction(AsyncTransaction):
+    """Until then it has what answers like an idle connection to those who look at it without a statement."""
+
+    connected_at: float | None = None
+
+    def __init__(self, pool: AsyncPool, options: TransactionOptions) -> None:
+        idle: Any = SimpleNamespace(
+            pgconn=SimpleNamespace(transaction_status=IDLE),
+            low_water_marks=LowWaterMarks(),
+            purge_progress=PurgeProgress(),
+            **dict.fromkeys(("is_distributed", "is_shared", "cancelled", "aborted_by", "silent", "is_overdue")),
+        )
+        super().__init__(pool, idle, options, None)
+
+    async def connect(self) -> None:
+        """Take a connection, unless it has one; raises as the pool does."""
+        if self.connected_at is not None:
+            return
+        self.check_open()
+        if not self._busy.acquire(False):
+            raise self._refusal()
+        try:
+            lent = await self.pool.acquire(self.options)
+            if self.closed:  # its handler has returned, and left this call to another task or thread
+                await self.pool.release(lent)
+                raise self._refusal()
+            self.connection, self.options, self.lent_at = lent.connection, lent.options, lent.lent_at
+            self.connected_at = now()
+        finally:
+            self._busy.release()
+
+    async def perform(self, action: Callable[[*Ts], Awaitable[T]], *args: *Ts) -> T:
+        """Run an action on the connection."""
+        await self.connect()
+        return await super().perform(action, *args)
+
+    async def commit(self) -> None:
+        """Commit."""
+        await self.connect()
+        await super().commit()
+
+    async def _rollback(self) -> None:
+        if self.connected_at is not None:
+            await super()._rollback()
+        elif self.session is not None:
+            await call_sqlalchemy(self.session.follow_rollback)
+
+    async def _run(self, statement: Statement, parameters: Parameters | None) -> tuple[list[Row], int]:
+        await self.connect()
+        return await super()._run(statement, parameters)
+
+    async def abandon(self) -> None:
+        """End it if it never had a connection, so that the pool has nothing to take back."""
+        if self.connected_at is None:
+            self.closed = True
+            if self.session is not None:
+                await call_sqlalchemy(self.session.close)

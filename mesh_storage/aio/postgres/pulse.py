@@ -1,0 +1,105 @@
+"""One question for all who wait in a process, mirrors, watches, leases and workers: has anything been committed?
+
+While the server has the same snapshot, only time can change what a look would find. So who has looked says until when
+that holds, and looks again only then, or once the snapshot is another. The question reads no table.
+"""
+
+from __future__ import annotations
+
+import logging
+import math
+from datetime import datetime
+from typing import TYPE_CHECKING, NamedTuple
+
+from sqlalchemy import text
+
+from mesh_storage.aio.postgres.slots import AsyncSlots
+from mesh_storage.errors import MeshStorageError
+from mesh_storage.postgres import clock
+from mesh_storage.postgres.statement import Statement
+from mesh_storage.postgres.timestamps import FIRST, LAST
+from mesh_storage.postgres.transaction_options import TransactionOptions
+
+if TYPE_CHECKING:  # it has the pulse
+    from mesh_storage.aio.postgres.pool import AsyncPool
+
+logger = logging.getLogger("mesh_storage")
+
+# Another server, as after a failover or a restore of its files, may have the same snapshot by chance.
+_ASK = Statement(
+    lambda: text("SELECT concat(pg_current_snapshot(), ' ', pg_postmaster_start_time()), clock_timestamp()"),
+    writes=False,
+)
+_ASKING = TransactionOptions(read_only=True, overflow=True, timeout=1.0)
+_TURN_S = 0.1
+"""For how long the answer to another's question is waited for."""
+
+
+class Beat(NamedTuple):
+    """An answer."""
+
+    snapshot: str | None
+    """None if the server could not be asked."""
+    time: datetime
+    """By the database's clock."""
+    asked_at: float
+    """By `clock.now()`."""
+
+
+class AsyncPulse:
+    """The last answer that a pool has got."""
+
+    def __init__(self) -> None:
+        self._last, self._turn = Beat(None, FIRST, -math.inf), AsyncSlots(1)
+
+    async def beat(self, pool: AsyncPool, max_age: float) -> Beat:
+        """Return an answer that is at most so many seconds old: whoever comes first asks, for all."""
+        if not self._turn.take() and not await self._turn.wait(_TURN_S):
+            return Beat(None, FIRST, clock.now())
+        try:
+            asked_at = clock.now()
+            if asked_at - self._last.asked_at > max_age:
+                self._last = Beat(None, FIRST, asked_at)
+                async with await pool.acquire(_ASKING) as transaction:
+                    ((snapshot, time),) = await transaction.fetch_all(_ASK)
+                self._last = Beat(snapshot, time, asked_at)
+        except MeshStorageError as error:  # each finds out for itself
+            logger.debug("the pulse failed", exc_info=error)
+        finally:
+            self._turn.release()
+        return self._last
+
+
+class AsyncWaiter:
+    """One who looks at the database again and again, every `poll` seconds if there may be news."""
+
+    def __init__(self, pool: AsyncPool, poll: float) -> None:
+        self._pool, self._poll = pool, poll
+        self._beat = Beat(None, FIRST, -math.inf)
+        self._holds_until: datetime | None = None
+
+    @property
+    def asked_at(self) -> float:
+        """When the last question was asked, by `clock.now()`."""
+        return self._beat.asked_at
+
+    @property
+    def pause(self) -> float:
+        """The seconds until the next question, which those with the same `poll` come to ask at the same moment."""
+        return max(0.0, self._beat.asked_at + self._poll - clock.now())
+
+    async def has_news(self) -> bool:
+        """Return whether to look: so it is at first, and until `looked` says that a look has succeeded."""
+        before, until, self._holds_until = self._beat, self._holds_until, None
+        if until is None:
+            self._beat = Beat(None, FIRST, clock.now())
+            return True
+        self._beat = beat = await self._pool.pulse.beat(self._pool, self._poll / 2)
+        if beat.snapshot is None or beat.snapshot != before.snapshot or beat.time >= until:
+            return True
+        self._holds_until = until
+        return False
+
+    def looked(self, holds_until: datetime | None = LAST) -> None:
+        """Note that what a look has found holds until a time of the database, unless something is committed."""
+        self._holds_until = holds_until

@@ -1,0 +1,125 @@
+"""What became of deliveries that were answered or have expired, and the statements that keep and list it.
+
+A distributed database has them on its coordinator, so no statement there is about them and the queue together.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import dataclass
+from datetime import datetime
+from typing import Literal
+
+from sqlalchemy import ARRAY, DateTime, LargeBinary
+
+from mesh_storage.postgres.statement import Row
+from mesh_storage.statements.claiming import HAS_EXPIRED, MOMENT, NUMBERS, TEXTS, statement
+from mesh_storage.statements.deliveries import Delivery, State
+
+
+@dataclass(frozen=True, slots=True)
+class Result:
+    """What became of a message for one receiver."""
+
+    receiver: str
+    """Whom it is for."""
+    state: Literal["done", "expired"] | State
+    """`done`, `expired`, or the state of its open delivery, such as `dead`."""
+    result: bytes | None
+    """What it was acknowledged with."""
+    reason: str | None
+    """Why it was set aside as dead."""
+    at: datetime | None
+    """When it was done, expired or was set aside, by the database's clock; None while it is on its way."""
+
+
+_TIMES = ARRAY(DateTime(timezone=True))
+_GIVEN = "unnest(:receiver, :message_id, :token) AS given (receiver, message_id, token)"
+# One that is there is of an earlier message with this id, which somebody has deleted beside this library.
+KEEP = statement(
+    f"""
+    INSERT INTO mesh_outcomes (receiver, message_id, token, state, result, settled_at)
+    SELECT given.receiver, given.message_id, given.token, :state, :result, coalesce(given.at, {MOMENT})
+    FROM unnest(:receiver, :message_id, :token, :at) AS given (receiver, message_id, token, at)
+    ON CONFLICT (message_id, receiver) DO UPDATE SET
+        token = excluded.token, state = excluded.state, result = excluded.result, settled_at = excluded.settled_at
+    """,  # noqa: S608 - our own names
+    receiver=TEXTS,
+    message_id=TEXTS,
+    token=NUMBERS,
+    result=LargeBinary,
+    at=_TIMES,
+)
+ANSWERED = statement(
+    f"""
+    SELECT given.receiver, given.message_id, o.result = :result FROM {_GIVEN} CROSS JOIN LATERAL (
+        SELECT result FROM mesh_outcomes
+        WHERE message_id = given.message_id AND receiver = given.receiver AND token = given.token AND state = 'done'
+        OFFSET 0
+    ) AS o
+    """,  # noqa: S608 - our own names
+    writes=False,
+    receiver=TEXTS,
+    message_id=TEXTS,
+    token=NUMBERS,
+    result=LargeBinary,
+)
+"""Selects those claims that were acknowledged with a result, and whether with this one."""
+_BEHIND = 'message_id = :message_id AND receiver COLLATE "C" > :after ORDER BY receiver COLLATE "C" LIMIT :limit'
+OPEN = statement(
+    f"""
+    SELECT receiver, CASE
+            WHEN {HAS_EXPIRED} THEN 'expired' WHEN state IN ('dead', 'waiting') THEN state
+            WHEN available_at <= statement_timestamp() THEN 'due' WHEN state = 'queued' THEN 'delayed' ELSE state
+        END, NULL, reason, CASE WHEN {HAS_EXPIRED} THEN expires_at ELSE dead_at END
+    FROM mesh_deliveries AS d WHERE {_BEHIND}
+    """,  # noqa: S608 - our own names
+    writes=False,
+)
+SETTLED = statement(
+    f"""
+    SELECT receiver, state, result, NULL, settled_at FROM mesh_outcomes
+    WHERE (settled_at < :stored_at) IS NOT TRUE AND {_BEHIND}
+    """,  # noqa: S608 - our own names
+    writes=False,
+    stored_at=DateTime(timezone=True),
+)
+"""The same of the outcomes, without those of an earlier message with this id."""
+EXPIRED = statement(
+    f"""
+    SELECT receiver, message_id, token FROM mesh_deliveries AS d WHERE {HAS_EXPIRED} ORDER BY expires_at LIMIT :limit
+    """,  # noqa: S608 - our own names
+    writes=False,
+)
+SOME = statement(
+    """
+    SELECT DISTINCT message_id FROM mesh_outcomes
+    TABLESAMPLE SYSTEM (least(100, 100 * 2.0 ^ 20 / greatest(pg_relation_size('mesh_outcomes'), 1))::real)
+    """,
+    writes=False,
+)
+"""Selects the messages of a megabyte of outcomes, by chance: to look at all of them each time would take long."""
+FORGET = statement(
+    "DELETE FROM mesh_outcomes WHERE message_id = ANY(:id) AND settled_at < :before",
+    id=TEXTS,
+    before=DateTime(timezone=True),
+)
+STORED = statement(
+    "SELECT statement_timestamp(), ARRAY(SELECT id FROM mesh_messages WHERE id = ANY(:id))", writes=False, id=TEXTS
+)
+"""Selects the time, and which of some messages there are."""
+
+
+def claims(deliveries: Sequence[Delivery]) -> dict[str, object]:
+    """Return the parameters that name some claims."""
+    return {
+        "receiver": [each.receiver for each in deliveries],
+        "message_id": [each.message.id for each in deliveries],
+        "token": [each.token for each in deliveries],
+    }
+
+
+def of_removed(rows: Sequence[Row]) -> dict[str, object]:
+    """Return the parameters of `KEEP` for deliveries that were removed since they had expired."""
+    receivers, ids, _, _, tokens, times = map(list, zip(*rows, strict=True))
+    return {"receiver": receivers, "message_id": ids, "token": tokens, "at": times, "state": "expired", "result": None}

@@ -1,0 +1,203 @@
+"""Commands and their answers: receipts, results, and deliveries that expire."""
+
+from __future__ import annotations
+
+import re
+import threading
+from concurrent.futures import ThreadPoolExecutor
+from typing import Any
+
+import psycopg
+import pytest
+from hypothesis import given, settings
+from hypothesis import strategies as st
+
+from mesh_storage import ConflictError, Delivery, InvalidInputError, MeshStorage, UnitOfWork
+from mesh_storage.statements import receipts
+from tests.contract.deliveries import EMPTY, backlog, claim, consume_all, ids, in_order, message, send, settle
+from tests.processes import eventually
+
+
+def results(storage: MeshStorage, number: int = 1) -> list[tuple[str, str, Any]]:
+    page = storage.run(lambda uow: uow.messages.results(f"m-{number}"))
+    return [(each.receiver, each.state, each.result or each.reason) for each in page.items]
+
+
+def expire(raw: psycopg.Connection[Any], *numbers: int) -> None:
+    raw.execute(
+        "UPDATE mesh_deliveries SET expires_at = now() WHERE message_id = ANY(%s)", [[f"m-{n}" for n in numbers]]
+    )
+
+
+def outcomes(raw: psycopg.Connection[Any]) -> int:
+    return len(raw.execute("SELECT FROM mesh_outcomes").fetchall())
+
+
+names = st.text(st.characters(exclude_characters="\0", exclude_categories=["Cs"]), min_size=1, max_size=255)
+
+
+@settings(derandomize=True, database=None, deadline=None, max_examples=60)
+@given(claimed=st.tuples(names, names.map(lambda each: each[:64]), st.integers(0, 2**63 - 1)), data=st.data())
+def test_a_receipt_is_url_safe_and_refused_if_it_is_cut_or_changed(claimed: Any, data: st.DataObject) -> None:
+    receipt = receipts.encode(*claimed)
+    assert re.fullmatch(r"[\w-]+", receipt, re.ASCII)
+    assert receipts.decode(receipt) == claimed
+    place, other = data.draw(st.integers(0, len(receipt) - 1)), data.draw(st.text(max_size=2))
+    for wrong in {receipt[:place], receipt[:place] + other + receipt[place + 1 :], receipt + other} - {receipt}:
+        with pytest.raises(InvalidInputError, match="no receipt"):
+            receipts.decode(wrong)
+
+
+def test_receipts_stand_for_deliveries_and_keys_are_read_from_the_database(storage: MeshStorage) -> None:
+    send(storage, 1, 2, key="k", receivers=["c"])
+    send(storage, 3, 4, 5)
+    (keyed,), (acked, nacked, buried) = claim(storage, receiver="c"), claim(storage)
+    (extended,) = settle(storage, "extend", keyed.receipt, 60)  # type: ignore[arg-type]
+    assert (extended.message.content, extended.key, extended.receipt) == (b"1", "k", keyed.receipt)
+    assert settle(storage, "ack", [keyed.receipt, acked, acked.receipt]) is True  # type: ignore[list-item]
+    settle(storage, "nack", [nacked.receipt], delay=0)  # type: ignore[list-item]
+    settle(storage, "bury", [buried.receipt], "why")  # type: ignore[list-item]
+    again = claim(storage)
+    assert (in_order(storage, receiver="c"), ids(again)) == ([["m-2"]], ["m-4"])
+    for old in (keyed, nacked, buried):
+        with pytest.raises(ConflictError):
+            settle(storage, "ack", old.receipt)  # type: ignore[arg-type]
+    with pytest.raises(ConflictError):
+        settle(storage, "ack", [again[0].receipt, nacked.receipt], result=b"")  # type: ignore[list-item]
+    assert (results(storage, 4), results(storage, 5)) == ([("b", "leased", None)], [("b", "dead", "why")])
+
+
+def test_the_receipt_of_another_receiver_takes_nothing_with_it(storage: MeshStorage) -> None:
+    send(storage, 1)
+    (delivery,) = claim(storage)
+    with pytest.raises(Exception, match="rolled back"), storage.begin() as uow:
+        uow.state.put("effect", b"")
+        with pytest.raises(ConflictError, match="another receiver's"):
+            uow.messages.ack(delivery.receipt, receiver="c")
+    assert storage.run(lambda uow: (uow.state.count(), uow.messages.ack(delivery.receipt, receiver="b"))) == (0, True)
+
+
+def test_an_answer_is_kept_and_may_come_again_but_not_as_another(storage: MeshStorage) -> None:
+    send(storage, 1, 2, key="k")
+    first = claim(storage)
+    with pytest.raises(InvalidInputError, match="limit") as error:
+        settle(storage, "ack", first, result=bytes(300_000_000))
+    assert error.value.field == "result"
+    assert [settle(storage, "ack", first, result=b"ok") for _ in range(2)] == [True, False]
+    for other in ({"result": b"other"}, {}):
+        with pytest.raises(ConflictError, match="another result" if other else "not held"):
+            settle(storage, "ack", first, **other)
+    assert in_order(storage) == [["m-2"]]
+    assert (results(storage), results(storage, 2), results(storage, 9)) == ([("b", "done", b"ok")], [], [])
+
+
+def test_of_many_who_bring_the_same_answer_at_once_one_changes_something(storage: MeshStorage) -> None:
+    send(storage, 1)
+    claimed, together = claim(storage), threading.Barrier(4)
+
+    def answer(_: int) -> Any:
+        together.wait(30)
+        return settle(storage, "ack", claimed, result=b"ok")
+
+    with ThreadPoolExecutor(4) as threads:
+        assert sorted(threads.map(answer, range(4))) == [False, False, False, True]
+
+
+@pytest.mark.one_server
+def test_results_are_listed_by_receiver_in_every_state(storage: MeshStorage, raw: psycopg.Connection[Any]) -> None:
+    states = ["Done", "dead", "delayed", "due", "expired", "leased", "waiting", "ä done"]
+    send(storage, 0, key="k", receivers=["waiting"])
+    send(storage, 1, key="k", receivers=states)
+    for name in ("Done", "ä done"):
+        settle(storage, "ack", claim(storage, receiver=name), result=b"")
+    settle(storage, "bury", claim(storage, receiver="dead"), "why")
+    settle(storage, "nack", claim(storage, receiver="delayed"), delay=60)
+    claim(storage, receiver="leased")
+    raw.execute("UPDATE mesh_deliveries SET expires_at = now() WHERE receiver IN ('expired', 'leased', 'dead')")
+    with storage.begin(read_only=True) as uow:
+        pages = [uow.messages.results("m-1", limit=3)]
+        while pages[-1].next:
+            pages.append(uow.messages.results("m-1", limit=3, after=pages[-1].next))
+    listed = [each for page in pages for each in page.items]
+    assert [(each.receiver, each.state) for each in listed] == [(name, name.split()[-1].lower()) for name in states]
+    assert [each.state for each in listed if each.at] == ["done", "dead", "expired", "done"]
+
+
+@pytest.mark.one_server
+@pytest.mark.parametrize("how", ["delete", "delete_many", "purge", "another service"])
+def test_outcomes_go_with_their_message(storage: MeshStorage, raw: psycopg.Connection[Any], how: str) -> None:
+    send(storage, 1)
+    settle(storage, "ack", claim(storage), result=b"old")
+    storage.maintain()
+    assert outcomes(raw) == 1
+    if how == "another service":
+        raw.execute("DELETE FROM mesh_messages")
+        assert results(storage) == []
+        send(storage, 1)
+        assert results(storage) == [("b", "due", None)]
+        raw.execute("DELETE FROM mesh_messages")
+        storage.maintain()
+    else:
+        argument = {"delete": "m-1", "delete_many": ["m-1"], "purge": 2**40}[how]
+        storage.run(lambda uow: getattr(uow.messages, how)(argument))
+    assert outcomes(raw) == 0
+
+
+def test_what_has_expired_is_not_handed_out_and_the_next_of_its_key_follows(
+    storage: MeshStorage, raw: psycopg.Connection[Any]
+) -> None:
+    send(storage, 1, 2, 3, 4, key="k", expires=60)
+    raw.execute("UPDATE mesh_deliveries SET attempts = 10 WHERE message_id = 'm-1'")
+    expire(raw, 1, 2)
+    assert results(storage) == results(storage, 2) == [("b", "expired", None)]
+    assert ids(storage.run(lambda uow: uow.messages.deliveries()).items) == ["m-3", "m-4"]
+    assert (backlog(storage).due, backlog(storage).waiting) == (0, 2)
+    running = claim(storage)
+    assert (ids(running), results(storage), backlog(storage).dead) == (["m-3"], [("b", "expired", None)], 0)
+    expire(raw, 3)
+    assert storage.maintain().expired == 0
+    settle(storage, "ack", running, result=b"in time")
+    assert (results(storage, 3), in_order(storage)) == ([("b", "done", b"in time")], [["m-4"]])
+
+
+def test_neither_a_delay_nor_a_retry_holds_a_key_beyond_the_expiry(storage: MeshStorage) -> None:
+    send(storage, 1, key="k", expires=0.05, delay=600)
+    send(storage, 2, key="k", expires=2)
+    send(storage, 3, key="k")
+    claimed: list[Delivery] = []
+    assert eventually(lambda: bool(claimed.extend(claim(storage)) or claimed))  # type: ignore[func-returns-value]
+    if ids(claimed) == ["m-2"]:  # or the machine has stood still
+        settle(storage, "nack", claimed, delay=600)
+        assert eventually(lambda: ids(claim(storage)) == ["m-3"])
+    assert results(storage) == results(storage, 2) == [("b", "expired", None)]
+
+
+def test_maintenance_expires_what_nobody_came_for(storage: MeshStorage, raw: psycopg.Connection[Any]) -> None:
+    send(storage, 1, 2, 3, 4, key="k")
+    storage.run(lambda uow: uow.messages.send_many([message(5, "c"), message(6, "d")], expires=0.001))
+    expire(raw, 2)
+    assert eventually(lambda: results(storage, 6) == [("d", "expired", None)])
+    assert (storage.maintain().expired, backlog(storage).due) == (3, 1)
+    expire(raw, 1, 3)
+    assert (storage.maintain().expired, in_order(storage), backlog(storage, None)) == (2, [["m-4"]], EMPTY)
+    assert [results(storage, n)[0][1] for n in (1, 2, 3, 5, 6)] == ["expired"] * 5
+    for wrong in (0, -1, "1"):
+        with pytest.raises(InvalidInputError, match="expires"):
+            send(storage, 7, expires=wrong)
+
+
+@pytest.mark.parametrize("concurrency", [1, 4])
+def test_the_answer_of_a_handler_stands_if_it_returns_and_is_undone_if_it_raises(
+    storage: MeshStorage, concurrency: int
+) -> None:
+    def handle(uow: UnitOfWork, delivery: Delivery) -> None:
+        uow.messages.ack(delivery.receipt, result=b"answer")
+        if delivery.message.id == "m-2":
+            raise ValueError("afterwards")
+
+    send(storage, 1, 2)
+    consume_all(storage, handle, max_attempts=1, concurrency=concurrency)
+    assert (results(storage), results(storage, 2)) == (
+        [("b", "done", b"answer")],
+        [("b", "dead", "ValueError: afterwards")],
+    )

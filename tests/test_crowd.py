@@ -1,0 +1,150 @@
+"""Fleets of slow devices, workers that die with many in hand, and what those who wait cost."""
+
+from __future__ import annotations
+
+import asyncio
+import subprocess
+import sys
+import threading
+import time
+from collections import Counter
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack
+from typing import Any
+
+import psycopg
+import pytest
+from sqlalchemy import Engine, event
+
+from mesh_storage import Delivery, MeshStorage, Message
+from mesh_storage.aio import AsyncMeshStorage, AsyncUnitOfWork
+from tests.contract.deliveries import backlog, send
+from tests.processes import ROOT, eventually
+
+DYING = """
+import os, sys, threading, time
+from mesh_storage import MeshStorage
+
+def handle(uow, delivery):
+    if delivery.message.id == "m-0":
+        time.sleep(0.05)
+        os._exit(9)
+    time.sleep(0.1)
+    uow.state.put(delivery.message.id, b"", if_version=0)
+
+def stop_at_the_end():
+    while storage.run(lambda uow: len(uow.messages.deliveries().items) > uow.messages.backlog().dead):
+        time.sleep(0.05)
+    stop.set()
+
+storage, stop = MeshStorage.open(sys.argv[1]), threading.Event()
+threading.Thread(target=stop_at_the_end, daemon=True).start()
+storage.consume("b", handle, concurrency=20, max_attempts=3, poll=0.02, stop=stop)
+"""
+
+
+@pytest.mark.slow
+def test_a_message_that_kills_its_workers_takes_no_other_with_it(storage: MeshStorage, mesh_storage_url: str) -> None:
+    send(storage, *range(10))
+    with psycopg.connect(mesh_storage_url, autocommit=True) as raw:
+        for deaths in range(1, 5):
+            status = subprocess.run([sys.executable, "-c", DYING, mesh_storage_url], cwd=ROOT, check=False).returncode
+            assert status == (9 if deaths < 4 else 0)
+            assert raw.execute("SELECT FROM mesh_deliveries WHERE attempts > %s", [deaths]).fetchall() == []
+            raw.execute("UPDATE mesh_deliveries SET available_at = now()")
+    with storage.begin() as uow:
+        assert (uow.state.count(), [each.message.id for each in uow.messages.dead().items]) == (9, ["m-0"])
+
+
+@pytest.mark.slow
+def test_a_thousand_devices_are_waited_for_at_once_over_ten_connections(
+    storage: MeshStorage, mesh_storage_url: str
+) -> None:
+    fleet = [f"device-{number}" for number in range(1000)]
+    with storage.begin() as uow:
+        for name in ("first", "second"):
+            uow.messages.send(Message(id=name, from_node="a", to_node="all", content=b""), receivers=fleet, key="k")
+    opened: list[object] = []
+
+    async def main() -> None:
+        together, stop, done = asyncio.Barrier(len(fleet)), asyncio.Event(), Counter[str]()
+
+        async def handle(uow: AsyncUnitOfWork, delivery: Delivery) -> None:
+            assert done[delivery.receiver] == (delivery.message.id == "second")
+            await together.wait()
+            await uow.messages.ack(delivery, result=b"ok")
+            done[delivery.receiver] += 1
+            if done.total() == 2 * len(fleet):
+                stop.set()
+
+        async with AsyncMeshStorage.open(mesh_storage_url) as crowded, asyncio.timeout(120):
+            event.listen(crowded._pool._engine, "connect", lambda connection, _: opened.append(connection))
+            await crowded.consume(fleet, handle, concurrency=len(fleet), lease=600, stop=stop)
+
+    asyncio.run(main())
+    assert len(opened) <= 10
+    assert {each.state for each in storage.run(lambda uow: uow.messages.results("second", limit=1000)).items} == {
+        "done"
+    }
+
+
+def test_a_second_cancellation_reaches_all_handlers_and_gives_their_deliveries_back(
+    storage: MeshStorage, mesh_storage_url: str
+) -> None:
+    async def main() -> None:
+        begun = asyncio.Barrier(4)
+
+        async def handle(_uow: AsyncUnitOfWork, _delivery: Delivery) -> None:
+            await begun.wait()
+            await asyncio.Event().wait()
+
+        async with AsyncMeshStorage.open(mesh_storage_url) as opened, asyncio.timeout(60):
+            working = asyncio.create_task(opened.consume("b", handle, concurrency=5))
+            await begun.wait()
+            working.cancel()
+            assert (await asyncio.wait([working], timeout=0.3))[1]
+            working.cancel()
+            await asyncio.wait([working])
+            assert working.cancelled()
+
+    send(storage, 1, 2, 3)
+    asyncio.run(main())
+    assert backlog(storage).due == 3
+
+
+@pytest.mark.slow
+def test_all_who_wait_share_one_question_and_hear_the_news() -> None:
+    """On a server of its own, since a commit in any database is news."""
+    sent: list[str] = []
+    stop, handled = threading.Event(), threading.Semaphore(0)
+
+    def note(_connection: Any, _cursor: Any, statement: str, *_: Any) -> None:
+        sent.append(statement)
+
+    def is_quiet() -> bool:
+        return len(sent) > 8 and all("pg_postmaster_start_time()), clock_timestamp()" in each for each in sent[-8:])
+
+    def lead() -> None:
+        with storage.lease("leader", b"next", ttl=600, wait=60):
+            handled.release()
+
+    with MeshStorage.open("memory:") as storage, ThreadPoolExecutor(4) as threads, ExitStack() as stack:
+        stack.callback(stop.set)
+        storage.run(lambda uow: uow.state.put("leader", b"first"))
+        mirror = stack.enter_context(storage.mirror("runtime_config", "nodes"))
+        waiting = [threads.submit(storage.consume, name, lambda *_: handled.release(), stop=stop) for name in "bcd"]
+        waiting.append(threads.submit(lead))
+        event.listen(Engine, "before_cursor_execute", note)
+        stack.callback(event.remove, Engine, "before_cursor_execute", note)
+        assert eventually(is_quiet)
+        begun, asked = time.monotonic(), len(sent)
+        assert eventually(lambda: len(sent) > asked + 4)
+        assert (time.monotonic() - begun > 0.5, mirror.age < 1.5) == (True, True)  # each by itself, 5 come at once
+        storage.run(lambda uow: uow.runtime_config.put("k", 1))
+        assert mirror.wait(10)
+        send(storage, 1, delay=1.5)  # nothing is committed when it becomes due, nor when the lease expires
+        assert handled.acquire(timeout=10)
+        storage.run(lambda uow: uow.state.put("leader", b"first", ttl=1.5))
+        assert handled.acquire(timeout=10)
+        stop.set()
+        assert [each.result(30) for each in waiting] == [None] * 4
