@@ -90,7 +90,7 @@ def test_while_it_cannot_read_it_waits_and_says_so_once(
     acquire, attempts = storage._pool.acquire, itertools.count(1)
 
     def refused(*args: Any, **kwargs: Any) -> Any:
-        if next(attempts) <= 5:
+        if next(attempts) <= 6:  # the first one is the question whether to look
             raise error
         return acquire(*args, **kwargs)
 

@@ -24,8 +24,9 @@ _SAME = f"""
 # So written, no index of what can be claimed fits, which would be read as a whole for each message.
 _IS_HELD = f"(d.state = 'leased') IS TRUE AND d.available_at > {MOMENT}"
 _HELD = f"{_SAME} AND {_IS_HELD}"
-# What expires is due then at the latest, so that the next of its key follows.
-_DELAYED = "least(d.expires_at, (SELECT clock_timestamp() + :delay))"
+# What expires is due then at the latest, so that the next of its key follows. Citus wants the time from a SELECT.
+_LATER = f"WITH later AS MATERIALIZED (SELECT {MOMENT} + :delay AS due_at)"
+_DELAYED = "state = 'queued', available_at = least(d.expires_at, later.due_at)"
 _LEASED = "unnest(:message_id, :token) AS lease (message_id, token)"
 
 
@@ -45,17 +46,19 @@ ACK = _settle("DELETE FROM mesh_deliveries AS d USING {leases} WHERE {held} AND 
 """Removes those without a key."""
 NACK = _settle(
     f"""
-    UPDATE mesh_deliveries AS d SET state = 'queued', available_at = {_DELAYED} FROM {{leases}} WHERE {{held}}
+    {_LATER} UPDATE mesh_deliveries AS d SET {_DELAYED} FROM later, {{leases}} WHERE {{held}}
     """,  # noqa: S608 - our own names
     delay=Interval,
 )
 RETRY = _settle(
     f"""
-    UPDATE mesh_deliveries AS d SET state = 'queued', available_at = least(
-        d.expires_at, {MOMENT} + lease.share * interval '1 second'
-            * least({LONGEST_PAUSE_S}, {FIRST_PAUSE_S} * power(2.0, least(greatest(d.attempts, 1) - 1, 20)))
+    WITH lease AS MATERIALIZED (
+        SELECT lease.*, {MOMENT} + lease.share * interval '1 second'
+            * least({LONGEST_PAUSE_S}, {FIRST_PAUSE_S} * power(2.0, least(greatest(d.attempts, 1) - 1, 20))) AS due_at
+        FROM mesh_deliveries AS d, {{leases}} WHERE {{held}}
     )
-    FROM {{leases}} WHERE {{held}}
+    UPDATE mesh_deliveries AS d SET state = 'queued', available_at = least(d.expires_at, lease.due_at)
+    FROM lease WHERE {{held}}
     """,  # noqa: S608 - our own names
     "share",
     share=ARRAY(Float),
@@ -63,8 +66,8 @@ RETRY = _settle(
 """Gives deliveries back for a share of the pause after as many attempts as they have had."""
 PUT_BACK = _settle(
     f"""
-    UPDATE mesh_deliveries AS d SET state = 'queued', attempts = lease.attempts, available_at = {_DELAYED}
-    FROM {{leases}} WHERE {{held}}
+    {_LATER} UPDATE mesh_deliveries AS d SET {_DELAYED}, attempts = lease.attempts
+    FROM later, {{leases}} WHERE {{held}}
     """,  # noqa: S608 - our own names
     "attempts",
     attempts=NUMBERS,

@@ -95,6 +95,8 @@ def fill(storage: MeshStorage) -> None:
         for message in built[:3]:
             uow.messages.send(message, key="tab\there \\ ü", receivers=["a", message.to_node])
         uow.messages.bury(uow.messages.claim("a"), "it says \\.\n")
+        uow.messages.send(built[3], receivers=["answers"], expires=600)
+        uow.messages.ack(uow.messages.claim("answers"), result=b"\\.\n")
         StateEntryFactory.create(uow=uow, value=b"\\.\n")
         StateEntryFactory.create(uow=uow, value=b"")
         NodeStateFactory.create_batch(3, uow=uow, state={"nested": [1.5, None, {"deep": "\\.\n\x7f"}]})

@@ -37,7 +37,7 @@ FILL = (
     """INSERT INTO nodes (node_id, node_name, ip_address, status, region_id, mesh_id)
        SELECT 'node_' || lpad(n::text, 26, '0'), 'node-' || n, '10.0.0.1',
               'STATUS_' || chr(65 + n % 26),
-              'region_' || lpad((n % 40)::text, 26, '0'), 'mesh_' || lpad((n % 40 + 10001)::text, 26, '0')
+              'region_' || lpad((n % 40)::text, 26, '0'), 'mesh_' || lpad((n % 1000 + 10001)::text, 26, '0')
        FROM numbers""",
     """INSERT INTO routes (route_id, source_node_id, target_node_id, route_bidirectional)
        SELECT 'route_' || lpad(n::text, 26, '0'), 'node_' || lpad((n % 2000 + 10001)::text, 26, '0'),
@@ -52,6 +52,7 @@ FILL = (
               clock_timestamp() + CASE n % 4 WHEN 1 THEN interval '1 day' ELSE interval '-1 day' END
        FROM numbers WHERE n % 5 > 0""",
     "INSERT INTO mesh_delivery_lanes SELECT 'node-' || n % 70, 'key-' || n - 10000 FROM numbers",
+    "INSERT INTO mesh_outcomes SELECT 'msg-' || n, 'gone', 'done', n, now(), '' FROM numbers",
     "INSERT INTO mesh_state (key, value) SELECT 'key-' || n, '\\x00' FROM numbers",
     """INSERT INTO mesh_node_state (node_id, state)
        SELECT 'node_' || lpad(n::text, 26, '0'), '{"a": 1}' FROM numbers""",
@@ -154,7 +155,7 @@ BY_INDEX: dict[str, Work] = {
     "nodes.page by creation": lambda uow: uow.nodes.page(order_by="created"),
     "nodes.page by creation after": lambda uow: far(uow, order_by="created"),
     "nodes.page of a mesh": lambda uow: uow.nodes.page(mesh_id=id_of("mesh", 10_007), after=cursor(NODE)),
-    "nodes.page of a mesh by name": lambda uow: uow.nodes.page(mesh_id=id_of("mesh", 20_007), order_by="name"),
+    "nodes.page of a mesh by name": lambda uow: uow.nodes.page(mesh_id=id_of("mesh", 10_007), order_by="name"),
     "nodes.page of a status after": lambda uow: uow.nodes.page(status="STATUS_H", after=cursor(NODE)),
     "nodes.page of a region": lambda uow: uow.nodes.page(region_id=id_of("region", 7), after=cursor(NODE)),
     "nodes.page of both": lambda uow: uow.nodes.page(

@@ -250,7 +250,7 @@ def test_what_the_library_does_by_itself_costs_this_much(opened: Opener, wire: W
             uow.messages.send(message(9001 + opened.pooled, "queue of its own"))
         # A claim, which does not wait for the disk, and the acknowledgement.
         assert wire.cost_of(partial(consume, storage)) == (Cost(6, 6) if opened.pooled else Cost(2, 3))
-        assert wire.cost_of(storage.maintain) == (Cost(6, 6) if opened.pooled else Cost(4, 4))
+        assert wire.cost_of(storage.maintain) == (Cost(8, 8) if opened.pooled else Cost(6, 6))
 
 
 @pytest.mark.one_server

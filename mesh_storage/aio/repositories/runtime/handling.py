@@ -134,9 +134,9 @@ class AsyncHandling(AsyncDeliveryRepository):
 
     async def _drop(self, statement: Statement, rows: list[Row]) -> list[Row]:
         """Remove deliveries by their receivers, ids and tokens, and let the next ones of their keys follow."""
-        self._transaction.keep_together()  # the lanes stay locked until the next ones follow
         removed: list[Row] = []
         for receiver, group in groupby(sorted(rows), itemgetter(0)):
+            self._transaction.keep_together()  # the lanes stay locked until the next ones follow
             _, ids, tokens = map(list, zip(*group, strict=True))
             removed += await self._transaction.fetch_all(
                 statement, {"receiver": receiver, "message_id": ids, "token": tokens}
