@@ -208,7 +208,8 @@ def rows(url: str) -> dict[str, list[tuple[Any, ...]]]:
     """Return every row as JSON without the columns of later revisions, stale entries of the log among the others."""
     found = {}
     for table in (*TABLES, *OTHER_TABLES):
-        query = f"SELECT to_jsonb(t) - ARRAY[{_LATER}] FROM {table} AS t"
+        its_mesh = "mesh_id" if table == "nodes" else ""
+        query = f"SELECT to_jsonb(t) - ARRAY[{_LATER}] - '{its_mesh}' FROM {table} AS t"
         if table == "mesh_consensus_log" and exists(url, "mesh_consensus_log_stale"):
             query += f" UNION ALL SELECT to_jsonb(t) - ARRAY[{_LATER}] FROM mesh_consensus_log_stale AS t"
         # Times get a zone at some revision.
