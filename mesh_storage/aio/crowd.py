@@ -8,6 +8,7 @@ from __future__ import annotations
 import asyncio
 from collections import deque
 from contextlib import suppress
+from datetime import timedelta
 from typing import Any
 
 from mesh_storage.aio.consumer import CLAIMING, AsyncConsumer
@@ -90,8 +91,9 @@ class AsyncCrowd(AsyncConsumer):
         """Give back what is not begun, and wait for the rest."""
         try:
             self._held.difference_update(self._suspects)
-            with suppress(MeshStorageError):  # then the leases lapse
-                await self._return([*self._suspects])
+            with suppress(MeshStorageError):  # their leases lapse at once, so that the next worker suspects them too
+                if suspects := [*self._suspects]:
+                    await self._alone(CLAIMING, lambda handling: handling.extend_held(suspects, timedelta(0)))
         finally:
             await joined(self._running, is_interrupted=is_interrupted)
 

@@ -8,7 +8,7 @@ from sqlalchemy import BigInteger, Text
 
 from mesh_storage.models.deliveries import STATE_OF_LISTS
 from mesh_storage.postgres.statement import Statement
-from mesh_storage.statements.claiming import GIVEN_IDS, MOMENT, TEXTS, statement
+from mesh_storage.statements.claiming import GIVEN_IDS, HAS_EXPIRED, MOMENT, TEXTS, statement
 
 # Upserting the lanes locks them until the commit. One that is created here belonged to a delivery that is gone, and is
 # deleted again with the empty ones.
@@ -75,7 +75,8 @@ def _cancel(condition: str, *, held: bool, **types: Any) -> Statement:
         ),
         free AS MATERIALIZED (
             SELECT message_id FROM mesh_deliveries
-            WHERE (SELECT count(*) FROM lanes) >= 0 AND receiver = :receiver AND {condition} {free}
+            WHERE (SELECT count(*) FROM lanes) >= 0 AND receiver = :receiver AND {condition}
+            AND {HAS_EXPIRED} IS NOT TRUE {free}
         ),
         cancelled AS (
             DELETE FROM mesh_deliveries
@@ -100,14 +101,15 @@ CANCEL = {
 }
 """Removes open deliveries of a receiver, all or those of some messages, only those that nobody holds or these as well;
 returns how many, and the removed first ones of keys."""
-# Updating a dead delivery locks it: one that was driven back since the snapshot is no longer dead then. The IN keeps
-# PostgreSQL 15 from choosing the partial index of the dead ones, which it would read as a whole.
+# Updating a dead delivery locks it: one that was driven back since the snapshot is no longer dead then. IS TRUE keeps
+# the server from choosing the partial index of the dead ones, which it would read as a whole.
 DELETE_UNDELIVERED = _deleting(
     f"""
     WITH lanes AS ({_LANES}),
     dead AS (
         UPDATE mesh_deliveries SET state = state
-        WHERE (SELECT count(*) FROM lanes) >= 0 AND message_id IN {GIVEN_IDS} AND state IN ('dead', '')
+        WHERE (SELECT count(*) FROM lanes) >= 0 AND message_id IN {GIVEN_IDS}
+        AND (state = 'dead' OR {HAS_EXPIRED}) IS TRUE
         RETURNING message_id, receiver
     ),
     seen AS MATERIALIZED (SELECT message_id, receiver FROM mesh_deliveries WHERE message_id IN {GIVEN_IDS}),
@@ -124,7 +126,7 @@ DELETE_UNDELIVERED = _deleting(
     SELECT (SELECT count(*) FROM deleted), ARRAY(SELECT message_id FROM settled ORDER BY message_id), {_HEADS}
     """,  # noqa: S608 - our own names
 )
-"""Deletes messages without a delivery; returns how many, and the ids of those with dead ones only, now locked."""
+"""Deletes messages without a delivery; returns how many, and the ids of those with only dead or expired ones."""
 
 
 def purge(condition: str, **types: Any) -> dict[bool, Statement]:

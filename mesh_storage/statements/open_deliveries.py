@@ -99,6 +99,7 @@ DEAD_OF_ALL = statement(
 def _backlog(whose: str) -> Statement:
     condition = f"{whose} AND {HAS_EXPIRED} IS NOT TRUE"
     # One part for each index. The time comes from a CTE, since Citus pushes down no subquery beside an aggregate.
+    # What waits behind an expired one is `freed`: a claim would return it.
     return statement(
         f"""
         WITH clock AS MATERIALIZED (SELECT clock_timestamp() AS moment),
@@ -112,15 +113,23 @@ def _backlog(whose: str) -> Statement:
         waiting AS MATERIALIZED (
             SELECT count(*) AS number FROM mesh_deliveries WHERE {condition} AND key IS NOT NULL AND state = 'waiting'
         ),
+        freed AS MATERIALIZED (
+            SELECT count(*) AS number, min(expires_at) AS oldest FROM mesh_deliveries AS head
+            WHERE {whose} AND {HAS_EXPIRED} AND (state <> 'waiting' AND key IS NOT NULL) IS TRUE AND EXISTS (
+                SELECT FROM mesh_deliveries WHERE receiver = head.receiver AND key = head.key AND seq > head.seq
+                AND {HAS_EXPIRED} IS NOT TRUE AND available_at <= statement_timestamp() OFFSET 0
+            )
+        ),
         dead AS MATERIALIZED (SELECT count(*) AS number FROM mesh_deliveries WHERE {whose} AND state = 'dead'),
         held AS MATERIALIZED (
             SELECT seq, key FROM mesh_deliveries, clock WHERE {condition} AND key IS NOT NULL
             AND (state = 'dead' OR state = 'queued' AND attempts > 0 AND available_at > moment)
             ORDER BY seq LIMIT 1000
         )
-        SELECT active.due, active.leased, active.delayed, clock.moment - active.oldest, waiting.number, dead.number,
+        SELECT active.due + freed.number, active.leased, active.delayed,
+            clock.moment - least(active.oldest, freed.oldest), waiting.number - freed.number, dead.number,
             ARRAY(SELECT key FROM held ORDER BY seq)
-        FROM active, waiting, dead, clock
+        FROM active, waiting, freed, dead, clock
         """,  # noqa: S608 - our own names
         writes=False,
     )

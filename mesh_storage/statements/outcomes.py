@@ -85,12 +85,11 @@ SETTLED = statement(
     stored_at=DateTime(timezone=True),
 )
 """The same of the outcomes, without those of an earlier message with this id."""
-EXPIRED = statement(
-    f"""
-    SELECT receiver, message_id, token FROM mesh_deliveries AS d WHERE {HAS_EXPIRED} ORDER BY expires_at LIMIT :limit
-    """,  # noqa: S608 - our own names
-    writes=False,
-)
+_EXPIRED = f"""
+    SELECT receiver, message_id, token FROM mesh_deliveries WHERE {HAS_EXPIRED} {{}} ORDER BY expires_at LIMIT :limit
+"""  # noqa: S608 - our own names
+EXPIRED = statement(_EXPIRED.format(""), writes=False)
+EXPIRED_OF = statement(_EXPIRED.format("AND receiver = ANY(:receiver)"), writes=False, receiver=TEXTS)
 SOME = statement(
     """
     SELECT DISTINCT message_id FROM mesh_outcomes

@@ -131,6 +131,8 @@ IS_OPEN = statement(
 
 # Keys, whose next delivery follows the one that is removed. They are read from the rows, never taken from the caller.
 
+_REMOVED = "d.receiver, d.message_id, CASE WHEN d.state <> 'waiting' THEN d.key END, d.seq, d.token, d.expires_at"
+
 
 def _remove(condition: str, leases: str = _LEASED, *, several: bool = False, **types: Any) -> Statement:
     # The lanes are locked before: whoever was sending to one has committed by the time of the next statement.
@@ -153,7 +155,7 @@ def _remove(condition: str, leases: str = _LEASED, *, several: bool = False, **t
         f"""
         WITH lanes AS MATERIALIZED ({lanes})
         DELETE FROM mesh_deliveries AS d USING {leases} WHERE (SELECT count(*) FROM lanes) >= 0 AND {condition}
-        RETURNING d.receiver, d.message_id, CASE WHEN d.state <> 'waiting' THEN d.key END, d.seq, d.token, d.expires_at
+        RETURNING {_REMOVED}
         """,  # noqa: S608 - our own names
         **_TYPES,
         **types,
@@ -163,7 +165,22 @@ def _remove(condition: str, leases: str = _LEASED, *, several: bool = False, **t
 _SAME_OF_ONE = _SAME.format(receiver=":receiver")
 DROP = _remove(_SAME_OF_ONE)
 """Removes what was just claimed although its message is gone or it has expired, also if that was once too often."""
-EXPIRE = _remove(f"{_SAME_OF_ONE} AND {HAS_EXPIRED} IS TRUE")
+EXPIRE = statement(
+    f"""
+    WITH lanes AS MATERIALIZED (
+        SELECT key FROM mesh_delivery_lanes WHERE receiver = :receiver
+        AND key = ANY(ARRAY(SELECT d.key FROM mesh_deliveries AS d, {_LEASED} WHERE {_SAME_OF_ONE}))
+        FOR UPDATE SKIP LOCKED
+    ), free AS MATERIALIZED (
+        SELECT lease.* FROM mesh_deliveries AS d, {_LEASED}
+        WHERE {_SAME_OF_ONE} AND {HAS_EXPIRED} IS TRUE AND (d.key IS NULL OR d.key IN (SELECT key FROM lanes))
+        FOR UPDATE OF d SKIP LOCKED
+    )
+    DELETE FROM mesh_deliveries AS d USING free AS lease WHERE {_SAME_OF_ONE} RETURNING {_REMOVED}
+    """,  # noqa: S608 - our own names
+    **_TYPES,
+)
+"""Waits for nobody: a claim locks a delivery before its lane, so the two would wait for each other."""
 DROP_DEAD = _remove(f"{_SAME_OF_ONE} AND d.state = 'dead'")
 ACK_ANY = {
     False: _remove(_HELD.format(receiver=":receiver")),

@@ -11,6 +11,7 @@ import threading
 import time
 from collections import deque
 from contextlib import suppress
+from datetime import timedelta
 from typing import Any
 
 from mesh_storage.errors import ClosedError, MeshStorageError
@@ -93,8 +94,9 @@ class Crowd(Consumer):
         """Give back what is not begun, and wait for the rest."""
         try:
             self._held.difference_update(self._suspects)
-            with suppress(MeshStorageError):  # then the leases lapse
-                self._return([*self._suspects])
+            with suppress(MeshStorageError):  # their leases lapse at once, so that the next worker suspects them too
+                if suspects := [*self._suspects]:
+                    self._alone(CLAIMING, lambda handling: handling.extend_held(suspects, timedelta(0)))
         finally:
             joined(self._running, is_interrupted=is_interrupted)
 

@@ -120,12 +120,10 @@ class Lease:
                     raise
                 refusal = error
             assert refusal is not None, "the first time, there are always news"
-            pause = waiter.pause
-            if end is not None:
-                pause = min(pause, end - now())
-                if pause <= 0:
-                    raise refusal
-            time.sleep(pause)
+            left = _POLL_S if end is None else end - now()
+            if left <= 0:
+                raise refusal
+            time.sleep(min(waiter.pause, left))
 
     def _attempt(self, end: float | None) -> StateEntry | None:
         """Acquire the lease, or return the entry of who has it."""

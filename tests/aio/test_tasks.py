@@ -8,9 +8,9 @@ from collections.abc import Awaitable, Callable
 import pytest
 from sqlalchemy import text
 
-from mesh_storage import MeshStorageError
+from mesh_storage import MeshStorageError, Node
 from mesh_storage.aio import AsyncMeshStorage, AsyncUnitOfWork
-from tests.aio.conftest import RunAtRest, Watch, add_nodes, eventually, put
+from tests.aio.conftest import RunAtRest, Watch, eventually, put
 
 
 def test_two_hundred_tasks_share_a_pool_of_ten(run_at_rest: RunAtRest, watch: Watch) -> None:
@@ -88,14 +88,14 @@ def test_a_call_that_outlives_its_unit_of_work_disturbs_no_other(run_at_rest: Ru
 
 
 @pytest.mark.slow
-def test_other_tasks_go_on_while_rows_are_copied(run_at_rest: RunAtRest, watch: Watch) -> None:
+def test_other_tasks_go_on_while_many_rows_are_added(run_at_rest: RunAtRest) -> None:
     async def work(storage: AsyncMeshStorage) -> None:
-        task, turns = asyncio.create_task(add_nodes(storage, 20_000)), 0
-        await eventually(watch.copying)
-        while watch.copying():
-            await asyncio.sleep(0)
-            turns += 1
-        await task
-        assert turns >= 10
+        nodes = [Node(name=f"n-{number}", ip_address="10.0.0.1") for number in range(20_000)]
+        async with storage.begin() as uow:
+            task, taken = asyncio.create_task(uow.nodes.add_many(nodes)), set()
+            while not task.done():
+                await asyncio.sleep(0)
+                taken.add(sum(node.id is not None for node in nodes[::1000]))
+            assert (await task, len(taken)) == (nodes, 21)
 
     run_at_rest(work)

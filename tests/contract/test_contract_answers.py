@@ -151,7 +151,7 @@ def test_what_has_expired_is_not_handed_out_and_the_next_of_its_key_follows(
     expire(raw, 1, 2)
     assert results(storage) == results(storage, 2) == [("b", "expired", None)]
     assert ids(storage.run(lambda uow: uow.messages.deliveries()).items) == ["m-3", "m-4"]
-    assert (backlog(storage).due, backlog(storage).waiting) == (0, 2)
+    assert (backlog(storage).due, backlog(storage).waiting) == (1, 1)
     running = claim(storage)
     assert (ids(running), results(storage), backlog(storage).dead) == (["m-3"], [("b", "expired", None)], 0)
     expire(raw, 3)
@@ -201,3 +201,30 @@ def test_the_answer_of_a_handler_stands_if_it_returns_and_is_undone_if_it_raises
         [("b", "done", b"answer")],
         [("b", "dead", "ValueError: afterwards")],
     )
+
+
+@pytest.mark.parametrize("key", [None, "k"])
+def test_a_receiver_that_was_away_gets_what_is_behind_thousands_that_have_expired(
+    storage: MeshStorage, raw: psycopg.Connection[Any], key: str | None
+) -> None:
+    many = 300 if key else 12_000
+    if key:
+        send(storage, *range(many), key=key)
+    else:
+        storage.run(lambda uow: uow.messages.send_many(map(message, range(many))))
+    raw.execute("UPDATE mesh_deliveries SET expires_at = now()")
+    send(storage, many, key=key)
+    claims = [ids(storage.run(lambda uow: uow.messages.claim("b"), timeout=5)) for _ in range(2)]
+    assert claims == ([[f"m-{many}"], []] if key else [[], [f"m-{many}"]])
+    assert raw.execute("SELECT count(*) FROM mesh_outcomes WHERE state = 'expired'").fetchone() == (many,)
+
+
+def test_what_has_expired_is_the_same_before_it_is_removed(storage: MeshStorage, raw: psycopg.Connection[Any]) -> None:
+    send(storage, 1, 2, 3, 4, key="k")
+    expire(raw, 1, 2)
+    counted = backlog(storage)
+    assert (counted.due, counted.waiting, counted.oldest_due is None) == (1, 1, False)
+    assert storage.run(lambda uow: uow.messages.cancel("b", ["m-1", "m-2", "m-4"])) == 1
+    assert results(storage) == [("b", "expired", None)]
+    assert storage.run(lambda uow: uow.messages.delete_many(["m-1", "m-2", "m-3"])) == 2
+    assert in_order(storage) == [["m-3"]]

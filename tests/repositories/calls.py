@@ -167,7 +167,7 @@ METHODS: dict[str, tuple[Work, Cost]] = {
     "routes.update": (lambda uow: uow.routes.update(uow.routes.get(ROUTE)), TWO),
     "messages.count": (lambda uow: uow.messages.count(to_node="b"), ONE),
     "messages.delete": (lambda uow: uow.messages.delete("msg-1"), TWO),
-    "messages.delete of a key of many receivers": (lambda uow: uow.messages.delete(send_to_many(uow)), Cost(5, 5)),
+    "messages.delete of a key of many receivers": (lambda uow: uow.messages.delete(send_to_many(uow)), Cost(4, 4)),
     "messages.ack": (lambda uow: uow.messages.ack(uow.messages.claim("queue")), TWO),
     "messages.ack of a key": (lambda uow: uow.messages.ack(uow.messages.claim("keyed")), Cost(3, 3)),
     "messages.ack of several": (lambda uow: uow.messages.ack(claim_of_several(uow)), Cost(4, 4)),

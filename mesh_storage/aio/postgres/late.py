@@ -10,6 +10,7 @@ from mesh_storage.aio.postgres.concurrency import call_sqlalchemy
 from mesh_storage.aio.postgres.pool import AsyncPool
 from mesh_storage.aio.postgres.timed import IDLE
 from mesh_storage.aio.postgres.transaction import AsyncTransaction
+from mesh_storage.errors import MeshStorageError
 from mesh_storage.postgres.clock import now
 from mesh_storage.postgres.low_water_marks import LowWaterMarks, PurgeProgress
 from mesh_storage.postgres.statement import Parameters, Row, Statement
@@ -41,7 +42,10 @@ class AsyncLateTransaction(AsyncTransaction):
         if not self._busy.acquire(False):
             raise self._refusal()
         try:
-            lent = await self.pool.acquire(self.options)
+            try:
+                lent = await self.pool.acquire(self.options)
+            except MeshStorageError as error:  # a handler that catches it must not be acknowledged without its effect
+                raise self.fail(error) from error.__cause__
             if self.closed:  # its handler has returned, and left this call to another task or thread
                 await self.pool.release(lent)
                 raise self._refusal()

@@ -91,7 +91,7 @@ class AsyncWaiter:
     async def has_news(self) -> bool:
         """Return whether to look: so it is at first, and until `looked` says that a look has succeeded."""
         before, until, self._holds_until = self._beat, self._holds_until, None
-        if until is None:
+        if until is None or self._pool.closed:
             self._beat = Beat(None, FIRST, clock.now())
             return True
         self._beat = beat = await self._pool.pulse.beat(self._pool, self._poll / 2)

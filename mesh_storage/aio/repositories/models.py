@@ -2,10 +2,11 @@
 
 from __future__ import annotations
 
+import asyncio
 from collections import defaultdict
 from collections.abc import Callable, Iterable
 from itertools import groupby
-from typing import Any
+from typing import Any, TypeVar
 
 from sqlalchemy.orm import QueryableAttribute
 
@@ -22,6 +23,17 @@ from mesh_storage.statements.mapped.writing import Sent
 
 _ROUNDS = 5
 """How often `put` looks for rows that others are adding and deleting."""
+_TURN = 1_000
+T = TypeVar("T")
+
+
+async def _by_turns(length: int, work: Callable[[slice], list[T]]) -> list[T]:
+    """Work through many rows in parts, and let other tasks go on in between."""
+    done = work(slice(_TURN))
+    for begin in range(_TURN, length, _TURN):
+        await asyncio.sleep(0)
+        done += work(slice(begin, begin + _TURN))
+    return done
 
 
 class AsyncModelRepository(AsyncModelReader[M]):
@@ -40,10 +52,11 @@ class AsyncModelRepository(AsyncModelReader[M]):
     async def add_many(self, entities: Iterable[M]) -> list[M]:
         """Add many objects by one statement, all or none, and return them as `add` does."""
         objects, given = objects_of(self._model), checks.many("entities", entities)
-        rows = objects.new(objects.checked(given, are_new=True))
+        held = objects.checked(given, are_new=True)
+        rows = await _by_turns(len(held), lambda part: objects.new(held[part]))
         with self._transaction.apart(given):
             stored = await self._insert(rows)
-        return self._take(given, stored, is_added=True)
+        return await _by_turns(len(given), lambda part: self._take(given[part], stored[part], is_added=True))
 
     async def put(self, entity: M, *, by: Iterable[QueryableAttribute[Any]] | None = None) -> M:
         """Add an object, or replace the attributes that it holds in the stored one; return it as it is stored.

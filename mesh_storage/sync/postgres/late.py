@@ -8,6 +8,7 @@ from collections.abc import Callable
 from types import SimpleNamespace
 from typing import Any, TypeVar, TypeVarTuple
 
+from mesh_storage.errors import MeshStorageError
 from mesh_storage.postgres.clock import now
 from mesh_storage.postgres.low_water_marks import LowWaterMarks, PurgeProgress
 from mesh_storage.postgres.statement import Parameters, Row, Statement
@@ -43,7 +44,10 @@ class LateTransaction(Transaction):
         if not self._busy.acquire(False):
             raise self._refusal()
         try:
-            lent = self.pool.acquire(self.options)
+            try:
+                lent = self.pool.acquire(self.options)
+            except MeshStorageError as error:  # a handler that catches it must not be acknowledged without its effect
+                raise self.fail(error) from error.__cause__
             if self.closed:  # its handler has returned, and left this call to another task or thread
                 self.pool.release(lent)
                 raise self._refusal()

@@ -93,7 +93,7 @@ class Waiter:
     def has_news(self) -> bool:
         """Return whether to look: so it is at first, and until `looked` says that a look has succeeded."""
         before, until, self._holds_until = self._beat, self._holds_until, None
-        if until is None:
+        if until is None or self._pool.closed:
             self._beat = Beat(None, FIRST, clock.now())
             return True
         self._beat = beat = self._pool.pulse.beat(self._pool, self._poll / 2)

@@ -33,6 +33,9 @@ from mesh_storage.statements.deliveries import (
 )
 from mesh_storage.statements.pages import MAX_ROWS
 
+_SWEPT, _MOST_SWEEPS = 1_000, 11
+"""A claim removes so many expired deliveries at a time, ten times at most: what it has done is kept for the next."""
+
 
 class AsyncDeliveryRepository(AsyncOpenDeliveries):
     """The deliveries of messages, each to one receiver."""
@@ -168,10 +171,10 @@ class AsyncDeliveryRepository(AsyncOpenDeliveries):
 
     async def _claim(self, statement: Statement, queue: str | int, limit: int, given: dict[str, Any]) -> list[Claimed]:
         """Claim from what the connection knows as a queue, beginning where the last look did."""
-        marks, left = self._transaction.connection.low_water_marks, limit
-        claimed: list[Claimed] = []
+        marks, left, sweeps = self._transaction.connection.low_water_marks, limit, 0
+        claimed: dict[tuple[str, str], Claimed] = {}  # one whose lease lapses meanwhile is claimed again
         while left:
-            begun, since = marks.of(queue), clock.now()
+            begun, since, asked = marks.of(queue), clock.now(), left
             rows = await self._with_messages(statement, {**given, "limit": left, "floor": begun})
             seconds = clock.now() - since
             found = [claiming.claimed(row) for row in rows]
@@ -180,12 +183,18 @@ class AsyncDeliveryRepository(AsyncOpenDeliveries):
             elif begun == BEGINNING and seconds > low_water_marks.LONG_S:
                 before = await self._fetch_value(claiming.BEFORE, seconds=clock.now() - since)
                 marks.note(queue, before, begun, 0, seconds)
-            claimed += await self._leased(found)
-            is_all = len(rows) < left and all(each.outcome != "expired" for each in found)  # else the next may be due
-            if is_all and (begun == BEGINNING or not marks.begin_anew(queue)):
-                break
+            claimed |= {(each.delivery.receiver, each.delivery.message.id): each for each in await self._leased(found)}
             left = limit - len(claimed)
-        return claimed
+            if any(each.outcome == "expired" for each in found):  # the next of its key may be due now
+                if sweeps == _MOST_SWEEPS:
+                    break
+                if sweeps:  # there may be many, as for a device that was away
+                    names = [queue] if isinstance(queue, str) else given["receiver"]
+                    await self._expire(outcomes.EXPIRED_OF, {"receiver": names, "limit": _SWEPT})
+                sweeps += 1
+            elif len(rows) < asked and (begun == BEGINNING or not marks.begin_anew(queue)):
+                break
+        return [*claimed.values()]
 
     async def _together(self, deliveries: Claims) -> list[list[Delivery]]:
         """Return deliveries in the groups that one statement settles: all, or in a distributed database by receiver."""
@@ -232,6 +241,21 @@ class AsyncDeliveryRepository(AsyncOpenDeliveries):
             error = ConflictError(f"message {other[1]!r} to {other[0]!r} was acknowledged with another result")
             raise self._transaction.fail(error)
         return before
+
+    async def _drop(self, statement: Statement, rows: list[Row]) -> list[Row]:
+        """Remove deliveries by their receivers, ids and tokens, and let the next ones of their keys follow."""
+        removed: list[Row] = []
+        for receiver, group in groupby(sorted(rows), itemgetter(0)):
+            self._transaction.keep_together()  # the lanes stay locked until the next ones follow
+            _, ids, tokens = map(list, zip(*group, strict=True))
+            removed += await self._transaction.fetch_all(
+                statement, {"receiver": receiver, "message_id": ids, "token": tokens}
+            )
+        await self._advance([(receiver, key, seq) for receiver, _, key, seq, *_ in removed if key is not None])
+        return removed
+
+    async def _expire(self, expired: Statement, given: dict[str, Any]) -> int:
+        return await self._keep_expired(await self._drop(sql.EXPIRE, await self._transaction.fetch_all(expired, given)))
 
     async def _keep_expired(self, removed: list[Row]) -> int:
         return await self._transaction.execute(outcomes.KEEP, outcomes.of_removed(removed)) if removed else 0

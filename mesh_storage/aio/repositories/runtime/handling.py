@@ -5,13 +5,10 @@ from __future__ import annotations
 from collections.abc import Sequence
 from dataclasses import replace
 from datetime import datetime, timedelta
-from itertools import groupby
-from operator import itemgetter
 
 from mesh_storage.aio.repositories.runtime.deliveries import AsyncDeliveryRepository
 from mesh_storage.postgres import clock, low_water_marks
 from mesh_storage.postgres.low_water_marks import BEGINNING
-from mesh_storage.postgres.statement import Row, Statement
 from mesh_storage.postgres.timestamps import LAST
 from mesh_storage.statements import claiming, outcomes
 from mesh_storage.statements import settling as sql
@@ -122,8 +119,7 @@ class AsyncHandling(AsyncDeliveryRepository):
 
     async def expire(self, limit: int) -> int:
         """Remove deliveries that have expired while nobody claimed them, and return how many."""
-        rows = await self._transaction.fetch_all(outcomes.EXPIRED, {"limit": limit})
-        return await self._keep_expired(await self._drop(sql.EXPIRE, rows))
+        return await self._expire(outcomes.EXPIRED, {"limit": limit})
 
     async def forget_outcomes(self) -> None:
         """Remove some of the outcomes whose messages were deleted without them."""
@@ -131,15 +127,3 @@ class AsyncHandling(AsyncDeliveryRepository):
             ((now, stored),) = await self._transaction.fetch_all(outcomes.STORED, {"id": ids})
             if gone := sorted({*ids} - {*stored}):
                 await self._transaction.execute(outcomes.FORGET, {"id": gone, "before": now})
-
-    async def _drop(self, statement: Statement, rows: list[Row]) -> list[Row]:
-        """Remove deliveries by their receivers, ids and tokens, and let the next ones of their keys follow."""
-        removed: list[Row] = []
-        for receiver, group in groupby(sorted(rows), itemgetter(0)):
-            self._transaction.keep_together()  # the lanes stay locked until the next ones follow
-            _, ids, tokens = map(list, zip(*group, strict=True))
-            removed += await self._transaction.fetch_all(
-                statement, {"receiver": receiver, "message_id": ids, "token": tokens}
-            )
-        await self._advance([(receiver, key, seq) for receiver, _, key, seq, *_ in removed if key is not None])
-        return removed
