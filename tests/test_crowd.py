@@ -166,7 +166,7 @@ def test_a_handler_that_got_no_connection_is_not_acknowledged(storage: MeshStora
         was_refused.set()
 
     send(storage, 1, 2)
-    with MeshStorage.open(mesh_storage_url, settings=Settings(pool_size=1, pool_timeout=0.3)) as small:
+    with MeshStorage.open(settings=Settings(url=mesh_storage_url, pool_size=1, pool_timeout=0.3)) as small:
         small.consume("b", handle, concurrency=2, stop=stop)
     assert [each.message.id for each in storage.run(lambda uow: uow.messages.deliveries()).items] == ["m-2"]
 

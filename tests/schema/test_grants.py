@@ -263,7 +263,7 @@ def test_health_tells_what_a_role_lacks(admin: Connection, log_in: As, monkeypat
     with MeshStorage.open(log_in(READER)) as storage:
         health = storage.health()
     assert health.ok
-    assert len(health.missing_privileges) == 14
+    assert len(health.missing_privileges) == 15
     assert {"INSERT, UPDATE, DELETE ON nodes", "INSERT, DELETE ON mesh_messages"} < {*health.missing_privileges}
     with MeshStorage.open(log_in(SERVICE)) as storage:
         admin.execute(f"REVOKE INSERT, UPDATE ON nodes FROM {SERVICE}".encode())
@@ -309,4 +309,4 @@ def test_grants_that_a_downgrade_drops_are_told(
     schema.upgrade(log_in(MIGRATOR))
     with MeshStorage.open(log_in(SERVICE)) as storage:
         health = storage.health()
-    assert (health.ok, len(health.missing_privileges), health.error) == (False, 14, None)
+    assert (health.ok, len(health.missing_privileges), health.error) == (False, 15, None)
