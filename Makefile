@@ -91,7 +91,7 @@ schema: install ## Check that models and migrations agree
 	@directory=$$(mktemp -d) && trap 'rm -rf "$$directory"' EXIT && export MESH_STORAGE_URL="embedded:$$directory" && \
 		$(BIN)/alembic upgrade head && $(BIN)/alembic check
 
-docs: install ## Build a website of the documents and the API reference in build/site
+docs: install ## Build a website of the documents in build/site
 	$(BIN)/properdocs build --strict
 	@echo "Open build/site/index.html"
 

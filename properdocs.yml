@@ -1,4 +1,4 @@
-# The site that `make docs` builds: README, docs/, and the reference, whose signatures mkdocstrings reads from the code.
+# The site that `make docs` builds: README and docs/.
 site_name: mesh_storage
 docs_dir: docs
 site_dir: build/site
@@ -35,15 +35,26 @@ nav:
   - Changes: CHANGELOG.md
   - Contributing: contributing.md
   - Reference:
+      - Overview: reference/README.md
+      - storage: reference/storage.md
+      - unit_of_work: reference/unit_of_work.md
+      - meshes: reference/meshes.md
+      - nodes: reference/nodes.md
+      - routes: reference/routes.md
+      - node_states: reference/node_states.md
+      - messages: reference/messages.md
+      - state: reference/state.md
+      - runtime_config: reference/runtime_config.md
+      - routing_table: reference/routing_table.md
+      - consensus_log: reference/consensus_log.md
+      - changes: reference/changes.md
+      - repository: reference/repository.md
+      - cache: reference/cache.md
+      - types: reference/types.md
+      - schema: reference/schema.md
+      - backup: reference/backup.md
+      - testing: reference/testing.md
       - Models: models.md
-      - Storage: reference/storage.md
-      - Repositories: reference/repositories.md
-      - asyncio: reference/asyncio.md
-      - Errors: reference/errors.md
-      - Settings: reference/settings.md
-      - Schema: reference/schema.md
-      - Backup: reference/backup.md
-      - Testing: reference/testing.md
 validation:  # each becomes an error by --strict
   omitted_files: warn
   absolute_links: warn
@@ -51,27 +62,7 @@ validation:  # each becomes an error by --strict
   anchors: warn
 plugins:
   - search
-  - autorefs
-  - mkdocstrings:
-      handlers:
-        python:
-          options:
-            docstring_style: google
-            filters: ["!^_"]
-            heading_level: 2
-            inherited_members: true
-            line_length: 100
-            members_order: source
-            separate_signature: true
-            show_bases: true
-            show_root_heading: true
-            show_root_full_path: false
-            show_signature_annotations: true
-            show_source: false
-            show_symbol_type_heading: true
-            signature_crossrefs: true
 markdown_extensions:
-  - attr_list
   - pymdownx.highlight:
       noclasses: true
   - pymdownx.superfences

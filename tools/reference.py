@@ -1,4 +1,4 @@
-"""Writes what the documents take from the code: the attributes of models, the log events, the picture of the tables.
+"""Writes what the documents take from the code: the reference, attributes of models, log events, the picture of tables.
 
 python tools/reference.py [--check] [--docs DIRECTORY]
 """
@@ -12,12 +12,12 @@ import re
 import sys
 import textwrap
 import typing
-from collections.abc import Iterator, Sequence
-from itertools import pairwise
+from collections.abc import Sequence
 from pathlib import Path
 from types import NoneType
 from typing import Any, NamedTuple
 
+from reference_pages import documented, pages
 from schema_picture import draw, is_unique, type_of
 from sqlalchemy import CheckConstraint, Column, LargeBinary, Numeric
 from sqlalchemy.dialects.postgresql import JSONB
@@ -74,10 +74,10 @@ def attributes(model: type[Base]) -> str:
 
 def docstrings(model: type[Base]) -> dict[str, str]:
     """Return the docstring of each attribute of a model: its own, or that of its annotated type."""
-    shared = dict(documented(ast.parse(inspect.getsource(columns)).body))
+    shared = {name: text for _, name, text in documented(ast.parse(inspect.getsource(columns)).body)}
     (definition,) = ast.parse(textwrap.dedent(inspect.getsource(model))).body
     assert isinstance(definition, ast.ClassDef)
-    own = dict(documented(definition.body))
+    own = {name: text for _, name, text in documented(definition.body)}
     annotated = {ast.unparse(each.target): each for each in definition.body if isinstance(each, ast.AnnAssign)}
     types = {name: ast.unparse(each.annotation).removeprefix("Mapped[")[:-1] for name, each in annotated.items()}
     texts = {name: own.get(name) or shared.get(kind) for name, kind in types.items()}
@@ -85,19 +85,6 @@ def docstrings(model: type[Base]) -> dict[str, str]:
     if missing:
         raise SystemExit(f"{model.__name__} has attributes without a docstring: {', '.join(missing)}")
     return {name: str(text) for name, text in texts.items()}
-
-
-def documented(body: Sequence[ast.stmt]) -> Iterator[tuple[str, str]]:
-    """Yield the names that are assigned to, each with the text that follows it."""
-    for assignment, following in pairwise(body):
-        if isinstance(assignment, ast.AnnAssign):
-            target: ast.expr = assignment.target
-        elif isinstance(assignment, ast.Assign):
-            target = assignment.targets[0]
-        else:
-            continue
-        if isinstance(following, ast.Expr) and isinstance(following.value, ast.Constant):
-            yield ast.unparse(target), " ".join(str(following.value.value).split())
 
 
 def type_name(hint: Any) -> str:
@@ -203,6 +190,7 @@ def outdated(docs: Path) -> dict[Path, str]:
         docs / "logging.md": event_table(events(ROOT / "mesh_storage")),
     }
     wanted = {docs / "schema.svg": draw([table_of(model) for model in found])}
+    wanted |= {docs / "reference" / name: text for name, text in pages().items()}
     for path, section in sections.items():
         text, count = GENERATED.subn(
             lambda match, section=section: f"{match[1]}\n{section}\n\n{match[2]}",  # type: ignore[misc]

@@ -85,7 +85,27 @@ class AsyncTransactions:
     ) -> AbstractAsyncContextManager[AsyncUnitOfWork]:
         """Open a unit of work that is committed at the end of the block, or rolled back if the block raises.
 
-        The arguments and errors are those of `unit_of_work`.
+        Args:
+            read_only: Reject writes with `InvalidInputError`; faster, since READ COMMITTED reads need no transaction.
+            isolation: "repeatable read" or "serializable" (PostgreSQL manual, 13.2) instead of "read committed".
+            durability: "relaxed" commits asynchronously (manual, 30.4): a server crash may lose the transactions of the
+                last three times `wal_writer_delay`, but never part of one.
+            timeout: The time for the whole unit of work, including waits for a connection and locks and the commit; at
+                most a year. Like every duration here, in seconds or as a `timedelta`.
+            replica: Read from a replica of `replica_url`, with `read_only=True`; where none is good enough within
+                `replica_timeout`, or there is none, the primary answers. docs/replicas.md says more.
+            after: A position, of `position()` or `uow.position`, that the replica must have replayed.
+            max_lag: How old what is read may be when the unit of work begins.
+            position: Let `uow.position` tell where a commit is, at the cost of one more round trip.
+            lease: Commit only while this lease is held; else `commit()` raises `ConflictError`, which tells the present
+                `holder`, and nothing is stored. The lease is renewed meanwhile, however long it takes.
+
+        Raises:
+            ConflictError: What was committed at the position `after` is lost.
+            InvalidInputError: An argument is invalid, such as a lease of another storage.
+            UnavailableError: No connection became available within `pool_timeout` or `connect_timeout`.
+            StorageTimeoutError: The timeout expired.
+            ClosedError: The storage was closed.
         """
         return self._scope(True, read_only, isolation, durability, timeout, replica, after, max_lag, position, lease)
 
@@ -112,6 +132,19 @@ class AsyncTransactions:
         commit, the outcome is unknown (`.committed` of the error is `unknown`) and `work` is retried, so it should be
         idempotent, as the repositories' `store`, `put` and `append` are. A transaction committed locally, without
         waiting for its synchronous standby, is not retried. After an error on a replica, the primary is next.
+
+        Args:
+            work: What to do with the unit of work; it may be called several times.
+            attempts: How often at most.
+            within: For how long, in place of `attempts`.
+            read_only: Reject writes, which makes reads faster.
+            isolation: "repeatable read" or "serializable" instead of "read committed".
+            durability: "relaxed" does not wait for the disk, so a crash of the server may lose the commit.
+            timeout: The time for each attempt.
+            replica: Read from a replica, with `read_only=True`.
+            after: A position that the replica must have replayed.
+            max_lag: How old what a replica has may be.
+            lease: Commit only while this lease is held.
 
         Raises:
             InvalidInputError: An argument is invalid; `work` is no coroutine function on asyncio, or one elsewhere; or

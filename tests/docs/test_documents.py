@@ -116,6 +116,7 @@ def section(document: str, heading: str) -> str:
 STALE = {
     "logging.md": ("| `slow_unit_of_work` | WARNING |", "| `slow_unit_of_work` | INFO |"),
     "models.md": ("`port` integer | `8443`", "`port` integer | `443`"),
+    "reference/nodes.md": ("limit: int = 100", "limit: int = 10"),
     "schema.svg": (">node_name<", ">name<"),
 }
 

@@ -146,10 +146,9 @@ class ModelRepository(ModelReader[M]):
         for left in reversed(range(_ROUNDS)):
             differing: dict[int, Row] = {}
             for numbers in groups:
-                for number, row in self._numbered(
-                    objects.sql.compare, {n: rows[n] for n in numbers if n not in stored}, by
-                ):
-                    (differing if row[-1] else stored)[number] = row[:-1]
+                missing = {n: rows[n] for n in numbers if n not in stored}
+                for number, compared in self._numbered(objects.sql.compare, missing, by):
+                    (differing if compared[-1] else stored)[number] = compared[:-1]
             # Nothing is locked before all are there, and all add in one order: so no two wait for each other.
             new = sorted(
                 {*range(len(rows))} - {*stored, *differing}, key=lambda n: repr([rows[n][name] for name in by])

@@ -191,7 +191,7 @@ class MessageRepository(DeliveryRepository):
     def delete_many(self, ids: Iterable[str] | Criterion, *criteria: Criterion) -> int:
         """Delete the messages with these ids, or that match these criteria, and return how many.
 
-        Those with an open delivery stay, with a dead one as well.
+        Those with a delivery that is due, claimed, delayed or waiting stay; dead and expired ones go with theirs.
         """
         if isinstance(ids, EXPRESSIONS) or criteria:
             return self._delete_matching(ids, *criteria)

@@ -1,0 +1,357 @@
+"""One use of each call, from which docs/reference takes its examples: `python examples/calls.py` runs them all."""
+
+import os
+import tempfile
+import threading
+import time
+from contextlib import chdir, suppress
+
+from alembic.migration import MigrationContext
+from alembic.operations import Operations
+from sqlalchemy.orm import Mapped, mapped_column
+
+from mesh_storage import Delivery, Mesh, MeshStorage, MeshStorageError, Message, Node, Route, UnitOfWork, backup, schema
+from mesh_storage.models import Base
+
+
+class Device(Base):
+    """A model of a service's own."""
+
+    __tablename__ = "devices"
+
+    id: Mapped[int] = mapped_column(primary_key=True)
+    serial: Mapped[str] = mapped_column(unique=True)
+    room: Mapped[str | None]
+
+
+def meshes(uow: UnitOfWork) -> None:
+    """Use the meshes."""
+    mesh = uow.meshes.add(Mesh(name="plant"))
+    uow.meshes.add_many([Mesh(name="test-1"), Mesh(name="test-2")])
+    uow.meshes.put(Mesh(name="plant", allow_join=True), by=[Mesh.name])
+    uow.meshes.put_many([Mesh(name="test-1"), Mesh(name="test-3")], by=[Mesh.name])
+    uow.meshes.set_join_key(mesh.id, "s3cret")
+    assert uow.meshes.admits(mesh.id, "s3cret")
+    mesh = uow.meshes.get(mesh.id)
+    assert uow.meshes.find(Mesh.name == "nowhere") is None
+    mesh = uow.meshes.get_by_name("plant")
+    mesh.allow_join = False
+    mesh = uow.meshes.update(mesh)  # after a change of its attributes
+    print(uow.meshes.count(Mesh.allow_join.is_(True)))
+    print(uow.meshes.page(order_by=Mesh.name, limit=20).items)
+    print([mesh.name for mesh in uow.meshes.stream()])
+    uow.meshes.delete(mesh.id)
+    uow.meshes.delete_many(Mesh.name.startswith("test-"))
+
+
+def nodes(uow: UnitOfWork) -> None:
+    """Use the nodes."""
+    node = uow.nodes.add(Node(name="gw-1", ip_address="10.0.0.1"))
+    uow.nodes.add_many(Node(name=f"gw-{n}", ip_address=f"10.0.0.{n}") for n in range(2, 10))
+    node = uow.nodes.put(Node(name="gw-1", ip_address="10.0.1.1"))  # by its name, so it keeps its id
+    uow.nodes.put_many([Node(name="gw-2", ip_address="10.0.1.2"), Node(name="gw-10", ip_address="10.0.1.10")])
+    node = uow.nodes.get(node.id)
+    assert uow.nodes.find(Node.name == "nobody") is None
+    node = uow.nodes.get_by_name("gw-1")
+    node.port = 9443
+    node = uow.nodes.update(node)  # after a change of its attributes
+    print(uow.nodes.count(name_contains="gw"))
+    page = uow.nodes.page(name_contains="gw", order_by=Node.name, limit=5)  # then the same with after=page.next
+    print(page.items)
+    print([node.name for node in uow.nodes.stream(Node.port == 8443)])
+    print({node.name: state and state.state for node, state in uow.nodes.with_state()})
+    uow.nodes.delete(node.id)
+    uow.nodes.delete_many(Node.name.in_(["gw-9", "gw-10"]))
+
+
+def routes(uow: UnitOfWork) -> None:
+    """Use the routes."""
+    a, b, c = (each.id for each in uow.nodes.page(limit=3).items)
+    route = uow.routes.add(Route(source_node_id=a, target_node_id=b, cost=10))
+    uow.routes.add_many(Route(source_node_id=each, target_node_id=c) for each in (a, b))
+    route = uow.routes.put(Route(id=route.id, source_node_id=a, target_node_id=b, cost=20))
+    (route,) = uow.routes.put_many([route])
+    route = uow.routes.get(route.id)
+    assert uow.routes.find(Route.cost > 1000) is None
+    route.cost = 30
+    route = uow.routes.update(route)  # after a change of its attributes
+    print(uow.routes.between(a, b))
+    print(uow.routes.for_node(a))
+    print(uow.routes.count(Route.cost < 50))
+    print(uow.routes.page(order_by=Route.cost.desc(), limit=10).items)
+    print([route.cost for route in uow.routes.stream()])
+    uow.routes.delete(route.id)
+    uow.routes.delete_many(Route.target_node_id == c)
+
+
+def node_states(uow: UnitOfWork) -> None:
+    """Use the states of nodes."""
+    uow.node_states.put("gw-2", {"load": 0.3, "version": "1.4"})
+    uow.node_states.put_many({"gw-3": {"load": 0.1}, "gw-4": {"load": 0.9}})
+    uow.node_states.merge("gw-2", {"load": 0.4})  # a heartbeat; "version" stays
+    print(uow.node_states.get("gw-2").state)
+    assert uow.node_states.find("nobody") is None
+    print([state.node_id for state in uow.node_states.mark_lost(older_than=30)])
+    print([state.node_id for state in uow.node_states.stale(older_than=30, existing=True)])
+    print(uow.node_states.count())
+    print(uow.node_states.page(limit=50).items)
+    print([state.node_id for state in uow.node_states.stream() if state.lost_at])
+    uow.node_states.delete("gw-4")
+
+
+def messages(uow: UnitOfWork) -> None:
+    """Use the messages and their deliveries."""
+    many = [Message(id=f"m-{n}", from_node="hub", to_node="gw-2", content=b"") for n in range(2, 9)]
+    uow.messages.store(Message(id="m-1", from_node="hub", to_node="gw-2", content=b"hello"))
+    uow.messages.store_many(many)
+    uow.messages.send(Message(id="reboot-7", from_node="hub", to_node="gw-3", content=b"reboot"), expires=60)
+    uow.messages.send_many(many)
+    uow.messages.enqueue(since=int(time.time()) - 3600)
+    print(uow.messages.get("m-1").content)
+    assert uow.messages.find("m-404") is None
+    print(uow.messages.count(to_node="gw-2"))
+    print(uow.messages.page(to_node="gw-2", newest_first=True, limit=20).items)
+    print([message.id for message in uow.messages.stream(from_node="hub")])
+    deliveries = uow.messages.claim("gw-2", limit=3, lease=60)
+    deliveries = uow.messages.extend(deliveries, lease=120)
+    uow.messages.ack(deliveries[0].receipt, receiver="gw-2", result=b"done")
+    uow.messages.nack(deliveries[1], delay=10)
+    uow.messages.bury(deliveries[2], "unreadable")
+    print({each.receiver: each.state for each in uow.messages.results("reboot-7").items})
+    print(uow.messages.deliveries("gw-2", state="due").items)
+    print([each.reason for each in uow.messages.dead("gw-2").items])
+    print(uow.messages.backlog("gw-2").oldest_due)
+    uow.messages.redrive("gw-2")
+    uow.messages.cancel("gw-2", ["m-7", "m-8"])
+    uow.messages.delete("m-1")
+    uow.messages.delete_many(["m-7", "m-8"])
+    uow.messages.purge(before=int(time.time()) - 7 * 86400)
+
+
+def state(uow: UnitOfWork) -> None:
+    """Use the shared state."""
+    entry = uow.state.put("jobs/7", b"gw-2", if_version=0, ttl=30)  # only if nobody has it
+    assert entry.version is not None  # as of all that is stored
+    uow.state.put_many({"jobs/8": b"gw-3", "jobs/9": b"gw-3"})
+    uow.state.touch("jobs/7", if_version=entry.version, ttl=60)
+    uow.state.check("jobs/7", version=entry.version)
+    print(uow.state.get("jobs/7").value)
+    assert uow.state.find("jobs/404") is None
+    print(uow.state.get_many(["jobs/7", "jobs/8"]))
+    print(uow.state.count("jobs/"))
+    print(uow.state.page("jobs/", limit=50).items)
+    print({entry.key: entry.value for entry in uow.state.stream("jobs/")})
+    uow.state.delete("jobs/7", if_version=entry.version)
+    uow.state.delete_prefix("jobs/")
+
+
+def runtime_config(uow: UnitOfWork) -> None:
+    """Use the runtime configuration."""
+    entry = uow.runtime_config.put("gossip.interval_ms", 500)
+    assert entry.version is not None
+    uow.runtime_config.put_many({"gossip.fanout": 3, "gossip.seeds": ["gw-2", "gw-3"]})
+    uow.runtime_config.touch("gossip.interval_ms", if_version=entry.version, ttl=3600)
+    print(uow.runtime_config.value("gossip.retries", default=2))
+    print(uow.runtime_config.all("gossip."))
+    print(uow.runtime_config.get("gossip.fanout").version)
+    assert uow.runtime_config.find("gossip.retries") is None
+    print(uow.runtime_config.get_many(["gossip.fanout", "gossip.seeds"]))
+    print(uow.runtime_config.count("gossip."))
+    print(uow.runtime_config.page("gossip.", limit=50).items)
+    print([entry.key for entry in uow.runtime_config.stream()])
+    uow.runtime_config.delete("gossip.fanout")
+    uow.runtime_config.delete_prefix("gossip.")
+
+
+def routing_table(uow: UnitOfWork) -> None:
+    """Use the routing table."""
+    uow.routing_table.replace_all({"gw-2": {"next_hop": "gw-2"}, "gw-3": {"next_hop": "gw-2"}})
+    uow.routing_table.put("gw-4", {"next_hop": "gw-3"})
+    uow.routing_table.put_many({"gw-5": {"next_hop": "gw-3"}, "gw-6": {"next_hop": "gw-3"}})
+    print(uow.routing_table.get("gw-4").route)
+    assert uow.routing_table.find("nowhere") is None
+    print(uow.routing_table.all())
+    print(uow.routing_table.count())
+    print(uow.routing_table.page(limit=50).items)
+    print([entry.destination for entry in uow.routing_table.stream()])
+    uow.routing_table.delete("gw-6")
+
+
+def consensus_log(uow: UnitOfWork) -> None:
+    """Use the consensus log."""
+    uow.consensus_log.vote(term=1, candidate="gw-2")
+    uow.consensus_log.append(term=1, index=1, entry={"set": "a"})
+    uow.consensus_log.append_many([(1, 2, {"set": "b"}), (1, 3, b"raw")])
+    uow.consensus_log.append_entries(term=2, previous_index=3, previous_term=1, entries=[(2, 4, {"set": "c"})])
+    uow.consensus_log.advance_commit(3)
+    print(uow.consensus_log.hard_state().commit_index)
+    print(uow.consensus_log.get(2).entry)
+    assert uow.consensus_log.find(99) is None
+    print(uow.consensus_log.range(1, 100, max_bytes=1_000_000))
+    print(uow.consensus_log.term(3))
+    print(uow.consensus_log.count())
+    print(uow.consensus_log.first_index())
+    print(uow.consensus_log.last_index())
+    print(uow.consensus_log.last_term())
+    uow.consensus_log.delete_range(4, 100)
+    uow.consensus_log.compact(1)
+    uow.consensus_log.install_snapshot(index=2, term=1, data=b"the state machine")
+    print(uow.consensus_log.snapshot())
+    assert uow.consensus_log.verify() == []
+    uow.consensus_log.group("shard-7").append(term=1, index=1, entry=b"")
+    print(uow.consensus_log.groups())
+
+
+def changes(uow: UnitOfWork) -> None:
+    """Ask what has changed."""
+    cursor = uow.changes.cursor()
+    print(uow.changes.since(cursor, ["nodes", "state"]).changes)
+
+
+def own_model(uow: UnitOfWork) -> None:
+    """Use a model of a service's own."""
+    Base.metadata.tables["devices"].create(uow.session.connection())
+    devices = uow.repository(Device)
+    device = devices.add(Device(serial="A1"))
+    devices.add_many([Device(serial="A2"), Device(serial="A3")])
+    device = devices.put(Device(serial="A1", room="lab"), by=[Device.serial])
+    devices.put_many([Device(serial="A2", room="hall"), Device(serial="A4")], by=[Device.serial])
+    device = devices.get(Device.serial == "A1")
+    assert devices.find(404) is None
+    device.room = "cellar"
+    device = devices.update(device)  # after a change of its attributes
+    print(devices.count(Device.room.is_(None)))
+    print(devices.page(Device.serial.startswith("A"), order_by=Device.room.desc(), limit=20).items)
+    print([device.serial for device in devices.stream(order_by=Device.serial)])
+    devices.delete(device.id)
+    devices.delete_many(Device.room.is_(None))
+
+
+def transactions(storage: MeshStorage) -> None:
+    """Begin and end units of work."""
+    with storage.begin(timeout=2) as uow:
+        uow.state.put("leader", b"gw-2")
+    with storage.unit_of_work() as uow:
+        uow.state.put("leader", b"gw-3")  # is rolled back, since nothing commits it
+    print(storage.run(lambda uow: uow.state.get("leader").value, isolation="serializable", within=30))
+    with storage.unit_of_work(position=True) as uow:
+        with uow.savepoint():
+            uow.state.put("leader", b"gw-3")
+        uow.commit()
+        print(uow.position)
+        uow.session.add(Mesh(name="by the session"))
+        uow.rollback()
+    print(storage.position())
+
+
+def coordination(storage: MeshStorage) -> None:
+    """Lead, follow and consume."""
+    stop = threading.Event()
+
+    def handle(_uow: UnitOfWork, _delivery: Delivery) -> None:
+        stop.set()
+
+    storage.consume("gw-3", handle, concurrency=10, stop=stop)
+    with storage.lease("leader-of-routing", b"gw-2", ttl=10) as lease, storage.begin(lease=lease) as uow:
+        uow.routing_table.put("gw-7", {"next_hop": "gw-2"})  # commits only while it leads
+    with storage.lease("cleaner", b"gw-2", ttl=10, wait=0) as lease:
+        assert lease.held
+        print(lease.token)
+    for batch in storage.watch("nodes", "routes"):
+        print(batch.changes)  # at first, all that is there
+        break
+    with storage.mirror("routing_table") as mirror:
+        print(mirror["gw-2"].route)
+    with storage.mirror("state") as mirror:
+        print(mirror.age)
+        print(list(mirror.keys()))
+        print(list(mirror.values()))
+        print(dict(mirror.items()))
+        print(mirror.snapshot().get("leader"))
+        print(mirror.wait(timeout=0.1))
+
+
+def operations(storage: MeshStorage) -> None:
+    """Look after the database."""
+    assert storage.health().ok
+    storage.maintain(messages_older_than=7 * 86400)
+    storage.backup("monday", tables=["devices"])
+    backup.verify("monday")
+    storage.restore("monday", overwrite=True)
+
+
+def migrations(storage: MeshStorage, url: str) -> None:
+    """Look after the schema."""
+    with storage.begin() as uow:
+        connection = uow.session.connection()
+        op = Operations(MigrationContext.configure(connection))  # in a migration, `from alembic import op`
+        schema.watch_table(op, "devices")
+        schema.unwatch_table(op, "devices")
+        revision = schema.current(connection)
+        revision, lacking = schema.examine(connection)
+    assert not lacking
+    assert schema.fits(revision)
+    schema.check(revision)
+    print(schema.head())
+    print(schema.script_location())
+    print(schema.alembic_config().get_main_option("script_location"))
+    print(schema.repair(url))
+    with suppress(MeshStorageError):  # unless there is such a role
+        print(schema.grants(url, service="mesh_service"))
+    with suppress(MeshStorageError):  # unless there is Citus
+        print(schema.distribute(url, apply=False).steps)
+    before = schema.revisions()[-2]
+    schema.downgrade(before, url, discard=True)
+    schema.upgrade(url)
+
+
+def cached(storage: MeshStorage, redis_url: str) -> None:
+    """Read through Redis."""
+    with storage.begin() as uow:
+        a, b = (each.id for each in uow.nodes.page(limit=2).items)
+        mesh, route = uow.meshes.add(Mesh(name="plant")), uow.routes.add(Route(source_node_id=a, target_node_id=b))
+        uow.runtime_config.put("gossip.fanout", 3)
+    cache = storage.cached(redis_url)
+    print(cache.meshes.get(mesh.id))
+    print(cache.meshes.find(mesh.id))
+    print(cache.meshes.get_by_name("plant"))
+    print(cache.nodes.get(a))
+    print(cache.nodes.find(a))
+    print(cache.nodes.get_by_name("gw-2"))
+    print(cache.routes.get(route.id))
+    print(cache.routes.find(route.id))
+    print(cache.routes.between(a, b))
+    print(cache.routes.for_node(a))
+    print(cache.state.get("leader").value)
+    print(cache.state.find("leader"))
+    print(cache.runtime_config.get("gossip.fanout"))
+    print(cache.runtime_config.find("gossip.fanout"))
+    print(cache.runtime_config.value("gossip.retries", default=2))
+    print(cache.runtime_config.all("gossip."))
+    print(cache.routing_table.get("gw-2").route)
+    print(cache.routing_table.find("gw-2"))
+    print(cache.routing_table.all())
+    cache.close()
+    assert cache.closed
+
+
+def main(redis_url: str | None = None) -> None:
+    """Run all of them on a database that is gone at the end; those of the cache if there is a Redis."""
+    storage = MeshStorage.open("memory:")
+    for use in (meshes, nodes, routes, node_states, messages, state, runtime_config, routing_table, consensus_log):
+        storage.run(use)
+    storage.run(changes)
+    storage.run(own_model)
+    transactions(storage)
+    coordination(storage)
+    if redis_url:
+        cached(storage, redis_url)
+    with tempfile.TemporaryDirectory() as directory, chdir(directory):
+        operations(storage)
+    url = storage.url
+    migrations(storage, url)
+    storage.close()
+
+
+if __name__ == "__main__":
+    main(os.environ.get("REDIS_URL"))

@@ -1,0 +1,255 @@
+"""Makes the pages of docs/reference from the docstrings, with the line of examples/calls.py that shows each call."""
+
+from __future__ import annotations
+
+import ast
+import inspect
+import re
+import textwrap
+from collections.abc import Iterator, Sequence
+from functools import cache
+from itertools import pairwise
+from pathlib import Path
+from typing import Any, NamedTuple
+
+import mesh_storage
+from mesh_storage import backup, schema, testing
+from mesh_storage.backup.manifest import Manifest
+from mesh_storage.statements.removal import Maintained
+from mesh_storage.sync import repositories
+from mesh_storage.sync.cache import cached
+
+ROOT = Path(__file__).parent.parent
+WIDTH = 110
+MARK = "<!-- generated from the docstrings and examples/calls.py by make sync -->"
+EXAMPLES = ("calls.py", "service/migrations/env.py")
+INTERNAL = {"fence", "maintenance"}
+"""What the parts of the library call of one another."""
+
+
+class Page(NamedTuple):
+    """The classes of a page by what a caller names their objects, and the model that their methods are about."""
+
+    classes: dict[str, type]
+    model: str = "Model"
+
+
+def _repository(name: str, kind: type, model: str = "") -> tuple[str, Page]:
+    return name, Page({f"uow.{name}": kind}, model)
+
+
+CALLS = dict(
+    [
+        (
+            "storage",
+            Page({"storage": mesh_storage.MeshStorage, "lease": mesh_storage.Lease, "mirror": mesh_storage.Mirror}),
+        ),
+        ("unit_of_work", Page({"uow": mesh_storage.UnitOfWork})),
+        _repository("meshes", repositories.MeshRepository, "Mesh"),
+        _repository("nodes", repositories.NodeRepository, "Node"),
+        _repository("routes", repositories.RouteRepository, "Route"),
+        _repository("node_states", repositories.NodeStateRepository, "NodeState"),
+        _repository("messages", repositories.MessageRepository, "Message"),
+        _repository("state", repositories.StateRepository, "StateEntry"),
+        _repository("runtime_config", repositories.RuntimeConfigRepository, "ConfigEntry"),
+        _repository("routing_table", repositories.RoutingTableRepository, "RoutingEntry"),
+        _repository("consensus_log", repositories.ConsensusLogRepository, "LogEntry"),
+        _repository("changes", repositories.ChangeRepository),
+        ("repository", Page({"devices": repositories.ModelRepository}, "Device")),
+    ]
+)
+"""The pages on which each call has an example."""
+CACHED = {
+    "cache": mesh_storage.Cached,
+    "cache.meshes": cached.CachedMeshes,
+    "cache.nodes": cached.CachedNodes,
+    "cache.routes": cached.CachedRoutes,
+    "cache.state": cached.CachedRepository,
+    "cache.runtime_config": cached.CachedRuntimeConfig,
+    "cache.routing_table": cached.CachedRoutingTable,
+}
+RESULTS = (
+    "Page",
+    "Delivery",
+    "Result",
+    "Backlog",
+    "Batch",
+    "Change",
+    "HardState",
+    "Snapshot",
+    "Health",
+    "ReplicaHealth",
+)
+ALIASES = (
+    "Duration",
+    "JSON",
+    "Criterion",
+    "OrderBy",
+    "NodeOrder",
+    "Load",
+    "Claims",
+    "State",
+    "Watchable",
+    "Isolation",
+    "Durability",
+    "Report",
+    "Prepare",
+)
+
+
+def documented(body: Sequence[ast.stmt]) -> Iterator[tuple[ast.Assign | ast.AnnAssign, str, str]]:
+    """Yield the assignments that a text follows, each with the name that is assigned to and with that text."""
+    for each, following in pairwise(body):
+        is_text = isinstance(following, ast.Expr) and isinstance(following.value, ast.Constant)
+        if is_text and isinstance(each, (ast.Assign, ast.AnnAssign)):
+            target = each.target if isinstance(each, ast.AnnAssign) else each.targets[0]
+            yield each, ast.unparse(target), " ".join(ast.literal_eval(ast.unparse(following)).split())
+
+
+def prose(thing: object) -> str:
+    """Return a docstring as Markdown: its sections become lists."""
+    text = inspect.getdoc(thing) or ""
+    text = re.sub(r"\n {8}", " ", text)
+    text = re.sub(r"^ {4}([\w, ]+): ", lambda item: f"- `{item[1].replace(', ', '`, `')}`: ", text, flags=re.MULTILINE)
+    text = text.replace("Args:\n", "Parameters:\n\n").replace("Raises:\n", "Errors:\n\n")
+    text = re.sub(r"\bdocs/([\w-]+\.md)", r"[\1](../\1)", text)
+    return "\n".join(
+        textwrap.fill(line, 120, subsequent_indent="  ", break_on_hyphens=False) for line in text.splitlines()
+    )
+
+
+def signature(name: str, function: Any, model: str) -> str:
+    """Spell a call out with its types and defaults, on several lines if it is long."""
+    if isinstance(function, property):
+        return re.sub(r"\(\) ->", ":", signature(name, function.fget, model))
+    whole = inspect.signature(function)
+    parts: list[str] = []
+    for each in whole.parameters.values():
+        if each.kind is each.KEYWORD_ONLY and not any(part.startswith("*") for part in parts):
+            parts.append("*")
+        kind = each.annotation if isinstance(each.annotation, str) else inspect.formatannotation(each.annotation)
+        default = repr(each.default).replace("Ellipsis", "...").replace("datetime.", "").replace("'", '"')
+        if each.name != "self":
+            star = "*" * (each.kind is each.VAR_POSITIONAL)
+            parts.append(f"{star}{each.name}: {kind}{f' = {default}' * (each.default is not each.empty)}")
+    returned = re.sub(r"^Generator\[(.*?)(, None, None)?\]$", r"Iterator[\1]", str(whole.return_annotation))
+    text = f"{name}({', '.join(parts)}) -> {returned}"
+    if len(text) > WIDTH:
+        text = "\n".join([f"{name}(", *(f"    {part}," for part in parts), f") -> {returned}"])
+    return re.sub(r"\bM\b", model, text).replace("Abstract", "")
+
+
+@cache
+def _examples() -> list[tuple[str, str]]:
+    """Return the statements of the examples: what of each counts, which is the first line of a block, and all of it."""
+    source = "".join((ROOT / "examples" / name).read_text(encoding="utf-8") for name in EXAMPLES)
+    statements = [each for each in ast.walk(ast.parse(source)) if isinstance(each, ast.stmt)]
+    texts = [
+        textwrap.dedent("\n".join(source.splitlines()[each.lineno - 1 : each.end_lineno]))
+        for each in sorted(statements, key=lambda each: (each.end_lineno or 0) - each.lineno)
+        if not isinstance(each, (ast.FunctionDef, ast.ClassDef, ast.Import, ast.ImportFrom))
+    ]
+    return [(text.splitlines()[0], text) for text in texts]
+
+
+def example(name: str) -> str | None:
+    """Return the shortest statement that begins with a call, or else the first that uses it."""
+    used = re.compile(rf"(?<![\w.]){re.escape(name)}\b")
+    texts = [text for head, text in _examples() if used.search(head)]
+    is_main = re.compile(rf"(with |for .* in |[\w, ()]+ = )?{re.escape(name)}\b")
+    return next(filter(is_main.match, texts), texts[0] if texts else None)
+
+
+def call(name: str, function: Any, model: str = "Model", *, needs_example: bool = False) -> str:
+    """Describe a function, a method or a property."""
+    name = name.replace("storage.open", "MeshStorage.open")
+    shown = example(name)
+    if shown is None and needs_example:
+        raise SystemExit(f"examples/calls.py has no line with {name}")
+    parts = [f"### {name.rpartition('.')[2]}", f"```python\n{signature(name, function, model)}\n```", prose(function)]
+    return "\n\n".join(parts + ([f"Example:\n\n```python\n{shown}\n```"] if shown else []))
+
+
+def _ours(kind: type) -> list[type]:
+    if testing.AggregateFactory in kind.__bases__:  # what they share stands once
+        return [kind]
+    return [each for each in reversed(kind.__mro__) if each.__module__.startswith("mesh_storage")]
+
+
+def attributes(kind: type) -> str:
+    """List the attributes that a class documents, in its body or where it is made."""
+    (definition,) = ast.parse(textwrap.dedent(inspect.getsource(kind))).body
+    assert isinstance(definition, ast.ClassDef)
+    made = [each.body for each in definition.body if isinstance(each, ast.FunctionDef) and each.name == "__init__"]
+    lines = []
+    for assignment, target, text in documented([*definition.body, *(each for body in made for each in body)]):
+        name = target.removeprefix("self.")
+        hint = f": {ast.unparse(assignment.annotation)}" if isinstance(assignment, ast.AnnAssign) else ""
+        if not name.startswith("_") and name not in INTERNAL:
+            shown = f"[`{name}`]({name}.md)" if kind is mesh_storage.UnitOfWork else f"`{name}{hint}`"
+            lines.append(textwrap.fill(f"- {shown}: {text}", 120, subsequent_indent="  "))
+    return "\n".join(lines)
+
+
+def described(name: str, kind: type, model: str = "Model", *, needs_example: bool = False) -> list[str]:
+    """Describe a class with all its members, whose objects a caller knows by this name."""
+    members = sorted({each for owner in _ours(kind) for each in vars(owner) if each[0] != "_"} - INTERNAL)
+    calls = {each: getattr(kind, each, None) for each in members}
+    calls = {
+        each: thing
+        for each, thing in calls.items()
+        if inspect.isfunction(thing) or inspect.ismethod(thing) or isinstance(thing, property)
+    }
+    contents = " ".join(f"[`{each}`](#{each})" for each in calls) if len(calls) > 10 else ""
+    return [
+        f"## {kind.__name__}",
+        prose(kind),
+        attributes(kind),
+        textwrap.fill(contents, 120, break_on_hyphens=False),
+        *(call(f"{name}.{each}", thing, model, needs_example=needs_example) for each, thing in calls.items()),
+    ]
+
+
+def module(package: Any) -> list[str]:
+    """Describe the functions and the classes of a package."""
+    things = {name: getattr(package, name) for name in package.__all__}
+    short = package.__name__.rpartition(".")[2]
+    functions = {name: inspect.unwrap(each) for name, each in things.items()}
+    return [
+        f"```python\nfrom mesh_storage import {short}\n```",
+        "## Functions",
+        *(call(f"{short}.{name}", each) for name, each in functions.items() if inspect.isfunction(each)),
+        *(part for name, each in things.items() if inspect.isclass(each) for part in described(name.lower(), each)),
+    ]
+
+
+def aliases() -> str:
+    """List what the names of types in signatures stand for."""
+    found = {
+        name: f"- **{name}** is `{ast.unparse(assignment.value)}`. {text}"
+        for path in sorted((ROOT / "mesh_storage").rglob("*.py"))
+        for assignment, name, text in documented(ast.parse(path.read_text(encoding="utf-8")).body)
+        if name in ALIASES and assignment.value
+    }
+    return "\n".join(textwrap.fill(found[name], 120, subsequent_indent="  ") for name in ALIASES)
+
+
+def pages() -> dict[str, str]:
+    """Return the text of each page by its name."""
+    errors = [getattr(mesh_storage, name) for name in mesh_storage.__all__ if name.endswith("Error")]
+    types = [*(getattr(mesh_storage, name) for name in RESULTS), Maintained, Manifest, mesh_storage.Telemetry, *errors]
+    parts = {
+        title: [part for name, kind in classes.items() for part in described(name, kind, model, needs_example=True)]
+        for title, (classes, model) in CALLS.items()
+    } | {
+        "cache": [part for name, kind in CACHED.items() for part in described(name, kind, needs_example=True)],
+        "types": [aliases(), *(part for kind in types for part in described(kind.__name__.lower(), kind))],
+        "schema": module(schema),
+        "backup": module(backup),
+        "testing": module(testing),
+    }
+    about = "[All pages](README.md), [types and errors](types.md). On asyncio, the same calls are awaited."
+    return {
+        f"{title}.md": "\n\n".join(filter(None, [f"# Reference: {title}", MARK, about, *body])) + "\n"
+        for title, body in parts.items()
+    }
