@@ -47,9 +47,11 @@ service: install ## Run an example of a service on a database of its own, with a
 	cd examples && ../$(BIN)/python -m service --play
 
 test: install ## Run the tests but the slow ones, or only some: make test T=tests/backup
+	@$(if $(T),,echo "This takes about 5 minutes on two cores; a test that fails is named at once.")
 	$(BIN)/python -m pytest -n 2 --dist worksteal $(or $(T),-m 'not slow')
 
 test-slow: install ## Run the slow tests: servers and processes of their own, backups, migrations, crashes, PgBouncer, benchmarks
+	@echo "This takes about 20 minutes on two cores."
 	$(BIN)/python -m pytest -n 2 --dist worksteal -m slow
 
 coverage: install ## Run all tests, and report the lines that none of them runs

@@ -27,7 +27,7 @@ if TYPE_CHECKING:  # imported as a plugin below, so that its assertions are rewr
 FROZEN_S = 6.0
 KEPT = ("MESH_STORAGE_TEST_URL", "MESH_STORAGE_TEST_DISTRIBUTE")
 
-pytest_plugins = ["mesh_storage.testing"]
+pytest_plugins = ["mesh_storage.testing", "tests.running"]
 
 
 def pytest_configure() -> None:

@@ -23,4 +23,8 @@ def on_files(files: Files, config: ProperDocsConfig) -> Files:
 def on_page_markdown(markdown: str, **_: object) -> str:
     """Take the words behind a block's language away, which say how the tests run it, and docs/ from links."""
     markdown = re.sub(r"^(```\w+) [^\n]*$", r"\1", markdown, flags=re.MULTILINE)
-    return re.sub(r"\]\(\.\./(?=(\.\./)?(examples/|CHANGELOG))", "](", markdown).replace("](docs/", "](")
+    return (
+        re.sub(r"\]\(\.\./(?=(\.\./)?(examples/|CHANGELOG))", "](", markdown)
+        .replace("](docs/", "](")
+        .replace("](../README.md", "](index.md")
+    )

@@ -5,6 +5,7 @@ from __future__ import annotations
 import re
 import shutil
 from collections.abc import Iterator
+from itertools import pairwise
 from pathlib import Path
 from typing import NamedTuple
 
@@ -54,7 +55,7 @@ def running(language: str) -> list[Block]:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("block", running("python"), ids=str)
+@pytest.mark.parametrize("block", [each for each in running("python") if each.document != "guide.md"], ids=str)
 def test_python_runs(
     block: Block, mesh_storage: MeshStorage, redis_url: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -66,6 +67,35 @@ def test_python_runs(
         assert status == 0, said
         return
     exec(compile(code, block.document, "exec"), {"storage": mesh_storage, "__name__": "document"})  # noqa: S102
+
+
+GUIDE = [block for block in BLOCKS if block.document == "guide.md"]
+STEPS = [(code, printed) for code, printed in pairwise(GUIDE) if printed.language == "text"]
+(WEB,) = [block for block in GUIDE if not any(block in step for step in STEPS)]
+ASKING = """
+from fastapi.testclient import TestClient
+from web import app, storage
+
+ask = TestClient(app).get
+print(ask("/nodes?search=3").text)
+print([each["name"] for each in ask("/nodes", params={"after": ask("/nodes?limit=2").json()["next"]}).json()["nodes"]])
+print(ask("/nodes?after=nonsense").status_code, ask("/nodes?limit=0").status_code)
+storage.close()
+print(ask("/nodes").status_code)
+"""
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("code", "printed"), STEPS, ids=str)
+def test_a_step_of_the_guide_prints_what_stands_below_it(code: Block, printed: Block, tmp_path: Path) -> None:
+    assert run("python", "-c", code.text, cwd=tmp_path) == (0, printed.text)
+    if code.text.startswith("# monitor.py"):
+        assert run("python", "-c", code.text, cwd=tmp_path) == (0, printed.text)
+        (tmp_path / "web.py").write_text(WEB.text)
+        status, said = run("python", "-W", "ignore", "-c", ASKING, cwd=tmp_path)
+        found, *others = said.splitlines()
+        assert (status, others) == (0, ["['gw-3']", "422 422", "503"])
+        assert f"returns `{found}`" in (DOCS / "guide.md").read_text()
 
 
 @pytest.mark.slow

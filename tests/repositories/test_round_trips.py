@@ -254,19 +254,29 @@ def test_what_the_library_does_by_itself_costs_this_much(opened: Opener, wire: W
 
 
 @pytest.mark.one_server
-def test_a_fleet_that_has_nothing_costs_at_most_five_statements_a_second(opened: Opener, wire: Wire) -> None:
+@pytest.mark.parametrize("is_busy", [False, True])
+def test_a_fleet_that_has_nothing_costs_at_most_five_statements_a_second(
+    opened: Opener, wire: Wire, is_busy: bool
+) -> None:
     """Behind a pooler, each statement is a transaction of three."""
     fleet, stop, handled = [f"n-{number}" for number in range(1000)], Event(), Event()
     with opened.storage() as storage, ThreadPoolExecutor(1) as threads:
         before = wire.cost().statements
         working = threads.submit(storage.consume, fleet, lambda _uow, _delivery: handled.set(), stop=stop)
         assert eventually(lambda: wire.cost().statements > before)
-        time.sleep(0.5)  # It has begun.
-        begun, before = time.monotonic(), wire.cost().statements
-        time.sleep(2)
+        with psycopg.connect(opened.url, autocommit=True) as beside:
+
+            def wait(seconds: float) -> None:
+                for _ in range(int(seconds * 10)):
+                    time.sleep(0.1)
+                    beside.execute("SELECT pg_current_xact_id()" if is_busy else "SELECT")
+
+            wait(1)  # It has begun.
+            begun, before = time.monotonic(), wire.cost().statements
+            wait(4)
         each = (wire.cost().statements - before) / (time.monotonic() - begun)
         with MeshStorage.open(opened.url) as other, other.begin() as uow:
-            uow.messages.send(message(9100 + opened.pooled, "n-7"))
+            uow.messages.send(message(9100 + opened.pooled + 2 * is_busy, "n-7"))
         assert handled.wait(10)
         stop.set()
         working.result(30)

@@ -33,3 +33,35 @@ def test_a_server_ends_with_the_test_that_was_killed(tmp_path: Path, how: signal
         server = int(test.stdout.readline())
         test.send_signal(how)
     assert eventually(lambda: not home.exists() and not Path(f"/proc/{server}").exists())
+
+
+RUN = """
+import subprocess, time, pytest
+
+def test_fails():
+    assert False
+
+def test_waits():
+    with subprocess.Popen(["sleep", "60"]) as server:
+        try:
+            open("server", "w").write(f"{server.pid}\\n")
+            time.sleep(60)
+        finally:
+            server.kill()
+"""
+
+
+@pytest.mark.slow
+def test_a_run_names_a_failure_at_once_and_ends_with_its_make(tmp_path: Path) -> None:
+    (tmp_path / "test_two.py").write_text(RUN)
+    (tmp_path / "Makefile").write_text(
+        f"test:\n\t@PYTHONPATH={ROOT} exec {sys.executable} -m pytest -p tests.running\n"
+    )
+    written = tmp_path / "server"
+    with subprocess.Popen(["make"], cwd=tmp_path, stdout=subprocess.PIPE, text=True) as make:
+        assert make.stdout is not None
+        assert "failed: test_two.py::test_fails\n" in make.stdout
+        assert eventually(lambda: written.exists() and written.read_text().endswith("\n"))
+        make.kill()
+        assert "KeyboardInterrupt" in make.stdout.read()
+    assert not Path(f"/proc/{int(written.read_text())}").exists()

@@ -35,6 +35,8 @@ _ASK = Statement(
 _ASKING = TransactionOptions(read_only=True, overflow=True, timeout=1.0)
 _TURN_S = 0.1
 """For how long the answer to another's question is waited for."""
+_BUSY_FROM, _UNASKED = 3, 15
+"""After news so many times in a row, so many looks go without the question: on a busy server it saves none."""
 
 
 class Beat(NamedTuple):
@@ -79,6 +81,8 @@ class Waiter:
         self._pool, self._poll = pool, poll
         self._beat = Beat(None, FIRST, -math.inf)
         self._holds_until: datetime | None = None
+        self._seen: str | None = None
+        self._news_in_a_row = self._unasked = 0
 
     @property
     def asked_at(self) -> float:
@@ -92,12 +96,15 @@ class Waiter:
 
     def has_news(self) -> bool:
         """Return whether to look: so it is at first, and until `looked` says that a look has succeeded."""
-        before, until, self._holds_until = self._beat, self._holds_until, None
-        if until is None or self._pool.closed:
-            self._beat = Beat(None, FIRST, clock.now())
+        until, self._holds_until = self._holds_until, None
+        if until is None or self._unasked or self._pool.closed:
+            self._beat, self._unasked = Beat(None, FIRST, clock.now()), max(0, self._unasked - 1)
             return True
         self._beat = beat = self._pool.pulse.beat(self._pool, self._poll / 2)
-        if beat.snapshot is None or beat.snapshot != before.snapshot or beat.time >= until:
+        seen, self._seen = self._seen, beat.snapshot
+        self._news_in_a_row = self._news_in_a_row + 1 if beat.snapshot is None or beat.snapshot != seen else 0
+        self._unasked = _UNASKED if self._news_in_a_row >= _BUSY_FROM else 0
+        if self._news_in_a_row or beat.time >= until:
             return True
         self._holds_until = until
         return False
