@@ -45,9 +45,9 @@ class Facts:
 
 
 def arguments(description: str | None) -> argparse.Namespace:
-    """Read the command line and its network; what the terminal has no letters for is escaped from then on."""
+    """Read the command line and its network; from then on each line goes out at once, escaped where it must be."""
     if isinstance(sys.stdout, io.TextIOWrapper):
-        sys.stdout.reconfigure(errors="backslashreplace")
+        sys.stdout.reconfigure(errors="backslashreplace", line_buffering=True)
     parser = argparse.ArgumentParser(description=description, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument(
         "network",
@@ -76,15 +76,15 @@ def _network(path: str) -> Network:
 
 @contextmanager
 def step(what: str) -> Generator[None]:
-    """Print what is being done, and behind it how long it took."""
-    print(f"{what} ... ", end="", flush=True)
-    begun = time.perf_counter()
+    """Print what is being done, and then how long it took: in one line on a terminal, elsewhere in two."""
+    one_line = sys.stdout.isatty()  # Who reads a pipe or a log sees a line only once it has ended.
+    print(f"{what} ...", end="" if one_line else "\n", flush=True)
+    begun, outcome = time.perf_counter(), "failed"
     try:
         yield
-    except BaseException:
-        print("failed", flush=True)
-        raise
-    print(f"{time.perf_counter() - begun:.1f} s", flush=True)
+        outcome = f"{time.perf_counter() - begun:.1f} s"
+    finally:
+        print(f" {outcome}" if one_line else f"  ... {outcome}", flush=True)
 
 
 def print_report(network: Network, facts: Facts, failure: LinkFailure | None) -> None:

@@ -4,7 +4,9 @@ from __future__ import annotations
 
 import itertools
 import math
+import os
 import re
+import select
 import shutil
 import subprocess
 import sys
@@ -149,11 +151,32 @@ def test_a_terminal_that_takes_only_ascii_is_enough(url: str, tmp_path: Path) ->
     assert "The link between B and \\xdcnl\\xfc failed" in report
 
 
+@pytest.mark.parametrize("program", ["mesh_day.py", "mesh_day_async.py"])
+def test_a_pipe_gets_the_whole_line_of_a_step_while_it_is_taken(
+    mesh_storage_url: str, tmp_path: Path, program: str
+) -> None:
+    command = [sys.executable, str(EXAMPLES / program), "--picture", str(tmp_path / "day.svg")]
+    environment = {**os.environ, "MESH_STORAGE_URL": mesh_storage_url, "PYTHONUNBUFFERED": ""}
+    with psycopg.connect(mesh_storage_url) as connection:
+        connection.execute("LOCK TABLE mesh_messages IN SHARE MODE")  # keeps the day in its middle
+        with subprocess.Popen(command, stdout=subprocess.PIPE, env=environment, bufsize=0) as process:
+            assert process.stdout is not None
+            early = b""
+            while b"Living" not in early and process.poll() is None and select.select([process.stdout], [], [], 60)[0]:
+                early += process.stdout.read(4096)
+            connection.rollback()
+            late = process.stdout.read()
+    assert process.returncode == 0
+    assert early.endswith(b"\nLiving a day of abilene, a network of 11 cities and 14 links ...\n")
+    assert re.match(rb"  \.\.\. [0-9.]+ s\n", late)
+    assert not re.search(rb"[\r\x1b]", early + late)
+
+
 def test_a_step_that_fails_says_so(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("MESH_STORAGE_URL", f"postgresql:///none?host={tmp_path}")
     ran = subprocess.run([sys.executable, EXAMPLES / "mesh_day.py"], capture_output=True, text=True, check=False)
     assert ran.returncode == 1
-    assert ran.stdout == "Deploying the schema to the database of MESH_STORAGE_URL ... failed\n"
+    assert ran.stdout == "Deploying the schema to the database of MESH_STORAGE_URL ...\n  ... failed\n"
     assert "UnavailableError" in ran.stderr
 
 
