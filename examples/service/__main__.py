@@ -46,7 +46,12 @@ async def act(server: uvicorn.Server, url: str) -> None:
     """Play as soon as the server answers."""
     while not server.started:  # noqa: ASYNC110 - uvicorn has no event for it
         await asyncio.sleep(0.1)
-    print(f"\nThe mesh, live: {url}/\n", flush=True)
+    print(
+        f"\nThe mesh, live: {url}/\n"
+        "The failed deliveries that are logged here are part of the play, which cuts a city off now and then:"
+        ' see them on that page, under "Dead messages".\n',
+        flush=True,
+    )
     await play(url)
 
 

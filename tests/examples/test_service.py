@@ -5,12 +5,10 @@ from __future__ import annotations
 import itertools
 import os
 import re
-import shutil
 import signal
 import socket
 import subprocess
 import sys
-import tempfile
 import time
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager
@@ -24,6 +22,7 @@ import pytest
 
 from mesh_storage import MeshStorage, Route
 from mesh_storage.testing import Databases
+from tests.examples.browser import browsing
 from tests.examples.conftest import EXAMPLES, rows
 from tests.processes import eventually
 from tests.relay import relayed
@@ -40,6 +39,7 @@ background._MOST_ATTEMPTS, play._REPORT_EVERY_S = 1, 0.3
 runpy.run_module("service", run_name="__main__")
 """
 """A service that sets messages aside at once, and plays three times as fast."""
+LOADED = "['#map', '#found', '#history'].every((part) => document.querySelector(`${part} [data-name]`))"
 
 
 class Service:
@@ -145,18 +145,9 @@ def service(lasting_service: Service) -> Service:
 
 def look(url: str) -> str:
     """Return a page as a browser has made it."""
-    browser = shutil.which("chromium")
-    if browser is None:
-        assert not os.environ.get("CI"), "the page must be looked at: apt-get install chromium"
-        pytest.skip("there is no chromium to look at the page with")
-    for _ in range(5):  # a browser without a window does not always wait for what a page fetches
-        with tempfile.TemporaryDirectory(ignore_cleanup_errors=True) as profile:
-            options = ["--headless", "--no-sandbox", "--disable-gpu", f"--user-data-dir={profile}"]
-            command = [browser, *options, "--virtual-time-budget=3000", "--dump-dom", url]
-            page = subprocess.run(command, capture_output=True, text=True, check=True, timeout=60).stdout
-        if "data-name=" in page:
-            return page
-    raise AssertionError("the page shows no node")
+    with browsing(url) as browser:
+        assert browser.sees(LOADED)
+        return str(browser.value("document.documentElement.outerHTML"))
 
 
 def test_nodes_join_and_report(service: Service) -> None:
@@ -386,9 +377,48 @@ def test_the_page_shows_what_is_on_its_way_and_what_is_dead(start: Start) -> Non
     assert re.search(r'<button id="redrive">', page), "it is not hidden"
 
 
-def test_the_page_shows_the_mesh_that_is_played(start: Start) -> None:
+def test_the_page_is_read_and_tapped_on_a_phone(service: Service) -> None:
+    cities = "Atlanta,Chicago,Denver,Houston,Indianapolis,Kansas City,Los Angeles,New York,Sunnyvale,Washington DC"
+    names = [*cities.split(","), "<img src=x> & a name that is far too long for a small phone"]
+    ids = dict(zip(names, service.join("north", *names), strict=True))
+    for a, b in [*itertools.pairwise(names), *zip(names, names[5:], strict=False)]:
+        service.link(ids[a], ids[b], 12.5)
+    assert service.routes((ids["Denver"], ids["Atlanta"]))
+    service.message("m1", ids["Denver"], ids[names[-1]])
+    with browsing(service.url, width=390, touch=True) as browser:
+        assert browser.sees(LOADED)
+        assert browser.value("[document.documentElement.scrollWidth, document.images.length]") == [390, 0]
+        labels = browser.boxes("#map text")
+        assert len(browser.boxes("#map .node text")) == len(names)
+        assert browser.boxes("#map .latency")
+        assert min(browser.each("#map text", "parseFloat(getComputedStyle(it).fontSize) * it.getScreenCTM().a")) >= 11
+        (picture,) = browser.boxes("#map")
+        assert all(picture.left <= label.left and label.right <= picture.right for label in labels)
+        assert not [(a, b) for a, b in itertools.combinations(labels + browser.boxes("circle"), 2) if a.overlaps(b)]
+
+        chosen = "document.querySelector('#map .chosen')?.dataset.name"
+        taps = {"#map": "Denver", "#routes": "Chicago", "#history": names[-1], "#found": "Atlanta"}
+        for target, name in taps.items():
+            browser.tap(f'{target} [data-name="{name}"]{" circle" if target == "#map" else ""}')
+            assert browser.sees(f"{chosen} === '{name}'")
+        assert min(min(box.right - box.left, box.bottom - box.top) for box in browser.boxes("li button")) >= 40
+        assert browser.value("document.documentElement.scrollWidth") == 390
+        for target in ("#found", "#map"):  # the same key twice, though the page is drawn anew in between
+            browser.value(f"document.querySelector('{target} [data-name=Atlanta]').focus()")
+            browser.press_enter()
+            assert browser.sees(f"{chosen} === undefined")
+            browser.press_enter()
+            assert browser.sees(f"{chosen} === 'Atlanta'")
+        browser.value("document.querySelector('#routes [data-name=Denver]').focus()")
+        browser.press_enter()
+        assert browser.sees(f"{chosen} === 'Denver' && document.activeElement.matches('#routes button')")
+
+
+def test_the_page_shows_the_mesh_that_is_played(start: Start, capfd: pytest.CaptureFixture[str]) -> None:
     service = start("--play", program=("-c", IMPATIENT))
     assert service.sees(lambda mesh: mesh["backlog"]["dead"], 60), "a city is cut off for a while"
+    said = f"{service.url}/\nThe failed deliveries that are logged here are part of the play"
+    assert re.search(f'{re.escape(said)}.* on that page, under "Dead messages"', capfd.readouterr().out)
     assert service.sees(lambda mesh: not mesh["backlog"]["dead"], 60), "and then what did not get there goes on"
     assert service.sees(lambda mesh: len(mesh["routes"]) == 110)
     seen = service.overview()
