@@ -115,7 +115,7 @@ class Health:
 
     transactions_left: int | None = None
     """How many more transactions may write before the server refuses it, to protect itself from wraparound; None if not
-    connected. From 37,000,000 on, PostgreSQL warns of it, and so does `advice`."""
+    connected. With 37,000,000 or fewer, PostgreSQL warns of it, and so does `advice`."""
     broken: tuple[str, ...] = ()
     """What is missing or disabled of what versions, the order of deliveries and the log of changes rely on, as in
     `trigger mesh_state_log on mesh_state`; `mesh-storage repair` puts it right."""

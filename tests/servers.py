@@ -86,6 +86,7 @@ class PostgresServer:
     def start(self, *options: str) -> None:
         """Start it and wait until it answers."""
         arguments = ["-D", self.data, "-k", self._home, "-p", str(self.port), "-c", "fsync=off"]
+        arguments += ["-c", "dynamic_shared_memory_type=mmap"]  # or a server that is killed leaves files in /dev/shm
         with (self._home / "log").open("ab") as log:
             self._process = subprocess.Popen(
                 [self._programs / "postgres", *arguments, *self._options, *options],

@@ -23,7 +23,7 @@ from sqlalchemy.orm import (
 from sqlalchemy.orm.attributes import flag_modified, set_committed_value
 
 JSON: TypeAlias = Any
-"""A JSON value (RFC 8259): dict with str keys, list, str, int, float, bool or None, nested to any depth."""
+"""A JSON value (RFC 8259): dict with str keys, list, str, int, float, bool or None, nested up to 200 levels deep."""
 
 # PostgreSQL's default names, which the tables of the earlier Go service already have. All columns are in the name, so
 # that constraints over different columns never collide.

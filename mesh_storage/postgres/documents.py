@@ -33,7 +33,8 @@ def note(entity: object, forms: Mapping[str, bytes]) -> Callable[[], object]:
 
 def changed(entity: object, names: Sequence[str]) -> list[str]:
     """Return those of the attributes that may have been changed in place: of a copy, all that are not None."""
-    held, (_, stored) = vars(entity), _STORED.get(id(entity), (None, {}))
+    held, known = vars(entity), _STORED.get(id(entity))
+    stored: Mapping[str, bytes] = known[1] if known else {}
     return [name for name in names if held.get(name) is not None and form(held[name]) != stored.get(name)]
 
 

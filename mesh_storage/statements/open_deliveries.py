@@ -116,7 +116,8 @@ def _backlog(whose: str) -> Statement:
         freed AS MATERIALIZED (
             SELECT count(*) AS number, min(expires_at) AS oldest FROM mesh_deliveries AS head
             WHERE {whose} AND {HAS_EXPIRED} AND (state <> 'waiting' AND key IS NOT NULL) IS TRUE AND EXISTS (
-                SELECT FROM mesh_deliveries WHERE receiver = head.receiver AND key = head.key AND seq > head.seq
+                SELECT FROM mesh_deliveries
+                WHERE {whose} AND receiver = head.receiver AND key = head.key AND seq > head.seq
                 AND {HAS_EXPIRED} IS NOT TRUE AND available_at <= statement_timestamp() OFFSET 0
             )
         ),

@@ -24,7 +24,6 @@ from mesh_storage.schema import head
 from tests.examples.conftest import EXAMPLES, Day, rows, run, write_network
 
 pytestmark = pytest.mark.slow
-from tests.processes import ROOT
 
 SVG = "{http://www.w3.org/2000/svg}"
 Place = tuple[float, float]
@@ -79,7 +78,7 @@ def test_the_asyncio_side_reports_and_draws_the_same(day: Day, url: str) -> None
     reports = [re.sub(r"[0-9.]+ s$|/\S+\.svg$", "...", each.report, flags=re.MULTILINE) for each in (day, other)]
     assert reports[0] == reports[1]
     assert "  22 of the 110 best routes changed" in reports[0]
-    assert day.picture == other.picture == (ROOT / "docs/abilene.svg").read_text(encoding="utf-8")
+    assert day.picture == other.picture == (EXAMPLES.parent / "docs/abilene.svg").read_text(encoding="utf-8")
 
 
 @ABILENE

@@ -232,7 +232,7 @@ class DeliveryRepository(OpenDeliveries):
         # Of two claims of one delivery, only the later one can have been held.
         latest = {(each.receiver, each.message.id): each for each in group}
         if kept := [each for name, each in latest.items() if name in names]:
-            outcome = {**outcomes.claims(kept), "at": [], "state": "done", "result": result}
+            outcome: dict[str, object] = {**outcomes.claims(kept), "at": [], "state": "done", "result": result}
             self._transaction.execute(outcomes.KEEP, outcome)
         if len(held) == len(group):
             return held
