@@ -52,7 +52,7 @@ def nodes(uow: UnitOfWork) -> None:
     uow.nodes.put_many([Node(name="gw-2", ip_address="10.0.1.2"), Node(name="gw-10", ip_address="10.0.1.10")])
     node = uow.nodes.get(node.id)
     assert uow.nodes.find(Node.name == "nobody") is None
-    node = uow.nodes.get_by_name("gw-1")
+    node = uow.nodes.get_by_name("gw-1", load=[Node.state])
     node.port = 9443
     node = uow.nodes.update(node)  # after a change of its attributes
     print(uow.nodes.count(name_contains="gw"))
@@ -86,17 +86,18 @@ def routes(uow: UnitOfWork) -> None:
 
 def node_states(uow: UnitOfWork) -> None:
     """Use the states of nodes."""
-    uow.node_states.put("gw-2", {"load": 0.3, "version": "1.4"})
-    uow.node_states.put_many({"gw-3": {"load": 0.1}, "gw-4": {"load": 0.9}})
-    uow.node_states.merge("gw-2", {"load": 0.4})  # a heartbeat; "version" stays
-    print(uow.node_states.get("gw-2").state)
+    node, *others = uow.nodes.page(limit=3).items
+    uow.node_states.put(node.id, {"load": 0.3, "version": "1.4"})
+    uow.node_states.put_many({each.id: {"load": 0.1} for each in others})
+    uow.node_states.merge(node.id, {"load": 0.4})  # a heartbeat; "version" stays
+    print(uow.node_states.get(node.id).state)
     assert uow.node_states.find("nobody") is None
     print([state.node_id for state in uow.node_states.mark_lost(older_than=30)])
     print([state.node_id for state in uow.node_states.stale(older_than=30, existing=True)])
     print(uow.node_states.count())
     print(uow.node_states.page(limit=50).items)
     print([state.node_id for state in uow.node_states.stream() if state.lost_at])
-    uow.node_states.delete("gw-4")
+    uow.node_states.delete(node.id)
 
 
 def messages(uow: UnitOfWork) -> None:

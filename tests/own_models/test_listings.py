@@ -192,6 +192,11 @@ def test_relationships_of_each_kind_are_brought_along(uow: UnitOfWork) -> None:
     a, b = uow.repository(Team).stream(load=[Team.members, Team.parent], batch_size=1)
     assert [each.email for each in a.members] == sorted((each.email for each in added[1::3]), reverse=True)
     assert (a.parent, b.parent and b.parent.name) == (None, "a")
+    assert uow.repository(Person).get(people[1].id, load=[Person.team]).team.name == "a"
+    assert uow.repository(Person).find(Person.email == "nobody", load=[Person.team]) is None
+    node = NodeFactory.create(uow=uow)
+    uow.node_states.put(node.id, {"up": True})
+    assert uow.nodes.get_by_name(node.name, load=[Node.state]).state.state == {"up": True}
     b.floor = 1
     assert uow.repository(Team).put(uow.repository(Team).update(b)).floor == 1
     wrong: Any

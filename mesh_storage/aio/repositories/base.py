@@ -95,13 +95,13 @@ class AsyncKeyedRepository(AsyncRepository[M]):
     """A kind of aggregate with a string as its primary key."""
 
     async def find(self, key: str) -> M | None:
-        """Return the aggregate with this key, or None."""
+        """Return the entry with this key, or None."""
         aggregate = self._aggregate
         row = await self._transaction.fetch_one(aggregate.select, {"key": aggregate.check_key.one(key)})
         return None if row is None else aggregate.load.one(row)
 
     async def get(self, key: str) -> M:
-        """Return the aggregate with this key.
+        """Return the entry with this key.
 
         Raises:
             NotFoundError: There is none.
@@ -113,7 +113,7 @@ class AsyncKeyedRepository(AsyncRepository[M]):
         return aggregate.load.one(rows[0])
 
     async def delete(self, key: str) -> None:
-        """Delete the aggregate with this key.
+        """Delete the entry with this key.
 
         Raises:
             NotFoundError: There is none.
@@ -122,15 +122,15 @@ class AsyncKeyedRepository(AsyncRepository[M]):
             raise NotFoundError(self._aggregate.name, key)
 
     async def page(self, *, after: str | None = None, limit: int = 100) -> Page[M]:
-        """Return up to `limit` (at most 10,000) aggregates in key order, starting after the cursor `after`."""
+        """Return up to `limit` (at most 10,000) entries in key order, starting after the cursor `after`."""
         return await self._by_key().page(after, limit)
 
     def stream(self, *, batch_size: int = 1000) -> AsyncGenerator[M, None]:
-        """Yield all aggregates in key order, with at most `batch_size` in memory."""
+        """Yield all entries in key order, with at most `batch_size` in memory."""
         return self._by_key().stream(batch_size)
 
     async def count(self) -> int:
-        """Return the exact number of aggregates, which takes a full scan."""
+        """Return the exact number of entries, which takes a full scan."""
         return int(await self._fetch_value(self._aggregate.count))
 
     def _by_key(self) -> AsyncListing[M]:

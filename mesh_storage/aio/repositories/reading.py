@@ -20,7 +20,7 @@ from mesh_storage.statements.mapped.related import Related
 from mesh_storage.statements.pages import MAX_ROWS, Page
 
 Load: TypeAlias = Iterable[QueryableAttribute[Any]]
-"""Relationships, such as `[Node.state]`."""
+"""Relationships, such as `[Node.state]`. One that was not loaded raises SQLAlchemy's `DetachedInstanceError`."""
 EXPRESSIONS: tuple[type, ...] = (ClauseElement, QueryableAttribute)
 """What tells criteria from the values of a key."""
 
@@ -35,26 +35,29 @@ class AsyncModelReader(Generic[M]):
         if model is not None:
             self._model = model
 
-    async def find(self, key: Any, *more: Any) -> M | None:
+    async def find(self, key: Any, *more: Any, load: Load = ()) -> M | None:
         """Return the object with this primary key, or the only one that matches these criteria, or None.
+
+        `load` names the relationships that it brings along, by one more statement each.
 
         Raises:
             ConflictError: Several match.
         """
         model = self._model
         if isinstance(key, EXPRESSIONS):
-            return await self._only(model.matching("find", (key, *more)))
-        rows = await self._transaction.fetch_all(*model.find.bound(model.key((key, *more))))
-        return model.one(rows[0]) if rows else None
+            return await self._only(model.matching("find", (key, *more)), load)
+        return await self._only(model.find.bound(model.key((key, *more))), load)
 
-    async def get(self, key: Any, *more: Any) -> M:
+    async def get(self, key: Any, *more: Any, load: Load = ()) -> M:
         """Return the object with this primary key, or the only one that matches these criteria.
+
+        `load` names the relationships that it brings along, by one more statement each.
 
         Raises:
             NotFoundError: There is none.
             ConflictError: Several match.
         """
-        entity = await self.find(key, *more)
+        entity = await self.find(key, *more, load=load)
         if entity is not None:
             return entity
         if isinstance(key, EXPRESSIONS):  # without their values, which may be secrets
@@ -94,14 +97,17 @@ class AsyncModelReader(Generic[M]):
         """Return the exact number of objects that match all criteria, which takes a scan of them."""
         return int((await self._transaction.fetch_all(*self._model.matching("count", criteria)))[0][0])
 
-    async def _only(self, statement: Bound) -> M | None:
+    async def _only(self, statement: Bound, load: Load) -> M | None:
+        related = Related.of(self._model, load) if not isinstance(load, tuple) or load else None
         rows = await self._transaction.fetch_all(*statement)
         if len(rows) > 1:
             raise ConflictError(f"more than one {self._model.name} matches: say which, or list them by page()")
+        if rows and related:
+            return (await self._loaded(rows, related))[0]
         return self._model.one(rows[0]) if rows else None
 
-    async def _named(self, name: str, **others: str) -> M:
-        entity = await self._only(self._model.named(name, **others))
+    async def _named(self, name: str, load: Load, **others: str) -> M:
+        entity = await self._only(self._model.named(name, **others), load)
         if entity is None:
             raise NotFoundError(self._model.name, name, by_name=True)
         return entity

@@ -96,13 +96,13 @@ class KeyedRepository(Repository[M]):
     """A kind of aggregate with a string as its primary key."""
 
     def find(self, key: str) -> M | None:
-        """Return the aggregate with this key, or None."""
+        """Return the entry with this key, or None."""
         aggregate = self._aggregate
         row = self._transaction.fetch_one(aggregate.select, {"key": aggregate.check_key.one(key)})
         return None if row is None else aggregate.load.one(row)
 
     def get(self, key: str) -> M:
-        """Return the aggregate with this key.
+        """Return the entry with this key.
 
         Raises:
             NotFoundError: There is none.
@@ -114,7 +114,7 @@ class KeyedRepository(Repository[M]):
         return aggregate.load.one(rows[0])
 
     def delete(self, key: str) -> None:
-        """Delete the aggregate with this key.
+        """Delete the entry with this key.
 
         Raises:
             NotFoundError: There is none.
@@ -123,15 +123,15 @@ class KeyedRepository(Repository[M]):
             raise NotFoundError(self._aggregate.name, key)
 
     def page(self, *, after: str | None = None, limit: int = 100) -> Page[M]:
-        """Return up to `limit` (at most 10,000) aggregates in key order, starting after the cursor `after`."""
+        """Return up to `limit` (at most 10,000) entries in key order, starting after the cursor `after`."""
         return self._by_key().page(after, limit)
 
     def stream(self, *, batch_size: int = 1000) -> Generator[M, None, None]:
-        """Yield all aggregates in key order, with at most `batch_size` in memory."""
+        """Yield all entries in key order, with at most `batch_size` in memory."""
         return self._by_key().stream(batch_size)
 
     def count(self) -> int:
-        """Return the exact number of aggregates, which takes a full scan."""
+        """Return the exact number of entries, which takes a full scan."""
         return int(self._fetch_value(self._aggregate.count))
 
     def _by_key(self) -> Listing[M]:

@@ -22,7 +22,7 @@ from mesh_storage.statements.pages import MAX_ROWS, Page
 from mesh_storage.sync.postgres.transaction import Transaction
 
 Load: TypeAlias = Iterable[QueryableAttribute[Any]]
-"""Relationships, such as `[Node.state]`."""
+"""Relationships, such as `[Node.state]`. One that was not loaded raises SQLAlchemy's `DetachedInstanceError`."""
 EXPRESSIONS: tuple[type, ...] = (ClauseElement, QueryableAttribute)
 """What tells criteria from the values of a key."""
 
@@ -37,26 +37,29 @@ class ModelReader(Generic[M]):
         if model is not None:
             self._model = model
 
-    def find(self, key: Any, *more: Any) -> M | None:
+    def find(self, key: Any, *more: Any, load: Load = ()) -> M | None:
         """Return the object with this primary key, or the only one that matches these criteria, or None.
+
+        `load` names the relationships that it brings along, by one more statement each.
 
         Raises:
             ConflictError: Several match.
         """
         model = self._model
         if isinstance(key, EXPRESSIONS):
-            return self._only(model.matching("find", (key, *more)))
-        rows = self._transaction.fetch_all(*model.find.bound(model.key((key, *more))))
-        return model.one(rows[0]) if rows else None
+            return self._only(model.matching("find", (key, *more)), load)
+        return self._only(model.find.bound(model.key((key, *more))), load)
 
-    def get(self, key: Any, *more: Any) -> M:
+    def get(self, key: Any, *more: Any, load: Load = ()) -> M:
         """Return the object with this primary key, or the only one that matches these criteria.
+
+        `load` names the relationships that it brings along, by one more statement each.
 
         Raises:
             NotFoundError: There is none.
             ConflictError: Several match.
         """
-        entity = self.find(key, *more)
+        entity = self.find(key, *more, load=load)
         if entity is not None:
             return entity
         if isinstance(key, EXPRESSIONS):  # without their values, which may be secrets
@@ -96,14 +99,17 @@ class ModelReader(Generic[M]):
         """Return the exact number of objects that match all criteria, which takes a scan of them."""
         return int((self._transaction.fetch_all(*self._model.matching("count", criteria)))[0][0])
 
-    def _only(self, statement: Bound) -> M | None:
+    def _only(self, statement: Bound, load: Load) -> M | None:
+        related = Related.of(self._model, load) if not isinstance(load, tuple) or load else None
         rows = self._transaction.fetch_all(*statement)
         if len(rows) > 1:
             raise ConflictError(f"more than one {self._model.name} matches: say which, or list them by page()")
+        if rows and related:
+            return (self._loaded(rows, related))[0]
         return self._model.one(rows[0]) if rows else None
 
-    def _named(self, name: str, **others: str) -> M:
-        entity = self._only(self._model.named(name, **others))
+    def _named(self, name: str, load: Load, **others: str) -> M:
+        entity = self._only(self._model.named(name, **others), load)
         if entity is None:
             raise NotFoundError(self._model.name, name, by_name=True)
         return entity

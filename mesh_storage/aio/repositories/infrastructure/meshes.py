@@ -10,6 +10,7 @@ from sqlalchemy import bindparam, func, select, update
 
 from mesh_storage.aio.postgres.concurrency import call_blocking
 from mesh_storage.aio.repositories.models import AsyncModelRepository
+from mesh_storage.aio.repositories.reading import Load
 from mesh_storage.errors import NotFoundError
 from mesh_storage.models import Mesh
 from mesh_storage.postgres.statement import Statement
@@ -39,13 +40,13 @@ class AsyncMeshRepository(AsyncModelRepository[Mesh]):
 
     _model = _MESHES
 
-    async def get_by_name(self, name: str) -> Mesh:
-        """Return the mesh with this name.
+    async def get_by_name(self, name: str, *, load: Load = ()) -> Mesh:
+        """Return the mesh with this name, and with the relationships of `load`.
 
         Raises:
             NotFoundError: There is none.
         """
-        return await self._named(name)
+        return await self._named(name, load)
 
     async def set_join_key(self, mesh_id: str, key: str | None) -> None:
         """Set the key that a node must present to join, or remove it with None; only a salted hash is stored.

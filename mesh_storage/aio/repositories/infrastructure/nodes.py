@@ -25,13 +25,18 @@ class AsyncNodeRepository(AsyncModelRepository[Node]):
 
     _model = NODES
 
-    async def get_by_name(self, name: str, mesh_id: str | None = None) -> Node:
-        """Return the node with this name in a mesh or, without one, the only node with this name.
+    async def get_by_name(self, name: str, mesh_id: str | None = None, *, load: Load = ()) -> Node:
+        """Return the node with this name; no two nodes have the same, whatever their meshes.
+
+        Args:
+            name: The name.
+            mesh_id: Only if it belongs to this mesh.
+            load: Relationships that it brings along, such as `[Node.state]`.
 
         Raises:
             NotFoundError: There is none.
         """
-        return await self._named(name, **{} if mesh_id is None else {"mesh_id": checks.text("mesh_id", mesh_id)})
+        return await self._named(name, load, **{} if mesh_id is None else {"mesh_id": checks.text("mesh_id", mesh_id)})
 
     async def put_many(
         self, entities: Iterable[Node], *, by: Iterable[QueryableAttribute[Any]] | None = None

@@ -17,6 +17,7 @@ from mesh_storage.statements import checks
 from mesh_storage.statements.mapped.model import model_of
 from mesh_storage.sync.postgres.concurrency import call_blocking
 from mesh_storage.sync.repositories.models import ModelRepository
+from mesh_storage.sync.repositories.reading import Load
 
 _MESHES = model_of(Mesh)
 _TABLE = _MESHES.table
@@ -41,13 +42,13 @@ class MeshRepository(ModelRepository[Mesh]):
 
     _model = _MESHES
 
-    def get_by_name(self, name: str) -> Mesh:
-        """Return the mesh with this name.
+    def get_by_name(self, name: str, *, load: Load = ()) -> Mesh:
+        """Return the mesh with this name, and with the relationships of `load`.
 
         Raises:
             NotFoundError: There is none.
         """
-        return self._named(name)
+        return self._named(name, load)
 
     def set_join_key(self, mesh_id: str, key: str | None) -> None:
         """Set the key that a node must present to join, or remove it with None; only a salted hash is stored.

@@ -27,13 +27,18 @@ class NodeRepository(ModelRepository[Node]):
 
     _model = NODES
 
-    def get_by_name(self, name: str, mesh_id: str | None = None) -> Node:
-        """Return the node with this name in a mesh or, without one, the only node with this name.
+    def get_by_name(self, name: str, mesh_id: str | None = None, *, load: Load = ()) -> Node:
+        """Return the node with this name; no two nodes have the same, whatever their meshes.
+
+        Args:
+            name: The name.
+            mesh_id: Only if it belongs to this mesh.
+            load: Relationships that it brings along, such as `[Node.state]`.
 
         Raises:
             NotFoundError: There is none.
         """
-        return self._named(name, **{} if mesh_id is None else {"mesh_id": checks.text("mesh_id", mesh_id)})
+        return self._named(name, load, **{} if mesh_id is None else {"mesh_id": checks.text("mesh_id", mesh_id)})
 
     def put_many(self, entities: Iterable[Node], *, by: Iterable[QueryableAttribute[Any]] | None = None) -> list[Node]:
         """Register nodes, as `put` does with one: by their mesh and name, so that one that is known keeps its id."""

@@ -41,6 +41,8 @@ class NodeStateRepository(EntryRepository[NodeState]):
     def merge(self, node_id: str, patch: Mapping[str, JSON]) -> NodeState:
         """Replace the top-level keys of a node's state that are in `patch`, or create the state.
 
+        Give the id of the node: a state under its name is found by `nodes.with_state`, but is not its `Node.state`.
+
         Raises:
             ConflictError: The stored state is not a JSON object.
         """
