@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from alembic import op
 
-from mesh_storage.schema import changes, migration
+from mesh_storage.schema import migration
 
 revision = "0010"
 down_revision = "0009"
@@ -12,9 +12,11 @@ oldest_release = "0010"
 branch_labels = None
 depends_on = None
 
+WATCHED = ("mesh", "nodes", "routes", "mesh_state", "mesh_runtime_config", "mesh_routing_table")
+EXPIRING = ("mesh_state", "mesh_runtime_config")
 LOST_BY_DOWNGRADE = {
     f"times when entries of {table} expire": f"SELECT count(*) FROM {table} WHERE expires_at > clock_timestamp()"  # noqa: S608 - our own names
-    for table in changes.EXPIRING
+    for table in EXPIRING
 }
 EXPIRE = """
     DO $$ BEGIN
@@ -34,28 +36,25 @@ DOWNGRADE_EXCEPTIONS = {
 def upgrade() -> None:
     """Add the columns, whose constant defaults rewrite no row, and the triggers."""
     migration.hold_nobody_up()
-    for statement in (*changes.log_tables(), *changes.functions(revision)):
-        op.execute(statement)
-    for table in changes.WATCHED:
+    migration.run_frozen(revision, "log")
+    for table in WATCHED:
         migration.lock(table)
         op.execute(f"ALTER TABLE {table} ADD COLUMN IF NOT EXISTS version bigint NOT NULL DEFAULT 1")
-        if table in changes.EXPIRING:
+        if table in EXPIRING:
             op.execute(f"ALTER TABLE {table} ADD COLUMN IF NOT EXISTS expires_at timestamptz")
-        for statement in changes.triggers(table, revision):
-            op.execute(statement)
+        migration.run_frozen(revision, table)
 
 
 def downgrade() -> None:
     """Drop the triggers and the columns; what has expired but is still there goes first."""
-    for table in changes.WATCHED:
+    for table in WATCHED:
         migration.lock(table)
-        for kind in changes.KINDS:
-            op.execute(changes.drop_trigger(f"{table}_{kind}", table))
-        if table in changes.EXPIRING:
+        for kind in ("version", "log", "truncate"):
+            op.execute(f"DROP TRIGGER IF EXISTS {table}_{kind} ON {table}")
+        if table in EXPIRING:
             op.execute(EXPIRE.format(table=table))
             op.execute(f"ALTER TABLE {table} DROP COLUMN IF EXISTS expires_at")
         op.execute(f"ALTER TABLE {table} DROP COLUMN IF EXISTS version")
-    migration.lock(changes.LOG)
-    migration.announce_lost_grants(changes.LOG, changes.EPOCH)
-    for statement in changes.remove():
-        op.execute(statement)
+    migration.lock("mesh_changes")
+    migration.announce_lost_grants("mesh_changes", "mesh_changes_epoch")
+    migration.run_frozen(revision, "no log")

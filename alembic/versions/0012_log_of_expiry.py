@@ -2,9 +2,7 @@
 
 from __future__ import annotations
 
-from alembic import op
-
-from mesh_storage.schema import changes
+from mesh_storage.schema import migration
 
 revision = "0012"
 down_revision = "0011"
@@ -15,11 +13,9 @@ depends_on = None
 
 def upgrade() -> None:
     """Replace the functions of the triggers, which locks no table."""
-    for table in changes.EXPIRING:
-        op.execute(changes.log(table, revision))
+    migration.run_frozen(revision, "upgrade")
 
 
 def downgrade() -> None:
     """Put the earlier functions back."""
-    for table in changes.EXPIRING:
-        op.execute(changes.log(table, down_revision))
+    migration.run_frozen(revision, "downgrade")

@@ -5,7 +5,7 @@ from __future__ import annotations
 from alembic import op
 
 from mesh_storage.errors import ConfigurationError
-from mesh_storage.schema import changes
+from mesh_storage.schema import migration
 from mesh_storage.schema.tables import AS_IT_IS
 
 revision = "0015"
@@ -16,15 +16,22 @@ depends_on = None
 
 
 # Who deployed the schema as a superuser may have given away the tables alone.
-KEPT = f"""
+KEPT = """
     SELECT format('ALTER SEQUENCE %s OWNER TO %I', pg_class.oid::regclass, current_user) FROM pg_class
-    WHERE relnamespace = quote_ident(current_schema())::regnamespace AND relname = '{changes.SEQUENCE}'
+    WHERE relnamespace = quote_ident(current_schema())::regnamespace AND relname = 'mesh_version_seq'
     AND NOT pg_has_role(relowner, 'USAGE')
     UNION ALL SELECT DISTINCT format('ALTER FUNCTION %s OWNER TO %I', tgfoid::regprocedure, current_user)
     FROM pg_trigger JOIN pg_class ON pg_class.oid = tgrelid JOIN pg_proc ON pg_proc.oid = tgfoid
     WHERE relnamespace = quote_ident(current_schema())::regnamespace AND NOT pg_has_role(proowner, 'USAGE')
-    AND tgname IN ({", ".join(f"'{name}'" for name in sorted(changes.TRIGGERS))}) ORDER BY 1 DESC
-"""  # noqa: S608 - our own names
+    AND tgname IN (
+        'mesh_changes_epoch_kept', 'mesh_changes_epoch_own', 'mesh_changes_own', 'mesh_deliveries_seq', 'mesh_log',
+        'mesh_node_state_delete', 'mesh_node_state_lost', 'mesh_node_state_truncate', 'mesh_routing_table_log',
+        'mesh_routing_table_truncate', 'mesh_routing_table_version', 'mesh_runtime_config_log',
+        'mesh_runtime_config_truncate', 'mesh_runtime_config_version', 'mesh_state_log', 'mesh_state_truncate',
+        'mesh_state_version', 'mesh_truncate', 'mesh_version', 'nodes_log', 'nodes_truncate', 'nodes_version',
+        'routes_log', 'routes_truncate', 'routes_version'
+    ) ORDER BY 1 DESC
+"""
 
 
 def upgrade() -> None:
@@ -39,8 +46,7 @@ def upgrade() -> None:
             raise ConfigurationError(
                 f"the functions and the sequence of the triggers have another owner, who must run: {'; '.join(kept)}"
             )
-    for statement in changes.functions(revision):
-        op.execute(statement)
+    migration.run_frozen(revision, "functions")
 
 
 def downgrade() -> None:

@@ -2,11 +2,9 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
-
 from alembic import op
 
-from mesh_storage.schema import changes, migration
+from mesh_storage.schema import migration
 
 revision = "0016"
 down_revision = "0015"
@@ -14,35 +12,30 @@ oldest_release = "0014"
 branch_labels = None
 depends_on = None
 
+WATCHED = ("mesh", "nodes", "routes", "mesh_state", "mesh_runtime_config", "mesh_routing_table")
 FUNCTIONS = ("mesh_delivery_seq", "mesh_changes_begin", "mesh_changes_keep")
 DOWNGRADE_EXCEPTIONS = {"ban-drop-function": "the triggers that call it are dropped before"}
 
 
 def upgrade() -> None:
     """Replace the functions, which locks no table, and then the triggers, which reads no row."""
-    for statement in changes.functions(revision):
-        op.execute(statement)
+    migration.run_frozen(revision, "functions")
     for table in tables():
         migration.lock(table)
-        for statement in changes.triggers(table, revision):
-            op.execute(statement)
+        migration.run_frozen(revision, table)
 
 
 def downgrade() -> None:
     """Let the triggers fire for ordinary sessions only, and put the earlier functions back."""
     for table in tables():
         migration.lock(table)
-        for statement in changes.ordinary(table):
-            op.execute(statement)
+        migration.run_frozen(revision, f"ordinary {table}")
     for name in FUNCTIONS:
         op.execute(f"DROP FUNCTION IF EXISTS {name}()")
-    for statement in changes.functions(down_revision):
-        op.execute(statement)
+    migration.run_frozen(down_revision, "functions")
 
 
-def tables() -> Iterator[str]:
-    """Yield the tables whose triggers change: not the deliveries if Citus has distributed these."""
-    distributed = (
-        not op.get_context().as_sql and op.get_bind().exec_driver_sql(f"SELECT {changes.DISTRIBUTED}").scalar()
-    )
-    yield from (table for table in changes.TRIGGERED if table != changes.DELIVERIES or not distributed)
+def tables() -> tuple[str, ...]:
+    """Return the tables whose triggers change: not the deliveries if Citus has distributed these."""
+    ours = (*WATCHED, "mesh_changes_epoch", "mesh_changes")
+    return ours if migration.is_distributed() else (*ours, "mesh_deliveries")

@@ -6,7 +6,7 @@ from functools import partial
 
 from alembic import op
 
-from mesh_storage.schema import changes, migration, own_changes
+from mesh_storage.schema import migration, own_changes
 from mesh_storage.schema.tables import AS_IT_IS
 
 revision = "0018"
@@ -22,7 +22,7 @@ LOST_BY_DOWNGRADE = {
 
 def upgrade() -> None:
     """Create the function, which locks no table."""
-    op.execute(changes.log_change(revision))
+    migration.run_frozen(revision, "upgrade")
 
 
 def downgrade() -> None:
@@ -30,4 +30,4 @@ def downgrade() -> None:
     if not op.get_context().as_sql:
         for name in op.get_bind().exec_driver_sql(own_changes.NAMES, execution_options=AS_IT_IS).scalars().all():
             migration.begin_with(partial(own_changes.unwatch_table, op, name))
-    op.execute(own_changes.REMOVE)
+    migration.run_frozen(revision, "downgrade")

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from alembic import op
 
-from mesh_storage.schema import changes, migration, silence
+from mesh_storage.schema import migration
 
 revision = "0021"
 down_revision = "0020"
@@ -23,21 +23,19 @@ DOWNGRADE_EXCEPTIONS = {
 
 def lock() -> None:
     """Lock the table, unless Citus has distributed it."""
-    if op.get_context().as_sql or not op.get_bind().exec_driver_sql(f"SELECT {changes.DISTRIBUTED}").scalar():
-        migration.lock(silence.TABLE)
+    if not migration.is_distributed():
+        migration.lock("mesh_node_state")
 
 
 def upgrade() -> None:
     """Add the column, which rewrites no row, and the triggers."""
     lock()
-    op.execute(f"ALTER TABLE {silence.TABLE} ADD COLUMN IF NOT EXISTS lost_at timestamptz")
-    for statement in silence.install():
-        op.execute(statement)
+    op.execute("ALTER TABLE mesh_node_state ADD COLUMN IF NOT EXISTS lost_at timestamptz")
+    migration.run_frozen(revision, "upgrade")
 
 
 def downgrade() -> None:
     """Drop the triggers and the column."""
     lock()
-    for statement in silence.remove():
-        op.execute(statement)
-    op.execute(f"ALTER TABLE {silence.TABLE} DROP COLUMN lost_at")
+    migration.run_frozen(revision, "downgrade")
+    op.execute("ALTER TABLE mesh_node_state DROP COLUMN lost_at")

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from alembic import context, op
 
-from mesh_storage.schema import adoption, changes, migration
+from mesh_storage.schema import adoption, migration
 
 revision = "0023"
 down_revision = "0022"
@@ -46,7 +46,7 @@ LOST_BY_DOWNGRADE = {
 def upgrade() -> None:
     """Let the columns be as long as the names of nodes, unless they are since before a downgrade."""
     if not op.get_context().as_sql:
-        if op.get_bind().exec_driver_sql(f"SELECT {changes.DISTRIBUTED} OR ({SHORTER}) = 0").scalar():
+        if migration.is_distributed() or not op.get_bind().exec_driver_sql(SHORTER).scalar():
             return
         if "connection" not in context.config.attributes:  # a restore has the tables to itself, so it may take long
             adoption.check_dependents(op.get_bind(), COLUMNS)

@@ -6,6 +6,8 @@ transaction id of each change: a reader takes what its snapshot sees and the sna
 
 All of them fire for rows that a subscription writes as well. Such a row gets a version of this database, larger than
 the one that it came with; the log and its epoch are each database's own, and not taken over from another.
+
+This is what `repair` and `restore` make. Revisions have their own copies in alembic/sql, so a change here needs one.
 """
 
 from __future__ import annotations
@@ -13,31 +15,15 @@ from __future__ import annotations
 from collections.abc import Iterator, Mapping
 
 from mesh_storage.schema.tables import EPOCH, LOG
+from mesh_storage.statements.logged import EXPIRING, EXPIRY, WATCHED
 
 DELIVERIES = "mesh_deliveries"
 DELIVERIES_SEQUENCE = "mesh_deliveries_seq_seq"
 SEQ_TRIGGER = "mesh_deliveries_seq"
 
-WATCHED: Mapping[str, tuple[str, str]] = {
-    "mesh": ("meshes", "mesh_id"),
-    "nodes": ("nodes", "node_id"),
-    "routes": ("routes", "route_id"),
-    "mesh_state": ("state", "key"),
-    "mesh_runtime_config": ("runtime_config", "key"),
-    "mesh_routing_table": ("routing_table", "destination"),
-}
-"""The tables whose changes are logged, with the name of the repository and the key column."""
-EXPIRING = ("mesh_state", "mesh_runtime_config")
-"""The tables whose rows may expire."""
-EXPIRY = {table: f"{WATCHED[table][0]}.expiry" for table in EXPIRING}
-"""What the log calls a new expiry alone: no change to those who watch, but what a cache holds is no longer true."""
 SEQUENCE = "mesh_version_seq"
 SINCE = "0010"
 """The revision that creates the log and the triggers."""
-_EXPIRY_SINCE = "0012"
-_CLOSED_SINCE = "0015"
-_ALWAYS_SINCE = "0016"
-_OWN_SINCE = "0018"
 
 _EQUALS = "OPERATOR(pg_catalog.=)"
 
@@ -92,12 +78,6 @@ FORGET = (
 
 def install() -> Iterator[str]:
     """Yield the statements that create the log and the triggers, in the current schema."""
-    yield from log_tables()
-    yield from renewed()
-
-
-def log_tables() -> Iterator[str]:
-    """Yield the statements that create the log, which is empty, and the sequence of versions."""
     yield f"CREATE SEQUENCE IF NOT EXISTS {SEQUENCE} AS bigint"
     yield RENEW_VERSIONS
     yield f"""
@@ -120,6 +100,7 @@ def log_tables() -> Iterator[str]:
         )
     """
     yield f"INSERT INTO {EPOCH} DEFAULT VALUES ON CONFLICT DO NOTHING"  # noqa: S608 - our own name
+    yield from renewed()
 
 
 def renewed() -> Iterator[str]:
@@ -129,7 +110,7 @@ def renewed() -> Iterator[str]:
         yield from triggers(table)
 
 
-def triggers(table: str, revision: str = _OWN_SINCE) -> Iterator[str]:
+def triggers(table: str) -> Iterator[str]:
     """Yield the statements that create or replace the triggers of one table, whose functions are there."""
     if table == DELIVERIES:
         yield _trigger_of_deliveries()
@@ -147,10 +128,9 @@ def triggers(table: str, revision: str = _OWN_SINCE) -> Iterator[str]:
         by_subscription = f"{directly} AND current_setting('session_replication_role') = 'replica'"
         event = f"BEFORE UPDATE OR DELETE ON {table}"
         yield create_trigger(f"{table}_kept", event, "ROW", "mesh_changes_keep", when=by_subscription)
-    if revision >= _ALWAYS_SINCE:
-        for fires, names in (("ALWAYS", ALWAYS), ("REPLICA", REPLICA)):
-            for name in (name for name, its_table in names.items() if its_table == table):
-                yield f"ALTER TABLE {table} ENABLE {fires} TRIGGER {name}"
+    for fires, names in (("ALWAYS", ALWAYS), ("REPLICA", REPLICA)):
+        for name in (name for name, its_table in names.items() if its_table == table):
+            yield f"ALTER TABLE {table} ENABLE {fires} TRIGGER {name}"
 
 
 def _trigger_of_deliveries() -> str:
@@ -167,10 +147,10 @@ def _trigger_of_deliveries() -> str:
     """
 
 
-def functions(revision: str = _OWN_SINCE) -> Iterator[str]:
-    """Yield the statements that create or replace all functions of the triggers, as of a revision."""
-    draw = f"{draw_number(f'OLD.version, least(NEW.version, {_MOST})', revision)} NEW.version := drawn; RETURN NEW;"
-    yield create_function("mesh_version", draw, revision)
+def functions() -> Iterator[str]:
+    """Yield the statements that create or replace all functions of the triggers."""
+    draw = f"{draw_number(f'OLD.version, least(NEW.version, {_MOST})')} NEW.version := drawn; RETURN NEW;"
+    yield create_function("mesh_version", draw)
     # A new expiry alone is not a change: the renewal of a lease keeps its version.
     yield create_function(
         "mesh_entry_version",
@@ -184,28 +164,24 @@ def functions(revision: str = _OWN_SINCE) -> Iterator[str]:
             END IF;
             {draw}
         """,
-        revision,
     )
     forget = f"UPDATE {{schema}}.{EPOCH} SET epoch = pg_catalog.gen_random_uuid()"  # noqa: S608 - our own name
-    yield create_function("mesh_changes_lost", f"{forget}; RETURN NULL;", revision)
+    yield create_function("mesh_changes_lost", f"{forget}; RETURN NULL;")
     for table in WATCHED:
-        yield log(table, revision)
-    if revision >= _ALWAYS_SINCE:
-        yield from _functions_of_copies(revision)
-    if revision >= _OWN_SINCE:
-        yield log_change(revision)
+        yield _log(table)
+    yield from _functions_of_copies()
+    yield _log_change()
 
 
-def _functions_of_copies(revision: str) -> Iterator[str]:
+def _functions_of_copies() -> Iterator[str]:
     """Yield the functions for rows that come from another database, or to a sequence that did not come with them."""
-    yield create_function("mesh_changes_keep", "RETURN NULL;", revision)
+    yield create_function("mesh_changes_keep", "RETURN NULL;")
     yield create_function(
         "mesh_changes_begin",
         f"""
             IF EXISTS (SELECT FROM {{schema}}.{EPOCH}) THEN RETURN NULL; END IF;
             NEW.epoch := gen_random_uuid(); NEW.compacted := 0; RETURN NEW;
         """,
-        revision,
     )
     before = f"""(
         SELECT seq FROM {{schema}}.{DELIVERIES} WHERE receiver {_EQUALS} NEW.receiver AND key {_EQUALS} NEW.key
@@ -220,10 +196,9 @@ def _functions_of_copies(revision: str) -> Iterator[str]:
                 IF currval({{sequence}}) <> NEW.seq THEN RETURN NEW; END IF;
             EXCEPTION WHEN object_not_in_prerequisite_state THEN RETURN NEW;
             END;
-            {draw_number(before, revision)}
+            {draw_number(before)}
             NEW.seq := drawn; RETURN NEW;
         """,
-        revision,
         DELIVERIES_SEQUENCE,
         # A session plans this once, perhaps while the queue is empty, and then sends a hundred thousand. So only the
         # index that has them in this order will do.
@@ -231,15 +206,13 @@ def _functions_of_copies(revision: str) -> Iterator[str]:
     )
 
 
-def draw_number(above: str, revision: str) -> str:
-    """Return the statements that draw a number, from revision 0016 on one that is larger than all of `above`.
+def draw_number(above: str) -> str:
+    """Return the statements that draw a number that is larger than all of `above`.
 
     If it is not, the sequence stands behind the rows: it began anew, or they were copied without it. Then it goes on at
     the time, as in `renew`. One session at a time puts it there, lest another sets it back; the others try again.
     """
     draw = "drawn := pg_catalog.nextval({sequence});"
-    if revision < _ALWAYS_SINCE:
-        return draw
     above = f"greatest({BEGUN}, {above})"
     return f"""
         {draw}
@@ -254,30 +227,29 @@ def draw_number(above: str, revision: str) -> str:
     """
 
 
-def log_change(revision: str = _OWN_SINCE) -> str:
+def _log_change() -> str:
     """Return the statement that creates the function by which the triggers of own tables log; see own_changes.py."""
     return create_function(
         "mesh_log_change",
         f"""
-            {draw_number("0", revision)}
+            {draw_number("0")}
             INSERT INTO {{schema}}.{LOG} (number, aggregate, key)
             VALUES (drawn, $1::text || $2, $3);
             RETURN drawn;
         """,  # noqa: S608 - our own name
-        revision,
         takes="oid, text, text",
     )
 
 
-def log(table: str, revision: str = _OWN_SINCE) -> str:
+def _log(table: str) -> str:
     """Return the statement that creates or replaces the function that logs the changes of one table.
 
-    From revision 0012 on, it logs a new expiry alone as well, under another name.
+    It logs a new expiry alone as well, under another name.
     """
     aggregate, key = WATCHED[table]
-    draw, insert = draw_number("OLD.version", revision), f"INSERT INTO {{schema}}.{LOG} (number, aggregate, key) VALUES"
+    draw, insert = draw_number("OLD.version"), f"INSERT INTO {{schema}}.{LOG} (number, aggregate, key) VALUES"
     touched = ""
-    if revision >= _EXPIRY_SINCE and table in EXPIRING:
+    if table in EXPIRING:
         touched = f"""
             IF TG_OP {_EQUALS} 'UPDATE' AND OLD.version {_EQUALS} NEW.version
                 AND NOT coalesce(NEW.expires_at, '-infinity') {_EQUALS} coalesce(OLD.expires_at, '-infinity')
@@ -297,31 +269,11 @@ def log(table: str, revision: str = _OWN_SINCE) -> str:
             {touched}
             RETURN NULL;
         """,
-        revision,
     )
 
 
-def ordinary(table: str) -> Iterator[str]:
-    """Yield the statements that let the triggers of one table be as before revision 0016."""
-    for name, its_table in (*ALWAYS.items(), *REPLICA.items()):
-        if its_table == table:
-            yield f"ALTER TABLE {table} ENABLE TRIGGER {name}" if table in WATCHED else drop_trigger(name, table)
-
-
-def remove() -> Iterator[str]:
-    """Yield the statements that drop the log and the functions, as they are before revision 0016, without triggers."""
-    for table in WATCHED:
-        yield f"DROP FUNCTION {table}_log()"
-    yield "DROP FUNCTION mesh_version()"
-    yield "DROP FUNCTION mesh_entry_version()"
-    yield "DROP FUNCTION mesh_changes_lost()"
-    yield f"DROP TABLE {LOG}"
-    yield f"DROP TABLE {EPOCH}"
-    yield f"DROP SEQUENCE {SEQUENCE}"
-
-
 def create_function(
-    name: str, body: str, revision: str, sequence: str = SEQUENCE, settings: str = "", *, takes: str | None = None
+    name: str, body: str, sequence: str = SEQUENCE, settings: str = "", *, takes: str | None = None
 ) -> str:
     """Return the statement that creates or replaces a trigger function, or one that takes these types of parameters.
 
@@ -331,17 +283,16 @@ def create_function(
     else may choose what it does (PostgreSQL manual, CREATE FUNCTION, "Writing SECURITY DEFINER Functions Safely"):
 
     - All names in it are qualified, those of operators too, and no `search_path` of a caller counts.
-    - From revision 0015 on, nobody but the owner may execute it, that is, put it on a table of their own, whose columns
+    - Nobody but the owner may execute it, that is, put it on a table of their own, whose columns
       may have types with casts of their own. A trigger that is there fires without that privilege.
     - If the privilege is granted again, by `GRANT EXECUTE ON ALL FUNCTIONS`, it still refuses the tables of others.
 
     What is no trigger function is closed when it is created, and then for whom its owner grants it.
     """
-    guard, close, function, returns = "", "", f"{name}({takes or ''})", "bigint" if takes else "trigger"
-    if revision >= _CLOSED_SINCE:
-        settings += "SET search_path = pg_catalog, pg_temp "
-        close = _CLOSE.format(function=function, unless="" if takes is None else " AND NOT known")
-    if revision >= _CLOSED_SINCE and takes is None:
+    guard, function, returns = "", f"{name}({takes or ''})", "bigint" if takes else "trigger"
+    settings += "SET search_path = pg_catalog, pg_temp "
+    close = _CLOSE.format(function=function, unless="" if takes is None else " AND NOT known")
+    if takes is None:
         guard = f"""
             IF NOT TG_TABLE_SCHEMA {_EQUALS} {{namespace}} THEN
                 RAISE insufficient_privilege USING MESSAGE = 'this function is for the tables of mesh_storage only';
@@ -384,8 +335,3 @@ def create_trigger(name: str, event: str, level: str, function: str, *, when: st
     """Return the statement that creates or replaces a trigger, which fires `when` a condition holds."""
     condition = f"WHEN ({when}) " if when else ""
     return f"CREATE OR REPLACE TRIGGER {name} {event} FOR EACH {level} {condition}EXECUTE FUNCTION {function}()"
-
-
-def drop_trigger(name: str, table: str) -> str:
-    """Return the statement that drops a trigger, if it is there."""
-    return f"DROP TRIGGER IF EXISTS {name} ON {table}"

@@ -19,6 +19,8 @@ from typing import Any, LiteralString
 import sqlalchemy.exc
 from alembic import op
 
+from mesh_storage.schema.changes import DISTRIBUTED
+from mesh_storage.schema.deploy import script_location
 from mesh_storage.schema.keeping import kept
 from mesh_storage.schema.migrator import (
     HOLD_UP_MS,
@@ -79,6 +81,19 @@ _OTHER_TRANSACTIONS = """
     AND coalesce(xact_start < now() - interval '{seconds} s', true)
     ORDER BY xact_start, pid
 """
+
+
+def run_frozen(revision: str, part: str) -> None:
+    """Execute a part of what alembic/sql has for a revision: triggers as they were then, whatever they are today."""
+    _, *statements = (script_location() / "sql" / f"{revision}.sql").read_text(encoding="utf-8").split("\n-- part: ")
+    for name, _, statement in (each.partition("\n") for each in statements):
+        if name == part:
+            op.execute(statement)
+
+
+def is_distributed() -> bool:
+    """Return whether Citus has the messages and the node states; never if SQL is only written."""
+    return not op.get_context().as_sql and bool(op.get_bind().exec_driver_sql(f"SELECT {DISTRIBUTED}").scalar())
 
 
 def lock(table: str, referring: str | None = None) -> None:

@@ -18,15 +18,8 @@ import psycopg
 import sqlalchemy.exc
 
 from mesh_storage.errors import ConfigurationError, InvalidInputError, MeshStorageError, SchemaMismatchError
-from mesh_storage.schema import changes
 from mesh_storage.schema.tables import TABLES
-
-REPOSITORIES = (*(name for name, _ in changes.WATCHED.values()), "messages", "node_states", "consensus_log")
-"""The names that mean ours, whether they can be watched or not."""
-ROWS, TRUNCATE = "mesh_watch_rows", "mesh_watch_truncate"
-"""The triggers of each table."""
-OF_PARTITIONS = "mesh_watch_partitions"
-"""The first one of a partitioned table: its partitions get it too, and may have one of their own."""
+from mesh_storage.statements.logged import OF_PARTITIONS, REPOSITORIES, ROWS, SIGNATURE, TRUNCATE, found, key, key_text
 
 
 class Operations(Protocol):
@@ -74,53 +67,6 @@ def unwatch_table(op: Operations, table: str) -> None:
         InvalidInputError: There is no such table.
     """
     _execute(op, table, "ACCESS EXCLUSIVE", "", _DROP)
-
-
-def found(name: str) -> str:
-    """Return SQL for the OID of what is called `sites` or `app.sites`, or NULL, given SQL for the name."""
-    return f"""coalesce(to_regclass(quote_ident({name}))::oid, (
-        SELECT pg_class.oid FROM pg_class JOIN pg_namespace ON pg_namespace.oid = relnamespace
-        WHERE nspname || '.' || relname = {name} LIMIT 1
-    ))"""  # noqa: S608 - our own text
-
-
-def key(relation: str) -> str:
-    """Return SQL for the columns of a primary key, given SQL for the OID of the table.
-
-    A type is known by its output function, which a domain has from the type below it.
-    """
-    return f"""(
-        SELECT place, attname, quote_ident(nspname) || '.' || quote_ident(typname) AS type,
-            format_type(atttypid, NULL) AS known_as,
-            typcategory IN ('N', 'S', 'U') AS plain, typoutput = 'timestamptz_out'::regproc AS zoned,
-            typcategory NOT IN ('A', 'C', 'R') AND typoutput::text !~ '^reg' AND typoutput NOT IN (
-                'float4out'::regproc, 'float8out'::regproc, 'byteaout'::regproc, 'interval_out'::regproc,
-                'cash_out'::regproc
-            ) AS stable
-        FROM pg_index CROSS JOIN unnest(indkey) WITH ORDINALITY AS part (number, place)
-        JOIN pg_attribute ON attrelid = indrelid AND attnum = number
-        JOIN pg_type ON pg_type.oid = atttypid JOIN pg_namespace ON pg_namespace.oid = typnamespace
-        WHERE indrelid = {relation} AND indisprimary AND place <= indnkeyatts
-    )"""  # noqa: S608 - our own text
-
-
-SIGNATURE = "substr(md5(string_agg(attname || ' ' || type, ', ' ORDER BY place)), 1, 8)"
-"""SQL that aggregates the columns of a `key` to what stands for them."""
-
-
-def key_text(row: str) -> str:
-    """Return SQL that aggregates the columns of a `key` to the SQL for its text, given the name of a row.
-
-    JSON writes a time in one way only, once it has no zone; for a single number or text, it would take longer.
-    """
-    return f"""CASE
-        WHEN count(*) = 1 AND bool_and(plain) THEN string_agg('{row}.' || quote_ident(attname) || '::text', '')
-        ELSE
-        '(jsonb_build_array(' || string_agg(
-            '{row}.' || quote_ident(attname) || CASE WHEN zoned THEN ' AT TIME ZONE ''UTC''' ELSE '' END,
-            ', ' ORDER BY place
-        ) || CASE count(*) WHEN 1 THEN ') ->> 0)' ELSE ')::text)' END END
-    """
 
 
 def _execute(op: Operations, table: object, lock: str, check: str, change: str) -> None:
@@ -326,13 +272,3 @@ NAMES = f"""
     JOIN pg_class ON pg_class.oid = tgrelid JOIN pg_namespace ON pg_namespace.oid = relnamespace ORDER BY 1
 """  # noqa: S608 - our own names
 """Selects the names of the tables, as `unwatch_table` takes them."""
-REMOVE = f"""
-    DO $do$
-    DECLARE step text;
-    BEGIN
-        FOR step IN SELECT DISTINCT 'DROP FUNCTION ' || tgfoid::regprocedure || ' CASCADE' FROM {_WATCHED} AS watched
-        LOOP EXECUTE step; END LOOP;
-        DROP FUNCTION mesh_log_change(oid, text, text);
-    END $do$
-"""  # noqa: S608 - our own names
-"""Drops the triggers of all own tables with what they call."""

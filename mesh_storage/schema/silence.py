@@ -11,8 +11,6 @@ from collections.abc import Iterator
 from mesh_storage.schema.changes import DISTRIBUTED, OF_NODE_STATES, create_function, create_trigger, draw_number
 from mesh_storage.schema.tables import LOG
 
-SINCE = "0021"
-"""The revision that adds the column and the triggers."""
 TABLE = "mesh_node_state"
 IS_THERE = "SELECT true FROM pg_attribute WHERE attrelid = to_regclass('mesh_node_state') AND attname = 'lost_at'"
 """Returns a row if the table has the column."""
@@ -27,11 +25,10 @@ def install() -> Iterator[str]:
                 IF NEW.lost_at < NEW.updated_at THEN NEW.lost_at := NULL; END IF;
                 IF NEW.lost_at IS NOT DISTINCT FROM OLD.lost_at THEN RETURN NEW; END IF;
             END IF;
-            {draw_number("0", SINCE)}
+            {draw_number("0")}
             INSERT INTO {{schema}}.{LOG} (number, aggregate, key) VALUES (drawn, 'node_states', OLD.node_id);
             RETURN coalesce(NEW, OLD);
         """,  # noqa: S608 - our own names
-        SINCE,
     )
     changed, deleted, truncated = OF_NODE_STATES
     is_lost = "OLD.lost_at IS NOT NULL"
@@ -44,10 +41,3 @@ def install() -> Iterator[str]:
         *(f"ALTER TABLE {TABLE} ENABLE ALWAYS TRIGGER {name}" for name in OF_NODE_STATES),
     )
     yield f"DO $do$ BEGIN IF NOT {DISTRIBUTED} THEN {'; '.join(triggers)}; END IF; END $do$"
-
-
-def remove() -> Iterator[str]:
-    """Yield the statements that drop them."""
-    for name in OF_NODE_STATES:
-        yield f"DROP TRIGGER IF EXISTS {name} ON {TABLE}"
-    yield "DROP FUNCTION mesh_node_lost()"

@@ -17,9 +17,9 @@ from sqlalchemy import text
 
 from mesh_storage.errors import ConfigurationError
 from mesh_storage.postgres.statement import Row, Statement
-from mesh_storage.schema.changes import EXPIRY, WATCHED
 from mesh_storage.statements.changes import AGGREGATES
 from mesh_storage.statements.cursors import DATABASE, XID_ASSIGNED
+from mesh_storage.statements.logged import EXPIRY, WATCHED
 
 MOST = 10_000
 """The number of changes that are read at most; if there are more, none is."""

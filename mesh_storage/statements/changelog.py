@@ -16,7 +16,6 @@ from sqlalchemy import text
 
 from mesh_storage.errors import CompactedError, InvalidInputError
 from mesh_storage.postgres.statement import Row, Statement
-from mesh_storage.schema.own_changes import REPOSITORIES
 from mesh_storage.statements import checks
 from mesh_storage.statements.changes import AGGREGATES, Change, Entry, Watchable, name_of
 from mesh_storage.statements.cursors import (
@@ -29,6 +28,7 @@ from mesh_storage.statements.cursors import (
     position,
     select_moment,
 )
+from mesh_storage.statements.logged import REPOSITORIES
 from mesh_storage.statements.watched import Watched, ours
 
 

@@ -85,7 +85,11 @@ def test_the_wheel_has_the_library_its_migrations_and_the_license_alone(installe
     names = zipfile.ZipFile(installed.wheel).namelist()
     migrations = {f"mesh_storage/alembic/versions/{path.name}" for path in (ROOT / "alembic/versions").glob("*.py")}
     assert len(migrations) == len(schema.revisions())
-    assert migrations | {"mesh_storage/py.typed", "mesh_storage/alembic/script.py.mako"} <= set(names)
+    assert migrations | {
+        "mesh_storage/py.typed",
+        "mesh_storage/alembic/sql/0016.sql",
+        "mesh_storage/alembic/script.py.mako",
+    } <= set(names)
     assert [name for name in names if name.endswith(".dist-info/licenses/LICENSE")]
     outside = {name.split("/")[0] for name in names} - {"mesh_storage"}
     assert all(name.endswith(".dist-info") for name in outside)

@@ -16,6 +16,7 @@ import pytest
 from alembic.script import ScriptDirectory
 
 from mesh_storage import ConfigurationError, backup, schema
+from mesh_storage.schema import changes, silence
 from mesh_storage.testing import Databases
 from tests.schema import legacy
 from tests.schema.migrating import as_user, check, downgrade, execute, rows, run_alembic, server
@@ -90,6 +91,19 @@ def test_threads_each_migrate_their_own_database(mesh_storage_databases: Databas
 
         list(threads.map(upgrade, urls))
         assert [legacy.structure(url) for url in urls] == [legacy.structure(mesh_storage_url)] * 4
+
+
+def test_the_frozen_triggers_are_those_that_repair_and_restore_make(mesh_storage_url: str) -> None:
+    definitions = """
+        SELECT pg_get_functiondef(oid) FROM pg_proc WHERE pronamespace = current_schema()::regnamespace
+        UNION ALL SELECT pg_get_triggerdef(oid) || tgenabled::text FROM pg_trigger WHERE NOT tgisinternal ORDER BY 1
+    """
+    migrated = rows(mesh_storage_url, definitions)
+    with psycopg.connect(mesh_storage_url) as connection:
+        for statement in (*changes.renewed(), *silence.install()):
+            connection.execute(statement.encode())
+    assert len(migrated) > 30
+    assert rows(mesh_storage_url, definitions) == migrated, "a change of a trigger needs a revision"
 
 
 def test_revisions_are_in_the_order_of_their_files() -> None:
