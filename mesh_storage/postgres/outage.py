@@ -42,9 +42,9 @@ class Outage:
         """Return the seconds to wait after a failed attempt; log the first one.
 
         Raises:
-            MeshStorageError: The error, if it is not retryable, nor a lock that will be released.
+            MeshStorageError: The error, unless it is one that passes.
         """
-        if not error.retryable and error.sqlstate != LOCK_NOT_AVAILABLE:
+        if not self._passes(error):
             raise error
         if not self._attempts:
             self._begun = clock.now()
@@ -57,6 +57,9 @@ class Outage:
         if self._attempts:
             self._log_end(self._attempts, round(clock.now() - self._begun, 3))
             self._attempts = 0
+
+    def _passes(self, error: MeshStorageError) -> bool:
+        return error.retryable or error.sqlstate == LOCK_NOT_AVAILABLE
 
     def _log_begin(self, error: MeshStorageError) -> None:
         logger.warning(
@@ -71,10 +74,8 @@ class Outage:
 class MirrorOutage(Outage):
     """The outages seen by a mirror that was filled: it goes on whatever is wrong, which may be put right meanwhile."""
 
-    def pause(self, error: MeshStorageError) -> float:
-        """Return the seconds to wait after a failed attempt; log the first one."""
-        error.retryable = not isinstance(error, ClosedError)
-        return super().pause(error)
+    def _passes(self, error: MeshStorageError) -> bool:
+        return not isinstance(error, ClosedError)
 
 
 class ConsumingOutage(Outage):
@@ -84,12 +85,9 @@ class ConsumingOutage(Outage):
         super().__init__()
         self._receiver = receiver
 
-    def pause(self, error: MeshStorageError) -> float:
-        """Return the seconds to wait after a failed attempt; log the first one."""
+    def _passes(self, error: MeshStorageError) -> bool:
         # What is committed here, though perhaps not on the standby, is found to be done when it is tried again.
-        if isinstance(error, StorageTimeoutError) or error.committed == "locally":
-            error.retryable = True
-        return super().pause(error)
+        return isinstance(error, StorageTimeoutError) or error.committed == "locally" or super()._passes(error)
 
     def _log_begin(self, error: MeshStorageError) -> None:
         logger.warning(
