@@ -84,13 +84,15 @@ EXTEND = _settle(
 EXTEND_UNLOCKED = _settle(
     f"""
     WITH lease AS MATERIALIZED (
-        SELECT lease.* FROM mesh_deliveries AS d, {{leases}} WHERE {{held}} FOR UPDATE OF d SKIP LOCKED
+        SELECT lease.* FROM {{leases}}
+        CROSS JOIN LATERAL (SELECT d.seq FROM mesh_deliveries AS d WHERE {{held}} FOR UPDATE SKIP LOCKED) AS locked
     )
     UPDATE mesh_deliveries AS d SET available_at = {MOMENT} + :lease FROM lease WHERE {{held}}
     """,  # noqa: S608 - our own names
     lease=Interval,
 )
-"""Extends leases but those that are just being settled: nobody else gets what is locked."""
+"""Extends leases but those that are just being settled: nobody else gets what is locked. Citus fails to read the
+rows of a join that locks, hence the subquery."""
 BURY = _settle(
     f"""
     UPDATE mesh_deliveries AS d SET state = 'dead', reason = :reason, dead_at = {MOMENT}

@@ -49,7 +49,7 @@ def test_a_receipt_is_url_safe_and_refused_if_it_is_cut_or_changed(claimed: Any,
 
 
 def test_receipts_stand_for_deliveries_and_keys_are_read_from_the_database(storage: MeshStorage) -> None:
-    send(storage, 1, 2, key="k", receivers=["c"])
+    storage.run(lambda uow: [uow.messages.send(message(number, "c"), key="k") for number in (1, 2)])
     send(storage, 3, 4, 5)
     (keyed,), (acked, nacked, buried) = claim(storage, receiver="c"), claim(storage)
     (extended,) = settle(storage, "extend", keyed.receipt, 60)  # type: ignore[arg-type]
