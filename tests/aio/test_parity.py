@@ -47,8 +47,9 @@ def test_what_is_cached_has_the_signatures_of_its_repository(name: str) -> None:
     found = methods(getattr(cached, name))
     assert found
     for method, parameters in found.items():
-        expected = inspect.signature(getattr(original, method)).parameters.values()
-        assert parameters == [(each.name, each.kind, each.default) for each in expected], method
+        expected = dict(inspect.signature(getattr(original, method)).parameters)
+        expected.pop("load", None)  # a cache has no relationships
+        assert parameters == [(each.name, each.kind, each.default) for each in expected.values()], method
 
 
 # Imports

@@ -108,6 +108,7 @@ def test_a_watch_and_a_mirror_give_devices(storage: MeshStorage) -> None:
         assert devices[added.id].owner == "ada"
 
 
+@pytest.mark.one_server
 def test_a_backup_keeps_their_columns(
     config: Config, mesh_storage: MeshStorage, mesh_storage_databases: Databases, tmp_path: Path
 ) -> None:

@@ -125,7 +125,7 @@ KINDS: dict[str, tuple[Any, ...]] = {
     **ranges(pg.TSRANGE, pg.TSMULTIRANGE, *NAIVE),
     **ranges(pg.TSTZRANGE, pg.TSTZMULTIRANGE, *DAYS),
 }
-WITHOUT_ORDER = ("json", "jsonpath", "regclass", "regconfig")
+WITHOUT_ORDER = ("json", "hstore", "jsonpath", "regclass", "regconfig")
 WITHOUT_CRITERIA = ("money", "domain")
 """SQLAlchemy warns of its own types when they are compared."""
 EXTENSIONS = ("citext", "hstore")
@@ -227,7 +227,7 @@ class Declared(Kinds):
     counted: Mapped[int] = mapped_column(sa.Identity(always=True))
     name: Mapped[str] = mapped_column(default=sa.func.upper("a"))
     slug: Mapped[str] = mapped_column(default=lambda row: str(row.get_current_parameters()["name"]).lower())
-    twice: Mapped[int] = mapped_column(sa.Computed("number * 2"))
+    twice: Mapped[int] = mapped_column(sa.Computed("number * 2", persisted=True))
     touched: Mapped[str | None] = mapped_column(onupdate=lambda: "yes")
     edits: Mapped[int] = mapped_column(default=0, onupdate=sa.literal_column("edits") + 1)
     large: Mapped[str] = mapped_column(default="large", deferred=True)

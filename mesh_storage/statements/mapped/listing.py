@@ -11,7 +11,7 @@ from hashlib import blake2s
 from typing import Any, Generic, NamedTuple, TypeAlias
 
 import sqlalchemy as sa
-from sqlalchemy.dialects.postgresql import JSONB
+from sqlalchemy.dialects.postgresql import HSTORE, JSONB
 from sqlalchemy.sql import operators, visitors
 
 from mesh_storage.errors import InvalidInputError
@@ -84,7 +84,7 @@ def _key(element: Any) -> _Key:
             for each in parts
             if not isinstance(each, sa.Column)
         )
-        or (isinstance(kind, sa.JSON) and not isinstance(kind, JSONB))
+        or (isinstance(kind, (sa.JSON, HSTORE)) and not isinstance(kind, JSONB))
     ):
         raise InvalidInputError(
             f"a page cannot go on in the order of '{element}': order_by takes attributes, and expressions of them "
