@@ -341,3 +341,17 @@ def test_a_model_may_have_nothing_but_its_key(uow: UnitOfWork) -> None:
     tickets = create(uow, Ticket)
     assert [each.id for each in (tickets.add(Ticket()), *tickets.add_many([Ticket(), Ticket()]))] == [1, 2, 3]
     assert tickets.update(tickets.put(Ticket(id=2))).id == tickets.get(2).id == 2
+
+
+class Voucher(Kinds):
+    __tablename__ = "vouchers"
+
+    id: Mapped[uuid.UUID] = mapped_column(primary_key=True, default=uuid.uuid4)
+
+
+def test_a_session_lets_go_what_is_deleted_by_the_text_of_its_uuid(uow: UnitOfWork) -> None:
+    vouchers = create(uow, Voucher)
+    key = vouchers.add(Voucher()).id
+    held = uow.session.get(Voucher, key)
+    vouchers.delete(str(key))
+    assert (held in uow.session, uow.session.get(Voucher, key)) == (False, None)

@@ -65,8 +65,14 @@ class Model(Generic[M]):
         if len(key) != len(self.keys):
             raise InvalidInputError(f"the key of {self.name} is ({', '.join(self.keys)})", field="key")
         if len(key) == 1:  # `id` tells a session which of its objects is concerned
-            return {"key_0": self._keys[0].send(key[0]), "id": key}
+            return {"key_0": self._keys[0].send(key[0]), "id": key if self._has_plain_key else None}
         return {"id": None, **{f"key_{number}": each.send(key[number]) for number, each in enumerate(self._keys)}}
+
+    @cached_property
+    def _has_plain_key(self) -> bool:
+        """Whether a key has one spelling only, by which a session knows its object; a UUID may be given as text."""
+        kind = self.mapper.primary_key[0].type
+        return isinstance(kind, (sa.Integer, sa.String)) and not isinstance(kind, sa.Enum)
 
     @cached_property
     def has_key(self) -> sa.ColumnElement[bool]:
