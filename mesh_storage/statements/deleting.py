@@ -62,7 +62,7 @@ DELETE = _deleting(
 
 def _cancel(condition: str, *, held: bool, **types: Any) -> Statement:
     # Whoever has locked a delivery is claiming or settling it, so somebody holds it.
-    free = f"AND (state <> 'leased' OR available_at <= {MOMENT}) FOR UPDATE SKIP LOCKED"
+    free = f"AND (state <> 'leased' OR available_at <= {MOMENT}) AND {HAS_EXPIRED} IS NOT TRUE FOR UPDATE SKIP LOCKED"
     if held:
         free = 'ORDER BY message_id COLLATE "C" FOR UPDATE'  # as others lock them
     return statement(
@@ -75,8 +75,7 @@ def _cancel(condition: str, *, held: bool, **types: Any) -> Statement:
         ),
         free AS MATERIALIZED (
             SELECT message_id FROM mesh_deliveries
-            WHERE (SELECT count(*) FROM lanes) >= 0 AND receiver = :receiver AND {condition}
-            AND {HAS_EXPIRED} IS NOT TRUE {free}
+            WHERE (SELECT count(*) FROM lanes) >= 0 AND receiver = :receiver AND {condition} {free}
         ),
         cancelled AS (
             DELETE FROM mesh_deliveries

@@ -114,12 +114,14 @@ def _backlog(whose: str) -> Statement:
             SELECT count(*) AS number FROM mesh_deliveries WHERE {condition} AND key IS NOT NULL AND state = 'waiting'
         ),
         freed AS MATERIALIZED (
-            SELECT count(*) AS number, min(expires_at) AS oldest FROM mesh_deliveries AS head
-            WHERE {whose} AND {HAS_EXPIRED} AND (state <> 'waiting' AND key IS NOT NULL) IS TRUE AND EXISTS (
-                SELECT FROM mesh_deliveries
-                WHERE {whose} AND receiver = head.receiver AND key = head.key AND seq > head.seq
-                AND {HAS_EXPIRED} IS NOT TRUE AND available_at <= statement_timestamp() OFFSET 0
-            )
+            SELECT count(*) AS number, min(greatest(head.expires_at, next.due_at)) AS oldest
+            FROM mesh_deliveries AS head CROSS JOIN LATERAL (
+                SELECT available_at AS due_at FROM mesh_deliveries
+                WHERE {condition} AND receiver = head.receiver AND key = head.key AND seq > head.seq
+                ORDER BY seq LIMIT 1
+            ) AS next
+            WHERE {whose} AND {HAS_EXPIRED} AND (state <> 'waiting' AND key IS NOT NULL) IS TRUE
+            AND next.due_at <= statement_timestamp()
         ),
         dead AS MATERIALIZED (SELECT count(*) AS number FROM mesh_deliveries WHERE {whose} AND state = 'dead'),
         held AS MATERIALIZED (

@@ -88,6 +88,22 @@ def test_a_call_that_outlives_its_unit_of_work_disturbs_no_other(run_at_rest: Ru
 
 
 @pytest.mark.slow
+def test_what_is_cancelled_while_its_objects_are_filled_in_is_not_committed(run_at_rest: RunAtRest) -> None:
+    async def work(storage: AsyncMeshStorage) -> None:
+        nodes = [Node(name=f"n-{number}", ip_address="10.0.0.1") for number in range(5000)]
+        async with storage.unit_of_work() as uow:
+            task = asyncio.create_task(uow.nodes.add_many(nodes))
+            while nodes[0].id is None:  # noqa: ASYNC110 - at the first turn after it
+                await asyncio.sleep(0)
+            task.cancel()
+            await asyncio.wait([task])
+            with pytest.raises(MeshStorageError):
+                await uow.commit()
+        assert await storage.run(lambda uow: uow.nodes.count()) == 0
+
+    run_at_rest(work)
+
+
 def test_other_tasks_go_on_while_many_rows_are_added(run_at_rest: RunAtRest) -> None:
     async def work(storage: AsyncMeshStorage) -> None:
         nodes = [Node(name=f"n-{number}", ip_address="10.0.0.1") for number in range(20_000)]

@@ -228,3 +228,16 @@ def test_what_has_expired_is_the_same_before_it_is_removed(storage: MeshStorage,
     assert results(storage) == [("b", "expired", None)]
     assert storage.run(lambda uow: uow.messages.delete_many(["m-1", "m-2", "m-3"])) == 2
     assert in_order(storage) == [["m-3"]]
+
+
+def test_behind_an_expired_one_only_the_next_of_its_key_counts_as_due(
+    storage: MeshStorage, raw: psycopg.Connection[Any]
+) -> None:
+    send(storage, 1, key="k")
+    send(storage, 2, key="k", delay=3600)
+    send(storage, 3, key="k")
+    raw.execute("UPDATE mesh_deliveries SET expires_at = now() - interval '1 hour' WHERE message_id = 'm-1'")
+    assert (backlog(storage).due, backlog(storage).oldest_due) == (0, None)
+    assert storage.run(lambda uow: uow.messages.cancel("b", ["m-2"])) == 1
+    assert (backlog(storage).due, backlog(storage).oldest_due.total_seconds() < 600) == (1, True)
+    assert storage.run(lambda uow: (uow.messages.cancel("b", held=True), uow.messages.purge(2**40))) == (2, 3)

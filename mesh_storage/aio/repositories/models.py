@@ -56,7 +56,12 @@ class AsyncModelRepository(AsyncModelReader[M]):
         rows = await _by_turns(len(held), lambda part: objects.new(held[part]))
         with self._transaction.apart(given):
             stored = await self._insert(rows)
-        return await _by_turns(len(given), lambda part: self._take(given[part], stored[part], is_added=True))
+        if len(given) <= _TURN:
+            return self._take(given, stored, is_added=True)
+        # As a part of the statement: if it is cancelled half-way, the unit of work can only be rolled back.
+        return await self._transaction.perform(
+            _by_turns, len(given), lambda part: self._take(given[part], stored[part], is_added=True)
+        )
 
     async def put(self, entity: M, *, by: Iterable[QueryableAttribute[Any]] | None = None) -> M:
         """Add an object, or replace the attributes that it holds in the stored one; return it as it is stored.

@@ -176,6 +176,7 @@ class MessageRepository(DeliveryRepository):
             ids: Only those of these messages.
             held: Also those that somebody has claimed, whose `ack` is `ConflictError` then. Without it they stay, and
                 are due again if they are not acknowledged: for ever, if nobody claims for this receiver any more.
+                Expired ones, too, go only with it.
         """
         parameters: dict[str, object] = {"receiver": check_receiver("receiver", receiver)}
         checked = None
