@@ -62,7 +62,7 @@ test-versions: install ## Run the tests of what dependencies do for us on their 
 
 # Where the version of PostgreSQL makes a difference; the asyncio side and poolers send the same SQL as all others.
 OF_THE_SERVER := tests/repositories tests/schema tests/postgres tests/contract tests/backup tests/replicas \
-	tests/test_health.py tests/telemetry/test_statistics.py -k 'not asyncio and not uvloop and not pgbouncer'
+	tests/own_models/test_columns.py tests/test_health.py tests/telemetry/test_statistics.py -k 'not asyncio and not uvloop and not pgbouncer'
 
 test-matrix: install ## Run the tests that depend on the server on each of PostgreSQL 15, 16 and 18 that is found; the slow ones not with QUICK=1
 	$(BIN)/python tools/test_matrix.py $(MATRIX) -- -n 2 --dist worksteal $(or $(T),$(OF_THE_SERVER)) $(if $(QUICK),-m 'not slow')

@@ -58,10 +58,12 @@ class AsyncModelRepository(AsyncModelReader[M]):
             stored = await self._insert(rows)
         if len(given) <= _TURN:
             return self._take(given, stored, is_added=True)
+
+        def take(part: slice) -> list[M]:
+            return self._take(given[part], stored[part], is_added=True)
+
         # As a part of the statement: if it is cancelled half-way, the unit of work can only be rolled back.
-        return await self._transaction.perform(
-            _by_turns, len(given), lambda part: self._take(given[part], stored[part], is_added=True)
-        )
+        return await self._transaction.perform(_by_turns, len(given), take)
 
     async def put(self, entity: M, *, by: Iterable[QueryableAttribute[Any]] | None = None) -> M:
         """Add an object, or replace the attributes that it holds in the stored one; return it as it is stored.

@@ -58,10 +58,12 @@ class ModelRepository(ModelReader[M]):
             stored = self._insert(rows)
         if len(given) <= _TURN:
             return self._take(given, stored, is_added=True)
+
+        def take(part: slice) -> list[M]:
+            return self._take(given[part], stored[part], is_added=True)
+
         # As a part of the statement: if it is cancelled half-way, the unit of work can only be rolled back.
-        return self._transaction.perform(
-            _by_turns, len(given), lambda part: self._take(given[part], stored[part], is_added=True)
-        )
+        return self._transaction.perform(_by_turns, len(given), take)
 
     def put(self, entity: M, *, by: Iterable[QueryableAttribute[Any]] | None = None) -> M:
         """Add an object, or replace the attributes that it holds in the stored one; return it as it is stored.
