@@ -19,7 +19,8 @@ from tests.servers import Replication
 
 pytestmark = pytest.mark.slow
 
-SLEEP_S = 0.02
+SLEEP_S = 0.1
+"""So long that the processor, which other tests share, is not what limits the reads."""
 CONNECTIONS = 4
 SECONDS = 2.0
 
