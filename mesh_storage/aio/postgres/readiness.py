@@ -21,7 +21,7 @@ from mesh_storage.postgres.limits import POLL_S
 T = TypeVar("T")
 
 _LONGEST_TURN_S = 0.005
-"""For how long a task that never has to wait, as in a COPY, may keep the others from running."""
+"""For how long a task that never has to wait may keep the others from running."""
 
 
 class AsyncReadiness:
