@@ -15,60 +15,48 @@ _LAZY = (Generator, AsyncGenerator, map, filter, starmap)
 """What a call returns whose work begins only when somebody iterates over it."""
 
 
-def check_arguments(field: str, function: Callable[..., object], *names: str) -> None:
-    """Check that a function can be called with these arguments: a call that cannot begin is no attempt at anything.
-
-    Raises:
-        InvalidInputError: It takes others.
-    """
-    try:
-        signature = inspect.signature(function, follow_wrapped=False)
-    except (TypeError, ValueError):  # some functions written in C do not tell
-        return
-    try:
-        signature.bind(*names)
-    except TypeError as error:
-        raise InvalidInputError(f"{field} is called with ({', '.join(names)}): {error}", field=field) from None
-
-
-def check_done(field: str, result: object) -> None:
-    """Check what a function returned.
-
-    Raises:
-        InvalidInputError: Nothing has been done yet, and once the unit of work is over, nothing can be.
-    """
-    kind = type(result).__name__
-    if isinstance(result, (asyncio.Future, futures.Future)):
-        result.cancel()  # or it might be done, although the unit of work is rolled back
+def check_function(field: str, function: object, expected: str) -> None:
+    """Refuse what is no function, or one whose call would do nothing."""
+    if not callable(function):
         raise InvalidInputError(
-            f"{field} returned a {kind}, which may not be done yet, or have failed: wait for its result there",
+            f"{field} must be {expected}, not {type(function).__name__}: pass the function itself, not its result",
             field=field,
         )
-    if isinstance(result, Coroutine):
-        result.close()  # or Python would warn that nobody has awaited it
-        raise InvalidInputError(
-            f"{field} returned a coroutine that nobody awaits: await it there, or pass a plain function to MeshStorage "
-            "and a coroutine function to AsyncMeshStorage",
-            field=field,
-        )
-    if isinstance(result, _LAZY):
-        raise InvalidInputError(
-            f"{field} returned a {kind}, which has done nothing yet: iterate over it there, and return a list if you "
-            "need one",
-            field=field,
-        )
-
-
-def check_no_generator(field: str, function: Callable[..., object]) -> None:
-    """Check that a call of a function does something.
-
-    Raises:
-        InvalidInputError: It is a generator function.
-    """
     if is_function(inspect.isgeneratorfunction, function) or is_function(inspect.isasyncgenfunction, function):
         raise InvalidInputError(
             f"{field} must not be a generator function: a call of one does nothing; leave out the yield", field=field
         )
+
+
+def check_arguments(handle: Callable[..., object]) -> None:
+    """Refuse a handler that takes other arguments: a call that cannot begin is no attempt at anything."""
+    try:
+        signature = inspect.signature(handle, follow_wrapped=False)
+    except (TypeError, ValueError):  # some functions written in C do not tell
+        return
+    try:
+        signature.bind("uow", "delivery")
+    except TypeError as error:
+        raise InvalidInputError(f"handle is called with (uow, delivery): {error}", field="handle") from None
+
+
+def check_done(field: str, result: object) -> None:
+    """Refuse the result of a function that has done nothing yet: once the unit of work is over, nothing can be."""
+    kind = type(result).__name__
+    if isinstance(result, (asyncio.Future, futures.Future)):
+        result.cancel()  # or it might be done, although the unit of work is rolled back
+        problem = f"{kind}, which may not be done yet, or have failed: wait for its result there"
+    elif isinstance(result, Coroutine):
+        result.close()  # or Python would warn that nobody has awaited it
+        problem = (
+            "coroutine that nobody awaits: await it there, or pass a plain function to MeshStorage and a coroutine "
+            "function to AsyncMeshStorage"
+        )
+    elif isinstance(result, _LAZY):
+        problem = f"{kind}, which has done nothing yet: iterate over it there, and return a list if you need one"
+    else:
+        return
+    raise InvalidInputError(f"{field} returned a {problem}", field=field)
 
 
 def is_function(kind: Callable[[object], bool], function: object) -> bool:

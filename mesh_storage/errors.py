@@ -59,8 +59,9 @@ class MeshStorageError(Exception):
 class NotFoundError(MeshStorageError):
     """No aggregate has this key."""
 
-    def __init__(self, entity: str, key: object, *, by_name: bool = False) -> None:
+    def __init__(self, entity: str, key: object, *, by_name: bool = False, message: str | None = None) -> None:
         super().__init__(entity, key)
+        self._message = message
         self._is_by_id = entity in ("Mesh", "Node") and not by_name
         self.entity = entity
         """The class name of the aggregate."""
@@ -68,12 +69,10 @@ class NotFoundError(MeshStorageError):
         """The key that was looked up."""
 
     def __str__(self) -> str:
-        if self.entity == "Backup":
-            return f"no backup found at {self.key!r}"
         hint = ""
         if self._is_by_id and isinstance(self.key, str) and not _ID.fullmatch(self.key):
             hint = "; it is looked up by its id, and by its name with get_by_name()"
-        return f"there is no {self.entity} under {self.key!r}{hint}"
+        return self._message or f"there is no {self.entity} under {self.key!r}{hint}"
 
 
 class AlreadyExistsError(MeshStorageError):

@@ -5,21 +5,18 @@ from __future__ import annotations
 from dataclasses import dataclass
 from datetime import datetime, timedelta
 
-from sqlalchemy import text
-
 from mesh_storage import schema
 from mesh_storage.errors import FREEZE, ConfigurationError, MeshStorageError, UnavailableError
-from mesh_storage.postgres.statement import Row, Statement
 from mesh_storage.postgres.wal import ServerState
 from mesh_storage.schema.integrity import BROKEN
-from mesh_storage.schema.tables import Location
+from mesh_storage.statements.claiming import statement
 
 TIMEOUT_S = 1.5
 """Timeout of a health check in seconds; with the grace period for an unresponsive server, it takes at most 2."""
 
 _WARNED = 37_000_000
 """PostgreSQL warns in its log from here on (manual, "Preventing Transaction ID Wraparound Failures")."""
-_DISK_FULL = "53100"
+DISK_FULL = "53100"
 
 # Where an index is in the order of a collation, whose version the server has recorded and now has another one of.
 _CHANGED = """
@@ -34,33 +31,29 @@ _CHANGED = """
         ORDER BY 1
     )
 """
-FACTS = Statement(
-    lambda: text(
-        f"""
-        SELECT pg_is_in_recovery() OR current_setting('default_transaction_read_only') = 'on',
-            EXISTS (SELECT FROM pg_extension WHERE extname = 'citus'),
-            -- the last 3,000,000 before a wraparound are kept for those who have to prevent it
-            (SELECT greatest(0, 2147483647 - 3000000 - greatest(max(age(datfrozenxid)), max(mxid_age(datminmxid))))
-                FROM pg_database),
-            {BROKEN},
-            {_CHANGED}
-        """  # noqa: S608 - our own text
-    ),
+FACTS = statement(
+    f"""
+    SELECT pg_is_in_recovery() OR current_setting('default_transaction_read_only') = 'on',
+        EXISTS (SELECT FROM pg_extension WHERE extname = 'citus'),
+        -- the last 3,000,000 before a wraparound are kept for those who have to prevent it
+        (SELECT greatest(0, 2147483647 - 3000000 - greatest(max(age(datfrozenxid)), max(mxid_age(datminmxid))))
+            FROM pg_database),
+        {BROKEN},
+        {_CHANGED}
+    """,  # noqa: S608 - our own text
     writes=False,
 )
 """Returns whether the server refuses writes, whether it has Citus, `transactions_left`, what is `broken`, and
 `changed_collations`."""
-ROOM = Statement(lambda: text("SELECT pg_export_snapshot()"), writes=False)
+ROOM = statement("SELECT pg_export_snapshot()", writes=False)
 """Fails if a disk of the server is full: it writes a small file of its own, which is gone with the statement."""
 # An argument is evaluated before the call, so the limit for connecting to a worker is set by then.
-WORKERS = Statement(
-    lambda: text(
-        """
-        SELECT concat(nodename, ':', nodeport) FROM run_command_on_workers(
-            'SELECT ' || length(set_config('citus.node_connection_timeout', '1s', true))
-        ) WHERE NOT success ORDER BY 1
-        """
-    ),
+WORKERS = statement(
+    """
+    SELECT concat(nodename, ':', nodeport) FROM run_command_on_workers(
+        'SELECT ' || length(set_config('citus.node_connection_timeout', '1s', true))
+    ) WHERE NOT success ORDER BY 1
+    """,
     writes=False,
 )
 """Asks each worker of Citus, and returns those that do not answer."""
@@ -131,14 +124,14 @@ class Health:
 
         What is said there need not have stopped anything yet, so `ok` may be true beside it.
         """
-        made: list[str] = []
-        if self.error is not None and self.error.sqlstate == _DISK_FULL:
-            made.append(str(self.error))
+        advice: list[str] = []
+        if self.error is not None and self.error.sqlstate == DISK_FULL:
+            advice.append(str(self.error))
         if self.transactions_left is not None and self.transactions_left <= _WARNED:
             when = f"after {self.transactions_left:,} more transactions" if self.transactions_left > 0 else "now"
-            made.append(f"the server refuses writes {when}, to protect itself from wraparound: {FREEZE}")
+            advice.append(f"the server refuses writes {when}, to protect itself from wraparound: {FREEZE}")
         if self.broken:
-            made.append(
+            advice.append(
                 f"missing or disabled: {', '.join(self.broken)}; so versions may fall, deliveries stand still and "
                 "changes stay unseen. Run, as the owner of the tables: mesh-storage repair"
             )
@@ -147,12 +140,12 @@ class Health:
             statements = (
                 f"{each} COLLATION VERSION" if " DATABASE " in each else f"{each} VERSION" for each in refresh
             )
-            made.append(
+            advice.append(
                 "the server sorts text in another way than when indexes were built, as after an update of its image, "
                 "so names may not be found, and be stored twice. Run, as the owner of the database: REINDEX DATABASE "
                 f"CONCURRENTLY, with its name, which tells of duplicates to remove; then {'; '.join(statements)}"
             )
-        return tuple(made)
+        return tuple(advice)
 
     @property
     def ok(self) -> bool:
@@ -168,53 +161,6 @@ class Health:
         return self.connected and self.writable and fits and readable and sound
 
 
-def answered(
-    row: Row | None,
-    location: Location | None,
-    missing_privileges: tuple[str, ...],
-    unclear: MeshStorageError | None,
-    silent_workers: tuple[str, ...],
-    *,
-    round_trip_ms: float,
-    pool_size: int,
-    pool_in_use: int,
-) -> Health:
-    """Return the health of a database from its answer to `FACTS`, its schema and the role's privileges on it."""
-    refuses, _, left, broken, changed = row or (True, False, None, (), ())
-    revision = None if location is None else location.revision
-    is_full = unclear is not None and unclear.sqlstate == _DISK_FULL
-    return Health(
-        connected=True,
-        writable=not refuses and not is_full and left is not None and left > 0,
-        round_trip_ms=round_trip_ms,
-        revision=revision,
-        head=schema.head(),
-        pool_size=pool_size,
-        pool_in_use=pool_in_use,
-        error=unclear,
-        missing_privileges=missing_privileges,
-        silent_workers=silent_workers,
-        transactions_left=left,
-        broken=tuple(broken) if revision == schema.head() else (),
-        oldest_release=None if location is None else location.oldest_release,
-        changed_collations=tuple(changed),
-    )
-
-
-def unreachable(error: MeshStorageError, *, pool_size: int, pool_in_use: int) -> Health:
-    """Return the health of a database that could not be reached."""
-    return Health(
-        connected=False,
-        writable=False,
-        round_trip_ms=None,
-        revision=None,
-        head=schema.head(),
-        pool_size=pool_size,
-        pool_in_use=pool_in_use,
-        error=error,
-    )
-
-
 def of_replica(address: str, answer: ServerState | MeshStorageError, primary: ServerState | None) -> ReplicaHealth:
     """Return the health of a replica from its answer, and from that of the primary, if there was one."""
     if isinstance(answer, MeshStorageError):
@@ -222,9 +168,8 @@ def of_replica(address: str, answer: ServerState | MeshStorageError, primary: Se
     error: MeshStorageError | None = None
     if not answer.standby:
         error = UnavailableError("it is no standby: it was promoted, or is the primary itself")
-    elif primary is not None and (answer.position.system, answer.database) != (
-        primary.position.system,
-        primary.database,
+    elif primary is not None and (
+        answer.position.system != primary.position.system or answer.database != primary.database
     ):
         error = ConfigurationError("invalid setting 'replica_url': it leads to another database than that of the URL")
     elif primary is not None and answer.position.timeline > primary.position.timeline:

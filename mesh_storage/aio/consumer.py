@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 import logging
 from collections import deque
 from collections.abc import Awaitable, Callable
@@ -15,7 +14,7 @@ from weakref import WeakMethod
 from mesh_storage.aio.handlers import call_handler
 from mesh_storage.aio.postgres.concurrency import AsyncRepeated, run_gracefully
 from mesh_storage.aio.postgres.pool import AsyncPool
-from mesh_storage.aio.postgres.pulse import AsyncWaiter
+from mesh_storage.aio.postgres.pulse import AsyncWaiter, sleep_unless
 from mesh_storage.aio.repositories.runtime.handling import AsyncHandling
 from mesh_storage.aio.scope import AsyncScope
 from mesh_storage.aio.unit_of_work import AsyncUnitOfWork
@@ -46,22 +45,26 @@ _LOOKING = TransactionOptions(read_only=True)
 class AsyncConsumer:
     """One worker that consumes the deliveries of one receiver or several; see `MeshStorage.consume`."""
 
+    _handler_scope = AsyncScope
+
     def __init__(
         self,
         storage: object,
         pool: AsyncPool,
         handle: Callable[[AsyncUnitOfWork, Delivery], Awaitable[object]],
-        terms: ConsumeOptions,
+        options: ConsumeOptions,
     ) -> None:
         self._storage = storage  # keeps the bundled server running
         self._pool = pool
         self._handle = handle
-        self._terms = terms
+        self._options = options
         self._ended = False
-        self._outage = ConsumingOutage(terms.title)
-        self._dependencies = DependencyOutage(terms.title)
-        self._held = set[Delivery]()
+        self._outage = ConsumingOutage(options.title)
+        self._dependencies = DependencyOutage(options.title)
+        self._leased = set[Delivery]()
         """Those in hand, whose leases are extended."""
+        self._extension_interval = options.lease.total_seconds() / 3
+        """The seconds between two extensions, so that another can still follow a failed one."""
 
     async def run(self) -> None:
         """Consume until it is stopped, cancelled, or the storage is closed, and then give back what is not begun."""
@@ -76,7 +79,8 @@ class AsyncConsumer:
 
     @property
     def _over(self) -> bool:
-        return self._ended or self._terms.stopped or self._pool.closed
+        stop = self._options.stop
+        return self._ended or (stop is not None and stop.is_set()) or self._pool.closed
 
     async def _consume(self) -> None:
         while not self._over:
@@ -90,31 +94,31 @@ class AsyncConsumer:
             except MeshStorageError as error:
                 await self._sleep(self._outage.pause(error))
                 continue
-            self._held.update(claimed)
+            self._leased.update(claimed)
             # Of a batch, the first attempt is counted by itself: if that fails, what was claimed is still in hand.
-            await self._handle_in_turn(claimed, is_counted=self._terms.batch == 1)
+            await self._handle_in_turn(claimed, is_counted=self._options.batch == 1)
 
     async def _await_news(self) -> None:
         """Wait until a claim may find something, for a `poll` at least."""
-        waiter, pause = AsyncWaiter(self._pool, self._terms.poll), self._terms.poll
+        waiter, pause = AsyncWaiter(self._pool, self._options.poll), self._options.poll
         while True:
             await self._sleep(pause)
             if self._over:
                 return
             if await waiter.has_news():
-                is_due, until = await self._alone(_LOOKING, lambda handling: handling.next_due(self._terms.receivers))
+                is_due, until = await self._alone(_LOOKING, lambda handling: handling.next_due(self._options.receivers))
                 if is_due:
                     return
                 waiter.looked(until)
             pause = waiter.pause
 
     async def _claim(self) -> list[Delivery]:
-        terms = self._terms
-        scope = self._unit_of_work(CLAIMING)
+        options = self._options
+        scope = self._scope(CLAIMING)
         async with scope as uow:
-            if terms.batch > 1:
-                return await AsyncHandling(scope.transaction).claim_batch(terms)
-            return await uow.messages.claim(terms.receivers, lease=terms.lease, max_attempts=terms.max_attempts)
+            if options.batch > 1:
+                return await AsyncHandling(scope.transaction).claim_batch(options)
+            return await uow.messages.claim(options.receivers, lease=options.lease, max_attempts=options.max_attempts)
 
     async def _handle_in_turn(self, claimed: list[Delivery], *, is_counted: bool) -> None:
         """Handle deliveries one after the other; `is_counted` says whether the attempt at the first one is."""
@@ -123,39 +127,36 @@ class AsyncConsumer:
             while left and not self._over:
                 in_hand = [left.popleft()]
                 is_counted = await self._handle_one(in_hand[0], [*islice(left, 1)], is_counted=is_counted)
-                self._held.discard(in_hand.pop())
+                self._leased.discard(in_hand.pop())
         finally:
-            self._held.difference_update(claimed)
+            self._leased.difference_update(claimed)
             with suppress(MeshStorageError):  # then the leases lapse
                 if in_hand:  # interrupted: that was an attempt
-                    async with self._unit_of_work(CLAIMING) as uow:
+                    async with self._scope(CLAIMING) as uow:
                         await uow.messages.nack(in_hand, delay=timedelta(0))
             with suppress(MeshStorageError):
-                await self._return([*left])
-
-    async def _return(self, left: list[Delivery]) -> None:
-        """Give back what was not begun, which is no attempt."""
-        if left:
-            await self._alone(CLAIMING, lambda handling: handling.return_held(left))
+                if left:  # not begun, which is no attempt
+                    await self._alone(CLAIMING, lambda handling: handling.return_held(left))
 
     async def _handle_one(self, delivery: Delivery, following: list[Delivery], *, is_counted: bool) -> bool:
         """Handle a delivery, and return whether the attempt at the following one was counted along with that."""
         conflicts: Retry | None = None
         while True:
-            scope, begun = self._for_handler(_HANDLING), False
+            scope, begun = self._scope(_HANDLING, self._handler_scope), False
             try:
-                if not is_counted and not await self._attempt(delivery):
+                if not is_counted and not await self._alone(CLAIMING, lambda handling: handling.attempt(delivery)):
                     return False  # somebody else has it
                 is_counted = True
                 async with scope as uow:
-                    begun, handling = True, AsyncHandling(scope.transaction)
-                    handling.take(delivery)
+                    begun, transaction = True, scope.transaction
+                    transaction.in_hand = delivery  # until the handler settles it, if it does
                     check_done("handle", await call_handler(self._handle, uow, delivery))
-                    scope.transaction.end_with_next()
-                    if handling.is_settled():
+                    transaction.end_with_next()
+                    is_settled, transaction.in_hand = transaction.in_hand is None, None
+                    if is_settled:
                         following = []  # its attempt is counted by itself
                     elif following and not self._over:
-                        following = await handling.ack_and_attempt(delivery, *following)
+                        following = await AsyncHandling(transaction).ack_and_attempt(delivery, *following)
                     else:
                         following = []
                         await uow.messages.ack([delivery])
@@ -194,25 +195,17 @@ class AsyncConsumer:
             self._log(delivery, error)
             await self._give_back(delivery, error)
 
-    async def _attempt(self, delivery: Delivery) -> bool:
-        return await self._alone(CLAIMING, lambda handling: handling.attempt(delivery))
-
     async def _give_back(self, delivery: Delivery, failure: Exception, put_off: timedelta | None = None) -> bool:
         """Have a failed delivery tried again later, or set aside, as soon as the server is there within its lease.
 
         If it is put off, the attempt does not count.
         Return whether its lease was still held, as far as is known.
         """
-        end = clock.now() + self._terms.lease.total_seconds()
+        end = clock.now() + self._options.lease.total_seconds()
         reason = reason_of(failure)
         while clock.now() < end and not self._pool.closed:
             try:
-                scope = self._unit_of_work(_HANDLING)
-                async with scope as uow:
-                    if put_off is None:
-                        await self._settle(uow, delivery, reason)
-                    else:
-                        await AsyncHandling(scope.transaction).put_back(delivery, put_off)
+                await self._settle(delivery, reason, put_off)
             except ConflictError:
                 return False  # it was acknowledged, although that was not known, or another has it
             except ClosedError:
@@ -230,19 +223,23 @@ class AsyncConsumer:
                 break
         return True
 
-    async def _settle(self, uow: AsyncUnitOfWork, delivery: Delivery, reason: str) -> None:
-        if self._terms.is_last(delivery.attempts):
-            await uow.messages.bury([delivery], reason)
-        else:
-            await uow.messages.nack([delivery])
+    async def _settle(self, delivery: Delivery, reason: str, put_off: timedelta | None) -> None:
+        scope = self._scope(_HANDLING)
+        async with scope as uow:
+            if put_off is not None:
+                await AsyncHandling(scope.transaction).put_back(delivery, put_off)
+            elif delivery.attempts >= self._options.max_attempts:
+                await uow.messages.bury([delivery], reason)
+            else:
+                await uow.messages.nack([delivery])
 
     async def _extend(self) -> float | None:
         """Extend the leases of those in hand, and return the seconds until the next time."""
-        held, timeout = tuple(self._held), min(self._extension_interval, _LONGEST_ATTEMPT_S)
-        if held:
-            options = TransactionOptions(timeout=timeout, autocommit=True, overflow=True)
+        leased, timeout = tuple(self._leased), min(self._extension_interval, _LONGEST_ATTEMPT_S)
+        if leased:
+            extending = TransactionOptions(timeout=timeout, autocommit=True, overflow=True)
             try:
-                await self._alone(options, lambda handling: handling.extend_held(held, self._terms.lease))
+                await self._alone(extending, lambda handling: handling.extend_held(leased, self._options.lease))
             except MeshStorageError as error:
                 logger.debug("extension failed", exc_info=error)
                 return self._extension_interval / 4
@@ -256,7 +253,7 @@ class AsyncConsumer:
         self._count(error, "lost")
 
     def _log(self, delivery: Delivery, error: Exception) -> None:
-        is_dead = self._terms.is_last(delivery.attempts)
+        is_dead = delivery.attempts >= self._options.max_attempts
         log_failed(delivery, error, is_dead=is_dead)
         self._count(error, "dead" if is_dead else "retried")
 
@@ -265,27 +262,15 @@ class AsyncConsumer:
             self._pool.observed.count_delivery_failure(error, outcome)
 
     async def _sleep(self, seconds: float) -> None:
-        due = clock.now() + seconds
-        while (left := due - clock.now()) > 0:
-            await asyncio.sleep(min(left, _NOTICE_S))
-            if self._over:
-                return
-
-    @property
-    def _extension_interval(self) -> float:
-        """The seconds between two extensions: a third of the lease, so that another can still follow a failed one."""
-        return self._terms.lease.total_seconds() / 3
+        await sleep_unless(lambda: self._over, seconds, _NOTICE_S)
 
     async def _alone(self, options: TransactionOptions, step: Callable[[AsyncHandling], Awaitable[T]]) -> T:
         """Take a step with deliveries in a unit of work of its own."""
-        scope = self._unit_of_work(options)
+        scope = self._scope(options)
         async with scope:
             return await step(AsyncHandling(scope.transaction))
 
-    def _unit_of_work(self, options: TransactionOptions) -> AsyncScope:
-        scope = AsyncScope(self._storage, self._pool, options)
+    def _scope(self, options: TransactionOptions, kind: type[AsyncScope] = AsyncScope) -> AsyncScope:
+        scope = kind(self._storage, self._pool, options)
         scope.handler = self._handle
         return scope
-
-    def _for_handler(self, options: TransactionOptions) -> AsyncScope:
-        return self._unit_of_work(options)

@@ -13,9 +13,8 @@ from typing import Any
 
 from mesh_storage.aio.consumer import CLAIMING, AsyncConsumer
 from mesh_storage.aio.postgres.concurrency import happened, joined, start
-from mesh_storage.aio.scope import AsyncLateScope, AsyncScope
+from mesh_storage.aio.scope import AsyncLateScope
 from mesh_storage.errors import ClosedError, MeshStorageError
-from mesh_storage.postgres.transaction_options import TransactionOptions
 from mesh_storage.statements.claiming import Claimed
 from mesh_storage.statements.deliveries import Delivery
 
@@ -32,6 +31,8 @@ class AsyncCrowd(AsyncConsumer):
     one after the other, and do not all end as dead.
     """
 
+    _handler_scope = AsyncLateScope
+
     async def _consume(self) -> None:
         self._has_room, self._suspects = asyncio.Event(), deque[Delivery]()
         self._suspect: Delivery | None = None
@@ -39,13 +40,9 @@ class AsyncCrowd(AsyncConsumer):
         try:
             while not self._over:
                 await self._fill()
-        except Exception:
+        except BaseException as error:
             self._end()
-            await self._finish(is_interrupted=False)
-            raise
-        except BaseException:
-            self._end()
-            await self._finish(is_interrupted=True)
+            await self._finish(is_interrupted=not isinstance(error, Exception))
             raise
         await self._finish(is_interrupted=False)
 
@@ -56,27 +53,27 @@ class AsyncCrowd(AsyncConsumer):
             self._running.remove(ended)
             ended.result()  # what a handler raises that is no `Exception` ends the worker
         try:
-            if room := self._terms.concurrency - len(self._held):
-                claimed = await self._alone(CLAIMING, lambda handling: handling.claim_many(self._terms, room))
+            if room := self._options.concurrency - len(self._leased):
+                claimed = await self._alone(CLAIMING, lambda handling: handling.claim_many(self._options, room))
                 self._outage.over()
                 self._begin(claimed)
-            if not self._held:
+            if not self._leased:
                 return await self._await_news()
         except ClosedError:
             return self._end()
         except MeshStorageError as error:
             return await self._sleep(self._outage.pause(error))
-        if self._suspects and self._suspect not in self._held:
+        if self._suspects and self._suspect not in self._leased:
             self._suspect = self._suspects.popleft()
             self._running.append(start(self, self._handle_beside_others, self._suspect, False))
-        if await happened(self._has_room, self._terms.poll) and len(self._held) >= _MANY:
+        if await happened(self._has_room, self._options.poll) and len(self._leased) >= _MANY:
             await asyncio.sleep(_GATHERING_S)
         return None
 
     def _begin(self, claimed: list[Claimed]) -> None:
-        self._held.update(each.delivery for each in claimed)
+        self._leased.update(each.delivery for each in claimed)
         for delivery, _, _, has_lapsed in claimed:
-            if has_lapsed and delivery.attempts >= min(_SUSPECT_FROM, self._terms.max_attempts):
+            if has_lapsed and delivery.attempts >= min(_SUSPECT_FROM, self._options.max_attempts):
                 self._suspects.append(delivery)
             else:
                 self._running.append(start(self, self._handle_beside_others, delivery, not has_lapsed))
@@ -90,14 +87,9 @@ class AsyncCrowd(AsyncConsumer):
     async def _finish(self, *, is_interrupted: bool) -> None:
         """Give back what is not begun, and wait for the rest."""
         try:
-            self._held.difference_update(self._suspects)
+            self._leased.difference_update(self._suspects)
             with suppress(MeshStorageError):  # their leases lapse at once, so that the next worker suspects them too
                 if suspects := [*self._suspects]:
                     await self._alone(CLAIMING, lambda handling: handling.extend_held(suspects, timedelta(0)))
         finally:
             await joined(self._running, is_interrupted=is_interrupted)
-
-    def _for_handler(self, options: TransactionOptions) -> AsyncScope:
-        scope = AsyncLateScope(self._storage, self._pool, options)
-        scope.handler = self._handle
-        return scope

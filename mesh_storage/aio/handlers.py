@@ -8,7 +8,7 @@ from collections.abc import Awaitable, Callable
 from concurrent import futures
 from typing import ParamSpec, TypeVar
 
-from mesh_storage.callables import check_no_generator, is_function
+from mesh_storage.callables import check_arguments, check_function, is_function
 from mesh_storage.errors import InvalidInputError
 
 P = ParamSpec("P")
@@ -16,39 +16,19 @@ T = TypeVar("T")
 
 
 def check_work(field: str, function: object) -> None:
-    """Check a function that returns something to await: a coroutine function, or a plain one that calls it.
-
-    Raises:
-        InvalidInputError: It is none, or a call of it would do nothing.
-    """
-    if not callable(function):
-        raise InvalidInputError(
-            f"{field} must be a coroutine function (async def), not {type(function).__name__}: pass the function "
-            "itself, not its result",
-            field=field,
-        )
-    check_no_generator(field, function)
+    """Check a function that returns something to await: a coroutine function, or a plain one that calls it."""
+    check_function(field, function, "a coroutine function (async def)")
 
 
-def check_handler(field: str, function: object) -> None:
-    """Check a coroutine function, which may be decorated.
-
-    Raises:
-        InvalidInputError: It is none, or a call of it would do nothing.
-    """
-    check_work(field, function)
-    assert callable(function), "it was checked"
-    coroutine_function = inspect.iscoroutinefunction
-    if not (is_function(coroutine_function, function) or is_function(coroutine_function, inspect.unwrap(function))):
-        raise InvalidInputError(f"{field} must be a coroutine function (async def)", field=field)
+def check_handler(handle: Callable[..., object]) -> None:
+    """Check a coroutine function, which may be decorated, before anything is claimed for it."""
+    check_work("handle", handle)
+    if not any(is_function(inspect.iscoroutinefunction, each) for each in (handle, inspect.unwrap(handle))):
+        raise InvalidInputError("handle must be a coroutine function (async def)", field="handle")
+    check_arguments(handle)
 
 
 async def call_work(work: Callable[P, Awaitable[T]], *args: P.args, **kwargs: P.kwargs) -> T:
-    """Call the function of a unit of work.
-
-    Raises:
-        InvalidInputError: There is nothing to await.
-    """
     working = work(*args, **kwargs)
     if not inspect.isawaitable(working):
         raise InvalidInputError("work must be a coroutine function (async def)", field="work")
@@ -56,17 +36,12 @@ async def call_work(work: Callable[P, Awaitable[T]], *args: P.args, **kwargs: P.
 
 
 async def call_handler(handle: Callable[P, Awaitable[T]], *args: P.args, **kwargs: P.kwargs) -> T:
-    """Call the handler of a delivery; a cancellation of what it awaits is an error like another.
-
-    Raises:
-        concurrent.futures.CancelledError: Something that it awaits was cancelled.
-        InvalidInputError: There is nothing to await: a decorator returned something else.
-    """
+    """Call the handler of a delivery; a cancellation of what it awaits is an error like another."""
     task = asyncio.current_task()
     assert task is not None, "a coroutine runs in a task"
     before = task.cancelling()
     working = handle(*args, **kwargs)
-    if not inspect.isawaitable(working):
+    if not inspect.isawaitable(working):  # a decorator returned something else
         raise InvalidInputError("a coroutine function was expected, but there was nothing to await")
     try:
         return await working

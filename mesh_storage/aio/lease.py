@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import logging
 from contextlib import suppress
-from types import TracebackType
 from typing import Self
 from weakref import WeakMethod
 
@@ -19,6 +18,7 @@ from mesh_storage.postgres.clock import now
 from mesh_storage.postgres.durations import CENTURY_S, YEAR_S, Duration, check_duration, check_seconds
 from mesh_storage.postgres.fence import Fence
 from mesh_storage.postgres.lease_term import LeaseTerm
+from mesh_storage.postgres.outage import is_away_or_slow
 from mesh_storage.postgres.timestamps import LAST
 from mesh_storage.postgres.transaction_options import TransactionOptions
 from mesh_storage.statements import checks
@@ -68,12 +68,7 @@ class AsyncLease:
         return self._term.token
 
     def fence(self, storage: object) -> Fence:
-        """Return what lets a storage commit only while this lease is held.
-
-        Raises:
-            InvalidInputError: The lease is of another storage.
-            MeshStorageError: The lease was never acquired.
-        """
+        """Return what lets a storage commit only while this lease is held."""
         if storage is not self._storage:
             raise InvalidInputError("the lease is of another storage: acquire it by this one's lease()", field="lease")
         return Fence(self._name, self.token)
@@ -89,9 +84,7 @@ class AsyncLease:
             raise
         return self
 
-    async def __aexit__(
-        self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
-    ) -> None:
+    async def __aexit__(self, *_: object) -> None:
         """Give the lease back; if that fails it is logged, and the lease expires by itself."""
         term, renewal = self._term, self._renewal
         self._renewal = None
@@ -109,12 +102,11 @@ class AsyncLease:
                     present = await self._attempt(end)
                     if present is None:
                         return
-                    refusal = self._refused(present)
+                    message = f"another holds the lease {self._name!r}; see `holder`"
+                    refusal = ConflictError(message, actual=present.version, holder=present.value)
                     waiter.looked(present.expires_at or LAST)
             except MeshStorageError as error:
-                # What is committed here alone was given back.
-                passes = error.retryable or error.committed == "locally" or isinstance(error, StorageTimeoutError)
-                if not passes:
+                if not is_away_or_slow(error):  # what is committed here alone was given back
                     raise
                 refusal = error
             assert refusal is not None, "the first time, there are always news"
@@ -137,11 +129,6 @@ class AsyncLease:
             with suppress(ConflictError):  # another was faster
                 await self._acquire(timeout)
                 return None
-
-    def _refused(self, present: StateEntry) -> ConflictError:
-        return ConflictError(
-            f"another holds the lease {self._name!r}; see `holder`", actual=present.version, holder=present.value
-        )
 
     async def _acquire(self, timeout: float) -> None:
         token = None
@@ -201,12 +188,12 @@ class AsyncLease:
         return self._pause(term)
 
     async def _leave(self, term: LeaseTerm, renewal: AsyncRepeated) -> None:
-        known = term.over
+        was_lost = term.over
         term.end()
         try:
             await renewal.stop()
         finally:
-            if not await self._give_back(term.token) and not known:
+            if not await self._give_back(term.token) and not was_lost:
                 self._lost(term, "taken")
 
     async def _give_back(self, token: int) -> bool:

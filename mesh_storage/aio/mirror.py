@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Iterable, Mapping
-from types import TracebackType
 from typing import Any, Self
 from weakref import WeakKeyDictionary, WeakMethod
 
@@ -14,7 +13,7 @@ from mesh_storage.errors import ClosedError, CompactedError, MeshStorageError
 from mesh_storage.postgres import clock
 from mesh_storage.postgres.durations import YEAR_S, Duration, check_seconds
 from mesh_storage.postgres.forks import Process
-from mesh_storage.postgres.outage import MirrorOutage, Outage
+from mesh_storage.postgres.outage import Outage
 from mesh_storage.postgres.spool import Spool
 from mesh_storage.statements.changes import Watchable, name_of
 from mesh_storage.statements.mirrored import Mirrored, MirroredAggregate, Snapshot
@@ -86,13 +85,13 @@ class AsyncMirror(Mirrored):
         while not self._tables:
             await asyncio.sleep(pause)
             pause = await self._look()
-        self._outage, self._last_awaited = MirrorOutage(), self._next_change
+        # From now on it goes on whatever is wrong, which may be put right meanwhile.
+        self._outage = Outage(lambda error: not isinstance(error, ClosedError))
+        self._last_awaited = self._next_change
         self._following = AsyncRepeated(WeakMethod(self._follow), pause)
         return self
 
-    async def __aexit__(
-        self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
-    ) -> None:
+    async def __aexit__(self, *_: object) -> None:
         """Follow no longer; what it holds stays as it is."""
         if self._following is None or self._process.is_inherited:  # in a forked child, the parent follows
             return
@@ -117,7 +116,7 @@ class AsyncMirror(Mirrored):
             try:
                 await self._watch.look(spool)
             except CompactedError:
-                self._watch.begin_anew()
+                self._watch.cursor = None
                 return 0.0
             except MeshStorageError as error:
                 return self._outage.pause(error)
@@ -128,7 +127,7 @@ class AsyncMirror(Mirrored):
     async def _take(self, spool: Spool) -> None:
         """Replace the content by one with all changes, as soon as that is complete."""
         coming: dict[str, Snapshot] = {}
-        if self._watch.is_at_beginning:
+        if self._watch.cursor is None:
             coming = {name: Snapshot() for name in self._names}
         for part in self._watch.parts(spool):
             for change in part.changes:

@@ -7,35 +7,32 @@ import os
 import weakref
 from collections.abc import AsyncGenerator, Awaitable, Callable, Iterable
 from functools import partial
-from types import TracebackType
-from typing import TYPE_CHECKING, Self, TypeVar
+from typing import TYPE_CHECKING, Self
 
+from mesh_storage.aio.blocking import AsyncOpening, open_storage, run_with_progress
 from mesh_storage.aio.consumer import AsyncConsumer
 from mesh_storage.aio.crowd import AsyncCrowd
 from mesh_storage.aio.handlers import check_handler
-from mesh_storage.aio.health import check
+from mesh_storage.aio.health import ask_health
 from mesh_storage.aio.lease import AsyncLease
 from mesh_storage.aio.mirror import AsyncMirror
-from mesh_storage.aio.opening import AsyncOpening, open_storage
 from mesh_storage.aio.postgres.concurrency import call_blocking, run_to_end
 from mesh_storage.aio.postgres.pool import AsyncPool
 from mesh_storage.aio.postgres.replicas import AsyncReplicas
-from mesh_storage.aio.progress import run_with_progress
 from mesh_storage.aio.transactions import AsyncTransactions
 from mesh_storage.aio.unit_of_work import AsyncUnitOfWork
 from mesh_storage.aio.watch import AsyncWatch
-from mesh_storage.callables import check_arguments
 from mesh_storage.errors import InvalidInputError
 from mesh_storage.health import Health
 from mesh_storage.postgres.arguments import login
-from mesh_storage.postgres.durations import CENTURY_S, Duration, check_duration, check_seconds
+from mesh_storage.postgres.durations import Duration
 from mesh_storage.postgres.limits import check_open
 from mesh_storage.postgres.server import Server
 from mesh_storage.postgres.url import as_url
 from mesh_storage.sanitizing import hidden
 from mesh_storage.settings import Settings, settings_of
 from mesh_storage.statements.changes import Batch, Watchable
-from mesh_storage.statements.consuming import LONGEST_POLL_S, SHORTEST_LEASE_S, ConsumeOptions, Stop
+from mesh_storage.statements.consuming import ConsumeOptions, Stop
 from mesh_storage.statements.deliveries import LEASE, Delivery
 from mesh_storage.telemetry import Telemetry
 
@@ -45,8 +42,6 @@ if TYPE_CHECKING:  # not imported at run time, so that only who uses them pays f
     from mesh_storage.backup.manifest import Manifest
 
 logger = logging.getLogger("mesh_storage")
-
-T = TypeVar("T")
 
 
 class AsyncMeshStorage(AsyncTransactions):
@@ -60,12 +55,12 @@ class AsyncMeshStorage(AsyncTransactions):
         """Use `open` instead, which locates the server and checks its schema."""
         self._settings = settings
         self._server = server
-        self._observed = None
+        observed = None
         if telemetry is not None:
             from mesh_storage.telemetry.observed import Observed
 
-            self._observed = Observed(telemetry, server)
-        pool = AsyncPool(settings, server, self._observed)
+            observed = Observed(telemetry, server)
+        pool = AsyncPool(settings, server, observed)
         super().__init__(pool, AsyncReplicas(pool, settings, server))
         self._caches: list[AsyncCached] = []
         self._finalizer = weakref.finalize(self, server.close)
@@ -194,10 +189,11 @@ class AsyncMeshStorage(AsyncTransactions):
         """
         check_open(closed=self._pool.closed)
         from mesh_storage.aio.cache.cached import AsyncCached
+        from mesh_storage.aio.cache.reader import AsyncReader
 
-        made = AsyncCached(self, self._pool, self._observed, redis_url, max_age=max_age, poll=poll)
-        self._caches = [*(cache for cache in self._caches if not cache.closed), made]
-        return made
+        cache = AsyncCached(AsyncReader(self, self._pool, redis_url, max_age=max_age, poll=poll))
+        self._caches = [*(each for each in self._caches if not each.closed), cache]
+        return cache
 
     async def consume(
         self,
@@ -242,11 +238,10 @@ class AsyncMeshStorage(AsyncTransactions):
             ClosedError: The storage was closed before.
         """
         check_open(closed=self._pool.closed)
-        lasting = check_duration("lease", lease, CENTURY_S, shortest=SHORTEST_LEASE_S)
-        pause = check_seconds("poll", poll, LONGEST_POLL_S)
-        options = ConsumeOptions(receiver, batch, lasting, pause, max_attempts, stop, concurrency)
-        check_handler("handle", handle)
-        check_arguments("handle", handle, "uow", "delivery")
+        options = ConsumeOptions(
+            receiver, batch=batch, lease=lease, poll=poll, max_attempts=max_attempts, stop=stop, concurrency=concurrency
+        )
+        check_handler(handle)
         await (AsyncCrowd if concurrency > 1 else AsyncConsumer)(self, self._pool, handle, options).run()
 
     async def health(self) -> Health:
@@ -257,7 +252,7 @@ class AsyncMeshStorage(AsyncTransactions):
         Raises:
             ClosedError: The storage was closed.
         """
-        return await check(self._pool, self._replicas)
+        return await ask_health(self._pool, self._replicas.all)
 
     async def backup(
         self,
@@ -313,27 +308,22 @@ class AsyncMeshStorage(AsyncTransactions):
             await run_to_end(self._close)
 
     def __repr__(self) -> str:
-        """Say where it is, how much of the pool is in use, and whether it is closed."""
         pool, server = self._pool, self._server
         use = "closed" if pool.closed else f"open, {pool.in_use} of {pool.size} connections in use"
         return f"<{type(self).__name__} on {server.kind} {server.address}: {use}>"
 
     async def __aenter__(self) -> Self:
-        """Return the storage."""
         return self
 
-    async def __aexit__(
-        self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
-    ) -> None:
-        """Close the storage."""
+    async def __aexit__(self, *_: object) -> None:
         await self.close()
 
     async def _close(self) -> None:
         for cache in self._caches:
             await cache.close()
         await self._pool.close()
-        if self._observed is not None:
-            await call_blocking(self._observed.close)  # a collection may be in progress
+        if self._pool.observed is not None:
+            await call_blocking(self._pool.observed.close)  # a collection may be in progress
         await self._replicas.close()
         await call_blocking(self._finalizer)
         logger.info("storage closed", extra={"event": "close", "server": self._server.kind})

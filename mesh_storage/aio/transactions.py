@@ -159,7 +159,7 @@ class AsyncTransactions:
             )
             scope.retry = retry
             if scope.reader is not None:
-                scope.reader.failed_before = retry.made > 0
+                scope.reader.failed_before = retry.failures > 0
             try:
                 async with scope as uow:
                     result = await call_work(work, uow)

@@ -124,7 +124,7 @@ class Manifest(BaseModel):
             with _open(backup, _NAME) as file:
                 content = file.read(_LONGEST + 1)
         except (FileNotFoundError, NotADirectoryError):
-            raise NotFoundError("Backup", str(backup)) from None
+            raise NotFoundError("Backup", str(backup), message=f"no backup found at {str(backup)!r}") from None
         except OSError as error:
             raise path_error(backup, error) from error
         if len(content) > _LONGEST:

@@ -11,7 +11,7 @@ from datetime import UTC, datetime
 from typing import NamedTuple
 
 from mesh_storage.postgres.clock import now
-from mesh_storage.statements.changed_keys import ChangedKeys
+from mesh_storage.statements.changed_keys import ChangedKeys, Moment
 
 _MOST_KEYS = 100_000
 """The number of changed keys that are remembered at most."""
@@ -28,13 +28,6 @@ class CachedRead(NamedTuple):
     def key(self) -> str | None:
         """The key of the aggregate; None for a listing."""
         return self.arguments[0] if self.call == "find" else None
-
-
-class Moment(NamedTuple):
-    """Where the snapshot of a read is in the history of a database; see statements/changed_keys.py."""
-
-    history: str
-    number: int
 
 
 class _Lookup(NamedTuple):
@@ -56,69 +49,60 @@ class ChangeTracker:
         self._lock = threading.Lock()
         self._latest = _Lookup(float("-inf"), datetime.max.replace(tzinfo=UTC), None)
         self._snapshot: str | None = None
-        self._moment = Moment("", 0)
-        self._begin(self._moment)
-
-    @property
-    def moment(self) -> Moment:
-        """The moment up to which all changes are known."""
-        return self._moment
+        self.moment = Moment("", 0)
+        """Up to which all changes are known."""
+        self._begin(self.moment)
 
     @property
     def since(self) -> tuple[str, str | None]:
         """The history and the snapshot since which changes are to be looked up."""
         with self._lock:
-            return self._moment.history, self._snapshot
+            return self.moment.history, self._snapshot
 
     def is_current(self, commit: object, within: float) -> bool:
         """Return whether the database was asked within so many seconds, and after this storage's latest commit."""
         latest = self._latest
         return latest.commit is commit and now() - latest.asked <= within
 
-    def doubt(self) -> None:
+    def distrust(self) -> None:
         """Trust no entry until the database was asked again, since somebody has read past this tracker."""
         with self._lock:
             self._latest = self._latest._replace(commit=None)
 
-    def learn(self, changed: ChangedKeys, asked: float, commit: object) -> Moment:
-        """Take in what has changed, and return their moment.
+    def update(self, changed: ChangedKeys, asked: float, commit: object) -> Moment:
+        """Take in an answer that was `asked` for at a time by `now()`, after a `commit`; return its moment.
 
         Answers may overtake each other: each is about all that changed since a moment that this tracker knew already.
-
-        Args:
-            changed: What has changed.
-            asked: The time by `now()` before it was asked for.
-            commit: The latest commit of this storage at that time.
         """
-        moment = Moment(changed.history, changed.number)
+        moment = changed.moment
         with self._lock:
-            other = changed.history != self._moment.history
-            overtaken = asked < self._latest.asked if other else changed.number < self._moment.number
-            if overtaken and (other or changed.keys is None):
+            is_other_history = moment.history != self.moment.history
+            overtaken = asked < self._latest.asked if is_other_history else moment.number < self.moment.number
+            if overtaken and (is_other_history or changed.keys is None):
                 return moment
-            if other or changed.keys is None:
+            if is_other_history or changed.keys is None:
                 self._begin(moment)
             for aggregate, key in changed.keys or ():
-                self._keys[aggregate, key] = max(changed.number, self._keys.get((aggregate, key), 0))
-                self._tables[aggregate] = max(changed.number, self._tables.get(aggregate, 0))
+                self._keys[aggregate, key] = max(moment.number, self._keys.get((aggregate, key), 0))
+                self._tables[aggregate] = max(moment.number, self._tables.get(aggregate, 0))
             if not overtaken:
-                self._moment, self._snapshot = moment, changed.snapshot
+                self.moment, self._snapshot = moment, changed.snapshot
             if asked >= self._latest.asked:
                 self._latest = _Lookup(asked, changed.now, commit)
             self._forget()
         return moment
 
-    def holds(self, read: CachedRead, moment: Moment) -> bool:
+    def is_still_true(self, read: CachedRead, moment: Moment) -> bool:
         """Return whether what was read at a moment is still true at the moment of this tracker."""
         with self._lock:
             if read.key is None:
                 changed = self._tables.get(read.aggregate, 0)
             else:
                 changed = self._keys.get((read.aggregate, read.key), 0)
-            history, number = self._moment
+            history, number = self.moment
             return moment.history == history and max(self._floor, changed) <= moment.number <= number
 
-    def left(self, expires_at: datetime) -> float:
+    def seconds_until(self, expires_at: datetime) -> float:
         """Return the seconds until something expires by the database's clock, or less."""
         latest = self._latest
         # Counted from before the question, so that the clock is never behind the database's.
@@ -126,7 +110,7 @@ class ChangeTracker:
 
     def _begin(self, moment: Moment) -> None:
         """Trust nothing that was read before a moment, since what changed before it is not known."""
-        self._moment = moment
+        self.moment = moment
         self._floor = self._next_floor = moment.number
         self._next_floor_at = now() + self._kept
         self._keys: dict[tuple[str, str], int] = {}
@@ -135,8 +119,8 @@ class ChangeTracker:
     def _forget(self) -> None:
         """Let nothing be true that was read long ago, so that the changes since need not be remembered."""
         if len(self._keys) > _MOST_KEYS:
-            self._begin(self._moment)
+            self._begin(self.moment)
         elif now() >= self._next_floor_at:
-            self._floor, self._next_floor = self._next_floor, self._moment.number
+            self._floor, self._next_floor = self._next_floor, self.moment.number
             self._next_floor_at = now() + self._kept
             self._keys = {key: number for key, number in self._keys.items() if number > self._floor}

@@ -27,26 +27,20 @@ Address: TypeAlias = tuple[str, int]
 
 
 def connect(url: str, node: Address | None = None) -> Any:
-    """Return a client, which connects when it is first used, to a node of a cluster if one is given.
-
-    Raises:
-        ConfigurationError: redis-py is not installed, or the URL or one of its parameters is invalid; it names the
-            parameter, and does not repeat the URL.
-    """
+    """Return a client, which connects when it is first used, to a node of a cluster if one is given."""
     _check(url)
     from redis import Redis
     from redis.retry import Retry
 
-    return _made(Redis, Retry, url, node)
+    return _new_client(Redis, Retry, url, node)
 
 
 def connect_async(url: str, node: Address | None = None) -> Any:
-    """Return a client for asyncio; raises as `connect`."""
     _check(url)
     from redis.asyncio import Redis
     from redis.asyncio.retry import Retry
 
-    return _Timed(_made(Redis, Retry, url, node))
+    return _Timed(_new_client(Redis, Retry, url, node))
 
 
 class _Timed:
@@ -82,42 +76,43 @@ def _check(url: object) -> None:
         raise InvalidInputError(f"redis_url must be a str, not {type(url).__name__}", field="redis_url")
 
 
-def _made(kind: Any, retry: Any, url: str, node: Address | None) -> Any:
+def _new_client(client_class: Any, retry_class: Any, url: str, node: Address | None) -> Any:
+    """Make a client; the refusal of a URL names the parameter, and does not repeat the URL."""
     from redis.backoff import NoBackoff
     from redis.exceptions import RedisError
 
     address, _, query = url.partition("?")
-    given = [each for each in query.split("&") if each and each.partition("=")[0] not in _OURS]
-    names = [each.partition("=")[0] for each in given]
+    parameters = [each for each in query.split("&") if each and each.partition("=")[0] not in _OURS]
+    names = [each.partition("=")[0] for each in parameters]
     try:
         _check_names(names)
-        client = kind.from_url(
-            f"{address}?{'&'.join(given)}",
+        client = client_class.from_url(
+            f"{address}?{'&'.join(parameters)}",
             max_connections=_CONNECTIONS,
-            retry=retry(NoBackoff(), 0),  # the default waits for seconds between its attempts
+            retry=retry_class(NoBackoff(), 0),  # the default waits for seconds between its attempts
             socket_timeout=_TIMEOUT_S,
             socket_connect_timeout=_TIMEOUT_S,
             protocol=2,  # with 3, Redis can announce its maintenance, and redis-py then waits for 10 s
         )
         # redis-py looks at most parameters when it connects, in each read.
-        client.connection_pool.connection_class(**client.connection_pool.connection_kwargs)
-        _check_timeouts(client.connection_pool.connection_kwargs)
+        arguments = client.connection_pool.connection_kwargs
+        client.connection_pool.connection_class(**arguments)
+        _check_timeouts(arguments)
     except (ValueError, TypeError, AttributeError, RedisError) as error:
         # With an "@", it is the rest of a password that is not percent-encoded.
         names = [] if "@" in query else [name for name in names if f"'{name}'" in str(error)]
         wrong = f"has a parameter that cannot be used there: {names[0]}" if names else "is not accepted by redis-py"
     else:
-        _check_files(client.connection_pool.connection_kwargs)
+        _check_files(arguments)
         if node is not None:
             host, port = node
-            client.connection_pool.connection_kwargs.update({"host": host} if host else {}, port=port)
+            arguments.update({"host": host} if host else {}, port=port)
         return client
     raise ConfigurationError(f"redis_url {wrong}; write redis://user:password@host:6379/0, or rediss:// for TLS")
 
 
 def _check_names(names: list[str]) -> None:
-    strange = [name for name in names if name not in _TAKEN and not name.startswith("ssl_")]
-    if strange:
+    if strange := [name for name in names if name not in _TAKEN and not name.startswith("ssl_")]:
         raise ValueError(strange)
 
 

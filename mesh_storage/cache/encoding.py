@@ -60,11 +60,7 @@ class Encoding(Generic[M]):
             return None
 
     def loads(self, text: str | bytes) -> list[M]:
-        """Return the aggregates of a JSON text.
-
-        Raises:
-            ValueError: It is not what `dumps` wrote.
-        """
+        """Return the aggregates of a JSON text; `ValueError` if it is not what `dumps` wrote."""
         try:
             rows = jsonb.loads(text)
             for row in rows:

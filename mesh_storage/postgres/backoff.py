@@ -8,9 +8,21 @@ from __future__ import annotations
 import random
 
 
-def back_off(attempts: int, first: float, longest: float) -> float:
-    """Return the seconds to wait after so many attempts: from `first` twice as long each time, with jitter."""
-    return with_jitter(min(longest, first * 2.0 ** min(max(attempts, 1) - 1, 20)))
+class Backoff:
+    """The pauses of one who tries again: from `first` seconds twice as long each time up to `longest`, with jitter."""
+
+    def __init__(self, first: float, longest: float) -> None:
+        self._first, self._longest = first, longest
+        self.failures, self.length = 0, first
+
+    def next_pause(self, at_least: float = 0.0) -> float:
+        """Count a failure, and return the seconds to wait after it."""
+        length = min(self._longest, max(self.length, at_least))
+        self.failures, self.length = self.failures + 1, min(self._longest, 2 * length)
+        return with_jitter(length)
+
+    def reset(self) -> None:
+        self.failures, self.length = 0, self._first
 
 
 def with_jitter(seconds: float) -> float:

@@ -34,7 +34,9 @@ class Held:
     def note(self, entity: object) -> None:
         """Note the JSON of an object, which is as it is stored."""
         values = vars(entity)
-        documents = {name: values[name] for name in _json(inspect(entity).mapper) if values.get(name) is not None}
+        documents = {
+            name: values[name] for name in _json_attributes(inspect(entity).mapper) if values.get(name) is not None
+        }
         if documents:
             forms = {name: form(value) for name, value in documents.items()}
             self._documents[entity] = {name: (value, forms[name]) for name, value in documents.items()}
@@ -70,12 +72,12 @@ class Held:
             held: list[Any] = list(self._session.identity_map.values())
             return [each for each in held if inspect(each).mapper.local_table.name in statement.tables]
         keys = [keys] if isinstance(keys, (str, int)) else keys
-        found = (
+        entities = (
             self._session.identity_map.get(mapper.identity_key_from_primary_key((key,)))
             for mapper in _mappers(statement.tables)
             for key in keys
         )
-        return [each for each in found if each is not None]
+        return [each for each in entities if each is not None]
 
     def read_again(self, entities: Collection[Any]) -> None:
         """Read the columns of objects again, and let go what is deleted."""
@@ -98,8 +100,7 @@ class Held:
 
 
 @cache
-def _json(mapper: Mapper[Any]) -> tuple[str, ...]:
-    """Return the names of the attributes that are JSON."""
+def _json_attributes(mapper: Mapper[Any]) -> tuple[str, ...]:
     return tuple(each.key for each in mapper.column_attrs if isinstance(each.columns[0].type, JSON))
 
 

@@ -30,5 +30,4 @@ class LeaseTerm:
             self._end = asked + self._seconds
 
     def end(self) -> None:
-        """Let it be over now."""
         self.over = True

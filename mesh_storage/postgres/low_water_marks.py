@@ -38,13 +38,13 @@ class _Mark:
 
     due_at: datetime
     """The earliest due time that the last scan found."""
-    anew_at: float = 0.0
+    rescan_at: float = 0.0
     """When the next scan starts at the beginning, by `clock.now()`."""
     not_before: float = 0.0
     """When one may do so at the earliest, because a scan has found less than was asked for."""
     pause: float = 0.0
     """The seconds that were between them because the last one took long."""
-    usual: tuple[int, float] = (0, 0.0)
+    last_scan: tuple[int, float] = (0, 0.0)
     """How many rows the last scan from here found, and the seconds that it took."""
 
 
@@ -61,9 +61,9 @@ class LowWaterMarks:
     def of(self, queue: str | int) -> datetime:
         """Return where to start."""
         mark = self._known.get(queue)
-        return BEGINNING if mark is None or clock.now() >= mark.anew_at else mark.due_at
+        return BEGINNING if mark is None or clock.now() >= mark.rescan_at else mark.due_at
 
-    def note(self, queue: str | int, due_at: datetime, begun: datetime, found: int, seconds: float) -> None:
+    def note(self, queue: str | int, due_at: datetime, begun: datetime, rows: int, seconds: float) -> None:
         """Note the first row that a scan found, where that scan had started, how many it found, and how long it took.
 
         Scans from the beginning that take long again and again take a fiftieth of the time in the end, for however long
@@ -77,14 +77,14 @@ class LowWaterMarks:
             mark = self._known[queue] = _Mark(due_at)
         mark.due_at = due_at
         if begun != BEGINNING:
-            mark.usual = found, seconds
+            mark.last_scan = rows, seconds
             return
-        longer = seconds - mark.usual[1] if found <= mark.usual[0] else 0.0
+        longer = seconds - mark.last_scan[1] if rows <= mark.last_scan[0] else 0.0
         longest = max(_FROM_THE_BEGINNING_S, 2 * mark.pause)
         mark.pause = min(longer * _PAUSE, longest) if longer > LONG_S else 0.0
         now = clock.now()
         mark.not_before = now + mark.pause
-        mark.anew_at = max(mark.not_before, now + _FROM_THE_BEGINNING_S)
+        mark.rescan_at = max(mark.not_before, now + _FROM_THE_BEGINNING_S)
 
     def begin_anew(self, queue: str | int) -> bool:
         """Start the next scan at the beginning, unless one took long a moment ago; return whether it does."""
@@ -92,7 +92,7 @@ class LowWaterMarks:
         if mark is not None and clock.now() < mark.not_before:
             return False
         if mark is not None:
-            mark.anew_at = 0.0
+            mark.rescan_at = 0.0
         return True
 
 

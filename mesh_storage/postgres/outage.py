@@ -3,107 +3,91 @@
 from __future__ import annotations
 
 import logging
+from collections.abc import Callable
 
 from mesh_storage.errors import (
     LOCK_NOT_AVAILABLE,
-    ClosedError,
     ConflictError,
     MeshStorageError,
     SerializationError,
     StorageTimeoutError,
 )
 from mesh_storage.postgres import clock
-from mesh_storage.postgres.backoff import back_off, with_jitter
+from mesh_storage.postgres.backoff import Backoff, with_jitter
 
 logger = logging.getLogger("mesh_storage")
 
-_FIRST_PAUSE_S = 0.05
-_LONGEST_PAUSE_S = 1.0
 _LONGEST_HANDLING_PAUSE_S = 30.0
 _OUT_OF_MEMORY = "53200"
 """Also what a transaction gets that takes more locks than there is room for, which may be due to the message."""
 
 
-def is_transient(error: Exception) -> bool:
+def is_away(error: MeshStorageError) -> bool:
+    """Return whether an error may pass by itself: the server is away, or something is locked."""
+    return error.retryable or error.sqlstate == LOCK_NOT_AVAILABLE
+
+
+def is_away_or_slow(error: MeshStorageError) -> bool:
+    """Return the same for one who goes on if the server, or its synchronous standby, does not answer in time."""
+    return is_away(error) or isinstance(error, StorageTimeoutError) or error.committed == "locally"
+
+
+def is_transient(error: MeshStorageError) -> bool:
     """Return whether an error says that something is unreachable or locked for a while, which no retry can cause."""
-    if not isinstance(error, MeshStorageError) or isinstance(error, (ConflictError, SerializationError)):
-        return False
-    return error.sqlstate != _OUT_OF_MEMORY and (error.retryable or error.sqlstate == LOCK_NOT_AVAILABLE)
+    is_own_fault = isinstance(error, (ConflictError, SerializationError)) or error.sqlstate == _OUT_OF_MEMORY
+    return is_away(error) and not is_own_fault
 
 
-class Outage:
+class Outage(Backoff):
     """The outages seen by one loop that goes on for as long as the storage is open."""
 
-    def __init__(self) -> None:
-        self._attempts = 0
+    def __init__(self, passes: Callable[[MeshStorageError], bool] = is_away) -> None:
+        super().__init__(first=0.05, longest=1.0)
+        self._passes = passes
         self._begun = 0.0
 
     def pause(self, error: MeshStorageError) -> float:
-        """Return the seconds to wait after a failed attempt; log the first one.
-
-        Raises:
-            MeshStorageError: The error, unless it is one that passes.
-        """
+        """Return the seconds to wait after a failed attempt, and log the first one; raise what does not pass."""
         if not self._passes(error):
             raise error
-        if not self._attempts:
+        if not self.failures:
             self._begun = clock.now()
-            self._log_begin(error)
-        self._attempts += 1
-        return back_off(self._attempts, _FIRST_PAUSE_S, _LONGEST_PAUSE_S)
+            self._log_begin(type(error).__name__, error.sqlstate)
+        return self.next_pause()
 
     def over(self) -> None:
         """Note that an attempt succeeded; log the end of an outage."""
-        if self._attempts:
-            self._log_end(self._attempts, round(clock.now() - self._begun, 3))
-            self._attempts = 0
+        if self.failures:
+            self._log_end(round(clock.now() - self._begun, 3))
+            self.reset()
 
-    def _passes(self, error: MeshStorageError) -> bool:
-        return error.retryable or error.sqlstate == LOCK_NOT_AVAILABLE
-
-    def _log_begin(self, error: MeshStorageError) -> None:
+    def _log_begin(self, error: str, sqlstate: str | None) -> None:
         logger.warning(
-            "watch interrupted; it goes on by itself",
-            extra={"event": "watch", "error": type(error).__name__, "sqlstate": error.sqlstate},
+            "watch interrupted; it goes on by itself", extra={"event": "watch", "error": error, "sqlstate": sqlstate}
         )
 
-    def _log_end(self, attempts: int, seconds: float) -> None:
-        logger.info("watch goes on", extra={"event": "watch", "attempts": attempts, "duration_s": seconds})
-
-
-class MirrorOutage(Outage):
-    """The outages seen by a mirror that was filled: it goes on whatever is wrong, which may be put right meanwhile."""
-
-    def _passes(self, error: MeshStorageError) -> bool:
-        return not isinstance(error, ClosedError)
+    def _log_end(self, seconds: float) -> None:
+        logger.info("watch goes on", extra={"event": "watch", "attempts": self.failures, "duration_s": seconds})
 
 
 class ConsumingOutage(Outage):
-    """The outages seen by a loop that consumes deliveries; a server that does not answer in time is one too."""
+    """The outages seen by a loop that consumes deliveries."""
 
     def __init__(self, receiver: str) -> None:
-        super().__init__()
+        # What is committed here, though perhaps not on the standby, is found to be done when it is tried again.
+        super().__init__(is_away_or_slow)
         self._receiver = receiver
 
-    def _passes(self, error: MeshStorageError) -> bool:
-        # What is committed here, though perhaps not on the standby, is found to be done when it is tried again.
-        return isinstance(error, StorageTimeoutError) or error.committed == "locally" or super()._passes(error)
-
-    def _log_begin(self, error: MeshStorageError) -> None:
+    def _log_begin(self, error: str, sqlstate: str | None) -> None:
         logger.warning(
             "consuming interrupted; it goes on by itself",
-            extra={
-                "event": "consume",
-                "receiver": self._receiver,
-                "error": type(error).__name__,
-                "sqlstate": error.sqlstate,
-            },
+            extra={"event": "consume", "receiver": self._receiver, "error": error, "sqlstate": sqlstate},
         )
 
-    def _log_end(self, attempts: int, seconds: float) -> None:
+    def _log_end(self, seconds: float) -> None:
         logger.info(
             "consuming goes on",
-            extra={"event": "consume", "receiver": self._receiver, "attempts": attempts, "duration_s": seconds},
+            extra={"event": "consume", "receiver": self._receiver, "attempts": self.failures, "duration_s": seconds},
         )
 
 
@@ -116,13 +100,8 @@ class DependencyOutage(ConsumingOutage):
         lasted = min(_LONGEST_HANDLING_PAUSE_S, clock.now() - self._begun)
         return max(shortest, with_jitter(lasted))
 
-    def _log_begin(self, error: MeshStorageError) -> None:
+    def _log_begin(self, error: str, sqlstate: str | None) -> None:
         logger.warning(
             "what a handler needs is away or locked; its deliveries are tried again, and no attempt counts",
-            extra={
-                "event": "consume",
-                "receiver": self._receiver,
-                "error": type(error).__name__,
-                "sqlstate": error.sqlstate,
-            },
+            extra={"event": "consume", "receiver": self._receiver, "error": error, "sqlstate": sqlstate},
         )

@@ -2,9 +2,7 @@
 
 from __future__ import annotations
 
-import logging
 import math
-from collections import defaultdict
 from typing import Literal
 
 from mesh_storage.errors import (
@@ -15,14 +13,11 @@ from mesh_storage.errors import (
     StorageTimeoutError,
     UnavailableError,
 )
-from mesh_storage.postgres.backoff import with_jitter
+from mesh_storage.postgres.backoff import Backoff
 from mesh_storage.postgres.clock import now
 from mesh_storage.postgres.durations import DAY_S, Duration, check_seconds
-from mesh_storage.postgres.log_throttle import LogThrottle
 from mesh_storage.postgres.transaction_options import TransactionOptions
-from mesh_storage.postgres.wal import Position, ServerState, parse
-
-logger = logging.getLogger("mesh_storage")
+from mesh_storage.postgres.wal import ServerState, WalPosition, parse
 
 Reason = Literal["unreachable", "busy", "behind", "lagging", "promoted", "foreign", "unverified", "failed"]
 """Why the primary answers in place of a replica; docs/replicas.md says what each means."""
@@ -30,14 +25,13 @@ Reason = Literal["unreachable", "busy", "behind", "lagging", "promoted", "foreig
 FRESH_S = 1.0
 """How long a session is trusted to be that of a standby that replays the log of the primary."""
 _LONGEST_LAG_S = 36_525 * DAY_S
-_MOST_SAMPLES = 100
-_FIRST_PAUSE_S = 0.5
-_LONGEST_PAUSE_S = 15.0
+_MOST_POSITIONS = 100
 _PAUSE_RATIO = 10
+"""A replica that has failed is left alone for at least so many times as long as it took to notice that."""
 _HOPELESS_S = 5.0
 
 
-class Samples:
+class PrimaryPositions:
     """Where the primary stood at some moments: a replica that has replayed all of one is no older than that.
 
     A replica cannot know its age by itself: the time of the last transaction that it has replayed is no measure while
@@ -49,7 +43,6 @@ class Samples:
 
     @property
     def newest(self) -> ServerState | None:
-        """The newest one, if any."""
         kept = self._kept
         return kept[0] if kept else None
 
@@ -59,7 +52,7 @@ class Samples:
         for each in self._kept:
             if kept[-1].at - each.at >= (state.at - each.at) / 8:
                 kept.append(each)
-        self._kept = tuple(kept[:_MOST_SAMPLES])
+        self._kept = tuple(kept[:_MOST_POSITIONS])
 
     def age(self, replica: ServerState) -> float:
         """Return the greatest age in seconds that the data of a replica may have by now, as far as is known."""
@@ -76,17 +69,12 @@ class ReplicaRequirements:
         self._replica = replica
         self._after = after
         self._max_lag = max_lag
-        self.after: Position | None = None
+        self.after: WalPosition | None = None
         """What must have been replayed."""
         self.max_age = math.inf
         """The age in seconds that the data may have."""
 
     def check(self, options: TransactionOptions) -> None:
-        """Validate the arguments.
-
-        Raises:
-            InvalidInputError: One is invalid; names it.
-        """
         if not isinstance(self._replica, bool):
             raise InvalidInputError(
                 f"replica must be True or False, not {type(self._replica).__name__}", field="replica"
@@ -112,25 +100,27 @@ class ReplicaRequirements:
         """Whether a replica may have too little of the log."""
         return self.after is not None or self.max_age < math.inf
 
-    def judge(self, state: ServerState, samples: Samples) -> Reason | None:
+    def reason_against(self, state: ServerState, positions: PrimaryPositions) -> Reason | None:
         """Return why a replica is not good enough, or None if it is."""
-        primary = samples.newest
+        primary = positions.newest
         if primary is None:
             return "unverified"
         if not state.standby:
             return "promoted"
-        own, its = state.position, primary.position
-        if (own.system, state.database) != (its.system, primary.database) or own.timeline > its.timeline:
+        replayed, written = state.position, primary.position
+        if (replayed.system, state.database) != (
+            written.system,
+            primary.database,
+        ) or replayed.timeline > written.timeline:
             return "foreign"
         if self.after is not None and not state.has(self.after):
             return "behind"
-        if self.max_age < math.inf and samples.age(state) > self.max_age:
+        if self.max_age < math.inf and positions.age(state) > self.max_age:
             return "lagging"
         return None
 
-    def is_of_another_cluster(self, samples: Samples) -> bool:
-        """Return whether the position is of another cluster than the primary."""
-        primary = samples.newest
+    def is_of_another_cluster(self, positions: PrimaryPositions) -> bool:
+        primary = positions.newest
         return self.after is not None and primary is not None and self.after.system != primary.position.system
 
     def is_met(self, primary: ServerState) -> bool:
@@ -157,21 +147,6 @@ class ReplicaRequirements:
         )
 
 
-class Fallbacks:
-    """The units of work that the primary answered in place of a replica; a reason is logged once a minute at most."""
-
-    def __init__(self) -> None:
-        self._records = defaultdict[Reason, LogThrottle](LogThrottle)
-
-    def note(self, reason: Reason) -> None:
-        """Note one."""
-        if number := self._records[reason].due():
-            logger.warning(
-                "the primary answers in place of a replica",
-                extra={"event": "replica", "reason": reason, "number": number},
-            )
-
-
 class FailedWait:
     """A recent wait for a replica that timed out: one that is no longer would time out as well."""
 
@@ -180,12 +155,10 @@ class FailedWait:
         self._until = 0.0
 
     def note(self, seconds: float) -> None:
-        """Note a wait of some seconds."""
-        if not self.covers(seconds):
+        if not self.would_time_out(seconds):
             self._seconds, self._until = seconds, now() + _HOPELESS_S
 
-    def covers(self, seconds: float) -> bool:
-        """Return whether a wait of some seconds would time out as well."""
+    def would_time_out(self, seconds: float) -> bool:
         return seconds <= self._seconds and now() < self._until
 
     def forget(self) -> None:
@@ -193,11 +166,11 @@ class FailedWait:
         self._seconds = 0.0
 
 
-class ReplicaBackoff:
+class ReplicaBackoff(Backoff):
     """How long a failed replica is not asked: longer after each failure, and then by one unit of work at first."""
 
     def __init__(self) -> None:
-        self._pause = _FIRST_PAUSE_S
+        super().__init__(first=0.5, longest=15.0)
         self._until = 0.0
         self._on_trial = False
         self.behind = FailedWait()
@@ -207,35 +180,29 @@ class ReplicaBackoff:
 
     @property
     def is_backing_off(self) -> bool:
-        """Whether it is not asked at present."""
         return now() < self._until
 
-    def admits(self) -> bool:
+    def may_try(self) -> bool:
         """Return whether it may be asked now; after a failure, by one unit of work until that has succeeded."""
         moment = now()
         if moment < self._until:
             return False
         if self._until:
-            self._until, self._on_trial = moment + self._pause, True
+            self._until, self._on_trial = moment + self.length, True
         return True
 
     def fail(self, seconds: float) -> None:
-        """Do not ask it for a while, since it cannot be reached or is no replica.
-
-        Args:
-            seconds: How long it took to notice.
-        """
+        """Do not ask it for a while, since it was noticed after some seconds that it is away or no replica."""
         moment = now()
         if moment >= self._until or self._on_trial:  # else another unit of work has seen the same
-            self._pause = max(self._pause, min(_LONGEST_PAUSE_S, seconds * _PAUSE_RATIO))
-            self._until = moment + with_jitter(self._pause)
-            self._pause = min(_LONGEST_PAUSE_S, self._pause * 2)
+            self._until = moment + self.next_pause(seconds * _PAUSE_RATIO)
         self._on_trial = False
 
     def succeed(self) -> None:
         """Try it as ever, since it can be reached."""
         if self._until:
-            self._pause, self._until = _FIRST_PAUSE_S, 0.0
+            self._until = 0.0
+            self.reset()
         self.silent.forget()
 
 
@@ -243,6 +210,5 @@ def is_of_replica(error: MeshStorageError) -> bool:
     """Return whether an error may be the replica's, so that the primary has an answer."""
     if isinstance(error, StorageTimeoutError):
         return error.sqlstate == LOCK_NOT_AVAILABLE
-    return (error.sqlstate is not None or isinstance(error, UnavailableError)) and not isinstance(
-        error, InvalidInputError
-    )
+    is_of_server = error.sqlstate is not None or isinstance(error, UnavailableError)
+    return is_of_server and not isinstance(error, InvalidInputError)

@@ -6,31 +6,22 @@ import logging
 
 from mesh_storage.errors import ConflictError, InvalidInputError, MeshStorageError, StorageTimeoutError
 from mesh_storage.postgres import clock
-from mesh_storage.postgres.backoff import back_off
+from mesh_storage.postgres.backoff import Backoff
 from mesh_storage.postgres.durations import YEAR_S, Duration, check_seconds
 
 logger = logging.getLogger("mesh_storage")
 
-_FIRST_PAUSE_S = 0.02
-_LONGEST_PAUSE_S = 2.0
 
-
-class Retry:
+class Retry(Backoff):
     """The attempts of one `run`, limited by number or by time."""
 
     def __init__(self, work: object, attempts: int, within: Duration | None, timeout: Duration | None) -> None:
-        """Validate and store the arguments of `run`.
-
-        Raises:
-            InvalidInputError: An argument is invalid; names it.
-        """
         if isinstance(attempts, bool) or not isinstance(attempts, int) or attempts < 1:
             raise InvalidInputError("attempts must be an int, 1 or more", field="attempts")
+        super().__init__(first=0.02, longest=2.0)
         self.work = work
-        self.made = 0
-        """The number of attempts that failed."""
         self.reason = ""
-        """The class of the error of the last one."""
+        """The class of the error of the last attempt that failed."""
         self._attempts = attempts
         self._timeout = None if timeout is None else check_seconds("timeout", timeout, YEAR_S)
         self._end = None if within is None else clock.now() + check_seconds("within", within, YEAR_S)
@@ -49,22 +40,20 @@ class Retry:
 
         Once the outcome of an attempt is unknown, no later failure says that nothing was committed.
         """
-        self.made += 1
+        seconds = self.next_pause()
         self.reason = type(error).__name__  # not the error itself, whose traceback leads back here
         may_succeed = error.retryable or self._can_wait_again(error) or self._can_read_again(error)
         if error.committed == "no" and self._in_doubt:
             error.committed = "unknown"
         self._in_doubt = error.committed == "unknown"
-        if not may_succeed or (self._end is None and self.made >= self._attempts):
-            return None
-        seconds = back_off(self.made, _FIRST_PAUSE_S, _LONGEST_PAUSE_S)
-        if self._end is not None and clock.now() + seconds >= self._end:
+        is_last = self.failures >= self._attempts if self._end is None else clock.now() + seconds >= self._end
+        if is_last or not may_succeed:
             return None
         logger.info(
             "retrying",
             extra={
                 "event": "retry",
-                "attempt": self.made,
+                "attempt": self.failures,
                 "error": type(error).__name__,
                 "sqlstate": error.sqlstate,
                 "pause_s": round(seconds, 3),

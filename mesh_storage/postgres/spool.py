@@ -6,7 +6,6 @@ import pickle
 import tempfile
 from collections.abc import Iterator
 from contextlib import suppress
-from types import TracebackType
 from typing import Self
 
 from mesh_storage.errors import MeshStorageError
@@ -24,11 +23,6 @@ class Spool:
         self._parts = 0
 
     def append(self, rows: list[Row]) -> None:
-        """Write a part.
-
-        Raises:
-            MeshStorageError: There is no room for it.
-        """
         try:
             pickle.dump(rows, self._file, pickle.HIGHEST_PROTOCOL)
             self._file.flush()
@@ -37,7 +31,6 @@ class Spool:
         self._parts += 1
 
     def __iter__(self) -> Iterator[list[Row]]:
-        """Yield the parts."""
         self._file.seek(0)
         for _ in range(self._parts):
             yield pickle.load(self._file)  # noqa: S301 - written by this process
@@ -48,8 +41,6 @@ class Spool:
     def __enter__(self) -> Self:
         return self
 
-    def __exit__(
-        self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
-    ) -> None:
+    def __exit__(self, *_: object) -> None:
         with suppress(OSError):  # there was no room for the rest
             self._file.close()

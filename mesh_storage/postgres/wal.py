@@ -49,7 +49,7 @@ REPLAYED = b"SELECT pg_is_in_recovery(), (pg_last_wal_replay_lsn() - '0/0')::int
 """Asks a standby for what may have changed since; at the cost of `SELECT 1`."""
 
 
-class Position(NamedTuple):
+class WalPosition(NamedTuple):
     """A place in the write-ahead log of a cluster."""
 
     system: int
@@ -69,7 +69,7 @@ class ServerState(NamedTuple):
     """Whether it is in recovery, that is, replays the log of another server."""
     database: int
     """The object id of the database of the session."""
-    position: Position
+    position: WalPosition
     """What it has replayed, or written if it is no standby."""
     flushed: int | None
     """What it has on disk, if it is no standby."""
@@ -81,7 +81,7 @@ class ServerState(NamedTuple):
     """When it was asked all of it, by `clock.now()`."""
 
     @property
-    def committed(self) -> Position:
+    def committed(self) -> WalPosition:
         """The position of what has been committed, with the wait for the disk that the session has for it.
 
         What others are about to write comes after it: that may reach a standby late, or be lost by a crash.
@@ -94,17 +94,19 @@ class ServerState(NamedTuple):
         """Return it with the latest timeline, of which an earlier one was known; a server returns to none."""
         return self._replace(position=self.position._replace(timeline=max(self.position.timeline, known)))
 
-    def has(self, position: Position) -> bool:
+    def has(self, position: WalPosition) -> bool:
         """Return whether it has what was committed at a position."""
-        own = self.position
-        return own.system == position.system and own.timeline >= position.timeline and own.lsn >= position.lsn
+        reached = self.position
+        return (
+            reached.system == position.system and reached.timeline >= position.timeline and reached.lsn >= position.lsn
+        )
 
 
 def server_state(row: Row, asked: float) -> ServerState:
     """Return the state of a server from its answer to `SERVER_STATE`."""
     standby, system, database, timeline, lsn, flushed, commits_wait, clock = row
     return ServerState(
-        standby, database, Position(system, timeline or 0, lsn or 0), flushed, commits_wait, clock, asked
+        standby, database, WalPosition(system, timeline or 0, lsn or 0), flushed, commits_wait, clock, asked
     )
 
 
@@ -114,13 +116,8 @@ def after_replay(before: ServerState, row: Row) -> ServerState:
     return before._replace(standby=standby, position=before.position._replace(lsn=lsn or 0))
 
 
-def parse(text: object) -> Position:
-    """Return the position of a text.
-
-    Raises:
-        InvalidInputError: It is none.
-    """
-    found = _TEXT.fullmatch(text) if isinstance(text, str) else None
-    if found is None or str(read := Position(*map(int, found.groups()))) != text:
+def parse(text: object) -> WalPosition:
+    match = _TEXT.fullmatch(text) if isinstance(text, str) else None
+    if match is None or str(position := WalPosition(*map(int, match.groups()))) != text:
         raise InvalidInputError("after must be a position: of storage.position(), or of uow.position", field="after")
-    return read
+    return position

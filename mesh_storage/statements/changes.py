@@ -31,13 +31,13 @@ def name_of(aggregate: Any) -> Any:
     """Return what changes call a model: the name of our repository, or of its table; a name as it is."""
     if not isinstance(aggregate, type):
         return aggregate
-    known: Model[Any] = model_of(cast("Any", aggregate))
-    if known.mapper.polymorphic_on is not None or any(
-        each.type.column_expression(each) is not None for each in known.columns.values()
+    model: Model[Any] = model_of(cast("Any", aggregate))
+    if model.mapper.polymorphic_on is not None or any(
+        each.type.column_expression(each) is not None for each in model.columns.values()
     ):
-        refusal = f"{known.name} shares its table with other classes, or the server decodes a column: watch by the name"
+        refusal = f"{model.name} shares its table with other classes, or the server decodes a column: watch by the name"
         raise InvalidInputError(refusal, field="aggregates")
-    return next((name for name, each in AGGREGATES.items() if each.table is known.table), known.table.fullname)
+    return next((name for name, each in AGGREGATES.items() if each.table is model.table), model.table.fullname)
 
 
 class Change(NamedTuple):
@@ -50,7 +50,7 @@ class Change(NamedTuple):
     has several columns, a JSON array."""
     version: int
     """The version of the row, or the number of its deletion, which is larger. Of an own table or a node state it is the
-    number of the     change, and 1 in the first batch."""
+    number of the change, and 1 in the first batch."""
     entry: Entry | None
     """The aggregate at the moment of the batch; None if it was deleted, had expired, or is a node no longer lost."""
 

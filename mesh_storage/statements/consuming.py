@@ -6,21 +6,20 @@ import logging
 import os
 import traceback
 from collections.abc import Iterable
-from dataclasses import dataclass, field
-from datetime import timedelta
 from pathlib import Path
 from typing import Protocol
 
 from mesh_storage.errors import InvalidInputError
+from mesh_storage.postgres.durations import CENTURY_S, Duration, check_duration, check_seconds
 from mesh_storage.statements import checks
 from mesh_storage.statements.deliveries import MOST_ATTEMPTS, Delivery, check_receivers
 from mesh_storage.statements.pages import MAX_ROWS
 
 logger = logging.getLogger("mesh_storage")
 
-SHORTEST_LEASE_S = 0.1
+_SHORTEST_LEASE_S = 0.1
 """So that there is time to extend it."""
-LONGEST_POLL_S = 60.0
+_LONGEST_POLL_S = 60.0
 _REASON_LENGTH = 1_000
 _PACKAGE = f"{Path(__file__).parents[1]}{os.sep}"
 
@@ -28,54 +27,37 @@ _PACKAGE = f"{Path(__file__).parents[1]}{os.sep}"
 class Stop(Protocol):
     """What ends a worker once it is set: an `Event` of threading, multiprocessing or asyncio."""
 
-    def is_set(self) -> bool:
-        """Return whether it is set."""
-        ...
+    def is_set(self) -> bool: ...
 
 
-@dataclass(frozen=True, slots=True)
 class ConsumeOptions:
-    """The arguments of `consume`, with durations that are checked already."""
+    """The arguments of `consume`, checked."""
 
-    receiver: str | Iterable[str]
-    batch: int
-    lease: timedelta
-    poll: float
-    max_attempts: int
-    stop: Stop | None
-    concurrency: int
-    receivers: list[str] = field(init=False)
-    """The names, each once."""
-
-    def __post_init__(self) -> None:
-        """Check the arguments.
-
-        Raises:
-            InvalidInputError: One is invalid; names it.
-        """
-        object.__setattr__(self, "receivers", check_receivers("receiver", self.receiver))
+    def __init__(
+        self,
+        receiver: str | Iterable[str],
+        *,
+        batch: int,
+        lease: Duration,
+        poll: Duration,
+        max_attempts: int,
+        stop: Stop | None,
+        concurrency: int,
+    ) -> None:
+        self.lease = check_duration("lease", lease, CENTURY_S, shortest=_SHORTEST_LEASE_S)
+        self.poll = check_seconds("poll", poll, _LONGEST_POLL_S)
+        self.receivers = check_receivers("receiver", receiver)
         if not self.receivers:
             raise InvalidInputError("receiver must be at least one name", field="receiver")
-        checks.integer("batch", self.batch, 1, MAX_ROWS)
-        checks.integer("concurrency", self.concurrency, 1, MAX_ROWS)
-        checks.integer("max_attempts", self.max_attempts, 1, MOST_ATTEMPTS)
-        if self.stop is not None and not callable(getattr(self.stop, "is_set", None)):
+        self.batch = checks.integer("batch", batch, 1, MAX_ROWS)
+        self.concurrency = checks.integer("concurrency", concurrency, 1, MAX_ROWS)
+        self.max_attempts = checks.integer("max_attempts", max_attempts, 1, MOST_ATTEMPTS)
+        if stop is not None and not callable(getattr(stop, "is_set", None)):
             raise InvalidInputError("stop must be an Event", field="stop")
-
-    @property
-    def title(self) -> str:
-        """For whom the worker is, as a log record says it."""
+        self.stop = stop
         first, *others = self.receivers
-        return f"{first} and {len(others)} more" if others else first
-
-    @property
-    def stopped(self) -> bool:
-        """Whether the worker is to end."""
-        return self.stop is not None and self.stop.is_set()
-
-    def is_last(self, attempts: int) -> bool:
-        """Return whether a delivery that failed in this attempt is set aside."""
-        return attempts >= self.max_attempts
+        self.title = f"{first} and {len(others)} more" if others else first
+        """For whom the worker is, as a log record says it."""
 
 
 def reason_of(failure: Exception) -> str:
@@ -84,8 +66,8 @@ def reason_of(failure: Exception) -> str:
         text = str(failure)
     except Exception:  # noqa: BLE001 - an error that cannot say what it is must not end the worker
         text = "no text"
-    said = f"{type(failure).__name__}: {text}".replace("\0", "")
-    return said.encode("utf-8", "replace").decode()[:_REASON_LENGTH]
+    reason = f"{type(failure).__name__}: {text}".replace("\0", "")
+    return reason.encode("utf-8", "replace").decode()[:_REASON_LENGTH]
 
 
 def escaped(reason: str) -> str:
@@ -98,8 +80,11 @@ def _place(error: Exception) -> str:
     frames = traceback.extract_tb(error.__traceback__)
     first, *called = [frame for frame in frames if not frame.filename.startswith(_PACKAGE)] or frames
     home = f"{Path(first.filename).parent}{os.sep}"
-    own = [first, *(each for each in called if each.filename == first.filename or each.filename.startswith(home))]
-    return f"{own[-1].filename}:{own[-1].lineno}"
+    of_handler = [
+        first,
+        *(each for each in called if each.filename == first.filename or each.filename.startswith(home)),
+    ]
+    return f"{of_handler[-1].filename}:{of_handler[-1].lineno}"
 
 
 def log_failed(delivery: Delivery, error: Exception, *, is_dead: bool) -> None:

@@ -13,11 +13,10 @@ import re
 from collections.abc import Iterable
 from typing import NamedTuple
 
-from sqlalchemy import text
-
 from mesh_storage.errors import CompactedError, ConfigurationError, InvalidInputError
-from mesh_storage.postgres.statement import Row, Statement
+from mesh_storage.postgres.statement import Row
 from mesh_storage.statements.changes import AGGREGATES
+from mesh_storage.statements.claiming import statement
 
 BEGINNING = "0"
 """The cursor from before everything, the same as none."""
@@ -53,19 +52,15 @@ class Cursor(NamedTuple):
 
 
 def decode(field: str, cursor: object) -> Cursor | None:
-    """Return the position of a cursor; None is before everything.
-
-    Raises:
-        InvalidInputError: It is not a cursor.
-    """
+    """Return the cursor of a text; None is before everything."""
     if cursor is None or cursor == BEGINNING:
         return None
     is_text = isinstance(cursor, str) and len(cursor) <= _LONGEST and cursor.isascii()
-    found = _CURSOR.fullmatch(str(cursor)) if is_text else None
-    read = _read(*found.groups()) if found else None
-    if read is None or str(read) != cursor or not _is_snapshot(read):
+    match = _CURSOR.fullmatch(str(cursor)) if is_text else None
+    decoded = _read(*match.groups()) if match else None
+    if decoded is None or str(decoded) != cursor or not _is_snapshot(decoded):
         raise InvalidInputError(f"{field} must be None or the cursor of a batch", field=field)
-    return read
+    return decoded
 
 
 def _is_snapshot(cursor: Cursor) -> bool:
@@ -83,72 +78,72 @@ def _read(epoch: str, timeline: str, snapshot: str) -> Cursor:
     return Cursor(epoch, timeline, int(xmin), int(xmax), tuple(int(xid) for xid in running.split(",") if xid))
 
 
-def position(row: Row, since: Cursor | None = None) -> Cursor:
-    """Return the cursor of a row of `MOMENT`, if it can follow an earlier one.
+def cursor_of(row: Row, since: Cursor | None = None) -> Cursor:
+    """Return the cursor of a row of `CURSOR`, if it can follow an earlier one.
 
     Raises:
         CompactedError: The changes since the earlier cursor are no longer kept, or it is from another history.
         ConfigurationError: The server is a standby.
     """
-    moment = Moment(*row)
-    if moment.timeline is None:
+    answer = CursorRow(*row)
+    if answer.timeline is None:
         raise ConfigurationError(
             "a standby does not know which transactions are running: watch the primary, "
             "with target_session_attrs=read-write in the URL if it names several hosts"
         )
-    now = _read(moment.epoch, moment.timeline, moment.snapshot)
+    now = _read(answer.epoch, answer.timeline, answer.snapshot)
     if since is not None and (
         (since.epoch, since.timeline) != (now.epoch, now.timeline)
-        or since.xmin < moment.compacted
+        or since.xmin < answer.compacted
         or since.xmax > now.xmax
     ):
         raise CompactedError
     running = set(now.running)
-    if moment.own is not None:
+    if answer.own_xid is not None:
         # A snapshot counts its own transaction as finished, but what that writes from now on comes later.
-        running.add(moment.own)
-    xmax = min(now.xmax, _on_disk(moment, now, since))
+        running.add(answer.own_xid)
+    xmax = min(now.xmax, _on_disk(answer, now, since))
     return now._replace(
         xmin=min(now.xmin, xmax),
         xmax=xmax,
         running=tuple(sorted(xid for xid in running if xid < xmax)),
-        ahead=(now.xmax, moment.inserted),
+        ahead=(now.xmax, answer.inserted),
     )
 
 
-def _on_disk(moment: Moment, now: Cursor, since: Cursor | None) -> int:
+def _on_disk(answer: CursorRow, now: Cursor, since: Cursor | None) -> int:
     """Return an id that is above all that the cursor must have seen, and below which none is ever used anew.
 
     The latest change is on disk, since others see a transaction only when its commit is (unless it is asynchronous).
     """
-    if moment.flushed >= moment.inserted:
+    if answer.flushed >= answer.inserted:
         return now.xmax
-    known = [_FIRST_XID, moment.compacted]
-    if moment.latest is not None:
-        known.append(moment.latest + 1)
+    known = [_FIRST_XID, answer.compacted]
+    if answer.latest is not None:
+        known.append(answer.latest + 1)
     if since is not None:
         known.append(since.xmax)
-        if since.ahead is not None and moment.flushed >= since.ahead[1]:
+        if since.ahead is not None and answer.flushed >= since.ahead[1]:
             known.append(since.ahead[0])
     return max(known)
 
 
-class Moment(NamedTuple):
-    """The row from which `position` makes a cursor."""
+class CursorRow(NamedTuple):
+    """The row from which `cursor_of` makes a cursor."""
 
     epoch: str
     timeline: str | None
     compacted: int
     snapshot: str
-    own: int | None
+    own_xid: int | None
     written: bool
     inserted: int
     flushed: int
     latest: int | None
 
 
-def select_moment(latest: str, asked: Iterable[str] = ()) -> str:
-    """Return the SQL of a `Moment`, with the expression for the id of the latest change, for who asks for these.
+def select_cursor(latest: str, asked: Iterable[str] = ()) -> str:
+    """Return the SQL of a `CursorRow`, with the expression for the id of the latest change, for who asks for these.
 
     What the transaction itself has written is a matter of the changes that the log calls so. A heartbeat that brings a
     lost node back is a change for nobody else.
@@ -180,6 +175,22 @@ DATABASE = """
 """What is listed in SQL to tell one database from all others."""
 
 
+def select_unseen(columns: str, snapshot: str, wanted: str, *, order: str = "", limit: str = "") -> str:
+    """Return the SQL of the changes in the log that a snapshot did not see, and that of the statement sees.
+
+    These are of the transactions that began after it, by the index on `xid`, and of those that were running then, one
+    by one by the same index. Of those that are still running, nothing is even looked for: it may be much.
+    """
+    return f"""
+        (SELECT {columns} FROM mesh_changes
+            WHERE xid >= {as_number(f"pg_snapshot_xmax({snapshot})")} AND {_XID_ASSIGNED} AND {wanted} {order} {limit})
+        UNION ALL
+        SELECT finished.* FROM pg_snapshot_xip({snapshot}) AS running (xid), LATERAL (
+            SELECT {columns} FROM mesh_changes WHERE xid = {as_number("running.xid")} AND {wanted} {order} {limit}
+        ) AS finished WHERE pg_visible_in_snapshot(running.xid, pg_current_snapshot()) {limit}
+    """  # noqa: S608 - our own names
+
+
 def as_number(xid: str) -> str:
     """Return the SQL of a transaction id as a bigint."""
     return f"CAST(CAST({xid} AS text) AS bigint)"
@@ -189,14 +200,14 @@ def _lsn(kind: str) -> str:
     return f"CAST(pg_wal_lsn_diff(pg_current_wal_{kind}_lsn(), '0/0') AS bigint)"
 
 
-XID_ASSIGNED = f"xid < {as_number('pg_snapshot_xmax(pg_current_snapshot())')}"
+_XID_ASSIGNED = f"xid < {as_number('pg_snapshot_xmax(pg_current_snapshot())')}"
 """The condition that leaves out changes that somebody has copied from another database, with ids yet to come here."""
-LATEST = f"(SELECT xid FROM mesh_changes WHERE {XID_ASSIGNED} ORDER BY xid DESC LIMIT 1)"  # noqa: S608 - our own names
+LATEST = f"(SELECT xid FROM mesh_changes WHERE {_XID_ASSIGNED} ORDER BY xid DESC LIMIT 1)"  # noqa: S608 - our own names
 # Not the end of the index, where the many changes of a transaction that is still running may be.
 LATEST_READ = f"""greatest(
     (SELECT max(xid) FROM log),
     (SELECT xid FROM mesh_changes WHERE xid < {as_number("pg_snapshot_xmin(pg_current_snapshot())")}
         ORDER BY xid DESC LIMIT 1)
 )"""  # noqa: S608 - our own names
-MOMENT = Statement(lambda: text(select_moment(LATEST)), writes=False)
-"""Returns the row from which `position` makes a cursor."""
+CURSOR = statement(select_cursor(LATEST), writes=False)
+"""Returns the row from which `cursor_of` makes a cursor."""

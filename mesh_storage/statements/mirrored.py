@@ -80,6 +80,5 @@ class MirroredAggregate(Mirrored):
         self._name = name
 
     def snapshot(self) -> Snapshot:
-        """Return the content of this moment, which stays as it is, for several lookups that must fit together."""
-        found: Snapshot = self._mirror.snapshot()[self._name]
-        return found
+        entries: Snapshot = self._mirror.snapshot()[self._name]
+        return entries

@@ -11,14 +11,14 @@ from typing import Any, NamedTuple
 
 import psycopg
 from psycopg.pq import Format
-from sqlalchemy import text
 
 from mesh_storage.errors import ConfigurationError, InvalidInputError, SchemaMismatchError
 from mesh_storage.models import JSON
 from mesh_storage.postgres import jsonb, timestamps
-from mesh_storage.postgres.statement import Row, Statement
+from mesh_storage.postgres.statement import Row
 from mesh_storage.statements import logged
 from mesh_storage.statements.changes import AGGREGATES, Entry
+from mesh_storage.statements.claiming import statement
 from mesh_storage.statements.mapped.model import model_of
 from mesh_storage.statements.watched import Watched, quoted
 
@@ -31,10 +31,11 @@ def _columns(relation: str) -> str:
     )"""  # noqa: S608 - our own text
 
 
-class _Found(NamedTuple):
+class _CatalogRow(NamedTuple):
     """A row of `LOOK_UP`."""
 
-    given: str
+    name: str
+    """As the caller has written it."""
     oid: int
     place: str
     """The name with that of the schema, quoted."""
@@ -55,34 +56,32 @@ class _Found(NamedTuple):
     """Whether policies may hide rows from this role."""
 
 
-LOOK_UP = Statement(
-    lambda: text(
-        f"""
-        SELECT given, relation::bigint, quote_ident(nspname) || '.' || quote_ident(relname), key.*,
-            signature::bytea = btrim(tgargs, '\\x00'), listed.*, {_columns("relation")},
-            row_security_active(relation)
-        FROM unnest(CAST(:names AS text[])) AS given
-        CROSS JOIN LATERAL (SELECT {logged.found("given")} AS relation OFFSET 0) AS found
-        JOIN pg_class ON pg_class.oid = relation JOIN pg_namespace ON pg_namespace.oid = relnamespace
-        JOIN pg_trigger ON tgrelid = relation AND tgparentid = 0
-            AND tgname IN ('{logged.ROWS}', '{logged.OF_PARTITIONS}')
-        CROSS JOIN LATERAL (
-            SELECT {logged.key_text("own")}, array_agg(quote_ident(attname) ORDER BY place),
-                array_agg(
-                    CASE WHEN zoned THEN ' AS timestamp) AT TIME ZONE ''UTC''' ELSE ' AS ' || type || ')' END
-                    ORDER BY place
-                ),
-                {logged.SIGNATURE} AS signature
-            FROM {logged.key("relation")} AS part
-        ) AS key
-        CROSS JOIN LATERAL (
-            SELECT array_agg(attname::text ORDER BY attnum),
-                array_agg(CASE typtype WHEN 'd' THEN typbasetype ELSE pg_type.oid END ORDER BY attnum)
-            FROM pg_attribute JOIN pg_type ON pg_type.oid = atttypid
-            WHERE attrelid = relation AND attnum > 0 AND NOT attisdropped
-        ) AS listed
-        """  # noqa: S608 - our own text
-    ),
+LOOK_UP = statement(
+    f"""
+    SELECT given, relation::bigint, quote_ident(nspname) || '.' || quote_ident(relname), key.*,
+        signature::bytea = btrim(tgargs, '\\x00'), listed.*, {_columns("relation")},
+        row_security_active(relation)
+    FROM unnest(CAST(:names AS text[])) AS given
+    CROSS JOIN LATERAL (SELECT {logged.found("given")} AS relation OFFSET 0) AS found
+    JOIN pg_class ON pg_class.oid = relation JOIN pg_namespace ON pg_namespace.oid = relnamespace
+    JOIN pg_trigger ON tgrelid = relation AND tgparentid = 0
+        AND tgname IN ('{logged.ROWS}', '{logged.OF_PARTITIONS}')
+    CROSS JOIN LATERAL (
+        SELECT {logged.key_text("own")}, array_agg(quote_ident(attname) ORDER BY place),
+            array_agg(
+                CASE WHEN zoned THEN ' AS timestamp) AT TIME ZONE ''UTC''' ELSE ' AS ' || type || ')' END
+                ORDER BY place
+            ),
+            {logged.SIGNATURE} AS signature
+        FROM {logged.key("relation")} AS part
+    ) AS key
+    CROSS JOIN LATERAL (
+        SELECT array_agg(attname::text ORDER BY attnum),
+            array_agg(CASE typtype WHEN 'd' THEN typbasetype ELSE pg_type.oid END ORDER BY attnum)
+        FROM pg_attribute JOIN pg_type ON pg_type.oid = atttypid
+        WHERE attrelid = relation AND attnum > 0 AND NOT attisdropped
+    ) AS listed
+    """,  # noqa: S608 - our own text
     writes=False,
 )
 """Returns the tables of these `names` that are watched, for `own_tables`."""
@@ -108,63 +107,57 @@ class OwnTable(Watched):
 
 
 def own_tables(names: Mapping[str, Any], rows: Sequence[Row]) -> list[Watched]:
-    """Return the tables of some names, each with its model or None, from the rows of `LOOK_UP`.
-
-    Raises:
-        InvalidInputError: There is no such table that is watched, or two names are of the same one.
-        SchemaMismatchError: The primary key of one has changed since it is.
-        ConfigurationError: Row-level security hides rows of one from this role.
-    """
-    found = {row[0]: _Found(*row) for row in rows}
-    if unknown := [name for name in names if name not in found]:
+    """Return the tables of some names, each with its model or None, from the rows of `LOOK_UP`."""
+    tables = {row[0]: _CatalogRow(*row) for row in rows}
+    if unknown := [name for name in names if name not in tables]:
         raise InvalidInputError(
             f"aggregates must be {', '.join(AGGREGATES)}, or tables for which a migration has called watch_table; not "
             f"{', '.join(unknown)}",
             field="aggregates",
         )
-    if len({each.oid for each in found.values()}) < len(found):
-        raise InvalidInputError(f"aggregates must not name a table twice: {', '.join(found)}", field="aggregates")
-    if changed := [each.given for each in found.values() if not each.is_logged]:
+    if len({each.oid for each in tables.values()}) < len(tables):
+        raise InvalidInputError(f"aggregates must not name a table twice: {', '.join(tables)}", field="aggregates")
+    if changed := [each.name for each in tables.values() if not each.is_logged]:
         raise SchemaMismatchError(
             f"the primary key of {', '.join(changed)} was changed: call watch_table again, in a migration"
         )
-    if hiding := [each.given for each in found.values() if each.has_hidden]:
+    if hiding := [each.name for each in tables.values() if each.has_hidden]:
         raise ConfigurationError(
             f"row-level security hides rows of {', '.join(hiding)} from this role, and their changes would show: watch "
             "as a role with BYPASSRLS"
         )
-    return [_own_table(each, names[each.given]) for each in found.values()]
+    return [_own_table(each, names[each.name]) for each in tables.values()]
 
 
-def _own_table(found: _Found, model: Any) -> OwnTable:
-    alias, logged = f"own_{found.oid}", f"{found.oid}.{found.signature}"
+def _own_table(table: _CatalogRow, model: Any) -> OwnTable:
+    alias, logged = f"own_{table.oid}", f"{table.oid}.{table.signature}"
     # What other aggregates have as a key need not be a value of these types.
     key = f"CASE changed.aggregate WHEN '{logged}' THEN changed.key END"
-    several = len(found.casts) > 1
-    texts = [f"CAST({key} AS jsonb) ->> {n}" if several else key for n in range(len(found.casts))]
+    several = len(table.casts) > 1
+    texts = [f"CAST({key} AS jsonb) ->> {n}" if several else key for n in range(len(table.casts))]
     equal = [
         f"own.{column} = CAST({value}{cast}"
-        for column, value, cast in zip(found.key_columns, texts, found.casts, strict=True)
+        for column, value, cast in zip(table.key_columns, texts, table.casts, strict=True)
     ]
-    selected = [_readable(f"own.{quoted(name)}", kind) for name, kind in zip(found.names, found.types, strict=True)]
+    selected = [_readable(f"own.{quoted(name)}", kind) for name, kind in zip(table.names, table.types, strict=True)]
     if model is not None:
         selected = [f"own.{quoted(each.name)}" for each in model_of(model).columns.values()]
     columns = [f"{each} AS c{number}" for number, each in enumerate(selected, start=1)]
     return OwnTable(
-        name=found.given,
+        name=table.name,
         model=model,
         logged=logged,
         alias=alias,
-        table=_plain(f"{found.place} AS own"),
-        key=_plain(found.key or ""),
+        table=_plain(f"{table.place} AS own"),
+        key=_plain(table.key or ""),
         # Of equal values, such as 1.0 and 1.00, only one has this text.
-        found=_plain(" AND ".join([*equal, f"{found.key} = changed.key"])),
+        has_key=_plain(" AND ".join([*equal, f"{table.key} = changed.key"])),
         columns=("true AS c0", *columns),
         readable=tuple(f"{alias}.c{number}" for number in range(len(columns) + 1)),
-        lost=str(found.oid),
-        is_as_known=f"{_columns(str(found.oid))} = '{found.columns}' AND NOT row_security_active({found.oid}::oid)",
-        names=tuple(found.names),
-        json=tuple(kind in (_JSONB.oid, _JSONB.array_oid) for kind in found.types),
+        lost=str(table.oid),
+        is_as_known=f"{_columns(str(table.oid))} = '{table.columns}' AND NOT row_security_active({table.oid}::oid)",
+        names=tuple(table.names),
+        json=tuple(kind in (_JSONB.oid, _JSONB.array_oid) for kind in table.types),
     )
 
 

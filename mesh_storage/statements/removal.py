@@ -5,12 +5,11 @@ from __future__ import annotations
 from dataclasses import dataclass
 from datetime import timedelta
 
-from sqlalchemy import Interval, bindparam, text
+from sqlalchemy import Interval
 
 from mesh_storage.models import ConfigEntry, StateEntry
 from mesh_storage.models.base import Base, table_of
-from mesh_storage.postgres.statement import Statement
-from mesh_storage.statements.claiming import DISTRIBUTED
+from mesh_storage.statements.claiming import DISTRIBUTED, statement
 from mesh_storage.statements.deleting import purge
 
 STEP = 5_000
@@ -50,36 +49,34 @@ def _expired(model: type[Base]) -> str:
 
 # Of the changes, whole transactions that no snapshot may still see as running, from the oldest on, up to the first one
 # that is kept. The row of the epoch is locked first, so that one process at a time removes changes.
-OUTDATED = Statement(
-    lambda: text(
-        f"""
-        WITH states AS ({_expired(StateEntry)}), settings AS ({_expired(ConfigEntry)}),
-        mine AS MATERIALIZED (SELECT id FROM mesh_changes_epoch FOR UPDATE SKIP LOCKED),
-        oldest AS MATERIALIZED (
-            SELECT xid, number, changed_at FROM mesh_changes
-            WHERE xid < pg_snapshot_xmin(pg_current_snapshot())::text::bigint AND EXISTS (SELECT FROM mine)
-            ORDER BY xid, number LIMIT :limit
-        ),
-        kept AS MATERIALIZED (
-            SELECT xid FROM oldest WHERE changed_at > (SELECT clock_timestamp()) - :older_than ORDER BY xid LIMIT 1
-        ),
-        last AS MATERIALIZED (
-            SELECT xid, number FROM oldest WHERE NOT EXISTS (SELECT FROM kept WHERE kept.xid <= oldest.xid)
-            ORDER BY xid DESC, number DESC LIMIT 1
-        ),
-        gone AS (
-            DELETE FROM mesh_changes
-            WHERE (xid, number) <= ((SELECT xid FROM last), (SELECT number FROM last)) RETURNING xid
-        ),
-        compacted AS (
-            UPDATE mesh_changes_epoch SET compacted = (SELECT greatest(compacted, max(xid) + 1) FROM gone)
-            WHERE EXISTS (SELECT FROM gone)
-        )
-        SELECT (SELECT count(*) FROM states) + (SELECT count(*) FROM settings), (SELECT count(*) FROM gone),
-            ({DISTRIBUTED})
-        """  # noqa: S608 - our own names
-    ).bindparams(bindparam("older_than", type_=Interval)),
-    writes=True,
+OUTDATED = statement(
+    f"""
+    WITH states AS ({_expired(StateEntry)}), settings AS ({_expired(ConfigEntry)}),
+    mine AS MATERIALIZED (SELECT id FROM mesh_changes_epoch FOR UPDATE SKIP LOCKED),
+    oldest AS MATERIALIZED (
+        SELECT xid, number, changed_at FROM mesh_changes
+        WHERE xid < pg_snapshot_xmin(pg_current_snapshot())::text::bigint AND EXISTS (SELECT FROM mine)
+        ORDER BY xid, number LIMIT :limit
+    ),
+    kept AS MATERIALIZED (
+        SELECT xid FROM oldest WHERE changed_at > (SELECT clock_timestamp()) - :older_than ORDER BY xid LIMIT 1
+    ),
+    last AS MATERIALIZED (
+        SELECT xid, number FROM oldest WHERE NOT EXISTS (SELECT FROM kept WHERE kept.xid <= oldest.xid)
+        ORDER BY xid DESC, number DESC LIMIT 1
+    ),
+    gone AS (
+        DELETE FROM mesh_changes
+        WHERE (xid, number) <= ((SELECT xid FROM last), (SELECT number FROM last)) RETURNING xid
+    ),
+    compacted AS (
+        UPDATE mesh_changes_epoch SET compacted = (SELECT greatest(compacted, max(xid) + 1) FROM gone)
+        WHERE EXISTS (SELECT FROM gone)
+    )
+    SELECT (SELECT count(*) FROM states) + (SELECT count(*) FROM settings), (SELECT count(*) FROM gone),
+        ({DISTRIBUTED})
+    """,  # noqa: S608 - our own names
+    older_than=Interval,
 )
 """Removes what has expired and the changes that are no longer kept; returns how many these were, and whether the
 database is distributed."""

@@ -30,7 +30,7 @@ class Watched:
     table: str
     key: str
     """The text of the key."""
-    found: str
+    has_key: str
     """Whether a row is that of `changed.key`, which is a key of this table."""
     columns: tuple[str, ...]
     """What is selected of a row; the first one is not NULL."""
@@ -77,7 +77,7 @@ def ours(name: str, model: Any = None) -> Watched:
         key=key,
         version=f"{name}.version" if "version" in table.c else "",
         live=live,
-        found=f"{key} = changed.key",
+        has_key=f"{key} = changed.key",
         columns=tuple(columns),
         readable=tuple(timestamps.nearest(column) if is_time else column for column, is_time in columns.items()),
     )

@@ -8,7 +8,7 @@ import time
 from dataclasses import replace
 from functools import partial
 
-from mesh_storage import health
+from mesh_storage import health, schema
 from mesh_storage.errors import ClosedError, MeshStorageError
 from mesh_storage.health import Health
 from mesh_storage.postgres.transaction_options import TransactionOptions
@@ -16,46 +16,54 @@ from mesh_storage.postgres.wal import ServerState
 from mesh_storage.schema.deploy import locate
 from mesh_storage.sync.postgres.concurrency import call_sqlalchemy, together
 from mesh_storage.sync.postgres.pool import Pool
-from mesh_storage.sync.postgres.replicas import Replicas
+from mesh_storage.sync.postgres.replicas import Replica
 
 
-def check(pool: Pool, replicas: Replicas) -> Health:
-    """Return what the primary and each replica answer, within `health.TIMEOUT_S`.
-
-    Raises:
-        ClosedError: The storage was closed.
-    """
-    others = list(replicas)
-    calls = [partial(each.check, health.TIMEOUT_S) for each in others]
-    (found, primary), answers = together(partial(_check_primary, pool, with_position=bool(others)), calls)
-    checked = [health.of_replica(each.address, answer, primary) for each, answer in zip(others, answers, strict=True)]
-    return replace(found, replicas=tuple(checked))
+def ask_health(pool: Pool, replicas: list[Replica]) -> Health:
+    """Return what the primary and each replica answer, within `health.TIMEOUT_S`."""
+    calls = [partial(each.check, health.TIMEOUT_S) for each in replicas]
+    (facts, primary), answers = together(partial(_ask_primary, pool, with_position=bool(replicas)), calls)
+    checked = [health.of_replica(each.address, answer, primary) for each, answer in zip(replicas, answers, strict=True)]
+    return replace(facts, replicas=tuple(checked))
 
 
-def _check_primary(pool: Pool, *, with_position: bool) -> tuple[Health, ServerState | None]:
-    use = {"pool_size": pool.size, "pool_in_use": pool.in_use}
+def _ask_primary(pool: Pool, *, with_position: bool) -> tuple[Health, ServerState | None]:
+    """Return the health of the primary as far as it answers: each answer adds to what is known."""
+    facts = unreachable = Health(False, False, None, None, schema.head(), pool.size, pool.in_use)
     primary: ServerState | None = None
     try:
         options = TransactionOptions(read_only=True, timeout=health.TIMEOUT_S, overflow=True)
         with pool.acquire(options) as transaction:
             begun = time.perf_counter()
-            row = transaction.fetch_one(health.FACTS)
-            round_trip_ms = (time.perf_counter() - begun) * 1000
-            location, unclear = None, None
-            missing: tuple[str, ...] = ()
-            silent: tuple[str, ...] = ()
+            ((is_read_only, has_citus, left, broken, collations),) = transaction.fetch_all(health.FACTS)
+            facts = replace(
+                facts,
+                connected=True,
+                writable=not is_read_only and left > 0,
+                round_trip_ms=(time.perf_counter() - begun) * 1000,
+                transactions_left=left,
+                changed_collations=tuple(collations),
+            )
             try:
                 if with_position:
                     primary = transaction.server_state()
                 transaction.connection.is_shared = True
-                location, missing = transaction.perform(call_sqlalchemy, locate, transaction.connection.sqlalchemy)
-                if row is not None and row[1]:
-                    silent = tuple(name for (name,) in transaction.fetch_all(health.WORKERS))
+                tables, missing = transaction.perform(call_sqlalchemy, locate, transaction.connection.sqlalchemy)
+                facts = replace(
+                    facts,
+                    revision=tables.revision,
+                    oldest_release=tables.oldest_release,
+                    missing_privileges=missing,
+                    broken=tuple(broken) if tables.revision == facts.head else (),
+                )
+                if has_citus:
+                    silent = transaction.fetch_all(health.WORKERS)
+                    facts = replace(facts, silent_workers=tuple(name for (name,) in silent))
                 transaction.fetch_one(health.ROOM)
             except MeshStorageError as error:
-                unclear = error
-        return health.answered(row, location, missing, unclear, silent, round_trip_ms=round_trip_ms, **use), primary
+                facts = replace(facts, error=error, writable=facts.writable and error.sqlstate != health.DISK_FULL)
     except ClosedError:
         raise
     except MeshStorageError as error:
-        return health.unreachable(error, **use), None
+        return replace(unreachable, error=error), None
+    return facts, primary

@@ -9,33 +9,30 @@ import os
 import weakref
 from collections.abc import Callable, Generator, Iterable
 from functools import partial
-from types import TracebackType
-from typing import TYPE_CHECKING, Self, TypeVar
+from typing import TYPE_CHECKING, Self
 
-from mesh_storage.callables import check_arguments
 from mesh_storage.errors import InvalidInputError
 from mesh_storage.health import Health
 from mesh_storage.postgres.arguments import login
-from mesh_storage.postgres.durations import CENTURY_S, Duration, check_duration, check_seconds
+from mesh_storage.postgres.durations import Duration
 from mesh_storage.postgres.limits import check_open
 from mesh_storage.postgres.server import Server
 from mesh_storage.postgres.url import as_url
 from mesh_storage.sanitizing import hidden
 from mesh_storage.settings import Settings, settings_of
 from mesh_storage.statements.changes import Batch, Watchable
-from mesh_storage.statements.consuming import LONGEST_POLL_S, SHORTEST_LEASE_S, ConsumeOptions, Stop
+from mesh_storage.statements.consuming import ConsumeOptions, Stop
 from mesh_storage.statements.deliveries import LEASE, Delivery
+from mesh_storage.sync.blocking import open_storage, run_with_progress
 from mesh_storage.sync.consumer import Consumer
 from mesh_storage.sync.crowd import Crowd
 from mesh_storage.sync.handlers import check_handler
-from mesh_storage.sync.health import check
+from mesh_storage.sync.health import ask_health
 from mesh_storage.sync.lease import Lease
 from mesh_storage.sync.mirror import Mirror
-from mesh_storage.sync.opening import open_storage
 from mesh_storage.sync.postgres.concurrency import call_blocking, run_to_end
 from mesh_storage.sync.postgres.pool import Pool
 from mesh_storage.sync.postgres.replicas import Replicas
-from mesh_storage.sync.progress import run_with_progress
 from mesh_storage.sync.transactions import Transactions
 from mesh_storage.sync.unit_of_work import UnitOfWork
 from mesh_storage.sync.watch import Watch
@@ -47,8 +44,6 @@ if TYPE_CHECKING:  # not imported at run time, so that only who uses them pays f
     from mesh_storage.sync.cache.cached import Cached
 
 logger = logging.getLogger("mesh_storage")
-
-T = TypeVar("T")
 
 
 class MeshStorage(Transactions):
@@ -62,12 +57,12 @@ class MeshStorage(Transactions):
         """Use `open` instead, which locates the server and checks its schema."""
         self._settings = settings
         self._server = server
-        self._observed = None
+        observed = None
         if telemetry is not None:
             from mesh_storage.telemetry.observed import Observed
 
-            self._observed = Observed(telemetry, server)
-        pool = Pool(settings, server, self._observed)
+            observed = Observed(telemetry, server)
+        pool = Pool(settings, server, observed)
         super().__init__(pool, Replicas(pool, settings, server))
         self._caches: list[Cached] = []
         self._finalizer = weakref.finalize(self, server.close)
@@ -196,10 +191,11 @@ class MeshStorage(Transactions):
         """
         check_open(closed=self._pool.closed)
         from mesh_storage.sync.cache.cached import Cached
+        from mesh_storage.sync.cache.reader import Reader
 
-        made = Cached(self, self._pool, self._observed, redis_url, max_age=max_age, poll=poll)
-        self._caches = [*(cache for cache in self._caches if not cache.closed), made]
-        return made
+        cache = Cached(Reader(self, self._pool, redis_url, max_age=max_age, poll=poll))
+        self._caches = [*(each for each in self._caches if not each.closed), cache]
+        return cache
 
     def consume(
         self,
@@ -244,11 +240,10 @@ class MeshStorage(Transactions):
             ClosedError: The storage was closed before.
         """
         check_open(closed=self._pool.closed)
-        lasting = check_duration("lease", lease, CENTURY_S, shortest=SHORTEST_LEASE_S)
-        pause = check_seconds("poll", poll, LONGEST_POLL_S)
-        options = ConsumeOptions(receiver, batch, lasting, pause, max_attempts, stop, concurrency)
-        check_handler("handle", handle)
-        check_arguments("handle", handle, "uow", "delivery")
+        options = ConsumeOptions(
+            receiver, batch=batch, lease=lease, poll=poll, max_attempts=max_attempts, stop=stop, concurrency=concurrency
+        )
+        check_handler(handle)
         (Crowd if concurrency > 1 else Consumer)(self, self._pool, handle, options).run()
 
     def health(self) -> Health:
@@ -259,7 +254,7 @@ class MeshStorage(Transactions):
         Raises:
             ClosedError: The storage was closed.
         """
-        return check(self._pool, self._replicas)
+        return ask_health(self._pool, self._replicas.all)
 
     def backup(
         self,
@@ -315,27 +310,22 @@ class MeshStorage(Transactions):
             run_to_end(self._close)
 
     def __repr__(self) -> str:
-        """Say where it is, how much of the pool is in use, and whether it is closed."""
         pool, server = self._pool, self._server
         use = "closed" if pool.closed else f"open, {pool.in_use} of {pool.size} connections in use"
         return f"<{type(self).__name__} on {server.kind} {server.address}: {use}>"
 
     def __enter__(self) -> Self:
-        """Return the storage."""
         return self
 
-    def __exit__(
-        self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
-    ) -> None:
-        """Close the storage."""
+    def __exit__(self, *_: object) -> None:
         self.close()
 
     def _close(self) -> None:
         for cache in self._caches:
             cache.close()
         self._pool.close()
-        if self._observed is not None:
-            call_blocking(self._observed.close)  # a collection may be in progress
+        if self._pool.observed is not None:
+            call_blocking(self._pool.observed.close)  # a collection may be in progress
         self._replicas.close()
         call_blocking(self._finalizer)
         logger.info("storage closed", extra={"event": "close", "server": self._server.kind})

@@ -161,7 +161,7 @@ class Transactions:
             )
             scope.retry = retry
             if scope.reader is not None:
-                scope.reader.failed_before = retry.made > 0
+                scope.reader.failed_before = retry.failures > 0
             try:
                 with scope as uow:
                     result = call_work(work, uow)

@@ -4,7 +4,6 @@
 
 from __future__ import annotations
 
-import time
 from collections.abc import Generator, Iterator
 
 from mesh_storage.errors import ClosedError, MeshStorageError, SchemaMismatchError
@@ -12,15 +11,13 @@ from mesh_storage.postgres import clock
 from mesh_storage.postgres.durations import Duration, check_seconds
 from mesh_storage.postgres.outage import Outage
 from mesh_storage.postgres.spool import Spool
-from mesh_storage.postgres.statement import Row
 from mesh_storage.postgres.transaction_options import TransactionOptions
-from mesh_storage.statements.changelog import LARGEST_WHOLE, PART_SIZE, Selection, parameters
+from mesh_storage.statements.changelog import LARGEST_WHOLE, ChangeQuery
 from mesh_storage.statements.changes import Batch, Watchable, name_of
-from mesh_storage.statements.cursors import BEGINNING, MOMENT, Cursor, decode, position
-from mesh_storage.statements.prefixes import key_range
+from mesh_storage.statements.cursors import BEGINNING, Cursor, decode
 from mesh_storage.sync.postgres.pool import Pool
-from mesh_storage.sync.postgres.pulse import Waiter
-from mesh_storage.sync.selected import Selected
+from mesh_storage.sync.postgres.pulse import Waiter, sleep_unless
+from mesh_storage.sync.repositories.changes import ChangeReader
 
 _LONGEST_POLL_S = 60.0
 _BOOKMARK_S = 300.0
@@ -44,16 +41,11 @@ class Watch:
         after: str | None,
         poll: Duration,
     ) -> None:
-        """Validate the arguments of `watch`.
-
-        Raises:
-            InvalidInputError: An argument is invalid; names it.
-        """
         self._storage = storage  # keeps the bundled server running
         self._pool = pool
-        self._selected = Selected(aggregates)
-        self._prefix = key_range(prefix)
-        self._cursor: Cursor | None = decode("after", after)
+        self._reader = ChangeReader(aggregates, prefix)
+        self.cursor = decode("after", after)
+        """Where the next look goes on; with None, it finds all that is there."""
         self.waiter = Waiter(pool, check_seconds("poll", poll, _LONGEST_POLL_S))
         self.seen_at: float | None = None
         """The time, by `clock.now()`, up to which the caller has seen everything; None before the first look."""
@@ -67,7 +59,7 @@ class Watch:
         self.seen_at = clock.now()
         while True:
             if not self.has_news() and clock.now() < bookmark:
-                self._sleep_until(clock.now() + self.waiter.pause)
+                self._sleep(self.waiter.pause)
                 continue
             due = clock.now() + self.waiter.pause
             with Spool() as spool:
@@ -79,12 +71,12 @@ class Watch:
                     due = clock.now() + outage.pause(error)
                 else:
                     outage.over()
-                    if not len(spool) and (self.is_at_beginning or clock.now() >= bookmark):
+                    if not len(spool) and (self.cursor is None or clock.now() >= bookmark):
                         spool.append([])
                     if len(spool):
                         bookmark = clock.now() + _BOOKMARK_S
                     yield from self.parts(spool)
-            self._sleep_until(due)
+            self._sleep(due - clock.now())
 
     def has_news(self) -> bool:
         """Return whether a look may find anything; if not, the caller has seen everything up to now."""
@@ -97,65 +89,32 @@ class Watch:
         """Write what changed since the last look to an empty spool, for `parts`."""
         begun = clock.now()
         try:
-            found = self._read(spool)
+            self._looked = begun, self._read(spool)
         except SchemaMismatchError:  # raised before there is a row
-            if not self._selected.forget():  # a migration has taken a column of an own table
+            if not self._reader.forget():  # a migration has taken a column of an own table
                 raise
-            found = self._read(spool)
-        self._looked = *found, begun
+            self._looked = begun, self._read(spool)
 
     def parts(self, spool: Spool) -> Iterator[Batch]:
         """Yield what the last look found; once all of it is taken, the next look goes on after it."""
-        selection, cursor, begun = self._looked
-        before = BEGINNING if self._cursor is None else str(self._cursor)
+        begun, (query, cursor) = self._looked
+        before = BEGINNING if self.cursor is None else str(self.cursor)
         for number, rows in enumerate(spool, start=1):
             more = number < len(spool)
-            yield Batch(selection.changes(rows), before if more else str(cursor), more)
-        self._cursor, self.seen_at = cursor, begun
+            yield Batch(query.changes(rows), before if more else str(cursor), more)
+        self.cursor, self.seen_at = cursor, begun
         self.waiter.looked()
 
-    @property
-    def is_at_beginning(self) -> bool:
-        """Whether the next look finds all that is there."""
-        return self._cursor is None
-
-    def begin_anew(self) -> None:
-        """Let the next look find all that is there."""
-        self._cursor = None
-
-    def _read(self, spool: Spool) -> tuple[Selection, Cursor]:
+    def _read(self, spool: Spool) -> tuple[ChangeQuery, Cursor]:
         """Write what changed to the spool, and return what makes changes of that, and the cursor of that moment."""
         with self._pool.acquire(_POLLING) as transaction:
-            selection, now, number, changed = self._selected.read(
-                transaction, self._cursor, self._parameters(LARGEST_WHOLE + 1)
-            )
-        if number > LARGEST_WHOLE:
-            return self._read_in_parts(spool)
-        if changed:
-            spool.append(changed)
-        return selection, now
+            query, now, rows = self._reader.read(transaction, self.cursor, LARGEST_WHOLE + 1)
+        if rows is None:  # a large one is read all at once too, so that no snapshot is held while the caller works
+            with self._pool.acquire(_READING) as transaction:
+                return self._reader.read_into(spool, transaction, self.cursor)
+        if rows:
+            spool.append(rows)
+        return query, now
 
-    def _read_in_parts(self, spool: Spool) -> tuple[Selection, Cursor]:
-        """Read a batch of any size, all at once, so that no snapshot is held while the caller works."""
-        with self._pool.acquire(_READING) as transaction:
-            selection = self._selected.look_up(transaction)
-
-            def take(rows: list[Row]) -> None:
-                selection.check(rows)
-                spool.append(rows)
-
-            row = transaction.fetch_one(MOMENT)
-            assert row is not None, "the statement always returns one row"
-            now = position(row, self._cursor)
-            statement = selection.streamed(self._cursor)
-            transaction.stream(statement, self._parameters(None), take, PART_SIZE)
-        return selection, now
-
-    def _parameters(self, limit: int | None) -> dict[str, object]:
-        return parameters(self._cursor, self._prefix, limit)
-
-    def _sleep_until(self, due: float) -> None:
-        while (left := due - clock.now()) > 0:
-            time.sleep(min(left, _NOTICE_CLOSING_S))
-            if self._pool.closed:
-                return
+    def _sleep(self, seconds: float) -> None:
+        sleep_unless(lambda: self._pool.closed, seconds, _NOTICE_CLOSING_S)

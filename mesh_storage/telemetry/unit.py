@@ -86,10 +86,10 @@ class Unit:
         self._observed = observed
         attempt, name = 1, "unit_of_work"
         if retry is not None:
-            attempt += retry.made
+            attempt += retry.failures
             qualified = getattr(retry.work, "__qualname__", type(retry.work).__qualname__)
             name += f" {qualified.rpartition('<locals>.')[2]}"
-            if retry.made:
+            if retry.failures:
                 observed.instruments.retries.add(1, observed.pool_attributes | {"error.type": retry.reason})
         self._begun = time.perf_counter()
         self._begun_ns = time.time_ns()

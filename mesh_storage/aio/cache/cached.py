@@ -2,47 +2,34 @@
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable
-from types import TracebackType
-from typing import TYPE_CHECKING, Any, Generic, Self
+from collections.abc import Callable
+from typing import Any, Generic, Self, cast
 
 from mesh_storage.aio.cache.reader import AsyncReader
-from mesh_storage.aio.postgres.pool import AsyncPool
 from mesh_storage.aio.postgres.transaction import AsyncTransaction
 from mesh_storage.aio.repositories import (
     AsyncMeshRepository,
-    AsyncModelRepository,
     AsyncNodeRepository,
     AsyncRouteRepository,
     AsyncRoutingTableRepository,
     AsyncRuntimeConfigRepository,
     AsyncStateRepository,
 )
-from mesh_storage.aio.repositories.base import AsyncKeyedRepository
 from mesh_storage.cache.change_tracker import CachedRead
 from mesh_storage.cache.encoding import Encoding
 from mesh_storage.errors import NotFoundError
 from mesh_storage.models import JSON, ConfigEntry, Mesh, Node, Route, RoutingEntry, StateEntry
-from mesh_storage.postgres.durations import Duration
 from mesh_storage.statements import checks
 from mesh_storage.statements.changes import AGGREGATES
 from mesh_storage.statements.loading import M
 from mesh_storage.statements.pages import MAX_ROWS
 from mesh_storage.statements.prefixes import key_range
 
-if TYPE_CHECKING:  # OpenTelemetry is an extra
-    from mesh_storage.telemetry.observed import Observed
-
 
 class AsyncCachedRepository(Generic[M]):
     """One kind of aggregate, read through the cache; results and errors are those of the repository."""
 
-    def __init__(
-        self,
-        reader: AsyncReader,
-        name: str,
-        repository: Callable[[AsyncTransaction], AsyncKeyedRepository[M] | AsyncModelRepository[M]],
-    ) -> None:
+    def __init__(self, reader: AsyncReader, name: str, repository: Callable[[AsyncTransaction], Any]) -> None:
         self._reader = reader
         self._name = name
         self._repository = repository
@@ -52,13 +39,8 @@ class AsyncCachedRepository(Generic[M]):
     async def find(self, key: str) -> M | None:
         """Return the aggregate with this key, or None."""
         self._aggregate.check_key.one(key)
-
-        async def load(transaction: AsyncTransaction) -> list[M]:
-            found = await self._repository(transaction).find(key)
-            return [] if found is None else [found]
-
-        found = await self._reader.read(CachedRead(self._name, "find", (key,)), self._encoding, load)
-        return found[0] if found else None
+        entities = await self._read("find", key)
+        return entities[0] if entities else None
 
     async def get(self, key: str) -> M:
         """Return the aggregate with this key.
@@ -66,25 +48,30 @@ class AsyncCachedRepository(Generic[M]):
         Raises:
             NotFoundError: There is none.
         """
-        found = await self.find(key)
-        if found is None:
+        entity = await self.find(key)
+        if entity is None:
             raise NotFoundError(self._aggregate.name, key)
-        return found
+        return entity
 
-    async def _get_by_name(self, name: str, get: Callable[[AsyncTransaction], Awaitable[M]], *mesh_id: str) -> M:
-        """Return the aggregate that `get` returns from the database."""
-        checks.text("name", name, 255)
-
-        async def load(transaction: AsyncTransaction) -> list[M]:
-            try:
-                return [await get(transaction)]
-            except NotFoundError:
-                return []
-
-        found = await self._reader.read(CachedRead(self._name, "get_by_name", (name, *mesh_id)), self._encoding, load)
-        if not found:
+    async def _get_by_name(self, name: str, *mesh_id: str) -> M:
+        entities = await self._read("get_by_name", checks.text("name", name, 255), *mesh_id)
+        if not entities:
             raise NotFoundError(self._aggregate.name, name, by_name=True)
-        return found[0]
+        return entities[0]
+
+    async def _read(self, call: str, *arguments: str) -> list[M]:
+        """Return the aggregates that a method of the repository answers with, however many, through the cache."""
+        return await self._reader.read(CachedRead(self._name, call, arguments), self._encoding, self._load)
+
+    async def _load(self, transaction: AsyncTransaction, read: CachedRead) -> list[M]:
+        repository = self._repository(transaction)
+        if read.call == "all":  # whole entries, whose expiry counts as long as they are cached
+            return [entry async for entry in repository.stream(*read.arguments, batch_size=MAX_ROWS)]
+        try:
+            answer: Any = await getattr(repository, read.call)(*read.arguments)
+        except NotFoundError:
+            return []
+        return [] if answer is None else cast("list[M]", answer) if isinstance(answer, list) else [answer]
 
 
 class AsyncCachedMeshes(AsyncCachedRepository[Mesh]):
@@ -96,7 +83,7 @@ class AsyncCachedMeshes(AsyncCachedRepository[Mesh]):
         Raises:
             NotFoundError: There is none.
         """
-        return await self._get_by_name(name, lambda transaction: AsyncMeshRepository(transaction).get_by_name(name))
+        return await self._get_by_name(name)
 
 
 class AsyncCachedNodes(AsyncCachedRepository[Node]):
@@ -109,7 +96,7 @@ class AsyncCachedNodes(AsyncCachedRepository[Node]):
             NotFoundError: There is none.
         """
         mesh = [] if mesh_id is None else [checks.text("mesh_id", mesh_id)]
-        return await self._get_by_name(name, lambda each: AsyncNodeRepository(each).get_by_name(name, *mesh), *mesh)
+        return await self._get_by_name(name, *mesh)
 
 
 class AsyncCachedRoutes(AsyncCachedRepository[Route]):
@@ -117,22 +104,11 @@ class AsyncCachedRoutes(AsyncCachedRepository[Route]):
 
     async def between(self, a: str, b: str) -> list[Route]:
         """Return the routes from node `a` to node `b`, including bidirectional ones from `b` to `a`, in id order."""
-        checks.text("a", a, 255)
-        checks.text("b", b, 255)
-
-        async def load(transaction: AsyncTransaction) -> list[Route]:
-            return await AsyncRouteRepository(transaction).between(a, b)
-
-        return await self._reader.read(CachedRead(self._name, "between", (a, b)), self._encoding, load)
+        return await self._read("between", checks.text("a", a, 255), checks.text("b", b, 255))
 
     async def for_node(self, node_id: str) -> list[Route]:
         """Return the routes that start at a node, and the bidirectional ones that end there, in id order."""
-        checks.text("node_id", node_id, 255)
-
-        async def load(transaction: AsyncTransaction) -> list[Route]:
-            return await AsyncRouteRepository(transaction).for_node(node_id)
-
-        return await self._reader.read(CachedRead(self._name, "for_node", (node_id,)), self._encoding, load)
+        return await self._read("for_node", checks.text("node_id", node_id, 255))
 
 
 class AsyncCachedRuntimeConfig(AsyncCachedRepository[ConfigEntry]):
@@ -144,9 +120,9 @@ class AsyncCachedRuntimeConfig(AsyncCachedRepository[ConfigEntry]):
         Raises:
             NotFoundError: There is none, and no default was given.
         """
-        found = await self.find(key)
-        if found is not None:
-            return found.value
+        entry = await self.find(key)
+        if entry is not None:
+            return entry.value
         if default is ...:
             raise NotFoundError(self._aggregate.name, key)
         return default
@@ -154,14 +130,7 @@ class AsyncCachedRuntimeConfig(AsyncCachedRepository[ConfigEntry]):
     async def all(self, prefix: str = "") -> dict[str, JSON]:
         """Return the values of all keys that start with `prefix`, by key, in key order."""
         key_range(prefix)
-
-        async def load(transaction: AsyncTransaction) -> list[ConfigEntry]:
-            # Whole entries, whose expiry counts as long as they are cached.
-            repository = AsyncRuntimeConfigRepository(transaction)
-            return [entry async for entry in repository.stream(prefix, batch_size=MAX_ROWS)]
-
-        found = await self._reader.read(CachedRead(self._name, "all", (prefix,)), self._encoding, load)
-        return {entry.key: entry.value for entry in found}
+        return {entry.key: entry.value for entry in await self._read("all", prefix)}
 
 
 class AsyncCachedRoutingTable(AsyncCachedRepository[RoutingEntry]):
@@ -169,29 +138,14 @@ class AsyncCachedRoutingTable(AsyncCachedRepository[RoutingEntry]):
 
     async def all(self) -> dict[str, JSON]:
         """Return the whole table as a dict of routes by destination, in destination order."""
-
-        async def load(transaction: AsyncTransaction) -> list[RoutingEntry]:
-            repository = AsyncRoutingTableRepository(transaction)
-            return [entry async for entry in repository.stream(batch_size=MAX_ROWS)]
-
-        found = await self._reader.read(CachedRead(self._name, "all", ()), self._encoding, load)
-        return {entry.destination: entry.route for entry in found}
+        return {entry.destination: entry.route for entry in await self._read("all")}
 
 
 class AsyncCached:
     """The repositories of a storage, to be read through a cache in Redis; see `MeshStorage.cached`."""
 
-    def __init__(
-        self,
-        storage: object,
-        pool: AsyncPool,
-        observed: Observed | None,
-        url: str,
-        *,
-        max_age: Duration,
-        poll: Duration,
-    ) -> None:
-        reader = self._reader = AsyncReader(storage, pool, observed, url, max_age=max_age, poll=poll)
+    def __init__(self, reader: AsyncReader) -> None:
+        self._reader = reader
         self.meshes = AsyncCachedMeshes(reader, "meshes", AsyncMeshRepository)
         """The meshes."""
         self.nodes = AsyncCachedNodes(reader, "nodes", AsyncNodeRepository)
@@ -215,11 +169,7 @@ class AsyncCached:
         await self._reader.close()
 
     async def __aenter__(self) -> Self:
-        """Return the cache."""
         return self
 
-    async def __aexit__(
-        self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
-    ) -> None:
-        """Close it."""
+    async def __aexit__(self, *_: object) -> None:
         await self.close()

@@ -30,22 +30,17 @@ class AsyncEntries:
     """Texts by name, each with the number of the moment at which it was read."""
 
     def __init__(self, url: str) -> None:
-        """Prepare a client, which connects when it is first used.
-
-        Raises:
-            ConfigurationError: redis-py is not installed, or the URL is invalid; it is not repeated.
-        """
         self._url = url
         self._node: Address | None = None
         """That of a cluster which has the entries, if it is not that of the URL."""
         self._client = connect_async(url)
         self._records = LogThrottle()
-        self._next = float("-inf")
+        self._paused_until = float("-inf")
 
     @property
     def available(self) -> bool:
         """Whether Redis has not just failed."""
-        return clock.now() >= self._next
+        return clock.now() >= self._paused_until
 
     async def get(self, name: str) -> tuple[int, bytes] | None:
         """Return the moment and the text of an entry, or None."""
@@ -53,12 +48,12 @@ class AsyncEntries:
             return None
         client = self._client
         try:
-            found = await client.get(name)
+            entry = await client.get(name)
         except Exception as error:  # noqa: BLE001 - redis-py raises others than its own, as for a wrong setting
             await self._failed(client, error)
             return None
         try:
-            return None if found is None else (int(found[:_DIGITS]), found[_DIGITS:])
+            return None if entry is None else (int(entry[:_DIGITS]), entry[_DIGITS:])
         except ValueError:  # not an entry of ours
             return None
 
@@ -74,7 +69,6 @@ class AsyncEntries:
             await self._failed(client, error)
 
     async def close(self) -> None:
-        """Close the connections to Redis."""
         with suppress(Exception):  # it is of no more use
             await self._client.connection_pool.disconnect()
 
@@ -87,7 +81,7 @@ class AsyncEntries:
                 await client.connection_pool.disconnect()
         if not is_current or node is not None:
             return
-        self._next = clock.now() + _PAUSE_S
+        self._paused_until = clock.now() + _PAUSE_S
         if self._records.due():
             # Not its text, which may contain the address.
             logger.warning(

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections.abc import Awaitable, Callable
-from typing import TYPE_CHECKING
+from typing import TypeAlias
 from weakref import WeakMethod
 
 from pydantic_core import to_json
@@ -14,7 +14,7 @@ from mesh_storage.aio.cache.entries import AsyncEntries
 from mesh_storage.aio.postgres.concurrency import AsyncRepeated
 from mesh_storage.aio.postgres.pool import AsyncPool
 from mesh_storage.aio.postgres.transaction import AsyncTransaction
-from mesh_storage.cache.change_tracker import CachedRead, ChangeTracker, Moment
+from mesh_storage.cache.change_tracker import CachedRead, ChangeTracker
 from mesh_storage.cache.encoding import LAYOUT, Encoding
 from mesh_storage.errors import ClosedError, MeshStorageError, StorageTimeoutError
 from mesh_storage.postgres.clock import now
@@ -22,11 +22,8 @@ from mesh_storage.postgres.durations import Duration, check_seconds
 from mesh_storage.postgres.forks import Process, keep_for_parent
 from mesh_storage.postgres.log_throttle import LogThrottle
 from mesh_storage.postgres.transaction_options import TransactionOptions
-from mesh_storage.statements.changed_keys import CHANGED_KEYS, read_changes
+from mesh_storage.statements.changed_keys import CHANGED_KEYS, Moment, read_changes
 from mesh_storage.statements.loading import M
-
-if TYPE_CHECKING:  # OpenTelemetry is an extra
-    from mesh_storage.telemetry.observed import Observed
 
 logger = logging.getLogger("mesh_storage")
 
@@ -43,29 +40,16 @@ _REFRESHING = TransactionOptions(read_only=True, timeout=1.0, overflow=True)
 _FILLING = TransactionOptions(read_only=True, isolation="repeatable read")
 _READING = TransactionOptions(read_only=True)
 
+Load: TypeAlias = Callable[[AsyncTransaction, CachedRead], Awaitable[list[M]]]
+"""What answers a read from the database."""
+
 
 class AsyncReader:
     """Reads the entries of one cache, and asks the database regularly what has changed."""
 
-    def __init__(
-        self,
-        storage: object,
-        pool: AsyncPool,
-        observed: Observed | None,
-        url: str,
-        *,
-        max_age: Duration,
-        poll: Duration,
-    ) -> None:
-        """Validate the arguments of `cached`.
-
-        Raises:
-            ConfigurationError: redis-py is not installed, or the URL is invalid.
-            InvalidInputError: An argument is invalid; names it.
-        """
+    def __init__(self, storage: object, pool: AsyncPool, url: str, *, max_age: Duration, poll: Duration) -> None:
         self._storage = storage  # keeps the bundled server running
         self._pool = pool
-        self._observed = observed
         self._url = url
         self._max_age = check_seconds("max_age", max_age, _LONGEST_AGE_S)
         self._poll = check_seconds("poll", poll, _LONGEST_POLL_S)
@@ -83,9 +67,7 @@ class AsyncReader:
         self._records = LogThrottle()
         self._following: AsyncRepeated | None = None
 
-    async def read(
-        self, read: CachedRead, encoding: Encoding[M], load: Callable[[AsyncTransaction], Awaitable[list[M]]]
-    ) -> list[M]:
+    async def read(self, read: CachedRead, encoding: Encoding[M], load: Load[M]) -> list[M]:
         """Return what `load` reads, from Redis if that is as good."""
         if self.closed or self._pool.closed:
             raise ClosedError("the cache was closed" if self.closed else "the storage was closed")
@@ -93,27 +75,22 @@ class AsyncReader:
             keep_for_parent((self._entries, self._following))
             self._prepare()
         if self._following is None:
-            await self._start()
-        found = None
+            async with self._refreshing:
+                self._following = self._following or AsyncRepeated(WeakMethod(self._follow), self._poll)
+        entities = None
         if self._entries.available:
             await self._refresh(self._fresh)
             if self._changes.is_current(self._pool.last_commit, self._max_age):
-                found = await self._find(read, encoding)
-        if self._observed is not None:
-            self._observed.count_cache_lookup(f"{read.aggregate}.{read.call}", hit=found is not None)
-        return await self._load(read, encoding, load) if found is None else found
-
-    async def _start(self) -> None:
-        async with self._refreshing:
-            if self._following is None:
-                self._following = AsyncRepeated(WeakMethod(self._follow), self._poll)
+                entities = await self._find(read, encoding)
+        if self._pool.observed is not None:
+            self._pool.observed.count_cache_lookup(f"{read.aggregate}.{read.call}", hit=entities is not None)
+        return await self._load(read, encoding, load) if entities is None else entities
 
     async def close(self) -> None:
         """Stop asking, and close the connections to Redis."""
-        if self.closed or self._process.is_inherited:
-            self.closed = True
+        was_closed, self.closed = self.closed, True
+        if was_closed or self._process.is_inherited:
             return
-        self.closed = True
         if self._following is not None:
             await self._following.stop()
         await self._entries.close()
@@ -127,35 +104,33 @@ class AsyncReader:
         number, text = entry
         # Another process may have stored it from a newer snapshot: catch up before trusting it.
         await self._refresh(self._max_age, number)
-        if not self._changes.holds(read, Moment(history, number)):
+        if not self._changes.is_still_true(read, Moment(history, number)):
             return None
         try:
-            found = encoding.loads(text)
+            entities = encoding.loads(text)
         except ValueError:
             return None
-        return found if self._time_to_live(found) > 0 else None
+        return entities if self._time_to_live(entities) > 0 else None
 
-    async def _load(
-        self, read: CachedRead, encoding: Encoding[M], load: Callable[[AsyncTransaction], Awaitable[list[M]]]
-    ) -> list[M]:
+    async def _load(self, read: CachedRead, encoding: Encoding[M], load: Load[M]) -> list[M]:
         """Return what the database answers, and store it in Redis."""
         stores = self._entries.available
         async with await self._pool.acquire(_FILLING if stores else _READING) as transaction:
-            moment = await self._learn(transaction) if stores else None
-            found = await load(transaction)
+            moment = await self._ask_changes(transaction) if stores else None
+            entities = await load(transaction, read)
         if moment is None:
-            self._changes.doubt()
-            return found
-        text = encoding.dumps(found)
+            self._changes.distrust()
+            return entities
+        text = encoding.dumps(entities)
         if text is not None:
             name = _name(moment.history, read)
-            await self._entries.put(name, moment.number, text, min(self._max_age, self._time_to_live(found)))
-        return found
+            await self._entries.put(name, moment.number, text, min(self._max_age, self._time_to_live(entities)))
+        return entities
 
-    def _time_to_live(self, found: list[M]) -> float:
+    def _time_to_live(self, entities: list[M]) -> float:
         """Return the seconds until the first of some aggregates expires, by the database's clock."""
-        expiries = [vars(entity).get("expires_at") for entity in found]
-        return min((self._changes.left(at) for at in expiries if at is not None), default=float("inf"))
+        expiries = [vars(entity).get("expires_at") for entity in entities]
+        return min((self._changes.seconds_until(at) for at in expiries if at is not None), default=float("inf"))
 
     async def _follow(self) -> float | None:
         """Ask what has changed; return the seconds until the next time."""
@@ -179,7 +154,7 @@ class AsyncReader:
                 return
             try:
                 async with await self._pool.acquire(_REFRESHING) as transaction:
-                    await self._learn(transaction)
+                    await self._ask_changes(transaction)
             except MeshStorageError as error:
                 if not error.retryable and not isinstance(error, StorageTimeoutError):
                     raise
@@ -196,12 +171,12 @@ class AsyncReader:
     def _is_fresh(self, within: float, number: int) -> bool:
         return self._changes.is_current(self._pool.last_commit, within) and self._changes.moment.number >= number
 
-    async def _learn(self, transaction: AsyncTransaction) -> Moment:
+    async def _ask_changes(self, transaction: AsyncTransaction) -> Moment:
         """Ask what has changed, on a connection, and return the moment of its snapshot."""
         history, snapshot = self._changes.since
         commit, asked = self._pool.last_commit, now()
         rows = await transaction.fetch_all(CHANGED_KEYS, {"snapshot": snapshot})
-        return self._changes.learn(read_changes(rows, history), asked, commit)
+        return self._changes.update(read_changes(rows, history), asked, commit)
 
 
 def _name(history: str, read: CachedRead) -> str:

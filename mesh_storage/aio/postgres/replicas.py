@@ -3,28 +3,31 @@
 from __future__ import annotations
 
 import asyncio
+import logging
 import math
 import random
-from collections.abc import Iterator
+from collections import defaultdict
 from functools import partial
 
 from mesh_storage.aio.postgres.pool import AsyncPool
 from mesh_storage.aio.postgres.transaction import AsyncTransaction
 from mesh_storage.errors import ClosedError, ConfigurationError, MeshStorageError, UnavailableError
 from mesh_storage.postgres.clock import now
+from mesh_storage.postgres.log_throttle import LogThrottle
 from mesh_storage.postgres.replica_choice import (
     FRESH_S,
-    Fallbacks,
+    PrimaryPositions,
     Reason,
     ReplicaBackoff,
     ReplicaRequirements,
-    Samples,
     is_of_replica,
 )
 from mesh_storage.postgres.server import Server, replica_settings
 from mesh_storage.postgres.transaction_options import TransactionOptions
 from mesh_storage.postgres.wal import REPLAYED, ServerState, after_replay
 from mesh_storage.settings import Settings
+
+logger = logging.getLogger("mesh_storage")
 
 _FIRST_PAUSE_S = 0.001
 _LONGEST_PAUSE_S = 0.025
@@ -42,7 +45,6 @@ class AsyncReplica:
 
     @property
     def is_busy(self) -> bool:
-        """Whether all connections are in use."""
         return self.pool.in_use >= self.pool.size
 
     async def check(self, timeout: float) -> ServerState | MeshStorageError:
@@ -72,49 +74,46 @@ class AsyncReplicas:
     def __init__(self, primary: AsyncPool, settings: Settings, server: Server) -> None:
         self.primary = primary
         self.timeout = settings.replica_timeout
-        self.samples = Samples()
+        self.positions = PrimaryPositions()
         self._in_order = server.replicas_in_order
         settings, observed = replica_settings(settings), primary.observed
-        self._all = [
+        self.all = [
             AsyncReplica(AsyncPool(settings, each, observed and observed.of_replica(each)), each)
             for each in server.replicas
         ]
-        self._fallbacks = Fallbacks()
+        self._records = defaultdict[Reason, LogThrottle](LogThrottle)
         self._asking_until = 0.0
 
-    def __iter__(self) -> Iterator[AsyncReplica]:
-        return iter(self._all)
-
-    def __len__(self) -> int:
-        return len(self._all)
-
     async def close(self) -> None:
-        """Close their pools."""
-        for each in self._all:
+        for each in self.all:
             await each.pool.close()
 
     def candidates(self) -> list[AsyncReplica]:
         """Return those to try, those with a free connection first: from a random one on, unless in order."""
-        found = [each for each in self._all if not each.backoff.is_backing_off]
-        if len(found) > 1:
+        replicas = [each for each in self.all if not each.backoff.is_backing_off]
+        if len(replicas) > 1:
             if not self._in_order:
-                first = int(random.random() * len(found))  # noqa: S311 - not used for security
-                found = [*found[first:], *found[:first]]
-            found.sort(key=lambda each: each.is_busy)
-        return found
+                first = int(random.random() * len(replicas))  # noqa: S311 - not used for security
+                replicas = [*replicas[first:], *replicas[:first]]
+            replicas.sort(key=lambda each: each.is_busy)
+        return replicas
 
     def fall_back(self, reason: Reason) -> None:
         """Note that the primary answers a unit of work, and why."""
-        self._fallbacks.note(reason)
+        if number := self._records[reason].due():
+            logger.warning(
+                "the primary answers in place of a replica",
+                extra={"event": "replica", "reason": reason, "number": number},
+            )
         if self.primary.observed is not None:
             self.primary.observed.fell_back(reason)
 
-    async def sample(self, oldest: float, until: float) -> None:
+    async def locate_primary(self, oldest: float, until: float) -> None:
         """Ask the primary where it stands, unless that is known from no more than `oldest` seconds ago.
 
         One asks at a time, until a moment at most. If the primary cannot be asked, what is known stays.
         """
-        newest, moment = self.samples.newest, now()
+        newest, moment = self.positions.newest, now()
         if newest is not None and (now() - newest.at <= oldest or moment < self._asking_until):
             return
         self._asking_until = until
@@ -128,24 +127,20 @@ class AsyncReplicas:
             self._asking_until = 0.0
 
     async def position(self) -> str:
-        """Return where the primary stands.
-
-        Raises:
-            ConfigurationError: The server is a standby.
-        """
+        """Return where the primary stands."""
         return str((await self._ask_primary(None)).position)
 
     async def _ask_primary(self, timeout: float | None) -> ServerState:
         options = TransactionOptions(read_only=True, timeout=timeout, overflow=True)
         async with await self.primary.acquire(options) as transaction:
-            found = await transaction.server_state()
-        if found.standby:
+            state = await transaction.server_state()
+        if state.standby:
             raise ConfigurationError(
                 "the server is a standby, whose log is not its own; add target_session_attrs=read-write to the URL if "
                 "it names several hosts"
             )
-        self.samples.add(found)
-        return found
+        self.positions.add(state)
+        return state
 
 
 class AsyncReplicaReader:
@@ -173,15 +168,12 @@ class AsyncReplicaReader:
         """
         self._wanted.check(options)
         self._options, self._deadline = options, None if options.timeout is None else now() + options.timeout
-        if len(self._replicas) == 0:
+        if not self._replicas.all:
             return await self._from_primary()
-        reason: Reason = "failed"
-        if not self.failed_before:
-            found = await self._from_replica()
-            if isinstance(found, AsyncTransaction):
-                return found
-            reason = found
-        self._replicas.fall_back(reason)
+        outcome: AsyncTransaction | Reason = "failed" if self.failed_before else await self._from_replica()
+        if isinstance(outcome, AsyncTransaction):
+            return outcome
+        self._replicas.fall_back(outcome)
         return await self._from_primary()
 
     async def _from_replica(self) -> AsyncTransaction | Reason:
@@ -195,35 +187,35 @@ class AsyncReplicaReader:
             reason: Reason = "unreachable"
             waiting: list[AsyncReplica] = []
             # A primary that does not answer leaves time for the replicas.
-            await self._replicas.sample(self._wanted.max_age / 2, _share(end, 2))
+            await self._replicas.locate_primary(self._wanted.max_age / 2, _share(end, 2))
             if await self._is_of_another_cluster(end):
                 return "foreign"
             candidates = self._replicas.candidates()
             for number, replica in enumerate(candidates):
-                if replica.backoff.silent.covers(self._limit) or not replica.backoff.admits():
+                if replica.backoff.silent.would_time_out(self._limit) or not replica.backoff.may_try():
                     continue
                 # One that does not answer leaves time for the others.
-                found = await self._try(replica, _share(end, len(candidates) - number))
-                if isinstance(found, AsyncTransaction):
-                    return found
-                if found in ("behind", "lagging"):
+                outcome = await self._try(replica, _share(end, len(candidates) - number))
+                if isinstance(outcome, AsyncTransaction):
+                    return outcome
+                if outcome in ("behind", "lagging"):
                     waiting.append(replica)
-                reason = found if found != "unreachable" else reason
+                reason = outcome if outcome != "unreachable" else reason
             if now() + pause + _LOOK_S >= end:
                 for replica in waiting:
                     replica.backoff.behind.note(self._limit)
                 return reason
-            if all(replica.backoff.behind.covers(self._limit) for replica in waiting):
+            if all(replica.backoff.behind.would_time_out(self._limit) for replica in waiting):
                 return reason
             await asyncio.sleep(pause)
             pause = min(_LONGEST_PAUSE_S, pause * 1.5)
 
     async def _is_of_another_cluster(self, end: float) -> bool:
         """Return whether the position is of another cluster than the primary, which may be a new one by now."""
-        if not self._wanted.is_of_another_cluster(self._replicas.samples):
+        if not self._wanted.is_of_another_cluster(self._replicas.positions):
             return False
-        await self._replicas.sample(FRESH_S, _share(end, 2))
-        return self._wanted.is_of_another_cluster(self._replicas.samples)
+        await self._replicas.locate_primary(FRESH_S, _share(end, 2))
+        return self._wanted.is_of_another_cluster(self._replicas.positions)
 
     async def _try(self, replica: AsyncReplica, end: float) -> AsyncTransaction | Reason:
         begun = now()
@@ -238,7 +230,7 @@ class AsyncReplicaReader:
             return "unreachable"
         reason: Reason | None = "unreachable"
         try:
-            reason = await self._judge(replica, transaction, end)
+            reason = await self._reason_against(replica, transaction, end)
         except ClosedError:
             raise
         except MeshStorageError:
@@ -264,20 +256,20 @@ class AsyncReplicaReader:
         else:
             replica.backoff.silent.note(self._limit)
 
-    async def _judge(self, replica: AsyncReplica, transaction: AsyncTransaction, end: float) -> Reason | None:
+    async def _reason_against(self, replica: AsyncReplica, transaction: AsyncTransaction, end: float) -> Reason | None:
         """Return why a replica is not good enough; it is asked unless what is known of it says that it is."""
-        wanted, samples = self._wanted, self._replicas.samples
+        wanted, positions = self._wanted, self._replicas.positions
         known = transaction.connection.state
-        if known is not None and now() - known.at < FRESH_S and wanted.judge(known, samples) is None:
+        if known is not None and now() - known.at < FRESH_S and wanted.reason_against(known, positions) is None:
             return None
         needed = 0 if wanted.after is None else wanted.after.timeline
-        if samples.newest is not None and wanted.max_age < math.inf:
-            needed = max(needed, samples.newest.position.timeline)
+        if positions.newest is not None and wanted.max_age < math.inf:
+            needed = max(needed, positions.newest.position.timeline)
         known = await replica.look(transaction, needed, end)
-        reason = wanted.judge(known, samples)
+        reason = wanted.reason_against(known, positions)
         if reason == "foreign":  # or the primary has been replaced
-            await self._replicas.sample(FRESH_S, end)
-            reason = wanted.judge(known, samples)
+            await self._replicas.locate_primary(FRESH_S, end)
+            reason = wanted.reason_against(known, positions)
         if reason is None and transaction.connection.cancelled:  # a late request may hit a later statement
             return "unreachable"
         return reason

@@ -5,46 +5,33 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from types import TracebackType
-from typing import TYPE_CHECKING, Any, Generic, Self
+from typing import Any, Generic, Self, cast
 
 from mesh_storage.cache.change_tracker import CachedRead
 from mesh_storage.cache.encoding import Encoding
 from mesh_storage.errors import NotFoundError
 from mesh_storage.models import JSON, ConfigEntry, Mesh, Node, Route, RoutingEntry, StateEntry
-from mesh_storage.postgres.durations import Duration
 from mesh_storage.statements import checks
 from mesh_storage.statements.changes import AGGREGATES
 from mesh_storage.statements.loading import M
 from mesh_storage.statements.pages import MAX_ROWS
 from mesh_storage.statements.prefixes import key_range
 from mesh_storage.sync.cache.reader import Reader
-from mesh_storage.sync.postgres.pool import Pool
 from mesh_storage.sync.postgres.transaction import Transaction
 from mesh_storage.sync.repositories import (
     MeshRepository,
-    ModelRepository,
     NodeRepository,
     RouteRepository,
     RoutingTableRepository,
     RuntimeConfigRepository,
     StateRepository,
 )
-from mesh_storage.sync.repositories.base import KeyedRepository
-
-if TYPE_CHECKING:  # OpenTelemetry is an extra
-    from mesh_storage.telemetry.observed import Observed
 
 
 class CachedRepository(Generic[M]):
     """One kind of aggregate, read through the cache; results and errors are those of the repository."""
 
-    def __init__(
-        self,
-        reader: Reader,
-        name: str,
-        repository: Callable[[Transaction], KeyedRepository[M] | ModelRepository[M]],
-    ) -> None:
+    def __init__(self, reader: Reader, name: str, repository: Callable[[Transaction], Any]) -> None:
         self._reader = reader
         self._name = name
         self._repository = repository
@@ -54,13 +41,8 @@ class CachedRepository(Generic[M]):
     def find(self, key: str) -> M | None:
         """Return the aggregate with this key, or None."""
         self._aggregate.check_key.one(key)
-
-        def load(transaction: Transaction) -> list[M]:
-            found = self._repository(transaction).find(key)
-            return [] if found is None else [found]
-
-        found = self._reader.read(CachedRead(self._name, "find", (key,)), self._encoding, load)
-        return found[0] if found else None
+        entities = self._read("find", key)
+        return entities[0] if entities else None
 
     def get(self, key: str) -> M:
         """Return the aggregate with this key.
@@ -68,25 +50,30 @@ class CachedRepository(Generic[M]):
         Raises:
             NotFoundError: There is none.
         """
-        found = self.find(key)
-        if found is None:
+        entity = self.find(key)
+        if entity is None:
             raise NotFoundError(self._aggregate.name, key)
-        return found
+        return entity
 
-    def _get_by_name(self, name: str, get: Callable[[Transaction], M], *mesh_id: str) -> M:
-        """Return the aggregate that `get` returns from the database."""
-        checks.text("name", name, 255)
-
-        def load(transaction: Transaction) -> list[M]:
-            try:
-                return [get(transaction)]
-            except NotFoundError:
-                return []
-
-        found = self._reader.read(CachedRead(self._name, "get_by_name", (name, *mesh_id)), self._encoding, load)
-        if not found:
+    def _get_by_name(self, name: str, *mesh_id: str) -> M:
+        entities = self._read("get_by_name", checks.text("name", name, 255), *mesh_id)
+        if not entities:
             raise NotFoundError(self._aggregate.name, name, by_name=True)
-        return found[0]
+        return entities[0]
+
+    def _read(self, call: str, *arguments: str) -> list[M]:
+        """Return the aggregates that a method of the repository answers with, however many, through the cache."""
+        return self._reader.read(CachedRead(self._name, call, arguments), self._encoding, self._load)
+
+    def _load(self, transaction: Transaction, read: CachedRead) -> list[M]:
+        repository = self._repository(transaction)
+        if read.call == "all":  # whole entries, whose expiry counts as long as they are cached
+            return list(repository.stream(*read.arguments, batch_size=MAX_ROWS))
+        try:
+            answer: Any = getattr(repository, read.call)(*read.arguments)
+        except NotFoundError:
+            return []
+        return [] if answer is None else cast("list[M]", answer) if isinstance(answer, list) else [answer]
 
 
 class CachedMeshes(CachedRepository[Mesh]):
@@ -98,7 +85,7 @@ class CachedMeshes(CachedRepository[Mesh]):
         Raises:
             NotFoundError: There is none.
         """
-        return self._get_by_name(name, lambda transaction: MeshRepository(transaction).get_by_name(name))
+        return self._get_by_name(name)
 
 
 class CachedNodes(CachedRepository[Node]):
@@ -111,7 +98,7 @@ class CachedNodes(CachedRepository[Node]):
             NotFoundError: There is none.
         """
         mesh = [] if mesh_id is None else [checks.text("mesh_id", mesh_id)]
-        return self._get_by_name(name, lambda each: NodeRepository(each).get_by_name(name, *mesh), *mesh)
+        return self._get_by_name(name, *mesh)
 
 
 class CachedRoutes(CachedRepository[Route]):
@@ -119,22 +106,11 @@ class CachedRoutes(CachedRepository[Route]):
 
     def between(self, a: str, b: str) -> list[Route]:
         """Return the routes from node `a` to node `b`, including bidirectional ones from `b` to `a`, in id order."""
-        checks.text("a", a, 255)
-        checks.text("b", b, 255)
-
-        def load(transaction: Transaction) -> list[Route]:
-            return RouteRepository(transaction).between(a, b)
-
-        return self._reader.read(CachedRead(self._name, "between", (a, b)), self._encoding, load)
+        return self._read("between", checks.text("a", a, 255), checks.text("b", b, 255))
 
     def for_node(self, node_id: str) -> list[Route]:
         """Return the routes that start at a node, and the bidirectional ones that end there, in id order."""
-        checks.text("node_id", node_id, 255)
-
-        def load(transaction: Transaction) -> list[Route]:
-            return RouteRepository(transaction).for_node(node_id)
-
-        return self._reader.read(CachedRead(self._name, "for_node", (node_id,)), self._encoding, load)
+        return self._read("for_node", checks.text("node_id", node_id, 255))
 
 
 class CachedRuntimeConfig(CachedRepository[ConfigEntry]):
@@ -146,9 +122,9 @@ class CachedRuntimeConfig(CachedRepository[ConfigEntry]):
         Raises:
             NotFoundError: There is none, and no default was given.
         """
-        found = self.find(key)
-        if found is not None:
-            return found.value
+        entry = self.find(key)
+        if entry is not None:
+            return entry.value
         if default is ...:
             raise NotFoundError(self._aggregate.name, key)
         return default
@@ -156,14 +132,7 @@ class CachedRuntimeConfig(CachedRepository[ConfigEntry]):
     def all(self, prefix: str = "") -> dict[str, JSON]:
         """Return the values of all keys that start with `prefix`, by key, in key order."""
         key_range(prefix)
-
-        def load(transaction: Transaction) -> list[ConfigEntry]:
-            # Whole entries, whose expiry counts as long as they are cached.
-            repository = RuntimeConfigRepository(transaction)
-            return list(repository.stream(prefix, batch_size=MAX_ROWS))
-
-        found = self._reader.read(CachedRead(self._name, "all", (prefix,)), self._encoding, load)
-        return {entry.key: entry.value for entry in found}
+        return {entry.key: entry.value for entry in self._read("all", prefix)}
 
 
 class CachedRoutingTable(CachedRepository[RoutingEntry]):
@@ -171,29 +140,14 @@ class CachedRoutingTable(CachedRepository[RoutingEntry]):
 
     def all(self) -> dict[str, JSON]:
         """Return the whole table as a dict of routes by destination, in destination order."""
-
-        def load(transaction: Transaction) -> list[RoutingEntry]:
-            repository = RoutingTableRepository(transaction)
-            return list(repository.stream(batch_size=MAX_ROWS))
-
-        found = self._reader.read(CachedRead(self._name, "all", ()), self._encoding, load)
-        return {entry.destination: entry.route for entry in found}
+        return {entry.destination: entry.route for entry in self._read("all")}
 
 
 class Cached:
     """The repositories of a storage, to be read through a cache in Redis; see `MeshStorage.cached`."""
 
-    def __init__(
-        self,
-        storage: object,
-        pool: Pool,
-        observed: Observed | None,
-        url: str,
-        *,
-        max_age: Duration,
-        poll: Duration,
-    ) -> None:
-        reader = self._reader = Reader(storage, pool, observed, url, max_age=max_age, poll=poll)
+    def __init__(self, reader: Reader) -> None:
+        self._reader = reader
         self.meshes = CachedMeshes(reader, "meshes", MeshRepository)
         """The meshes."""
         self.nodes = CachedNodes(reader, "nodes", NodeRepository)
@@ -217,11 +171,7 @@ class Cached:
         self._reader.close()
 
     def __enter__(self) -> Self:
-        """Return the cache."""
         return self
 
-    def __exit__(
-        self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
-    ) -> None:
-        """Close it."""
+    def __exit__(self, *_: object) -> None:
         self.close()

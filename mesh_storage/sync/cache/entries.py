@@ -32,22 +32,17 @@ class Entries:
     """Texts by name, each with the number of the moment at which it was read."""
 
     def __init__(self, url: str) -> None:
-        """Prepare a client, which connects when it is first used.
-
-        Raises:
-            ConfigurationError: redis-py is not installed, or the URL is invalid; it is not repeated.
-        """
         self._url = url
         self._node: Address | None = None
         """That of a cluster which has the entries, if it is not that of the URL."""
         self._client = connect(url)
         self._records = LogThrottle()
-        self._next = float("-inf")
+        self._paused_until = float("-inf")
 
     @property
     def available(self) -> bool:
         """Whether Redis has not just failed."""
-        return clock.now() >= self._next
+        return clock.now() >= self._paused_until
 
     def get(self, name: str) -> tuple[int, bytes] | None:
         """Return the moment and the text of an entry, or None."""
@@ -55,12 +50,12 @@ class Entries:
             return None
         client = self._client
         try:
-            found = client.get(name)
+            entry = client.get(name)
         except Exception as error:  # noqa: BLE001 - redis-py raises others than its own, as for a wrong setting
             self._failed(client, error)
             return None
         try:
-            return None if found is None else (int(found[:_DIGITS]), found[_DIGITS:])
+            return None if entry is None else (int(entry[:_DIGITS]), entry[_DIGITS:])
         except ValueError:  # not an entry of ours
             return None
 
@@ -76,7 +71,6 @@ class Entries:
             self._failed(client, error)
 
     def close(self) -> None:
-        """Close the connections to Redis."""
         with suppress(Exception):  # it is of no more use
             self._client.connection_pool.disconnect()
 
@@ -89,7 +83,7 @@ class Entries:
                 client.connection_pool.disconnect()
         if not is_current or node is not None:
             return
-        self._next = clock.now() + _PAUSE_S
+        self._paused_until = clock.now() + _PAUSE_S
         if self._records.due():
             # Not its text, which may contain the address.
             logger.warning(

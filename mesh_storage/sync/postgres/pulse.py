@@ -10,16 +10,16 @@ from __future__ import annotations
 
 import logging
 import math
+import time
+from collections.abc import Callable
 from datetime import datetime
 from typing import TYPE_CHECKING, NamedTuple
 
-from sqlalchemy import text
-
 from mesh_storage.errors import MeshStorageError
 from mesh_storage.postgres import clock
-from mesh_storage.postgres.statement import Statement
 from mesh_storage.postgres.timestamps import FIRST, LAST
 from mesh_storage.postgres.transaction_options import TransactionOptions
+from mesh_storage.statements.claiming import statement
 from mesh_storage.sync.postgres.slots import Slots
 
 if TYPE_CHECKING:  # it has the pulse
@@ -28,9 +28,8 @@ if TYPE_CHECKING:  # it has the pulse
 logger = logging.getLogger("mesh_storage")
 
 # Another server, as after a failover or a restore of its files, may have the same snapshot by chance.
-_ASK = Statement(
-    lambda: text("SELECT concat(pg_current_snapshot(), ' ', pg_postmaster_start_time()), clock_timestamp()"),
-    writes=False,
+_ASK = statement(
+    "SELECT concat(pg_current_snapshot(), ' ', pg_postmaster_start_time()), clock_timestamp()", writes=False
 )
 _ASKING = TransactionOptions(read_only=True, overflow=True, timeout=1.0)
 _TURN_S = 0.1
@@ -112,3 +111,12 @@ class Waiter:
     def looked(self, holds_until: datetime | None = LAST) -> None:
         """Note that what a look has found holds until a time of the database, unless something is committed."""
         self._holds_until = holds_until
+
+
+def sleep_unless(is_over: Callable[[], bool], seconds: float, noticed_within: float) -> None:
+    """Sleep for some seconds, or until a loop is over."""
+    due = clock.now() + seconds
+    while (left := due - clock.now()) > 0:
+        time.sleep(min(left, noticed_within))
+        if is_over():
+            return

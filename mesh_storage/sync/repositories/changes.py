@@ -6,12 +6,65 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 
-from mesh_storage.statements.changelog import parameters
+from mesh_storage.postgres.spool import Spool
+from mesh_storage.postgres.statement import Row
+from mesh_storage.statements.changelog import PART_SIZE, ChangeQuery, query_of, split_names
 from mesh_storage.statements.changes import Batch, Watchable
-from mesh_storage.statements.cursors import MOMENT, decode, position
+from mesh_storage.statements.cursors import CURSOR, Cursor, cursor_of, decode
+from mesh_storage.statements.own_tables import LOOK_UP, own_tables
 from mesh_storage.statements.prefixes import key_range
 from mesh_storage.sync.postgres.transaction import Transaction
-from mesh_storage.sync.selected import Selected
+
+
+class ChangeReader:
+    """Reads the changes of the aggregates that a caller has named, of which a service's own tables are looked up."""
+
+    def __init__(self, aggregates: Iterable[Watchable], prefix: str) -> None:
+        self._ours, self._service_tables = split_names(aggregates)
+        self._keys = key_range(prefix)
+        self._query = None if self._service_tables else query_of(*self._ours)
+
+    def read(
+        self, transaction: Transaction, since: Cursor | None, limit: int | None = None
+    ) -> tuple[ChangeQuery, Cursor, list[Row] | None]:
+        """Return the query of a batch, its cursor, and its rows: None if there are `limit` changes or more."""
+        while True:
+            query = self._query or self._look_up(transaction)
+            rows = transaction.fetch_all(query.whole[since is None], self._parameters(since, limit))
+            now, number, changed = query.read(rows, since)
+            if number is not None:
+                return query, now, changed if limit is None or number < limit else None
+            self._query = None
+
+    def read_into(self, spool: Spool, transaction: Transaction, since: Cursor | None) -> tuple[ChangeQuery, Cursor]:
+        """Write the rows of a batch of any size to a spool, in a transaction with one snapshot."""
+        query = self._look_up(transaction)
+
+        def take(rows: list[Row]) -> None:
+            query.check(rows)
+            spool.append(rows)
+
+        (row,) = transaction.fetch_all(CURSOR)
+        now = cursor_of(row, since)
+        transaction.stream(query.streamed[since is None], self._parameters(since, None), take, PART_SIZE)
+        return query, now
+
+    def forget(self) -> bool:
+        """Look own tables up again, if any were; return whether that may help where a column is missing."""
+        if not self._service_tables or self._query is None:
+            return False
+        self._query = None
+        return True
+
+    def _look_up(self, transaction: Transaction) -> ChangeQuery:
+        """Return the query for the columns that own tables have now."""
+        names = self._service_tables
+        rows = transaction.fetch_all(LOOK_UP, {"names": list(names)}) if names else []
+        self._query = query_of(*self._ours, *own_tables(names, rows))
+        return self._query
+
+    def _parameters(self, since: Cursor | None, limit: int | None) -> dict[str, object]:
+        return {**self._keys, "limit": limit, "snapshot": None if since is None else since.snapshot}
 
 
 class ChangeRepository:
@@ -42,10 +95,8 @@ class ChangeRepository:
             ConfigurationError: The server is a standby.
             InvalidInputError: An argument is invalid, or this unit of work has itself changed what can be watched.
         """
-        selected, since = Selected(aggregates), decode("cursor", cursor)
-        given = parameters(since, key_range(prefix), None)
-        selection, now, _, changed = selected.read(self._transaction, since, given)
-        return Batch(selection.changes(changed), str(now))
+        query, now, rows = ChangeReader(aggregates, prefix).read(self._transaction, decode("cursor", cursor))
+        return Batch(query.changes(rows or []), str(now))
 
     def cursor(self) -> str:
         """Return the cursor of this moment: what is committed later comes after it.
@@ -56,6 +107,5 @@ class ChangeRepository:
         Raises:
             ConfigurationError: The server is a standby.
         """
-        row = self._transaction.fetch_one(MOMENT)
-        assert row is not None, "the statement always returns one row"
-        return str(position(row))
+        (row,) = self._transaction.fetch_all(CURSOR)
+        return str(cursor_of(row))

@@ -26,27 +26,18 @@ class AsyncHandling(AsyncDeliveryRepository):
 
     _aggregate = claiming.MESSAGES
 
-    async def claim_batch(self, terms: ConsumeOptions) -> list[Delivery]:
+    async def claim_batch(self, options: ConsumeOptions) -> list[Delivery]:
         """Claim deliveries, each with the number that its attempt will have."""
-        found = await self._claim_for(terms.receivers, terms.batch, terms.lease, terms.max_attempts, (0, 0))
+        found = await self._claim_for(options.receivers, options.batch, options.lease, options.max_attempts, (0, 0))
         return [replace(each.delivery, attempts=each.delivery.attempts + 1) for each in found]
 
-    async def claim_many(self, terms: ConsumeOptions, limit: int) -> list[Claimed]:
+    async def claim_many(self, options: ConsumeOptions, limit: int) -> list[Claimed]:
         """Do the same for those that are begun at once; but one whose lease has lapsed may have to wait its turn."""
-        found = await self._claim_for(terms.receivers, limit, terms.lease, terms.max_attempts, (1, 0))
+        found = await self._claim_for(options.receivers, limit, options.lease, options.max_attempts, (1, 0))
         return [
             each._replace(delivery=replace(each.delivery, attempts=each.delivery.attempts + each.has_lapsed))
             for each in found
         ]
-
-    def take(self, delivery: Delivery) -> None:
-        """Begin to handle a delivery, which may be settled in this unit of work."""
-        self._transaction.in_hand = delivery
-
-    def is_settled(self) -> bool:
-        """Return whether the delivery was settled, so that nothing is left but the commit."""
-        in_hand, self._transaction.in_hand = self._transaction.in_hand, None
-        return in_hand is None
 
     async def attempt(self, delivery: Delivery) -> bool:
         """Count an attempt at a delivery; return False if its lease was lost."""

@@ -1,0 +1,94 @@
+"""What blocks for long, and so runs in a thread beside the event loop: opening a storage, and backups."""
+
+from __future__ import annotations
+
+import asyncio
+import threading
+from collections.abc import Callable, Generator
+from concurrent.futures import Future
+from contextlib import suppress
+from typing import TYPE_CHECKING, TypeVar
+
+from mesh_storage.errors import MeshStorageError
+from mesh_storage.postgres.server import Server
+from mesh_storage.settings import Settings
+from mesh_storage.sync import blocking
+
+if TYPE_CHECKING:  # not imported at run time, so that only a backup pays for it
+    from mesh_storage.aio.storage import AsyncMeshStorage
+    from mesh_storage.backup import Progress, Report
+
+T = TypeVar("T")
+
+
+class AsyncOpening:
+    """A storage to be opened: `await` it, or enter it with `async with`."""
+
+    def __init__(self, settings: Settings, make: Callable[[Server], AsyncMeshStorage]) -> None:
+        self._settings = settings
+        self._make = make
+        self._storage: AsyncMeshStorage | None = None
+
+    def __await__(self) -> Generator[object, None, AsyncMeshStorage]:
+        """Open the storage; the caller closes it."""
+        return self._open().__await__()
+
+    async def __aenter__(self) -> AsyncMeshStorage:
+        self._storage = await self._open()
+        return self._storage
+
+    async def __aexit__(self, *_: object) -> None:
+        if self._storage is not None:
+            await self._storage.close()
+
+    async def _open(self) -> AsyncMeshStorage:
+        try:
+            loop = asyncio.get_running_loop()
+        except RuntimeError:
+            raise MeshStorageError(
+                "AsyncMeshStorage needs a running event loop of asyncio; under trio, use MeshStorage in threads"
+            ) from None
+        ready = Future[Server]()
+        try:
+            await asyncio.to_thread(blocking.open_storage, self._settings, ready.set_result)
+        except asyncio.CancelledError:  # a thread closes the server, now or as soon as it is ready
+            loop.run_in_executor(None, ready.add_done_callback, lambda _: ready.result().close())
+            raise
+        return self._make(ready.result())
+
+
+open_storage = AsyncOpening
+
+
+async def run_with_progress(work: Callable[[Report], T], progress: Report | None) -> T:
+    """Run work that reports its progress; an exception raised by `progress` stops it.
+
+    If this task is cancelled, the work is stopped at its next report and awaited, so that nothing keeps running
+    unnoticed.
+    """
+    from mesh_storage.backup import checked_report
+
+    call = checked_report(progress)
+    loop = asyncio.get_running_loop()
+    cancelled = threading.Event()
+
+    async def pass_on(step: Progress) -> None:
+        call(step)
+
+    def report(step: Progress) -> None:
+        if cancelled.is_set():
+            raise asyncio.CancelledError
+        if progress is not None:
+            asyncio.run_coroutine_threadsafe(pass_on(step), loop).result()
+
+    working = asyncio.ensure_future(asyncio.to_thread(work, report))
+    try:
+        return await asyncio.shield(working)
+    except asyncio.CancelledError:
+        cancelled.set()
+        while not working.done():
+            with suppress(asyncio.CancelledError):  # cancelled again: keep waiting, the work is stopping already
+                await asyncio.wait([working])
+        if not working.cancelled():
+            working.exception()  # retrieved, so that asyncio does not log it
+        raise
