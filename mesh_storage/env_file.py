@@ -33,7 +33,7 @@ def read(path: str | os.PathLike[str], prefix: str) -> dict[str, str]:
     """
     file = Path(path).expanduser()
     try:
-        found = _lines(_text(file.read_bytes()), prefix)
+        variables = _lines(_text(file.read_bytes()), prefix)
     except (FileNotFoundError, NotADirectoryError, IsADirectoryError):
         return {}
     except UnicodeError:
@@ -43,7 +43,7 @@ def read(path: str | os.PathLike[str], prefix: str) -> dict[str, str]:
     except _UnreadableError as error:
         problem = str(error)
     else:
-        return found
+        return variables
     # Raise outside the handler, whose frames hold the text of the file.
     raise ConfigurationError(f"invalid setting '{file.name}': {problem}")
 
@@ -61,20 +61,20 @@ def _text(content: bytes) -> str:
 
 
 def _lines(text: str, prefix: str) -> dict[str, str]:
-    found: dict[str, str] = {}
+    variables: dict[str, str] = {}
     for number, line in enumerate(_LINE_END.split(text), 1):
         if prefix not in line.upper() or line.lstrip().startswith("#"):
             continue
         # One line at a time: a quote that nobody closed takes no other line with it.
-        read = next(parse_stream(io.StringIO(line)))
-        name, value = read.key, read.value
+        parsed = next(parse_stream(io.StringIO(line)))
+        name, value = parsed.key, parsed.value
         if name is None or not _NAME.fullmatch(name):
             raise _UnreadableError(f"line {number} is not NAME=VALUE; a comment begins with #")
         if not name.upper().startswith(prefix):
             continue  # another's, that mentions one of ours
         if value is None:
             # As in a shell and in Docker Compose, a name alone means the value that it has already.
-            if name.upper() not in found and name not in os.environ:
+            if name.upper() not in variables and name not in os.environ:
                 raise _UnreadableError(f"line {number} is not NAME=VALUE: it gives no value")
             continue
         quote = line.partition("=")[2].lstrip()[:1]
@@ -87,8 +87,8 @@ def _lines(text: str, prefix: str) -> dict[str, str]:
                 f"line {number} has a control character, or a backslash that stands for one; put the value in single "
                 "quotes"
             )
-        found[name.upper()] = value
-    return found
+        variables[name.upper()] = value
+    return variables
 
 
 def _expanded(name: str, value: str, text: str, number: int) -> str:

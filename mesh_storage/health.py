@@ -9,7 +9,7 @@ from mesh_storage import schema
 from mesh_storage.errors import FREEZE, ConfigurationError, MeshStorageError, UnavailableError
 from mesh_storage.postgres.wal import ServerState
 from mesh_storage.schema.integrity import BROKEN
-from mesh_storage.statements.claiming import statement
+from mesh_storage.statements.sql import statement
 
 TIMEOUT_S = 1.5
 """Timeout of a health check in seconds; with the grace period for an unresponsive server, it takes at most 2."""

@@ -41,8 +41,8 @@ class _Checked(BaseSettings):
             prefix = values.get("_env_prefix", ENV_PREFIX).upper()
             files = values.pop("_env_file", type(self).model_config.get("env_file"))
             try:
-                given: dict[str, Any] = {**variables.read(known, prefix, files), **values}
-                super().__init__(**given, _env_file=None)
+                merged: dict[str, Any] = {**variables.read(known, prefix, files), **values}
+                super().__init__(**merged, _env_file=None)
             except ConfigurationError as error:
                 problem = str(error)
             except ValidationError as error:
@@ -53,7 +53,7 @@ class _Checked(BaseSettings):
                 problem += f" (environment variables have the prefix {prefix})"
         if problem is not None:
             # Raise outside the handler, and from a frame without the values: they contain passwords.
-            values = given = {}
+            values = merged = {}
             raise ConfigurationError(problem)
 
 

@@ -27,19 +27,18 @@ def read(known: Collection[str], prefix: str, files: str | Path | Sequence[str |
     """Return the settings that the environment gives, and those that only a file gives; an empty one is none.
 
     Variables with the prefix that name no setting are ignored, with a warning.
-
-    Raises:
-        ConfigurationError: A file, or a line that mentions a setting, cannot be read.
     """
-    found: dict[str, str] = {}
+    variables: dict[str, str] = {}
     for file in [files] if isinstance(files, (str, Path)) else files or ():
-        found |= env_file.read(file, prefix)
+        variables |= env_file.read(file, prefix)
     # Of a name in upper and lower case, the upper one counts.
-    around = sorted(os.environ.items(), reverse=True)
-    found |= {name.upper(): value for name, value in around if value.strip() and name.upper().startswith(prefix)}
+    environment = sorted(os.environ.items(), reverse=True)
+    variables |= {
+        name.upper(): value for name, value in environment if value.strip() and name.upper().startswith(prefix)
+    }
     ours = {
         name.removeprefix(prefix): value
-        for name, value in found.items()
+        for name, value in variables.items()
         if value.strip() and not _OF_KUBERNETES.fullmatch(f"{name.removeprefix(prefix)}={value}")
     }
     others = sorted(name for name in ours if name.lower() not in known and not name.startswith(_OF_TESTS))

@@ -7,7 +7,6 @@ from collections import deque
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from datetime import timedelta
-from itertools import islice
 from typing import TypeVar
 from weakref import WeakMethod
 
@@ -15,7 +14,7 @@ from mesh_storage.aio.handlers import call_handler
 from mesh_storage.aio.postgres.concurrency import AsyncRepeated, run_gracefully
 from mesh_storage.aio.postgres.pool import AsyncPool
 from mesh_storage.aio.postgres.pulse import AsyncWaiter, sleep_unless
-from mesh_storage.aio.repositories.runtime.handling import AsyncHandling
+from mesh_storage.aio.repositories.runtime.worker_deliveries import AsyncWorkerDeliveries
 from mesh_storage.aio.scope import AsyncScope
 from mesh_storage.aio.unit_of_work import AsyncUnitOfWork
 from mesh_storage.callables import check_done
@@ -24,7 +23,7 @@ from mesh_storage.postgres import clock
 from mesh_storage.postgres.outage import ConsumingOutage, DependencyOutage, is_transient
 from mesh_storage.postgres.retry import Retry
 from mesh_storage.postgres.transaction_options import TransactionOptions
-from mesh_storage.statements.consuming import ConsumeOptions, escaped, log_failed, log_lost, reason_of
+from mesh_storage.statements.consuming import ConsumeOptions, log_failed, log_lost, reason_of
 from mesh_storage.statements.deliveries import Delivery
 
 logger = logging.getLogger("mesh_storage")
@@ -106,7 +105,7 @@ class AsyncConsumer:
             if self._over:
                 return
             if await waiter.has_news():
-                is_due, until = await self._alone(_LOOKING, lambda handling: handling.next_due(self._options.receivers))
+                is_due, until = await self._alone(_LOOKING, lambda queue: queue.next_due(self._options.receivers))
                 if is_due:
                     return
                 waiter.looked(until)
@@ -117,34 +116,35 @@ class AsyncConsumer:
         scope = self._scope(CLAIMING)
         async with scope as uow:
             if options.batch > 1:
-                return await AsyncHandling(scope.transaction).claim_batch(options)
+                return await AsyncWorkerDeliveries(scope.transaction).claim_batch(options)
             return await uow.messages.claim(options.receivers, lease=options.lease, max_attempts=options.max_attempts)
 
     async def _handle_in_turn(self, claimed: list[Delivery], *, is_counted: bool) -> None:
         """Handle deliveries one after the other; `is_counted` says whether the attempt at the first one is."""
-        left, in_hand = deque(claimed), list[Delivery]()
+        left, in_hand = deque(claimed), None
         try:
             while left and not self._over:
-                in_hand = [left.popleft()]
-                is_counted = await self._handle_one(in_hand[0], [*islice(left, 1)], is_counted=is_counted)
-                self._leased.discard(in_hand.pop())
+                in_hand = left.popleft()
+                is_counted = await self._handle_one(in_hand, left[0] if left else None, is_counted=is_counted)
+                self._leased.discard(in_hand)
+                in_hand = None
         finally:
             self._leased.difference_update(claimed)
             with suppress(MeshStorageError):  # then the leases lapse
-                if in_hand:  # interrupted: that was an attempt
+                if in_hand is not None:  # interrupted: that was an attempt
                     async with self._scope(CLAIMING) as uow:
                         await uow.messages.nack(in_hand, delay=timedelta(0))
             with suppress(MeshStorageError):
                 if left:  # not begun, which is no attempt
-                    await self._alone(CLAIMING, lambda handling: handling.return_held(left))
+                    await self._alone(CLAIMING, lambda queue: queue.return_held(left))
 
-    async def _handle_one(self, delivery: Delivery, following: list[Delivery], *, is_counted: bool) -> bool:
+    async def _handle_one(self, delivery: Delivery, following: Delivery | None, *, is_counted: bool) -> bool:
         """Handle a delivery, and return whether the attempt at the following one was counted along with that."""
         conflicts: Retry | None = None
         while True:
-            scope, begun = self._scope(_HANDLING, self._handler_scope), False
+            scope, begun, is_next_counted = self._scope(_HANDLING, self._handler_scope), False, False
             try:
-                if not is_counted and not await self._alone(CLAIMING, lambda handling: handling.attempt(delivery)):
+                if not is_counted and not await self._alone(CLAIMING, lambda queue: queue.attempt(delivery)):
                     return False  # somebody else has it
                 is_counted = True
                 async with scope as uow:
@@ -152,13 +152,10 @@ class AsyncConsumer:
                     transaction.in_hand = delivery  # until the handler settles it, if it does
                     check_done("handle", await call_handler(self._handle, uow, delivery))
                     transaction.end_with_next()
-                    is_settled, transaction.in_hand = transaction.in_hand is None, None
-                    if is_settled:
-                        following = []  # its attempt is counted by itself
-                    elif following and not self._over:
-                        following = await AsyncHandling(transaction).ack_and_attempt(delivery, *following)
-                    else:
-                        following = []
+                    is_open, transaction.in_hand = transaction.in_hand is not None, None
+                    if is_open and following is not None and not self._over:
+                        is_next_counted = await AsyncWorkerDeliveries(transaction).ack_and_attempt(delivery, following)
+                    elif is_open:
                         await uow.messages.ack([delivery])
             except Exception as error:  # noqa: BLE001 - `_fail` logs it
                 if isinstance(error, (ConflictError, SerializationError)):
@@ -168,7 +165,7 @@ class AsyncConsumer:
                 await self._fail(delivery, error, lost=begun and scope.transaction.is_lost)
                 return False
             self._dependencies.over()
-            return bool(following)
+            return is_next_counted
 
     async def _may_repeat(self, conflicts: Retry, error: MeshStorageError) -> bool:
         """Return whether to call the handler again, after a pause: others were faster, which is no fault of its own."""
@@ -213,7 +210,7 @@ class AsyncConsumer:
             except InvalidInputError:
                 if reason.isascii():
                     raise
-                reason = escaped(reason)  # the encoding of the database lacks a character of it
+                reason = reason.encode("ascii", "backslashreplace").decode()  # the database lacks a character of it
             except MeshStorageError as error:
                 await self._sleep(self._outage.pause(error))
                 if self._over:
@@ -227,7 +224,7 @@ class AsyncConsumer:
         scope = self._scope(_HANDLING)
         async with scope as uow:
             if put_off is not None:
-                await AsyncHandling(scope.transaction).put_back(delivery, put_off)
+                await AsyncWorkerDeliveries(scope.transaction).put_back(delivery, put_off)
             elif delivery.attempts >= self._options.max_attempts:
                 await uow.messages.bury([delivery], reason)
             else:
@@ -239,7 +236,7 @@ class AsyncConsumer:
         if leased:
             extending = TransactionOptions(timeout=timeout, autocommit=True, overflow=True)
             try:
-                await self._alone(extending, lambda handling: handling.extend_held(leased, self._options.lease))
+                await self._alone(extending, lambda queue: queue.extend_held(leased, self._options.lease))
             except MeshStorageError as error:
                 logger.debug("extension failed", exc_info=error)
                 return self._extension_interval / 4
@@ -248,7 +245,7 @@ class AsyncConsumer:
     async def _log_lost(self, delivery: Delivery, error: Exception) -> None:
         is_open = True
         with suppress(MeshStorageError):
-            is_open = await self._alone(_HANDLING, lambda handling: handling.is_open(delivery))
+            is_open = await self._alone(_HANDLING, lambda queue: queue.is_open(delivery))
         log_lost(delivery, is_open=is_open)
         self._count(error, "lost")
 
@@ -264,11 +261,11 @@ class AsyncConsumer:
     async def _sleep(self, seconds: float) -> None:
         await sleep_unless(lambda: self._over, seconds, _NOTICE_S)
 
-    async def _alone(self, options: TransactionOptions, step: Callable[[AsyncHandling], Awaitable[T]]) -> T:
+    async def _alone(self, options: TransactionOptions, step: Callable[[AsyncWorkerDeliveries], Awaitable[T]]) -> T:
         """Take a step with deliveries in a unit of work of its own."""
         scope = self._scope(options)
         async with scope:
-            return await step(AsyncHandling(scope.transaction))
+            return await step(AsyncWorkerDeliveries(scope.transaction))
 
     def _scope(self, options: TransactionOptions, kind: type[AsyncScope] = AsyncScope) -> AsyncScope:
         scope = kind(self._storage, self._pool, options)

@@ -54,7 +54,7 @@ class AsyncCrowd(AsyncConsumer):
             ended.result()  # what a handler raises that is no `Exception` ends the worker
         try:
             if room := self._options.concurrency - len(self._leased):
-                claimed = await self._alone(CLAIMING, lambda handling: handling.claim_many(self._options, room))
+                claimed = await self._alone(CLAIMING, lambda queue: queue.claim_many(self._options, room))
                 self._outage.over()
                 self._begin(claimed)
             if not self._leased:
@@ -90,6 +90,6 @@ class AsyncCrowd(AsyncConsumer):
             self._leased.difference_update(self._suspects)
             with suppress(MeshStorageError):  # their leases lapse at once, so that the next worker suspects them too
                 if suspects := [*self._suspects]:
-                    await self._alone(CLAIMING, lambda handling: handling.extend_held(suspects, timedelta(0)))
+                    await self._alone(CLAIMING, lambda queue: queue.extend_held(suspects, timedelta(0)))
         finally:
             await joined(self._running, is_interrupted=is_interrupted)

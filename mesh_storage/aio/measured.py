@@ -9,7 +9,7 @@ from functools import partial, update_wrapper
 from typing import TYPE_CHECKING, Any
 
 if TYPE_CHECKING:  # OpenTelemetry is an extra
-    from mesh_storage.telemetry.unit import Operation, Unit
+    from mesh_storage.telemetry.unit import Operation, UnitOfWorkSpan
 
 STREAMS = frozenset({"stream", "with_state"})
 """The methods that yield."""
@@ -18,7 +18,7 @@ STREAMS = frozenset({"stream", "with_state"})
 class AsyncMeasured:
     """Stands for a repository in one unit of work."""
 
-    def __init__(self, repository: Any, name: str, unit: Unit) -> None:
+    def __init__(self, repository: Any, name: str, unit: UnitOfWorkSpan) -> None:
         self._repository = repository
         self._name = name
         self._unit = unit
@@ -43,7 +43,7 @@ class AsyncMeasured:
 
 
 async def _call(
-    unit: Unit, operation: Operation, method: Callable[..., Awaitable[Any]], /, *args: Any, **kwargs: Any
+    unit: UnitOfWorkSpan, operation: Operation, method: Callable[..., Awaitable[Any]], /, *args: Any, **kwargs: Any
 ) -> Any:
     begun = time.perf_counter()
     span = unit.start(operation, args, kwargs)
@@ -57,7 +57,12 @@ async def _call(
 
 
 def _stream(
-    unit: Unit, operation: Operation, method: Callable[..., AsyncGenerator[Any, None]], /, *args: Any, **kwargs: Any
+    unit: UnitOfWorkSpan,
+    operation: Operation,
+    method: Callable[..., AsyncGenerator[Any, None]],
+    /,
+    *args: Any,
+    **kwargs: Any,
 ) -> AsyncGenerator[Any, None]:
     """Measure what a method yields, from the first row until the last one or its closing."""
 

@@ -274,10 +274,8 @@ class AsyncMeshStorage(AsyncTransactions):
         check_open(closed=self._pool.closed)
         from mesh_storage import backup
 
-        def work(report: Report | None) -> Manifest:
-            return backup.backup(self._server, path, tables=tables, jobs=jobs, verify=verify, progress=report)
-
-        return await run_with_progress(work, progress)
+        work = partial(backup.backup, self._server, path, tables=tables, jobs=jobs, verify=verify)
+        return await run_with_progress(lambda report: work(progress=report), progress)
 
     async def restore(
         self, path: str | os.PathLike[str], *, overwrite: bool = False, jobs: int = 4, progress: Report | None = None
@@ -294,11 +292,9 @@ class AsyncMeshStorage(AsyncTransactions):
         check_open(closed=self._pool.closed)
         from mesh_storage import backup
 
-        def work(report: Report | None) -> Manifest:
-            return backup.restore(self._server, path, overwrite=overwrite, jobs=jobs, progress=report)
-
+        work = partial(backup.restore, self._server, path, overwrite=overwrite, jobs=jobs)
         try:
-            return await run_with_progress(work, progress)
+            return await run_with_progress(lambda report: work(progress=report), progress)
         finally:
             self._pool.last_commit = object()
 

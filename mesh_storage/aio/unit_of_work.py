@@ -32,7 +32,7 @@ from mesh_storage.statements.loading import M
 from mesh_storage.statements.mapped.model import model_of
 
 if TYPE_CHECKING:  # OpenTelemetry is an extra
-    from mesh_storage.telemetry.unit import Unit
+    from mesh_storage.telemetry.unit import UnitOfWorkSpan
 
 T = TypeVar("T")
 
@@ -88,7 +88,7 @@ class AsyncUnitOfWork:
     """The steps of `maintain`."""
     _session: AsyncSession | None = None
 
-    def __init__(self, transaction: AsyncTransaction, telemetry: Unit | None) -> None:
+    def __init__(self, transaction: AsyncTransaction, telemetry: UnitOfWorkSpan | None) -> None:
         self._transaction = transaction
         self._telemetry = telemetry
 

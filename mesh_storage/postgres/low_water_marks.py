@@ -6,6 +6,7 @@ prevents. A scan from the start of the index reads all of them.
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from dataclasses import dataclass
 from datetime import UTC, datetime
 from typing import NamedTuple
@@ -48,12 +49,13 @@ class _Mark:
     """How many rows the last scan from here found, and the seconds that it took."""
 
 
-class LowWaterMarks:
-    """The earliest due time of each queue, as one connection saw it a moment ago.
+def queue_of(receivers: Sequence[str]) -> str | int:
+    """Return what stands for some receivers; two lists with the same hash share a mark, but not for long."""
+    return receivers[0] if len(receivers) == 1 else hash(tuple(receivers))
 
-    A queue is that of a receiver, or of several, by the hash of their names: two that have the same share a mark, which
-    says where to begin, but not for long.
-    """
+
+class LowWaterMarks:
+    """The earliest due time of each queue, as one connection saw it a moment ago."""
 
     def __init__(self) -> None:
         self._known: dict[str | int, _Mark] = {}
@@ -89,9 +91,9 @@ class LowWaterMarks:
     def begin_anew(self, queue: str | int) -> bool:
         """Start the next scan at the beginning, unless one took long a moment ago; return whether it does."""
         mark = self._known.get(queue)
-        if mark is not None and clock.now() < mark.not_before:
-            return False
         if mark is not None:
+            if clock.now() < mark.not_before:
+                return False
             mark.rescan_at = 0.0
         return True
 

@@ -1,4 +1,4 @@
-"""Outages of the server that are waited out: how long to pause, and one log record at the beginning and the end."""
+"""Outages that are waited out: how long to pause, and few log records, as at the beginning and the end."""
 
 from __future__ import annotations
 
@@ -18,6 +18,7 @@ from mesh_storage.postgres.backoff import Backoff, with_jitter
 logger = logging.getLogger("mesh_storage")
 
 _LONGEST_HANDLING_PAUSE_S = 30.0
+_QUIET_S = 60.0
 _OUT_OF_MEMORY = "53200"
 """Also what a transaction gets that takes more locks than there is room for, which may be due to the message."""
 
@@ -105,3 +106,20 @@ class DependencyOutage(ConsumingOutage):
             "what a handler needs is away or locked; its deliveries are tried again, and no attempt counts",
             extra={"event": "consume", "receiver": self._receiver, "error": error, "sqlstate": sqlstate},
         )
+
+
+class LogThrottle:
+    """Limits the log records about a lasting failure to one a minute."""
+
+    def __init__(self) -> None:
+        self._next = float("-inf")
+        self._since = 0
+
+    def due(self) -> int:
+        """Return how often this was asked since the last record if the next one is due, which is then to be written."""
+        self._since += 1
+        if clock.now() < self._next:
+            return 0
+        number, self._since = self._since, 0
+        self._next = clock.now() + _QUIET_S
+        return number

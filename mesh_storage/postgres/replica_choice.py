@@ -101,7 +101,6 @@ class ReplicaRequirements:
         return self.after is not None or self.max_age < math.inf
 
     def reason_against(self, state: ServerState, positions: PrimaryPositions) -> Reason | None:
-        """Return why a replica is not good enough, or None if it is."""
         primary = positions.newest
         if primary is None:
             return "unverified"

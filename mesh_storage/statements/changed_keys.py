@@ -16,9 +16,9 @@ from typing import NamedTuple
 from mesh_storage.errors import ConfigurationError
 from mesh_storage.postgres.statement import Row
 from mesh_storage.statements.changes import AGGREGATES
-from mesh_storage.statements.claiming import statement
 from mesh_storage.statements.cursors import DATABASE, as_number, select_unseen
 from mesh_storage.statements.logged import EXPIRY, WATCHED
+from mesh_storage.statements.sql import statement
 
 _MOST = 10_000
 """The number of changes that are read at most; if there are more, none is."""

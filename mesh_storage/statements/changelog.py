@@ -15,7 +15,6 @@ from mesh_storage.errors import CompactedError, InvalidInputError
 from mesh_storage.postgres.statement import Row, Statement
 from mesh_storage.statements import checks
 from mesh_storage.statements.changes import AGGREGATES, Change, Entry, Watchable, name_of
-from mesh_storage.statements.claiming import statement
 from mesh_storage.statements.cursors import (
     LATEST,
     LATEST_READ,
@@ -26,6 +25,7 @@ from mesh_storage.statements.cursors import (
     select_unseen,
 )
 from mesh_storage.statements.logged import REPOSITORIES
+from mesh_storage.statements.sql import statement
 from mesh_storage.statements.watched import Watched, ours
 
 LARGEST_WHOLE = 1000
@@ -91,7 +91,6 @@ class ChangeQuery:
             raise CompactedError
 
     def changes(self, rows: Sequence[Row]) -> list[Change]:
-        """Return the changes of the rows of a batch."""
         entries: list[Entry | None] = [None] * len(rows)
         for watched, columns in zip(self._watched, self._columns, strict=True):
             # The first column is NULL where there is no entry.

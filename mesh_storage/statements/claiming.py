@@ -1,12 +1,12 @@
-"""The statements by which a receiver claims, settles and lists deliveries, and the reading of their rows."""
+"""The statements by which a receiver claims deliveries, and the reading of their rows."""
 
 from __future__ import annotations
 
 from collections.abc import Iterable
 from datetime import datetime
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
-from sqlalchemy import ARRAY, BigInteger, DateTime, Interval, Text, bindparam, literal_column, select, text
+from sqlalchemy import String
 
 from mesh_storage.models import Message
 from mesh_storage.models.base import columns_of
@@ -15,48 +15,33 @@ from mesh_storage.postgres.statement import Row, Statement
 from mesh_storage.statements.aggregates import Aggregate
 from mesh_storage.statements.deliveries import Delivery, State
 from mesh_storage.statements.pages import MAX_ROWS
+from mesh_storage.statements.sql import (
+    MOMENT,
+    not_by_index,
+    statement,
+    unindexed,
+)
 
-# Not now(), which is the start of the transaction. As a subquery it is evaluated once, and Citus accepts it in UPDATE.
-MOMENT = "(SELECT clock_timestamp())"
 HAS_EXPIRED = """(
     expires_at <= statement_timestamp() AND state <> 'dead'
     AND (state <> 'leased' OR available_at <= statement_timestamp())
 )"""
 """Whether an open delivery is handed out no more, and only waits to be removed; NULL if it never expires."""
-TEXTS = ARRAY(Text)
-NUMBERS = ARRAY(BigInteger)
-GIVEN_IDS = f"""(
-    SELECT given.id FROM unnest(:id) WITH ORDINALITY AS given (id, number) WHERE number BETWEEN 1 AND {2**63 - 1}
-)"""  # noqa: S608 - our own names
-"""The given ids, so numbered that the planner expects only one: then it looks each up by an index, rather than compare
-them all with each row of a table that was small a moment ago."""
+MESSAGE_COLUMNS = ", ".join(f"m.{column.name}" for column in columns_of(Message))
+_SELECT = f"SELECT {MESSAGE_COLUMNS} FROM mesh_messages AS m"  # noqa: S608 - our own names
 MESSAGES = Aggregate(Message)
 # In a distributed database an id may stand for thousands of messages, and any one will do.
-MESSAGES.select = Statement(
-    lambda: select(*MESSAGES.stored).where(MESSAGES.table.c.id == bindparam("key")).limit(literal_column("1"))
-)
+MESSAGES.select = statement(f"{_SELECT} WHERE m.id = :key LIMIT 1", writes=False, key=String)
 DELIVERY = ("receiver", "attempts", "token", "available_at", "key", "reason", "dead_at", "state", "message_id", "seq")
 _MESSAGE_ID = DELIVERY.index("message_id")
 DELIVERY_COLUMNS = ", ".join(f"d.{name}" for name in DELIVERY)
-MESSAGE_COLUMNS = ", ".join(f"m.{column.name}" for column in columns_of(Message))
-
-
-def statement(sql: str, *, writes: bool = True, planned_by_length: bool = False, **types: Any) -> Statement:
-    """Return a statement of this text, with the types of those parameters that need one."""
-    return Statement(
-        lambda: text(sql).bindparams(*[bindparam(name, type_=kind) for name, kind in types.items()]),
-        writes=writes,
-        planned_by_length=planned_by_length,
-    )
 
 
 # A token is the time in microseconds, but larger than the one before it, so it only grows for a delivery, also across a
 # restore or a failover. What was claimed too often is set aside instead. All times come from the SELECT: Citus accepts
 # only immutable functions within CASE and greatest() of an UPDATE. The message is joined by its receiver, so that all
-# is in one shard; `MESSAGES_OF` has those that were sent to others than their `to_node`. The collation keeps a single
-# server from using the index by receiver, which it would read as a whole for each message: an adopted column may have
-# "C", but hardly its alias "POSIX".
-def _claim(due: str, claimed_by: str, to_node: str, **types: Any) -> Statement:
+# is in one shard; `MESSAGES_OF` has those that were sent to others than their `to_node`.
+def _claim(due: str, claimed_by: str, to_node: str, *, planned_by_length: bool = False) -> Statement:
     """Return the statement that claims what the CTE `due` has locked, with the messages."""
     return statement(
         f"""
@@ -74,21 +59,19 @@ def _claim(due: str, claimed_by: str, to_node: str, **types: Any) -> Statement:
             RETURNING {DELIVERY_COLUMNS}, d.expires_at <= due.moment AS has_expired, due.has_lapsed, due.due_at
         )
         SELECT {DELIVERY_COLUMNS}, {MESSAGE_COLUMNS}, d.has_expired, d.has_lapsed, d.due_at
-        FROM claimed AS d LEFT JOIN mesh_messages AS m ON m.to_node = {to_node} COLLATE "POSIX" AND m.id = d.message_id
+        FROM claimed AS d LEFT JOIN mesh_messages AS m ON m.to_node = {unindexed(to_node)} AND m.id = d.message_id
         ORDER BY d.due_at, d.seq
         """,  # noqa: S608 - our own names
-        floor=DateTime(timezone=True),
-        lease=Interval,
-        **types,
+        planned_by_length=planned_by_length,
     )
 
 
 _IS_SPENT = "attempts >= :max_attempts AND (expires_at <= due.moment) IS NOT TRUE"
-_FOUND = "message_id, available_at AS due_at, state = 'leased' AS has_lapsed"
+_COLUMNS = "message_id, available_at AS due_at, state = 'leased' AS has_lapsed"
 _CLAIMABLE = "state IN ('queued', 'leased')"
 _CLAIMABLE_OF_ALL = f"{STATE_OF_LISTS} IN ('queued', 'leased')"
 """The same for the index of all receivers."""
-_TERMS = f"""
+_NEW_LEASE = f"""
     {MOMENT} AS moment, {MOMENT} + :lease AS leased_until, (extract(epoch FROM {MOMENT}) * 1000000)::bigint AS number
 """
 # The longest due first. What another has claimed since the snapshot is checked again once its row is locked, and is no
@@ -97,8 +80,8 @@ _TERMS = f"""
 CLAIM = _claim(
     f"""
     due AS MATERIALIZED (
-        SELECT *, {_TERMS} FROM (
-            SELECT {_FOUND} FROM mesh_deliveries
+        SELECT *, {_NEW_LEASE} FROM (
+            SELECT {_COLUMNS} FROM mesh_deliveries
             WHERE receiver = :receiver AND {_CLAIMABLE}
             AND available_at >= :floor AND available_at <= {MOMENT}
             ORDER BY available_at, seq LIMIT {MAX_ROWS} FOR UPDATE SKIP LOCKED
@@ -115,7 +98,7 @@ _DUE = f"{_CLAIMABLE} AND {_IS_DUE}"
 _DUE_OF_ALL = f"{_CLAIMABLE_OF_ALL} AND {_IS_DUE}"
 # First come those that have been due for longest, whoever they are for. If too few of them are for these receivers, and
 # others are due behind them, the first ones of each receiver say up to when to look, and all that are due up to then
-# are candidates. `IS TRUE` keeps the server from looking up each receiver in the first step, and the row comparison
+# are candidates. In the first step no receiver is looked up by an index, and the row comparison keeps the server
 # from reading what is due as a whole.
 CLAIM_OF_SEVERAL = _claim(
     f"""
@@ -126,9 +109,9 @@ CLAIM_OF_SEVERAL = _claim(
             ORDER BY available_at, seq LIMIT :limit + {AHEAD}
         ) AS first
     ), near AS MATERIALIZED (
-        SELECT receiver, {_FOUND} FROM mesh_deliveries
+        SELECT receiver, {_COLUMNS} FROM mesh_deliveries
         WHERE {_CLAIMABLE_OF_ALL} AND available_at <= (SELECT until FROM ahead) AND (available_at, seq) >= (:floor, 0)
-        AND (receiver = ANY (SELECT unnest(:receiver))) IS TRUE
+        AND {not_by_index("receiver = ANY (SELECT unnest(:receiver))")}
         ORDER BY available_at, seq LIMIT :limit FOR UPDATE SKIP LOCKED
     ), heads AS MATERIALIZED (
         SELECT name, head.available_at FROM unnest(:receiver) AS name CROSS JOIN LATERAL (
@@ -147,12 +130,12 @@ CLAIM_OF_SEVERAL = _claim(
         ) AS each ORDER BY available_at, seq
     ), far AS MATERIALIZED (
         SELECT locked.* FROM candidates CROSS JOIN LATERAL (
-            SELECT receiver, {_FOUND} FROM mesh_deliveries AS d
-            WHERE d.message_id = candidates.message_id AND d.receiver = candidates.receiver AND ({_DUE}) IS TRUE
+            SELECT receiver, {_COLUMNS} FROM mesh_deliveries AS d
+            WHERE d.message_id = candidates.message_id AND d.receiver = candidates.receiver AND {not_by_index(_DUE)}
             FOR UPDATE SKIP LOCKED
         ) AS locked LIMIT :limit
     ), due AS MATERIALIZED (
-        SELECT *, {_TERMS} FROM (
+        SELECT *, {_NEW_LEASE} FROM (
             SELECT * FROM near WHERE NOT EXISTS (SELECT FROM heads) UNION ALL SELECT * FROM far
         ) AS either
     )
@@ -160,7 +143,6 @@ CLAIM_OF_SEVERAL = _claim(
     "due.receiver",
     "d.receiver",
     planned_by_length=True,
-    receiver=TEXTS,
 )
 """The same for several receivers, which a distributed database refuses."""
 NEXT_DUE = statement(
@@ -180,8 +162,6 @@ NEXT_DUE = statement(
     FROM clock LEFT JOIN first ON true
     """,  # noqa: S608 - our own names
     writes=False,
-    floor=DateTime(timezone=True),
-    receiver=TEXTS,
 )
 """Returns the time, and another before which nothing is due for some receivers; NULL if nothing will be."""
 DUE_BY_RECEIVER = statement(
@@ -194,7 +174,6 @@ DUE_BY_RECEIVER = statement(
     """,  # noqa: S608 - our own names
     writes=False,
     planned_by_length=True,  # Citus asks only the workers that have these receivers
-    receiver=TEXTS,
 )
 """Returns how many of those that have been due for longest are for which receivers, without a lock on any."""
 BEFORE = statement("SELECT clock_timestamp() - make_interval(secs => :seconds)", writes=False)
@@ -207,7 +186,6 @@ MESSAGES_OF = statement(
     SELECT key.by_receiver, {MESSAGE_COLUMNS} FROM mesh_messages AS m CROSS JOIN key WHERE m.id = ANY(:id)
     """,  # noqa: S608 - our own names
     writes=False,
-    id=TEXTS,
 )
 """Messages by id, which a row of `CLAIM` or `DEAD` lacks if its receiver is not the message's `to_node`, or if the
 message was stored anew since the snapshot. Each says whether it is its `to_node`'s alone."""
@@ -224,14 +202,13 @@ class Claimed(NamedTuple):
     """Whether somebody had it before, and said nothing until the lease was over."""
 
 
-def claimed(row: Row) -> Claimed:
-    """Read a row of `CLAIM`."""
+def read_claimed(row: Row) -> Claimed:
     has_expired, has_lapsed, due_at = row[-3:]
     outcome = "gone" if row[len(DELIVERY)] is None else "expired" if has_expired else row[DELIVERY.index("state")]
-    return Claimed(delivery(row), due_at, outcome, has_lapsed)
+    return Claimed(read_delivery(row), due_at, outcome, has_lapsed)
 
 
-def delivery(row: Row, state: State | None = None) -> Delivery:
+def read_delivery(row: Row, state: State | None = None) -> Delivery:
     """Read a row that begins with the columns of a delivery and of its message; its state is as stored, or as given."""
     receiver, attempts, token, available_at, key, reason, dead_at, stored, message_id, _ = row[: len(DELIVERY)]
     end = len(DELIVERY) + len(MESSAGES.names)
@@ -242,25 +219,23 @@ def delivery(row: Row, state: State | None = None) -> Delivery:
     return Delivery(message, receiver, attempts, token, leased_until, key, reason, dead_at, shown)
 
 
-def lacking(rows: Iterable[Row]) -> list[str]:
-    """Return the ids of the messages that rows of deliveries came without."""
-    return sorted({row[_MESSAGE_ID] for row in rows if row[len(DELIVERY)] is None})
+def lacking_message_ids(rows: Iterable[Row]) -> list[str]:
+    return sorted({row[_MESSAGE_ID] for row in rows if not has_message(row)})
 
 
-def completed(rows: Iterable[Row], messages: Iterable[Row]) -> list[Row]:
+def with_messages(rows: Iterable[Row], messages: Iterable[Row]) -> list[Row]:
     """Add messages of `MESSAGES_OF` to those rows of deliveries that came without."""
     begin, end = len(DELIVERY), len(DELIVERY) + len(MESSAGES.names)
     to_node = MESSAGES.names.index("to_node")
-    found = {(message[0], message[to_node] if by_receiver else None): message for by_receiver, *message in messages}
+    by_key = {(message[0], message[to_node] if by_receiver else None): message for by_receiver, *message in messages}
 
     def complete(row: Row) -> Row:
         key = row[_MESSAGE_ID]
-        message = row[begin:end] if has_message(row) else found.get((key, row[0])) or found.get((key, None))
+        message = row[begin:end] if has_message(row) else by_key.get((key, row[0])) or by_key.get((key, None))
         return row if message is None else (*row[:begin], *message, *row[end:])
 
     return [complete(row) for row in rows]
 
 
 def has_message(row: Row) -> bool:
-    """Return whether the message of a delivery is there."""
     return row[len(DELIVERY)] is not None

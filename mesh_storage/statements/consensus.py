@@ -17,8 +17,9 @@ from typing import Any
 from sqlalchemy import ARRAY, BigInteger, LargeBinary, Text
 
 from mesh_storage.postgres.statement import Statement
-from mesh_storage.statements import checks, claiming
+from mesh_storage.statements import checks
 from mesh_storage.statements.hard_state import StoredState
+from mesh_storage.statements.sql import MOMENT, statement
 
 _OTHERS: dict[str, Any] = {
     **dict.fromkeys(("group", "vote", "text"), Text()),
@@ -44,7 +45,7 @@ _UPDATE = "UPDATE mesh_consensus_state AS state SET version = state.version + 1,
 def _statement(sql: str, *, writes: bool) -> Statement:
     """Return a statement of this text, whose parameters are numbers, except for those in `_OTHERS`."""
     names = re.findall(r"(?<!:):(\w+)", sql)
-    return claiming.statement(sql, writes=writes, **{name: _OTHERS.get(name, BigInteger()) for name in names})
+    return statement(sql, writes=writes, **{name: _OTHERS.get(name, BigInteger()) for name in names})
 
 
 LOCK = _statement(f"SELECT version {_NEWEST} FOR UPDATE", writes=True)
@@ -75,7 +76,7 @@ SNAPSHOT = _statement(
 KEEP_SNAPSHOT = _statement(
     f"""
     UPDATE mesh_consensus_groups SET snapshot_index = :index, snapshot_term = :term, snapshot = :snapshot,
-        installed_at = {claiming.MOMENT}
+        installed_at = {MOMENT}
     WHERE group_name = :group
     """,
     writes=True,

@@ -70,11 +70,6 @@ def reason_of(failure: Exception) -> str:
     return reason.encode("utf-8", "replace").decode()[:_REASON_LENGTH]
 
 
-def escaped(reason: str) -> str:
-    """Return a reason in ASCII, which every database can store: at most ten times as long."""
-    return reason.encode("ascii", "backslashreplace").decode()
-
-
 def _place(error: Exception) -> str:
     """Return where a handler raised an error: in its own code, not in a library that this has called."""
     frames = traceback.extract_tb(error.__traceback__)

@@ -16,7 +16,7 @@ from typing import NamedTuple
 from mesh_storage.errors import CompactedError, ConfigurationError, InvalidInputError
 from mesh_storage.postgres.statement import Row
 from mesh_storage.statements.changes import AGGREGATES
-from mesh_storage.statements.claiming import statement
+from mesh_storage.statements.sql import statement
 
 BEGINNING = "0"
 """The cursor from before everything, the same as none."""
@@ -192,7 +192,6 @@ def select_unseen(columns: str, snapshot: str, wanted: str, *, order: str = "", 
 
 
 def as_number(xid: str) -> str:
-    """Return the SQL of a transaction id as a bigint."""
     return f"CAST(CAST({xid} AS text) AS bigint)"
 
 

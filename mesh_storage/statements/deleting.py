@@ -8,7 +8,14 @@ from sqlalchemy import BigInteger, Text
 
 from mesh_storage.models.deliveries import STATE_OF_LISTS
 from mesh_storage.postgres.statement import Statement
-from mesh_storage.statements.claiming import GIVEN_IDS, HAS_EXPIRED, MOMENT, TEXTS, statement
+from mesh_storage.statements.claiming import HAS_EXPIRED
+from mesh_storage.statements.sql import (
+    GIVEN_IDS,
+    LANES_ARE_LOCKED,
+    MOMENT,
+    not_by_index,
+    statement,
+)
 
 # Upserting the lanes locks them until the commit. One that is created here belonged to a delivery that is gone, and is
 # deleted again with the empty ones.
@@ -36,7 +43,7 @@ _FORGOTTEN = "forgotten AS (DELETE FROM mesh_outcomes WHERE message_id = ANY(ARR
 def _deleting(sql: str) -> dict[bool, Statement]:
     """Return a statement with the outcomes on one server; in a distributed database, `maintain` removes these."""
     with_outcomes = sql.replace(_DELETED, f"{_DELETED}, {_FORGOTTEN}")
-    return {False: statement(with_outcomes, id=TEXTS), True: statement(sql, id=TEXTS)}
+    return {False: statement(with_outcomes), True: statement(sql)}
 
 
 _HEADS = "array_agg(receiver), array_agg(key), array_agg(seq) FROM heads"
@@ -47,7 +54,7 @@ DELETE = _deleting(
     {_DELETED},
     cancelled AS (
         DELETE FROM mesh_deliveries
-        WHERE (SELECT count(*) FROM lanes) >= 0 AND message_id IN (SELECT id FROM deleted)
+        WHERE {LANES_ARE_LOCKED} AND message_id IN (SELECT id FROM deleted)
         RETURNING receiver, key, seq, state
     ),
     heads AS (
@@ -60,7 +67,7 @@ DELETE = _deleting(
 """Deletes messages with their deliveries; returns how many, and the removed first ones of keys."""
 
 
-def _cancel(condition: str, *, held: bool, **types: Any) -> Statement:
+def _cancel(condition: str, *, held: bool) -> Statement:
     # Whoever has locked a delivery is claiming or settling it, so somebody holds it.
     free = f"AND (state <> 'leased' OR available_at <= {MOMENT}) AND {HAS_EXPIRED} IS NOT TRUE FOR UPDATE SKIP LOCKED"
     if held:
@@ -75,7 +82,7 @@ def _cancel(condition: str, *, held: bool, **types: Any) -> Statement:
         ),
         free AS MATERIALIZED (
             SELECT message_id FROM mesh_deliveries
-            WHERE (SELECT count(*) FROM lanes) >= 0 AND receiver = :receiver AND {condition} {free}
+            WHERE {LANES_ARE_LOCKED} AND receiver = :receiver AND {condition} {free}
         ),
         cancelled AS (
             DELETE FROM mesh_deliveries
@@ -84,31 +91,28 @@ def _cancel(condition: str, *, held: bool, **types: Any) -> Statement:
         ),
         heads AS (SELECT receiver, key, seq FROM cancelled WHERE key IS NOT NULL AND state <> 'waiting')
         SELECT (SELECT count(*) FROM cancelled), {_HEADS}
-        """,  # noqa: S608 - our own names
-        **types,
+        """  # noqa: S608 - our own names
     )
 
 
 # All there are, so named that the index of lists fits.
 _IN_ANY_STATE = f"{STATE_OF_LISTS} IN ('queued', 'leased', 'waiting', 'dead')"
 CANCEL = {
-    (some, held): _cancel(f"message_id IN {GIVEN_IDS}", held=held, id=TEXTS)
-    if some
-    else _cancel(_IN_ANY_STATE, held=held)
+    (some, held): _cancel(f"message_id IN {GIVEN_IDS}" if some else _IN_ANY_STATE, held=held)
     for some in (False, True)
     for held in (False, True)
 }
 """Removes open deliveries of a receiver, all or those of some messages, only those that nobody holds or these as well;
 returns how many, and the removed first ones of keys."""
-# Updating a dead delivery locks it: one that was driven back since the snapshot is no longer dead then. IS TRUE keeps
-# the server from choosing the partial index of the dead ones, which it would read as a whole.
+_IS_OVER = f"state = 'dead' OR {HAS_EXPIRED}"
+# Updating a dead delivery locks it: one that was driven back since the snapshot is no longer dead then.
 DELETE_UNDELIVERED = _deleting(
     f"""
     WITH lanes AS ({_LANES}),
     dead AS (
         UPDATE mesh_deliveries SET state = state
-        WHERE (SELECT count(*) FROM lanes) >= 0 AND message_id IN {GIVEN_IDS}
-        AND (state = 'dead' OR {HAS_EXPIRED}) IS TRUE
+        WHERE {LANES_ARE_LOCKED} AND message_id IN {GIVEN_IDS}
+        AND {not_by_index(_IS_OVER)}
         RETURNING message_id, receiver
     ),
     seen AS MATERIALIZED (SELECT message_id, receiver FROM mesh_deliveries WHERE message_id IN {GIVEN_IDS}),
@@ -128,7 +132,7 @@ DELETE_UNDELIVERED = _deleting(
 """Deletes messages without a delivery; returns how many, and the ids of those with only dead or expired ones."""
 
 
-def purge(condition: str, **types: Any) -> dict[bool, Statement]:
+def purge(condition: str) -> dict[bool, Statement]:
     """Return the statements that delete old messages without a delivery, on one server and in a distributed database.
 
     They look behind a place, and return how many were deleted, how many were found, and the last of these. A message
@@ -173,7 +177,7 @@ def purge(condition: str, **types: Any) -> dict[bool, Statement]:
         )
         {counts}
     """  # noqa: S608 - our own names
-    types = {"timestamp": BigInteger, "id": Text, **types}
+    types: dict[str, Any] = {"timestamp": BigInteger, "id": Text}
     return {False: statement(one_server, **types), True: statement(distributed, **types)}
 
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable
 from dataclasses import dataclass, field
 from datetime import datetime, timedelta
-from typing import Literal, TypeAlias, get_args
+from typing import Literal, TypeAlias
 
 from mesh_storage.errors import InvalidInputError
 from mesh_storage.models import Message
@@ -16,12 +16,10 @@ from mesh_storage.statements import checks, receipts
 LEASE = timedelta(seconds=30)
 """How long a lease lasts by default."""
 MOST_ATTEMPTS = 1_000_000
-MOST_RECEIVERS = 10_000
+_MOST_RECEIVERS = 10_000
 State: TypeAlias = Literal["due", "delayed", "leased", "waiting", "dead"]
 """What an open delivery is: to be claimed now or later, claimed, behind another one of its key, or set aside."""
 _REASON_LENGTH = 10_000
-FIRST_PAUSE_S, LONGEST_PAUSE_S = 1, 300
-"""Between the first two attempts, and at most."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -79,20 +77,16 @@ class Backlog:
 
 
 def by_receiver(deliveries: Claims) -> dict[str, list[Delivery]]:
-    """Group deliveries, or a single one, by receiver, all in the order in which rows are locked, without repetitions.
-
-    Raises:
-        InvalidInputError: They are neither deliveries nor receipts.
-    """
-    found: dict[str, dict[tuple[str, int], Delivery]] = {}
-    for given in [deliveries] if isinstance(deliveries, (Delivery, str)) else checks.many("deliveries", deliveries):
-        each = _of_receipt(given) if isinstance(given, str) else given
+    """Group deliveries, or a single one, by receiver: each once, in the order in which rows are locked."""
+    groups: dict[str, dict[tuple[str, int], Delivery]] = {}
+    for claim in [deliveries] if isinstance(deliveries, (Delivery, str)) else checks.many("deliveries", deliveries):
+        each = _of_receipt(claim) if isinstance(claim, str) else claim
         if not isinstance(each, Delivery):
             raise InvalidInputError(
                 f"a Delivery or a receipt is required, not {type(each).__name__}", field="deliveries"
             )
-        found.setdefault(each.receiver, {})[each.message.id, each.token] = each
-    return {receiver: [group[key] for key in sorted(group)] for receiver, group in sorted(found.items())}
+        groups.setdefault(each.receiver, {})[each.message.id, each.token] = each
+    return {receiver: [group[key] for key in sorted(group)] for receiver, group in sorted(groups.items())}
 
 
 def _of_receipt(receipt: str) -> Delivery:
@@ -102,72 +96,36 @@ def _of_receipt(receipt: str) -> Delivery:
 
 
 def check_receiver(field: str, receiver: object) -> str:
-    """Check the name of a receiver.
-
-    Raises:
-        InvalidInputError: It is none; names the field.
-    """
     return checks.text(field, receiver, NAME_LENGTH)
 
 
+def distinct_names(field: str, receivers: Iterable[str]) -> list[str]:
+    """Check the names of receivers, and return each once, in an order that is always the same."""
+    return sorted({check_receiver(field, each) for each in checks.many(field, receivers)})
+
+
 def check_receivers(field: str, receivers: str | Iterable[str]) -> list[str]:
-    """Check the name of a receiver, or several, and return each once, in an order that is always the same.
-
-    Raises:
-        InvalidInputError: One is invalid, or there are more than 10,000; names the field.
-    """
-    if isinstance(receivers, str):
-        return [check_receiver(field, receivers)]
-    found = {check_receiver(field, each) for each in checks.many(field, receivers)}
-    if len(found) > MOST_RECEIVERS:
-        raise InvalidInputError(f"{field} has {len(found)} names; {MOST_RECEIVERS} is the limit", field=field)
-    return sorted(found)
-
-
-def check_state(state: State | None) -> State | None:
-    """Check a state by which deliveries are listed; None is any.
-
-    Raises:
-        InvalidInputError: It is none.
-    """
-    if state is not None and state not in get_args(State):
-        raise InvalidInputError(f"state must be None or one of {', '.join(get_args(State))}", field="state")
-    return state
+    """Check whom a claim is for: a name, or several."""
+    names = [check_receiver(field, receivers)] if isinstance(receivers, str) else distinct_names(field, receivers)
+    if len(names) > _MOST_RECEIVERS:
+        raise InvalidInputError(f"{field} has {len(names)} names; {_MOST_RECEIVERS} is the limit", field=field)
+    return names
 
 
 def check_reason(reason: object) -> str:
-    """Check the reason for which a delivery is set aside.
-
-    Raises:
-        InvalidInputError: It is not text of up to 10,000 characters.
-    """
     return checks.text("reason", reason, _REASON_LENGTH)
 
 
 def check_lease(lease: object) -> timedelta:
-    """Return the length of a lease.
-
-    Raises:
-        InvalidInputError: It is not more than 0, up to 100 years.
-    """
     return check_duration("lease", lease, CENTURY_S)
 
 
 def check_delay(delay: object) -> timedelta:
-    """Return a delay; None is none.
-
-    Raises:
-        InvalidInputError: It is not from 0 to 100 years.
-    """
     return timedelta(0) if delay is None else check_duration("delay", delay, CENTURY_S, shortest=0)
 
 
 def check_times(delay: object, expires: object) -> dict[str, timedelta]:
-    """Return the parameters that say when a message is due and, if it does, expires: it is due then at the latest.
-
-    Raises:
-        InvalidInputError: One is not up to 100 years, or it would expire at once.
-    """
+    """Return the parameters that say when a message is due and, if it does, expires: it is due then at the latest."""
     if expires is None:
         return {"delay": check_delay(delay)}
     lasting = check_duration("expires", expires, CENTURY_S)

@@ -29,8 +29,9 @@ from mesh_storage.postgres.batch import Batch
 from mesh_storage.postgres.statement import Statement
 from mesh_storage.statements import checks
 from mesh_storage.statements.aggregates import LIMIT, values_of
-from mesh_storage.statements.claiming import GIVEN_IDS, MESSAGE_COLUMNS, MESSAGES, TEXTS, statement
+from mesh_storage.statements.claiming import MESSAGE_COLUMNS, MESSAGES
 from mesh_storage.statements.mapped.model import model_of
+from mesh_storage.statements.sql import GIVEN_IDS, TEXTS, statement
 
 _TABLE = MESSAGES.table
 _COLUMNS: list[Column[Any]] = [_TABLE.c.id, _TABLE.c.from_node, _TABLE.c.to_node, _TABLE.c.content, _TABLE.c.timestamp]

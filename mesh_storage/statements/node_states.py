@@ -17,7 +17,7 @@ from mesh_storage.postgres.statement import Statement
 from mesh_storage.postgres.timestamps import FIRST
 from mesh_storage.statements import checks
 from mesh_storage.statements.aggregates import Entries
-from mesh_storage.statements.claiming import MOMENT, statement
+from mesh_storage.statements.sql import MOMENT, statement
 
 
 class _NodeStates(Entries[NodeState]):

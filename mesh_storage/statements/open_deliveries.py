@@ -2,6 +2,9 @@
 
 from __future__ import annotations
 
+from typing import get_args
+
+from mesh_storage.errors import InvalidInputError
 from mesh_storage.models.deliveries import STATE_OF_LISTS
 from mesh_storage.postgres.statement import Row, Statement
 from mesh_storage.statements import checks
@@ -9,18 +12,21 @@ from mesh_storage.statements.checks import INT64_MAX, INT64_MIN
 from mesh_storage.statements.claiming import (
     DELIVERY,
     DELIVERY_COLUMNS,
-    GIVEN_IDS,
     HAS_EXPIRED,
     MESSAGE_COLUMNS,
     MESSAGES,
-    MOMENT,
-    TEXTS,
-    delivery,
-    statement,
+    read_delivery,
 )
-from mesh_storage.statements.deliveries import Backlog, Delivery, State, check_state
+from mesh_storage.statements.deliveries import Backlog, Delivery, State
+from mesh_storage.statements.sql import (
+    GIVEN_IDS,
+    MOMENT,
+    not_by_index,
+    statement,
+    unindexed,
+)
 
-_JOINED = 'LEFT JOIN mesh_messages AS m ON m.to_node = d.receiver COLLATE "POSIX" AND m.id = d.message_id'
+_JOINED = f"LEFT JOIN mesh_messages AS m ON m.to_node = {unindexed('d.receiver')} AND m.id = d.message_id"
 _IS_DUE = "d.available_at <= statement_timestamp()"
 _QUEUED, _LEASED, _WAITING, _DEAD = (
     f"{STATE_OF_LISTS} = '{state}'" for state in ("queued", "leased", "waiting", "dead")
@@ -66,13 +72,10 @@ _OPEN = {
 }
 
 
-def open_ones(state: State | None, *, of_one: bool, newest_first: bool) -> tuple[int, Statement]:
-    """Return the statement that lists open deliveries in the order of sending, and the number behind which it begins.
-
-    Raises:
-        InvalidInputError: The state is none, or `newest_first` is not True or False.
-    """
-    check_state(state)
+def listing(state: State | None, *, of_one: bool, newest_first: bool) -> tuple[int, Statement]:
+    """Return the number behind which a listing of open deliveries begins, and its statement."""
+    if state is not None and state not in get_args(State):
+        raise InvalidInputError(f"state must be None or one of {', '.join(get_args(State))}", field="state")
     newest_first = checks.flag("newest_first", newest_first)
     return INT64_MAX if newest_first else INT64_MIN, _OPEN[state, of_one, newest_first]
 
@@ -82,8 +85,7 @@ _REDRIVE = f"""
     WHERE receiver = :receiver
 """  # noqa: S608 - our own names
 REDRIVE_ALL = statement(f"{_REDRIVE} AND state = 'dead'")
-# So written, the index of the dead ones does not fit, which would be read as a whole for each id.
-REDRIVE = statement(f"{_REDRIVE} AND (state = 'dead') IS TRUE AND message_id IN {GIVEN_IDS}", id=TEXTS)
+REDRIVE = statement(f"""{_REDRIVE} AND {not_by_index("state = 'dead'")} AND message_id IN {GIVEN_IDS}""")
 _SELECT_DEAD = f"""
     SELECT {DELIVERY_COLUMNS}, {MESSAGE_COLUMNS} FROM mesh_deliveries AS d
     {_JOINED} WHERE d.state = 'dead'
@@ -120,7 +122,7 @@ def _backlog(whose: str) -> Statement:
                 WHERE {condition} AND receiver = head.receiver AND key = head.key AND seq > head.seq
                 ORDER BY seq LIMIT 1
             ) AS next
-            WHERE {whose} AND {HAS_EXPIRED} AND (state <> 'waiting' AND key IS NOT NULL) IS TRUE
+            WHERE {whose} AND {HAS_EXPIRED} AND {not_by_index("state <> 'waiting' AND key IS NOT NULL")}
             AND next.due_at <= statement_timestamp()
         ),
         dead AS MATERIALIZED (SELECT count(*) AS number FROM mesh_deliveries WHERE {whose} AND state = 'dead'),
@@ -142,14 +144,13 @@ BACKLOG = _backlog("receiver = :receiver")
 BACKLOG_OF_ALL = _backlog("true")
 
 
-def opened(row: Row) -> Delivery:
-    """Read a row of `OPEN`."""
+def read_open(row: Row) -> Delivery:
     state, is_due = row[DELIVERY.index("state")], row[-1]
     if state == "queued":
         state = "due" if is_due else "delayed"
     elif state == "leased" and is_due:
         state = "due"
-    return delivery(row, state)
+    return read_delivery(row, state)
 
 
 def place(row: Row) -> tuple[str, int]:
@@ -157,7 +158,6 @@ def place(row: Row) -> tuple[str, int]:
     return row[0], row[len(DELIVERY) - 1]
 
 
-def backlog(row: Row) -> Backlog:
-    """Read the row of a backlog."""
+def read_backlog(row: Row) -> Backlog:
     due, leased, delayed, oldest, waiting, dead, held = row
     return Backlog(due, leased, delayed, waiting, dead, oldest, tuple(held))

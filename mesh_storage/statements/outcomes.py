@@ -10,11 +10,14 @@ from dataclasses import dataclass
 from datetime import datetime
 from typing import Literal
 
-from sqlalchemy import ARRAY, DateTime, LargeBinary
-
 from mesh_storage.postgres.statement import Row
-from mesh_storage.statements.claiming import HAS_EXPIRED, MOMENT, NUMBERS, TEXTS, statement
+from mesh_storage.statements.claiming import HAS_EXPIRED
 from mesh_storage.statements.deliveries import Delivery, State
+from mesh_storage.statements.sql import (
+    MOMENT,
+    TIME,
+    statement,
+)
 
 
 @dataclass(frozen=True, slots=True)
@@ -33,7 +36,6 @@ class Result:
     """When it was done, expired or was set aside, by the database's clock; None while it is on its way."""
 
 
-_TIMES = ARRAY(DateTime(timezone=True))
 _GIVEN = "unnest(:receiver, :message_id, :token) AS given (receiver, message_id, token)"
 # One that is there is of an earlier message with this id, which somebody has deleted beside this library.
 KEEP = statement(
@@ -44,11 +46,6 @@ KEEP = statement(
     ON CONFLICT (message_id, receiver) DO UPDATE SET
         token = excluded.token, state = excluded.state, result = excluded.result, settled_at = excluded.settled_at
     """,  # noqa: S608 - our own names
-    receiver=TEXTS,
-    message_id=TEXTS,
-    token=NUMBERS,
-    result=LargeBinary,
-    at=_TIMES,
 )
 ANSWERED = statement(
     f"""
@@ -59,10 +56,6 @@ ANSWERED = statement(
     ) AS o
     """,  # noqa: S608 - our own names
     writes=False,
-    receiver=TEXTS,
-    message_id=TEXTS,
-    token=NUMBERS,
-    result=LargeBinary,
 )
 """Selects those claims that were acknowledged with a result, and whether with this one."""
 _BEHIND = 'message_id = :message_id AND receiver COLLATE "C" > :after ORDER BY receiver COLLATE "C" LIMIT :limit'
@@ -82,14 +75,13 @@ SETTLED = statement(
     WHERE (settled_at < :stored_at) IS NOT TRUE AND {_BEHIND}
     """,  # noqa: S608 - our own names
     writes=False,
-    stored_at=DateTime(timezone=True),
 )
 """The same of the outcomes, without those of an earlier message with this id."""
 _EXPIRED = f"""
     SELECT receiver, message_id, token FROM mesh_deliveries WHERE {HAS_EXPIRED} {{}} ORDER BY expires_at LIMIT :limit
 """  # noqa: S608 - our own names
 EXPIRED = statement(_EXPIRED.format(""), writes=False)
-EXPIRED_OF = statement(_EXPIRED.format("AND receiver = ANY(:receiver)"), writes=False, receiver=TEXTS)
+EXPIRED_OF = statement(_EXPIRED.format("AND receiver = ANY(:receiver)"), writes=False)
 SOME = statement(
     """
     SELECT DISTINCT message_id FROM mesh_outcomes
@@ -98,19 +90,14 @@ SOME = statement(
     writes=False,
 )
 """Selects the messages of a megabyte of outcomes, by chance: to look at all of them each time would take long."""
-FORGET = statement(
-    "DELETE FROM mesh_outcomes WHERE message_id = ANY(:id) AND settled_at < :before",
-    id=TEXTS,
-    before=DateTime(timezone=True),
-)
+FORGET = statement("DELETE FROM mesh_outcomes WHERE message_id = ANY(:id) AND settled_at < :before", before=TIME)
 STORED = statement(
-    "SELECT statement_timestamp(), ARRAY(SELECT id FROM mesh_messages WHERE id = ANY(:id))", writes=False, id=TEXTS
+    "SELECT statement_timestamp(), ARRAY(SELECT id FROM mesh_messages WHERE id = ANY(:id))", writes=False
 )
 """Selects the time, and which of some messages there are."""
 
 
 def claims(deliveries: Sequence[Delivery]) -> dict[str, object]:
-    """Return the parameters that name some claims."""
     return {
         "receiver": [each.receiver for each in deliveries],
         "message_id": [each.message.id for each in deliveries],

@@ -3,15 +3,17 @@
 from __future__ import annotations
 
 from collections.abc import Iterable
-from typing import Any
-
-from sqlalchemy import ARRAY, Interval, LargeBinary
 
 from mesh_storage.errors import InvalidInputError
 from mesh_storage.postgres.statement import Statement
-from mesh_storage.statements import checks
-from mesh_storage.statements.claiming import DISTRIBUTED, GIVEN_IDS, MOMENT, NUMBERS, TEXTS, statement
-from mesh_storage.statements.deliveries import check_receiver
+from mesh_storage.statements.claiming import DISTRIBUTED
+from mesh_storage.statements.deliveries import distinct_names
+from mesh_storage.statements.sql import (
+    GIVEN_IDS,
+    MOMENT,
+    statement,
+    unindexed,
+)
 
 KEY_LENGTH = 255
 NO_SUCH_KEY = "42P10"
@@ -26,42 +28,46 @@ _NEW = f"""
 # where it is not, refuses this conflict target, rather than keep deliveries apart from their message.
 _NEW_TO_OTHERS = _NEW.replace("ON CONFLICT", "ON CONFLICT (id)")
 # Of two that queue the same message at once, one waits for the other here and then finds it queued.
-_STORED = """
+_STORED = f"""
     UPDATE mesh_messages SET queued = true
-    WHERE to_node = CAST(:to_node AS text) COLLATE "POSIX" AND id = :id AND NOT queued
+    WHERE to_node = {unindexed("CAST(:to_node AS text)")} AND id = :id AND NOT queued
     RETURNING id, timestamp, created_at
-"""
-# Another service may have deleted an earlier message with this id, and nobody has noticed yet: then its delivery
-# becomes that of the new one, in its old place.
-_REPLACE_ORPHAN = """
-    ON CONFLICT (message_id, receiver) DO UPDATE SET
-        state = CASE WHEN d.state = 'waiting' THEN d.state ELSE 'queued' END, attempts = 0,
-        available_at = excluded.available_at, reason = NULL, dead_at = NULL
-"""
+"""  # noqa: S608 - our own names
 
 
-def _queueing(sql: str, **types: Any) -> dict[bool, Statement]:
-    """Return a statement that queues, by whether the deliveries expire."""
-    due = f"{MOMENT} + :delay"
-    expiring = sql.replace(", available_at)", ", expires_at, available_at)").replace(due, f"{MOMENT} + :expires, {due}")
-    expiring = expiring.replace("reason = NULL", "expires_at = excluded.expires_at, reason = NULL")
-    return {False: statement(sql, **types), True: statement(expiring, expires=Interval, **types)}
+def _queue(values: str, source: str, *, expires: bool, more: str = "", due: str = f"{MOMENT} + :delay") -> str:
+    """Return the SQL that inserts deliveries, whose `values` are the message's id, the receiver, and `more` columns."""
+    if expires:
+        more, values = f"{more} expires_at,", f"{values}, {MOMENT} + :expires"
+    # Another service may have deleted an earlier message with this id, and nobody has noticed yet: then its delivery
+    # becomes that of the new one, in its old place.
+    return f"""
+        INSERT INTO mesh_deliveries AS d (message_id, receiver, {more} available_at)
+        SELECT {values}, {due} FROM {source}
+        ON CONFLICT (message_id, receiver) DO UPDATE SET
+            state = CASE WHEN d.state = 'waiting' THEN d.state ELSE 'queued' END, attempts = 0,
+            available_at = excluded.available_at, {"expires_at = excluded.expires_at," if expires else ""}
+            reason = NULL, dead_at = NULL
+    """  # noqa: S608 - our own names
+
+
+def _queueing(stored: str, values: str, source: str, answer: str) -> dict[bool, Statement]:
+    """Return a statement that queues the messages that are `stored`, by whether the deliveries expire."""
+    return {
+        expires: statement(
+            f"""
+            WITH stored AS ({stored}), queued AS ({_queue(values, source, expires=expires)}) SELECT {answer} FROM stored
+            """  # noqa: S608 - our own names
+        )
+        for expires in (False, True)
+    }
+
+
+_TO_RECEIVERS = "stored CROSS JOIN unnest(:receivers) AS input (receiver)"
 
 
 def _send(stored: str) -> dict[bool, Statement]:
-    return _queueing(
-        f"""
-        WITH stored AS ({stored}),
-        queued AS (
-            INSERT INTO mesh_deliveries AS d (message_id, receiver, available_at)
-            SELECT stored.id, input.receiver, {MOMENT} + :delay
-            FROM stored CROSS JOIN unnest(:receivers) AS input (receiver) {_REPLACE_ORPHAN}
-        )
-        SELECT timestamp, created_at FROM stored
-        """,  # noqa: S608 - our own names
-        receivers=TEXTS,
-        delay=Interval,
-    )
+    return _queueing(stored, "stored.id, input.receiver", _TO_RECEIVERS, "timestamp, created_at")
 
 
 def _send_keyed(stored: str) -> dict[bool, Statement]:
@@ -69,26 +75,23 @@ def _send_keyed(stored: str) -> dict[bool, Statement]:
     # deliveries of a key get are in the order of their commits. One that is there is written all the same: so who
     # acknowledges in a snapshot from before cannot take it for empty, but has a serialization failure. Only the xmax of
     # a row that was just inserted is 0.
-    return _queueing(
-        f"""
-        WITH stored AS ({stored}),
-        lanes AS (
-            INSERT INTO mesh_delivery_lanes (receiver, key)
-            SELECT input.receiver, CAST(:key AS text)
-            FROM stored CROSS JOIN unnest(:receivers) AS input (receiver) ORDER BY input.receiver COLLATE "C"
-            ON CONFLICT (receiver, key) DO UPDATE SET key = excluded.key RETURNING receiver, xmax = 0 AS is_new
-        ),
-        queued AS (
-            INSERT INTO mesh_deliveries AS d (message_id, receiver, key, state, available_at)
-            SELECT stored.id, lanes.receiver, CAST(:key AS text),
-                CASE WHEN lanes.is_new THEN 'queued' ELSE 'waiting' END, {MOMENT} + :delay
-            FROM stored CROSS JOIN lanes {_REPLACE_ORPHAN} RETURNING d.key
+    key = "CAST(:key AS text)"
+    values = f"stored.id, lanes.receiver, {key}, CASE WHEN lanes.is_new THEN 'queued' ELSE 'waiting' END"
+    return {
+        expires: statement(
+            f"""
+            WITH stored AS ({stored}),
+            lanes AS (
+                INSERT INTO mesh_delivery_lanes (receiver, key)
+                SELECT input.receiver, {key} FROM {_TO_RECEIVERS} ORDER BY input.receiver COLLATE "C"
+                ON CONFLICT (receiver, key) DO UPDATE SET key = excluded.key RETURNING receiver, xmax = 0 AS is_new
+            ),
+            queued AS ({_queue(values, "stored CROSS JOIN lanes", expires=expires, more="key, state,")} RETURNING d.key)
+            SELECT timestamp, created_at, (SELECT bool_or(key IS DISTINCT FROM {key}) FROM queued) FROM stored
+            """  # noqa: S608 - our own names
         )
-        SELECT timestamp, created_at, (SELECT bool_or(key IS DISTINCT FROM CAST(:key AS text)) FROM queued) FROM stored
-        """,  # noqa: S608 - our own names
-        receivers=TEXTS,
-        delay=Interval,
-    )
+        for expires in (False, True)
+    }
 
 
 SEND = {
@@ -105,47 +108,24 @@ QUEUE = {False: _send(_STORED), True: _send_keyed(_STORED)}
 """The same for a message that is there already; returns no row if it was queued before."""
 SEND_MANY = _queueing(
     f"""
-    WITH stored AS (
-        INSERT INTO mesh_messages (id, from_node, to_node, content, timestamp, queued)
-        SELECT id, from_node, to_node, content, {_TIMESTAMP.format("timestamp")}, true
-        FROM unnest(:id, :from_node, :to_node, :content, :timestamp)
-            AS input (id, from_node, to_node, content, timestamp)
-        ON CONFLICT DO NOTHING RETURNING id, to_node
-    ),
-    queued AS (
-        INSERT INTO mesh_deliveries AS d (message_id, receiver, available_at)
-        SELECT stored.id, stored.to_node, {MOMENT} + :delay
-        FROM stored JOIN unnest(:id, :position) AS input (id, position) ON input.id = stored.id
-        ORDER BY input.position {_REPLACE_ORPHAN}
-    )
-    SELECT count(*) FROM stored
+    INSERT INTO mesh_messages (id, from_node, to_node, content, timestamp, queued)
+    SELECT id, from_node, to_node, content, {_TIMESTAMP.format("timestamp")}, true
+    FROM unnest(:id, :from_node, :to_node, :content, :timestamp) AS input (id, from_node, to_node, content, timestamp)
+    ON CONFLICT DO NOTHING RETURNING id, to_node
     """,  # noqa: S608 - our own names
-    id=TEXTS,
-    from_node=TEXTS,
-    to_node=TEXTS,
-    content=ARRAY(LargeBinary),
-    timestamp=NUMBERS,
-    position=NUMBERS,
-    delay=Interval,
+    values="stored.id, stored.to_node",
+    source="stored JOIN unnest(:id, :position) AS input (id, position) ON input.id = stored.id ORDER BY input.position",
+    answer="count(*)",
 )
 QUEUE_MANY = _queueing(
     f"""
-    WITH stored AS (
-        UPDATE mesh_messages AS m SET queued = true
-        FROM unnest(:id, :to_node, :position) AS input (id, to_node, position)
-        WHERE m.id IN {GIVEN_IDS} AND m.to_node = input.to_node COLLATE "POSIX" AND m.id = input.id AND NOT m.queued
-        RETURNING m.id, m.to_node, input.position
-    ),
-    queued AS (
-        INSERT INTO mesh_deliveries AS d (message_id, receiver, available_at)
-        SELECT id, to_node, {MOMENT} + :delay FROM stored ORDER BY position {_REPLACE_ORPHAN}
-    )
-    SELECT count(*) FROM stored
+    UPDATE mesh_messages AS m SET queued = true FROM unnest(:id, :to_node, :position) AS input (id, to_node, position)
+    WHERE m.id IN {GIVEN_IDS} AND m.to_node = {unindexed("input.to_node")} AND m.id = input.id AND NOT m.queued
+    RETURNING m.id, m.to_node, input.position
     """,  # noqa: S608 - our own names
-    id=TEXTS,
-    to_node=TEXTS,
-    position=NUMBERS,
-    delay=Interval,
+    values="id, to_node",
+    source="stored ORDER BY position",
+    answer="count(*)",
 )
 IS_DISTRIBUTED = statement(DISTRIBUTED, writes=False)
 """Returns whether an id is unique for each receiver only, as in a distributed database.
@@ -154,18 +134,10 @@ Citus locks no rows of several receivers, so it takes no SKIP LOCKED there.
 """
 
 
-def _enqueue(found: str, stored: str) -> Statement:
-    return statement(
-        f"""
-        WITH found AS MATERIALIZED ({found}),
-        stored AS ({stored}),
-        queued AS (
-            INSERT INTO mesh_deliveries AS d (message_id, receiver, available_at)
-            SELECT id, to_node, {MOMENT} FROM stored ORDER BY timestamp, id {_REPLACE_ORPHAN}
-        )
-        SELECT count(*) FROM stored
-        """  # noqa: S608 - our own names
-    )
+def _enqueue(oldest: str, stored: str) -> Statement:
+    queued = _queue("id, to_node", "stored ORDER BY timestamp, id", expires=False, due=MOMENT)
+    ctes = f"found AS MATERIALIZED ({oldest}), stored AS ({stored}), queued AS ({queued})"
+    return statement(f"WITH {ctes} SELECT count(*) FROM stored")  # noqa: S608 - our own names
 
 
 _UNQUEUED = """
@@ -192,15 +164,8 @@ ENQUEUE = {
 """Queues what never was, on one server and in a distributed database, where it waits for who has locked a message."""
 
 
-def check_receivers(receivers: Iterable[str] | None, to_node: str) -> list[str]:
-    """Return the receivers of a message, each once.
-
-    Raises:
-        InvalidInputError: There is none, or one is invalid; names the field.
-    """
-    if receivers is None:
-        return [to_node]
-    found = {check_receiver("receivers", each) for each in checks.many("receivers", receivers)}
-    if not found:
+def receivers_of(receivers: Iterable[str] | None, to_node: str) -> list[str]:
+    names = [to_node] if receivers is None else distinct_names("receivers", receivers)
+    if not names:
         raise InvalidInputError("receivers must be at least one name; None means the to_node", field="receivers")
-    return sorted(found)
+    return names

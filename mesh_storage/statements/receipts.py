@@ -20,11 +20,7 @@ def encode(receiver: str, message_id: str, token: int) -> str:
 
 
 def decode(receipt: str) -> tuple[str, str, int]:
-    """Return the receiver, the id of the message and the token.
-
-    Raises:
-        InvalidInputError: It is no receipt.
-    """
+    """Return the receiver, the id of the message and the token."""
     with suppress(ValueError, struct.error):
         whole = base64.urlsafe_b64decode(f"{receipt[:_LONGEST]}==")
         (token,), (receiver, message_id) = struct.unpack_from("!q", whole, 4), whole[12:].decode().split("\0")

@@ -5,12 +5,13 @@ from __future__ import annotations
 from dataclasses import dataclass
 from datetime import timedelta
 
-from sqlalchemy import Interval
-
 from mesh_storage.models import ConfigEntry, StateEntry
 from mesh_storage.models.base import Base, table_of
-from mesh_storage.statements.claiming import DISTRIBUTED, statement
+from mesh_storage.statements.claiming import DISTRIBUTED
 from mesh_storage.statements.deleting import purge
+from mesh_storage.statements.sql import (
+    statement,
+)
 
 STEP = 5_000
 """Rows of a kind that one transaction removes at most, so that it holds nobody up."""
@@ -76,8 +77,7 @@ OUTDATED = statement(
     SELECT (SELECT count(*) FROM states) + (SELECT count(*) FROM settings), (SELECT count(*) FROM gone),
         ({DISTRIBUTED})
     """,  # noqa: S608 - our own names
-    older_than=Interval,
 )
 """Removes what has expired and the changes that are no longer kept; returns how many these were, and whether the
 database is distributed."""
-MESSAGES = purge("timestamp < floor(extract(epoch FROM now() - :older_than))::bigint", older_than=Interval)
+MESSAGES = purge("timestamp < floor(extract(epoch FROM now() - :older_than))::bigint")

@@ -1,85 +1,87 @@
 """The statements by which leases of deliveries are acknowledged, extended, given back or set aside.
 
-Those about many are there twice, by whether they have several receivers: a distributed database takes only one.
+Those about many have two forms, since a distributed database takes only one receiver, and a single server settles
+those of a fleet in one statement. A *lane* is a key of one receiver, its *head* the delivery that does not wait.
 """
 
 from __future__ import annotations
 
 from collections.abc import Sequence
-from typing import Any
+from typing import TypeAlias
 
-from sqlalchemy import ARRAY, BigInteger, Float, Interval
+from mesh_storage.postgres.statement import Row, Statement
+from mesh_storage.statements.claiming import HAS_EXPIRED
+from mesh_storage.statements.deliveries import Delivery
+from mesh_storage.statements.sql import (
+    LANES_ARE_LOCKED,
+    MOMENT,
+    expecting_one,
+    not_by_index,
+    statement,
+)
 
-from mesh_storage.postgres.statement import Statement
-from mesh_storage.statements.claiming import HAS_EXPIRED, MOMENT, NUMBERS, TEXTS, statement
-from mesh_storage.statements.deliveries import FIRST_PAUSE_S, LONGEST_PAUSE_S, Delivery
+ByReceivers: TypeAlias = dict[bool, Statement]
+"""The two forms of a statement, by whether it is about several receivers."""
 
-_TYPES: dict[str, Any] = {"message_id": TEXTS, "token": NUMBERS}
-# Since it is told that no token is negative, the planner expects one lease of any number: then it looks each up by the
-# primary key, rather than compare them all with each row of a table that was small a moment ago.
-_SAME = f"""
-    d.receiver = {{receiver}} AND d.message_id = lease.message_id AND d.token = lease.token
-    AND lease.token BETWEEN 0 AND {2**63 - 1}
-"""
-# So written, no index of what can be claimed fits, which would be read as a whole for each message.
-_IS_HELD = f"(d.state = 'leased') IS TRUE AND d.available_at > {MOMENT}"
-_HELD = f"{_SAME} AND {_IS_HELD}"
+_FIRST_PAUSE_S, _LONGEST_PAUSE_S = 1, 300
+"""Between the first two attempts, and at most."""
+_IS_HELD = f"""{not_by_index("d.state = 'leased'")} AND d.available_at > {MOMENT}"""
 # What expires is due then at the latest, so that the next of its key follows. Citus wants the time from a SELECT.
-_LATER = f"WITH later AS MATERIALIZED (SELECT {MOMENT} + :delay AS due_at)"
-_DELAYED = "state = 'queued', available_at = least(d.expires_at, later.due_at)"
-_LEASED = "unnest(:message_id, :token) AS lease (message_id, token)"
+_DELAY = f"""
+    WITH later AS MATERIALIZED (SELECT {MOMENT} + :delay AS due_at)
+    UPDATE mesh_deliveries AS d SET state = 'queued', available_at = least(d.expires_at, later.due_at)
+"""  # noqa: S608 - our own names
+_EXTEND = f"UPDATE mesh_deliveries AS d SET available_at = {MOMENT} + :lease"  # noqa: S608 - our own names
 
 
-def _settle(sql: str, *more: str, returning: str = "d.receiver, d.message_id", **types: Any) -> dict[bool, Statement]:
+def _rows(alias: str, *names: str) -> str:
+    """Return the SQL of rows whose columns are given as arrays."""
+    return f"unnest({', '.join(f':{name}' for name in names)}) AS {alias} ({', '.join(names)})"
+
+
+def _leases(*more: str, several: bool = False) -> str:
+    return _rows("lease", *(["receiver"] if several else []), "message_id", "token", *more)
+
+
+def _is_of_lease(*, several: bool = False) -> str:
+    """Return the condition that a delivery `d` is that of a `lease`, whether or not this is over."""
+    return f"""
+        d.receiver = {"lease.receiver" if several else ":receiver"} AND d.message_id = lease.message_id
+        AND d.token = lease.token AND {expecting_one("lease.token", 0)}
+    """
+
+
+def _settle(sql: str, *more: str, returning: str = "d.receiver, d.message_id") -> ByReceivers:
     """Return a statement about `{leases}`, each with what `more` there is of it, that are `{held}`."""
-    made: dict[bool, Statement] = {}
-    for several in (False, True):
-        names = (*(("receiver",) if several else ()), "message_id", "token", *more)
-        leases = f"unnest({', '.join(f':{name}' for name in names)}) AS lease ({', '.join(names)})"
-        held = _HELD.format(receiver="lease.receiver" if several else ":receiver")
-        given: dict[str, Any] = {**_TYPES, **types, **({"receiver": TEXTS} if several else {})}
-        made[several] = statement(f"{sql.format(leases=leases, held=held)} RETURNING {returning}", **given)
-    return made
+
+    def form(*, several: bool) -> Statement:
+        leases, held = _leases(*more, several=several), f"{_is_of_lease(several=several)} AND {_IS_HELD}"
+        return statement(f"{sql.format(leases=leases, held=held)} RETURNING {returning}")
+
+    return {several: form(several=several) for several in (False, True)}
 
 
 ACK = _settle("DELETE FROM mesh_deliveries AS d USING {leases} WHERE {held} AND d.key IS NULL")
 """Removes those without a key."""
-NACK = _settle(
-    f"""
-    {_LATER} UPDATE mesh_deliveries AS d SET {_DELAYED} FROM later, {{leases}} WHERE {{held}}
-    """,  # noqa: S608 - our own names
-    delay=Interval,
-)
+NACK = _settle(f"{_DELAY} FROM later, {{leases}} WHERE {{held}}")
 RETRY = _settle(
     f"""
     WITH lease AS MATERIALIZED (
         SELECT lease.*, {MOMENT} + lease.share * interval '1 second'
-            * least({LONGEST_PAUSE_S}, {FIRST_PAUSE_S} * power(2.0, least(greatest(d.attempts, 1) - 1, 20))) AS due_at
+            * least({_LONGEST_PAUSE_S}, {_FIRST_PAUSE_S} * power(2.0, least(greatest(d.attempts, 1) - 1, 20))) AS due_at
         FROM mesh_deliveries AS d, {{leases}} WHERE {{held}}
     )
     UPDATE mesh_deliveries AS d SET state = 'queued', available_at = least(d.expires_at, lease.due_at)
     FROM lease WHERE {{held}}
     """,  # noqa: S608 - our own names
     "share",
-    share=ARRAY(Float),
 )
 """Gives deliveries back for a share of the pause after as many attempts as they have had."""
-PUT_BACK = _settle(
-    f"""
-    {_LATER} UPDATE mesh_deliveries AS d SET {_DELAYED}, attempts = lease.attempts
-    FROM later, {{leases}} WHERE {{held}}
-    """,  # noqa: S608 - our own names
-    "attempts",
-    attempts=NUMBERS,
-    delay=Interval,
-)
+PUT_BACK = _settle(f"{_DELAY}, attempts = lease.attempts FROM later, {{leases}} WHERE {{held}}", "attempts")
 """Gives deliveries back with the numbers of attempts that they had before."""
 EXTEND = _settle(
-    f"""
-    UPDATE mesh_deliveries AS d SET available_at = {MOMENT} + :lease FROM {{leases}} WHERE {{held}}
-    """,  # noqa: S608 - our own names
+    f"{_EXTEND} FROM {{leases}} WHERE {{held}}",
     returning="d.receiver, d.message_id, d.token, d.attempts, d.available_at, d.key",
-    lease=Interval,
 )
 EXTEND_UNLOCKED = _settle(
     f"""
@@ -87,9 +89,8 @@ EXTEND_UNLOCKED = _settle(
         SELECT lease.* FROM {{leases}}
         CROSS JOIN LATERAL (SELECT d.seq FROM mesh_deliveries AS d WHERE {{held}} FOR UPDATE SKIP LOCKED) AS locked
     )
-    UPDATE mesh_deliveries AS d SET available_at = {MOMENT} + :lease FROM lease WHERE {{held}}
+    {_EXTEND} FROM lease WHERE {{held}}
     """,  # noqa: S608 - our own names
-    lease=Interval,
 )
 """Extends leases but those that are just being settled: nobody else gets what is locked. Citus fails to read the
 rows of a join that locks, hence the subquery."""
@@ -115,15 +116,13 @@ def _ack_and_attempt(next_receiver: str) -> Statement:
         WITH next AS ({_ATTEMPT} {following} RETURNING 1), acknowledged AS ({_ACK} {_of_one()} RETURNING 1)
         SELECT (SELECT count(*) FROM acknowledged), (SELECT count(*) FROM next)
         """,  # noqa: S608 - our own names
-        token=BigInteger,
-        next_token=BigInteger,
     )
 
 
 _ACK = "DELETE FROM mesh_deliveries AS d WHERE d.key IS NULL AND"
 _ATTEMPT = "UPDATE mesh_deliveries AS d SET attempts = :attempts WHERE"
-ACK_ONE = statement(f"{_ACK} {_of_one()}", token=BigInteger)
-ATTEMPT = statement(f"{_ATTEMPT} {_of_one()}", token=BigInteger)
+ACK_ONE = statement(f"{_ACK} {_of_one()}")
+ATTEMPT = statement(f"{_ATTEMPT} {_of_one()}")
 ACK_AND_ATTEMPT = {False: _ack_and_attempt(":receiver"), True: _ack_and_attempt(":next_receiver")}
 """Acknowledges a delivery, and counts an attempt at the following one; returns how many were held of each."""
 IS_OPEN = statement(
@@ -136,11 +135,13 @@ IS_OPEN = statement(
 _REMOVED = "d.receiver, d.message_id, CASE WHEN d.state <> 'waiting' THEN d.key END, d.seq, d.token, d.expires_at"
 
 
-def _remove(condition: str, leases: str = _LEASED, *, several: bool = False, **types: Any) -> Statement:
+def _remove(also: str = "", *, several: bool = False) -> Statement:
+    """Return the statement that removes the deliveries of leases, if something `also` holds of them."""
     # The lanes are locked before: whoever was sending to one has committed by the time of the next statement.
-    keys = f"SELECT d.key FROM mesh_deliveries AS d, {leases} WHERE {condition}"  # noqa: S608 - our own names
+    leases, condition = _leases(several=several), f"{_is_of_lease(several=several)} {also}"
     lanes = f"""
-        SELECT key FROM mesh_delivery_lanes WHERE receiver = :receiver AND key = ANY(ARRAY({keys}))
+        SELECT key FROM mesh_delivery_lanes WHERE receiver = :receiver
+        AND key = ANY(ARRAY(SELECT d.key FROM mesh_deliveries AS d, {leases} WHERE {condition}))
         ORDER BY key COLLATE "C" FOR UPDATE
     """  # noqa: S608 - our own names
     if several:
@@ -156,43 +157,31 @@ def _remove(condition: str, leases: str = _LEASED, *, several: bool = False, **t
     return statement(
         f"""
         WITH lanes AS MATERIALIZED ({lanes})
-        DELETE FROM mesh_deliveries AS d USING {leases} WHERE (SELECT count(*) FROM lanes) >= 0 AND {condition}
+        DELETE FROM mesh_deliveries AS d USING {leases} WHERE {LANES_ARE_LOCKED} AND {condition}
         RETURNING {_REMOVED}
         """,  # noqa: S608 - our own names
-        **_TYPES,
-        **types,
     )
 
 
-_SAME_OF_ONE = _SAME.format(receiver=":receiver")
-DROP = _remove(_SAME_OF_ONE)
+DROP = _remove()
 """Removes what was just claimed although its message is gone or it has expired, also if that was once too often."""
 EXPIRE = statement(
     f"""
     WITH lanes AS MATERIALIZED (
         SELECT key FROM mesh_delivery_lanes WHERE receiver = :receiver
-        AND key = ANY(ARRAY(SELECT d.key FROM mesh_deliveries AS d, {_LEASED} WHERE {_SAME_OF_ONE}))
+        AND key = ANY(ARRAY(SELECT d.key FROM mesh_deliveries AS d, {_leases()} WHERE {_is_of_lease()}))
         FOR UPDATE SKIP LOCKED
     ), free AS MATERIALIZED (
-        SELECT lease.* FROM mesh_deliveries AS d, {_LEASED}
-        WHERE {_SAME_OF_ONE} AND {HAS_EXPIRED} IS TRUE AND (d.key IS NULL OR d.key IN (SELECT key FROM lanes))
+        SELECT lease.* FROM mesh_deliveries AS d, {_leases()}
+        WHERE {_is_of_lease()} AND {HAS_EXPIRED} IS TRUE AND (d.key IS NULL OR d.key IN (SELECT key FROM lanes))
         FOR UPDATE OF d SKIP LOCKED
     )
-    DELETE FROM mesh_deliveries AS d USING free AS lease WHERE {_SAME_OF_ONE} RETURNING {_REMOVED}
+    DELETE FROM mesh_deliveries AS d USING free AS lease WHERE {_is_of_lease()} RETURNING {_REMOVED}
     """,  # noqa: S608 - our own names
-    **_TYPES,
 )
 """Waits for nobody: a claim locks a delivery before its lane, so the two would wait for each other."""
-DROP_DEAD = _remove(f"{_SAME_OF_ONE} AND d.state = 'dead'")
-ACK_ANY = {
-    False: _remove(_HELD.format(receiver=":receiver")),
-    True: _remove(
-        _HELD.format(receiver="lease.receiver"),
-        "unnest(:receiver, :message_id, :token) AS lease (receiver, message_id, token)",
-        several=True,
-        receiver=TEXTS,
-    ),
-}
+DROP_DEAD = _remove("AND d.state = 'dead'")
+ACK_ANY = {several: _remove(f"AND {_IS_HELD}", several=several) for several in (False, True)}
 """Removes those with a key as well."""
 
 
@@ -218,10 +207,13 @@ database."""
 # Starts behind the removed first delivery of a key, since dead index entries lie before it. The next one is updated
 # even if it does not wait, so that a transaction with an older snapshot gets a serialization failure, and does not keep
 # the lane of an empty key.
-def _advance(lanes: str, *, lane: str, following: str, **types: Any) -> Statement:
+def _advance(*, several: bool) -> Statement:
+    names, lane, following = ["key", "seq"], ":receiver", ":receiver"
+    if several:
+        names, lane, following = ["receiver", *names], "lane.receiver", "following.receiver"
     return statement(
         f"""
-        WITH lane AS MATERIALIZED (SELECT * FROM {lanes}),
+        WITH lane AS MATERIALIZED (SELECT * FROM {_rows("input", *names)}),
         following AS MATERIALIZED (
             SELECT head.receiver, head.key, head.message_id, {MOMENT} AS moment FROM lane CROSS JOIN LATERAL (
                 SELECT d.receiver, d.key, d.message_id FROM mesh_deliveries AS d
@@ -239,21 +231,10 @@ def _advance(lanes: str, *, lane: str, following: str, **types: Any) -> Statemen
             SELECT FROM following WHERE following.receiver = emptied.receiver AND following.key = emptied.key
         )
         """,  # noqa: S608 - our own names
-        key=TEXTS,
-        seq=NUMBERS,
-        **types,
     )
 
 
-ADVANCE = {
-    False: _advance("unnest(:key, :seq) AS input (key, seq)", lane=":receiver", following=":receiver"),
-    True: _advance(
-        "unnest(:receiver, :key, :seq) AS input (receiver, key, seq)",
-        lane="lane.receiver",
-        following="following.receiver",
-        receiver=TEXTS,
-    ),
-}
+ADVANCE = {several: _advance(several=several) for several in (False, True)}
 
 
 def of_several(deliveries: Sequence[Delivery]) -> bool:
@@ -271,5 +252,9 @@ def leases(deliveries: Sequence[Delivery]) -> dict[str, object]:
 
 
 def lease(delivery: Delivery) -> dict[str, object]:
-    """Return the parameters that identify one lease."""
     return {"receiver": delivery.receiver, "message_id": delivery.message.id, "token": delivery.token}
+
+
+def heads(removed: Sequence[Row]) -> list[tuple[str, str, int]]:
+    """Return the receivers, keys and numbers of those removed deliveries that were the heads of their lanes."""
+    return [(receiver, key, seq) for receiver, _, key, seq, *_ in removed if key is not None]

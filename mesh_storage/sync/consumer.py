@@ -9,7 +9,6 @@ from collections import deque
 from collections.abc import Callable
 from contextlib import suppress
 from datetime import timedelta
-from itertools import islice
 from typing import TypeVar
 from weakref import WeakMethod
 
@@ -19,13 +18,13 @@ from mesh_storage.postgres import clock
 from mesh_storage.postgres.outage import ConsumingOutage, DependencyOutage, is_transient
 from mesh_storage.postgres.retry import Retry
 from mesh_storage.postgres.transaction_options import TransactionOptions
-from mesh_storage.statements.consuming import ConsumeOptions, escaped, log_failed, log_lost, reason_of
+from mesh_storage.statements.consuming import ConsumeOptions, log_failed, log_lost, reason_of
 from mesh_storage.statements.deliveries import Delivery
 from mesh_storage.sync.handlers import call_handler
 from mesh_storage.sync.postgres.concurrency import Repeated, run_gracefully
 from mesh_storage.sync.postgres.pool import Pool
 from mesh_storage.sync.postgres.pulse import Waiter, sleep_unless
-from mesh_storage.sync.repositories.runtime.handling import Handling
+from mesh_storage.sync.repositories.runtime.worker_deliveries import WorkerDeliveries
 from mesh_storage.sync.scope import Scope
 from mesh_storage.sync.unit_of_work import UnitOfWork
 
@@ -108,7 +107,7 @@ class Consumer:
             if self._over:
                 return
             if waiter.has_news():
-                is_due, until = self._alone(_LOOKING, lambda handling: handling.next_due(self._options.receivers))
+                is_due, until = self._alone(_LOOKING, lambda queue: queue.next_due(self._options.receivers))
                 if is_due:
                     return
                 waiter.looked(until)
@@ -119,34 +118,35 @@ class Consumer:
         scope = self._scope(CLAIMING)
         with scope as uow:
             if options.batch > 1:
-                return Handling(scope.transaction).claim_batch(options)
+                return WorkerDeliveries(scope.transaction).claim_batch(options)
             return uow.messages.claim(options.receivers, lease=options.lease, max_attempts=options.max_attempts)
 
     def _handle_in_turn(self, claimed: list[Delivery], *, is_counted: bool) -> None:
         """Handle deliveries one after the other; `is_counted` says whether the attempt at the first one is."""
-        left, in_hand = deque(claimed), list[Delivery]()
+        left, in_hand = deque(claimed), None
         try:
             while left and not self._over:
-                in_hand = [left.popleft()]
-                is_counted = self._handle_one(in_hand[0], [*islice(left, 1)], is_counted=is_counted)
-                self._leased.discard(in_hand.pop())
+                in_hand = left.popleft()
+                is_counted = self._handle_one(in_hand, left[0] if left else None, is_counted=is_counted)
+                self._leased.discard(in_hand)
+                in_hand = None
         finally:
             self._leased.difference_update(claimed)
             with suppress(MeshStorageError):  # then the leases lapse
-                if in_hand:  # interrupted: that was an attempt
+                if in_hand is not None:  # interrupted: that was an attempt
                     with self._scope(CLAIMING) as uow:
                         uow.messages.nack(in_hand, delay=timedelta(0))
             with suppress(MeshStorageError):
                 if left:  # not begun, which is no attempt
-                    self._alone(CLAIMING, lambda handling: handling.return_held(left))
+                    self._alone(CLAIMING, lambda queue: queue.return_held(left))
 
-    def _handle_one(self, delivery: Delivery, following: list[Delivery], *, is_counted: bool) -> bool:
+    def _handle_one(self, delivery: Delivery, following: Delivery | None, *, is_counted: bool) -> bool:
         """Handle a delivery, and return whether the attempt at the following one was counted along with that."""
         conflicts: Retry | None = None
         while True:
-            scope, begun = self._scope(_HANDLING, self._handler_scope), False
+            scope, begun, is_next_counted = self._scope(_HANDLING, self._handler_scope), False, False
             try:
-                if not is_counted and not self._alone(CLAIMING, lambda handling: handling.attempt(delivery)):
+                if not is_counted and not self._alone(CLAIMING, lambda queue: queue.attempt(delivery)):
                     return False  # somebody else has it
                 is_counted = True
                 with scope as uow:
@@ -154,13 +154,10 @@ class Consumer:
                     transaction.in_hand = delivery  # until the handler settles it, if it does
                     check_done("handle", call_handler(self._handle, uow, delivery))
                     transaction.end_with_next()
-                    is_settled, transaction.in_hand = transaction.in_hand is None, None
-                    if is_settled:
-                        following = []  # its attempt is counted by itself
-                    elif following and not self._over:
-                        following = Handling(transaction).ack_and_attempt(delivery, *following)
-                    else:
-                        following = []
+                    is_open, transaction.in_hand = transaction.in_hand is not None, None
+                    if is_open and following is not None and not self._over:
+                        is_next_counted = WorkerDeliveries(transaction).ack_and_attempt(delivery, following)
+                    elif is_open:
                         uow.messages.ack([delivery])
             except Exception as error:  # noqa: BLE001 - `_fail` logs it
                 if isinstance(error, (ConflictError, SerializationError)):
@@ -170,7 +167,7 @@ class Consumer:
                 self._fail(delivery, error, lost=begun and scope.transaction.is_lost)
                 return False
             self._dependencies.over()
-            return bool(following)
+            return is_next_counted
 
     def _may_repeat(self, conflicts: Retry, error: MeshStorageError) -> bool:
         """Return whether to call the handler again, after a pause: others were faster, which is no fault of its own."""
@@ -215,7 +212,7 @@ class Consumer:
             except InvalidInputError:
                 if reason.isascii():
                     raise
-                reason = escaped(reason)  # the encoding of the database lacks a character of it
+                reason = reason.encode("ascii", "backslashreplace").decode()  # the database lacks a character of it
             except MeshStorageError as error:
                 self._sleep(self._outage.pause(error))
                 if self._over:
@@ -229,7 +226,7 @@ class Consumer:
         scope = self._scope(_HANDLING)
         with scope as uow:
             if put_off is not None:
-                Handling(scope.transaction).put_back(delivery, put_off)
+                WorkerDeliveries(scope.transaction).put_back(delivery, put_off)
             elif delivery.attempts >= self._options.max_attempts:
                 uow.messages.bury([delivery], reason)
             else:
@@ -241,7 +238,7 @@ class Consumer:
         if leased:
             extending = TransactionOptions(timeout=timeout, autocommit=True, overflow=True)
             try:
-                self._alone(extending, lambda handling: handling.extend_held(leased, self._options.lease))
+                self._alone(extending, lambda queue: queue.extend_held(leased, self._options.lease))
             except MeshStorageError as error:
                 logger.debug("extension failed", exc_info=error)
                 return self._extension_interval / 4
@@ -250,7 +247,7 @@ class Consumer:
     def _log_lost(self, delivery: Delivery, error: Exception) -> None:
         is_open = True
         with suppress(MeshStorageError):
-            is_open = self._alone(_HANDLING, lambda handling: handling.is_open(delivery))
+            is_open = self._alone(_HANDLING, lambda queue: queue.is_open(delivery))
         log_lost(delivery, is_open=is_open)
         self._count(error, "lost")
 
@@ -266,11 +263,11 @@ class Consumer:
     def _sleep(self, seconds: float) -> None:
         sleep_unless(lambda: self._over, seconds, _NOTICE_S)
 
-    def _alone(self, options: TransactionOptions, step: Callable[[Handling], T]) -> T:
+    def _alone(self, options: TransactionOptions, step: Callable[[WorkerDeliveries], T]) -> T:
         """Take a step with deliveries in a unit of work of its own."""
         scope = self._scope(options)
         with scope:
-            return step(Handling(scope.transaction))
+            return step(WorkerDeliveries(scope.transaction))
 
     def _scope(self, options: TransactionOptions, kind: type[Scope] = Scope) -> Scope:
         scope = kind(self._storage, self._pool, options)

@@ -57,7 +57,7 @@ class Crowd(Consumer):
             ended.result()  # what a handler raises that is no `Exception` ends the worker
         try:
             if room := self._options.concurrency - len(self._leased):
-                claimed = self._alone(CLAIMING, lambda handling: handling.claim_many(self._options, room))
+                claimed = self._alone(CLAIMING, lambda queue: queue.claim_many(self._options, room))
                 self._outage.over()
                 self._begin(claimed)
             if not self._leased:
@@ -93,6 +93,6 @@ class Crowd(Consumer):
             self._leased.difference_update(self._suspects)
             with suppress(MeshStorageError):  # their leases lapse at once, so that the next worker suspects them too
                 if suspects := [*self._suspects]:
-                    self._alone(CLAIMING, lambda handling: handling.extend_held(suspects, timedelta(0)))
+                    self._alone(CLAIMING, lambda queue: queue.extend_held(suspects, timedelta(0)))
         finally:
             joined(self._running, is_interrupted=is_interrupted)

@@ -11,7 +11,7 @@ from functools import partial, update_wrapper
 from typing import TYPE_CHECKING, Any
 
 if TYPE_CHECKING:  # OpenTelemetry is an extra
-    from mesh_storage.telemetry.unit import Operation, Unit
+    from mesh_storage.telemetry.unit import Operation, UnitOfWorkSpan
 
 STREAMS = frozenset({"stream", "with_state"})
 """The methods that yield."""
@@ -20,7 +20,7 @@ STREAMS = frozenset({"stream", "with_state"})
 class Measured:
     """Stands for a repository in one unit of work."""
 
-    def __init__(self, repository: Any, name: str, unit: Unit) -> None:
+    def __init__(self, repository: Any, name: str, unit: UnitOfWorkSpan) -> None:
         self._repository = repository
         self._name = name
         self._unit = unit
@@ -44,7 +44,7 @@ class Measured:
         return Measured(self._repository.group(name), self._name, self._unit)
 
 
-def _call(unit: Unit, operation: Operation, method: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
+def _call(unit: UnitOfWorkSpan, operation: Operation, method: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
     begun = time.perf_counter()
     span = unit.start(operation, args, kwargs)
     try:
@@ -57,7 +57,12 @@ def _call(unit: Unit, operation: Operation, method: Callable[..., Any], /, *args
 
 
 def _stream(
-    unit: Unit, operation: Operation, method: Callable[..., Generator[Any, None, None]], /, *args: Any, **kwargs: Any
+    unit: UnitOfWorkSpan,
+    operation: Operation,
+    method: Callable[..., Generator[Any, None, None]],
+    /,
+    *args: Any,
+    **kwargs: Any,
 ) -> Generator[Any, None, None]:
     """Measure what a method yields, from the first row until the last one or its closing."""
 

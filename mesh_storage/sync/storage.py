@@ -276,10 +276,8 @@ class MeshStorage(Transactions):
         check_open(closed=self._pool.closed)
         from mesh_storage import backup
 
-        def work(report: Report | None) -> Manifest:
-            return backup.backup(self._server, path, tables=tables, jobs=jobs, verify=verify, progress=report)
-
-        return run_with_progress(work, progress)
+        work = partial(backup.backup, self._server, path, tables=tables, jobs=jobs, verify=verify)
+        return run_with_progress(lambda report: work(progress=report), progress)
 
     def restore(
         self, path: str | os.PathLike[str], *, overwrite: bool = False, jobs: int = 4, progress: Report | None = None
@@ -296,11 +294,9 @@ class MeshStorage(Transactions):
         check_open(closed=self._pool.closed)
         from mesh_storage import backup
 
-        def work(report: Report | None) -> Manifest:
-            return backup.restore(self._server, path, overwrite=overwrite, jobs=jobs, progress=report)
-
+        work = partial(backup.restore, self._server, path, overwrite=overwrite, jobs=jobs)
         try:
-            return run_with_progress(work, progress)
+            return run_with_progress(lambda report: work(progress=report), progress)
         finally:
             self._pool.last_commit = object()
 

@@ -34,7 +34,7 @@ from mesh_storage.sync.repositories import (
 from mesh_storage.sync.repositories.maintenance import Maintenance
 
 if TYPE_CHECKING:  # OpenTelemetry is an extra
-    from mesh_storage.telemetry.unit import Unit
+    from mesh_storage.telemetry.unit import UnitOfWorkSpan
 
 T = TypeVar("T")
 
@@ -90,7 +90,7 @@ class UnitOfWork:
     """The steps of `maintain`."""
     _session: Session | None = None
 
-    def __init__(self, transaction: Transaction, telemetry: Unit | None) -> None:
+    def __init__(self, transaction: Transaction, telemetry: UnitOfWorkSpan | None) -> None:
         self._transaction = transaction
         self._telemetry = telemetry
 

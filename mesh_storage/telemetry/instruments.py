@@ -6,23 +6,18 @@ look at every pool that is open.
 
 from __future__ import annotations
 
+from collections import deque
 from collections.abc import Callable, Iterable, Iterator, Sequence
-from typing import TYPE_CHECKING, TypeAlias, TypeVar
+from functools import cache
+from typing import TYPE_CHECKING, Any, TypeAlias, TypeVar
 from weakref import WeakKeyDictionary, ref
 
-from opentelemetry.metrics import (
-    CallbackOptions,
-    Histogram,
-    MeterProvider,
-    Observation,
-    get_meter,
-    get_meter_provider,
-)
+from opentelemetry.context import Context
+from opentelemetry.metrics import CallbackOptions, Histogram, MeterProvider, Observation, get_meter, get_meter_provider
 from opentelemetry.util.types import AttributeValue
 
 import mesh_storage
 from mesh_storage.telemetry.attributes import Attributes
-from mesh_storage.telemetry.deferred import Deferred
 from mesh_storage.telemetry.statistics import GAUGES, Gauge
 
 if TYPE_CHECKING:  # they tell us, and we look at them
@@ -37,6 +32,8 @@ SCOPE = "mesh_storage"
 """The name of the meter and of the tracer."""
 _BUCKETS_S = (0.001, 0.005, 0.01, 0.05, 0.1, 0.5, 1, 5, 10)
 """What the semantic conventions advise for `db.client.operation.duration`; those of pools advise nothing."""
+_MOST_WAITING = 1000
+"""If more measurements wait, because nobody collects them so often, each one that is added records two."""
 _STATE = "db.client.connection.state"
 
 Values: TypeAlias = Iterable[tuple[float, Attributes]]
@@ -52,6 +49,36 @@ def alive(names: WeakKeyDictionary[K, V]) -> Iterator[tuple[K, V]]:
             yield key, names[key]
 
 
+class MeasurementQueue:
+    """Measurements of any thread that wait until the metrics are collected, and are then recorded in their order.
+
+    Recording a duration takes OpenTelemetry's SDK longer than all else that telemetry adds to a call, and locks. Many
+    in a row take less of the CPU than each in the middle of other work.
+    """
+
+    def __init__(self) -> None:
+        self._waiting: deque[tuple[Callable[..., Any], float, Attributes, Context | None]] = deque()
+
+    def add(
+        self, record: Callable[..., Any], value: float, attributes: Attributes, context: Context | None = None
+    ) -> None:
+        """Call an instrument's `record` or `add` with these arguments later; the context is that of the span."""
+        self._waiting.append((record, value, attributes, context))
+        if len(self._waiting) > _MOST_WAITING:
+            self._record(2)
+
+    def flush(self) -> None:
+        self._record(len(self._waiting))
+
+    def _record(self, number: int) -> None:
+        for _ in range(number):
+            try:
+                record, value, attributes, context = self._waiting.popleft()
+            except IndexError:  # another thread was faster
+                return
+            record(value, attributes, context)
+
+
 class Instruments:
     """The instruments of one meter provider, or of the global one, whenever it is set."""
 
@@ -59,7 +86,7 @@ class Instruments:
         self._meter = get_meter(SCOPE, mesh_storage.__version__, meter_provider=provider)
         self.pools: WeakKeyDictionary[AsyncPool | Pool, Observed] = WeakKeyDictionary()
         """What each collection looks at, for as long as it is open."""
-        self.deferred = Deferred()
+        self.deferred = MeasurementQueue()
         """What is recorded at the next collection."""
         self._describe_calls()
         self._describe_pool()
@@ -79,7 +106,6 @@ class Instruments:
         self.cache_lookups = count(
             "mesh_storage.cache.lookups", "{lookup}", "Reads that a cache was asked for, by whether it had the answer."
         )
-
         self.fallbacks = count(
             "mesh_storage.replica.fallbacks",
             "{unit_of_work}",
@@ -165,20 +191,20 @@ def _reading(gauge: Gauge) -> Read:
     return lambda observed, _: observed.statistic(gauge)
 
 
-_global: list[Instruments] = []
+@cache
+def _of_global_provider() -> Instruments:
+    return Instruments(None)
+
+
 # A provider keeps its instruments alive, by their callbacks.
 _of_providers = WeakKeyDictionary[MeterProvider, ref[Instruments]]()
 
 
 def instruments_of(provider: MeterProvider | None) -> Instruments:
-    """Return the instruments of a meter provider, the global one if None."""
     if provider is None or provider is get_meter_provider():
-        if not _global:
-            _global.append(Instruments(None))
-        return _global[0]
-    known = _of_providers.get(provider)
-    found = None if known is None else known()
-    if found is None:
-        found = Instruments(provider)
-        _of_providers[provider] = ref(found)
-    return found
+        return _of_global_provider()
+    instruments = _of_providers[provider]() if provider in _of_providers else None
+    if instruments is None:
+        instruments = Instruments(provider)
+        _of_providers[provider] = ref(instruments)
+    return instruments

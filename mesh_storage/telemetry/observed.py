@@ -18,7 +18,7 @@ from mesh_storage.telemetry import Telemetry
 from mesh_storage.telemetry.attributes import of_database, of_pool
 from mesh_storage.telemetry.instruments import SCOPE, Values, alive, instruments_of
 from mesh_storage.telemetry.statistics import Gauge, Statistics
-from mesh_storage.telemetry.unit import Operation, Unit
+from mesh_storage.telemetry.unit import Operation, UnitOfWorkSpan
 
 if TYPE_CHECKING:  # they tell us, and we look at them
     from mesh_storage.aio.lease import AsyncLease
@@ -44,7 +44,6 @@ class Observed:
     """What is known about one pool and those who use it; it keeps nothing of the storage alive."""
 
     def __init__(self, telemetry: Telemetry, server: Server, *, statistics: bool = True) -> None:
-        """Initialize for the pool of a server, which is asked for its statistics if the telemetry wants them too."""
         self.instruments = instruments_of(telemetry.meter_provider)
         self.tracer = get_tracer(SCOPE, mesh_storage.__version__, telemetry.tracer_provider)
         self.attributes = of_database(server)
@@ -68,7 +67,6 @@ class Observed:
         renew_after_fork(self)
 
     def close(self) -> None:
-        """Close the connection that reads the server's statistics."""
         if self._statistics is not None:
             self._statistics.close()
 
@@ -76,9 +74,9 @@ class Observed:
         """Forget in a forked child who waits for connections of the parent."""
         self.waiting.clear()
 
-    def begin(self, retry: Retry | None) -> Unit:
+    def begin(self, retry: Retry | None) -> UnitOfWorkSpan:
         """Begin to record a unit of work; `retry` says which attempt of which function it is."""
-        return Unit(self, retry)
+        return UnitOfWorkSpan(self, retry)
 
     def lent(self, begun: float) -> float:
         """Record how long a connection was waited for, since a moment by `clock.now()`, and return the present one."""
@@ -87,11 +85,9 @@ class Observed:
         return now
 
     def returned(self, lent_at: float) -> None:
-        """Record how long a connection was in use."""
         self.instruments.deferred.add(self.instruments.use_time.record, clock.now() - lent_at, self.pool_attributes)
 
     def connected(self, seconds: float) -> None:
-        """Record how long it took to make a connection."""
         self.instruments.create_time.record(seconds, self.pool_attributes)
 
     def timed_out(self) -> None:
@@ -103,7 +99,6 @@ class Observed:
         self.instruments.fallbacks.add(1, self.pool_attributes | {"mesh_storage.replica.reason": reason})
 
     def lost_lease(self, name: str, reason: str) -> None:
-        """Count a lease that was lost before it was given back."""
         attributes = {"mesh_storage.lease.name": name, "mesh_storage.lease.reason": reason}
         self.instruments.lost_leases.add(1, self.pool_attributes | attributes)
 
@@ -118,7 +113,6 @@ class Observed:
         self.instruments.failed_deliveries.add(1, self.pool_attributes | attributes)
 
     def held_leases(self) -> Values:
-        """Return whether each lease is held, by its name."""
         return [(int(lease.held), {"mesh_storage.lease.name": name}) for lease, name in alive(self.leases)]
 
     def watch_lags(self) -> Values:
@@ -130,6 +124,5 @@ class Observed:
         ]
 
     def statistic(self, gauge: Gauge) -> Values:
-        """Return the values of a statistic of the server."""
         values = [] if self._statistics is None else self._statistics.take(gauge)
         return [(value, {} if label is None else {gauge.attribute: label}) for label, value in values]

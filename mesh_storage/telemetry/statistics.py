@@ -170,13 +170,12 @@ class Statistics:
             return self._read.pop(gauge, [])
 
     def close(self) -> None:
-        """Close the connection for good."""
         with self._lock:
             self._closed = True
             self._disconnect()
 
     def _query(self) -> dict[Gauge, Values]:
-        read: dict[Gauge, Values] = {gauge: [] for gauge in GAUGES}
+        values: dict[Gauge, Values] = {gauge: [] for gauge in GAUGES}
         try:
             connection = self._connected()
             try:
@@ -185,11 +184,11 @@ class Statistics:
                 self._sql = WITHOUT_TABLES  # from now on, so that the server logs no error at each collection
                 rows = connection.execute(self._sql).fetchall()
             for number, label, value in rows:
-                read[GAUGES[number]].append((label, value))
+                values[GAUGES[number]].append((label, value))
         except (MeshStorageError, psycopg.Error) as error:
             logger.debug("no statistics", exc_info=error)
             self._disconnect()
-        return read
+        return values
 
     def _connected(self) -> TimedConnection:
         if self._process != os.getpid():  # in a forked child, it is the parent's

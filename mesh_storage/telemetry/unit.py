@@ -74,11 +74,10 @@ class CallSpan:
         return self._context
 
 
-class Unit:
-    """One unit of work."""
+class UnitOfWorkSpan:
+    """What is recorded of one unit of work, from its beginning on."""
 
     def __init__(self, observed: Observed, retry: Retry | None) -> None:
-        """Begin it; `retry` says which attempt of which function it is."""
         self.calls: dict[str, int] = {}
         """How often each operation was called."""
         self._outcome = "rolled_back"

@@ -8,7 +8,7 @@ from typing import Any
 
 from mesh_storage.cache.client import Address, connect_async, moved_to
 from mesh_storage.postgres import clock
-from mesh_storage.postgres.log_throttle import LogThrottle
+from mesh_storage.postgres.outage import LogThrottle
 
 logger = logging.getLogger("mesh_storage")
 
@@ -38,13 +38,13 @@ class AsyncEntries:
         self._paused_until = float("-inf")
 
     @property
-    def available(self) -> bool:
+    def is_available(self) -> bool:
         """Whether Redis has not just failed."""
         return clock.now() >= self._paused_until
 
     async def get(self, name: str) -> tuple[int, bytes] | None:
         """Return the moment and the text of an entry, or None."""
-        if not self.available:
+        if not self.is_available:
             return None
         client = self._client
         try:
@@ -60,7 +60,7 @@ class AsyncEntries:
     async def put(self, name: str, number: int, text: str, seconds: float) -> None:
         """Store an entry for some seconds, in place of one from an earlier moment or none."""
         milliseconds = int(seconds * 1000)
-        if milliseconds < 1 or len(text) > _LARGEST or len(text.encode()) > _LARGEST or not self.available:
+        if milliseconds < 1 or len(text) > _LARGEST or len(text.encode()) > _LARGEST or not self.is_available:
             return
         client = self._client
         try:

@@ -20,7 +20,7 @@ from mesh_storage.errors import ClosedError, MeshStorageError, StorageTimeoutErr
 from mesh_storage.postgres.clock import now
 from mesh_storage.postgres.durations import Duration, check_seconds
 from mesh_storage.postgres.forks import Process, keep_for_parent
-from mesh_storage.postgres.log_throttle import LogThrottle
+from mesh_storage.postgres.outage import LogThrottle
 from mesh_storage.postgres.transaction_options import TransactionOptions
 from mesh_storage.statements.changed_keys import CHANGED_KEYS, Moment, read_changes
 from mesh_storage.statements.loading import M
@@ -78,7 +78,7 @@ class AsyncReader:
             async with self._refreshing:
                 self._following = self._following or AsyncRepeated(WeakMethod(self._follow), self._poll)
         entities = None
-        if self._entries.available:
+        if self._entries.is_available:
             await self._refresh(self._fresh)
             if self._changes.is_current(self._pool.last_commit, self._max_age):
                 entities = await self._find(read, encoding)
@@ -87,7 +87,6 @@ class AsyncReader:
         return await self._load(read, encoding, load) if entities is None else entities
 
     async def close(self) -> None:
-        """Stop asking, and close the connections to Redis."""
         was_closed, self.closed = self.closed, True
         if was_closed or self._process.is_inherited:
             return
@@ -114,7 +113,7 @@ class AsyncReader:
 
     async def _load(self, read: CachedRead, encoding: Encoding[M], load: Load[M]) -> list[M]:
         """Return what the database answers, and store it in Redis."""
-        stores = self._entries.available
+        stores = self._entries.is_available
         async with await self._pool.acquire(_FILLING if stores else _READING) as transaction:
             moment = await self._ask_changes(transaction) if stores else None
             entities = await load(transaction, read)

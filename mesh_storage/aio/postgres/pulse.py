@@ -18,7 +18,7 @@ from mesh_storage.errors import MeshStorageError
 from mesh_storage.postgres import clock
 from mesh_storage.postgres.timestamps import FIRST, LAST
 from mesh_storage.postgres.transaction_options import TransactionOptions
-from mesh_storage.statements.claiming import statement
+from mesh_storage.statements.sql import statement
 
 if TYPE_CHECKING:  # it has the pulse
     from mesh_storage.aio.postgres.pool import AsyncPool
@@ -37,33 +37,32 @@ _BUSY_FROM, _UNASKED = 3, 15
 
 
 class Beat(NamedTuple):
-    """An answer."""
+    """An answer; without a snapshot if the server was not asked, or could not be."""
 
-    snapshot: str | None
-    """None if the server could not be asked."""
-    time: datetime
-    """By the database's clock."""
     asked_at: float
     """By `clock.now()`."""
+    snapshot: str | None = None
+    time: datetime = FIRST
+    """By the database's clock."""
 
 
 class AsyncPulse:
     """The last answer that a pool has got."""
 
     def __init__(self) -> None:
-        self._last, self._turn = Beat(None, FIRST, -math.inf), AsyncSlots(1)
+        self._last, self._turn = Beat(-math.inf), AsyncSlots(1)
 
     async def beat(self, pool: AsyncPool, max_age: float) -> Beat:
         """Return an answer that is at most so many seconds old: whoever comes first asks, for all."""
         if not self._turn.take() and not await self._turn.wait(_TURN_S):
-            return Beat(None, FIRST, clock.now())
+            return Beat(clock.now())
         try:
             asked_at = clock.now()
             if asked_at - self._last.asked_at > max_age:
-                self._last = Beat(None, FIRST, asked_at)
+                self._last = Beat(asked_at)
                 async with await pool.acquire(_ASKING) as transaction:
-                    ((snapshot, time),) = await transaction.fetch_all(_ASK)
-                self._last = Beat(snapshot, time, asked_at)
+                    (answer,) = await transaction.fetch_all(_ASK)
+                self._last = Beat(asked_at, *answer)
         except MeshStorageError as error:  # each finds out for itself
             logger.debug("the pulse failed", exc_info=error)
         finally:
@@ -76,7 +75,7 @@ class AsyncWaiter:
 
     def __init__(self, pool: AsyncPool, poll: float) -> None:
         self._pool, self._poll = pool, poll
-        self._beat = Beat(None, FIRST, -math.inf)
+        self._beat = Beat(-math.inf)
         self._holds_until: datetime | None = None
         self._seen: str | None = None
         self._news_in_a_row = self._unasked = 0
@@ -95,7 +94,7 @@ class AsyncWaiter:
         """Return whether to look: so it is at first, and until `looked` says that a look has succeeded."""
         until, self._holds_until = self._holds_until, None
         if until is None or self._unasked or self._pool.closed:
-            self._beat, self._unasked = Beat(None, FIRST, clock.now()), max(0, self._unasked - 1)
+            self._beat, self._unasked = Beat(clock.now()), max(0, self._unasked - 1)
             return True
         self._beat = beat = await self._pool.pulse.beat(self._pool, self._poll / 2)
         seen, self._seen = self._seen, beat.snapshot
@@ -112,7 +111,6 @@ class AsyncWaiter:
 
 
 async def sleep_unless(is_over: Callable[[], bool], seconds: float, noticed_within: float) -> None:
-    """Sleep for some seconds, or until a loop is over."""
     due = clock.now() + seconds
     while (left := due - clock.now()) > 0:
         await asyncio.sleep(min(left, noticed_within))

@@ -13,7 +13,7 @@ from mesh_storage.aio.postgres.pool import AsyncPool
 from mesh_storage.aio.postgres.transaction import AsyncTransaction
 from mesh_storage.errors import ClosedError, ConfigurationError, MeshStorageError, UnavailableError
 from mesh_storage.postgres.clock import now
-from mesh_storage.postgres.log_throttle import LogThrottle
+from mesh_storage.postgres.outage import LogThrottle
 from mesh_storage.postgres.replica_choice import (
     FRESH_S,
     PrimaryPositions,
@@ -50,9 +50,7 @@ class AsyncReplica:
     async def check(self, timeout: float) -> ServerState | MeshStorageError:
         """Return the state of the server, or why it does not answer within a time limit in seconds."""
         try:
-            options = TransactionOptions(read_only=True, timeout=timeout, overflow=True)
-            async with await self.pool.acquire(options) as transaction:
-                return await transaction.server_state()
+            return await _state_of(self.pool, timeout)
         except MeshStorageError as error:
             return error
 
@@ -127,13 +125,10 @@ class AsyncReplicas:
             self._asking_until = 0.0
 
     async def position(self) -> str:
-        """Return where the primary stands."""
         return str((await self._ask_primary(None)).position)
 
     async def _ask_primary(self, timeout: float | None) -> ServerState:
-        options = TransactionOptions(read_only=True, timeout=timeout, overflow=True)
-        async with await self.primary.acquire(options) as transaction:
-            state = await transaction.server_state()
+        state = await _state_of(self.primary, timeout)
         if state.standby:
             raise ConfigurationError(
                 "the server is a standby, whose log is not its own; add target_session_attrs=read-write to the URL if "
@@ -157,15 +152,7 @@ class AsyncReplicaReader:
         self._limit = replicas.timeout
 
     async def acquire(self, options: TransactionOptions) -> AsyncTransaction:
-        """Acquire a connection to a replica that is good enough, or else to the primary.
-
-        Raises:
-            InvalidInputError: An argument is invalid, or the position is of another cluster.
-            ConflictError: What was committed at the position is lost.
-            UnavailableError: No replica is good enough, and the primary cannot be reached either.
-            StorageTimeoutError: The timeout of the unit of work expired.
-            ClosedError: The storage is closed.
-        """
+        """Acquire a connection to a replica that is good enough, or else to the primary."""
         self._wanted.check(options)
         self._options, self._deadline = options, None if options.timeout is None else now() + options.timeout
         if not self._replicas.all:
@@ -220,7 +207,7 @@ class AsyncReplicaReader:
     async def _try(self, replica: AsyncReplica, end: float) -> AsyncTransaction | Reason:
         begun = now()
         try:
-            transaction = await replica.pool.acquire(self._left(), end)
+            transaction = await replica.pool.acquire(self._options_left(), end)
         except ClosedError:
             raise
         except MeshStorageError:
@@ -302,7 +289,7 @@ class AsyncReplicaReader:
 
     async def _from_server(self) -> AsyncTransaction | None:
         primary, wanted = self._replicas.primary, self._wanted
-        transaction = await primary.acquire(self._left())
+        transaction = await primary.acquire(self._options_left())
         if not wanted.needs_freshness:
             return transaction
         connection, fit = transaction.connection, False
@@ -318,11 +305,15 @@ class AsyncReplicaReader:
                 await primary.release(transaction)
         return transaction if fit else None
 
-    def _left(self) -> TransactionOptions:
-        """Return the options with what is left of the timeout."""
+    def _options_left(self) -> TransactionOptions:
         if self._deadline is None:
             return self._options
         return self._options._replace(timeout=max(0.001, self._deadline - now()))
+
+
+async def _state_of(pool: AsyncPool, timeout: float | None) -> ServerState:
+    async with await pool.acquire(TransactionOptions(read_only=True, timeout=timeout, overflow=True)) as transaction:
+        return await transaction.server_state()
 
 
 def _share(end: float, number: int) -> float:

@@ -10,8 +10,8 @@ from mesh_storage.postgres.statement import Row
 from mesh_storage.statements.changelog import PART_SIZE, ChangeQuery, query_of, split_names
 from mesh_storage.statements.changes import Batch, Watchable
 from mesh_storage.statements.cursors import CURSOR, Cursor, cursor_of, decode
-from mesh_storage.statements.own_tables import LOOK_UP, own_tables
 from mesh_storage.statements.prefixes import key_range
+from mesh_storage.statements.service_tables import LOOK_UP, service_tables
 
 
 class AsyncChangeReader:
@@ -60,7 +60,7 @@ class AsyncChangeReader:
         """Return the query for the columns that own tables have now."""
         names = self._service_tables
         rows = await transaction.fetch_all(LOOK_UP, {"names": list(names)}) if names else []
-        self._query = query_of(*self._ours, *own_tables(names, rows))
+        self._query = query_of(*self._ours, *service_tables(names, rows))
         return self._query
 
     def _parameters(self, since: Cursor | None, limit: int | None) -> dict[str, object]:

@@ -3,17 +3,15 @@
 from __future__ import annotations
 
 from datetime import timedelta
-from typing import Any
 
-from mesh_storage.aio.repositories.base import AsyncRepository
-from mesh_storage.aio.repositories.runtime.handling import AsyncHandling
+from mesh_storage.aio.repositories.runtime.deliveries import AsyncDeliveryRepository
 from mesh_storage.postgres.low_water_marks import FIRST, Place
 from mesh_storage.postgres.statement import Statement
-from mesh_storage.statements import consensus, removal
+from mesh_storage.statements import consensus, outcomes, removal, settling
 from mesh_storage.statements.removal import Maintained
 
 
-class AsyncMaintenance(AsyncRepository[Any]):
+class AsyncMaintenance(AsyncDeliveryRepository):
     """Removes rows, up to `removal.STEP` of each kind in a unit of work."""
 
     async def step(self, changes_older_than: timedelta, messages_older_than: timedelta | None) -> Maintained:
@@ -21,16 +19,13 @@ class AsyncMaintenance(AsyncRepository[Any]):
         for log in (consensus.SEED, consensus.GROUPS):  # first, while each statement is still a transaction of its own
             while await self._transaction.execute(log.clean, {"limit": consensus.STEP}):
                 pass
-        row = await self._transaction.fetch_one(
-            removal.OUTDATED, {"limit": removal.STEP, "older_than": changes_older_than}
-        )
-        assert row is not None, "the statement always returns one row"
-        expired, changes, distributed = row
+        parameters = {"limit": removal.STEP, "older_than": changes_older_than}
+        ((expired, changes, distributed),) = await self._transaction.fetch_all(removal.OUTDATED, parameters)
         self._transaction.connection.is_distributed = distributed  # so that the next statement need not ask
-        handling = AsyncHandling(self._transaction)
-        await handling.drop_abandoned(removal.STEP, distributed=distributed)
-        expired += await handling.expire(removal.STEP)
-        await handling.forget_outcomes()
+        abandoned = await self._transaction.fetch_all(settling.ABANDONED[distributed], {"limit": removal.STEP})
+        await self._drop(settling.DROP_DEAD, abandoned)
+        expired += await self._expire(outcomes.EXPIRED, {"limit": removal.STEP})
+        await self._forget_outcomes()
         messages = 0
         if messages_older_than is not None:
             messages = await self.remove_messages(removal.MESSAGES, removal.STEP, older_than=messages_older_than)
@@ -48,11 +43,10 @@ class AsyncMaintenance(AsyncRepository[Any]):
         from_the_beginning = behind == FIRST
         while True:
             left = limit - number
-            row = await self._transaction.fetch_one(statement, {**parameters, **behind._asdict(), "limit": left})
-            assert row is not None, "the statement always returns one row"
-            deleted, found, *last = row
+            parameters.update(behind._asdict(), limit=left)
+            ((deleted, scanned, *last),) = await self._transaction.fetch_all(statement, parameters)
             number += int(deleted)
-            if found == left:
+            if scanned == left:
                 progress.note(Place(*last), behind)
                 behind = Place(*last)
                 if deleted:
@@ -62,3 +56,10 @@ class AsyncMaintenance(AsyncRepository[Any]):
             if from_the_beginning:
                 return number
             behind, from_the_beginning = FIRST, True
+
+    async def _forget_outcomes(self) -> None:
+        """Remove some of the outcomes whose messages were deleted without them."""
+        if ids := [row[0] for row in await self._transaction.fetch_all(outcomes.SOME)]:
+            ((now, stored),) = await self._transaction.fetch_all(outcomes.STORED, {"id": ids})
+            if gone := sorted({*ids} - {*stored}):
+                await self._transaction.execute(outcomes.FORGET, {"id": gone, "before": now})

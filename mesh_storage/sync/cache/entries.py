@@ -10,7 +10,7 @@ from typing import Any
 
 from mesh_storage.cache.client import Address, connect, moved_to
 from mesh_storage.postgres import clock
-from mesh_storage.postgres.log_throttle import LogThrottle
+from mesh_storage.postgres.outage import LogThrottle
 
 logger = logging.getLogger("mesh_storage")
 
@@ -40,13 +40,13 @@ class Entries:
         self._paused_until = float("-inf")
 
     @property
-    def available(self) -> bool:
+    def is_available(self) -> bool:
         """Whether Redis has not just failed."""
         return clock.now() >= self._paused_until
 
     def get(self, name: str) -> tuple[int, bytes] | None:
         """Return the moment and the text of an entry, or None."""
-        if not self.available:
+        if not self.is_available:
             return None
         client = self._client
         try:
@@ -62,7 +62,7 @@ class Entries:
     def put(self, name: str, number: int, text: str, seconds: float) -> None:
         """Store an entry for some seconds, in place of one from an earlier moment or none."""
         milliseconds = int(seconds * 1000)
-        if milliseconds < 1 or len(text) > _LARGEST or len(text.encode()) > _LARGEST or not self.available:
+        if milliseconds < 1 or len(text) > _LARGEST or len(text.encode()) > _LARGEST or not self.is_available:
             return
         client = self._client
         try:

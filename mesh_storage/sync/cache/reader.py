@@ -18,7 +18,7 @@ from mesh_storage.errors import ClosedError, MeshStorageError, StorageTimeoutErr
 from mesh_storage.postgres.clock import now
 from mesh_storage.postgres.durations import Duration, check_seconds
 from mesh_storage.postgres.forks import Process, keep_for_parent
-from mesh_storage.postgres.log_throttle import LogThrottle
+from mesh_storage.postgres.outage import LogThrottle
 from mesh_storage.postgres.transaction_options import TransactionOptions
 from mesh_storage.statements.changed_keys import CHANGED_KEYS, Moment, read_changes
 from mesh_storage.statements.loading import M
@@ -80,7 +80,7 @@ class Reader:
             with self._refreshing:
                 self._following = self._following or Repeated(WeakMethod(self._follow), self._poll)
         entities = None
-        if self._entries.available:
+        if self._entries.is_available:
             self._refresh(self._fresh)
             if self._changes.is_current(self._pool.last_commit, self._max_age):
                 entities = self._find(read, encoding)
@@ -89,7 +89,6 @@ class Reader:
         return self._load(read, encoding, load) if entities is None else entities
 
     def close(self) -> None:
-        """Stop asking, and close the connections to Redis."""
         was_closed, self.closed = self.closed, True
         if was_closed or self._process.is_inherited:
             return
@@ -116,7 +115,7 @@ class Reader:
 
     def _load(self, read: CachedRead, encoding: Encoding[M], load: Load[M]) -> list[M]:
         """Return what the database answers, and store it in Redis."""
-        stores = self._entries.available
+        stores = self._entries.is_available
         with self._pool.acquire(_FILLING if stores else _READING) as transaction:
             moment = self._ask_changes(transaction) if stores else None
             entities = load(transaction, read)

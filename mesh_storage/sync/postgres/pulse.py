@@ -19,7 +19,7 @@ from mesh_storage.errors import MeshStorageError
 from mesh_storage.postgres import clock
 from mesh_storage.postgres.timestamps import FIRST, LAST
 from mesh_storage.postgres.transaction_options import TransactionOptions
-from mesh_storage.statements.claiming import statement
+from mesh_storage.statements.sql import statement
 from mesh_storage.sync.postgres.slots import Slots
 
 if TYPE_CHECKING:  # it has the pulse
@@ -39,33 +39,32 @@ _BUSY_FROM, _UNASKED = 3, 15
 
 
 class Beat(NamedTuple):
-    """An answer."""
+    """An answer; without a snapshot if the server was not asked, or could not be."""
 
-    snapshot: str | None
-    """None if the server could not be asked."""
-    time: datetime
-    """By the database's clock."""
     asked_at: float
     """By `clock.now()`."""
+    snapshot: str | None = None
+    time: datetime = FIRST
+    """By the database's clock."""
 
 
 class Pulse:
     """The last answer that a pool has got."""
 
     def __init__(self) -> None:
-        self._last, self._turn = Beat(None, FIRST, -math.inf), Slots(1)
+        self._last, self._turn = Beat(-math.inf), Slots(1)
 
     def beat(self, pool: Pool, max_age: float) -> Beat:
         """Return an answer that is at most so many seconds old: whoever comes first asks, for all."""
         if not self._turn.take() and not self._turn.wait(_TURN_S):
-            return Beat(None, FIRST, clock.now())
+            return Beat(clock.now())
         try:
             asked_at = clock.now()
             if asked_at - self._last.asked_at > max_age:
-                self._last = Beat(None, FIRST, asked_at)
+                self._last = Beat(asked_at)
                 with pool.acquire(_ASKING) as transaction:
-                    ((snapshot, time),) = transaction.fetch_all(_ASK)
-                self._last = Beat(snapshot, time, asked_at)
+                    (answer,) = transaction.fetch_all(_ASK)
+                self._last = Beat(asked_at, *answer)
         except MeshStorageError as error:  # each finds out for itself
             logger.debug("the pulse failed", exc_info=error)
         finally:
@@ -78,7 +77,7 @@ class Waiter:
 
     def __init__(self, pool: Pool, poll: float) -> None:
         self._pool, self._poll = pool, poll
-        self._beat = Beat(None, FIRST, -math.inf)
+        self._beat = Beat(-math.inf)
         self._holds_until: datetime | None = None
         self._seen: str | None = None
         self._news_in_a_row = self._unasked = 0
@@ -97,7 +96,7 @@ class Waiter:
         """Return whether to look: so it is at first, and until `looked` says that a look has succeeded."""
         until, self._holds_until = self._holds_until, None
         if until is None or self._unasked or self._pool.closed:
-            self._beat, self._unasked = Beat(None, FIRST, clock.now()), max(0, self._unasked - 1)
+            self._beat, self._unasked = Beat(clock.now()), max(0, self._unasked - 1)
             return True
         self._beat = beat = self._pool.pulse.beat(self._pool, self._poll / 2)
         seen, self._seen = self._seen, beat.snapshot
@@ -114,7 +113,6 @@ class Waiter:
 
 
 def sleep_unless(is_over: Callable[[], bool], seconds: float, noticed_within: float) -> None:
-    """Sleep for some seconds, or until a loop is over."""
     due = clock.now() + seconds
     while (left := due - clock.now()) > 0:
         time.sleep(min(left, noticed_within))

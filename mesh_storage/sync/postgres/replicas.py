@@ -13,7 +13,7 @@ from functools import partial
 
 from mesh_storage.errors import ClosedError, ConfigurationError, MeshStorageError, UnavailableError
 from mesh_storage.postgres.clock import now
-from mesh_storage.postgres.log_throttle import LogThrottle
+from mesh_storage.postgres.outage import LogThrottle
 from mesh_storage.postgres.replica_choice import (
     FRESH_S,
     PrimaryPositions,
@@ -52,9 +52,7 @@ class Replica:
     def check(self, timeout: float) -> ServerState | MeshStorageError:
         """Return the state of the server, or why it does not answer within a time limit in seconds."""
         try:
-            options = TransactionOptions(read_only=True, timeout=timeout, overflow=True)
-            with self.pool.acquire(options) as transaction:
-                return transaction.server_state()
+            return _state_of(self.pool, timeout)
         except MeshStorageError as error:
             return error
 
@@ -128,13 +126,10 @@ class Replicas:
             self._asking_until = 0.0
 
     def position(self) -> str:
-        """Return where the primary stands."""
         return str((self._ask_primary(None)).position)
 
     def _ask_primary(self, timeout: float | None) -> ServerState:
-        options = TransactionOptions(read_only=True, timeout=timeout, overflow=True)
-        with self.primary.acquire(options) as transaction:
-            state = transaction.server_state()
+        state = _state_of(self.primary, timeout)
         if state.standby:
             raise ConfigurationError(
                 "the server is a standby, whose log is not its own; add target_session_attrs=read-write to the URL if "
@@ -158,15 +153,7 @@ class ReplicaReader:
         self._limit = replicas.timeout
 
     def acquire(self, options: TransactionOptions) -> Transaction:
-        """Acquire a connection to a replica that is good enough, or else to the primary.
-
-        Raises:
-            InvalidInputError: An argument is invalid, or the position is of another cluster.
-            ConflictError: What was committed at the position is lost.
-            UnavailableError: No replica is good enough, and the primary cannot be reached either.
-            StorageTimeoutError: The timeout of the unit of work expired.
-            ClosedError: The storage is closed.
-        """
+        """Acquire a connection to a replica that is good enough, or else to the primary."""
         self._wanted.check(options)
         self._options, self._deadline = options, None if options.timeout is None else now() + options.timeout
         if not self._replicas.all:
@@ -221,7 +208,7 @@ class ReplicaReader:
     def _try(self, replica: Replica, end: float) -> Transaction | Reason:
         begun = now()
         try:
-            transaction = replica.pool.acquire(self._left(), end)
+            transaction = replica.pool.acquire(self._options_left(), end)
         except ClosedError:
             raise
         except MeshStorageError:
@@ -303,7 +290,7 @@ class ReplicaReader:
 
     def _from_server(self) -> Transaction | None:
         primary, wanted = self._replicas.primary, self._wanted
-        transaction = primary.acquire(self._left())
+        transaction = primary.acquire(self._options_left())
         if not wanted.needs_freshness:
             return transaction
         connection, fit = transaction.connection, False
@@ -319,11 +306,15 @@ class ReplicaReader:
                 primary.release(transaction)
         return transaction if fit else None
 
-    def _left(self) -> TransactionOptions:
-        """Return the options with what is left of the timeout."""
+    def _options_left(self) -> TransactionOptions:
         if self._deadline is None:
             return self._options
         return self._options._replace(timeout=max(0.001, self._deadline - now()))
+
+
+def _state_of(pool: Pool, timeout: float | None) -> ServerState:
+    with pool.acquire(TransactionOptions(read_only=True, timeout=timeout, overflow=True)) as transaction:
+        return transaction.server_state()
 
 
 def _share(end: float, number: int) -> float:

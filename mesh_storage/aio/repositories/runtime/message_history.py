@@ -21,6 +21,8 @@ from mesh_storage.statements.pages import Page, Position
 class AsyncMessageHistory(AsyncKeyedRepository[Message]):
     """The messages that are stored, whatever became of their deliveries."""
 
+    _aggregate = MESSAGES
+
     async def find(self, key: str | Criterion, *more: Criterion) -> Message | None:
         """Return the message with this id, or the only one that matches these criteria, or None.
 
@@ -132,7 +134,7 @@ class AsyncMessageHistory(AsyncKeyedRepository[Message]):
             return await self._transaction.fetch_all(page, {"receiver": None, **parameters, **start, "limit": limit})
 
         def place(row: Row) -> Position:
-            found: Position = sql.PLACE[by_receiver](row)
-            return found
+            position: Position = sql.PLACE[by_receiver](row)
+            return position
 
         return AsyncListing(fetch, MESSAGES.load.many, place, (int, str), (int, str, str))

@@ -7,7 +7,7 @@ from typing import Any, cast
 
 from mesh_storage.aio.repositories.maintenance import AsyncMaintenance
 from mesh_storage.aio.repositories.reading import EXPRESSIONS
-from mesh_storage.aio.repositories.runtime.deliveries import AsyncDeliveryRepository
+from mesh_storage.aio.repositories.runtime.claiming import AsyncClaiming
 from mesh_storage.errors import (
     AlreadyExistsError,
     ConflictError,
@@ -27,10 +27,8 @@ from mesh_storage.statements.mapped.queries import Criterion
 from mesh_storage.statements.pages import MAX_ROWS
 
 
-class AsyncMessageRepository(AsyncDeliveryRepository):
+class AsyncMessageRepository(AsyncClaiming):
     """The repository of messages, and of their deliveries."""
-
-    _aggregate = MESSAGES
 
     async def store(self, message: Message) -> Message:
         """Store a message and return it with its `timestamp` and `created_at`; storing the same again has no effect.
@@ -91,7 +89,7 @@ class AsyncMessageRepository(AsyncDeliveryRepository):
         (given,) = MESSAGES.attributes("message", [message])
         parameters: dict[str, object] = {
             **check_times(delay, expires),
-            "receivers": queueing.check_receivers(receivers, sql.CHECKS["to_node"].one(given.get("to_node"))),
+            "receivers": queueing.receivers_of(receivers, sql.CHECKS["to_node"].one(given.get("to_node"))),
         }
         if key is not None:
             parameters["key"] = checks.text("key", key, queueing.KEY_LENGTH)

@@ -39,13 +39,13 @@ class AsyncOpenDeliveries(AsyncMessageHistory):
         Raises:
             InvalidInputError: An argument is invalid; names it.
         """
-        begin, statement = sql.open_ones(state, of_one=receiver is not None, newest_first=newest_first)
-        return await self._in_order(statement, receiver, begin, sql.opened).page(after, limit)
+        begin, statement = sql.listing(state, of_one=receiver is not None, newest_first=newest_first)
+        return await self._in_order(statement, receiver, begin, sql.read_open).page(after, limit)
 
     async def dead(self, receiver: str | None = None, *, after: str | None = None, limit: int = 100) -> Page[Delivery]:
         """Return up to `limit` (at most 10,000) dead deliveries, by receiver and in the order of sending."""
         statement = sql.DEAD_OF_ALL if receiver is None else sql.DEAD
-        return await self._in_order(statement, receiver, 0, claiming.delivery).page(after, limit)
+        return await self._in_order(statement, receiver, 0, claiming.read_delivery).page(after, limit)
 
     async def results(self, message_id: str, *, after: str | None = None, limit: int = 100) -> Page[Result]:
         """Return what became of a message for up to `limit` (at most 10,000) receivers, by their names.
@@ -57,10 +57,10 @@ class AsyncOpenDeliveries(AsyncMessageHistory):
         async def fetch(position: Position | None, number: int) -> list[Row]:
             if message is None:
                 return []
-            given = {"message_id": message.id, "after": position[0] if position else "", "limit": number}
+            parameters = {"message_id": message.id, "after": position[0] if position else "", "limit": number}
             # In this order, one that is settled between the two is in both.
-            rows = await self._transaction.fetch_all(outcomes.OPEN, given)
-            rows += await self._transaction.fetch_all(outcomes.SETTLED, {**given, "stored_at": message.created_at})
+            rows = await self._transaction.fetch_all(outcomes.OPEN, parameters)
+            rows += await self._transaction.fetch_all(outcomes.SETTLED, {**parameters, "stored_at": message.created_at})
             return [row for _, row in sorted({row[0]: row for row in rows}.items())][:number]
 
         return await AsyncListing(fetch, lambda rows: starmap(Result, rows)).page(after, limit)
@@ -79,9 +79,8 @@ class AsyncOpenDeliveries(AsyncMessageHistory):
     async def backlog(self, receiver: str | None = None) -> Backlog:
         """Count the deliveries of a receiver, or of all, that are not acknowledged yet."""
         parameters = {} if receiver is None else {"receiver": check_receiver("receiver", receiver)}
-        row = await self._transaction.fetch_one(sql.BACKLOG_OF_ALL if receiver is None else sql.BACKLOG, parameters)
-        assert row is not None, "the statement always returns one row"
-        return sql.backlog(row)
+        (row,) = await self._transaction.fetch_all(sql.BACKLOG_OF_ALL if receiver is None else sql.BACKLOG, parameters)
+        return sql.read_backlog(row)
 
     def _in_order(
         self, statement: Statement, receiver: str | None, begin: int, read: Callable[[Row], Delivery]
@@ -92,21 +91,22 @@ class AsyncOpenDeliveries(AsyncMessageHistory):
 
         async def fetch(position: Position | None, number: int) -> list[Row]:
             name, seq = ("", begin) if position is None else position
-            found: list[Row] = []
-            while (left := number - len(found)) > 0:
+            listed: list[Row] = []
+            while (left := number - len(listed)) > 0:
                 parameters = {"receiver": receiver or name, "seq": seq, "limit": left}
                 rows = await self._with_messages(statement, parameters)
-                found += filter(claiming.has_message, rows)
+                listed += filter(claiming.has_message, rows)
                 if len(rows) < left:
                     break
                 name, seq = sql.place(rows[-1])
-            return found
+            return listed
 
         return AsyncListing(fetch, lambda rows: map(read, rows), sql.place, (str, int))
 
     async def _with_messages(self, statement: Statement, parameters: Parameters) -> list[Row]:
         """Return deliveries with their messages, those that lack theirs by a second statement."""
         rows = await self._transaction.fetch_all(statement, parameters)
-        if lacking := claiming.lacking(rows):
-            rows = claiming.completed(rows, await self._transaction.fetch_all(claiming.MESSAGES_OF, {"id": lacking}))
+        if lacking := claiming.lacking_message_ids(rows):
+            messages = await self._transaction.fetch_all(claiming.MESSAGES_OF, {"id": lacking})
+            return claiming.with_messages(rows, messages)
         return rows

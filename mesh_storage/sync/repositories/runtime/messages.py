@@ -26,13 +26,11 @@ from mesh_storage.statements.mapped.queries import Criterion
 from mesh_storage.statements.pages import MAX_ROWS
 from mesh_storage.sync.repositories.maintenance import Maintenance
 from mesh_storage.sync.repositories.reading import EXPRESSIONS
-from mesh_storage.sync.repositories.runtime.deliveries import DeliveryRepository
+from mesh_storage.sync.repositories.runtime.claiming import Claiming
 
 
-class MessageRepository(DeliveryRepository):
+class MessageRepository(Claiming):
     """The repository of messages, and of their deliveries."""
-
-    _aggregate = MESSAGES
 
     def store(self, message: Message) -> Message:
         """Store a message and return it with its `timestamp` and `created_at`; storing the same again has no effect.
@@ -93,7 +91,7 @@ class MessageRepository(DeliveryRepository):
         (given,) = MESSAGES.attributes("message", [message])
         parameters: dict[str, object] = {
             **check_times(delay, expires),
-            "receivers": queueing.check_receivers(receivers, sql.CHECKS["to_node"].one(given.get("to_node"))),
+            "receivers": queueing.receivers_of(receivers, sql.CHECKS["to_node"].one(given.get("to_node"))),
         }
         if key is not None:
             parameters["key"] = checks.text("key", key, queueing.KEY_LENGTH)

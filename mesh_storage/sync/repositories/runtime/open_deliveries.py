@@ -41,13 +41,13 @@ class OpenDeliveries(MessageHistory):
         Raises:
             InvalidInputError: An argument is invalid; names it.
         """
-        begin, statement = sql.open_ones(state, of_one=receiver is not None, newest_first=newest_first)
-        return self._in_order(statement, receiver, begin, sql.opened).page(after, limit)
+        begin, statement = sql.listing(state, of_one=receiver is not None, newest_first=newest_first)
+        return self._in_order(statement, receiver, begin, sql.read_open).page(after, limit)
 
     def dead(self, receiver: str | None = None, *, after: str | None = None, limit: int = 100) -> Page[Delivery]:
         """Return up to `limit` (at most 10,000) dead deliveries, by receiver and in the order of sending."""
         statement = sql.DEAD_OF_ALL if receiver is None else sql.DEAD
-        return self._in_order(statement, receiver, 0, claiming.delivery).page(after, limit)
+        return self._in_order(statement, receiver, 0, claiming.read_delivery).page(after, limit)
 
     def results(self, message_id: str, *, after: str | None = None, limit: int = 100) -> Page[Result]:
         """Return what became of a message for up to `limit` (at most 10,000) receivers, by their names.
@@ -59,10 +59,10 @@ class OpenDeliveries(MessageHistory):
         def fetch(position: Position | None, number: int) -> list[Row]:
             if message is None:
                 return []
-            given = {"message_id": message.id, "after": position[0] if position else "", "limit": number}
+            parameters = {"message_id": message.id, "after": position[0] if position else "", "limit": number}
             # In this order, one that is settled between the two is in both.
-            rows = self._transaction.fetch_all(outcomes.OPEN, given)
-            rows += self._transaction.fetch_all(outcomes.SETTLED, {**given, "stored_at": message.created_at})
+            rows = self._transaction.fetch_all(outcomes.OPEN, parameters)
+            rows += self._transaction.fetch_all(outcomes.SETTLED, {**parameters, "stored_at": message.created_at})
             return [row for _, row in sorted({row[0]: row for row in rows}.items())][:number]
 
         return Listing(fetch, lambda rows: starmap(Result, rows)).page(after, limit)
@@ -81,9 +81,8 @@ class OpenDeliveries(MessageHistory):
     def backlog(self, receiver: str | None = None) -> Backlog:
         """Count the deliveries of a receiver, or of all, that are not acknowledged yet."""
         parameters = {} if receiver is None else {"receiver": check_receiver("receiver", receiver)}
-        row = self._transaction.fetch_one(sql.BACKLOG_OF_ALL if receiver is None else sql.BACKLOG, parameters)
-        assert row is not None, "the statement always returns one row"
-        return sql.backlog(row)
+        (row,) = self._transaction.fetch_all(sql.BACKLOG_OF_ALL if receiver is None else sql.BACKLOG, parameters)
+        return sql.read_backlog(row)
 
     def _in_order(
         self, statement: Statement, receiver: str | None, begin: int, read: Callable[[Row], Delivery]
@@ -94,21 +93,22 @@ class OpenDeliveries(MessageHistory):
 
         def fetch(position: Position | None, number: int) -> list[Row]:
             name, seq = ("", begin) if position is None else position
-            found: list[Row] = []
-            while (left := number - len(found)) > 0:
+            listed: list[Row] = []
+            while (left := number - len(listed)) > 0:
                 parameters = {"receiver": receiver or name, "seq": seq, "limit": left}
                 rows = self._with_messages(statement, parameters)
-                found += filter(claiming.has_message, rows)
+                listed += filter(claiming.has_message, rows)
                 if len(rows) < left:
                     break
                 name, seq = sql.place(rows[-1])
-            return found
+            return listed
 
         return Listing(fetch, lambda rows: map(read, rows), sql.place, (str, int))
 
     def _with_messages(self, statement: Statement, parameters: Parameters) -> list[Row]:
         """Return deliveries with their messages, those that lack theirs by a second statement."""
         rows = self._transaction.fetch_all(statement, parameters)
-        if lacking := claiming.lacking(rows):
-            rows = claiming.completed(rows, self._transaction.fetch_all(claiming.MESSAGES_OF, {"id": lacking}))
+        if lacking := claiming.lacking_message_ids(rows):
+            messages = self._transaction.fetch_all(claiming.MESSAGES_OF, {"id": lacking})
+            return claiming.with_messages(rows, messages)
         return rows

@@ -18,8 +18,8 @@ from mesh_storage.postgres import jsonb, timestamps
 from mesh_storage.postgres.statement import Row
 from mesh_storage.statements import logged
 from mesh_storage.statements.changes import AGGREGATES, Entry
-from mesh_storage.statements.claiming import statement
 from mesh_storage.statements.mapped.model import model_of
+from mesh_storage.statements.sql import statement
 from mesh_storage.statements.watched import Watched, quoted
 
 
@@ -84,11 +84,11 @@ LOOK_UP = statement(
     """,  # noqa: S608 - our own text
     writes=False,
 )
-"""Returns the tables of these `names` that are watched, for `own_tables`."""
+"""Returns the tables of these `names` that are watched, for `service_tables`."""
 
 
 @dataclass(frozen=True)
-class OwnTable(Watched):
+class ServiceTable(Watched):
     """A table of a service's own."""
 
     names: tuple[str, ...] = ()
@@ -106,7 +106,7 @@ class OwnTable(Watched):
         return (dict(zip(self.names, values, strict=True)) for values in zip(*columns, strict=True))
 
 
-def own_tables(names: Mapping[str, Any], rows: Sequence[Row]) -> list[Watched]:
+def service_tables(names: Mapping[str, Any], rows: Sequence[Row]) -> list[Watched]:
     """Return the tables of some names, each with its model or None, from the rows of `LOOK_UP`."""
     tables = {row[0]: _CatalogRow(*row) for row in rows}
     if unknown := [name for name in names if name not in tables]:
@@ -126,10 +126,10 @@ def own_tables(names: Mapping[str, Any], rows: Sequence[Row]) -> list[Watched]:
             f"row-level security hides rows of {', '.join(hiding)} from this role, and their changes would show: watch "
             "as a role with BYPASSRLS"
         )
-    return [_own_table(each, names[each.name]) for each in tables.values()]
+    return [_service_table(each, names[each.name]) for each in tables.values()]
 
 
-def _own_table(table: _CatalogRow, model: Any) -> OwnTable:
+def _service_table(table: _CatalogRow, model: Any) -> ServiceTable:
     alias, logged = f"own_{table.oid}", f"{table.oid}.{table.signature}"
     # What other aggregates have as a key need not be a value of these types.
     key = f"CASE changed.aggregate WHEN '{logged}' THEN changed.key END"
@@ -143,7 +143,7 @@ def _own_table(table: _CatalogRow, model: Any) -> OwnTable:
     if model is not None:
         selected = [f"own.{quoted(each.name)}" for each in model_of(model).columns.values()]
     columns = [f"{each} AS c{number}" for number, each in enumerate(selected, start=1)]
-    return OwnTable(
+    return ServiceTable(
         name=table.name,
         model=model,
         logged=logged,

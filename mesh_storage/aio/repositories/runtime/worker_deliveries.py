@@ -1,0 +1,95 @@
+"""What the worker loop does with deliveries beside `messages`: an attempt counts from when it is begun."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import replace
+from datetime import datetime, timedelta
+
+from mesh_storage.aio.repositories.runtime.claiming import AsyncClaiming
+from mesh_storage.postgres import clock, low_water_marks
+from mesh_storage.postgres.low_water_marks import BEGINNING, queue_of
+from mesh_storage.postgres.timestamps import LAST
+from mesh_storage.statements import claiming
+from mesh_storage.statements import settling as sql
+from mesh_storage.statements.claiming import Claimed
+from mesh_storage.statements.consuming import ConsumeOptions
+from mesh_storage.statements.deliveries import Delivery
+
+
+class AsyncWorkerDeliveries(AsyncClaiming):
+    """Deliveries that are claimed together and handled one by one.
+
+    If the worker dies, only the one in hand has paid with an attempt; so a message that kills its workers ends as dead,
+    and takes no other with it.
+    """
+
+    async def claim_batch(self, options: ConsumeOptions) -> list[Delivery]:
+        """Claim deliveries, each with the number that its attempt will have."""
+        claimed = await self._claim_for(options.receivers, options.batch, options.lease, options.max_attempts, (0, 0))
+        return [replace(each.delivery, attempts=each.delivery.attempts + 1) for each in claimed]
+
+    async def claim_many(self, options: ConsumeOptions, limit: int) -> list[Claimed]:
+        """Do the same for those that are begun at once; but one whose lease has lapsed may have to wait its turn."""
+        claimed = await self._claim_for(options.receivers, limit, options.lease, options.max_attempts, (1, 0))
+        return [
+            each._replace(delivery=replace(each.delivery, attempts=each.delivery.attempts + each.has_lapsed))
+            for each in claimed
+        ]
+
+    async def attempt(self, delivery: Delivery) -> bool:
+        """Count an attempt at a delivery; return False if its lease was lost."""
+        return await self._transaction.execute(sql.ATTEMPT, {**sql.lease(delivery), "attempts": delivery.attempts}) > 0
+
+    async def ack_and_attempt(self, delivery: Delivery, following: Delivery) -> bool:
+        """Acknowledge a delivery as `ack` does, and do for the following one what `attempt` does."""
+        several = delivery.receiver != following.receiver
+        if delivery.key is not None or (several and not await self._takes_several()):
+            self._transaction.keep_together()
+            await self.ack([delivery])
+            return await self.attempt(following)
+        parameters = {
+            **sql.lease(delivery),
+            "next_receiver": following.receiver,
+            "next_message_id": following.message.id,
+            "next_token": following.token,
+            "attempts": following.attempts,
+        }
+        ((held, attempted),) = await self._transaction.fetch_all(sql.ACK_AND_ATTEMPT[several], parameters)
+        if not held:
+            self._check_held([], [delivery])
+        return bool(attempted)
+
+    async def put_back(self, delivery: Delivery, delay: timedelta) -> None:
+        """Give back a delivery whose attempt does not count; errors are those of `nack`."""
+        await self._settle(sql.PUT_BACK, [delivery], delay=delay, attempts=[delivery.attempts - 1])
+
+    async def return_held(self, deliveries: Sequence[Delivery]) -> None:
+        """Give back those deliveries whose leases are held, as if they had not been claimed."""
+        for group in await self._together(deliveries):
+            attempts = [each.attempts - 1 for each in group]
+            await self._on_leases(sql.PUT_BACK, group, delay=timedelta(0), attempts=attempts)
+
+    async def extend_held(self, deliveries: Sequence[Delivery], lease: timedelta) -> None:
+        """Extend the leases of those deliveries that are held, and wait for none that its handler has settled."""
+        for group in await self._together(deliveries):
+            await self._on_leases(sql.EXTEND_UNLOCKED, group, lease=lease)
+
+    async def next_due(self, receivers: Sequence[str]) -> tuple[bool, datetime | None]:
+        """Return whether anything may be due, which costs less than a claim in vain; if not, until when that holds.
+
+        That is None if it is not known. In a distributed database it never is, and a claim begins with this question.
+        """
+        if not await self._takes_several():
+            return True, None
+        marks, queue = self._transaction.connection.low_water_marks, queue_of(receivers)
+        floor, begun = marks.of(queue), clock.now()
+        ((now, due_at),) = await self._transaction.fetch_all(claiming.NEXT_DUE, {"receiver": receivers, "floor": floor})
+        is_due, seconds = due_at is not None and due_at <= now, clock.now() - begun
+        if floor == BEGINNING and not is_due and seconds > low_water_marks.LONG_S:
+            marks.note(queue, now, floor, 0, seconds)
+        return is_due, None if is_due or floor != BEGINNING else due_at or LAST
+
+    async def is_open(self, delivery: Delivery) -> bool:
+        """Return whether a delivery is still there, whoever has it."""
+        return await self._transaction.fetch_one(sql.IS_OPEN, sql.lease(delivery)) is not None
