@@ -9,7 +9,6 @@ from __future__ import annotations
 
 import logging
 import os
-import select
 from collections.abc import AsyncGenerator, Callable, Sequence
 from contextlib import aclosing
 from itertools import count
@@ -18,7 +17,7 @@ from typing import Any, cast
 
 import psycopg
 import sqlalchemy
-from psycopg import capabilities, errors, generators
+from psycopg import capabilities, errors
 from psycopg.abc import Buffer
 from psycopg.pq import ConnStatus, ExecStatus
 from psycopg.pq.abc import PGresult
@@ -58,6 +57,8 @@ class AsyncServerConnection(AsyncTimedConnection):
         """Whether SQLAlchemy has it as well, so that a caller may execute something at any time."""
         self.unreplicated = False
         """Whether the server warned that a commit did not wait for a synchronous standby."""
+        self.affected = 0
+        """The number of rows that the last statement has written, if it returned none."""
         self.low_water_marks = LowWaterMarks()
         self.purge_progress = PurgeProgress()
         self.is_distributed: bool | None = None
@@ -73,8 +74,6 @@ class AsyncServerConnection(AsyncTimedConnection):
         """The number of statements that the server has prepared."""
         self._conventions: tuple[bytes | None, ...] = ()
         """The encoding and the time zone that the adapters of prepared statements were made for."""
-        self._poll = select.poll()
-        self._poll.register(self.fileno(), select.POLLIN)
 
     def take_over(self, wrapper: sqlalchemy.Connection, response_timeout: float | None) -> None:
         """Take it over from the engine that has made it, after listeners to `connect` have added their adapters."""
@@ -101,10 +100,8 @@ class AsyncServerConnection(AsyncTimedConnection):
             born > lost_at and self.pgconn.status != _BAD and not self._poll.poll(0) and now() - born < _LONGEST_LIFE_S
         )
 
-    async def run(
-        self, statement: Statement, parameters: Parameters | None, before: Sequence[bytes]
-    ) -> tuple[list[Row], int]:
-        """Execute it in one round trip with what goes `before`; return its rows, and how many it returned or affected.
+    async def run(self, statement: Statement, parameters: Parameters | None, before: Sequence[bytes]) -> list[Row]:
+        """Execute it in one round trip with what goes `before`, and return its rows.
 
         Raises:
             psycopg.Error: The server refused it, or the connection is lost.
@@ -130,30 +127,32 @@ class AsyncServerConnection(AsyncTimedConnection):
             result = await self._run_in_pipeline(prepared, values, before)
         else:
             self.pgconn.send_query_prepared(name, values, transformer.formats, prepared.format)
-            result = (await self.wait(generators.execute(self.pgconn)))[-1]
+            result = await self.answer()
         prepared.took(now() - begun)
+        self.affected = 0
         if result.status == _ROWS:
-            rows = prepared.load(result)
-            return rows, len(rows)
+            return prepared.load(result)
         if result.status == _DONE:
-            return [], result.command_tuples or 0
+            self.affected = result.command_tuples or 0
+            return []
         error = errors.error_from_result(result)
         self.note(error)
         raise error
 
     async def run_by_cursor(
         self, sql: bytes, parameters: Parameters | None = None, *, binary: bool = True
-    ) -> tuple[list[Row], int]:
+    ) -> list[Row]:
         """Do as `run` does by a cursor, which is what listeners to engine events are told of."""
         cursor = self._cursor
         with events.told(self.sqlalchemy, cursor, sql, parameters) as (statement, values):
             await cursor.execute(statement, values, binary=binary)
+        self.affected = cursor.rowcount
         if cursor.pgresult is None or cursor.pgresult.status != _ROWS:
-            return [], cursor.rowcount
+            return []
         try:
-            return await cursor.fetchall(), cursor.rowcount
+            return await cursor.fetchall()
         except psycopg.DataError:
-            return timestamps.read_again(cursor.pgresult, cursor), cursor.rowcount
+            return timestamps.read_again(cursor.pgresult, cursor)
 
     async def stream(
         self, query: Statement, parameters: Parameters, take: Callable[[list[Row]], None], size: int

@@ -83,16 +83,34 @@ class AsyncExecution:
 
     async def fetch_all(self, statement: Statement, parameters: Parameters | None = None) -> list[Row]:
         """Execute a statement and return all its rows."""
-        return (await self._run(statement, parameters))[0]
+        if statement.writes:
+            if self.options.read_only:
+                self.options.check_writable()
+            self._changes_versions |= statement.changes_versions
+        if self.session is not None:
+            await self.in_session(self.session.flush_ahead_of, statement, parameters or {})
+        try:
+            if self.needs_begin:
+                rows = await self.perform(self._send, statement, parameters)
+            else:
+                rows = await self.perform(self.connection.run, statement, parameters, self._alone)
+        except MeshStorageError as error:
+            if self.fall_back is None or not await self.fall_back(error):
+                raise
+            return await self.fetch_all(statement, parameters)
+        self.has_answered = True
+        if self.session is not None and statement.writes:
+            await call_sqlalchemy(self.session.read_again, statement, parameters or {})
+        return rows
 
     async def fetch_one(self, statement: Statement, parameters: Parameters | None = None) -> Row | None:
         """Execute a statement that returns at most one row, and return that row."""
-        rows = (await self._run(statement, parameters))[0]
+        rows = await self.fetch_all(statement, parameters)
         return rows[0] if rows else None
 
     async def execute(self, statement: Statement, parameters: Parameters | None = None) -> int:
         """Execute a statement and return the number of rows selected or affected."""
-        return (await self._run(statement, parameters))[1]
+        return len(await self.fetch_all(statement, parameters)) or self.connection.affected
 
     async def stream(
         self, statement: Statement, parameters: Parameters, take: Callable[[list[Row]], None], size: int
@@ -107,7 +125,7 @@ class AsyncExecution:
         begin, deadline = connection.begin, connection.deadline
         connection.begin, connection.deadline = b"", min(filter(None, (deadline, until)), default=None)
         try:
-            return (await self.perform(connection.run_by_cursor, sql))[0][0]
+            return (await self.perform(connection.run_by_cursor, sql))[0]
         finally:
             connection.begin, connection.deadline = begin, deadline
 
@@ -116,28 +134,7 @@ class AsyncExecution:
         asked = now()
         return server_state(await self.fetch_outside(SERVER_STATE, until), asked)
 
-    async def _run(self, statement: Statement, parameters: Parameters | None) -> tuple[list[Row], int]:
-        if statement.writes:
-            if self.options.read_only:
-                self.options.check_writable()
-            self._changes_versions |= statement.changes_versions
-        if self.session is not None:
-            await self.in_session(self.session.flush_ahead_of, statement, parameters or {})
-        try:
-            if self.needs_begin:
-                answer = await self.perform(self._send, statement, parameters)
-            else:
-                answer = await self.perform(self.connection.run, statement, parameters, self._alone)
-        except MeshStorageError as error:
-            if self.fall_back is None or not await self.fall_back(error):
-                raise
-            return await self._run(statement, parameters)
-        self.has_answered = True
-        if self.session is not None and statement.writes:
-            await call_sqlalchemy(self.session.read_again, statement, parameters or {})
-        return answer
-
-    async def _send(self, statement: Statement, parameters: Parameters | None) -> tuple[list[Row], int]:
+    async def _send(self, statement: Statement, parameters: Parameters | None) -> list[Row]:
         return await self.connection.run(statement, parameters, await self.beginning())
 
     async def perform(self, action: Callable[[*Ts], Awaitable[T]], *args: *Ts) -> T:

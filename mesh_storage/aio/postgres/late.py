@@ -70,9 +70,10 @@ class AsyncLateTransaction(AsyncTransaction):
         elif self.session is not None:
             await call_sqlalchemy(self.session.follow_rollback)
 
-    async def _run(self, statement: Statement, parameters: Parameters | None) -> tuple[list[Row], int]:
+    async def fetch_all(self, statement: Statement, parameters: Parameters | None = None) -> list[Row]:
+        """Execute a statement and return all its rows."""
         await self.connect()
-        return await super()._run(statement, parameters)
+        return await super().fetch_all(statement, parameters)
 
     async def abandon(self) -> None:
         """End it if it never had a connection, so that the pool has nothing to take back."""

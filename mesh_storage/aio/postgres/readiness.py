@@ -20,6 +20,8 @@ from mesh_storage.postgres.limits import POLL_S
 
 T = TypeVar("T")
 
+MAY_BLOCK_MS = 0
+"""A task never waits by itself, which would hold up the others."""
 _LONGEST_TURN_S = 0.005
 """For how long a task that never has to wait may keep the others from running."""
 

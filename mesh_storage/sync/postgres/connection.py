@@ -11,7 +11,6 @@ from __future__ import annotations
 
 import logging
 import os
-import select
 from collections.abc import Callable, Generator, Sequence
 from contextlib import closing
 from itertools import count
@@ -20,7 +19,7 @@ from typing import Any, cast
 
 import psycopg
 import sqlalchemy
-from psycopg import capabilities, errors, generators
+from psycopg import capabilities, errors
 from psycopg.abc import Buffer
 from psycopg.pq import ConnStatus, ExecStatus
 from psycopg.pq.abc import PGresult
@@ -60,6 +59,8 @@ class ServerConnection(TimedConnection):
         """Whether SQLAlchemy has it as well, so that a caller may execute something at any time."""
         self.unreplicated = False
         """Whether the server warned that a commit did not wait for a synchronous standby."""
+        self.affected = 0
+        """The number of rows that the last statement has written, if it returned none."""
         self.low_water_marks = LowWaterMarks()
         self.purge_progress = PurgeProgress()
         self.is_distributed: bool | None = None
@@ -75,8 +76,6 @@ class ServerConnection(TimedConnection):
         """The number of statements that the server has prepared."""
         self._conventions: tuple[bytes | None, ...] = ()
         """The encoding and the time zone that the adapters of prepared statements were made for."""
-        self._poll = select.poll()
-        self._poll.register(self.fileno(), select.POLLIN)
 
     def take_over(self, wrapper: sqlalchemy.Connection, response_timeout: float | None) -> None:
         """Take it over from the engine that has made it, after listeners to `connect` have added their adapters."""
@@ -103,10 +102,8 @@ class ServerConnection(TimedConnection):
             born > lost_at and self.pgconn.status != _BAD and not self._poll.poll(0) and now() - born < _LONGEST_LIFE_S
         )
 
-    def run(
-        self, statement: Statement, parameters: Parameters | None, before: Sequence[bytes]
-    ) -> tuple[list[Row], int]:
-        """Execute it in one round trip with what goes `before`; return its rows, and how many it returned or affected.
+    def run(self, statement: Statement, parameters: Parameters | None, before: Sequence[bytes]) -> list[Row]:
+        """Execute it in one round trip with what goes `before`, and return its rows.
 
         Raises:
             psycopg.Error: The server refused it, or the connection is lost.
@@ -132,30 +129,30 @@ class ServerConnection(TimedConnection):
             result = self._run_in_pipeline(prepared, values, before)
         else:
             self.pgconn.send_query_prepared(name, values, transformer.formats, prepared.format)
-            result = (self.wait(generators.execute(self.pgconn)))[-1]
+            result = self.answer()
         prepared.took(now() - begun)
+        self.affected = 0
         if result.status == _ROWS:
-            rows = prepared.load(result)
-            return rows, len(rows)
+            return prepared.load(result)
         if result.status == _DONE:
-            return [], result.command_tuples or 0
+            self.affected = result.command_tuples or 0
+            return []
         error = errors.error_from_result(result)
         self.note(error)
         raise error
 
-    def run_by_cursor(
-        self, sql: bytes, parameters: Parameters | None = None, *, binary: bool = True
-    ) -> tuple[list[Row], int]:
+    def run_by_cursor(self, sql: bytes, parameters: Parameters | None = None, *, binary: bool = True) -> list[Row]:
         """Do as `run` does by a cursor, which is what listeners to engine events are told of."""
         cursor = self._cursor
         with events.told(self.sqlalchemy, cursor, sql, parameters) as (statement, values):
             cursor.execute(statement, values, binary=binary)
+        self.affected = cursor.rowcount
         if cursor.pgresult is None or cursor.pgresult.status != _ROWS:
-            return [], cursor.rowcount
+            return []
         try:
-            return cursor.fetchall(), cursor.rowcount
+            return cursor.fetchall()
         except psycopg.DataError:
-            return timestamps.read_again(cursor.pgresult, cursor), cursor.rowcount
+            return timestamps.read_again(cursor.pgresult, cursor)
 
     def stream(self, query: Statement, parameters: Parameters, take: Callable[[list[Row]], None], size: int) -> None:
         """Execute a query; its rows are taken in parts of a size while the server goes on with the next ones."""

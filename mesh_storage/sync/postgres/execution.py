@@ -85,16 +85,34 @@ class Execution:
 
     def fetch_all(self, statement: Statement, parameters: Parameters | None = None) -> list[Row]:
         """Execute a statement and return all its rows."""
-        return (self._run(statement, parameters))[0]
+        if statement.writes:
+            if self.options.read_only:
+                self.options.check_writable()
+            self._changes_versions |= statement.changes_versions
+        if self.session is not None:
+            self.in_session(self.session.flush_ahead_of, statement, parameters or {})
+        try:
+            if self.needs_begin:
+                rows = self.perform(self._send, statement, parameters)
+            else:
+                rows = self.perform(self.connection.run, statement, parameters, self._alone)
+        except MeshStorageError as error:
+            if self.fall_back is None or not self.fall_back(error):
+                raise
+            return self.fetch_all(statement, parameters)
+        self.has_answered = True
+        if self.session is not None and statement.writes:
+            call_sqlalchemy(self.session.read_again, statement, parameters or {})
+        return rows
 
     def fetch_one(self, statement: Statement, parameters: Parameters | None = None) -> Row | None:
         """Execute a statement that returns at most one row, and return that row."""
-        rows = (self._run(statement, parameters))[0]
+        rows = self.fetch_all(statement, parameters)
         return rows[0] if rows else None
 
     def execute(self, statement: Statement, parameters: Parameters | None = None) -> int:
         """Execute a statement and return the number of rows selected or affected."""
-        return (self._run(statement, parameters))[1]
+        return len(self.fetch_all(statement, parameters)) or self.connection.affected
 
     def stream(
         self, statement: Statement, parameters: Parameters, take: Callable[[list[Row]], None], size: int
@@ -109,7 +127,7 @@ class Execution:
         begin, deadline = connection.begin, connection.deadline
         connection.begin, connection.deadline = b"", min(filter(None, (deadline, until)), default=None)
         try:
-            return (self.perform(connection.run_by_cursor, sql))[0][0]
+            return (self.perform(connection.run_by_cursor, sql))[0]
         finally:
             connection.begin, connection.deadline = begin, deadline
 
@@ -118,28 +136,7 @@ class Execution:
         asked = now()
         return server_state(self.fetch_outside(SERVER_STATE, until), asked)
 
-    def _run(self, statement: Statement, parameters: Parameters | None) -> tuple[list[Row], int]:
-        if statement.writes:
-            if self.options.read_only:
-                self.options.check_writable()
-            self._changes_versions |= statement.changes_versions
-        if self.session is not None:
-            self.in_session(self.session.flush_ahead_of, statement, parameters or {})
-        try:
-            if self.needs_begin:
-                answer = self.perform(self._send, statement, parameters)
-            else:
-                answer = self.perform(self.connection.run, statement, parameters, self._alone)
-        except MeshStorageError as error:
-            if self.fall_back is None or not self.fall_back(error):
-                raise
-            return self._run(statement, parameters)
-        self.has_answered = True
-        if self.session is not None and statement.writes:
-            call_sqlalchemy(self.session.read_again, statement, parameters or {})
-        return answer
-
-    def _send(self, statement: Statement, parameters: Parameters | None) -> tuple[list[Row], int]:
+    def _send(self, statement: Statement, parameters: Parameters | None) -> list[Row]:
         return self.connection.run(statement, parameters, self.beginning())
 
     def perform(self, action: Callable[[*Ts], T], *args: *Ts) -> T:

@@ -72,9 +72,10 @@ class LateTransaction(Transaction):
         elif self.session is not None:
             call_sqlalchemy(self.session.follow_rollback)
 
-    def _run(self, statement: Statement, parameters: Parameters | None) -> tuple[list[Row], int]:
+    def fetch_all(self, statement: Statement, parameters: Parameters | None = None) -> list[Row]:
+        """Execute a statement and return all its rows."""
         self.connect()
-        return super()._run(statement, parameters)
+        return super().fetch_all(statement, parameters)
 
     def abandon(self) -> None:
         """End it if it never had a connection, so that the pool has nothing to take back."""

@@ -4,6 +4,9 @@ from __future__ import annotations
 
 from psycopg import waiting
 
+MAY_BLOCK_MS = 5
+"""For how long a thread waits for an answer before it looks at a deadline."""
+
 
 class Readiness:
     """Waits for one connection."""

@@ -9,6 +9,7 @@ what is used of `wait`.
 
 from __future__ import annotations
 
+import select
 import threading
 from collections.abc import Generator, Mapping
 from contextlib import contextmanager, suppress
@@ -18,6 +19,7 @@ import psycopg
 from psycopg import capabilities, errors, generators
 from psycopg.abc import Params, PQGen
 from psycopg.pq import ExecStatus, TransactionStatus
+from psycopg.pq.abc import PGresult
 from psycopg.rows import tuple_row
 from psycopg.types.json import set_json_dumps, set_json_loads
 
@@ -27,7 +29,7 @@ from mesh_storage.postgres.engine import time_to_connect
 from mesh_storage.postgres.limits import GRACE_S, POLL_S
 from mesh_storage.postgres.statement import Row
 from mesh_storage.sync.postgres.concurrency import result_within
-from mesh_storage.sync.postgres.readiness import Readiness
+from mesh_storage.sync.postgres.readiness import MAY_BLOCK_MS, Readiness
 
 T = TypeVar("T")
 
@@ -62,6 +64,8 @@ class TimedConnection(psycopg.Connection[Row]):
         super().__init__(*args)
         self.cursor_factory = SessionCursor
         self._readiness = Readiness()
+        self._poll = select.poll()
+        self._poll.register(self.fileno(), select.POLLIN)
 
     @classmethod
     def open(cls, parameters: Mapping[str, Any]) -> Self:
@@ -106,6 +110,31 @@ class TimedConnection(psycopg.Connection[Row]):
             yield
         finally:
             self.deadline, self._cleaning_up = deadline, was_cleaning_up
+
+    def answer(self) -> PGresult:
+        """Return the last result of the statement that was sent; raises as `wait`.
+
+        Most come within a moment, for which a thread waits by itself: psycopg's generators take a sixth of a read.
+        """
+        pgconn = self.pgconn
+        last: Any = None
+        try:
+            if MAY_BLOCK_MS and not pgconn.flush() and self._poll.poll(MAY_BLOCK_MS):
+                pgconn.consume_input()
+                while not pgconn.is_busy():
+                    if (result := pgconn.get_result()) is None:
+                        return last  # type: ignore[no-any-return]
+                    last = result
+        except BaseException as interrupt:
+            if pgconn.transaction_status != ACTIVE:
+                raise
+            self._cancel_and_wait(generators.execute(pgconn), POLL_S, interrupt)
+        try:
+            return [last, *self.wait(generators.execute(pgconn))][-1]
+        except psycopg.OperationalError:
+            if last is None or last.status != _ERROR:
+                raise
+            return last  # it says why the connection is lost
 
     def wait(self, gen: PQGen[T], interval: float = POLL_S, timeout: float | None = None) -> T:
         """Wait for the server; once the deadline has passed or the wait is interrupted, cancel the statement.
