@@ -1,33 +1,24 @@
-"""SQL statements that are built and compiled once, since doing so per call would cost more than executing them."""
+"""A statement: SQL with `:name` for its parameters, which is made ready for psycopg and libpq at its first use."""
 
 from __future__ import annotations
 
 import re
 from collections.abc import Callable, Mapping, Sequence
-from functools import cache, cached_property
+from functools import cached_property
 from operator import itemgetter
 from typing import Any, NamedTuple
 
-import sqlalchemy
 from psycopg.adapt import PyFormat
-from sqlalchemy.engine import make_url
-from sqlalchemy.sql import Executable
-from sqlalchemy.sql.elements import CompilerElement
-from sqlalchemy.sql.visitors import ExternallyTraversible, iterate
 
 from mesh_storage.models.base import Base, table_of
 
-_WRITTEN = re.compile(r"\b(?:INSERT INTO|UPDATE|DELETE FROM)\s+(\w+)")
 Row = tuple[Any, ...]
 Parameters = Mapping[str, Any]
 
-# In text format, psycopg would escape each array element with a regular expression, at four times the cost of binary.
-_ARRAY_PARAMETER = re.compile(r"%\((\w+)\)s(::(?:(?! AS )[^,)%])*?\[\])")
-_SEEN_ARRAY = r"%(\1)b\2"
-# Seeing a short array, the server would expect less work than for one of any length, and plan each execution anew: that
-# took three times as long as acknowledging a delivery.
-_HIDDEN_ARRAY = rf"(SELECT {_SEEN_ARRAY})\2"
+_NAME = re.compile(r"(?<![:\w\\]):(\w+)")
 _PLACEHOLDER = re.compile(rb"%(?:\(([^)]+)\)(s|b)|%)")
+_WRITES = re.compile(r"\b(?:INSERT INTO|UPDATE|DELETE FROM|FOR SHARE|LOCK TABLE)\b")
+_WRITTEN = re.compile(r"\b(?:INSERT INTO|UPDATE|DELETE FROM)\s+(\w+)")
 
 
 class Numbered(NamedTuple):
@@ -40,93 +31,88 @@ class Numbered(NamedTuple):
     """The format of each parameter."""
 
 
-@cache
-def dialect() -> sqlalchemy.Dialect:
-    """Return the dialect that statements are compiled for, with what an engine learns when it connects."""
-    made: Any = make_url("postgresql+psycopg://").get_dialect()()
-    made._backslash_escapes = made._has_native_hstore = False  # noqa: SLF001 - see test_dependencies.py
-    return made  # type: ignore[no-any-return]
-
-
 class Statement:
-    """A SQL statement from SQLAlchemy Core elements, built and compiled on first use."""
+    """A statement, and what a unit of work must know of it."""
 
     binary = True
     """Whether its rows come in the binary format, in which psycopg knows fewer types than in text."""
     is_callers = False
     """Whether it may hold a caller's expressions."""
 
-    def __init__(
-        self, build: Callable[[], Executable], *, writes: bool | None = None, planned_by_length: bool = False
-    ) -> None:
-        """Initialize with a builder; `writes` is inferred, except for a SELECT with a data-modifying CTE.
+    def __init__(self, sql: str, /, *, planned_by_length: bool = False, **types: str) -> None:
+        r"""Initialize with its text, in which `\:` is a colon, and the types of the parameters that need one.
 
         The server plans it once, unless its plan is to depend on how long its arrays are.
         """
-        self._build = build
-        self._writes = writes
-        self._array = _SEEN_ARRAY if planned_by_length else _HIDDEN_ARRAY
+        if callable(sql):  # SHIM
+            from sqlalchemy.dialects.postgresql import dialect
 
-    @classmethod
-    def of_sql(cls, sql: str, *, table: str, binary: bool, writes: bool, of_arrays: bool) -> Statement:
-        """Return a compiled statement about a table; `of_arrays` if its rows are given as arrays."""
-        made = cls(lambda: sqlalchemy.text(sql), writes=writes)
-        made.sql = (_ARRAY_PARAMETER.sub(_HIDDEN_ARRAY, sql) if of_arrays else sql).encode()
-        made.tables |= {table}
-        made.written = frozenset({table} if writes else ())
-        made.binary, made.changes_versions, made.is_callers = binary, writes, not of_arrays
-        return made
-
-    @cached_property
-    def _element(self) -> Executable:
-        return self._build()
-
-    @cached_property
-    def writes(self) -> bool:
-        """Whether the statement writes."""
-        return not isinstance(self._element, sqlalchemy.SelectBase) if self._writes is None else self._writes
-
-    @cached_property
-    def changes_versions(self) -> bool:
-        """Whether it may write rows that have a version; assumed of text, which does not say what it writes."""
-        assert isinstance(self._element, ExternallyTraversible)
-        tables = [each.table for each in iterate(self._element) if isinstance(each, sqlalchemy.UpdateBase)]
-        return self.writes and (not tables or any("version" in each.c for each in tables))
-
-    @cached_property
-    def tables(self) -> frozenset[str]:
-        """The names of the tables with a model that it reads or writes."""
-        return frozenset(Base.metadata.tables).intersection(re.findall(r"\w+", self.sql.decode()))
-
-    @cached_property
-    def written(self) -> frozenset[str]:
-        """Those of them that it writes, without the tables of deliveries, of which there are no objects."""
-        mapped = {table_of(mapper.class_).name for mapper in Base.registry.mappers}
-        return frozenset(mapped).intersection(_WRITTEN.findall(self.sql.decode()))
+            element, w = sql(), types.get("writes")
+            sql = element.text
+            types = {n: b.type.compile(dialect()).lower() for n, b in element._bindparams.items() if not b.type._isnull}
+            if w is not None:
+                self.writes = w
+        self._text, self._types, self._planned_by_length = sql, types, planned_by_length
 
     @cached_property
     def sql(self) -> bytes:
         """The SQL with psycopg's named placeholders."""
-        assert isinstance(self._element, CompilerElement)
-        compiled = self._element.compile(dialect=dialect())
-        fixed = [name for name, value in (compiled.params or {}).items() if value is not None]
-        assert not fixed, f"make {fixed} a named parameter or a literal of the statement"
-        return _ARRAY_PARAMETER.sub(self._array, str(compiled)).encode()
+        return _NAME.sub(self._placeholder, self._text.replace("%", "%%")).replace(r"\:", ":").encode()
 
     @cached_property
     def numbered(self) -> Numbered:
         """The same for libpq itself, which knows no names."""
         formats: dict[bytes, PyFormat] = {}
 
-        def number(found: re.Match[bytes]) -> bytes:
-            if found[1] is None:
+        def number(placeholder: re.Match[bytes]) -> bytes:
+            name, form = placeholder.groups()
+            if name is None:
                 return b"%"
-            formats.setdefault(found[1], PyFormat.BINARY if found[2] == b"b" else PyFormat.AUTO)
-            return b"$%d" % (list(formats).index(found[1]) + 1)
+            formats.setdefault(name, PyFormat.BINARY if form == b"b" else PyFormat.AUTO)
+            return b"$%d" % (list(formats).index(name) + 1)
 
         sql = _PLACEHOLDER.sub(number, self.sql)
-        names = [name.decode() for name in formats]
-        return Numbered(sql, _values_of(*names), list(formats.values()))
+        return Numbered(sql, _values_of(*map(bytes.decode, formats)), list(formats.values()))
+
+    @cached_property
+    def writes(self) -> bool:
+        """Whether it writes or locks."""
+        return _WRITES.search(self._text) is not None
+
+    @cached_property
+    def tables(self) -> frozenset[str]:
+        """The names of the tables with a model that it reads or writes."""
+        return frozenset(Base.metadata.tables).intersection(re.findall(r"\w+", self._text))
+
+    @cached_property
+    def written(self) -> frozenset[str]:
+        """Those of them that it writes, without the tables of deliveries, of which there are no objects."""
+        mapped = {table_of(mapper.class_).name for mapper in Base.registry.mappers}
+        return frozenset(mapped).intersection(_WRITTEN.findall(self._text))
+
+    @cached_property
+    def changes_versions(self) -> bool:
+        """Whether it may write rows that have a version."""
+        return any("version" in Base.metadata.tables[name].c for name in self.written)
+
+    def _placeholder(self, parameter: re.Match[str]) -> str:
+        name, kind = parameter[1], self._types.get(parameter[1])
+        if kind is None:
+            return f"%({name})s"
+        if kind.endswith("[]"):
+            return array_parameter(name, kind, is_planned=self._planned_by_length)
+        return f"%({name})s::{kind}"
+
+
+def array_parameter(name: str, kind: str, *, is_planned: bool = False) -> str:
+    """Return the placeholder of an array, whose length the planner does not see unless it `is_planned`.
+
+    Seeing a short one, the server would expect less work than for one of any length, and plan each execution anew: that
+    takes three times as long as acknowledging a delivery.
+    """
+    # In text format, psycopg would escape each element with a regular expression, at four times the cost of binary.
+    array = f"%({name})b::{kind}"
+    return array if is_planned else f"(SELECT {array})::{kind}"
 
 
 def _values_of(*names: str) -> Callable[[Any], Sequence[Any]]:

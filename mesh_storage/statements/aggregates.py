@@ -2,59 +2,46 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Iterable, Sequence
 from functools import cached_property
-from itertools import repeat
-from typing import Any, Generic, TypeAlias
+from operator import itemgetter
+from typing import Any, Generic
 
-from sqlalchemy import (
-    Column,
-    ColumnElement,
-    Integer,
-    Select,
-    Table,
-    Text,
-    bindparam,
-    cast,
-    delete,
-    func,
-    select,
-)
-from sqlalchemy.dialects.postgresql import JSONB, Insert, insert
-from sqlalchemy.sql.base import ReadOnlyColumnCollection
+from sqlalchemy.dialects.postgresql import JSONB
 
 from mesh_storage.errors import InvalidInputError
 from mesh_storage.models import JSON
 from mesh_storage.models.base import attribute_names, columns_of, table_of
 from mesh_storage.postgres import jsonb
-from mesh_storage.postgres.batch import Batch
 from mesh_storage.postgres.statement import Row, Statement
 from mesh_storage.statements import checks
 from mesh_storage.statements.loading import Loader, M
 
-LIMIT = bindparam("limit", type_=Integer)
-Rows: TypeAlias = Select[*tuple[Any, ...]]
-"""A select of any columns."""
+# Not now(), which is the start of the transaction. As a subquery it is evaluated once, and Citus accepts it in UPDATE.
+MOMENT = "(SELECT clock_timestamp())"
 
 
 class Aggregate(Generic[M]):
-    """The statements of one kind of aggregate, each compiled once, and the loader of its objects."""
+    """The statements of one kind of aggregate, and the loader of its objects."""
 
     def __init__(self, model: type[M]) -> None:
         self.model = model
         self.name = model.__name__
-        table: Table[Any] = table_of(model)
-        self.table = table
+        self.table = table_of(model)
         self.stored = columns_of(model)
         """The columns of its rows, in order."""
+        self.columns = ", ".join(column.name for column in self.stored)
         self.names = attribute_names(model)
-        key: Column[Any] = table.primary_key.columns[0]
+        key = self.table.primary_key.columns[0]
         self.key_name = self.names[self.stored.index(key)]
         self.check_key = checks.of_key(f"{self.name}.{self.key_name}", key)
-        self.select = Statement(lambda: select(*self.stored).where(key == bindparam("key")))
-        self.delete = Statement(lambda: delete(table).where(key == bindparam("key")))
-        self.count = Statement(lambda: select(func.count()).select_from(table))
-        self.page = Statement(lambda: select(*self.stored).where(key > bindparam("after")).order_by(key).limit(LIMIT))
+        rows = f"FROM {self.table.name} WHERE {key.name}"
+        self.select = Statement(f"SELECT {self.columns} {rows} = :key")
+        self.delete = Statement(f"DELETE {rows} = :key")
+        self.count = Statement(f"SELECT count(*) FROM {self.table.name}")
+        self.page = Statement(
+            f"SELECT {self.columns} {rows} > :after ORDER BY {key.name} LIMIT :limit", limit="integer"
+        )
 
     @cached_property
     def load(self) -> Loader[M]:
@@ -69,39 +56,29 @@ class Aggregate(Generic[M]):
 class Entries(Aggregate[M]):
     """The statements of a key-value table: a key, a value (bytes or JSON), and what the database gives."""
 
-    def __init__(self, model: type[M]) -> None:
+    def __init__(self, model: type[M], also_replaced: str = "") -> None:
+        """Initialize with what a put sets of an entry that is there, beside its value and the time."""
         super().__init__(model)
-        self.key, self.value, *given = self.stored
-        self.given: list[Column[Any]] = given
-        """What the database gives: the times, and the version and expiry of those that have them."""
-        self.created_at, self.updated_at, *_ = given
-        self.is_json = isinstance(self.value.type, JSONB)
+        key, value, self._generated = self.columns.split(", ", 2)
         self._field = f"{self.name}.{self.names[1]}"
-        self._check_bytes = None if self.is_json else checks.of_column(self._field, self.value)
-        self.batch = Batch({"key": Text(), "value": Text() if self.is_json else self.value.type})
-        self.put = Statement(lambda: self.replacing(self._insert()).returning(*self.given))
-        self.put_many = Statement(lambda: self.replacing(self.insert_many()).returning(*[self.key, *self.given]))
-
-    def _insert(self) -> Insert:
-        return insert(self.table).values(
-            {self.key: bindparam("key", type_=Text), self.value: bindparam("value", type_=self.value.type)}
+        is_json = isinstance(self.stored[1].type, JSONB)
+        self._kind = "jsonb" if is_json else "bytea"
+        self._check_bytes = None if is_json else checks.of_column(self._field, self.stored[1])
+        replaced = f"{value} = excluded.{value}, updated_at = excluded.updated_at{also_replaced}"
+        self._replacing = f"ON CONFLICT ({key}) DO UPDATE SET {replaced}"
+        insert = f"INSERT INTO {self.table.name} AS entry ({key}, {value})"
+        self.upsert_many = f"""
+            {insert} SELECT input.key, input.value::{self._kind} FROM unnest(:key, :value) AS input (key, value)
+            {self._replacing}
+        """
+        self.put = Statement(
+            f"{insert} VALUES (:key, :value) {self._replacing} RETURNING {self._generated}", value=self._kind
         )
+        self.put_many = self.of_many(f"{self.upsert_many} RETURNING {key}, {self._generated}")
 
-    def insert_many(self, others: Mapping[Column[Any], ColumnElement[Any]] | None = None) -> Insert:
-        """Insert the arrays `key` and `value` as rows, with the same values for all of them in `others`."""
-        rows, same = self.batch.table(), others or {}
-        value = cast(rows.c.value, self.value.type) if self.is_json else rows.c.value
-        selected = select(*[rows.c.key, value, *same.values()])
-        return insert(self.table).from_select([self.key, self.value, *same], selected)
-
-    def replacing(self, statement: Insert, where: ColumnElement[bool] | None = None) -> Insert:
-        """Add an ON CONFLICT clause that replaces the value of an existing key (PostgreSQL manual, INSERT)."""
-        return statement.on_conflict_do_update(
-            index_elements=[self.key], set_=self._replaced(statement.excluded), where=where
-        )
-
-    def _replaced(self, new: ReadOnlyColumnCollection[str, Any]) -> dict[Column[Any], ColumnElement[Any]]:
-        return {self.value: new[self.value.name], self.updated_at: new.updated_at}
+    def of_many(self, sql: str) -> Statement:
+        """Return a statement whose `:key` and `:value` are arrays, JSON as text."""
+        return Statement(sql, key="text[]", value="text[]" if self._check_bytes is None else "bytea[]", ttl="interval")
 
     def check_value(self, value: object) -> tuple[Any, Any]:
         """Validate a value; return the statement parameter, and the stored value, copied from the caller's."""
@@ -139,8 +116,10 @@ def attributes_of(model: type[M], field: str, entities: list[M]) -> list[dict[st
 
 def values_of(name: str, attributes: list[dict[str, Any]]) -> list[Any]:
     """Return one attribute of many aggregates, None where it is missing."""
-    values: list[Any] = list(map(dict[str, Any].get, attributes, repeat(name)))
-    return values
+    try:
+        return list(map(itemgetter(name), attributes))
+    except KeyError:
+        return [each.get(name) for each in attributes]
 
 
 def written(values: list[Any], field: str, owners: Sequence[object]) -> jsonb.Written:

@@ -79,7 +79,7 @@ CHANGED_KEYS = Statement(
             FROM (SELECT) AS always LEFT JOIN mesh_changes_epoch ON true
         )
         SELECT moment.*, log.aggregate, log.key FROM moment LEFT JOIN log ON true
-        """  # noqa: S608 - our own names
+        """
     ),
     writes=False,
 )

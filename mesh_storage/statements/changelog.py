@@ -131,7 +131,7 @@ class Selection:
                 {self._batch(changed)}
                 WHERE coalesce((SELECT count(*) FROM log) < (SELECT most FROM given), true) OFFSET 0
             ) AS batch ON true ORDER BY batch.number
-        """  # noqa: S608 - our own names
+        """
 
     def _streamed(self, log: str, changed: str) -> str:
         """Return the SQL of a batch of any size, of which only numbers and keys are sorted, so rows come soon."""
@@ -143,7 +143,7 @@ class Selection:
     def _number(self) -> str:
         """Return the SQL of the number of changes in the log, if the columns of all tables are as known."""
         known = " AND ".join(each.is_as_known for each in self._watched if each.is_as_known)
-        return f"CASE WHEN {known or 'true'} THEN (SELECT count(*) FROM log) END"  # noqa: S608 - our own names
+        return f"CASE WHEN {known or 'true'} THEN (SELECT count(*) FROM log) END"
 
     def _batch(self, changed: str) -> str:
         """Return the SQL of the changes, each with its entry, found by its key: the planner unfolds no OFFSET."""
@@ -152,7 +152,7 @@ class Selection:
         readable = [column for each in self._watched for column in each.readable]
         lists = ", ".join(["changed.aggregate, changed.key", version, *readable, "changed.number"])
         entries = " ".join(map(_entry, self._watched))
-        return f"SELECT {lists} FROM ({changed} ORDER BY number OFFSET 0) AS changed {entries}"  # noqa: S608 - our own names
+        return f"SELECT {lists} FROM ({changed} ORDER BY number OFFSET 0) AS changed {entries}"
 
     def _log(self, *, limited: bool) -> str:
         """Return the SQL of the changes that a snapshot did not see: later ones, and those of running transactions."""
@@ -172,7 +172,7 @@ class Selection:
                 SELECT xid, aggregate, key, number FROM mesh_changes
                 WHERE xid = {as_number("running.xid")} AND {wanted} {ordered}
             ) AS finished WHERE pg_visible_in_snapshot(running.xid, pg_current_snapshot()) {limit}
-        """  # noqa: S608 - our own names
+        """
 
     def _tables(self, *, limited: bool) -> str:
         """Return the SQL of all that is there, as if it had just been logged."""
@@ -182,7 +182,7 @@ class Selection:
             SELECT '{each.logged}' AS aggregate, CAST({each.key} AS text) AS key, {each.version or "1"} AS number
             FROM {each.table}
             WHERE {each.key} COLLATE "C" >= {start} AND {each.key} COLLATE "C" < {stop} AND {each.live}
-            """  # noqa: S608 - our own names
+            """
             for each in self._watched
         )
         return f"{present} {limit}"
@@ -219,7 +219,7 @@ def _entry(watched: Watched) -> str:
             SELECT {", ".join(watched.columns)} FROM {watched.table}
             WHERE changed.aggregate = '{watched.logged}' AND {watched.found} AND {watched.live} OFFSET 0
         ) AS {watched.alias} ON true
-    """  # noqa: S608 - our own names
+    """
 
 
 @cache

@@ -6,7 +6,7 @@ from collections.abc import Iterable
 from datetime import datetime
 from typing import Any, NamedTuple
 
-from sqlalchemy import ARRAY, BigInteger, DateTime, Interval, Text, bindparam, literal_column, select, text
+from sqlalchemy import ARRAY, BigInteger, DateTime, Interval, Text, bindparam, text
 
 from mesh_storage.models import Message
 from mesh_storage.models.base import columns_of
@@ -27,14 +27,12 @@ TEXTS = ARRAY(Text)
 NUMBERS = ARRAY(BigInteger)
 GIVEN_IDS = f"""(
     SELECT given.id FROM unnest(:id) WITH ORDINALITY AS given (id, number) WHERE number BETWEEN 1 AND {2**63 - 1}
-)"""  # noqa: S608 - our own names
+)"""
 """The given ids, so numbered that the planner expects only one: then it looks each up by an index, rather than compare
 them all with each row of a table that was small a moment ago."""
 MESSAGES = Aggregate(Message)
 # In a distributed database an id may stand for thousands of messages, and any one will do.
-MESSAGES.select = Statement(
-    lambda: select(*MESSAGES.stored).where(MESSAGES.table.c.id == bindparam("key")).limit(literal_column("1"))
-)
+MESSAGES.select = Statement(f"SELECT {MESSAGES.columns} FROM mesh_messages WHERE id = :key LIMIT 1")
 DELIVERY = ("receiver", "attempts", "token", "available_at", "key", "reason", "dead_at", "state", "message_id", "seq")
 _MESSAGE_ID = DELIVERY.index("message_id")
 DELIVERY_COLUMNS = ", ".join(f"d.{name}" for name in DELIVERY)
@@ -76,7 +74,7 @@ def _claim(due: str, claimed_by: str, to_node: str, **types: Any) -> Statement:
         SELECT {DELIVERY_COLUMNS}, {MESSAGE_COLUMNS}, d.has_expired, d.has_lapsed, d.due_at
         FROM claimed AS d LEFT JOIN mesh_messages AS m ON m.to_node = {to_node} COLLATE "POSIX" AND m.id = d.message_id
         ORDER BY d.due_at, d.seq
-        """,  # noqa: S608 - our own names
+        """,
         floor=DateTime(timezone=True),
         lease=Interval,
         **types,
@@ -104,7 +102,7 @@ CLAIM = _claim(
             ORDER BY available_at, seq LIMIT {MAX_ROWS} FOR UPDATE SKIP LOCKED
         ) AS free LIMIT (SELECT :limit)
     )
-    """,  # noqa: S608 - our own names
+    """,
     ":receiver",
     "CAST(:receiver AS text)",
 )
@@ -156,7 +154,7 @@ CLAIM_OF_SEVERAL = _claim(
             SELECT * FROM near WHERE NOT EXISTS (SELECT FROM heads) UNION ALL SELECT * FROM far
         ) AS either
     )
-    """,  # noqa: S608 - our own names
+    """,
     "due.receiver",
     "d.receiver",
     planned_by_length=True,
@@ -178,7 +176,7 @@ NEXT_DUE = statement(
         ) AS one
     ) ELSE first.available_at END
     FROM clock LEFT JOIN first ON true
-    """,  # noqa: S608 - our own names
+    """,
     writes=False,
     floor=DateTime(timezone=True),
     receiver=TEXTS,
@@ -191,7 +189,7 @@ DUE_BY_RECEIVER = statement(
         WHERE receiver = ANY(:receiver) AND {_CLAIMABLE} AND {_CLAIMABLE_OF_ALL} AND available_at <= {MOMENT}
         ORDER BY available_at, seq LIMIT :limit
     ) AS due GROUP BY receiver ORDER BY min(available_at), min(seq)
-    """,  # noqa: S608 - our own names
+    """,
     writes=False,
     planned_by_length=True,  # Citus asks only the workers that have these receivers
     receiver=TEXTS,
@@ -205,7 +203,7 @@ MESSAGES_OF = statement(
     f"""
     WITH key (by_receiver) AS MATERIALIZED ({DISTRIBUTED})
     SELECT key.by_receiver, {MESSAGE_COLUMNS} FROM mesh_messages AS m CROSS JOIN key WHERE m.id = ANY(:id)
-    """,  # noqa: S608 - our own names
+    """,
     writes=False,
     id=TEXTS,
 )

@@ -8,24 +8,21 @@ A log has no gaps, so its ends are those in the row as long as there is an entry
 service or an earlier release has written since, they are looked up, and the next writer corrects the row.
 """
 
-# ruff: noqa: S608 - our own names
 from __future__ import annotations
 
 import re
-from typing import Any
-
-from sqlalchemy import ARRAY, BigInteger, LargeBinary, Text
 
 from mesh_storage.postgres.statement import Statement
-from mesh_storage.statements import checks, claiming
+from mesh_storage.statements import checks
+from mesh_storage.statements.aggregates import MOMENT
 from mesh_storage.statements.hard_state import StoredState
 
-_OTHERS: dict[str, Any] = {
-    **dict.fromkeys(("group", "vote", "text"), Text()),
-    **dict.fromkeys(("snapshot", "content"), LargeBinary()),
-    "terms": ARRAY(BigInteger),
-    "texts": ARRAY(Text),
-    "data": ARRAY(LargeBinary),
+_TYPES = {
+    **dict.fromkeys(("group", "vote", "text"), "text"),
+    **dict.fromkeys(("snapshot", "content"), "bytea"),
+    "terms": "bigint[]",
+    "texts": "text[]",
+    "data": "bytea[]",
 }
 _LAST = checks.INT64_MAX
 _NAMES = StoredState._fields[1:-1]
@@ -41,13 +38,12 @@ _NEWEST = "FROM mesh_consensus_state WHERE group_name = :group ORDER BY version 
 _UPDATE = "UPDATE mesh_consensus_state AS state SET version = state.version + 1,"
 
 
-def _statement(sql: str, *, writes: bool) -> Statement:
-    """Return a statement of this text, whose parameters are numbers, except for those in `_OTHERS`."""
-    names = re.findall(r"(?<!:):(\w+)", sql)
-    return claiming.statement(sql, writes=writes, **{name: _OTHERS.get(name, BigInteger()) for name in names})
+def _statement(sql: str) -> Statement:
+    """Return a statement whose parameters are numbers, except for those in `_TYPES`."""
+    return Statement(sql, planned_by_length=False, **dict.fromkeys(re.findall(r"(?<!:):(\w+)", sql), "bigint") | _TYPES)
 
 
-LOCK = _statement(f"SELECT version {_NEWEST} FOR UPDATE", writes=True)
+LOCK = _statement(f"SELECT version {_NEWEST} FOR UPDATE")
 """Keeps other writers of the group out until the transaction ends; selects nothing if there is no such group yet."""
 CREATE = _statement(
     """
@@ -55,30 +51,26 @@ CREATE = _statement(
         INSERT INTO mesh_consensus_groups (group_name) VALUES (:group) ON CONFLICT DO NOTHING RETURNING group_name
     )
     INSERT INTO mesh_consensus_state (group_name, version) SELECT group_name, generate_series(0, 1) FROM made
-    """,
-    writes=True,
+    """
 )
 """Creates a group with two rows, of which the first never changes. Since PostgreSQL then expects several, it takes the
 newest one by the index, rather than sort all versions that a long transaction keeps."""
-ALL_GROUPS = _statement("SELECT '' UNION SELECT group_name FROM mesh_consensus_groups ORDER BY 1", writes=False)
+ALL_GROUPS = _statement("SELECT '' UNION SELECT group_name FROM mesh_consensus_groups ORDER BY 1")
 SAVE = _statement(
-    f"{_UPDATE} {', '.join(f'{name} = :{name}' for name in _NAMES)} WHERE group_name = :group AND version = :version",
-    writes=True,
+    f"{_UPDATE} {', '.join(f'{name} = :{name}' for name in _NAMES)} WHERE group_name = :group AND version = :version"
 )
 SNAPSHOT = _statement(
     """
     SELECT snapshot_index, snapshot_term, snapshot FROM mesh_consensus_groups
     WHERE group_name = :group AND snapshot IS NOT NULL
-    """,
-    writes=False,
+    """
 )
 KEEP_SNAPSHOT = _statement(
     f"""
     UPDATE mesh_consensus_groups SET snapshot_index = :index, snapshot_term = :term, snapshot = :snapshot,
-        installed_at = {claiming.MOMENT}
+        installed_at = {MOMENT}
     WHERE group_name = :group
-    """,
-    writes=True,
+    """
 )
 
 
@@ -94,16 +86,15 @@ class Log:
         kept = f"coalesce((SELECT {_COMPACTED} {_NEWEST}), 0)"
         self.state = self._state()
         """Selects a `StoredState`, as it is whoever has written the log."""
-        self.find = _statement(f"SELECT {_ENTRY} {entries} = :index AND log.index > {kept}", writes=False)
-        self.term = _statement(f"SELECT log.term {entries} = :index AND log.index > {kept}", writes=False)
-        self.count = _statement(f"SELECT count(*) {entries} > {kept}", writes=False)
+        self.find = _statement(f"SELECT {_ENTRY} {entries} = :index AND log.index > {kept}")
+        self.term = _statement(f"SELECT log.term {entries} = :index AND log.index > {kept}")
+        self.count = _statement(f"SELECT count(*) {entries} > {kept}")
         between = f"BETWEEN :start AND :end AND log.index > {kept}"
-        self.range = _statement(f"SELECT {_ENTRY} {entries} {between} ORDER BY log.index", writes=False)
+        self.range = _statement(f"SELECT {_ENTRY} {entries} {between} ORDER BY log.index")
         self.range_within = self._range_within(between)
-        self.delete = _statement(f"DELETE {entries} BETWEEN :start AND :end", writes=True)
+        self.delete = _statement(f"DELETE {entries} BETWEEN :start AND :end")
         self.sweep = _statement(
-            f"DELETE {entries} = ANY(ARRAY(SELECT log.index {entries} <= :end ORDER BY log.index LIMIT :limit))",
-            writes=True,
+            f"DELETE {entries} = ANY(ARRAY(SELECT log.index {entries} <= :end ORDER BY log.index LIMIT :limit))"
         )
         """Deletes the first entries up to an index."""
         self.clean = self._clean()
@@ -162,8 +153,7 @@ class Log:
             SELECT version, greatest(term, last_term), CASE WHEN term >= last_term THEN vote END, commit_index,
                 snapshot_index, snapshot_term, last_index, last_term, is_known
             FROM found
-            """,
-            writes=False,
+            """
         )
 
     def _range_within(self, between: str) -> Statement:
@@ -179,8 +169,7 @@ class Log:
             )
             SELECT {_ENTRY} FROM taken JOIN {self._table} AS log ON {self._mine}log.index = taken.index
             ORDER BY log.index
-            """,
-            writes=False,
+            """
         )
 
     def _clean(self) -> Statement:
@@ -195,8 +184,7 @@ class Log:
                 ) AS old
                 WHERE state.commit_index > 0 AND state.group_name {">" if self._shared else "="} '' LIMIT :limit
             ))
-            """,
-            writes=True,
+            """
         )
 
     def _verify(self) -> Statement:
@@ -226,8 +214,7 @@ class Log:
                 UNION ALL SELECT 'lost state', 0, 0, 0 FROM mesh_consensus_groups
                 WHERE group_name = :group AND NOT EXISTS (SELECT FROM head)
             ) AS wrong ORDER BY index, name LIMIT :limit
-            """,
-            writes=False,
+            """
         )
 
     def _extend(self, previous_index: str, first_term: str, last_index: str, last_term: str, added: str) -> Statement:
@@ -245,8 +232,7 @@ class Log:
             ),
             added AS ({added})
             SELECT now() FROM saved
-            """,
-            writes=True,
+            """
         )
 
     def _follow(self) -> Statement:
@@ -305,8 +291,7 @@ class Log:
                     is_allowed AND (grows OR :leader_term > term OR new_commit_index > commit_index)
                 ), is_allowed, follows, cut_from, version, {_STATE}
             FROM plan WHERE NOT EXISTS (SELECT FROM saved)
-            """,
-            writes=True,
+            """
         )
 
     def _append_one(self) -> str:

@@ -169,7 +169,7 @@ def select_moment(latest: str, asked: Iterable[str] = ()) -> str:
             CASE WHEN NOT pg_is_in_recovery() THEN {_lsn("flush")} END AS flushed,
             {latest} AS latest
         FROM (SELECT) AS always LEFT JOIN mesh_changes_epoch ON true
-    """  # noqa: S608 - our own names
+    """
 
 
 # A copy of the database has the epoch of the original, but transaction ids of its own.
@@ -191,12 +191,12 @@ def _lsn(kind: str) -> str:
 
 XID_ASSIGNED = f"xid < {as_number('pg_snapshot_xmax(pg_current_snapshot())')}"
 """The condition that leaves out changes that somebody has copied from another database, with ids yet to come here."""
-LATEST = f"(SELECT xid FROM mesh_changes WHERE {XID_ASSIGNED} ORDER BY xid DESC LIMIT 1)"  # noqa: S608 - our own names
+LATEST = f"(SELECT xid FROM mesh_changes WHERE {XID_ASSIGNED} ORDER BY xid DESC LIMIT 1)"
 # Not the end of the index, where the many changes of a transaction that is still running may be.
 LATEST_READ = f"""greatest(
     (SELECT max(xid) FROM log),
     (SELECT xid FROM mesh_changes WHERE xid < {as_number("pg_snapshot_xmin(pg_current_snapshot())")}
         ORDER BY xid DESC LIMIT 1)
-)"""  # noqa: S608 - our own names
+)"""
 MOMENT = Statement(lambda: text(select_moment(LATEST)), writes=False)
 """Returns the row from which `position` makes a cursor."""

@@ -17,7 +17,7 @@ _LANES = f"""
     SELECT receiver, key FROM mesh_deliveries WHERE message_id IN {GIVEN_IDS} AND key IS NOT NULL
     GROUP BY receiver, key ORDER BY receiver COLLATE "C", key COLLATE "C"
     ON CONFLICT (receiver, key) DO UPDATE SET key = excluded.key RETURNING receiver, key, xmax = 0 AS is_new
-"""  # noqa: S608 - our own names
+"""
 # A message that was queued since the snapshot, and whose deliveries are not seen therefore, is found to be so once its
 # row is locked.
 _DELETED = """
@@ -55,7 +55,7 @@ DELETE = _deleting(
         UNION ALL SELECT receiver, key, 0 FROM lanes WHERE is_new
     )
     SELECT (SELECT count(*) FROM deleted), {_HEADS}
-    """,  # noqa: S608 - our own names
+    """,
 )
 """Deletes messages with their deliveries; returns how many, and the removed first ones of keys."""
 
@@ -84,7 +84,7 @@ def _cancel(condition: str, *, held: bool, **types: Any) -> Statement:
         ),
         heads AS (SELECT receiver, key, seq FROM cancelled WHERE key IS NOT NULL AND state <> 'waiting')
         SELECT (SELECT count(*) FROM cancelled), {_HEADS}
-        """,  # noqa: S608 - our own names
+        """,
         **types,
     )
 
@@ -123,7 +123,7 @@ DELETE_UNDELIVERED = _deleting(
     ),
     heads AS (SELECT receiver, key, 0 AS seq FROM lanes WHERE is_new)
     SELECT (SELECT count(*) FROM deleted), ARRAY(SELECT message_id FROM settled ORDER BY message_id), {_HEADS}
-    """,  # noqa: S608 - our own names
+    """,
 )
 """Deletes messages without a delivery; returns how many, and the ids of those with only dead or expired ones."""
 
@@ -157,7 +157,7 @@ def purge(condition: str, **types: Any) -> dict[bool, Statement]:
         deleted AS (DELETE FROM mesh_messages WHERE id = ANY(ARRAY(SELECT id FROM free)) RETURNING id),
         {_FORGOTTEN}
         {counts}
-    """  # noqa: S608 - our own names
+    """
     distributed = f"""
         WITH old AS MATERIALIZED (
             SELECT id, timestamp, to_node, queued FROM mesh_messages AS m WHERE {condition} AND {behind}
@@ -172,7 +172,7 @@ def purge(condition: str, **types: Any) -> dict[bool, Statement]:
             AND m.to_node = old.to_node AND m.id = old.id AND m.queued = old.queued RETURNING m.id
         )
         {counts}
-    """  # noqa: S608 - our own names
+    """
     types = {"timestamp": BigInteger, "id": Text, **types}
     return {False: statement(one_server, **types), True: statement(distributed, **types)}
 

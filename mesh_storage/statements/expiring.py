@@ -3,126 +3,63 @@
 from __future__ import annotations
 
 from datetime import timedelta
-from functools import cached_property
-from typing import Any
 
-from sqlalchemy import (
-    BigInteger,
-    Column,
-    ColumnElement,
-    Interval,
-    Text,
-    bindparam,
-    case,
-    cast,
-    collate,
-    delete,
-    func,
-    or_,
-    select,
-    update,
-)
-from sqlalchemy.dialects.postgresql import Insert
-from sqlalchemy.sql.base import ReadOnlyColumnCollection
-from sqlalchemy.sql.dml import ReturningInsert, ReturningUpdate
-
-from mesh_storage.postgres.batch import Batch
 from mesh_storage.postgres.durations import CENTURY_S, check_duration
 from mesh_storage.postgres.statement import Statement
-from mesh_storage.statements.aggregates import LIMIT, Entries, Rows
+from mesh_storage.statements.aggregates import MOMENT, Entries
 from mesh_storage.statements.loading import M
 
-# Not now(), which is the start of the transaction. As a subquery it is evaluated once, and Citus accepts it in UPDATE.
-_MOMENT = select(func.clock_timestamp()).scalar_subquery()
-_EXPIRY = _MOMENT + bindparam("ttl", type_=Interval)
+_LIVE = f"(expires_at IS NULL OR expires_at > {MOMENT})"
+_FOUND = f"key = :key AND {_LIVE}"
+_EXPECTED = f"{_FOUND} AND version = :expected_version"
+_IN_RANGE = f'key COLLATE "C" >= :start AND key COLLATE "C" < :stop AND {_LIVE}'
+# Not the clock again: Citus accepts no volatile function in ON CONFLICT.
+_HAS_EXPIRED = "entry.expires_at <= excluded.updated_at"
 
 
 class ExpiringEntries(Entries[M]):
     """The statements of a key-value table whose entries may expire, in the order of their keys by code point."""
 
     def __init__(self, model: type[M]) -> None:
-        super().__init__(model)
-        columns = self.table.c
-        self._expires_at: Column[Any] = columns.expires_at
-        self._found = (self.key == bindparam("key", type_=Text), self.live)
-        """Conditions of the live entry with a key."""
-        self._expected = (*self._found, columns.version == bindparam("expected_version", type_=BigInteger))
-        """Conditions of the live entry with a key and a version."""
-        self.select = Statement(lambda: select(*self.stored).where(*self._found))
-        self.select_expected = Statement(lambda: select(*self.stored).where(*self._expected))
-        self.select_many = Statement(self._select_many)
-        self.version = Statement(lambda: select(columns.version).where(*self._found))
-        self.page = Statement(lambda: self._listed(*self.stored).order_by(self._ordered_key).limit(LIMIT))
-        self.all = Statement(lambda: self._listed(self.key, self.value).order_by(self._ordered_key))
-        self.count = Statement(lambda: self._listed(func.count()).select_from(self.table))
-        self.delete = Statement(lambda: delete(self.table).where(*self._found))
-        self.delete_expected = Statement(lambda: delete(self.table).where(*self._expected))
-        self.delete_range = Statement(lambda: delete(self.table).where(*self._range))
-        self.put_expiring = Statement(lambda: self.replacing(self._insert_expiring()).returning(*self.given))
-        self.put_new = Statement(self._put_new)
-        self.put_expected = Statement(self._put_expected)
-        self.put_many_expiring = Statement(self._put_many_expiring)
-        self.touch = Statement(self._touch)
+        created_at = f"CASE WHEN {_HAS_EXPIRED} THEN excluded.created_at ELSE entry.created_at END"
+        super().__init__(model, f", created_at = {created_at}, expires_at = excluded.expires_at")
+        table, columns, returning = self.table.name, self.columns, f"RETURNING {self._generated}"
 
-    @cached_property
-    def live(self) -> ColumnElement[bool]:
-        """The condition that a row has not expired."""
-        return or_(self._expires_at.is_(None), self._expires_at > _MOMENT)
+        def statement(sql: str) -> Statement:
+            return Statement(sql, value=self._kind, expected_version="bigint", ttl="interval", limit="integer")
 
-    @cached_property
-    def _ordered_key(self) -> ColumnElement[str]:
-        return collate(self.key, "C")
+        self.select = statement(f"SELECT {columns} FROM {table} WHERE {_FOUND}")
+        self.select_expected = statement(f"SELECT {columns} FROM {table} WHERE {_EXPECTED}")
+        self.select_many = Statement(
+            f"SELECT {columns} FROM unnest(:key) AS input (wanted) JOIN {table} ON key = wanted WHERE {_LIVE}",
+            key="text[]",
+        )
+        self.version = statement(f"SELECT version FROM {table} WHERE {_FOUND}")
+        self.page = statement(f'SELECT {columns} FROM {table} WHERE {_IN_RANGE} ORDER BY key COLLATE "C" LIMIT :limit')
+        self.all = statement(f'SELECT key, value FROM {table} WHERE {_IN_RANGE} ORDER BY key COLLATE "C"')
+        self.count = statement(f"SELECT count(*) FROM {table} WHERE {_IN_RANGE}")
+        self.delete = statement(f"DELETE FROM {table} WHERE {_FOUND}")
+        self.delete_expected = statement(f"DELETE FROM {table} WHERE {_EXPECTED}")
+        self.delete_range = statement(f"DELETE FROM {table} WHERE {_IN_RANGE}")
 
-    @cached_property
-    def _range(self) -> tuple[ColumnElement[bool], ...]:
-        return self._ordered_key >= bindparam("start"), self._ordered_key < bindparam("stop"), self.live
-
-    def _listed(self, *columns: Any) -> Rows:
-        return select(*columns).where(*self._range)
-
-    def _select_many(self) -> Rows:
-        keys = Batch({"key": Text()}).table()
-        return select(*self.stored).select_from(keys.join(self.table, self.key == keys.c.key)).where(self.live)
-
-    def _insert_expiring(self) -> Insert:
+        insert = f"INSERT INTO {table} AS entry (key, value, created_at, updated_at, expires_at)"
         # No subqueries: Citus accepts none among VALUES.
-        moment = func.clock_timestamp()
-        expiry = moment + bindparam("ttl", type_=Interval)
-        return self._insert().values({self.created_at: moment, self.updated_at: moment, self._expires_at: expiry})
-
-    def _replaced(self, new: ReadOnlyColumnCollection[str, Any]) -> dict[Column[Any], ColumnElement[Any]]:
-        # Not the clock again: Citus accepts no volatile function here.
-        expired = self._expires_at <= new.updated_at
-        return {
-            **super()._replaced(new),
-            self.created_at: case((expired, new.created_at), else_=self.created_at),
-            self._expires_at: new.expires_at,
-        }
-
-    def _put_new(self) -> ReturningInsert[Any]:
-        """Insert an entry, or take the place of an expired one."""
-        new = self._insert_expiring()
-        return self.replacing(new, where=self._expires_at <= new.excluded.updated_at).returning(*self.given)
-
-    def _put_expected(self) -> ReturningUpdate[Any]:
-        value = bindparam("value", type_=self.value.type)
-        changed = update(self.table).where(*self._expected)
-        return changed.values({self.value: value, self.updated_at: _MOMENT, self._expires_at: _EXPIRY}).returning(
-            *self.given
+        one = "VALUES (:key, :value, clock_timestamp(), clock_timestamp(), clock_timestamp() + :ttl)"
+        self.put_expiring = statement(f"{insert} {one} {self._replacing} {returning}")
+        self.put_new = statement(f"{insert} {one} {self._replacing} WHERE {_HAS_EXPIRED} {returning}")
+        """Inserts an entry, or takes the place of an expired one."""
+        self.put_many_expiring = self.of_many(
+            f"""
+            {insert} SELECT input.key, input.value::{self._kind}, {MOMENT}, {MOMENT}, {MOMENT} + :ttl
+            FROM unnest(:key, :value) AS input (key, value) {self._replacing} RETURNING key, {self._generated}
+            """
         )
-
-    def _put_many_expiring(self) -> ReturningInsert[Any]:
-        new = self.insert_many({self.created_at: _MOMENT, self.updated_at: _MOMENT, self._expires_at: _EXPIRY})
-        return self.replacing(new).returning(*[self.key, *self.given])
-
-    def _touch(self) -> ReturningUpdate[Any]:
-        """Change nothing but the expiry, not even the time of the last update: that gives no new version."""
-        # now or from now on
-        expires = or_(self._expires_at.is_not(None), cast(bindparam("ttl"), Interval).is_not(None))
-        changed = update(self.table).where(*self._expected, expires)
-        return changed.ordered_values((self._expires_at, _EXPIRY), (self.updated_at, self.updated_at)).returning(
-            self.table
+        update = f"UPDATE {table} SET expires_at = {MOMENT} + :ttl"
+        self.put_expected = statement(f"{update}, value = :value, updated_at = {MOMENT} WHERE {_EXPECTED} {returning}")
+        self.touch = statement(
+            f"{update} WHERE {_EXPECTED} AND (expires_at IS NOT NULL OR :ttl IS NOT NULL) RETURNING {columns}"
         )
+        """Changes nothing but the expiry, not even the time of the last update: that gives no new version."""
 
 
 def check_ttl(ttl: object) -> timedelta | None:

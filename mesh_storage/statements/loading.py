@@ -10,7 +10,7 @@ generated for each model is part of that: with `dict(zip(names, row))` instead, 
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from operator import itemgetter
 from typing import Any, Generic, TypeVar
 
@@ -24,26 +24,25 @@ M = TypeVar("M", bound=Base)
 
 # Generated code, as in dataclasses.
 _CODE = """
-def of_values(row):
-    {values}, {others} = row
-    entity = new(model)
-    entity.__dict__ = {{{attributes}}}
-    {unlisted}
-    return entity
-
 def one(row):
     {values}, = row
     {decode}
-    entity = new(model)
-    entity.__dict__ = {{{attributes}}}
-    {unlisted}
+    {build}
     return entity
+
+def of_values(row):
+    {values}, {others} = row
+    {build}
+    return entity
+
+def many_of_values(rows):
+    for {values}, {others} in rows:
+        {build}
+        yield entity
 
 def many(rows, *documents):
     for {each}:
-        entity = new(model)
-        entity.__dict__ = {{{attributes}}}
-        {unlisted}
+        {build}
         yield entity
 """
 
@@ -65,26 +64,21 @@ class Loader(Generic[M]):
         if self._json:
             received = ", ".join("_" if number in self._json else value for number, value in enumerate(values))
             each = f"({received}), {', '.join(values[number] for number in self._json)} in zip(rows, *documents)"
-        deferred = deferred_names(model)
-        attributes = ", ".join(
-            f"{name!r}: {value}" for name, value in zip(names, values, strict=True) if name not in deferred
-        )
-        made: dict[str, Any] = {"model": model, "new": model.__new__, "loads": jsonb.loads}
-        aside = [
-            f"entity.{unlisted(name)} = {value}" for name, value in zip(names, values, strict=True) if name in deferred
-        ]
-        decode = "; ".join(f"_{number} = loads(_{number}[1:])" for number in self._json)  # behind a version byte
+        deferred, named = deferred_names(model), dict(zip(names, values, strict=True))
+        listed = ", ".join(f"{name!r}: {value}" for name, value in named.items() if name not in deferred)
+        aside = "".join(f"; entity.{unlisted(name)} = {named[name]}" for name in deferred & named.keys())
         code = _CODE.format(
-            others="" if columns else "*_",
-            decode=decode,
             values=", ".join(values),
-            attributes=attributes,
-            unlisted="; ".join(aside),
+            others="" if columns else "*_",
             each=each,
+            decode="; ".join(f"_{number} = loads(_{number}[1:])" for number in self._json),  # behind a version byte
+            build=f"entity = new(model); entity.__dict__ = {{{listed}}}{aside}",
         )
-        exec(code, made)  # noqa: S102 - it contains only the names of attributes
-        self._many: Callable[..., Iterator[M]] = made["many"]
-        self.of_values, self.one = made["of_values"], made["one"]
+        functions: dict[str, Any] = {"model": model, "new": model.__new__, "loads": jsonb.loads}
+        exec(code, functions)  # noqa: S102 - it contains only the names of attributes
+        self._many: Callable[..., Iterator[M]] = functions["many"]
+        self.one, self.of_values = functions["one"], functions["of_values"]
+        self.many_of_values: Callable[[Iterable[Row]], Iterator[M]] = functions["many_of_values"]
 
     def many(self, rows: Sequence[Row]) -> Iterator[M]:
         """Yield the aggregates of many rows lazily."""

@@ -30,7 +30,7 @@ def found(name: str) -> str:
     return f"""coalesce(to_regclass(quote_ident({name}))::oid, (
         SELECT pg_class.oid FROM pg_class JOIN pg_namespace ON pg_namespace.oid = relnamespace
         WHERE nspname || '.' || relname = {name} LIMIT 1
-    ))"""  # noqa: S608 - our own text
+    ))"""
 
 
 def key(relation: str) -> str:
@@ -50,7 +50,7 @@ def key(relation: str) -> str:
         JOIN pg_attribute ON attrelid = indrelid AND attnum = number
         JOIN pg_type ON pg_type.oid = atttypid JOIN pg_namespace ON pg_namespace.oid = typnamespace
         WHERE indrelid = {relation} AND indisprimary AND place <= indnkeyatts
-    )"""  # noqa: S608 - our own text
+    )"""
 
 
 SIGNATURE = "substr(md5(string_agg(attname || ' ' || type, ', ' ORDER BY place)), 1, 8)"

@@ -6,36 +6,18 @@ from collections.abc import Iterable
 from operator import itemgetter, lt
 from typing import Any
 
-from sqlalchemy import (
-    BigInteger,
-    Column,
-    ColumnElement,
-    Select,
-    Text,
-    bindparam,
-    cast,
-    collate,
-    func,
-    select,
-    tuple_,
-)
-from sqlalchemy.dialects.postgresql import insert
-from sqlalchemy.sql.dml import ReturningInsert
-
 from mesh_storage.errors import AlreadyExistsError, InvalidInputError
 from mesh_storage.models import Message
 from mesh_storage.models.columns import NAME_LENGTH
-from mesh_storage.postgres.batch import Batch
 from mesh_storage.postgres.statement import Statement
 from mesh_storage.statements import checks
-from mesh_storage.statements.aggregates import LIMIT, values_of
-from mesh_storage.statements.claiming import GIVEN_IDS, MESSAGE_COLUMNS, MESSAGES, TEXTS, statement
+from mesh_storage.statements.aggregates import values_of
+from mesh_storage.statements.claiming import GIVEN_IDS, MESSAGE_COLUMNS, MESSAGES
 from mesh_storage.statements.mapped.model import model_of
 
 _TABLE = MESSAGES.table
-_COLUMNS: list[Column[Any]] = [_TABLE.c.id, _TABLE.c.from_node, _TABLE.c.to_node, _TABLE.c.content, _TABLE.c.timestamp]
-_BATCH = Batch({column.name: column.type for column in _COLUMNS})
-CHECKS = {column.name: checks.of_column(f"Message.{column.name}", column) for column in _COLUMNS}
+_NAMES = "id, from_node, to_node, content, timestamp"
+CHECKS = {name: checks.of_column(f"Message.{name}", _TABLE.c[name]) for name in _NAMES.split(", ")}
 CHECKS["timestamp"] = CHECKS["timestamp"].optional()
 GIVEN = ("timestamp", "created_at", "queued")
 """The attributes that the database gives, the first one only where it is missing."""
@@ -43,92 +25,73 @@ QUEUED = MESSAGES.names.index("queued")
 MAPPED = model_of(Message)
 MAPPED.ties.append(_TABLE.c.to_node)  # in a distributed database, an id is unique for each receiver
 
-
-def _or_now(timestamp: ColumnElement[Any]) -> ColumnElement[Any]:
-    return func.coalesce(timestamp, cast(func.floor(func.extract("epoch", func.now())), BigInteger))
-
-
-def _store() -> ReturningInsert[Any]:
-    values: dict[Column[Any], ColumnElement[Any]] = {column: bindparam(column.name) for column in _COLUMNS}
-    values[_TABLE.c.timestamp] = _or_now(bindparam("timestamp", type_=BigInteger))
-    times: list[Column[Any]] = [_TABLE.c.timestamp, _TABLE.c.created_at]
-    return insert(_TABLE).values(values).on_conflict_do_nothing().returning(*times)
-
-
-def _store_many() -> Select[Any]:
-    rows = _BATCH.table()
-    values = [*(rows.c[column.name] for column in _COLUMNS[:-1]), _or_now(rows.c.timestamp)]
-    stored = insert(_TABLE).from_select(_COLUMNS, select(*values)).on_conflict_do_nothing()
-    return select(func.count()).select_from(stored.returning(_TABLE.c.id).cte("stored"))
-
-
-STORE = Statement(_store)
-STORE_MANY = Statement(_store_many, writes=True)
-"""Returns how many are new: of an INSERT ... SELECT, Citus reports the number selected."""
-# By receiver as well, since in a distributed database others may have messages of the same id.
-SELECT_STORED = Statement(
-    lambda: select(*MESSAGES.stored).where(
-        _TABLE.c.to_node == collate(bindparam("to_node", type_=Text), "POSIX"), _TABLE.c.id == bindparam("id")
+_NOW = "floor(extract(epoch FROM now()))::bigint"
+STORE = Statement(
+    f"""
+    INSERT INTO mesh_messages ({_NAMES}) VALUES (:id, :from_node, :to_node, :content, coalesce(:timestamp, {_NOW}))
+    ON CONFLICT DO NOTHING RETURNING timestamp, created_at
+    """,
+    timestamp="bigint",
+)
+STORE_MANY = Statement(
+    f"""
+    WITH stored AS (
+        INSERT INTO mesh_messages ({_NAMES}) SELECT id, from_node, to_node, content, coalesce(timestamp, {_NOW})
+        FROM unnest(:id, :from_node, :to_node, :content, :timestamp) AS input ({_NAMES})
+        ON CONFLICT DO NOTHING RETURNING id
     )
+    SELECT count(*) FROM stored
+    """,
+    id="text[]",
+    from_node="text[]",
+    to_node="text[]",
+    content="bytea[]",
+    timestamp="bigint[]",
 )
-SELECT_MANY = statement(
-    f"SELECT {MESSAGE_COLUMNS} FROM mesh_messages AS m WHERE m.id IN {GIVEN_IDS}",  # noqa: S608 - our own names
-    writes=False,
-    id=TEXTS,
-)
+"""Returns how many are new: of an INSERT ... SELECT, Citus reports the number selected."""
+_SELECT = f"SELECT {MESSAGE_COLUMNS} FROM mesh_messages AS m"
+# By receiver as well, since in a distributed database others may have messages of the same id.
+SELECT_STORED = Statement(f'{_SELECT} WHERE to_node = :to_node COLLATE "POSIX" AND id = :id', to_node="text")
+SELECT_MANY = Statement(f"{_SELECT} WHERE id IN {GIVEN_IDS}", id="text[]")
 
-
-START = {"time": BigInteger, "id": Text, "receiver": Text}
+START = ("time", "id", "receiver")
 """The place that a listing starts behind. If the receiver is NULL, that is behind all messages of this id."""
-PLACE = {
-    False: itemgetter(*map(MESSAGES.names.index, ("timestamp", "id"))),
-    True: itemgetter(*map(MESSAGES.names.index, ("timestamp", "id", "to_node"))),
-}
+_ORDER = {False: ("timestamp", "id"), True: ("timestamp", "id", "to_node")}
+PLACE = {by_receiver: itemgetter(*map(MESSAGES.names.index, order)) for by_receiver, order in _ORDER.items()}
 """Returns the place of a row, without its receiver or with it."""
 
 
 class Traffic:
     """The statements that list all messages, or those to a node, from a node, or between two nodes."""
 
-    def __init__(self, *ends: Column[Any]) -> None:
-        self._ends = ends
-        by_time = (_TABLE.c.timestamp, _TABLE.c.id)
+    def __init__(self, *ends: str) -> None:
+        self._ends = "".join(f"{end} = :{end} AND " for end in ends)
         self.pages = {
             (by_receiver, newest_first, behind): self._listing(order, newest_first=newest_first, behind=behind)
-            for by_receiver, order in ((False, by_time), (True, (*by_time, _TABLE.c.to_node)))
+            for by_receiver, order in _ORDER.items()
             for newest_first, behind in ((False, True), (True, True), (True, False))
         }
         """By whether receivers count for the order, whether the newest come first, and whether there is a place behind
         which the listing starts: the oldest first, there always is."""
-        within = list(self._within(by_time, newest_first=False, behind=True))
-        self.count = Statement(lambda: select(func.count()).select_from(_TABLE).where(*within))
+        self.count = self._within("SELECT count(*) FROM mesh_messages", "(timestamp, id) > (:time, :id)")
 
-    def _listing(self, order: tuple[Column[Any], ...], *, newest_first: bool, behind: bool) -> Statement:
-        def build() -> Select[Any]:
-            sorted_by = [column.desc() for column in order] if newest_first else order
-            within = self._within(order, newest_first=newest_first, behind=behind)
-            return select(*MESSAGES.stored).where(*within).order_by(*sorted_by).limit(LIMIT)
+    def _listing(self, order: tuple[str, ...], *, newest_first: bool, behind: bool) -> Statement:
+        place, start = ", ".join(order), ", ".join(f":{name}" for name in START[: len(order)])
+        if not newest_first:
+            return self._within(_SELECT, f"({place}) > ({start})", f"ORDER BY {place} LIMIT :limit")
+        condition = f"({place}) < ({start}) AND " * behind + "timestamp >= :first"
+        return self._within(_SELECT, condition, f"ORDER BY {' DESC, '.join(order)} DESC LIMIT :limit")
 
-        return Statement(build)
-
-    def _within(
-        self, order: tuple[Column[Any], ...], *, newest_first: bool, behind: bool
-    ) -> Iterable[ColumnElement[bool]]:
-        yield from (end == bindparam(end.name) for end in self._ends)
-        start: list[ColumnElement[Any]] = [bindparam(name, type_=kind) for name, kind in START.items()]
-        place, given = tuple_(*order), tuple_(*start[: len(order)])
-        if behind:
-            yield place < given if newest_first else place > given
-        if newest_first:
-            yield _TABLE.c.timestamp >= bindparam("first", type_=BigInteger)
-        yield _TABLE.c.timestamp <= bindparam("last", type_=BigInteger)
+    def _within(self, select: str, condition: str, order: str = "") -> Statement:
+        sql = f"{select} WHERE {self._ends}{condition} AND timestamp <= :last {order}"
+        return Statement(sql, time="bigint", first="bigint", last="bigint", limit="integer")
 
 
 _TRAFFIC = {
     (False, False): Traffic(),
-    (True, False): Traffic(_TABLE.c.to_node),
-    (False, True): Traffic(_TABLE.c.from_node),
-    (True, True): Traffic(_TABLE.c.from_node, _TABLE.c.to_node),
+    (True, False): Traffic("to_node"),
+    (False, True): Traffic("from_node"),
+    (True, True): Traffic("from_node", "to_node"),
 }
 
 

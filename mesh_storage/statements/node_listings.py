@@ -15,9 +15,9 @@ from mesh_storage.models.base import table_of
 from mesh_storage.models.columns import in_python
 from mesh_storage.postgres.timestamps import FIRST, LAST
 from mesh_storage.statements import checks, pages
-from mesh_storage.statements.aggregates import Rows
 from mesh_storage.statements.mapped.listing import LIMIT, Listing, Place
 from mesh_storage.statements.mapped.model import model_of
+from mesh_storage.statements.mapped.queries import Rows
 
 NODES = model_of(Node)
 

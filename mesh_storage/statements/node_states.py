@@ -2,50 +2,26 @@
 
 from __future__ import annotations
 
-from typing import Any
-
-from sqlalchemy import Column, ColumnElement, DateTime, Interval, Text, bindparam, func, literal_column
-from sqlalchemy.dialects.postgresql import insert
-from sqlalchemy.sql.base import ReadOnlyColumnCollection
-from sqlalchemy.sql.dml import ReturningInsert
-
 from mesh_storage.errors import InvalidInputError
 from mesh_storage.models import NodeState
-from mesh_storage.models.base import columns_of
 from mesh_storage.models.columns import in_python
 from mesh_storage.postgres.statement import Statement
 from mesh_storage.postgres.timestamps import FIRST
 from mesh_storage.statements import checks
-from mesh_storage.statements.aggregates import Entries
-from mesh_storage.statements.claiming import MOMENT, statement
+from mesh_storage.statements.aggregates import MOMENT, Entries
 
+NODE_STATES = Entries(NodeState, ", lost_at = NULL")
+_COLUMNS = ", ".join(f"s.{column.name}" for column in NODE_STATES.stored)
 
-class _NodeStates(Entries[NodeState]):
-    """The statements of heartbeats, by which a node is no longer lost."""
-
-    def _replaced(self, new: ReadOnlyColumnCollection[str, Any]) -> dict[Column[Any], ColumnElement[Any]]:
-        return {**super()._replaced(new), self.table.c.lost_at: new.lost_at}
-
-
-NODE_STATES = _NodeStates(NodeState)
-_TABLE = NODE_STATES.table
-_COLUMNS = ", ".join(f"s.{column.name}" for column in columns_of(NodeState))
-
-
-def _merge() -> ReturningInsert[Any]:
-    patch = insert(_TABLE).values(node_id=bindparam("key"), state=bindparam("patch"))
-    return patch.on_conflict_do_update(
-        index_elements=[_TABLE.c.node_id],
-        set_={
-            "state": _TABLE.c.state.op("||")(patch.excluded.state),
-            "updated_at": patch.excluded.updated_at,
-            "lost_at": patch.excluded.lost_at,
-        },
-        where=func.jsonb_typeof(_TABLE.c.state) == literal_column("'object'"),
-    ).returning(*columns_of(NodeState))
-
-
-MERGE = Statement(_merge)
+MERGE = Statement(
+    f"""
+    INSERT INTO mesh_node_state AS s (node_id, state) VALUES (:key, :patch)
+    ON CONFLICT (node_id) DO UPDATE
+    SET state = s.state || excluded.state, updated_at = excluded.updated_at, lost_at = NULL
+    WHERE jsonb_typeof(s.state) = 'object' RETURNING {_COLUMNS}
+    """,
+    patch="jsonb",
+)
 
 # Deliberately without an index: with one on a time that each heartbeat changes, no update would be HOT.
 _SILENT = "s.updated_at < now() - :older_than"
@@ -70,22 +46,21 @@ _LATEST_OF_NODE = " AND ".join(
 
 
 def _stale(source: str, condition: str) -> Statement:
-    return statement(
+    return Statement(
         f"""
         SELECT {_COLUMNS} FROM {source} AS s
         WHERE {_SILENT} AND ({_TIME}, s.node_id) > (:time, :key) AND {condition}
         ORDER BY {_TIME}, s.node_id LIMIT :limit
-        """,  # noqa: S608 - our own names
-        writes=False,
-        older_than=Interval,
-        time=DateTime(timezone=True),
-        key=Text,
+        """,
+        older_than="interval",
+        time="timestamptz",
+        key="text",
     )
 
 
 # Citus joins no table that it has distributed with one that it has not, but the result of a query with either. There,
 # each state under a key of a node counts by itself.
-_SILENT_ONES = f"(SELECT * FROM mesh_node_state AS s WHERE {_SILENT} OFFSET 0)"  # noqa: S608 - our own names
+_SILENT_ONES = f"(SELECT * FROM mesh_node_state AS s WHERE {_SILENT} OFFSET 0)"
 STALE = _stale("mesh_node_state", "true")
 """Returns the silent ones behind a place, the longest silent first."""
 STALE_EXISTING = {False: _stale("mesh_node_state", _LATEST_OF_NODE), True: _stale(_SILENT_ONES, _OF_NODE)}
@@ -111,15 +86,15 @@ _NOT_LOST = "(s.lost_at IS NULL OR s.lost_at < s.updated_at)"
 
 
 def _mark_lost(source: str, condition: str, lock: str = "") -> Statement:
-    return statement(
+    return Statement(
         f"""
         WITH silent AS MATERIALIZED (
             SELECT s.node_id FROM {source} AS s WHERE {_SILENT} AND {_NOT_LOST} AND {condition} LIMIT :limit {lock}
         )
         UPDATE mesh_node_state AS s SET lost_at = {MOMENT} FROM silent
         WHERE s.node_id = silent.node_id AND {_SILENT} AND {_NOT_LOST} RETURNING {_COLUMNS}
-        """,  # noqa: S608 - our own names
-        older_than=Interval,
+        """,
+        older_than="interval",
     )
 
 

@@ -46,7 +46,7 @@ def _open(stored: tuple[str, ...], *, of_one: bool, newest_first: bool) -> State
             SELECT d.* FROM mesh_deliveries AS d WHERE {receiver}d.{condition} AND d.seq {behind} :seq
             AND {HAS_EXPIRED} IS NOT TRUE
             ORDER BY d.seq {order} LIMIT :limit
-        )"""  # noqa: S608 - our own names
+        )"""
         for condition in stored
     )
     messages = f"{MESSAGE_COLUMNS}, {_IS_DUE} FROM ({parts}) AS d {_JOINED}"
@@ -80,14 +80,14 @@ def open_ones(state: State | None, *, of_one: bool, newest_first: bool) -> tuple
 _REDRIVE = f"""
     UPDATE mesh_deliveries SET state = 'queued', attempts = 0, available_at = {MOMENT}, reason = NULL, dead_at = NULL
     WHERE receiver = :receiver
-"""  # noqa: S608 - our own names
+"""
 REDRIVE_ALL = statement(f"{_REDRIVE} AND state = 'dead'")
 # So written, the index of the dead ones does not fit, which would be read as a whole for each id.
 REDRIVE = statement(f"{_REDRIVE} AND (state = 'dead') IS TRUE AND message_id IN {GIVEN_IDS}", id=TEXTS)
 _SELECT_DEAD = f"""
     SELECT {DELIVERY_COLUMNS}, {MESSAGE_COLUMNS} FROM mesh_deliveries AS d
     {_JOINED} WHERE d.state = 'dead'
-"""  # noqa: S608 - our own names
+"""
 DEAD = statement(
     f"{_SELECT_DEAD} AND d.receiver = :receiver AND d.seq > :seq ORDER BY d.seq LIMIT :limit", writes=False
 )
@@ -133,7 +133,7 @@ def _backlog(whose: str) -> Statement:
             clock.moment - least(active.oldest, freed.oldest), waiting.number - freed.number, dead.number,
             ARRAY(SELECT key FROM held ORDER BY seq)
         FROM active, waiting, freed, dead, clock
-        """,  # noqa: S608 - our own names
+        """,
         writes=False,
     )
 

@@ -43,7 +43,7 @@ KEEP = statement(
     FROM unnest(:receiver, :message_id, :token, :at) AS given (receiver, message_id, token, at)
     ON CONFLICT (message_id, receiver) DO UPDATE SET
         token = excluded.token, state = excluded.state, result = excluded.result, settled_at = excluded.settled_at
-    """,  # noqa: S608 - our own names
+    """,
     receiver=TEXTS,
     message_id=TEXTS,
     token=NUMBERS,
@@ -57,7 +57,7 @@ ANSWERED = statement(
         WHERE message_id = given.message_id AND receiver = given.receiver AND token = given.token AND state = 'done'
         OFFSET 0
     ) AS o
-    """,  # noqa: S608 - our own names
+    """,
     writes=False,
     receiver=TEXTS,
     message_id=TEXTS,
@@ -73,21 +73,21 @@ OPEN = statement(
             WHEN available_at <= statement_timestamp() THEN 'due' WHEN state = 'queued' THEN 'delayed' ELSE state
         END, NULL, reason, CASE WHEN {HAS_EXPIRED} THEN expires_at ELSE dead_at END
     FROM mesh_deliveries AS d WHERE {_BEHIND}
-    """,  # noqa: S608 - our own names
+    """,
     writes=False,
 )
 SETTLED = statement(
     f"""
     SELECT receiver, state, result, NULL, settled_at FROM mesh_outcomes
     WHERE (settled_at < :stored_at) IS NOT TRUE AND {_BEHIND}
-    """,  # noqa: S608 - our own names
+    """,
     writes=False,
     stored_at=DateTime(timezone=True),
 )
 """The same of the outcomes, without those of an earlier message with this id."""
 _EXPIRED = f"""
     SELECT receiver, message_id, token FROM mesh_deliveries WHERE {HAS_EXPIRED} {{}} ORDER BY expires_at LIMIT :limit
-"""  # noqa: S608 - our own names
+"""
 EXPIRED = statement(_EXPIRED.format(""), writes=False)
 EXPIRED_OF = statement(_EXPIRED.format("AND receiver = ANY(:receiver)"), writes=False, receiver=TEXTS)
 SOME = statement(

@@ -28,7 +28,7 @@ def _columns(relation: str) -> str:
     return f"""(
         SELECT md5(string_agg(concat_ws(' ', attnum, atttypid, attname), ', ' ORDER BY attnum))
         FROM pg_attribute WHERE attrelid = {relation} AND attnum > 0 AND NOT attisdropped
-    )"""  # noqa: S608 - our own text
+    )"""
 
 
 class _Found(NamedTuple):
@@ -81,7 +81,7 @@ LOOK_UP = Statement(
             FROM pg_attribute JOIN pg_type ON pg_type.oid = atttypid
             WHERE attrelid = relation AND attnum > 0 AND NOT attisdropped
         ) AS listed
-        """  # noqa: S608 - our own text
+        """
     ),
     writes=False,
 )

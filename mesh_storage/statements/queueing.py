@@ -21,7 +21,7 @@ _NEW = f"""
     INSERT INTO mesh_messages (id, from_node, to_node, content, timestamp, queued)
     VALUES (:id, :from_node, :to_node, :content, {_TIMESTAMP.format("CAST(:timestamp AS bigint)")}, true)
     ON CONFLICT DO NOTHING RETURNING id, timestamp, created_at
-"""  # noqa: S608 - our own names
+"""
 # A message that goes to others than its `to_node` needs an id that is unique among all of them: a distributed database,
 # where it is not, refuses this conflict target, rather than keep deliveries apart from their message.
 _NEW_TO_OTHERS = _NEW.replace("ON CONFLICT", "ON CONFLICT (id)")
@@ -58,7 +58,7 @@ def _send(stored: str) -> dict[bool, Statement]:
             FROM stored CROSS JOIN unnest(:receivers) AS input (receiver) {_REPLACE_ORPHAN}
         )
         SELECT timestamp, created_at FROM stored
-        """,  # noqa: S608 - our own names
+        """,
         receivers=TEXTS,
         delay=Interval,
     )
@@ -85,7 +85,7 @@ def _send_keyed(stored: str) -> dict[bool, Statement]:
             FROM stored CROSS JOIN lanes {_REPLACE_ORPHAN} RETURNING d.key
         )
         SELECT timestamp, created_at, (SELECT bool_or(key IS DISTINCT FROM CAST(:key AS text)) FROM queued) FROM stored
-        """,  # noqa: S608 - our own names
+        """,
         receivers=TEXTS,
         delay=Interval,
     )
@@ -119,7 +119,7 @@ SEND_MANY = _queueing(
         ORDER BY input.position {_REPLACE_ORPHAN}
     )
     SELECT count(*) FROM stored
-    """,  # noqa: S608 - our own names
+    """,
     id=TEXTS,
     from_node=TEXTS,
     to_node=TEXTS,
@@ -141,7 +141,7 @@ QUEUE_MANY = _queueing(
         SELECT id, to_node, {MOMENT} + :delay FROM stored ORDER BY position {_REPLACE_ORPHAN}
     )
     SELECT count(*) FROM stored
-    """,  # noqa: S608 - our own names
+    """,
     id=TEXTS,
     to_node=TEXTS,
     position=NUMBERS,
@@ -164,7 +164,7 @@ def _enqueue(found: str, stored: str) -> Statement:
             SELECT id, to_node, {MOMENT} FROM stored ORDER BY timestamp, id {_REPLACE_ORPHAN}
         )
         SELECT count(*) FROM stored
-        """  # noqa: S608 - our own names
+        """
     )
 
 

@@ -45,7 +45,7 @@ def _expired(model: type[Base]) -> str:
             SELECT key FROM {table} WHERE expires_at <= (SELECT clock_timestamp())
             ORDER BY expires_at LIMIT :limit FOR UPDATE SKIP LOCKED
         )) RETURNING key
-    """  # noqa: S608 - our own names
+    """
 
 
 # Of the changes, whole transactions that no snapshot may still see as running, from the oldest on, up to the first one
@@ -77,7 +77,7 @@ OUTDATED = Statement(
         )
         SELECT (SELECT count(*) FROM states) + (SELECT count(*) FROM settings), (SELECT count(*) FROM gone),
             ({DISTRIBUTED})
-        """  # noqa: S608 - our own names
+        """
     ).bindparams(bindparam("older_than", type_=Interval)),
     writes=True,
 )

@@ -47,7 +47,7 @@ ACK = _settle("DELETE FROM mesh_deliveries AS d USING {leases} WHERE {held} AND 
 NACK = _settle(
     f"""
     {_LATER} UPDATE mesh_deliveries AS d SET {_DELAYED} FROM later, {{leases}} WHERE {{held}}
-    """,  # noqa: S608 - our own names
+    """,
     delay=Interval,
 )
 RETRY = _settle(
@@ -59,7 +59,7 @@ RETRY = _settle(
     )
     UPDATE mesh_deliveries AS d SET state = 'queued', available_at = least(d.expires_at, lease.due_at)
     FROM lease WHERE {{held}}
-    """,  # noqa: S608 - our own names
+    """,
     "share",
     share=ARRAY(Float),
 )
@@ -68,7 +68,7 @@ PUT_BACK = _settle(
     f"""
     {_LATER} UPDATE mesh_deliveries AS d SET {_DELAYED}, attempts = lease.attempts
     FROM later, {{leases}} WHERE {{held}}
-    """,  # noqa: S608 - our own names
+    """,
     "attempts",
     attempts=NUMBERS,
     delay=Interval,
@@ -77,7 +77,7 @@ PUT_BACK = _settle(
 EXTEND = _settle(
     f"""
     UPDATE mesh_deliveries AS d SET available_at = {MOMENT} + :lease FROM {{leases}} WHERE {{held}}
-    """,  # noqa: S608 - our own names
+    """,
     returning="d.receiver, d.message_id, d.token, d.attempts, d.available_at, d.key",
     lease=Interval,
 )
@@ -88,7 +88,7 @@ EXTEND_UNLOCKED = _settle(
         CROSS JOIN LATERAL (SELECT d.seq FROM mesh_deliveries AS d WHERE {{held}} FOR UPDATE SKIP LOCKED) AS locked
     )
     UPDATE mesh_deliveries AS d SET available_at = {MOMENT} + :lease FROM lease WHERE {{held}}
-    """,  # noqa: S608 - our own names
+    """,
     lease=Interval,
 )
 """Extends leases but those that are just being settled: nobody else gets what is locked. Citus fails to read the
@@ -97,7 +97,7 @@ BURY = _settle(
     f"""
     UPDATE mesh_deliveries AS d SET state = 'dead', reason = :reason, dead_at = {MOMENT}
     FROM {{leases}} WHERE {{held}}
-    """  # noqa: S608 - our own names
+    """
 )
 
 
@@ -114,7 +114,7 @@ def _ack_and_attempt(next_receiver: str) -> Statement:
         f"""
         WITH next AS ({_ATTEMPT} {following} RETURNING 1), acknowledged AS ({_ACK} {_of_one()} RETURNING 1)
         SELECT (SELECT count(*) FROM acknowledged), (SELECT count(*) FROM next)
-        """,  # noqa: S608 - our own names
+        """,
         token=BigInteger,
         next_token=BigInteger,
     )
@@ -138,11 +138,11 @@ _REMOVED = "d.receiver, d.message_id, CASE WHEN d.state <> 'waiting' THEN d.key 
 
 def _remove(condition: str, leases: str = _LEASED, *, several: bool = False, **types: Any) -> Statement:
     # The lanes are locked before: whoever was sending to one has committed by the time of the next statement.
-    keys = f"SELECT d.key FROM mesh_deliveries AS d, {leases} WHERE {condition}"  # noqa: S608 - our own names
+    keys = f"SELECT d.key FROM mesh_deliveries AS d, {leases} WHERE {condition}"
     lanes = f"""
         SELECT key FROM mesh_delivery_lanes WHERE receiver = :receiver AND key = ANY(ARRAY({keys}))
         ORDER BY key COLLATE "C" FOR UPDATE
-    """  # noqa: S608 - our own names
+    """
     if several:
         lanes = f"""
             SELECT locked.key FROM (
@@ -152,13 +152,13 @@ def _remove(condition: str, leases: str = _LEASED, *, several: bool = False, **t
                 SELECT key FROM mesh_delivery_lanes AS lane
                 WHERE lane.receiver = held.receiver AND lane.key = held.key FOR UPDATE
             ) AS locked
-        """  # noqa: S608 - our own names
+        """
     return statement(
         f"""
         WITH lanes AS MATERIALIZED ({lanes})
         DELETE FROM mesh_deliveries AS d USING {leases} WHERE (SELECT count(*) FROM lanes) >= 0 AND {condition}
         RETURNING {_REMOVED}
-        """,  # noqa: S608 - our own names
+        """,
         **_TYPES,
         **types,
     )
@@ -179,7 +179,7 @@ EXPIRE = statement(
         FOR UPDATE OF d SKIP LOCKED
     )
     DELETE FROM mesh_deliveries AS d USING free AS lease WHERE {_SAME_OF_ONE} RETURNING {_REMOVED}
-    """,  # noqa: S608 - our own names
+    """,
     **_TYPES,
 )
 """Waits for nobody: a claim locks a delivery before its lane, so the two would wait for each other."""
@@ -202,7 +202,7 @@ def _abandoned(condition: str) -> Statement:
         SELECT d.receiver, d.message_id, d.token FROM mesh_deliveries AS d
         WHERE d.state = 'dead' AND d.key IS NOT NULL AND NOT EXISTS (SELECT FROM mesh_messages AS m WHERE {condition})
         LIMIT :limit
-        """,  # noqa: S608 - our own names
+        """,
         writes=False,
     )
 
@@ -238,7 +238,7 @@ def _advance(lanes: str, *, lane: str, following: str, **types: Any) -> Statemen
         WHERE emptied.receiver = {lane} AND emptied.key = lane.key AND NOT EXISTS (
             SELECT FROM following WHERE following.receiver = emptied.receiver AND following.key = emptied.key
         )
-        """,  # noqa: S608 - our own names
+        """,
         key=TEXTS,
         seq=NUMBERS,
         **types,

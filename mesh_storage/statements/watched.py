@@ -67,7 +67,7 @@ def ours(name: str, model: Any = None) -> Watched:
     if name == "node_states":
         live = "node_states.lost_at IS NOT NULL"
     elif "expires_at" in table.c:
-        live = f"({name}.expires_at IS NULL OR {name}.expires_at > (SELECT now FROM clock))"  # noqa: S608 - our own name
+        live = f"({name}.expires_at IS NULL OR {name}.expires_at > (SELECT now FROM clock))"
     return Watched(
         name=name,
         model=model,

@@ -8,15 +8,12 @@ import psycopg
 import pytest
 from hypothesis import example, given
 from hypothesis import strategies as st
-from sqlalchemy import Text, select
 
-from mesh_storage.postgres.batch import Batch
 from mesh_storage.postgres.statement import Statement
 from mesh_storage.testing import Databases
 from tests.postgres.conftest import Admin
 
-BATCH = Batch({"one": Text(), "two": Text()})
-ECHO = Statement(lambda: select(BATCH.table()))
+ECHO = Statement("SELECT * FROM unnest(:one, :two)", one="text[]", two="text[]")
 TEXTS = st.text(st.characters(min_codepoint=1, exclude_categories=["Cs"]))
 
 

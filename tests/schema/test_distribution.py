@@ -141,13 +141,13 @@ def test_new_rows_are_counted_by_what_is_returned() -> None:
 def test_it_is_documented_how_many_shards_a_call_touches(keyed_url: str, monkeypatch: pytest.MonkeyPatch) -> None:
     found: dict[str, str] = {}
     sent: list[str] = []
-    run = Transaction._run
+    run = Transaction.fetch_all
 
     def recorded(self: Transaction, statement: Statement, parameters: Any) -> Any:
         sent.append(plain(statement))
         return run(self, statement, parameters)
 
-    monkeypatch.setattr(Transaction, "_run", recorded)
+    monkeypatch.setattr(Transaction, "fetch_all", recorded)
     with MeshStorage.open(keyed_url) as storage, storage.begin() as uow:
         fill(uow)
     for name, (work, _) in METHODS.items():
@@ -265,7 +265,7 @@ def test_one_server_lists_by_id_alone_and_takes_cursors_of_a_distributed_databas
 def test_a_message_to_another_receiver_is_no_conflict_whatever_becomes_of_ours(
     keyed: MeshStorage, keyed_url: str, monkeypatch: pytest.MonkeyPatch, how: str
 ) -> None:
-    run, calls = Transaction._run, itertools.count(1)
+    run, calls = Transaction.fetch_all, itertools.count(1)
 
     def run_between(connection: Any, *args: Any) -> Any:
         if next(calls) == 2:  # behind the conflict, before it is read
@@ -276,7 +276,7 @@ def test_a_message_to_another_receiver_is_no_conflict_whatever_becomes_of_ours(
         uow.messages.store(message(1, "other"))
         uow.messages.store(message(1, "b"))
     with monkeypatch.context() as meanwhile, keyed.begin() as uow:
-        meanwhile.setattr(Transaction, "_run", run_between)
+        meanwhile.setattr(Transaction, "fetch_all", run_between)
         given = message(1, "b")
         getattr(uow.messages, how)([given] if "many" in how else given)
     with keyed.begin() as uow:

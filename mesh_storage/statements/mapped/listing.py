@@ -17,10 +17,9 @@ from sqlalchemy.sql import operators, visitors
 from mesh_storage.errors import InvalidInputError
 from mesh_storage.postgres.statement import Row
 from mesh_storage.statements import pages
-from mesh_storage.statements.aggregates import Rows
 from mesh_storage.statements.loading import M
 from mesh_storage.statements.mapped.model import Model
-from mesh_storage.statements.mapped.queries import Bound, Expressions, Query, form_of, with_arrays
+from mesh_storage.statements.mapped.queries import Bound, Expressions, Query, Rows, form_of, with_arrays
 from mesh_storage.statements.mapped.values import stored_type
 
 OrderBy: TypeAlias = sa.ColumnExpressionArgument[Any] | Sequence[sa.ColumnExpressionArgument[Any]] | None

@@ -14,9 +14,8 @@ from mesh_storage.models.base import OURS, Base, Writes, deferred_names, public_
 from mesh_storage.postgres import documents
 from mesh_storage.postgres.statement import Row
 from mesh_storage.statements import checks
-from mesh_storage.statements.aggregates import Rows
 from mesh_storage.statements.loading import Loader, M
-from mesh_storage.statements.mapped.queries import Bound, Expressions, Query, kept
+from mesh_storage.statements.mapped.queries import Bound, Expressions, Query, Rows, kept
 from mesh_storage.statements.mapped.values import Values, reader, stored_type
 
 
@@ -124,9 +123,9 @@ class Model(Generic[M]):
 
     def load(self, rows: Sequence[Row]) -> Iterator[M]:
         """Yield the objects of rows that begin with what is `selected`, or that have the `columns` alone."""
-        entities = (
-            map(self._loader(min(len(rows[0]), len(self._read))).of_values, self.read(rows)) if rows else iter(())
-        )
+        if not rows:
+            return iter(())
+        entities = self._loader(min(len(rows[0]), len(self._read))).many_of_values(self.read(rows))
         return map(self._loaded, entities) if self.documents or self._computed or self._listens("load") else entities
 
     def one(self, row: Row) -> M:

@@ -5,6 +5,7 @@ SQLAlchemy's own cache keys tell which do. So a criterion costs what it takes to
 
 from __future__ import annotations
 
+import re
 from collections.abc import Callable, Hashable, Iterable
 from functools import cached_property, lru_cache, partial
 from typing import Any, TypeAlias, TypeVar
@@ -14,20 +15,36 @@ from sqlalchemy.sql import operators, visitors
 from sqlalchemy.sql.expression import ClauseList, Grouping
 
 from mesh_storage.errors import InvalidInputError
-from mesh_storage.postgres.statement import Parameters, Statement, dialect
+from mesh_storage.postgres.statement import Parameters, Statement, array_parameter
 from mesh_storage.statements import checks
-from mesh_storage.statements.mapped.values import sendable, stored_type
+from mesh_storage.statements.mapped.values import dialect, sendable, stored_type
 
 T = TypeVar("T")
 Criterion: TypeAlias = sa.ColumnExpressionArgument[bool]
 """A condition on the attributes of a model, such as `Node.port == 8443`."""
+Rows: TypeAlias = sa.Select[*tuple[Any, ...]]
+"""A select of any columns."""
 Bound: TypeAlias = tuple[Statement, Parameters]
 
 _EXACT = (sa.String, sa.Integer, sa.Uuid, sa.Date, sa.LargeBinary)
 _MOST = 1000
 """The number of statements that the process keeps."""
 _KEPT: dict[Hashable, Any] = {}
-_statement = lru_cache(_MOST)(Statement.of_sql)
+_ARRAY = re.compile(r"%\((\w+)\)s::((?:(?! AS )[^,)%])*?\[\])")
+
+
+class _Compiled(Statement):
+    """What SQLAlchemy has compiled about a table; `of_arrays` if its rows are given as arrays."""
+
+    def __init__(self, sql: str, *, table: str, binary: bool, writes: bool, of_arrays: bool) -> None:
+        super().__init__(sql)
+        self.sql = (_ARRAY.sub(lambda array: array_parameter(*array.groups()), sql) if of_arrays else sql).encode()
+        self.tables |= {table}
+        self.written = frozenset({table} if writes else ())
+        self.binary, self.writes, self.changes_versions, self.is_callers = binary, writes, writes, not of_arrays
+
+
+_statement = lru_cache(_MOST)(_Compiled)
 
 
 def kept(key: Hashable, make: Callable[[], T]) -> T:
@@ -44,7 +61,7 @@ class Query:
     """A compiled statement about a table, with the values that it holds."""
 
     def __init__(self, element: Any, table: str, form: Any = None, **kind: bool) -> None:
-        """Compile it; `form` is the cache key of the caller's expressions in it, `kind` as for `Statement.of_sql`."""
+        """Compile it; `form` is the cache key of the caller's expressions in it, `kind` as for `_Compiled`."""
         self._compiled = compiled = element.compile(dialect=dialect(), cache_key=form)
         self._of_sql = partial(_statement, table=table, **kind)
         self._expands = bool(compiled.post_compile_params or compiled.literal_execute_params)

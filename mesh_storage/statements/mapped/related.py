@@ -12,11 +12,11 @@ from sqlalchemy.orm import RelationshipProperty, aliased
 from sqlalchemy.orm.attributes import set_committed_value
 
 from mesh_storage.errors import InvalidInputError
-from mesh_storage.postgres.batch import Batch
 from mesh_storage.postgres.statement import Row
 from mesh_storage.statements import checks
 from mesh_storage.statements.mapped.model import Model, model_of
 from mesh_storage.statements.mapped.queries import Bound, Query, kept
+from mesh_storage.statements.mapped.values import numbered_rows
 
 
 class Related:
@@ -65,7 +65,7 @@ class Related:
     def _query(self) -> Query:
         model, parent = self._model, aliased(self._model.model)
         values = {f"key_{number}": model.values[name] for number, name in enumerate(model.keys)}
-        given = Batch({"number": sa.Integer(), **{key: each.sent_as for key, each in values.items()}}).table()
+        given = numbered_rows({key: each.sent_as for key, each in values.items()})
         same = [
             getattr(parent, name) == each.received(given.c[key])
             for name, (key, each) in zip(model.keys, values.items(), strict=True)

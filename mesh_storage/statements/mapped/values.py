@@ -6,9 +6,10 @@ rows are one array for each column, also if their values are arrays, ranges, or 
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from datetime import date, datetime, time, timedelta
 from decimal import Decimal
+from functools import cache
 from typing import Any
 from uuid import UUID
 
@@ -21,7 +22,6 @@ from sqlalchemy.types import TypeEngine
 
 from mesh_storage.errors import InvalidInputError
 from mesh_storage.postgres import jsonb
-from mesh_storage.postgres.statement import dialect
 from mesh_storage.statements import checks
 
 _AS_THEY_ARE: dict[type[TypeEngine[Any]], TypeEngine[Any]] = {
@@ -149,3 +149,18 @@ def _without_length(kind: TypeEngine[Any]) -> TypeEngine[Any]:
 
 def _of(kind: TypeEngine[Any], by_type: dict[type[TypeEngine[Any]], Any]) -> Any:
     return next((by_type[each] for each in type(kind).__mro__ if each in by_type), None)
+
+
+@cache
+def dialect() -> sa.Dialect:
+    """Return the dialect that statements are compiled for, with what an engine learns when it connects."""
+    postgres: Any = sa.make_url("postgresql+psycopg://").get_dialect()()
+    postgres._backslash_escapes = postgres._has_native_hstore = False  # noqa: SLF001 - see test_dependencies.py
+    return postgres  # type: ignore[no-any-return]
+
+
+def numbered_rows(kinds: Mapping[str, TypeEngine[Any]]) -> sa.TableValuedAlias:
+    """Return rows with a `number` that are sent as one array for each column: the SQL is the same for any number."""
+    columns = [sa.Column(name, kind) for name, kind in {"number": sa.Integer(), **kinds}.items()]
+    arrays = (sa.bindparam(column.name, type_=sa.ARRAY(column.type)) for column in columns)
+    return sa.func.unnest(*arrays).table_valued(*columns, name="input").render_derived()

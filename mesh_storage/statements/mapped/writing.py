@@ -9,10 +9,10 @@ import sqlalchemy as sa
 from sqlalchemy.dialects.postgresql import insert
 
 from mesh_storage.models.base import OURS
-from mesh_storage.postgres.batch import Batch
 from mesh_storage.statements.mapped.columns import Columns, Names
 from mesh_storage.statements.mapped.model import Model
 from mesh_storage.statements.mapped.queries import Bound, Query, kept
+from mesh_storage.statements.mapped.values import numbered_rows
 
 Sent: TypeAlias = dict[str, Any]
 """The values of an object as they are sent, by the names of its attributes."""
@@ -141,7 +141,7 @@ class Writing:
         values = self._model.values
         kinds = {self._numbers[name]: values[name].sent_as for name in names}
         has = {f"has_{self._numbers[name]}": sa.Boolean() for name in flags}
-        given = Batch({"number": sa.Integer(), **kinds, **has}).table()
+        given = numbered_rows({**kinds, **has})
         sent: Any = given.c if many else {name: sa.bindparam(name, type_=kind) for name, kind in kinds.items()}
         return given, {name: values[name].received(sent[self._numbers[name]]) for name in names}
 

@@ -79,7 +79,7 @@ def in_between(monkeypatch: pytest.MonkeyPatch, number: int, work: Callable[[], 
     """Have another unit of work do something between two statements of the next one."""
     from mesh_storage.sync.postgres.transaction import Transaction
 
-    run, calls = Transaction._run, itertools.count(1)
+    run, calls = Transaction.fetch_all, itertools.count(1)
 
     def run_between(connection: Any, *args: Any) -> Any:
         if next(calls) == number:
@@ -87,7 +87,7 @@ def in_between(monkeypatch: pytest.MonkeyPatch, number: int, work: Callable[[], 
             work()
         return run(connection, *args)
 
-    monkeypatch.setattr(Transaction, "_run", run_between)
+    monkeypatch.setattr(Transaction, "fetch_all", run_between)
 
 
 @pytest.mark.parametrize("many", [False, True])

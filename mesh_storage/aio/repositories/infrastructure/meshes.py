@@ -6,8 +6,6 @@ import hashlib
 import hmac
 import secrets
 
-from sqlalchemy import bindparam, func, select, update
-
 from mesh_storage.aio.postgres.concurrency import call_blocking
 from mesh_storage.aio.repositories.models import AsyncModelRepository
 from mesh_storage.aio.repositories.reading import Load
@@ -18,17 +16,8 @@ from mesh_storage.statements import checks
 from mesh_storage.statements.mapped.model import model_of
 
 _MESHES = model_of(Mesh)
-_TABLE = _MESHES.table
-_ADMISSION = Statement(
-    lambda: select(_TABLE.c.allow_join, _TABLE.c.mesh_join_key_hash).where(_TABLE.c.mesh_id == bindparam("id"))
-)
-_SET_JOIN_KEY_HASH = Statement(
-    lambda: (
-        update(_TABLE)
-        .where(_TABLE.c.mesh_id == bindparam("id"))
-        .values(mesh_join_key_hash=bindparam("hash"), updated=func.now())
-    )
-)
+_ADMISSION = Statement("SELECT allow_join, mesh_join_key_hash FROM mesh WHERE mesh_id = :id")
+_SET_JOIN_KEY_HASH = Statement("UPDATE mesh SET mesh_join_key_hash = :hash, updated = now() WHERE mesh_id = :id")
 
 # scrypt's cost parameters for interactive use (RFC 7914, section 2): 16 MiB and about 40 ms. They are stored with each
 # hash, so that they can be raised.

@@ -4,40 +4,27 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 
-from sqlalchemy import Delete, Text, cast, delete, exists, select, text
-from sqlalchemy.dialects.postgresql import Insert
-
 from mesh_storage.aio.repositories.runtime.entries import AsyncEntryRepository
 from mesh_storage.models import JSON, RoutingEntry
-from mesh_storage.postgres.batch import Batch
 from mesh_storage.postgres.statement import Statement
 from mesh_storage.statements.aggregates import Entries, values_by_key
 
 _ROUTING_TABLE = Entries(RoutingEntry)
-_TABLE = _ROUTING_TABLE.table
 
 # A single statement, which sees a consistent state of the table.
-_ALL = Statement(lambda: select(_TABLE.c.destination, _TABLE.c.route).order_by(_TABLE.c.destination))
+_ALL = Statement("SELECT destination, route FROM mesh_routing_table ORDER BY destination")
 # Concurrent replacements would interleave; the lock serializes them without blocking readers.
-_LOCK = Statement(lambda: text("LOCK TABLE mesh_routing_table IN SHARE ROW EXCLUSIVE MODE"))
-
-
-def _put_changed() -> Insert:
-    new = _ROUTING_TABLE.insert_many()
-    # As text, since 1 and 1.0 are equal in jsonb.
-    differs = cast(_TABLE.c.route, Text).is_distinct_from(cast(new.excluded.route, Text))
-    return _ROUTING_TABLE.replacing(new, where=differs)
-
-
-def _delete_others() -> Delete:
-    keys = _KEYS.table()
-    # Not NOT IN: its hash table must fit in memory, else PostgreSQL scans all keys for each row.
-    return delete(_TABLE).where(~exists().where(keys.c.kept == _TABLE.c.destination))
-
-
-_KEYS = Batch({"kept": Text()})  # a session would take `key` for the rows that are written
-_DELETE_OTHERS = Statement(_delete_others)
-_PUT_CHANGED = Statement(_put_changed)
+_LOCK = Statement("LOCK TABLE mesh_routing_table IN SHARE ROW EXCLUSIVE MODE")
+# Not NOT IN: its hash table must fit in memory, else PostgreSQL scans all keys for each row. Nor `:key`, which a
+# session would take for the rows that are written.
+_DELETE_OTHERS = Statement(
+    "DELETE FROM mesh_routing_table WHERE NOT EXISTS (SELECT FROM unnest(:kept) AS kept WHERE kept = destination)",
+    kept="text[]",
+)
+# As text, since 1 and 1.0 are equal in jsonb.
+_PUT_CHANGED = _ROUTING_TABLE.of_many(
+    f"{_ROUTING_TABLE.upsert_many} WHERE entry.route::text IS DISTINCT FROM excluded.route::text"
+)
 
 
 class AsyncRoutingTableRepository(AsyncEntryRepository[RoutingEntry]):

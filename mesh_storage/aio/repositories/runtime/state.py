@@ -4,8 +4,6 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 
-from sqlalchemy import text
-
 from mesh_storage.aio.repositories.runtime.expiring import AsyncExpiringRepository
 from mesh_storage.models import StateEntry
 from mesh_storage.postgres.durations import Duration
@@ -17,20 +15,17 @@ _STATE = ExpiringEntries(StateEntry)
 _IDLE = "idle_in_transaction_session_timeout"
 # Once the row is locked, nobody can take the lease over, so the transaction must not pause for longer than it lives.
 _CHECK = Statement(
-    lambda: text(
-        f"""
-        WITH held AS MATERIALIZED (
-            SELECT expires_at FROM mesh_state
-            WHERE key = :key AND version = :version AND (expires_at IS NULL OR expires_at > clock_timestamp())
-            FOR SHARE
-        )
-        SELECT CASE WHEN expires_at IS NOT NULL THEN set_config('{_IDLE}', ceil(greatest(1, 1000 * extract(epoch FROM
-            least(expires_at - clock_timestamp(), nullif(current_setting('{_IDLE}')::interval, '0'))
-        )))::text, true) END
-        FROM held
-        """  # noqa: S608 - our own name
-    ),
-    writes=True,
+    f"""
+    WITH held AS MATERIALIZED (
+        SELECT expires_at FROM mesh_state
+        WHERE key = :key AND version = :version AND (expires_at IS NULL OR expires_at > clock_timestamp())
+        FOR SHARE
+    )
+    SELECT CASE WHEN expires_at IS NOT NULL THEN set_config('{_IDLE}', ceil(greatest(1, 1000 * extract(epoch FROM
+        least(expires_at - clock_timestamp(), nullif(current_setting('{_IDLE}')::interval, '0'))
+    )))::text, true) END
+    FROM held
+    """
 )
 
 

@@ -4,34 +4,26 @@
 
 from __future__ import annotations
 
-from typing import Any
-
-from sqlalchemy import ColumnElement, CompoundSelect, bindparam, union_all
-
 from mesh_storage.models import Route
+from mesh_storage.models.base import columns_of
 from mesh_storage.postgres.statement import Statement
 from mesh_storage.statements import checks
 from mesh_storage.statements.mapped.model import model_of
 from mesh_storage.sync.repositories.models import ModelRepository
 
 _ROUTES = model_of(Route)
-_TABLE = _ROUTES.table
-_SOURCE, _TARGET = _TABLE.c.source_node_id, _TABLE.c.target_node_id
+_SELECT = f"SELECT {', '.join(column.name for column in columns_of(Route))} FROM routes"
 
 
-def _both(there: ColumnElement[bool], back: ColumnElement[bool]) -> CompoundSelect[Any]:
+def _both(forth: str, back: str) -> Statement:
     """Combine two conditions by UNION ALL, so that each uses its own index, which a single OR would not."""
-    halves = _ROUTES.selected.where(there), _ROUTES.selected.where(back, _TABLE.c.route_bidirectional)
-    return union_all(*halves).order_by(_TABLE.c.route_id.name)
-
-
-_FOR_NODE = Statement(lambda: _both(_SOURCE == bindparam("node_id"), _TARGET == bindparam("node_id")))
-_BETWEEN = Statement(
-    lambda: _both(
-        (_SOURCE == bindparam("a")) & (_TARGET == bindparam("b")),
-        (_SOURCE == bindparam("b")) & (_TARGET == bindparam("a")),
+    return Statement(
+        f"{_SELECT} WHERE {forth} UNION ALL {_SELECT} WHERE {back} AND route_bidirectional ORDER BY route_id"
     )
-)
+
+
+_FOR_NODE = _both("source_node_id = :node_id", "target_node_id = :node_id")
+_BETWEEN = _both("source_node_id = :a AND target_node_id = :b", "source_node_id = :b AND target_node_id = :a")
 
 
 class RouteRepository(ModelRepository[Route]):

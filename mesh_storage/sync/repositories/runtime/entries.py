@@ -38,11 +38,11 @@ class EntryRepository(KeyedRepository[M]):
         arrays, stored = self._arrays(entries)
         if not entries:
             return []
-        values = dict(zip(arrays["key"], stored, strict=True))
-        keys, *given = zip(*self._transaction.fetch_all(statement, {**arrays, **parameters}), strict=True)
-        rows = zip(keys, map(values.__getitem__, keys), *given, strict=True)
-        by_key = dict(zip(keys, map(self._entries.load.of_values, rows), strict=True))
-        return list(map(by_key.__getitem__, entries))
+        keys, *generated = zip(*self._transaction.fetch_all(statement, {**arrays, **parameters}), strict=True)
+        if list(keys) != arrays["key"]:  # a distributed database returns them shard by shard
+            stored = list(map(dict(zip(arrays["key"], stored, strict=True)).__getitem__, keys))
+        loaded = self._entries.load.many_of_values(zip(keys, stored, *generated, strict=True))
+        return list(map(dict(zip(keys, loaded, strict=True)).__getitem__, entries))
 
     def _arrays(self, entries: Mapping[str, object]) -> tuple[dict[str, list[Any]], list[Any]]:
         """Validate entries and sort them by key, so that concurrent upserts of the same keys cannot deadlock.
