@@ -7,9 +7,9 @@ from datetime import datetime, timedelta
 
 from mesh_storage import schema
 from mesh_storage.errors import FREEZE, ConfigurationError, MeshStorageError, UnavailableError
+from mesh_storage.postgres.statement import Statement
 from mesh_storage.postgres.wal import ServerState
 from mesh_storage.schema.integrity import BROKEN
-from mesh_storage.statements.sql import statement
 
 TIMEOUT_S = 1.5
 """Timeout of a health check in seconds; with the grace period for an unresponsive server, it takes at most 2."""
@@ -31,7 +31,7 @@ _CHANGED = """
         ORDER BY 1
     )
 """
-FACTS = statement(
+FACTS = Statement(
     f"""
     SELECT pg_is_in_recovery() OR current_setting('default_transaction_read_only') = 'on',
         EXISTS (SELECT FROM pg_extension WHERE extname = 'citus'),
@@ -41,20 +41,18 @@ FACTS = statement(
         {BROKEN},
         {_CHANGED}
     """,  # noqa: S608 - our own text
-    writes=False,
 )
 """Returns whether the server refuses writes, whether it has Citus, `transactions_left`, what is `broken`, and
 `changed_collations`."""
-ROOM = statement("SELECT pg_export_snapshot()", writes=False)
+ROOM = Statement("SELECT pg_export_snapshot()")
 """Fails if a disk of the server is full: it writes a small file of its own, which is gone with the statement."""
 # An argument is evaluated before the call, so the limit for connecting to a worker is set by then.
-WORKERS = statement(
+WORKERS = Statement(
     """
     SELECT concat(nodename, ':', nodeport) FROM run_command_on_workers(
         'SELECT ' || length(set_config('citus.node_connection_timeout', '1s', true))
     ) WHERE NOT success ORDER BY 1
     """,
-    writes=False,
 )
 """Asks each worker of Citus, and returns those that do not answer."""
 

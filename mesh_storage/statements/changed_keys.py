@@ -14,11 +14,10 @@ from datetime import datetime
 from typing import NamedTuple
 
 from mesh_storage.errors import ConfigurationError
-from mesh_storage.postgres.statement import Row
+from mesh_storage.postgres.statement import Row, Statement
 from mesh_storage.statements.changes import AGGREGATES
 from mesh_storage.statements.cursors import DATABASE, as_number, select_unseen
 from mesh_storage.statements.logged import EXPIRY, WATCHED
-from mesh_storage.statements.sql import statement
 
 _MOST = 10_000
 """The number of changes that are read at most; if there are more, none is."""
@@ -49,7 +48,7 @@ class ChangedKeys(NamedTuple):
 
 
 _UNSEEN = select_unseen("aggregate, key", "(SELECT snapshot FROM given)", f"({_CACHED})", limit=f"LIMIT {_MOST + 1}")
-CHANGED_KEYS = statement(
+CHANGED_KEYS = Statement(
     f"""
     WITH given AS MATERIALIZED (SELECT CAST(:snapshot AS pg_snapshot) AS snapshot), log AS MATERIALIZED ({_UNSEEN}),
     moment AS MATERIALIZED (
@@ -67,8 +66,7 @@ CHANGED_KEYS = statement(
         FROM (SELECT) AS always LEFT JOIN mesh_changes_epoch ON true
     )
     SELECT moment.*, log.aggregate, log.key FROM moment LEFT JOIN log ON true
-    """,  # noqa: S608 - our own names
-    writes=False,
+    """,
 )
 """Returns the rows for `read_changes`, since a snapshot or, if that is NULL, only of the moment."""
 

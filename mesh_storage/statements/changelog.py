@@ -25,7 +25,6 @@ from mesh_storage.statements.cursors import (
     select_unseen,
 )
 from mesh_storage.statements.logged import REPOSITORIES
-from mesh_storage.statements.sql import statement
 from mesh_storage.statements.watched import Watched, ours
 
 LARGEST_WHOLE = 1000
@@ -101,9 +100,9 @@ class ChangeQuery:
         return [Change(self._names[row[0]], row[1], row[2], entry) for row, entry in zip(rows, entries, strict=True)]
 
     def _statement(self, sql: str) -> Statement:
-        reading = statement(sql, writes=False)
-        reading.binary = self._binary
-        return reading
+        statement = Statement(sql)
+        statement.binary = self._binary
+        return statement
 
     def _with_cursor(self, log: str, changed: str, latest: str) -> str:
         """Return the SQL of a batch with its moment, which costs little if there is nothing, however full the tables.
@@ -117,7 +116,7 @@ class ChangeQuery:
                 {self._batch(changed)}
                 WHERE coalesce((SELECT count(*) FROM log) < (SELECT most FROM given), true) OFFSET 0
             ) AS batch ON true ORDER BY batch.number
-        """  # noqa: S608 - our own names
+        """
 
     def _of_any_size(self, log: str, changed: str) -> str:
         """Return the SQL of a batch of any size, of which only numbers and keys are sorted, so rows come soon."""
@@ -129,7 +128,7 @@ class ChangeQuery:
     def _number(self) -> str:
         """Return the SQL of the number of changes in the log, if the columns of all tables are as known."""
         known = " AND ".join(each.is_as_known for each in self._watched if each.is_as_known)
-        return f"CASE WHEN {known or 'true'} THEN (SELECT count(*) FROM log) END"  # noqa: S608 - our own names
+        return f"CASE WHEN {known or 'true'} THEN (SELECT count(*) FROM log) END"
 
     def _batch(self, changed: str) -> str:
         """Return the SQL of the changes, each with its entry, found by its key: the planner unfolds no OFFSET."""
@@ -138,7 +137,7 @@ class ChangeQuery:
         readable = [column for each in self._watched for column in each.readable]
         lists = ", ".join(["changed.aggregate, changed.key", version, *readable, "changed.number"])
         entries = " ".join(map(_entry, self._watched))
-        return f"SELECT {lists} FROM ({changed} ORDER BY number OFFSET 0) AS changed {entries}"  # noqa: S608 - our own names
+        return f"SELECT {lists} FROM ({changed} ORDER BY number OFFSET 0) AS changed {entries}"
 
     def _log(self, *, limited: bool) -> str:
         """Return the SQL of what was logged since a snapshot."""
@@ -157,7 +156,7 @@ class ChangeQuery:
             SELECT '{each.logged}' AS aggregate, CAST({each.key} AS text) AS key, {each.version or "1"} AS number
             FROM {each.table}
             WHERE {each.key} COLLATE "C" >= {start} AND {each.key} COLLATE "C" < {stop} AND {each.live}
-            """  # noqa: S608 - our own names
+            """
             for each in self._watched
         )
         return f"{present} {limit}"
@@ -188,7 +187,7 @@ def _entry(watched: Watched) -> str:
             SELECT {", ".join(watched.columns)} FROM {watched.table}
             WHERE changed.aggregate = '{watched.logged}' AND {watched.has_key} AND {watched.live} OFFSET 0
         ) AS {watched.alias} ON true
-    """  # noqa: S608 - our own names
+    """
 
 
 @cache

@@ -6,21 +6,14 @@ from collections.abc import Iterable
 from datetime import datetime
 from typing import NamedTuple
 
-from sqlalchemy import String
-
 from mesh_storage.models import Message
 from mesh_storage.models.base import columns_of
 from mesh_storage.models.deliveries import STATE_OF_LISTS
 from mesh_storage.postgres.statement import Row, Statement
-from mesh_storage.statements.aggregates import Aggregate
+from mesh_storage.statements.aggregates import MOMENT, Aggregate
 from mesh_storage.statements.deliveries import Delivery, State
 from mesh_storage.statements.pages import MAX_ROWS
-from mesh_storage.statements.sql import (
-    MOMENT,
-    not_by_index,
-    statement,
-    unindexed,
-)
+from mesh_storage.statements.queue_sql import not_by_index, statement, unindexed
 
 HAS_EXPIRED = """(
     expires_at <= statement_timestamp() AND state <> 'dead'
@@ -28,10 +21,9 @@ HAS_EXPIRED = """(
 )"""
 """Whether an open delivery is handed out no more, and only waits to be removed; NULL if it never expires."""
 MESSAGE_COLUMNS = ", ".join(f"m.{column.name}" for column in columns_of(Message))
-_SELECT = f"SELECT {MESSAGE_COLUMNS} FROM mesh_messages AS m"  # noqa: S608 - our own names
 MESSAGES = Aggregate(Message)
 # In a distributed database an id may stand for thousands of messages, and any one will do.
-MESSAGES.select = statement(f"{_SELECT} WHERE m.id = :key LIMIT 1", writes=False, key=String)
+MESSAGES.select = Statement(f"SELECT {MESSAGES.columns} FROM mesh_messages WHERE id = :key LIMIT 1")
 DELIVERY = ("receiver", "attempts", "token", "available_at", "key", "reason", "dead_at", "state", "message_id", "seq")
 _MESSAGE_ID = DELIVERY.index("message_id")
 DELIVERY_COLUMNS = ", ".join(f"d.{name}" for name in DELIVERY)
@@ -41,8 +33,9 @@ DELIVERY_COLUMNS = ", ".join(f"d.{name}" for name in DELIVERY)
 # restore or a failover. What was claimed too often is set aside instead. All times come from the SELECT: Citus accepts
 # only immutable functions within CASE and greatest() of an UPDATE. The message is joined by its receiver, so that all
 # is in one shard; `MESSAGES_OF` has those that were sent to others than their `to_node`.
-def _claim(due: str, claimed_by: str, to_node: str, *, planned_by_length: bool = False) -> Statement:
+def _claim(due: str, *, several: bool) -> Statement:
     """Return the statement that claims what the CTE `due` has locked, with the messages."""
+    claimed_by, to_node = ("due.receiver", "d.receiver") if several else (":receiver", "CAST(:receiver AS text)")
     return statement(
         f"""
         WITH {due}, claimed AS (
@@ -61,8 +54,8 @@ def _claim(due: str, claimed_by: str, to_node: str, *, planned_by_length: bool =
         SELECT {DELIVERY_COLUMNS}, {MESSAGE_COLUMNS}, d.has_expired, d.has_lapsed, d.due_at
         FROM claimed AS d LEFT JOIN mesh_messages AS m ON m.to_node = {unindexed(to_node)} AND m.id = d.message_id
         ORDER BY d.due_at, d.seq
-        """,  # noqa: S608 - our own names
-        planned_by_length=planned_by_length,
+        """,
+        planned_by_length=several,
     )
 
 
@@ -87,9 +80,8 @@ CLAIM = _claim(
             ORDER BY available_at, seq LIMIT {MAX_ROWS} FOR UPDATE SKIP LOCKED
         ) AS free LIMIT (SELECT :limit)
     )
-    """,  # noqa: S608 - our own names
-    ":receiver",
-    "CAST(:receiver AS text)",
+    """,
+    several=False,
 )
 AHEAD = 1000
 """How many more than asked for are looked at, whoever they are for, before each receiver is looked up."""
@@ -139,10 +131,8 @@ CLAIM_OF_SEVERAL = _claim(
             SELECT * FROM near WHERE NOT EXISTS (SELECT FROM heads) UNION ALL SELECT * FROM far
         ) AS either
     )
-    """,  # noqa: S608 - our own names
-    "due.receiver",
-    "d.receiver",
-    planned_by_length=True,
+    """,
+    several=True,
 )
 """The same for several receivers, which a distributed database refuses."""
 NEXT_DUE = statement(
@@ -160,8 +150,7 @@ NEXT_DUE = statement(
         ) AS one
     ) ELSE first.available_at END
     FROM clock LEFT JOIN first ON true
-    """,  # noqa: S608 - our own names
-    writes=False,
+    """,
 )
 """Returns the time, and another before which nothing is due for some receivers; NULL if nothing will be."""
 DUE_BY_RECEIVER = statement(
@@ -171,12 +160,11 @@ DUE_BY_RECEIVER = statement(
         WHERE receiver = ANY(:receiver) AND {_CLAIMABLE} AND {_CLAIMABLE_OF_ALL} AND available_at <= {MOMENT}
         ORDER BY available_at, seq LIMIT :limit
     ) AS due GROUP BY receiver ORDER BY min(available_at), min(seq)
-    """,  # noqa: S608 - our own names
-    writes=False,
+    """,
     planned_by_length=True,  # Citus asks only the workers that have these receivers
 )
 """Returns how many of those that have been due for longest are for which receivers, without a lock on any."""
-BEFORE = statement("SELECT clock_timestamp() - make_interval(secs => :seconds)", writes=False)
+BEFORE = statement("SELECT clock_timestamp() - make_interval(secs => :seconds)")
 """The time some seconds ago: when a claim began that found nothing."""
 DISTRIBUTED = "SELECT indnkeyatts > 1 FROM pg_index WHERE indrelid = 'mesh_messages'::regclass AND indisprimary"
 """Selects whether an id is unique for each receiver only, as in a distributed database."""
@@ -184,8 +172,7 @@ MESSAGES_OF = statement(
     f"""
     WITH key (by_receiver) AS MATERIALIZED ({DISTRIBUTED})
     SELECT key.by_receiver, {MESSAGE_COLUMNS} FROM mesh_messages AS m CROSS JOIN key WHERE m.id = ANY(:id)
-    """,  # noqa: S608 - our own names
-    writes=False,
+    """,
 )
 """Messages by id, which a row of `CLAIM` or `DEAD` lacks if its receiver is not the message's `to_node`, or if the
 message was stored anew since the snapshot. Each says whether it is its `to_node`'s alone."""

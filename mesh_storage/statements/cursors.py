@@ -14,9 +14,8 @@ from collections.abc import Iterable
 from typing import NamedTuple
 
 from mesh_storage.errors import CompactedError, ConfigurationError, InvalidInputError
-from mesh_storage.postgres.statement import Row
+from mesh_storage.postgres.statement import Row, Statement
 from mesh_storage.statements.changes import AGGREGATES
-from mesh_storage.statements.sql import statement
 
 BEGINNING = "0"
 """The cursor from before everything, the same as none."""
@@ -164,7 +163,7 @@ def select_cursor(latest: str, asked: Iterable[str] = ()) -> str:
             CASE WHEN NOT pg_is_in_recovery() THEN {_lsn("flush")} END AS flushed,
             {latest} AS latest
         FROM (SELECT) AS always LEFT JOIN mesh_changes_epoch ON true
-    """  # noqa: S608 - our own names
+    """
 
 
 # A copy of the database has the epoch of the original, but transaction ids of its own.
@@ -188,7 +187,7 @@ def select_unseen(columns: str, snapshot: str, wanted: str, *, order: str = "", 
         SELECT finished.* FROM pg_snapshot_xip({snapshot}) AS running (xid), LATERAL (
             SELECT {columns} FROM mesh_changes WHERE xid = {as_number("running.xid")} AND {wanted} {order} {limit}
         ) AS finished WHERE pg_visible_in_snapshot(running.xid, pg_current_snapshot()) {limit}
-    """  # noqa: S608 - our own names
+    """
 
 
 def as_number(xid: str) -> str:
@@ -201,12 +200,12 @@ def _lsn(kind: str) -> str:
 
 _XID_ASSIGNED = f"xid < {as_number('pg_snapshot_xmax(pg_current_snapshot())')}"
 """The condition that leaves out changes that somebody has copied from another database, with ids yet to come here."""
-LATEST = f"(SELECT xid FROM mesh_changes WHERE {_XID_ASSIGNED} ORDER BY xid DESC LIMIT 1)"  # noqa: S608 - our own names
+LATEST = f"(SELECT xid FROM mesh_changes WHERE {_XID_ASSIGNED} ORDER BY xid DESC LIMIT 1)"
 # Not the end of the index, where the many changes of a transaction that is still running may be.
 LATEST_READ = f"""greatest(
     (SELECT max(xid) FROM log),
     (SELECT xid FROM mesh_changes WHERE xid < {as_number("pg_snapshot_xmin(pg_current_snapshot())")}
         ORDER BY xid DESC LIMIT 1)
-)"""  # noqa: S608 - our own names
-CURSOR = statement(select_cursor(LATEST), writes=False)
+)"""
+CURSOR = Statement(select_cursor(LATEST))
 """Returns the row from which `cursor_of` makes a cursor."""

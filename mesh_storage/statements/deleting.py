@@ -2,20 +2,11 @@
 
 from __future__ import annotations
 
-from typing import Any
-
-from sqlalchemy import BigInteger, Text
-
 from mesh_storage.models.deliveries import STATE_OF_LISTS
 from mesh_storage.postgres.statement import Statement
+from mesh_storage.statements.aggregates import MOMENT
 from mesh_storage.statements.claiming import HAS_EXPIRED
-from mesh_storage.statements.sql import (
-    GIVEN_IDS,
-    LANES_ARE_LOCKED,
-    MOMENT,
-    not_by_index,
-    statement,
-)
+from mesh_storage.statements.queue_sql import GIVEN_IDS, LANES_ARE_LOCKED, not_by_index, statement
 
 # Upserting the lanes locks them until the commit. One that is created here belonged to a delivery that is gone, and is
 # deleted again with the empty ones.
@@ -24,7 +15,7 @@ _LANES = f"""
     SELECT receiver, key FROM mesh_deliveries WHERE message_id IN {GIVEN_IDS} AND key IS NOT NULL
     GROUP BY receiver, key ORDER BY receiver COLLATE "C", key COLLATE "C"
     ON CONFLICT (receiver, key) DO UPDATE SET key = excluded.key RETURNING receiver, key, xmax = 0 AS is_new
-"""  # noqa: S608 - our own names
+"""
 # A message that was queued since the snapshot, and whose deliveries are not seen therefore, is found to be so once its
 # row is locked.
 _DELETED = """
@@ -62,7 +53,7 @@ DELETE = _deleting(
         UNION ALL SELECT receiver, key, 0 FROM lanes WHERE is_new
     )
     SELECT (SELECT count(*) FROM deleted), {_HEADS}
-    """,  # noqa: S608 - our own names
+    """,
 )
 """Deletes messages with their deliveries; returns how many, and the removed first ones of keys."""
 
@@ -91,7 +82,7 @@ def _cancel(condition: str, *, held: bool) -> Statement:
         ),
         heads AS (SELECT receiver, key, seq FROM cancelled WHERE key IS NOT NULL AND state <> 'waiting')
         SELECT (SELECT count(*) FROM cancelled), {_HEADS}
-        """  # noqa: S608 - our own names
+        """
     )
 
 
@@ -127,7 +118,7 @@ DELETE_UNDELIVERED = _deleting(
     ),
     heads AS (SELECT receiver, key, 0 AS seq FROM lanes WHERE is_new)
     SELECT (SELECT count(*) FROM deleted), ARRAY(SELECT message_id FROM settled ORDER BY message_id), {_HEADS}
-    """,  # noqa: S608 - our own names
+    """,
 )
 """Deletes messages without a delivery; returns how many, and the ids of those with only dead or expired ones."""
 
@@ -161,7 +152,7 @@ def purge(condition: str) -> dict[bool, Statement]:
         deleted AS (DELETE FROM mesh_messages WHERE id = ANY(ARRAY(SELECT id FROM free)) RETURNING id),
         {_FORGOTTEN}
         {counts}
-    """  # noqa: S608 - our own names
+    """
     distributed = f"""
         WITH old AS MATERIALIZED (
             SELECT id, timestamp, to_node, queued FROM mesh_messages AS m WHERE {condition} AND {behind}
@@ -176,9 +167,9 @@ def purge(condition: str) -> dict[bool, Statement]:
             AND m.to_node = old.to_node AND m.id = old.id AND m.queued = old.queued RETURNING m.id
         )
         {counts}
-    """  # noqa: S608 - our own names
-    types: dict[str, Any] = {"timestamp": BigInteger, "id": Text}
-    return {False: statement(one_server, **types), True: statement(distributed, **types)}
+    """
+    forms = {False: one_server, True: distributed}
+    return {form: Statement(sql, timestamp="bigint", id="text") for form, sql in forms.items()}
 
 
 PURGE = purge("timestamp < :before")

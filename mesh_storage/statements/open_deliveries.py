@@ -8,6 +8,7 @@ from mesh_storage.errors import InvalidInputError
 from mesh_storage.models.deliveries import STATE_OF_LISTS
 from mesh_storage.postgres.statement import Row, Statement
 from mesh_storage.statements import checks
+from mesh_storage.statements.aggregates import MOMENT
 from mesh_storage.statements.checks import INT64_MAX, INT64_MIN
 from mesh_storage.statements.claiming import (
     DELIVERY,
@@ -18,13 +19,7 @@ from mesh_storage.statements.claiming import (
     read_delivery,
 )
 from mesh_storage.statements.deliveries import Backlog, Delivery, State
-from mesh_storage.statements.sql import (
-    GIVEN_IDS,
-    MOMENT,
-    not_by_index,
-    statement,
-    unindexed,
-)
+from mesh_storage.statements.queue_sql import GIVEN_IDS, not_by_index, statement, unindexed
 
 _JOINED = f"LEFT JOIN mesh_messages AS m ON m.to_node = {unindexed('d.receiver')} AND m.id = d.message_id"
 _IS_DUE = "d.available_at <= statement_timestamp()"
@@ -52,14 +47,13 @@ def _open(stored: tuple[str, ...], *, of_one: bool, newest_first: bool) -> State
             SELECT d.* FROM mesh_deliveries AS d WHERE {receiver}d.{condition} AND d.seq {behind} :seq
             AND {HAS_EXPIRED} IS NOT TRUE
             ORDER BY d.seq {order} LIMIT :limit
-        )"""  # noqa: S608 - our own names
+        )"""
         for condition in stored
     )
     messages = f"{MESSAGE_COLUMNS}, {_IS_DUE} FROM ({parts}) AS d {_JOINED}"
     lacking = f"{', '.join(['NULL'] * len(MESSAGES.names))}, {_IS_DUE} FROM ({parts}) AS d"
     return statement(
-        f"SELECT {DELIVERY_COLUMNS}, {messages if of_one else lacking} ORDER BY d.seq {order} LIMIT :limit",
-        writes=False,
+        f"SELECT {DELIVERY_COLUMNS}, {messages if of_one else lacking} ORDER BY d.seq {order} LIMIT :limit"
     )
 
 
@@ -83,18 +77,16 @@ def listing(state: State | None, *, of_one: bool, newest_first: bool) -> tuple[i
 _REDRIVE = f"""
     UPDATE mesh_deliveries SET state = 'queued', attempts = 0, available_at = {MOMENT}, reason = NULL, dead_at = NULL
     WHERE receiver = :receiver
-"""  # noqa: S608 - our own names
+"""
 REDRIVE_ALL = statement(f"{_REDRIVE} AND state = 'dead'")
 REDRIVE = statement(f"""{_REDRIVE} AND {not_by_index("state = 'dead'")} AND message_id IN {GIVEN_IDS}""")
 _SELECT_DEAD = f"""
     SELECT {DELIVERY_COLUMNS}, {MESSAGE_COLUMNS} FROM mesh_deliveries AS d
     {_JOINED} WHERE d.state = 'dead'
-"""  # noqa: S608 - our own names
-DEAD = statement(
-    f"{_SELECT_DEAD} AND d.receiver = :receiver AND d.seq > :seq ORDER BY d.seq LIMIT :limit", writes=False
-)
+"""
+DEAD = statement(f"{_SELECT_DEAD} AND d.receiver = :receiver AND d.seq > :seq ORDER BY d.seq LIMIT :limit")
 DEAD_OF_ALL = statement(
-    f"{_SELECT_DEAD} AND (d.receiver, d.seq) > (:receiver, :seq) ORDER BY d.receiver, d.seq LIMIT :limit", writes=False
+    f"{_SELECT_DEAD} AND (d.receiver, d.seq) > (:receiver, :seq) ORDER BY d.receiver, d.seq LIMIT :limit"
 )
 
 
@@ -135,8 +127,7 @@ def _backlog(whose: str) -> Statement:
             clock.moment - least(active.oldest, freed.oldest), waiting.number - freed.number, dead.number,
             ARRAY(SELECT key FROM held ORDER BY seq)
         FROM active, waiting, freed, dead, clock
-        """,  # noqa: S608 - our own names
-        writes=False,
+        """,
     )
 
 

@@ -11,13 +11,10 @@ from datetime import datetime
 from typing import Literal
 
 from mesh_storage.postgres.statement import Row
+from mesh_storage.statements.aggregates import MOMENT
 from mesh_storage.statements.claiming import HAS_EXPIRED
 from mesh_storage.statements.deliveries import Delivery, State
-from mesh_storage.statements.sql import (
-    MOMENT,
-    TIME,
-    statement,
-)
+from mesh_storage.statements.queue_sql import statement
 
 
 @dataclass(frozen=True, slots=True)
@@ -45,7 +42,7 @@ KEEP = statement(
     FROM unnest(:receiver, :message_id, :token, :at) AS given (receiver, message_id, token, at)
     ON CONFLICT (message_id, receiver) DO UPDATE SET
         token = excluded.token, state = excluded.state, result = excluded.result, settled_at = excluded.settled_at
-    """,  # noqa: S608 - our own names
+    """,
 )
 ANSWERED = statement(
     f"""
@@ -54,8 +51,7 @@ ANSWERED = statement(
         WHERE message_id = given.message_id AND receiver = given.receiver AND token = given.token AND state = 'done'
         OFFSET 0
     ) AS o
-    """,  # noqa: S608 - our own names
-    writes=False,
+    """,
 )
 """Selects those claims that were acknowledged with a result, and whether with this one."""
 _BEHIND = 'message_id = :message_id AND receiver COLLATE "C" > :after ORDER BY receiver COLLATE "C" LIMIT :limit'
@@ -66,34 +62,31 @@ OPEN = statement(
             WHEN available_at <= statement_timestamp() THEN 'due' WHEN state = 'queued' THEN 'delayed' ELSE state
         END, NULL, reason, CASE WHEN {HAS_EXPIRED} THEN expires_at ELSE dead_at END
     FROM mesh_deliveries AS d WHERE {_BEHIND}
-    """,  # noqa: S608 - our own names
-    writes=False,
+    """,
 )
 SETTLED = statement(
     f"""
     SELECT receiver, state, result, NULL, settled_at FROM mesh_outcomes
     WHERE (settled_at < :stored_at) IS NOT TRUE AND {_BEHIND}
-    """,  # noqa: S608 - our own names
-    writes=False,
+    """,
 )
 """The same of the outcomes, without those of an earlier message with this id."""
 _EXPIRED = f"""
     SELECT receiver, message_id, token FROM mesh_deliveries WHERE {HAS_EXPIRED} {{}} ORDER BY expires_at LIMIT :limit
-"""  # noqa: S608 - our own names
-EXPIRED = statement(_EXPIRED.format(""), writes=False)
-EXPIRED_OF = statement(_EXPIRED.format("AND receiver = ANY(:receiver)"), writes=False)
+"""
+EXPIRED = statement(_EXPIRED.format(""))
+EXPIRED_OF = statement(_EXPIRED.format("AND receiver = ANY(:receiver)"))
 SOME = statement(
     """
     SELECT DISTINCT message_id FROM mesh_outcomes
     TABLESAMPLE SYSTEM (least(100, 100 * 2.0 ^ 20 / greatest(pg_relation_size('mesh_outcomes'), 1))::real)
     """,
-    writes=False,
 )
 """Selects the messages of a megabyte of outcomes, by chance: to look at all of them each time would take long."""
-FORGET = statement("DELETE FROM mesh_outcomes WHERE message_id = ANY(:id) AND settled_at < :before", before=TIME)
-STORED = statement(
-    "SELECT statement_timestamp(), ARRAY(SELECT id FROM mesh_messages WHERE id = ANY(:id))", writes=False
+FORGET = statement(
+    "DELETE FROM mesh_outcomes WHERE message_id = ANY(:id) AND settled_at < :before", before="timestamptz"
 )
+STORED = statement("SELECT statement_timestamp(), ARRAY(SELECT id FROM mesh_messages WHERE id = ANY(:id))")
 """Selects the time, and which of some messages there are."""
 
 

@@ -6,14 +6,10 @@ from collections.abc import Iterable
 
 from mesh_storage.errors import InvalidInputError
 from mesh_storage.postgres.statement import Statement
+from mesh_storage.statements.aggregates import MOMENT
 from mesh_storage.statements.claiming import DISTRIBUTED
 from mesh_storage.statements.deliveries import distinct_names
-from mesh_storage.statements.sql import (
-    GIVEN_IDS,
-    MOMENT,
-    statement,
-    unindexed,
-)
+from mesh_storage.statements.queue_sql import GIVEN_IDS, statement, unindexed
 
 KEY_LENGTH = 255
 NO_SUCH_KEY = "42P10"
@@ -23,7 +19,7 @@ _NEW = f"""
     INSERT INTO mesh_messages (id, from_node, to_node, content, timestamp, queued)
     VALUES (:id, :from_node, :to_node, :content, {_TIMESTAMP.format("CAST(:timestamp AS bigint)")}, true)
     ON CONFLICT DO NOTHING RETURNING id, timestamp, created_at
-"""  # noqa: S608 - our own names
+"""
 # A message that goes to others than its `to_node` needs an id that is unique among all of them: a distributed database,
 # where it is not, refuses this conflict target, rather than keep deliveries apart from their message.
 _NEW_TO_OTHERS = _NEW.replace("ON CONFLICT", "ON CONFLICT (id)")
@@ -32,7 +28,7 @@ _STORED = f"""
     UPDATE mesh_messages SET queued = true
     WHERE to_node = {unindexed("CAST(:to_node AS text)")} AND id = :id AND NOT queued
     RETURNING id, timestamp, created_at
-"""  # noqa: S608 - our own names
+"""
 
 
 def _queue(values: str, source: str, *, expires: bool, more: str = "", due: str = f"{MOMENT} + :delay") -> str:
@@ -48,7 +44,7 @@ def _queue(values: str, source: str, *, expires: bool, more: str = "", due: str 
             state = CASE WHEN d.state = 'waiting' THEN d.state ELSE 'queued' END, attempts = 0,
             available_at = excluded.available_at, {"expires_at = excluded.expires_at," if expires else ""}
             reason = NULL, dead_at = NULL
-    """  # noqa: S608 - our own names
+    """
 
 
 def _queueing(stored: str, values: str, source: str, answer: str) -> dict[bool, Statement]:
@@ -57,7 +53,7 @@ def _queueing(stored: str, values: str, source: str, answer: str) -> dict[bool, 
         expires: statement(
             f"""
             WITH stored AS ({stored}), queued AS ({_queue(values, source, expires=expires)}) SELECT {answer} FROM stored
-            """  # noqa: S608 - our own names
+            """
         )
         for expires in (False, True)
     }
@@ -88,7 +84,7 @@ def _send_keyed(stored: str) -> dict[bool, Statement]:
             ),
             queued AS ({_queue(values, "stored CROSS JOIN lanes", expires=expires, more="key, state,")} RETURNING d.key)
             SELECT timestamp, created_at, (SELECT bool_or(key IS DISTINCT FROM {key}) FROM queued) FROM stored
-            """  # noqa: S608 - our own names
+            """
         )
         for expires in (False, True)
     }
@@ -112,7 +108,7 @@ SEND_MANY = _queueing(
     SELECT id, from_node, to_node, content, {_TIMESTAMP.format("timestamp")}, true
     FROM unnest(:id, :from_node, :to_node, :content, :timestamp) AS input (id, from_node, to_node, content, timestamp)
     ON CONFLICT DO NOTHING RETURNING id, to_node
-    """,  # noqa: S608 - our own names
+    """,
     values="stored.id, stored.to_node",
     source="stored JOIN unnest(:id, :position) AS input (id, position) ON input.id = stored.id ORDER BY input.position",
     answer="count(*)",
@@ -122,12 +118,12 @@ QUEUE_MANY = _queueing(
     UPDATE mesh_messages AS m SET queued = true FROM unnest(:id, :to_node, :position) AS input (id, to_node, position)
     WHERE m.id IN {GIVEN_IDS} AND m.to_node = {unindexed("input.to_node")} AND m.id = input.id AND NOT m.queued
     RETURNING m.id, m.to_node, input.position
-    """,  # noqa: S608 - our own names
+    """,
     values="id, to_node",
     source="stored ORDER BY position",
     answer="count(*)",
 )
-IS_DISTRIBUTED = statement(DISTRIBUTED, writes=False)
+IS_DISTRIBUTED = statement(DISTRIBUTED)
 """Returns whether an id is unique for each receiver only, as in a distributed database.
 
 Citus locks no rows of several receivers, so it takes no SKIP LOCKED there.
@@ -137,7 +133,7 @@ Citus locks no rows of several receivers, so it takes no SKIP LOCKED there.
 def _enqueue(oldest: str, stored: str) -> Statement:
     queued = _queue("id, to_node", "stored ORDER BY timestamp, id", expires=False, due=MOMENT)
     ctes = f"found AS MATERIALIZED ({oldest}), stored AS ({stored}), queued AS ({queued})"
-    return statement(f"WITH {ctes} SELECT count(*) FROM stored")  # noqa: S608 - our own names
+    return statement(f"WITH {ctes} SELECT count(*) FROM stored")
 
 
 _UNQUEUED = """

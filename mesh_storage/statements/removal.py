@@ -7,11 +7,9 @@ from datetime import timedelta
 
 from mesh_storage.models import ConfigEntry, StateEntry
 from mesh_storage.models.base import Base, table_of
+from mesh_storage.postgres.statement import Statement
 from mesh_storage.statements.claiming import DISTRIBUTED
 from mesh_storage.statements.deleting import purge
-from mesh_storage.statements.sql import (
-    statement,
-)
 
 STEP = 5_000
 """Rows of a kind that one transaction removes at most, so that it holds nobody up."""
@@ -45,12 +43,12 @@ def _expired(model: type[Base]) -> str:
             SELECT key FROM {table} WHERE expires_at <= (SELECT clock_timestamp())
             ORDER BY expires_at LIMIT :limit FOR UPDATE SKIP LOCKED
         )) RETURNING key
-    """  # noqa: S608 - our own names
+    """
 
 
 # Of the changes, whole transactions that no snapshot may still see as running, from the oldest on, up to the first one
 # that is kept. The row of the epoch is locked first, so that one process at a time removes changes.
-OUTDATED = statement(
+OUTDATED = Statement(
     f"""
     WITH states AS ({_expired(StateEntry)}), settings AS ({_expired(ConfigEntry)}),
     mine AS MATERIALIZED (SELECT id FROM mesh_changes_epoch FOR UPDATE SKIP LOCKED),
@@ -76,7 +74,7 @@ OUTDATED = statement(
     )
     SELECT (SELECT count(*) FROM states) + (SELECT count(*) FROM settings), (SELECT count(*) FROM gone),
         ({DISTRIBUTED})
-    """,  # noqa: S608 - our own names
+    """,
 )
 """Removes what has expired and the changes that are no longer kept; returns how many these were, and whether the
 database is distributed."""

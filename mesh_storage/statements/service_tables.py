@@ -15,11 +15,10 @@ from psycopg.pq import Format
 from mesh_storage.errors import ConfigurationError, InvalidInputError, SchemaMismatchError
 from mesh_storage.models import JSON
 from mesh_storage.postgres import jsonb, timestamps
-from mesh_storage.postgres.statement import Row
+from mesh_storage.postgres.statement import Row, Statement
 from mesh_storage.statements import logged
 from mesh_storage.statements.changes import AGGREGATES, Entry
 from mesh_storage.statements.mapped.model import model_of
-from mesh_storage.statements.sql import statement
 from mesh_storage.statements.watched import Watched, quoted
 
 
@@ -28,7 +27,7 @@ def _columns(relation: str) -> str:
     return f"""(
         SELECT md5(string_agg(concat_ws(' ', attnum, atttypid, attname), ', ' ORDER BY attnum))
         FROM pg_attribute WHERE attrelid = {relation} AND attnum > 0 AND NOT attisdropped
-    )"""  # noqa: S608 - our own text
+    )"""
 
 
 class _CatalogRow(NamedTuple):
@@ -56,7 +55,7 @@ class _CatalogRow(NamedTuple):
     """Whether policies may hide rows from this role."""
 
 
-LOOK_UP = statement(
+LOOK_UP = Statement(
     f"""
     SELECT given, relation::bigint, quote_ident(nspname) || '.' || quote_ident(relname), key.*,
         signature::bytea = btrim(tgargs, '\\x00'), listed.*, {_columns("relation")},
@@ -81,8 +80,7 @@ LOOK_UP = statement(
         FROM pg_attribute JOIN pg_type ON pg_type.oid = atttypid
         WHERE attrelid = relation AND attnum > 0 AND NOT attisdropped
     ) AS listed
-    """,  # noqa: S608 - our own text
-    writes=False,
+    """,
 )
 """Returns the tables of these `names` that are watched, for `service_tables`."""
 

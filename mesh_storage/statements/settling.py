@@ -10,15 +10,10 @@ from collections.abc import Sequence
 from typing import TypeAlias
 
 from mesh_storage.postgres.statement import Row, Statement
+from mesh_storage.statements.aggregates import MOMENT
 from mesh_storage.statements.claiming import HAS_EXPIRED
 from mesh_storage.statements.deliveries import Delivery
-from mesh_storage.statements.sql import (
-    LANES_ARE_LOCKED,
-    MOMENT,
-    expecting_one,
-    not_by_index,
-    statement,
-)
+from mesh_storage.statements.queue_sql import LANES_ARE_LOCKED, expecting_one, not_by_index, statement
 
 ByReceivers: TypeAlias = dict[bool, Statement]
 """The two forms of a statement, by whether it is about several receivers."""
@@ -30,8 +25,8 @@ _IS_HELD = f"""{not_by_index("d.state = 'leased'")} AND d.available_at > {MOMENT
 _DELAY = f"""
     WITH later AS MATERIALIZED (SELECT {MOMENT} + :delay AS due_at)
     UPDATE mesh_deliveries AS d SET state = 'queued', available_at = least(d.expires_at, later.due_at)
-"""  # noqa: S608 - our own names
-_EXTEND = f"UPDATE mesh_deliveries AS d SET available_at = {MOMENT} + :lease"  # noqa: S608 - our own names
+"""
+_EXTEND = f"UPDATE mesh_deliveries AS d SET available_at = {MOMENT} + :lease"
 
 
 def _rows(alias: str, *names: str) -> str:
@@ -73,7 +68,7 @@ RETRY = _settle(
     )
     UPDATE mesh_deliveries AS d SET state = 'queued', available_at = least(d.expires_at, lease.due_at)
     FROM lease WHERE {{held}}
-    """,  # noqa: S608 - our own names
+    """,
     "share",
 )
 """Gives deliveries back for a share of the pause after as many attempts as they have had."""
@@ -90,7 +85,7 @@ EXTEND_UNLOCKED = _settle(
         CROSS JOIN LATERAL (SELECT d.seq FROM mesh_deliveries AS d WHERE {{held}} FOR UPDATE SKIP LOCKED) AS locked
     )
     {_EXTEND} FROM lease WHERE {{held}}
-    """,  # noqa: S608 - our own names
+    """,
 )
 """Extends leases but those that are just being settled: nobody else gets what is locked. Citus fails to read the
 rows of a join that locks, hence the subquery."""
@@ -98,7 +93,7 @@ BURY = _settle(
     f"""
     UPDATE mesh_deliveries AS d SET state = 'dead', reason = :reason, dead_at = {MOMENT}
     FROM {{leases}} WHERE {{held}}
-    """  # noqa: S608 - our own names
+    """
 )
 
 
@@ -115,7 +110,7 @@ def _ack_and_attempt(next_receiver: str) -> Statement:
         f"""
         WITH next AS ({_ATTEMPT} {following} RETURNING 1), acknowledged AS ({_ACK} {_of_one()} RETURNING 1)
         SELECT (SELECT count(*) FROM acknowledged), (SELECT count(*) FROM next)
-        """,  # noqa: S608 - our own names
+        """,
     )
 
 
@@ -125,9 +120,7 @@ ACK_ONE = statement(f"{_ACK} {_of_one()}")
 ATTEMPT = statement(f"{_ATTEMPT} {_of_one()}")
 ACK_AND_ATTEMPT = {False: _ack_and_attempt(":receiver"), True: _ack_and_attempt(":next_receiver")}
 """Acknowledges a delivery, and counts an attempt at the following one; returns how many were held of each."""
-IS_OPEN = statement(
-    "SELECT state FROM mesh_deliveries WHERE receiver = :receiver AND message_id = :message_id", writes=False
-)
+IS_OPEN = statement("SELECT state FROM mesh_deliveries WHERE receiver = :receiver AND message_id = :message_id")
 
 
 # Keys, whose next delivery follows the one that is removed. They are read from the rows, never taken from the caller.
@@ -143,7 +136,7 @@ def _remove(also: str = "", *, several: bool = False) -> Statement:
         SELECT key FROM mesh_delivery_lanes WHERE receiver = :receiver
         AND key = ANY(ARRAY(SELECT d.key FROM mesh_deliveries AS d, {leases} WHERE {condition}))
         ORDER BY key COLLATE "C" FOR UPDATE
-    """  # noqa: S608 - our own names
+    """
     if several:
         lanes = f"""
             SELECT locked.key FROM (
@@ -153,13 +146,13 @@ def _remove(also: str = "", *, several: bool = False) -> Statement:
                 SELECT key FROM mesh_delivery_lanes AS lane
                 WHERE lane.receiver = held.receiver AND lane.key = held.key FOR UPDATE
             ) AS locked
-        """  # noqa: S608 - our own names
+        """
     return statement(
         f"""
         WITH lanes AS MATERIALIZED ({lanes})
         DELETE FROM mesh_deliveries AS d USING {leases} WHERE {LANES_ARE_LOCKED} AND {condition}
         RETURNING {_REMOVED}
-        """,  # noqa: S608 - our own names
+        """,
     )
 
 
@@ -177,7 +170,7 @@ EXPIRE = statement(
         FOR UPDATE OF d SKIP LOCKED
     )
     DELETE FROM mesh_deliveries AS d USING free AS lease WHERE {_is_of_lease()} RETURNING {_REMOVED}
-    """,  # noqa: S608 - our own names
+    """,
 )
 """Waits for nobody: a claim locks a delivery before its lane, so the two would wait for each other."""
 DROP_DEAD = _remove("AND d.state = 'dead'")
@@ -191,8 +184,7 @@ def _abandoned(condition: str) -> Statement:
         SELECT d.receiver, d.message_id, d.token FROM mesh_deliveries AS d
         WHERE d.state = 'dead' AND d.key IS NOT NULL AND NOT EXISTS (SELECT FROM mesh_messages AS m WHERE {condition})
         LIMIT :limit
-        """,  # noqa: S608 - our own names
-        writes=False,
+        """,
     )
 
 
@@ -230,7 +222,7 @@ def _advance(*, several: bool) -> Statement:
         WHERE emptied.receiver = {lane} AND emptied.key = lane.key AND NOT EXISTS (
             SELECT FROM following WHERE following.receiver = emptied.receiver AND following.key = emptied.key
         )
-        """,  # noqa: S608 - our own names
+        """,
     )
 
 

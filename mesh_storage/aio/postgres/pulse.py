@@ -16,9 +16,9 @@ from typing import TYPE_CHECKING, NamedTuple
 from mesh_storage.aio.postgres.slots import AsyncSlots
 from mesh_storage.errors import MeshStorageError
 from mesh_storage.postgres import clock
+from mesh_storage.postgres.statement import Statement
 from mesh_storage.postgres.timestamps import FIRST, LAST
 from mesh_storage.postgres.transaction_options import TransactionOptions
-from mesh_storage.statements.sql import statement
 
 if TYPE_CHECKING:  # it has the pulse
     from mesh_storage.aio.postgres.pool import AsyncPool
@@ -26,9 +26,7 @@ if TYPE_CHECKING:  # it has the pulse
 logger = logging.getLogger("mesh_storage")
 
 # Another server, as after a failover or a restore of its files, may have the same snapshot by chance.
-_ASK = statement(
-    "SELECT concat(pg_current_snapshot(), ' ', pg_postmaster_start_time()), clock_timestamp()", writes=False
-)
+_ASK = Statement("SELECT concat(pg_current_snapshot(), ' ', pg_postmaster_start_time()), clock_timestamp()")
 _ASKING = TransactionOptions(read_only=True, overflow=True, timeout=1.0)
 _TURN_S = 0.1
 """For how long the answer to another's question is waited for."""

@@ -13,13 +13,7 @@ from mesh_storage.postgres.low_water_marks import BEGINNING, queue_of
 from mesh_storage.statements import checks, claiming, outcomes
 from mesh_storage.statements import settling as sql
 from mesh_storage.statements.claiming import Claimed
-from mesh_storage.statements.deliveries import (
-    LEASE,
-    MOST_ATTEMPTS,
-    Delivery,
-    check_lease,
-    check_receivers,
-)
+from mesh_storage.statements.deliveries import LEASE, MOST_ATTEMPTS, Delivery, check_lease, check_receivers
 from mesh_storage.statements.pages import MAX_ROWS
 
 _SWEPT, _MOST_SWEEPS = 1_000, 11
