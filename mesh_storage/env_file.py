@@ -95,7 +95,7 @@ def _expanded(name: str, value: str, text: str, number: int) -> str:
     """Return a value with its `${NAME}` replaced, which a shell would do as well."""
     others = dotenv_values(stream=io.StringIO(text))
     known: Mapping[str, str | None] = {**os.environ, **others}
-    if any(not it[1] or known.get(it[1]) for it in _OF_SHELLS.finditer(value)):
+    if any(not match[1] or known.get(match[1]) for match in _OF_SHELLS.finditer(value)):
         raise _UnreadableError(
             f"line {number} has a dollar sign with a meaning that only a shell knows; write ${{NAME}} for a variable, "
             "or put the value in single quotes if it is meant as it is"
@@ -103,7 +103,7 @@ def _expanded(name: str, value: str, text: str, number: int) -> str:
     if not _REFERENCE.search(value):
         return value
     expanded = others.get(name)
-    if expanded is None or any(not default and not known.get(it) for it, default in _REFERENCE.findall(value)):
+    if expanded is None or any(not default and not known.get(other) for other, default in _REFERENCE.findall(value)):
         raise _UnreadableError(
             f"line {number} has a ${{...}} that names no variable; if it is meant as it is, put the value in single "
             "quotes"

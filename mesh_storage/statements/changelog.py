@@ -171,7 +171,9 @@ _LAST = "SELECT aggregate, key, max(number) AS number FROM log GROUP BY key, agg
 _ALL = "SELECT aggregate, key, number FROM log"
 # The snapshot, the bounds of the keys and the limit; without a limit the planner may know them.
 _LIMITED = (
-    *("(SELECT snapshot FROM given)", "(SELECT start FROM given)", "(SELECT stop FROM given)"),
+    "(SELECT snapshot FROM given)",
+    "(SELECT start FROM given)",
+    "(SELECT stop FROM given)",
     "LIMIT (SELECT most FROM given)",
 )
 _UNLIMITED = ("CAST(:snapshot AS pg_snapshot)", ":start", ":stop", "")
@@ -212,12 +214,6 @@ def split_names(aggregates: Iterable[Watchable]) -> tuple[list[Watched], dict[st
     models: dict[str, Any] = dict(named)
     if len(models) < len(set(named)):
         raise InvalidInputError("aggregates must not name a table in two ways; watch twice", field="aggregates")
-    service_tables = {
-        checks.text("aggregates", name): model for name, model in models.items() if name not in AGGREGATES
-    }
-    of_subclasses = {
-        name: model
-        for name, model in models.items()
-        if name not in service_tables and model is not AGGREGATES[name].model
-    }
-    return [ours(name, of_subclasses.get(name)) for name in AGGREGATES if name in models], service_tables
+    subclasses = {name: model for name, each in AGGREGATES.items() if (model := models.get(name)) is not each.model}
+    of_service = {checks.text("aggregates", name): model for name, model in models.items() if name not in AGGREGATES}
+    return [ours(name, subclasses.get(name)) for name in AGGREGATES if name in models], of_service
