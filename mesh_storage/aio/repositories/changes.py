@@ -107,5 +107,5 @@ class AsyncChangeRepository:
         Raises:
             ConfigurationError: The server is a standby.
         """
-        (row,) = await self._transaction.fetch_all(CURSOR)
+        (row,) = await self._transaction.fetch_all(CURSOR, {})
         return str(cursor_of(row))

@@ -107,5 +107,5 @@ class ChangeRepository:
         Raises:
             ConfigurationError: The server is a standby.
         """
-        (row,) = self._transaction.fetch_all(CURSOR)
+        (row,) = self._transaction.fetch_all(CURSOR, {})
         return str(cursor_of(row))
