@@ -55,7 +55,7 @@ USED = {
     "psycopg.waiting:wait_async": "readiness.py: each wait for the server has a limit",
     "sqlalchemy:Engine._has_events": "connection.py: whether to look for listeners costs no call",
     "sqlalchemy:Engine.dispatch": "events.py: listeners hear of the statements of repositories",
-    "sqlalchemy.event.attr:_EmptyListener.for_modify": "models/base.py: a constructor sees who listens to attributes",
+    "sqlalchemy.event.attr:_EmptyListener.for_modify": "models/constructor.py: it sees who listens to attributes",
     "sqlalchemy:BindParameter._clone": "queries.py: the list of an IN becomes an array with the same key",
     "sqlalchemy:ClauseList._construct_raw": "queries.py: criteria have one cache key together, at no more cost",
     "sqlalchemy:ClauseElement._generate_cache_key": "queries.py: criteria that differ in values are one statement",

@@ -24,7 +24,7 @@ from sqlalchemy.dialects.postgresql import JSONB
 from sqlalchemy.sql.schema import CallableColumnDefault, DefaultClause, ScalarElementColumnDefault
 
 from mesh_storage.models import Base, columns, infrastructure, runtime
-from mesh_storage.models.base import attribute_names, public_name, table_of
+from mesh_storage.models.mapping import attribute_names, public_name, table_of
 from mesh_storage.postgres.jsonb import MAX_DEPTH
 from mesh_storage.statements import checks
 

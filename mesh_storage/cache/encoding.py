@@ -14,7 +14,7 @@ from sqlalchemy import DateTime, LargeBinary, Numeric
 from sqlalchemy.dialects.postgresql import JSONB
 
 from mesh_storage.errors import MeshStorageError
-from mesh_storage.models.base import deferred_names, unlisted
+from mesh_storage.models.mapping import deferred_names, unlisted
 from mesh_storage.postgres import jsonb
 from mesh_storage.statements.aggregates import Aggregate
 from mesh_storage.statements.changes import AGGREGATES

@@ -1,16 +1,21 @@
 """The mapped classes, one per table; importing this package populates the metadata that Alembic compares."""
 
 from mesh_storage import environments
-from mesh_storage.models.base import JSON, Base, make_late
+from mesh_storage.models.base import JSON, Base
 from mesh_storage.models.consensus import ENTRIES, GROUPS, HARD_STATE
+from mesh_storage.models.constructor import quick_constructor
+from mesh_storage.models.deferred import hide_deferred
 from mesh_storage.models.deliveries import DELIVERIES, LANES
 from mesh_storage.models.infrastructure import Mesh, Node, Route
+from mesh_storage.models.mapping import OURS, table_of
 from mesh_storage.models.runtime import ConfigEntry, LogEntry, Message, NodeState, RoutingEntry, StateEntry
 
 # Entities bypass the ORM's constructor and loading, so the mappers must be configured up front.
 Base.registry.configure()
 for model in (Mesh, Node, Route, Message, StateEntry, NodeState, LogEntry, RoutingEntry, ConfigEntry):
-    make_late(model)
+    hide_deferred(model)
+    type.__setattr__(model, "__init__", quick_constructor(model))
+    OURS.update(table_of(model).columns, table_of(model).indexes, table_of(model).constraints)
 environments.follow_alembic()
 
 __all__ = [

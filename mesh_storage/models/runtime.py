@@ -6,7 +6,7 @@ from typing import Any
 from sqlalchemy import BigInteger, CheckConstraint, Connection, Index, LargeBinary, Table, event, text
 from sqlalchemy.orm import Mapped, mapped_column
 
-from mesh_storage.models.base import Entity, Versioned, table_of
+from mesh_storage.models.base import Entity, Versioned
 from mesh_storage.models.columns import (
     NOT_REFLECTED,
     Content,
@@ -20,6 +20,7 @@ from mesh_storage.models.columns import (
     Version,
     not_empty,
 )
+from mesh_storage.models.mapping import table_of
 
 
 class Message(Entity):

@@ -10,7 +10,8 @@ from typing import Any, NamedTuple
 
 from psycopg.adapt import PyFormat
 
-from mesh_storage.models.base import Base, table_of
+from mesh_storage.models.base import Base
+from mesh_storage.models.mapping import table_of
 
 Row = tuple[Any, ...]
 Parameters = Mapping[str, Any]

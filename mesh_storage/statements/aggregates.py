@@ -4,14 +4,14 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
 from functools import cached_property
-from operator import itemgetter
+from operator import attrgetter, itemgetter
 from typing import Any, Generic
 
 from sqlalchemy.dialects.postgresql import JSONB
 
 from mesh_storage.errors import InvalidInputError
 from mesh_storage.models import JSON
-from mesh_storage.models.base import attribute_names, columns_of, table_of
+from mesh_storage.models.mapping import attribute_names, columns_of, table_of
 from mesh_storage.postgres import jsonb
 from mesh_storage.postgres.statement import Row, Statement
 from mesh_storage.statements import checks
@@ -19,6 +19,7 @@ from mesh_storage.statements.loading import Loader, M
 
 # Not now(), which is the start of the transaction. As a subquery it is evaluated once, and Citus accepts it in UPDATE.
 MOMENT = "(SELECT clock_timestamp())"
+_VARS = attrgetter("__dict__")
 
 
 class Aggregate(Generic[M]):
@@ -111,7 +112,7 @@ def attributes_of(model: type[M], field: str, entities: list[M]) -> list[dict[st
                 f"uow.repository({kind.__name__}) or uow.session instead",
                 field=field,
             )
-    return list(map(vars, entities))
+    return list(map(_VARS, entities))
 
 
 def values_of(name: str, attributes: list[dict[str, Any]]) -> list[Any]:

@@ -13,7 +13,7 @@ from typing import Any, TypeVar
 from sqlalchemy import BigInteger, Boolean, Column, DateTime, Integer, LargeBinary, Numeric, String
 
 from mesh_storage.errors import InvalidInputError
-from mesh_storage.models.base import StandIn
+from mesh_storage.models.deferred import StandIn
 from mesh_storage.postgres.jsonb import check_text
 
 T = TypeVar("T")

@@ -9,8 +9,8 @@ from typing import Any, NamedTuple
 from sqlalchemy import ARRAY, BigInteger, DateTime, Interval, Text, bindparam, text
 
 from mesh_storage.models import Message
-from mesh_storage.models.base import columns_of
 from mesh_storage.models.deliveries import STATE_OF_LISTS
+from mesh_storage.models.mapping import columns_of
 from mesh_storage.postgres.statement import Row, Statement
 from mesh_storage.statements.aggregates import Aggregate
 from mesh_storage.statements.deliveries import Delivery, State

@@ -16,7 +16,8 @@ from typing import Any, Generic, TypeVar
 
 from sqlalchemy.dialects.postgresql import JSONB
 
-from mesh_storage.models.base import Base, attribute_names, columns_of, deferred_names, unlisted
+from mesh_storage.models.base import Base
+from mesh_storage.models.mapping import attribute_names, columns_of, deferred_names, unlisted
 from mesh_storage.postgres import jsonb
 from mesh_storage.postgres.statement import Row
 

@@ -11,8 +11,8 @@ import sqlalchemy as sa
 
 from mesh_storage.errors import InvalidInputError
 from mesh_storage.models import Node, NodeState
-from mesh_storage.models.base import table_of
 from mesh_storage.models.columns import in_python
+from mesh_storage.models.mapping import table_of
 from mesh_storage.postgres.timestamps import FIRST, LAST
 from mesh_storage.statements import checks, pages
 from mesh_storage.statements.mapped.listing import LIMIT, Listing, Place

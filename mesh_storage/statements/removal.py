@@ -8,7 +8,8 @@ from datetime import timedelta
 from sqlalchemy import Interval, bindparam, text
 
 from mesh_storage.models import ConfigEntry, StateEntry
-from mesh_storage.models.base import Base, table_of
+from mesh_storage.models.base import Base
+from mesh_storage.models.mapping import table_of
 from mesh_storage.postgres.statement import Statement
 from mesh_storage.statements.claiming import DISTRIBUTED
 from mesh_storage.statements.deleting import purge

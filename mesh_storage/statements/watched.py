@@ -10,7 +10,7 @@ from typing import Any
 from psycopg import sql
 from sqlalchemy import DateTime
 
-from mesh_storage.models.base import OURS
+from mesh_storage.models.mapping import OURS
 from mesh_storage.postgres import timestamps
 from mesh_storage.postgres.statement import Row
 from mesh_storage.statements.changes import AGGREGATES, Entry

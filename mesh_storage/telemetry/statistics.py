@@ -12,7 +12,7 @@ import psycopg
 
 from mesh_storage.errors import MeshStorageError
 from mesh_storage.models import ConfigEntry, LogEntry, Mesh, Message, Node, NodeState, Route, RoutingEntry, StateEntry
-from mesh_storage.models.base import table_of
+from mesh_storage.models.mapping import table_of
 from mesh_storage.postgres import clock
 from mesh_storage.postgres.engine import connect_before
 from mesh_storage.postgres.forks import keep_for_parent

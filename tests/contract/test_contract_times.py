@@ -11,7 +11,8 @@ import pytest
 from sqlalchemy import DateTime, inspect, select, text
 
 from mesh_storage import LogEntry, MeshStorage, NodeState, StateEntry, UnitOfWork, testing
-from mesh_storage.models.base import Base, attribute_names, table_of
+from mesh_storage.models.base import Base
+from mesh_storage.models.mapping import attribute_names, table_of
 
 FIRST = datetime.min.replace(tzinfo=UTC)
 LAST = datetime.max.replace(tzinfo=UTC)

@@ -12,7 +12,8 @@ from sqlalchemy.engine import ExecutionContext
 from sqlalchemy.orm import Mapped, backref, mapped_column, relationship
 
 from mesh_storage import Mesh, MeshStorage, Message, Node, Route, UnitOfWork
-from mesh_storage.models.base import Base, table_of
+from mesh_storage.models.base import Base
+from mesh_storage.models.mapping import table_of
 from tests.contract.conftest import opener
 
 

@@ -23,7 +23,8 @@ from mesh_storage import (
     StateEntry,
     UnitOfWork,
 )
-from mesh_storage.models.base import Base, attribute_names
+from mesh_storage.models.base import Base
+from mesh_storage.models.mapping import attribute_names
 from tests.models.conftest import Alert, message, node, store_one_of_each
 
 

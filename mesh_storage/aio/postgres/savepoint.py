@@ -9,7 +9,7 @@ from mesh_storage.aio.postgres.concurrency import call_sqlalchemy, uninterrupted
 from mesh_storage.aio.postgres.session import session_of
 from mesh_storage.aio.postgres.timed import LOST
 from mesh_storage.aio.postgres.transaction import AsyncTransaction
-from mesh_storage.models.base import Writes
+from mesh_storage.models.writes import Writes
 
 
 @asynccontextmanager

@@ -115,24 +115,24 @@ class AsyncTimedConnection(psycopg.AsyncConnection[Row]):
         Most come within a moment, for which a thread waits by itself: psycopg's generators take a sixth of a read.
         """
         pgconn = self.pgconn
-        last: Any = None
+        results: list[PGresult] = []
         try:
             if MAY_BLOCK_MS and not pgconn.flush() and self._poll.poll(MAY_BLOCK_MS):
                 pgconn.consume_input()
                 while not pgconn.is_busy():
                     if (result := pgconn.get_result()) is None:
-                        return last  # type: ignore[no-any-return]
-                    last = result
+                        return results[-1]
+                    results.append(result)
         except BaseException as interrupt:
             if pgconn.transaction_status != ACTIVE:
                 raise
             await self._cancel_and_wait(generators.execute(pgconn), POLL_S, interrupt)
         try:
-            return [last, *await self.wait(generators.execute(pgconn))][-1]
+            results += await self.wait(generators.execute(pgconn))
         except psycopg.OperationalError:
-            if last is None or last.status != _ERROR:
+            if not results or results[-1].status != _ERROR:  # that would say why the connection is lost
                 raise
-            return last  # it says why the connection is lost
+        return results[-1]
 
     async def wait(self, gen: PQGen[T], interval: float = POLL_S, timeout: float | None = None) -> T:
         """Wait for the server; once the deadline has passed or the wait is interrupted, cancel the statement.

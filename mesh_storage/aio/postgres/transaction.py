@@ -18,7 +18,7 @@ from mesh_storage.aio.postgres.concurrency import call_sqlalchemy, finished
 from mesh_storage.aio.postgres.execution import AsyncExecution
 from mesh_storage.aio.postgres.timed import ABORTED, IDLE, LOST
 from mesh_storage.errors import InvalidInputError, MeshStorageError, UnavailableError
-from mesh_storage.models.base import Writes
+from mesh_storage.models.writes import Writes
 from mesh_storage.postgres.clock import now
 from mesh_storage.postgres.failure import committed_locally, not_committed, of_commit
 from mesh_storage.postgres.transaction_options import BEGIN, COMMIT, NOTICES

@@ -8,7 +8,7 @@ from typing import Any, NamedTuple, TypeAlias, cast
 import sqlalchemy as sa
 
 from mesh_storage.errors import InvalidInputError
-from mesh_storage.models.base import OURS
+from mesh_storage.models.mapping import OURS
 from mesh_storage.statements import checks
 from mesh_storage.statements.mapped.model import Model
 

@@ -10,7 +10,9 @@ import sqlalchemy as sa
 from sqlalchemy.orm import Mapper
 
 from mesh_storage.errors import InvalidInputError
-from mesh_storage.models.base import OURS, Base, Writes, deferred_names, public_name, table_of
+from mesh_storage.models.base import Base
+from mesh_storage.models.mapping import OURS, deferred_names, public_name, table_of
+from mesh_storage.models.writes import Writes
 from mesh_storage.postgres import documents
 from mesh_storage.postgres.statement import Row
 from mesh_storage.statements import checks

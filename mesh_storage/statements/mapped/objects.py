@@ -14,7 +14,8 @@ from sqlalchemy.orm import make_transient
 from sqlalchemy.orm.attributes import set_committed_value
 
 from mesh_storage.errors import InvalidInputError
-from mesh_storage.models.base import Writes, mark_written, unlisted
+from mesh_storage.models.mapping import unlisted
+from mesh_storage.models.writes import Writes, mark_written
 from mesh_storage.postgres import documents
 from mesh_storage.statements import checks
 from mesh_storage.statements.aggregates import attributes_of

@@ -8,7 +8,7 @@ from typing import Any, TypeAlias
 import sqlalchemy as sa
 from sqlalchemy.dialects.postgresql import insert
 
-from mesh_storage.models.base import OURS
+from mesh_storage.models.mapping import OURS
 from mesh_storage.statements.mapped.columns import Columns, Names
 from mesh_storage.statements.mapped.model import Model
 from mesh_storage.statements.mapped.queries import Bound, Query, kept

@@ -7,7 +7,7 @@ from __future__ import annotations
 from collections.abc import Generator
 from contextlib import contextmanager
 
-from mesh_storage.models.base import Writes
+from mesh_storage.models.writes import Writes
 from mesh_storage.sync.postgres.concurrency import call_sqlalchemy, uninterrupted
 from mesh_storage.sync.postgres.session import session_of
 from mesh_storage.sync.postgres.timed import LOST

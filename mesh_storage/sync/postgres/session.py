@@ -21,7 +21,7 @@ from sqlalchemy.orm.attributes import flag_modified
 from sqlalchemy.orm.exc import StaleDataError
 
 from mesh_storage.errors import InvalidInputError, MeshStorageError, StaleVersionError
-from mesh_storage.models.base import Writes
+from mesh_storage.models.writes import Writes
 from mesh_storage.postgres.failure import DRIVER_ERRORS
 from mesh_storage.postgres.held import Held
 from mesh_storage.postgres.statement import Parameters, Statement

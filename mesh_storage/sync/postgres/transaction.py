@@ -16,7 +16,7 @@ import psycopg
 import sqlalchemy.exc
 
 from mesh_storage.errors import InvalidInputError, MeshStorageError, UnavailableError
-from mesh_storage.models.base import Writes
+from mesh_storage.models.writes import Writes
 from mesh_storage.postgres.clock import now
 from mesh_storage.postgres.failure import committed_locally, not_committed, of_commit
 from mesh_storage.postgres.transaction_options import BEGIN, COMMIT, NOTICES

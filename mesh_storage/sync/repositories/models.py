@@ -12,7 +12,8 @@ from typing import Any, TypeVar
 from sqlalchemy.orm import QueryableAttribute
 
 from mesh_storage.errors import ConflictError, InvalidInputError, MeshStorageError, NotFoundError
-from mesh_storage.models.base import UNDONE, differ_unlisted
+from mesh_storage.models.base import UNDONE
+from mesh_storage.models.deferred import differ_unlisted
 from mesh_storage.postgres.statement import Row
 from mesh_storage.statements import checks
 from mesh_storage.statements.loading import M

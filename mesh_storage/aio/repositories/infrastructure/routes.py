@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from mesh_storage.aio.repositories.models import AsyncModelRepository
 from mesh_storage.models import Route
-from mesh_storage.models.base import columns_of
+from mesh_storage.models.mapping import columns_of
 from mesh_storage.postgres.statement import Statement
 from mesh_storage.statements import checks
 from mesh_storage.statements.mapped.model import model_of

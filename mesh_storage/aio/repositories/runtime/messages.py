@@ -16,7 +16,7 @@ from mesh_storage.errors import (
     NotFoundError,
 )
 from mesh_storage.models import Message
-from mesh_storage.models.base import mark_written
+from mesh_storage.models.writes import mark_written
 from mesh_storage.postgres.durations import Duration
 from mesh_storage.postgres.statement import Row, Statement
 from mesh_storage.statements import checks, deleting, queueing

@@ -1,0 +1,73 @@
+"""What the mapper of a class says: its table, its columns, and the names of its attributes."""
+
+from __future__ import annotations
+
+from functools import cache
+from typing import TYPE_CHECKING, Any, cast
+
+from sqlalchemy import Column, Table
+
+if TYPE_CHECKING:
+    from mesh_storage.models.base import Base, Versioned
+
+OURS: set[Any] = set()
+"""The columns, indexes and constraints of our models, to whose tables a service's subclasses may add others."""
+
+
+def table_of(model: type[Base]) -> Table[Any]:
+    """Return the table of a model."""
+    return cast("Table[Any]", model.__table__)
+
+
+@cache
+def columns_of(model: type[Base]) -> tuple[Column[Any], ...]:
+    """Return the columns that a model maps, in order; a subclass of a service's may have added others to its table."""
+    mapped = {column for each in model.__mapper__.column_attrs for column in each.columns}
+    return tuple(column for column in table_of(model).columns if column in mapped)
+
+
+@cache
+def attribute_names(model: type[Base]) -> tuple[str, ...]:
+    """Return the names of the mapped attributes in column order."""
+    mapper = model.__mapper__
+    return tuple(mapper.get_property_by_column(column).key for column in columns_of(model))
+
+
+@cache
+def key_names(model: type[Base]) -> tuple[str, ...]:
+    """Return the names of the primary key attributes, in order."""
+    return tuple(model.__mapper__.get_property_by_column(column).key for column in model.__mapper__.primary_key)
+
+
+@cache
+def version_name(model: type[Versioned]) -> str:
+    """Return the name of the attribute with the version of the row."""
+    return str(model.__mapper__.get_property_by_column(table_of(model).c.version).key)
+
+
+@cache
+def renewed_names(model: type[Base]) -> tuple[str, ...]:
+    """Return the names of the attributes that the database gives at each update."""
+    return tuple(
+        each.key
+        for each in model.__mapper__.column_attrs
+        if each.columns[0] is model.__mapper__.version_id_col
+        or any(isinstance(column, Column) and (column.onupdate or column.server_onupdate) for column in each.columns)
+    )
+
+
+@cache
+def deferred_names(model: type[Base]) -> frozenset[str]:
+    """Return the names of our deferred attributes, which only a session loads, on request."""
+    attributes = model.__mapper__.column_attrs
+    return frozenset(each.key for each in attributes if each.deferred and hasattr(model, unlisted(each.key)))
+
+
+def public_name(name: str) -> str:
+    """Return the name under which an attribute is read: a serialiser goes by what is mapped, and misses it."""
+    return name.removeprefix("withheld_")
+
+
+def unlisted(name: str) -> str:
+    """Return where an aggregate keeps a deferred attribute: neither in `vars` nor in a pickle."""
+    return f"_{name}"
