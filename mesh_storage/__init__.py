@@ -115,10 +115,10 @@ if not TYPE_CHECKING:  # A checker would take it for a promise of any name.
             return import_module(f"{__name__}.{name}")
         if name in __all__:
             for module in [_OF[name]] if name in _OF else _MODULES:
-                found = vars(import_module(f"{__name__}.{module}"))
-                if name in found:
-                    globals()[name] = found[name]
-                    return found[name]
+                exported = vars(import_module(f"{__name__}.{module}"))
+                if name in exported:
+                    globals()[name] = exported[name]
+                    return exported[name]
         raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
 
     def __dir__() -> list[str]:

@@ -88,7 +88,7 @@ def _take_turns(alembic: Any) -> None:
 
 def _filter(connection: Any) -> Callable[..., bool]:
     from mesh_storage.models import Base
-    from mesh_storage.models.base import OURS as ours  # noqa: N811 - beside the option
+    from mesh_storage.models.mapping import OURS as ours  # noqa: N811 - beside the option
     from mesh_storage.schema.tables import FIRST, TABLES
 
     listed = {"tables": TABLES, "routines": [f"{table}_log" for table in FIRST]}

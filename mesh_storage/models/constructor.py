@@ -14,7 +14,7 @@ from mesh_storage.models.base import UNWRITTEN, Entity
 from mesh_storage.models.mapping import attribute_names, deferred_names, public_name
 
 
-def quick_constructor(model: type[Entity]) -> Callable[..., None]:
+def quick_constructor(model: Any) -> Callable[..., None]:
     """Return what stands before the `__init__` that SQLAlchemy has given a model, whose mapper is configured."""
     instrumented, manager = model.__init__, model.__mapper__.class_manager
     are_columns = frozenset(attribute_names(model)).issuperset

@@ -72,13 +72,15 @@ class Writes:
         self.inner.clear()
 
 
-def mark_written(entity: Base, writes: Writes, given: Iterable[str], before: Mapping[str, Any] | None = None) -> None:
+def mark_written(
+    entity: Base, writes: Writes, generated: Iterable[str], before: Mapping[str, Any] | None = None
+) -> None:
     """Mark an aggregate as persistent for any session it is added to, unless these writes are rolled back.
 
     Then it also loses the attributes that the database has given it, and has the values from `before` again.
     """
-    if given or before:
-        writes.before.append(partial(_forget, ref(entity), given, before or {}))
+    if generated or before:
+        writes.before.append(partial(_forget, ref(entity), generated, before or {}))
     if "_sa_instance_state" not in vars(entity):
         if is_new(entity):
             setattr(entity, WRITTEN, writes)

@@ -62,21 +62,21 @@ def replica_arguments(settings: Settings) -> tuple[list[dict[str, Any]], bool]:
         raise ConfigurationError(
             "invalid setting 'replica_url': it needs sessions of its own, which transaction_pooling rules out"
         )
-    given = parse_url(settings.replica_url.get_secret_value(), "replica_url")
-    if not (given.get("host") or given.get("hostaddr")):
+    url = parse_url(settings.replica_url.get_secret_value(), "replica_url")
+    if not (url.get("host") or url.get("hostaddr")):
         raise ConfigurationError("invalid setting 'replica_url': it must name a host, or several")
     primary = {name: value for name, value in login(settings).items() if name not in _OF_HOSTS}
-    places = [_several(given, name) for name in _PER_HOST]
+    places = [_several(url, name) for name in _PER_HOST]
     number = max(map(len, places))
     if any(len(values) not in (1, number) for values in places):
         raise ConfigurationError("invalid setting 'replica_url': it names another number of hosts than of addresses")
-    found: list[dict[str, Any]] = []
+    replicas: list[dict[str, Any]] = []
     for place in zip(*(values * number if len(values) == 1 else values for values in places), strict=True):
-        own = {name: value for name, value in zip(_PER_HOST, place, strict=True) if value}
-        arguments = primary | _NOWHERE | {name: value for name, value in given.items() if name not in _PER_HOST} | own
+        address = {name: value for name, value in zip(_PER_HOST, place, strict=True) if value}
+        arguments = primary | _NOWHERE | {name: value for name, value in url.items() if name not in _PER_HOST} | address
         arguments |= session_arguments(settings, arguments, _surroundings(arguments))
-        found.append(arguments | {"options": presets.for_standby(arguments["options"])})
-    return found, given.get("load_balance_hosts") == "disable"
+        replicas.append(arguments | {"options": presets.for_standby(arguments["options"])})
+    return replicas, url.get("load_balance_hosts") == "disable"
 
 
 def session_arguments(settings: Settings, url: Mapping[str, Any], surroundings: Mapping[str, str]) -> dict[str, Any]:
@@ -130,13 +130,13 @@ def login(settings: Settings) -> dict[str, Any]:
     arguments: dict[str, Any] = {} if settings.url is None else parse_url(settings.url.get_secret_value())
     for name in ("host", "port"):
         _fill(arguments, name, getattr(settings, name))
-    given = {
+    fields = {
         "user": settings.user,
         "password": Secret(settings.password.get_secret_value()) if settings.password else None,
         "dbname": settings.database,
         "sslmode": settings.sslmode,
     }
-    arguments = {name: value for name, value in given.items() if value is not None} | arguments
+    arguments = {name: value for name, value in fields.items() if value is not None} | arguments
     check(arguments)
     return arguments
 
@@ -145,15 +145,15 @@ def _fill(arguments: dict[str, Any], name: str, setting: object) -> None:
     """Fill in a setting that the URL omits, possibly for only some of several hosts or ports."""
     if setting is None:
         return
-    given, ours = str(arguments.get(name) or "").split(","), str(setting).split(",")
-    if given == [""]:
+    of_url, ours = str(arguments.get(name) or "").split(","), str(setting).split(",")
+    if of_url == [""]:
         arguments[name] = setting
-    elif "" in given:
+    elif "" in of_url:
         if len(ours) == 1:
-            ours *= len(given)
-        if len(ours) != len(given):
+            ours *= len(of_url)
+        if len(ours) != len(of_url):
             raise ConfigurationError(f"invalid setting '{name}': specify one value, or as many as the URL has")
-        arguments[name] = ",".join(theirs or own for theirs, own in zip(given, ours, strict=True))
+        arguments[name] = ",".join(theirs or filled for theirs, filled in zip(of_url, ours, strict=True))
 
 
 def _options(settings: Settings, of_url: str | None, around: str) -> str:
@@ -184,8 +184,8 @@ def _surroundings(arguments: Mapping[str, Any]) -> dict[str, str]:
     bundled = environment.overrides_environment(arguments, besides=SESSION_PARAMETERS)
     with environment.hidden() if bundled else nullcontext():
         probe = pq.PGconn.connect_start(make_conninfo("", **nowhere).encode())
-    found = {option.keyword.decode(): os.fsdecode(option.val) for option in probe.info if option.val}
-    if "host" not in found:
+    options = {option.keyword.decode(): os.fsdecode(option.val) for option in probe.info if option.val}
+    if "host" not in options:
         words = probe.error_message.decode(errors="replace").strip()
         raise ConfigurationError(f"invalid setting 'url', PGSERVICE or PGSERVICEFILE: {words}")
-    return {name: value for name, value in found.items() if name not in SECRETS}
+    return {name: value for name, value in options.items() if name not in SECRETS}

@@ -22,10 +22,10 @@ _head = Struct("!5I").pack
 _length = Struct("!I").pack
 
 
-_own = AdaptersMap()
-_own.register_dumper(str, StrBinaryDumper)
-_own.register_dumper(bytes, BytesBinaryDumper)
-_TEXT, _BYTES = (_own.get_dumper(kind, PyFormat.BINARY) for kind in (str, bytes))
+_adapters = AdaptersMap()
+_adapters.register_dumper(str, StrBinaryDumper)
+_adapters.register_dumper(bytes, BytesBinaryDumper)
+_TEXT, _BYTES = (_adapters.get_dumper(kind, PyFormat.BINARY) for kind in (str, bytes))
 """psycopg's own dumpers as it uses them: they are in C where that is installed."""
 _INTEGERS = {
     psycopg.adapters.types[name].oid: partial(Struct(f"!I{code}").pack, size)

@@ -59,15 +59,17 @@ def connecting(parameters: Mapping[str, Any], seconds: float | None) -> Future[P
 
     def connect() -> None:
         try:
-            made = _Race(parameters, _FOREVER_S if seconds is None else seconds).winner(lambda: not future.cancelled())
+            pgconn = _Race(parameters, _FOREVER_S if seconds is None else seconds).winner(
+                lambda: not future.cancelled()
+            )
         except BaseException as error:  # noqa: BLE001 - whoever waits raises it
             with suppress(InvalidStateError):
                 future.set_exception(error)
         else:
             try:
-                future.set_result(made)
+                future.set_result(pgconn)
             except InvalidStateError:
-                made.finish()
+                pgconn.finish()
 
     threading.Thread(target=connect, name="mesh_storage connect", daemon=True).start()
     return future
@@ -173,14 +175,14 @@ class _Race:
 
     def _look_up(self, place: dict[str, Any], seconds: float) -> None:
         try:
-            found = _addresses(place["host"], seconds)
+            addresses = _addresses(place["host"], seconds)
         except TimeoutError:
             _silent[_key(place)] = clock.now()
             self._failures.append(f"the name {place['host']!r} could not be looked up in time")
         except (OSError, UnicodeError) as error:
             self._failures.append(f"the name {place['host']!r} could not be looked up: {error}")
         else:
-            places = _balanced([{**place, "hostaddr": address} for address in found])
+            places = _balanced([{**place, "hostaddr": address} for address in addresses])
             self._waiting = _in_order([*places, *self._waiting])
 
     def _ready(self) -> list[_Asked]:
@@ -210,14 +212,14 @@ class _Race:
 
 def _places(parameters: Mapping[str, Any], hidden: tuple[str, ...]) -> list[dict[str, Any]]:
     """Return the parameters for each of several hosts, in the order in which libpq would ask them."""
-    given = _completed(parameters, hidden)
-    values = [given.get(name, "").split(",") for name in _PER_HOST]
+    of_hosts = _completed(parameters, hidden)
+    values = [of_hosts.get(name, "").split(",") for name in _PER_HOST]
     number = max(map(len, values))
     if any(len(each) not in (1, number) for each in values):
         return [dict(parameters)]  # libpq says what is wrong
     hosts = zip(*(each * number if len(each) == 1 else each for each in values), strict=True)
-    places = _balanced([{**parameters, **given, **dict(zip(_PER_HOST, host, strict=True))} for host in hosts])
-    if given.get("target_session_attrs") == "prefer-standby":
+    places = _balanced([{**parameters, **of_hosts, **dict(zip(_PER_HOST, host, strict=True))} for host in hosts])
+    if of_hosts.get("target_session_attrs") == "prefer-standby":
         return [{**place, "target_session_attrs": attribute} for attribute in ("standby", "any") for place in places]
     return places
 
@@ -234,13 +236,13 @@ def _completed(parameters: Mapping[str, Any], hidden: tuple[str, ...]) -> dict[s
 
     libpq reveals that only for a connection, so one is begun that it refuses before it asks any server.
     """
-    given = {name: str(parameters[name] or "") for name in _OF_HOSTS if name in parameters}
-    if len(given) == len(_OF_HOSTS):
-        return given
+    explicit = {name: str(parameters[name] or "") for name in _OF_HOSTS if name in parameters}
+    if len(explicit) == len(_OF_HOSTS):
+        return explicit
     with environment.hidden(hidden):
         refused = pq.PGconn.connect_start(_conninfo({**parameters, "sslmode": "none"}))
     around = {option.keyword.decode(): os.fsdecode(option.val) for option in refused.info if option.val}
-    return {name: value for name, value in around.items() if name in _OF_HOSTS} | given
+    return {name: value for name, value in around.items() if name in _OF_HOSTS} | explicit
 
 
 def _conninfo(parameters: Mapping[str, Any]) -> bytes:

@@ -77,12 +77,12 @@ def hidden(names: Sequence[str] = _BEYOND_PARAMETERS) -> Generator[None]:
     libpq reads the environment of the process, as other threads do meanwhile: so it is not changed, but another one
     takes its place (environ(7)).
     """
-    there = [name for name in names if name in os.environ]
-    if not there:
+    present = [name for name in names if name in os.environ]
+    if not present:
         yield
         return
     with _hiding:
-        whole, kept = _environ.value, _lacking(tuple(f"{name}=".encode() for name in there))
+        whole, kept = _environ.value, _lacking(tuple(f"{name}=".encode() for name in present))
         lacking = _without[kept]
         _environ.value = ctypes.addressof(lacking)
         try:
@@ -92,7 +92,7 @@ def hidden(names: Sequence[str] = _BEYOND_PARAMETERS) -> Generator[None]:
                 _environ.value = whole
             else:  # somebody has set or removed a variable meanwhile, in this one or in a new one made of it
                 _changed.append(_without.pop(kept, lacking))
-                for name in there:
+                for name in present:
                     os.putenv(name, os.environ[name])
 
 

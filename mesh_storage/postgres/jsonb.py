@@ -84,12 +84,12 @@ def _write_plain(values: list[JSON], field: str) -> Written | None:
     try:
         texts = list(map(bytes.decode, map(to_json, values)))
         together = f"[{','.join(texts)}]"
-        found: list[JSON] = from_json(together, allow_inf_nan=False)
+        decoded: list[JSON] = from_json(together, allow_inf_nan=False)
     except ValueError:
         return None
-    if found != values or _may_be_changed(together):
+    if decoded != values or _may_be_changed(together):
         return None
-    return Written(texts, found)
+    return Written(texts, decoded)
 
 
 def _check_size(value: JSON, field: str) -> None:
@@ -189,8 +189,8 @@ def _check(values: Iterable[JSON], field: str, depth: int) -> bool:
 
 def _kind(value: JSON) -> type[object]:
     """Return the type of a value; a subclass of str, dict, list or int counts as its base."""
-    own: type[object] = value.__class__
-    return next((kind for kind in _KINDS if issubclass(own, kind)), own)
+    exact: type[object] = value.__class__
+    return next((kind for kind in _KINDS if issubclass(exact, kind)), exact)
 
 
 _KINDS: tuple[type[object], ...] = (str, dict, list, bool, int)

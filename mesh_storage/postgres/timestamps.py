@@ -48,8 +48,8 @@ class _TextLoader(_Loader):
     format = Format.TEXT
 
     def nearest(self, data: bytes) -> datetime | None:
-        found = _OUT_OF_RANGE.fullmatch(data)
-        return found and (FIRST if found[1] else LAST)
+        beyond = _OUT_OF_RANGE.fullmatch(data)
+        return beyond and (FIRST if beyond[1] else LAST)
 
 
 class _BinaryLoader(_Loader):

@@ -28,7 +28,10 @@ class ExpiringEntries(Entries[M]):
         def statement(sql: str) -> Statement:
             return Statement(sql, value=self._kind, expected_version="bigint", ttl="interval", limit="integer")
 
-        self.select = statement(f"SELECT {columns} FROM {table} WHERE {_FOUND}")
+        self.select = statement(
+            f"SELECT {columns} FROM {table} WHERE key = :key AND (expires_at IS NULL OR expires_at > clock_timestamp())"
+        )
+        """Without a subquery, which the server would set up for each execution."""
         self.select_expected = statement(f"SELECT {columns} FROM {table} WHERE {_EXPECTED}")
         self.select_many = Statement(
             f"SELECT {columns} FROM unnest(:key) AS input (wanted) JOIN {table} ON key = wanted WHERE {_LIVE}",

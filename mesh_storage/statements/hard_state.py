@@ -75,12 +75,12 @@ class StoredState(NamedTuple):
         )
 
 
-def broken(name: str, index: int, found: int, expected: int) -> str:
+def broken(name: str, index: int, actual: int, expected: int) -> str:
     """Return in words what is wrong with a log."""
     return {
-        "gap": f"gap: entry {index} follows index {found}",
-        "falling term": f"falling term: entry {index} is of term {found}, the one before it of {expected}",
-        "lost entry": f"lost entry: {index} to {expected} are committed, but the log ends at {found}",
-        "lost boundary": f"lost boundary: there is a snapshot of index {index}, but the log begins after {found}",
+        "gap": f"gap: entry {index} follows index {actual}",
+        "falling term": f"falling term: entry {index} is of term {actual}, the one before it of {expected}",
+        "lost entry": f"lost entry: {index} to {expected} are committed, but the log ends at {actual}",
+        "lost boundary": f"lost boundary: there is a snapshot of index {index}, but the log begins after {actual}",
         "lost state": "lost state: the term, vote and commit index are gone",
     }[name]

@@ -44,8 +44,8 @@ class NewEntries(NamedTuple):
 
     def after(self, index: int) -> NewEntries:
         """Return the entries with higher indexes."""
-        there = max(0, index + 1 - self.first_index)
-        return NewEntries(self.first_index + there, self.terms[there:], self.texts[there:], self.data[there:])
+        skipped = max(0, index + 1 - self.first_index)
+        return NewEntries(self.first_index + skipped, self.terms[skipped:], self.texts[skipped:], self.data[skipped:])
 
     def is_at(self, stored: LogEntry) -> bool:
         """Return whether a stored entry is the one of these with its index."""
@@ -77,10 +77,10 @@ def many(entries: Iterable[LogEntry | tuple[int, int, JSON]], after: int | None 
         ConflictError: An index does not follow the one before it, or a term is lower.
         InvalidInputError: One cannot be stored; names the field.
     """
-    given = checks.many("entries", entries)
-    if not given:
+    listed = checks.many("entries", entries)
+    if not listed:
         return None
-    terms, indexes, values = _columns(given)
+    terms, indexes, values = _columns(listed)
     CHECK_INDEX.column(indexes)
     CHECK_TERM.column(terms, indexes)
     texts, data, _ = _values(values, indexes)
@@ -98,7 +98,7 @@ def _values(values: list[Any], indexes: Sequence[int] = ()) -> tuple[list[str], 
         return texts, [], stored
     data = [checks.content("LogEntry.entry", value) if type(value) is bytes else None for value in values]
     texts, decoded = written([None if type(value) is bytes else value for value in values], "LogEntry.entry", indexes)
-    return texts, data, [each if there is None else there for each, there in zip(decoded, data, strict=True)]
+    return texts, data, [each if content is None else content for each, content in zip(decoded, data, strict=True)]
 
 
 def _columns(entries: list[Any]) -> Iterable[list[Any]]:
@@ -122,9 +122,9 @@ def _parts(entry: LogEntry | tuple[int, int, JSON]) -> tuple[Any, Any, JSON]:
     )
 
 
-def _form(given: Any) -> str:
-    name = type(given).__name__
-    return f"a {name} of {len(given)}" if name in ("tuple", "list") else name
+def _form(entry: Any) -> str:
+    name = type(entry).__name__
+    return f"a {name} of {len(entry)}" if name in ("tuple", "list") else name
 
 
 def _check_order(terms: list[int], indexes: list[int]) -> None:

@@ -19,7 +19,7 @@ _TABLE = MESSAGES.table
 _NAMES = "id, from_node, to_node, content, timestamp"
 CHECKS = {name: checks.of_column(f"Message.{name}", _TABLE.c[name]) for name in _NAMES.split(", ")}
 CHECKS["timestamp"] = CHECKS["timestamp"].optional()
-GIVEN = ("timestamp", "created_at", "queued")
+GENERATED = ("timestamp", "created_at", "queued")
 """The attributes that the database gives, the first one only where it is missing."""
 QUEUED = MESSAGES.names.index("queued")
 MAPPED = model_of(Message)
@@ -101,8 +101,8 @@ def columns_of(messages: Iterable[Message]) -> dict[str, list[Any]]:
     Raises:
         InvalidInputError: A value is invalid; names the field.
     """
-    given = MESSAGES.attributes("message", messages)
-    return {name: check.column(values_of(name, given), given) for name, check in CHECKS.items()}
+    attributes = MESSAGES.attributes("message", messages)
+    return {name: check.column(values_of(name, attributes), attributes) for name, check in CHECKS.items()}
 
 
 def in_order(columns: dict[str, list[Any]]) -> dict[str, list[Any]]:
@@ -128,10 +128,10 @@ def arrays(columns: dict[str, list[Any]]) -> dict[str, list[Any]]:
     return columns | {"timestamp": []} if timestamps.count(None) == len(timestamps) else columns
 
 
-def is_same(found: Message, values: dict[str, Any]) -> bool:
+def is_same(stored: Message, values: dict[str, Any]) -> bool:
     """Return whether a stored message is the one given, which may lack a timestamp."""
     return all(
-        getattr(found, name) == value for name, value in values.items() if value is not None or name != "timestamp"
+        getattr(stored, name) == value for name, value in values.items() if value is not None or name != "timestamp"
     )
 
 
@@ -156,9 +156,9 @@ def traffic_of(
 
 def criteria_of(to_node: str | None, from_node: str | None, since: int | None, until: int | None) -> list[Any]:
     """Return the same filter as criteria."""
-    _, given = traffic_of(to_node, from_node, since, until)
-    ends = [_TABLE.c[name] == given[name] for name in ("to_node", "from_node") if name in given]
-    return [*ends, _TABLE.c.timestamp.between(given["time"], given["last"])]
+    _, parameters = traffic_of(to_node, from_node, since, until)
+    ends = [_TABLE.c[name] == parameters[name] for name in ("to_node", "from_node") if name in parameters]
+    return [*ends, _TABLE.c.timestamp.between(parameters["time"], parameters["last"])]
 
 
 def order_of(order_by: Any, newest_first: bool) -> Any:  # noqa: FBT001 - as the caller has named it

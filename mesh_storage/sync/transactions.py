@@ -205,13 +205,13 @@ class Transactions:
         messages_age = None
         if messages_older_than is not None:
             messages_age = check_duration("messages_older_than", messages_older_than, CENTURY_S, shortest=0)
-        made, options = Maintained(), TransactionOptions(autocommit=True)
+        total, options = Maintained(), TransactionOptions(autocommit=True)
         while True:
             with Scope(self, self._pool, options) as uow:
                 removed = uow.maintenance.step(changes_age, messages_age)
-            made += removed
+            total += removed
             if not removed:
-                return made
+                return total
 
     def _scope(  # noqa: PLR0917 - the arguments of `unit_of_work`, which cost least by position
         self,

@@ -15,6 +15,7 @@ import pytest
 from psycopg import waiting
 
 from mesh_storage.aio.postgres.timed import AsyncTimedConnection
+from mesh_storage.sync.postgres import timed
 from mesh_storage.sync.postgres.connection import ServerConnection
 from mesh_storage.sync.postgres.timed import TimedConnection
 
@@ -72,6 +73,43 @@ def test_an_interrupt_returns_within_a_second(connection: TimedConnection, silen
             os.kill(pid, signal.SIGCONT)
     assert connection.cancelled
     assert bool(connection.closed) == silent
+
+
+@pytest.mark.parametrize("by_itself_ms", [0, 1, 30_000])
+@pytest.mark.parametrize(
+    ("sql", "sqlstate"),
+    [
+        (b"SELECT repeat('x', 5000000)", None),
+        (b"SELECT 1 / 0", b"22012"),
+        (b"INSERT INTO twice VALUES (1), (1) RETURNING 1", b"23505"),  # the rows come before the error
+        (b"SELECT pg_terminate_backend(pg_backend_pid())", b"57P01"),
+    ],
+)
+def test_an_answer_is_the_last_result_however_long_a_thread_waits_by_itself(
+    connection: TimedConnection, monkeypatch: pytest.MonkeyPatch, by_itself_ms: int, sql: bytes, sqlstate: bytes | None
+) -> None:
+    connection.execute("CREATE TABLE twice (number int UNIQUE INITIALLY DEFERRED)")
+    monkeypatch.setattr(timed, "MAY_BLOCK_MS", by_itself_ms)
+    connection.pgconn.send_query_params(sql, None)
+    assert connection.answer().error_field(psycopg.pq.DiagnosticField.SQLSTATE) == sqlstate
+    assert connection.pgconn.transaction_status in (timed.IDLE, timed.LOST)
+
+
+def test_an_interrupt_cancels_the_statement_that_a_thread_waits_for_by_itself(connection: TimedConnection) -> None:
+    class Interrupted:
+        def poll(self, _: int) -> None:
+            raise KeyboardInterrupt
+
+    with psycopg.connect(connection.info.dsn, autocommit=True) as observer:
+        connection.pgconn.send_query_params(b"SELECT pg_sleep(30)", None)
+        asleep = "SELECT FROM pg_stat_activity WHERE pid = %s AND wait_event = 'PgSleep'"
+        while not observer.execute(asleep, [connection.info.backend_pid]).fetchall():
+            pass
+    connection._poll = Interrupted()
+    with pytest.raises(KeyboardInterrupt):
+        connection.answer()
+    assert connection.cancelled
+    assert connection.pgconn.transaction_status == timed.IDLE
 
 
 def test_our_connections_take_no_name_of_psycopg_by_accident(mesh_storage_url: str) -> None:

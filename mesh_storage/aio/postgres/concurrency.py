@@ -130,11 +130,13 @@ async def happened(event: asyncio.Event, timeout: float | None) -> bool:
             return event.is_set()
 
 
-async def together(own: Callable[[], Awaitable[T]], others: Sequence[Callable[[], Awaitable[S]]]) -> tuple[T, list[S]]:
+async def together(
+    first: Callable[[], Awaitable[T]], others: Sequence[Callable[[], Awaitable[S]]]
+) -> tuple[T, list[S]]:
     """Call functions at the same time, so that one which waits holds up no other."""
     answers = asyncio.gather(*(call() for call in others))
-    found, rest = await asyncio.gather(own(), answers)
-    return found, rest
+    result, rest = await asyncio.gather(first(), answers)
+    return result, rest
 
 
 class AsyncTurn:

@@ -72,7 +72,12 @@ class Columns:
         self.json_nulls = named(lambda each: each.type.should_evaluate_none)
         """Those in which None is a value, and not NULL."""
         self.required = self.ours & self.writable - named(lambda each: each.nullable) - self.defaults.in_python.keys()
-        self.given = {*fixed, *self.renewed.in_sql, *self.renewed.in_python, *named(lambda each: each.server_onupdate)}
+        self.generated = {
+            *fixed,
+            *self.renewed.in_sql,
+            *self.renewed.in_python,
+            *named(lambda each: each.server_onupdate),
+        }
         """What is set at each write, whatever an object holds."""
         self.kept = {*model.keys, *model.unlisted, *self.ours & {"created"}}
         """What only a new row gets from an object."""

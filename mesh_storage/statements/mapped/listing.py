@@ -129,20 +129,20 @@ class Listing(Generic[M]):
             InvalidInputError: Criteria are none, or the order cannot be continued.
         """
         self._model, self._selected = model, model.selected if selected is None else selected
-        self._given = given = Expressions(criteria, order_by)
-        self._width, self._order, values, self._pages = given.kept((model, self._selected), self._describe)
+        self._expressions = expressions = Expressions(criteria, order_by)
+        self._width, self._order, values, self._pages = expressions.kept((model, self._selected), self._describe)
         if values:  # to order by another member of a document is another order
-            self._order += repr([each.effective_value for each in given.form.bindparams[:values]])
-        self._is_by_text = self._width == 1 and not given.order and isinstance(model.ties[0].type, sa.Text)
+            self._order += repr([each.effective_value for each in expressions.form.bindparams[:values]])
+        self._is_by_text = self._width == 1 and not expressions.order and isinstance(model.ties[0].type, sa.Text)
 
     def page(self, place: Place | None, limit: int) -> Bound:
         """Return the statement of the rows behind a place, each of which ends with its own."""
         kind = self._purpose(), place and tuple(value is None for value in place)
         query = self._pages.get(kind) or self._pages.setdefault(
-            kind, self._model.query(self._page(place), self._given.form)
+            kind, self._model.query(self._page(place), self._expressions.form)
         )
         places = {f"place_{number}": value for number, value in enumerate(place or ())}
-        return query.bound({**places, LIMIT.key: limit}, self._given.form)
+        return query.bound({**places, LIMIT.key: limit}, self._expressions.form)
 
     def place(self, row: Row) -> Place:
         """Return the place of a row."""
@@ -181,19 +181,19 @@ class Listing(Generic[M]):
         return "page"
 
     def _keys(self) -> list[_Key]:
-        keys = [_key(with_arrays(each)) for each in self._given.order]
+        keys = [_key(with_arrays(each)) for each in self._expressions.order]
         named, descending = {key.element for key in keys}, bool(keys) and keys[-1].descending
         return keys + [_Key(column, descending) for column in self._model.ties if column not in named]
 
     def _describe(self) -> tuple[int, str, int, dict[object, Query]]:
         """Return the number of keys, the order in words, the number of values in it, and room for its statements."""
-        keys, form = self._keys(), self._given.form and form_of(self._given.order)
-        self._given.conditions(self._selected)
+        keys, form = self._keys(), self._expressions.form and form_of(self._expressions.order)
+        self._expressions.conditions(self._selected)
         words = repr([(str(key.element), key.descending, key.nulls_first) for key in keys])
         return len(keys), words, len(form.bindparams) if form else 0, {}
 
     def _page(self, place: Place | None) -> Any:
-        keys, conditions = self._keys(), self._given.conditions(self._selected)
+        keys, conditions = self._keys(), self._expressions.conditions(self._selected)
         places = [sa.cast(key.element, sa.Text).label(f"place_{number}") for number, key in enumerate(keys)]
         parts = [
             self._part(

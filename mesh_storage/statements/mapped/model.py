@@ -93,16 +93,16 @@ class Model(Generic[M]):
 
     def matching(self, purpose: str, criteria: Sequence[Any]) -> Bound:
         """Return the statement that does `find`, `count` or `delete` of the rows that match."""
-        given = Expressions(criteria)
+        expressions = Expressions(criteria)
 
         def make() -> Query:
-            rows = self.selected.where(*given.conditions(self.selected))
+            rows = self.selected.where(*expressions.conditions(self.selected))
             if purpose == "delete":
-                return self.query(self._deleting(rows), given.form, writes=True)
+                return self.query(self._deleting(rows), expressions.form, writes=True)
             two = rows.limit(sa.literal_column("2"))
-            return self.query(rows.with_only_columns(sa.func.count()) if purpose == "count" else two, given.form)
+            return self.query(rows.with_only_columns(sa.func.count()) if purpose == "count" else two, expressions.form)
 
-        return given.kept((self, purpose), make).bound({}, given.form)
+        return expressions.kept((self, purpose), make).bound({}, expressions.form)
 
     def named(self, name: str, **others: str) -> Bound:
         """Return the statement that finds rows by their name, and by the values of other attributes."""
@@ -188,12 +188,12 @@ def model_of(model: type[M]) -> Model[M]:
     Raises:
         InvalidInputError: It is not mapped on `Base`, or not to one table with a key.
     """
-    given: Any = model
-    known = _MODELS.get(model) if isinstance(given, type) else None
+    anything: Any = model
+    known = _MODELS.get(model) if isinstance(anything, type) else None
     if known is not None:
         return known
-    name = given.__name__ if isinstance(given, type) else f"this {type(given).__name__}"
-    if not isinstance(given, type) or not issubclass(given, Base):
+    name = anything.__name__ if isinstance(anything, type) else f"this {type(anything).__name__}"
+    if not isinstance(anything, type) or not issubclass(anything, Base):
         reason = "is no class that derives from mesh_storage.models.Base"
     elif "__mapper__" not in vars(model):
         reason = "is not mapped: it needs a __tablename__ and a primary key"

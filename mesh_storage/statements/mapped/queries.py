@@ -156,12 +156,12 @@ def form_of(elements: list[Any]) -> Any:
     return ClauseList._construct_raw(operators.comma_op, elements)._generate_cache_key()  # noqa: SLF001 # pyright: ignore[reportPrivateUsage]
 
 
-def _element(field: str, given: Any, example: str) -> Any:
-    element = given.__clause_element__() if hasattr(given, "__clause_element__") else given
+def _element(field: str, argument: Any, example: str) -> Any:
+    element = argument.__clause_element__() if hasattr(argument, "__clause_element__") else argument
     if not isinstance(element, (sa.ColumnElement, sa.TextClause)):
-        hint = "; compare an attribute of the class, with None by is_(None)" if isinstance(given, bool) else ""
+        hint = "; compare an attribute of the class, with None by is_(None)" if isinstance(argument, bool) else ""
         raise InvalidInputError(
-            f"{field} must be expressions of SQLAlchemy such as {example}, not {type(given).__name__}{hint}",
+            f"{field} must be expressions of SQLAlchemy such as {example}, not {type(argument).__name__}{hint}",
             field=field,
         )
     return element  # pyright: ignore[reportUnknownVariableType]

@@ -65,11 +65,11 @@ class Related:
     def _query(self) -> Query:
         model, parent = self._model, aliased(self._model.model)
         values = {f"key_{number}": model.values[name] for number, name in enumerate(model.keys)}
-        given = numbered_rows({key: each.sent_as for key, each in values.items()})
+        parents = numbered_rows({key: each.sent_as for key, each in values.items()})
         same = [
-            getattr(parent, name) == each.received(given.c[key])
+            getattr(parent, name) == each.received(parents.c[key])
             for name, (key, each) in zip(model.keys, values.items(), strict=True)
         ]
-        rows = sa.select(*self._target.selected.selected_columns, given.c.number).select_from(parent)
-        rows = rows.join(given, sa.and_(*same)).join(getattr(parent, self._relationship.key))
+        rows = sa.select(*self._target.selected.selected_columns, parents.c.number).select_from(parent)
+        rows = rows.join(parents, sa.and_(*same)).join(getattr(parent, self._relationship.key))
         return self._target.query(rows.order_by(*self._relationship.order_by or self._target.ties), of_arrays=True)

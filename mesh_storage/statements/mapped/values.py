@@ -62,14 +62,14 @@ class Values:
 
     def received(self, sent: sa.ColumnElement[Any]) -> sa.ColumnElement[Any]:
         """Return the SQL that makes a value of the column of what was sent."""
-        own = self._kind.bind_expression(sent)  # type: ignore[arg-type]
-        return own if own is not None else sent if self._cast is None else sa.cast(sent, self._cast)
+        wrapped = self._kind.bind_expression(sent)  # type: ignore[arg-type]
+        return wrapped if wrapped is not None else sent if self._cast is None else sa.cast(sent, self._cast)
 
-    def _send(self, given: Any) -> Any:
+    def _send(self, attribute: Any) -> Any:
         try:
-            if not isinstance(given, self._classes or object):
+            if not isinstance(attribute, self._classes or object):
                 raise TypeError  # noqa: TRY301 - as what SQLAlchemy or psycopg make of it
-            value = given if self._process is None else self._process(given)
+            value = attribute if self._process is None else self._process(attribute)
             value = None if value is None else self._check(value)
             if value is None or self._cast is None or type(value) is str:
                 return value
@@ -79,7 +79,9 @@ class Values:
         except InvalidInputError:
             raise
         except (TypeError, ValueError, LookupError, ArithmeticError, AttributeError, psycopg.Error) as error:
-            refusal = f"{self._field} cannot store this {type(given).__name__}: it is {self._kind.compile(dialect())}"
+            refusal = (
+                f"{self._field} cannot store this {type(attribute).__name__}: it is {self._kind.compile(dialect())}"
+            )
             raise InvalidInputError(refusal, field=self._field) from error
 
     def _check_of_type(self) -> Callable[[Any], Any]:

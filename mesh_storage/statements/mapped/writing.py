@@ -36,16 +36,18 @@ class Writing:
         partly = tuple(name for name in names if name not in everywhere and name in self._set_by.fallbacks)
 
         def make() -> Query:
-            given, values = self._input(names, many=many, flags=partly)
+            source, values = self._input(names, many=many, flags=partly)
             values |= {
-                name: sa.case((given.c[f"has_{self._numbers[name]}"], values[name]), else_=self._set_by.fallbacks[name])
+                name: sa.case(
+                    (source.c[f"has_{self._numbers[name]}"], values[name]), else_=self._set_by.fallbacks[name]
+                )
                 for name in partly
             }
             values = self._set_by.defaults.in_sql | self._set_by.constants | values
             columns = {self._columns[name]: value for name, value in values.items()}
             added = insert(self._table)
             if many:
-                added = added.from_select([*columns], sa.select(*columns.values()).select_from(given))
+                added = added.from_select([*columns], sa.select(*columns.values()).select_from(source))
             else:
                 added = added.values(columns)
             # What cannot be but NULL is not asked for, so that nodes are added also on the way to their newest column.
@@ -119,10 +121,10 @@ class Writing:
 
     def _matching(self, by: Names, known: Names, names: Names) -> tuple[sa.Select[Any], dict[str, Any]]:
         """Return the numbers of the rows given that are stored, and their values."""
-        given, values = self._input(known + names, many=True)
+        source, values = self._input(known + names, many=True)
         same = [self._model.columns[name] == values.get(name) for name in by]  # with None, that is IS NULL
-        numbers = self._model.selected.with_only_columns(given.c.number)
-        return numbers.join_from(self._model.table, given, sa.and_(*same)), values
+        numbers = self._model.selected.with_only_columns(source.c.number)
+        return numbers.join_from(self._model.table, source, sa.and_(*same)), values
 
     def _setting(self, values: Mapping[str, Any]) -> sa.Update:
         renewed = {name: self._as_own(value) for name, value in self._set_by.renewed.in_sql.items()}
@@ -141,9 +143,9 @@ class Writing:
         values = self._model.values
         kinds = {self._numbers[name]: values[name].sent_as for name in names}
         has = {f"has_{self._numbers[name]}": sa.Boolean() for name in flags}
-        given = numbered_rows({**kinds, **has})
-        sent: Any = given.c if many else {name: sa.bindparam(name, type_=kind) for name, kind in kinds.items()}
-        return given, {name: values[name].received(sent[self._numbers[name]]) for name in names}
+        source = numbered_rows({**kinds, **has})
+        sent: Any = source.c if many else {name: sa.bindparam(name, type_=kind) for name, kind in kinds.items()}
+        return source, {name: values[name].received(sent[self._numbers[name]]) for name in names}
 
     def _parameters(self, names: Names, rows: Sequence[Sent], *, many: bool) -> dict[str, Any]:
         """Return the parameters for `_input`; `id` tells a session that none of its objects is concerned."""

@@ -80,13 +80,13 @@ def happened(event: threading.Event, timeout: float | None) -> bool:
     return event.wait(timeout)
 
 
-def together(own: Callable[[], T], others: Sequence[Callable[[], S]]) -> tuple[T, list[S]]:
+def together(first: Callable[[], T], others: Sequence[Callable[[], S]]) -> tuple[T, list[S]]:
     """Call functions at the same time, so that one which waits holds up no other."""
     if not others:
-        return own(), []
+        return first(), []
     with ThreadPoolExecutor(len(others)) as executor:
         answers = [executor.submit(call) for call in others]
-        return own(), [answer.result() for answer in answers]
+        return first(), [answer.result() for answer in answers]
 
 
 def uninterrupted(_owner: object, work: Callable[[*Ts], T], *args: *Ts) -> T:

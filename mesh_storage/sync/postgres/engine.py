@@ -22,13 +22,13 @@ def connect(arguments: Mapping[str, Any]) -> TimedConnection:
         UnavailableError: The server cannot be reached, or rejects the connection.
     """
     try:
-        made = TimedConnection.open(arguments)
+        connection = TimedConnection.open(arguments)
     except psycopg.Error as error:
         refused, cause = connection_refused(error)
     else:
-        made.autocommit = True
-        made.deadline = None  # it is connected
-        return made
+        connection.autocommit = True
+        connection.deadline = None  # it is connected
+        return connection
     raise refused from cause
 
 

@@ -52,19 +52,19 @@ class ModelRepository(ModelReader[M]):
 
     def add_many(self, entities: Iterable[M]) -> list[M]:
         """Add many objects by one statement, all or none, and return them as `add` does."""
-        objects, given = objects_of(self._model), checks.many("entities", entities)
-        held = objects.checked(given, are_new=True)
+        objects, listed = objects_of(self._model), checks.many("entities", entities)
+        held = objects.checked(listed, are_new=True)
         rows = _by_turns(len(held), lambda part: objects.new(held[part]))
-        with self._transaction.apart(given):
+        with self._transaction.apart(listed):
             stored = self._insert(rows)
-        if len(given) <= _TURN:
-            return self._take(given, stored, is_added=True)
+        if len(listed) <= _TURN:
+            return self._take(listed, stored, is_added=True)
 
         def take(part: slice) -> list[M]:
-            return self._take(given[part], stored[part], is_added=True)
+            return self._take(listed[part], stored[part], is_added=True)
 
         # As a part of the statement: if it is cancelled half-way, the unit of work can only be rolled back.
-        return self._transaction.perform(_by_turns, len(given), take)
+        return self._transaction.perform(_by_turns, len(listed), take)
 
     def put(self, entity: M, *, by: Iterable[QueryableAttribute[Any]] | None = None) -> M:
         """Add an object, or replace the attributes that it holds in the stored one; return it as it is stored.
@@ -82,13 +82,13 @@ class ModelRepository(ModelReader[M]):
 
     def put_many(self, entities: Iterable[M], *, by: Iterable[QueryableAttribute[Any]] | None = None) -> list[M]:
         """Put many objects, all or none, and return them as `put` does; no two may have the same key."""
-        objects, given = objects_of(self._model), checks.many("entities", entities)
-        held = objects.checked(given, are_new=False)
+        objects, listed = objects_of(self._model), checks.many("entities", entities)
+        held = objects.checked(listed, are_new=False)
         keys, rows = objects.identified(held, by)
         self._transaction.keep_together()
-        with self._transaction.apart(given):
+        with self._transaction.apart(listed):
             stored = self._put(held, rows, keys)
-        return self._take(given, [stored[number] for number in range(len(given))])
+        return self._take(listed, [stored[number] for number in range(len(listed))])
 
     def update(self, entity: M) -> M:
         """Store what was changed of an object, and return it with its new version and what else the database sets.

@@ -95,11 +95,11 @@ class AsyncConsensusLogRepository(AsyncRaftStateRepository):
             row = await self._write(self._log.follow, **parameters, commit_index=commit_index)
         assert row is not None, "the group is there"
         _, is_allowed, follows, cut_from, *state = row
-        found = StoredState(*state)
+        stored = StoredState(*state)
         if is_allowed:
-            return found.public()
-        if term < found.term:
-            raise ConflictError(f"term {term} is over: the group is in term {found.term}")
+            return stored.public()
+        if term < stored.term:
+            raise ConflictError(f"term {term} is over: the group is in term {stored.term}")
         if not follows:
             raise ConflictError(f"the log has no entry of term {previous_term} at index {previous_index}")
         raise ConflictError(f"entry {cut_from} is committed, with another term")

@@ -18,9 +18,9 @@ class AsyncEntryRepository(AsyncKeyedRepository[M]):
     _entries: Entries[M]
 
     async def _put(self, key: str, value: object) -> M:
-        made = await self._put_by(self._entries.put, key, value)
-        assert made is not None, "an upsert returns its row"
-        return made
+        entry = await self._put_by(self._entries.put, key, value)
+        assert entry is not None, "an upsert returns its row"
+        return entry
 
     async def _put_by(self, statement: Statement, key: str, value: object, **parameters: object) -> M | None:
         """Store a value by a statement that returns what the database gives, or nothing if a condition fails."""

@@ -1,26 +1,45 @@
-"""The base class of the two repositories whose entries may expire: compare-and-set by version, and expiry."""
+"""The base class of the two repositories whose entries may expire: compare-and-set, and listing by prefix."""
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping
+from collections.abc import AsyncGenerator, Iterable, Mapping
+from typing import Any
 
-from mesh_storage.aio.repositories.runtime.prefix import AsyncPrefixRepository
+from mesh_storage.aio.repositories.base import AsyncListing
+from mesh_storage.aio.repositories.runtime.entries import AsyncEntryRepository
 from mesh_storage.errors import ConflictError
 from mesh_storage.postgres.durations import Duration
+from mesh_storage.postgres.statement import Row
 from mesh_storage.statements import checks
-from mesh_storage.statements.expiring import check_ttl
+from mesh_storage.statements.aggregates import values_by_key
+from mesh_storage.statements.expiring import ExpiringEntries, check_ttl
 from mesh_storage.statements.loading import M
+from mesh_storage.statements.pages import Page, Position
 from mesh_storage.statements.prefixes import key_range
 
 
-class AsyncExpiringRepository(AsyncPrefixRepository[M]):
-    """A kind of entry that may expire; what has expired is not there for any method."""
+class AsyncExpiringRepository(AsyncEntryRepository[M]):
+    """A kind of entry that may expire; what has expired is not there for any method. Keys are in code point order."""
+
+    _expiring: ExpiringEntries[M]
+
+    async def page(self, prefix: str = "", *, after: str | None = None, limit: int = 100) -> Page[M]:
+        """Return up to `limit` (at most 10,000) entries whose key starts with `prefix`, after the cursor `after`."""
+        return await self._by_prefix(prefix).page(after, limit)
+
+    def stream(self, prefix: str = "", *, batch_size: int = 1000) -> AsyncGenerator[M, None]:
+        """Yield all entries whose key starts with `prefix`, in key order, with at most `batch_size` in memory."""
+        return self._by_prefix(prefix).stream(batch_size)
+
+    async def count(self, prefix: str = "") -> int:
+        """Return the exact number of entries whose key starts with `prefix`, which takes an index scan over them."""
+        return int(await self._fetch_value(self._aggregate.count, **key_range(prefix)))
 
     async def get_many(self, keys: Iterable[str]) -> dict[str, M]:
         """Return the entries of these keys by key, in the order given, without those that are not there."""
         wanted = self._aggregate.check_key.column(checks.many("keys", keys))
-        found = await self._fetch_all(self._expiring.select_many, key=list(dict.fromkeys(wanted)))
-        by_key = {vars(entry)[self._aggregate.key_name]: entry for entry in found}
+        entries = await self._fetch_all(self._expiring.select_many, key=list(dict.fromkeys(wanted)))
+        by_key = {vars(entry)[self._aggregate.key_name]: entry for entry in entries}
         return {key: by_key[key] for key in wanted if key in by_key}
 
     async def delete(self, key: str, *, if_version: int | None = None) -> None:
@@ -63,15 +82,17 @@ class AsyncExpiringRepository(AsyncPrefixRepository[M]):
             return await self._put(key, value)
         lasting = check_ttl(ttl)
         if if_version is None:
-            made = await self._put_by(self._expiring.put_expiring, key, value, ttl=lasting)
+            entry = await self._put_by(self._expiring.put_expiring, key, value, ttl=lasting)
         elif checks.integer("if_version", if_version, 0) == 0:
-            made = await self._put_by(self._expiring.put_new, key, value, ttl=lasting)
+            entry = await self._put_by(self._expiring.put_new, key, value, ttl=lasting)
         else:
-            made = await self._put_by(self._expiring.put_expected, key, value, ttl=lasting, expected_version=if_version)
-        if made is None:
+            entry = await self._put_by(
+                self._expiring.put_expected, key, value, ttl=lasting, expected_version=if_version
+            )
+        if entry is None:
             assert if_version is not None, "without a condition, an upsert returns its row"
             raise await self._conflict(key, if_version)
-        return made
+        return entry
 
     async def _put_many_until(self, entries: Mapping[str, object], ttl: Duration | None) -> list[M]:
         if ttl is None:
@@ -82,10 +103,24 @@ class AsyncExpiringRepository(AsyncPrefixRepository[M]):
         """Return the error for an entry that has not the expected version."""
         row = await self._transaction.fetch_one(self._expiring.version, {"key": key})
         actual = 0 if row is None else row[0]
-        there = "there is no such entry" if row is None else f"it has version {actual}"
+        stored = "there is no such entry" if row is None else f"it has version {actual}"
         wanted = f"version {expected} of {self._aggregate.name} {key!r} was expected"
         if not expected:
             wanted = f"no {self._aggregate.name} {key!r} was expected"
         # Who expects none, since it found none, may do so again after another was there and is gone.
         compared = (self._aggregate.name, key, expected or -actual)
-        return ConflictError(f"{wanted}, but {there}", actual=actual, compared=compared)
+        return ConflictError(f"{wanted}, but {stored}", actual=actual, compared=compared)
+
+    async def _all(self, prefix: str) -> dict[str, Any]:
+        """Return keys and values by a single statement, which sees a consistent state of the table."""
+        return values_by_key(await self._transaction.fetch_all(self._expiring.all, key_range(prefix)))
+
+    def _by_prefix(self, prefix: str) -> AsyncListing[M]:
+        whole = key_range(prefix)
+
+        async def fetch(after: Position | None, limit: int) -> list[Row]:
+            # Strings cannot contain NUL, so appending U+0001 yields the next string in order.
+            start = prefix if after is None else max(prefix, f"{after[0]}\x01")
+            return await self._transaction.fetch_all(self._aggregate.page, {**whole, "start": start, "limit": limit})
+
+        return AsyncListing(fetch, self._aggregate.load.many)

@@ -38,9 +38,9 @@ class AsyncRuntimeConfigRepository(AsyncExpiringRepository[ConfigEntry]):
         Raises:
             NotFoundError: There is none, and no default was given.
         """
-        found = await self.find(key)
-        if found is not None:
-            return found.value
+        entry = await self.find(key)
+        if entry is not None:
+            return entry.value
         if default is ...:
             raise NotFoundError(ConfigEntry.__name__, key)
         return default

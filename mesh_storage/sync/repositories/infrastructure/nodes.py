@@ -128,8 +128,8 @@ class NodeRepository(ModelRepository[Node]):
 def _load_both(rows: list[Row]) -> list[tuple[Node, NodeState | None]]:
     of_states = AGGREGATES["node_states"]
     start, width = len(NODES.columns), len(of_states.names)
-    found = [row[begin : begin + width] for begin in (start, start + width) for row in rows if row[begin]]
-    states = {state.node_id: state for state in of_states.load.many(found)}
+    state_rows = [row[begin : begin + width] for begin in (start, start + width) for row in rows if row[begin]]
+    states = {state.node_id: state for state in of_states.load.many(state_rows)}
     return [(node, _latest(states.get(node.id), states.get(node.name))) for node in NODES.load(rows)]
 
 

@@ -20,9 +20,9 @@ class EntryRepository(KeyedRepository[M]):
     _entries: Entries[M]
 
     def _put(self, key: str, value: object) -> M:
-        made = self._put_by(self._entries.put, key, value)
-        assert made is not None, "an upsert returns its row"
-        return made
+        entry = self._put_by(self._entries.put, key, value)
+        assert entry is not None, "an upsert returns its row"
+        return entry
 
     def _put_by(self, statement: Statement, key: str, value: object, **parameters: object) -> M | None:
         """Store a value by a statement that returns what the database gives, or nothing if a condition fails."""

@@ -90,14 +90,14 @@ class MessageRepository(DeliveryRepository):
                 nobody has claimed since, has another key. The unit of work can only be rolled back.
             InvalidInputError: A value is invalid; names the field.
         """
-        (given,) = MESSAGES.attributes("message", [message])
+        (attributes,) = MESSAGES.attributes("message", [message])
         parameters: dict[str, object] = {
             **check_times(delay, expires),
-            "receivers": queueing.check_receivers(receivers, sql.CHECKS["to_node"].one(given.get("to_node"))),
+            "receivers": queueing.check_receivers(receivers, sql.CHECKS["to_node"].one(attributes.get("to_node"))),
         }
         if key is not None:
             parameters["key"] = checks.text("key", key, queueing.KEY_LENGTH)
-        keyed, to_others = key is not None, parameters["receivers"] != [given.get("to_node")]
+        keyed, to_others = key is not None, parameters["receivers"] != [attributes.get("to_node")]
         try:
             with self._transaction.apart([message]):
                 send, queue = queueing.SEND[keyed, to_others], queueing.QUEUE[keyed]
@@ -123,11 +123,11 @@ class MessageRepository(DeliveryRepository):
             AlreadyExistsError: A different message has one of the ids; the unit of work can only be rolled back.
             InvalidInputError: A value is invalid; names the field. Nothing was stored.
         """
-        given = sql.columns_of(messages)
-        columns = sql.in_order(given)
+        unsorted = sql.columns_of(messages)
+        columns = sql.in_order(unsorted)
         if not columns["id"]:
             return 0
-        places = {key: place for place, key in reversed(list(enumerate(given["id"])))}
+        places = {key: place for place, key in reversed(list(enumerate(unsorted["id"])))}
         parameters = {"position": [places[key] for key in columns["id"]], **check_times(delay, expires)}
         send, queue = queueing.SEND_MANY[expires is not None], queueing.QUEUE_MANY[expires is not None]
         queued = 0
@@ -135,12 +135,12 @@ class MessageRepository(DeliveryRepository):
             queued += int(self._fetch_value(send, **sql.arrays(columns), **parameters))
             if queued == len(columns["id"]):
                 return queued
-            found = self._check_same(columns)
-            left = sum(not row[sql.QUEUED] for row in found)
+            stored = self._check_same(columns)
+            left = sum(not row[sql.QUEUED] for row in stored)
             receivers = {"id": columns["id"], "to_node": columns["to_node"]}
             again = int(self._fetch_value(queue, **receivers, **parameters)) if left else 0
             queued += again
-            if len(found) == len(columns["id"]) and again == left:
+            if len(stored) == len(columns["id"]) and again == left:
                 return queued
         raise ConflictError("some of the messages are being stored and deleted concurrently", retryable=True)
 
@@ -182,12 +182,12 @@ class MessageRepository(DeliveryRepository):
         checked = None
         if ids is not None:
             parameters["id"] = checked = self._aggregate.check_key.column(checks.many("ids", ids))
-        own = self._ack_in_hand(checked, receiver) if checks.flag("held", held) else 0
+        acknowledged = self._ack_in_hand(checked, receiver) if checks.flag("held", held) else 0
         row = self._transaction.fetch_one(deleting.CANCEL[ids is not None, held], parameters)
         assert row is not None, "the statement always returns one row"
         cancelled, *heads = row
         self._follow(heads)
-        return int(cancelled) + own
+        return int(cancelled) + acknowledged
 
     def delete_many(self, ids: Iterable[str] | Criterion, *criteria: Criterion) -> int:
         """Delete the messages with these ids, or that match these criteria, and return how many.
@@ -215,24 +215,24 @@ class MessageRepository(DeliveryRepository):
         self, store: Statement, store_again: Statement | None, message: Message, **parameters: object
     ) -> None:
         """Store a message by a statement, and what is there already and the same by another one."""
-        (given,) = MESSAGES.attributes("message", [message])
-        values = {name: check.one(given.get(name)) for name, check in sql.CHECKS.items()}
+        (attributes,) = MESSAGES.attributes("message", [message])
+        values = {name: check.one(attributes.get(name)) for name, check in sql.CHECKS.items()}
         key = {"to_node": values["to_node"], "id": values["id"]}
         queued = store_again is not None
         for _ in range(3):  # the conflicting row may be deleted before it is read
             row = self._transaction.fetch_one(store, {**values, **parameters})
             if row is None:
-                there = self._transaction.fetch_one(sql.SELECT_STORED, key)
-                if there is None:
+                stored_row = self._transaction.fetch_one(sql.SELECT_STORED, key)
+                if stored_row is None:
                     if self.find(message.id) is not None and not self._is_distributed():
                         raise AlreadyExistsError(f"a different message with id {message.id!r} exists")
                     continue
-                found = MESSAGES.load.of_values(there)
-                if not sql.is_same(found, values):
+                stored = MESSAGES.load.of_values(stored_row)
+                if not sql.is_same(stored, values):
                     raise AlreadyExistsError(f"a different message with id {message.id!r} exists")
-                queued = queued or there[sql.QUEUED]
-                if store_again is None or there[sql.QUEUED]:
-                    row = (found.timestamp, found.created_at)
+                queued = queued or stored_row[sql.QUEUED]
+                if store_again is None or stored_row[sql.QUEUED]:
+                    row = (stored.timestamp, stored.created_at)
                 else:
                     row = self._transaction.fetch_one(store_again, {**key, **parameters})
                     if row is None:  # queued or deleted meanwhile
@@ -245,8 +245,8 @@ class MessageRepository(DeliveryRepository):
                         "has another key"
                     )
                 )
-            lacking = sql.GIVEN if given.get("timestamp") is None else sql.GIVEN[1:]
-            given.update(timestamp=timestamp, created_at=created_at, queued=queued)
+            lacking = sql.GENERATED if attributes.get("timestamp") is None else sql.GENERATED[1:]
+            attributes.update(timestamp=timestamp, created_at=created_at, queued=queued)
             mark_written(message, self._transaction.writes, lacking)
             return
         raise ConflictError(f"message {message.id!r} is being stored and deleted concurrently", retryable=True)
@@ -257,14 +257,14 @@ class MessageRepository(DeliveryRepository):
         others: set[str] = set()
         same: list[Row] = []
         rows = self._transaction.fetch_all(sql.SELECT_MANY, {"id": list(by_id)})
-        for row, found in zip(rows, MESSAGES.load.many(rows), strict=True):
-            values = dict(zip(sql.CHECKS, by_id[found.id], strict=True))
-            if found.to_node != values["to_node"]:
-                others.add(found.id)
-            elif sql.is_same(found, values):
+        for row, stored in zip(rows, MESSAGES.load.many(rows), strict=True):
+            values = dict(zip(sql.CHECKS, by_id[stored.id], strict=True))
+            if stored.to_node != values["to_node"]:
+                others.add(stored.id)
+            elif sql.is_same(stored, values):
                 same.append(row)
             else:
-                raise self._transaction.fail(AlreadyExistsError(f"a different message with id {found.id!r} exists"))
+                raise self._transaction.fail(AlreadyExistsError(f"a different message with id {stored.id!r} exists"))
         others.difference_update(row[0] for row in same)
         if others and not self._is_distributed():
             raise self._transaction.fail(AlreadyExistsError(f"a different message with id {min(others)!r} exists"))

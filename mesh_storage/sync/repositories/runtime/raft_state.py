@@ -118,11 +118,11 @@ class RaftStateRepository(Repository[LogEntry]):
         state = self._lock()
         if index < state.snapshot_index:
             raise ConflictError(f"the snapshot of index {index} is older than that of index {state.snapshot_index}")
-        there = self._term(index, state)
-        if index <= state.commit_index and there not in (None, term):
-            raise ConflictError(f"the committed entry {index} is of term {there}, not {term}")
+        stored_term = self._term(index, state)
+        if index <= state.commit_index and stored_term not in (None, term):
+            raise ConflictError(f"the committed entry {index} is of term {stored_term}, not {term}")
         changed = state._replace(commit_index=max(index, state.commit_index), snapshot_index=index, snapshot_term=term)
-        if there != term:
+        if stored_term != term:
             if state.last_index > index:
                 self._execute(self._log.delete, start=index + 1, end=state.last_index)
             changed = changed._replace(last_index=index, last_term=term)
@@ -137,8 +137,8 @@ class RaftStateRepository(Repository[LogEntry]):
 
         It reads the index and term of every entry, a million in about a second.
         """
-        found = self._transaction.fetch_all(self._log.verify, {"group": self._group, "limit": _BROKEN})
-        return [broken(*row) for row in found]
+        faults = self._transaction.fetch_all(self._log.verify, {"group": self._group, "limit": _BROKEN})
+        return [broken(*row) for row in faults]
 
     def _state(self) -> StoredState:
         row = self._fetch_row(self._log.state)

@@ -38,9 +38,9 @@ class RuntimeConfigRepository(ExpiringRepository[ConfigEntry]):
         Raises:
             NotFoundError: There is none, and no default was given.
         """
-        found = self.find(key)
-        if found is not None:
-            return found.value
+        entry = self.find(key)
+        if entry is not None:
+            return entry.value
         if default is ...:
             raise NotFoundError(ConfigEntry.__name__, key)
         return default
