@@ -7,8 +7,8 @@ from datetime import datetime
 from typing import NamedTuple
 
 from mesh_storage.models import Message
-from mesh_storage.models.base import columns_of
 from mesh_storage.models.deliveries import STATE_OF_LISTS
+from mesh_storage.models.mapping import columns_of
 from mesh_storage.postgres.statement import Row, Statement
 from mesh_storage.statements.aggregates import MOMENT, Aggregate
 from mesh_storage.statements.deliveries import Delivery, State

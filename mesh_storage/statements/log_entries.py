@@ -11,7 +11,7 @@ from mesh_storage.errors import ConflictError, InvalidInputError
 from mesh_storage.models import JSON, LogEntry
 from mesh_storage.postgres import jsonb
 from mesh_storage.statements import checks
-from mesh_storage.statements.aggregates import values_of, written
+from mesh_storage.statements.aggregates import attributes_of, values_of, written
 
 CHECK_TERM, CHECK_INDEX = checks.integer_check("LogEntry.term", 0), checks.integer_check("LogEntry.index", 1)
 
@@ -44,8 +44,8 @@ class NewEntries(NamedTuple):
 
     def after(self, index: int) -> NewEntries:
         """Return the entries with higher indexes."""
-        there = max(0, index + 1 - self.first_index)
-        return NewEntries(self.first_index + there, self.terms[there:], self.texts[there:], self.data[there:])
+        skipped = max(0, index + 1 - self.first_index)
+        return NewEntries(self.first_index + skipped, self.terms[skipped:], self.texts[skipped:], self.data[skipped:])
 
     def is_at(self, stored: LogEntry) -> bool:
         """Return whether a stored entry is the one of these with its index."""
@@ -77,10 +77,10 @@ def many(entries: Iterable[LogEntry | tuple[int, int, JSON]], after: int | None 
         ConflictError: An index does not follow the one before it, or a term is lower.
         InvalidInputError: One cannot be stored; names the field.
     """
-    given = checks.many("entries", entries)
-    if not given:
+    listed = checks.many("entries", entries)
+    if not listed:
         return None
-    terms, indexes, values = _columns(given)
+    terms, indexes, values = _columns(listed)
     CHECK_INDEX.column(indexes)
     CHECK_TERM.column(terms, indexes)
     texts, data, _ = _values(values, indexes)
@@ -98,13 +98,13 @@ def _values(values: list[Any], indexes: Sequence[int] = ()) -> tuple[list[str], 
         return texts, [], stored
     data = [checks.content("LogEntry.entry", value) if type(value) is bytes else None for value in values]
     texts, decoded = written([None if type(value) is bytes else value for value in values], "LogEntry.entry", indexes)
-    return texts, data, [each if there is None else there for each, there in zip(decoded, data, strict=True)]
+    return texts, data, [each if content is None else content for each, content in zip(decoded, data, strict=True)]
 
 
 def _columns(entries: list[Any]) -> Iterable[list[Any]]:
     """Return the terms, indexes and values of entries; by functions in C if all are objects that have an `entry`."""
     if set(map(type, entries)) == {LogEntry}:
-        attributes: list[Any] = list(map(vars, entries))
+        attributes = attributes_of(LogEntry, "entries", entries)
         if NoneType not in map(type, values := values_of("entry", attributes)):
             return values_of("term", attributes), values_of("index", attributes), values
     return map(list, zip(*map(_parts, entries), strict=True))
@@ -122,9 +122,9 @@ def _parts(entry: LogEntry | tuple[int, int, JSON]) -> tuple[Any, Any, JSON]:
     )
 
 
-def _form(given: Any) -> str:
-    name = type(given).__name__
-    return f"a {name} of {len(given)}" if name in ("tuple", "list") else name
+def _form(entry: Any) -> str:
+    name = type(entry).__name__
+    return f"a {name} of {len(entry)}" if name in ("tuple", "list") else name
 
 
 def _check_order(terms: list[int], indexes: list[int]) -> None:
