@@ -52,12 +52,16 @@ class AsyncOpening:
         try:
             await asyncio.to_thread(blocking.open_storage, self._settings, ready.set_result)
         except asyncio.CancelledError:  # a thread closes the server, now or as soon as it is ready
-            loop.run_in_executor(None, ready.add_done_callback, lambda _: ready.result().close())
+            loop.run_in_executor(None, ready.add_done_callback, _close)
             raise
         return self._make(ready.result())
 
 
 open_storage = AsyncOpening
+
+
+def _close(ready: Future[Server]) -> None:
+    ready.result().close()
 
 
 async def run_with_progress(work: Callable[[Report], T], progress: Report | None) -> T:

@@ -14,6 +14,7 @@ from mesh_storage.aio.handlers import call_handler
 from mesh_storage.aio.postgres.concurrency import AsyncRepeated, run_gracefully
 from mesh_storage.aio.postgres.pool import AsyncPool
 from mesh_storage.aio.postgres.pulse import AsyncWaiter, sleep_unless
+from mesh_storage.aio.postgres.transaction import AsyncTransaction
 from mesh_storage.aio.repositories.runtime.worker_deliveries import AsyncWorkerDeliveries
 from mesh_storage.aio.scope import AsyncScope
 from mesh_storage.aio.unit_of_work import AsyncUnitOfWork
@@ -152,7 +153,7 @@ class AsyncConsumer:
                     transaction.in_hand = delivery  # until the handler settles it, if it does
                     check_done("handle", await call_handler(self._handle, uow, delivery))
                     transaction.end_with_next()
-                    is_open, transaction.in_hand = transaction.in_hand is not None, None
+                    is_open = _let_go(transaction)
                     if is_open and following is not None and not self._over:
                         is_next_counted = await AsyncWorkerDeliveries(transaction).ack_and_attempt(delivery, following)
                     elif is_open:
@@ -271,3 +272,9 @@ class AsyncConsumer:
         scope = kind(self._storage, self._pool, options)
         scope.handler = self._handle
         return scope
+
+
+def _let_go(transaction: AsyncTransaction) -> bool:
+    """Take the delivery out of a handler's hand, and return whether it is still to be settled."""
+    in_hand, transaction.in_hand = transaction.in_hand, None
+    return in_hand is not None

@@ -24,6 +24,7 @@ from mesh_storage.sync.handlers import call_handler
 from mesh_storage.sync.postgres.concurrency import Repeated, run_gracefully
 from mesh_storage.sync.postgres.pool import Pool
 from mesh_storage.sync.postgres.pulse import Waiter, sleep_unless
+from mesh_storage.sync.postgres.transaction import Transaction
 from mesh_storage.sync.repositories.runtime.worker_deliveries import WorkerDeliveries
 from mesh_storage.sync.scope import Scope
 from mesh_storage.sync.unit_of_work import UnitOfWork
@@ -154,7 +155,7 @@ class Consumer:
                     transaction.in_hand = delivery  # until the handler settles it, if it does
                     check_done("handle", call_handler(self._handle, uow, delivery))
                     transaction.end_with_next()
-                    is_open, transaction.in_hand = transaction.in_hand is not None, None
+                    is_open = _let_go(transaction)
                     if is_open and following is not None and not self._over:
                         is_next_counted = WorkerDeliveries(transaction).ack_and_attempt(delivery, following)
                     elif is_open:
@@ -273,3 +274,9 @@ class Consumer:
         scope = kind(self._storage, self._pool, options)
         scope.handler = self._handle
         return scope
+
+
+def _let_go(transaction: Transaction) -> bool:
+    """Take the delivery out of a handler's hand, and return whether it is still to be settled."""
+    in_hand, transaction.in_hand = transaction.in_hand, None
+    return in_hand is not None
