@@ -283,6 +283,10 @@ def test_a_read_that_waits_for_the_primary_beyond_its_unit_of_work_touches_no_co
                         await asyncio.sleep(0)
             with pytest.raises(UnavailableError):
                 await reading
-            assert [pool.in_use for pool in (storage._pool, *(each.pool for each in storage._replicas))] == [0, 0, 0]
+            assert [pool.in_use for pool in (storage._pool, *(each.pool for each in storage._replicas.all))] == [
+                0,
+                0,
+                0,
+            ]
 
     asyncio.run(main())

@@ -188,7 +188,7 @@ def test_a_position_of_another_cluster_is_refused(replicated: MeshStorage, stora
 def test_replaced_cluster_is_noticed(replicated: MeshStorage, servers: Replication) -> None:
     position = put(replicated, b"in the new one")
     replicated.position()
-    samples = getattr(replicated, "_wrapped", replicated)._replicas.samples
+    samples = getattr(replicated, "_wrapped", replicated)._replicas.positions
     known = samples.newest
     samples.add(known._replace(position=known.position._replace(system=1), at=known.at - 60))
     assert samples.newest.position.system == 1
