@@ -35,12 +35,12 @@ class AsyncEntries:
         """That of a cluster which has the entries, if it is not that of the URL."""
         self._client = connect_async(url)
         self._records = LogThrottle()
-        self._paused_until = float("-inf")
+        self._next = float("-inf")
 
     @property
     def is_available(self) -> bool:
         """Whether Redis has not just failed."""
-        return clock.now() >= self._paused_until
+        return clock.now() >= self._next
 
     async def get(self, name: str) -> tuple[int, bytes] | None:
         """Return the moment and the text of an entry, or None."""
@@ -81,7 +81,7 @@ class AsyncEntries:
                 await client.connection_pool.disconnect()
         if not is_current or node is not None:
             return
-        self._paused_until = clock.now() + _PAUSE_S
+        self._next = clock.now() + _PAUSE_S
         if self._records.due():
             # Not its text, which may contain the address.
             logger.warning(
