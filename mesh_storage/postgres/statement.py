@@ -45,14 +45,6 @@ class Statement:
 
         The server plans it once, unless its plan is to depend on how long its arrays are.
         """
-        if callable(sql):  # SHIM
-            from sqlalchemy.dialects.postgresql import dialect
-
-            element, w = sql(), types.get("writes")
-            sql = element.text
-            types = {n: b.type.compile(dialect()).lower() for n, b in element._bindparams.items() if not b.type._isnull}
-            if w is not None:
-                self.writes = w
         self._text, self._types, self._planned_by_length = sql, types, planned_by_length
 
     @cached_property

@@ -25,7 +25,9 @@ MESSAGES = Aggregate(Message)
 # In a distributed database an id may stand for thousands of messages, and any one will do.
 MESSAGES.select = Statement(f"SELECT {MESSAGES.columns} FROM mesh_messages WHERE id = :key LIMIT 1")
 DELIVERY = ("receiver", "attempts", "token", "available_at", "key", "reason", "dead_at", "state", "message_id", "seq")
-_MESSAGE_ID = DELIVERY.index("message_id")
+_MESSAGE_ID, _STATE = DELIVERY.index("message_id"), DELIVERY.index("state")
+_BEGIN, _END = len(DELIVERY), len(DELIVERY) + len(MESSAGES.names)
+"""Where the message is in the row of a delivery."""
 DELIVERY_COLUMNS = ", ".join(f"d.{name}" for name in DELIVERY)
 
 
@@ -190,39 +192,36 @@ class Claimed(NamedTuple):
 
 
 def read_claimed(row: Row) -> Claimed:
-    has_expired, has_lapsed, due_at = row[-3:]
-    outcome = "gone" if row[len(DELIVERY)] is None else "expired" if has_expired else row[DELIVERY.index("state")]
+    has_expired, has_lapsed, due_at = row[_END:]
+    outcome = "gone" if row[_BEGIN] is None else "expired" if has_expired else row[_STATE]
     return Claimed(read_delivery(row), due_at, outcome, has_lapsed)
 
 
 def read_delivery(row: Row, state: State | None = None) -> Delivery:
     """Read a row that begins with the columns of a delivery and of its message; its state is as stored, or as given."""
-    receiver, attempts, token, available_at, key, reason, dead_at, stored, message_id, _ = row[: len(DELIVERY)]
-    end = len(DELIVERY) + len(MESSAGES.names)
-    values = row[len(DELIVERY) : end]
-    message = MESSAGES.load.of_values((message_id, *values[1:]))
-    shown: State = stored if state is None else state
+    receiver, attempts, token, available_at, key, reason, dead_at, stored, message_id, _ = row[:_BEGIN]
+    message = MESSAGES.load.of_values((message_id, *row[_BEGIN + 1 : _END]))
+    shown: State = state or stored
     leased_until = available_at if shown == "leased" else None
     return Delivery(message, receiver, attempts, token, leased_until, key, reason, dead_at, shown)
 
 
 def lacking_message_ids(rows: Iterable[Row]) -> list[str]:
-    return sorted({row[_MESSAGE_ID] for row in rows if not has_message(row)})
+    return sorted({row[_MESSAGE_ID] for row in rows if row[_BEGIN] is None})
 
 
 def with_messages(rows: Iterable[Row], messages: Iterable[Row]) -> list[Row]:
     """Add messages of `MESSAGES_OF` to those rows of deliveries that came without."""
-    begin, end = len(DELIVERY), len(DELIVERY) + len(MESSAGES.names)
     to_node = MESSAGES.names.index("to_node")
     by_key = {(message[0], message[to_node] if by_receiver else None): message for by_receiver, *message in messages}
 
     def complete(row: Row) -> Row:
         key = row[_MESSAGE_ID]
-        message = row[begin:end] if has_message(row) else by_key.get((key, row[0])) or by_key.get((key, None))
-        return row if message is None else (*row[:begin], *message, *row[end:])
+        message = row[_BEGIN:_END] if has_message(row) else by_key.get((key, row[0])) or by_key.get((key, None))
+        return row if message is None else (*row[:_BEGIN], *message, *row[_END:])
 
     return [complete(row) for row in rows]
 
 
 def has_message(row: Row) -> bool:
-    return row[len(DELIVERY)] is not None
+    return row[_BEGIN] is not None
