@@ -38,7 +38,6 @@ class ArrayDumper(ListBinaryDumper):
     """Writes a list as psycopg does; one of texts, bytes or integers alone by functions in C."""
 
     def dump(self, obj: list[Any]) -> Buffer | None:
-        """Return the array."""
         dumper = self.sub_dumper
         if dumper is not None and obj:
             head = _head(1, 0, dumper.oid, len(obj), 1)

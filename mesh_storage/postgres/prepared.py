@@ -53,7 +53,6 @@ class Prepared:
         self._was_slow = is_slow
 
     def load(self, result: PGresult) -> list[Row]:
-        """Return the rows of a result."""
         transformer = self.transformer
         transformer.set_pgresult(result, set_loaders=not self.has_loaders)
         self.has_loaders = True

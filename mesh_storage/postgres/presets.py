@@ -63,7 +63,6 @@ _WITH_SNAPSHOT: dict[str, Isolation] = {"repeatable read": "repeatable read", "s
 
 
 def as_options(parameters: dict[str, str]) -> str:
-    """Return parameters as options of a connection."""
     return " ".join(f"-c {name}={value.replace(' ', chr(92) + ' ')}" for name, value in parameters.items())
 
 

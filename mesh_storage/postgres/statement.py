@@ -18,7 +18,8 @@ Parameters = Mapping[str, Any]
 
 _NAME = re.compile(r"(?<![:\w\\]):(\w+)")
 _PLACEHOLDER = re.compile(rb"%(?:\(([^)]+)\)(s|b)|%)")
-_WRITES = re.compile(r"\b(?:INSERT INTO|UPDATE|DELETE FROM|FOR SHARE|LOCK TABLE)\b")
+_WRITES = re.compile(r""""[^"]*"|'[^']*'|\b(INSERT INTO|UPDATE|DELETE FROM|FOR SHARE|LOCK TABLE)\b""")
+"""Passes over what is quoted, such as the name of a service's table."""
 _WRITTEN = re.compile(r"\b(?:INSERT INTO|UPDATE|DELETE FROM)\s+(\w+)")
 
 
@@ -70,7 +71,7 @@ class Statement:
     @cached_property
     def writes(self) -> bool:
         """Whether it writes or locks."""
-        return _WRITES.search(self._text) is not None
+        return any(_WRITES.findall(self._text))
 
     @cached_property
     def tables(self) -> frozenset[str]:

@@ -33,11 +33,6 @@ class TransactionOptions(NamedTuple):
     """Whether it is our work in the background, not measured, which connects once more rather than wait its turn."""
 
     def check(self) -> None:
-        """Validate the parameters.
-
-        Raises:
-            InvalidInputError: A parameter is invalid; names it.
-        """
         if not isinstance(self.read_only, bool):
             raise InvalidInputError(
                 f"read_only must be True or False, not {type(self.read_only).__name__}", field="read_only"
@@ -56,11 +51,6 @@ class TransactionOptions(NamedTuple):
             raise InvalidInputError("a lease fences what is written: leave it out if read_only", field="lease")
 
     def check_writable(self) -> None:
-        """Raise if the unit of work is read-only.
-
-        Raises:
-            InvalidInputError: It is read-only.
-        """
         if self.read_only:
             raise InvalidInputError("this unit of work is read-only", field="read_only")
 

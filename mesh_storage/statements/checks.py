@@ -49,7 +49,6 @@ def text(field: str, value: object, limit: int | None = None, *, empty: bool = F
 
 
 def integer(field: str, value: object, low: int = INT64_MIN, high: int = INT64_MAX) -> int:
-    """Check an integer from `low` to `high`."""
     if not isinstance(value, int) or isinstance(value, bool):
         raise InvalidInputError(f"{field} must be an int, not {type(value).__name__}", field=field)
     if not low <= value <= high:
@@ -111,7 +110,6 @@ def join_key_hash(field: str, value: object) -> str:
 
 
 def flag(field: str, value: object) -> bool:
-    """Check a bool."""
     if not isinstance(value, bool):
         raise InvalidInputError(f"{field} must be a bool, not {type(value).__name__}", field=field)
     return value
@@ -217,7 +215,6 @@ def pattern_check(field: str, form: re.Pattern[str], meaning: str) -> Check:
 
 
 def of_column(field: str, column: Column[Any]) -> Check:
-    """Return the check for a column's type."""
     kind = column.type
     if isinstance(kind, LargeBinary):
         return Check(

@@ -66,9 +66,5 @@ class ExpiringEntries(Entries[M]):
 
 
 def check_ttl(ttl: object) -> timedelta | None:
-    """Return a time to live of more than 0, up to 100 years; None is for ever.
-
-    Raises:
-        InvalidInputError: It is something else.
-    """
+    """Return a time to live of more than 0, up to 100 years; None is for ever."""
     return None if ttl is None else check_duration("ttl", ttl, CENTURY_S)

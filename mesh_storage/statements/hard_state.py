@@ -58,7 +58,6 @@ class StoredState(NamedTuple):
 
     @property
     def is_empty(self) -> bool:
-        """Whether the log has no entries."""
         return self.last_index == self.snapshot_index
 
     def public(self) -> HardState:

@@ -28,7 +28,6 @@ class NewEntries(NamedTuple):
 
     @property
     def last_index(self) -> int:
-        """Return the highest index."""
         return self.first_index + len(self.terms) - 1
 
     def parameters(self) -> dict[str, Any]:
@@ -59,11 +58,7 @@ class NewEntries(NamedTuple):
 
 
 def one(term: int, index: int, entry: JSON) -> tuple[NewEntries, JSON]:
-    """Return a single entry, and its value as it is stored.
-
-    Raises:
-        InvalidInputError: It cannot be stored; names the field.
-    """
+    """Return a single entry, and its value as it is stored."""
     CHECK_TERM.one(term)
     CHECK_INDEX.one(index)
     texts, data, stored = _values([entry])

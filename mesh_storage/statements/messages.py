@@ -97,11 +97,7 @@ _TRAFFIC = {
 
 
 def columns_of(messages: Iterable[Message]) -> dict[str, list[Any]]:
-    """Return the checked values of messages by column.
-
-    Raises:
-        InvalidInputError: A value is invalid; names the field.
-    """
+    """Return the checked values of messages by column."""
     attributes = MESSAGES.attributes("message", messages)
     return {name: check.column(values_of(name, attributes), attributes) for name, check in CHECKS.items()}
 

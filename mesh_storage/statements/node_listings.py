@@ -59,11 +59,6 @@ class NodeListing(Listing[Node]):
         region_id: str | None,
         name_contains: str | None,
     ) -> None:
-        """Check the arguments.
-
-        Raises:
-            InvalidInputError: One is invalid; names it.
-        """
         self.criteria, filters = [*criteria], dict[str, Any]()
         if isinstance(status, str):
             filters["status"] = checks.text("status", status, 255)

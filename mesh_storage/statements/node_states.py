@@ -68,11 +68,7 @@ STALE_EXISTING = {False: _stale("mesh_node_state", _LATEST_OF_NODE), True: _stal
 
 
 def behind(after: object) -> dict[str, object]:
-    """Return the parameters that let `STALE` begin behind a state that it returned, or at the beginning.
-
-    Raises:
-        InvalidInputError: It is no such state.
-    """
+    """Return the parameters that let `STALE` begin behind a state that it returned, or at the beginning."""
     if after is None:
         return {"time": FIRST, "key": ""}
     if not isinstance(after, NodeState) or after.updated_at is None:

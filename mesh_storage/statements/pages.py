@@ -35,11 +35,7 @@ class Page(Generic[T]):
 
 
 def encode(position: Sequence[object]) -> str:
-    """Return the cursor for a position.
-
-    Raises:
-        InvalidInputError: Its values are too long for one.
-    """
+    """Return the cursor for a position."""
     cursor = base64.urlsafe_b64encode(json.dumps(position).encode()).decode()
     if len(cursor) > _LONGEST:
         raise InvalidInputError("order_by has values that are too long for a cursor", field="order_by")

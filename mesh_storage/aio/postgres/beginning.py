@@ -40,7 +40,6 @@ class Pooler(NamedTuple):
 
     @classmethod
     def of(cls, settings: Settings, parameters: str) -> Pooler:
-        """Return that of the settings."""
         idle_ms = math.ceil(settings.idle_in_transaction_timeout * 1000)
         return cls(parameters.encode(), idle_ms, max(_SHORTEST_WAIT_S, settings.pool_timeout))
 

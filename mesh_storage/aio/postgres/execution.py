@@ -82,7 +82,6 @@ class AsyncExecution:
             setattr(other, name, ours)
 
     async def fetch_all(self, statement: Statement, parameters: Parameters | None = None) -> list[Row]:
-        """Execute a statement and return all its rows."""
         if statement.writes:
             if self.options.read_only:
                 self.options.check_writable()

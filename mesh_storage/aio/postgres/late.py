@@ -55,12 +55,10 @@ class AsyncLateTransaction(AsyncTransaction):
             self._busy.release()
 
     async def perform(self, action: Callable[[*Ts], Awaitable[T]], *args: *Ts) -> T:
-        """Run an action on the connection."""
         await self.connect()
         return await super().perform(action, *args)
 
     async def commit(self) -> None:
-        """Commit."""
         await self.connect()
         await super().commit()
 
@@ -71,7 +69,6 @@ class AsyncLateTransaction(AsyncTransaction):
             await call_sqlalchemy(self.session.follow_rollback)
 
     async def fetch_all(self, statement: Statement, parameters: Parameters | None = None) -> list[Row]:
-        """Execute a statement and return all its rows."""
         await self.connect()
         return await super().fetch_all(statement, parameters)
 

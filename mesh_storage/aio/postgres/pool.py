@@ -65,7 +65,6 @@ class AsyncPool:
 
     @property
     def in_use(self) -> int:
-        """The number of connections in use."""
         return len(self._lent)
 
     @property

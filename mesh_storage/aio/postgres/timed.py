@@ -252,7 +252,6 @@ class AsyncSessionCursor(psycopg.AsyncCursor[Row]):
     async def execute(
         self, query: Any, params: Params | None = None, *, prepare: bool | None = None, binary: bool | None = None
     ) -> Self:
-        """Execute a statement."""
         await super().execute(query, params, prepare=prepare, binary=binary)
         if (self.statusmessage or "").startswith(_OUTDATING):
             self.connection.forget_prepared()  # type: ignore[attr-defined]

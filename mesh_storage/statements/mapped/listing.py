@@ -145,7 +145,6 @@ class Listing(Generic[M]):
         return query.bound({**places, LIMIT.key: limit}, self._expressions.form)
 
     def place(self, row: Row) -> Place:
-        """Return the place of a row."""
         return row[-self._width :]
 
     def cursor(self, place: Place) -> str:
@@ -153,11 +152,6 @@ class Listing(Generic[M]):
         return pages.encode(place if self._is_plain() else (self._mark(place), *place))
 
     def after(self, cursor: str) -> Place:
-        """Return the place of a cursor.
-
-        Raises:
-            InvalidInputError: It is none, or that of another order.
-        """
         position = pages.decode(cursor)
         if self._is_plain() and [*map(type, position)] == [str]:
             return position

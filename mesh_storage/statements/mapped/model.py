@@ -131,7 +131,6 @@ class Model(Generic[M]):
         return map(self._loaded, entities) if self.documents or self._computed or self._listens("load") else entities
 
     def one(self, row: Row) -> M:
-        """Return the object of a row."""
         return self._loader(len(row)).of_values(row) if self.is_binary else next(self.load([row]))
 
     def note_stored(self, entity: M, writes: Writes) -> None:

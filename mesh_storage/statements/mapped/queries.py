@@ -107,11 +107,6 @@ class Expressions:
     """What a caller has given: an order, and criteria."""
 
     def __init__(self, criteria: Iterable[Any], order_by: Any = None) -> None:
-        """Check that they are SQLAlchemy's.
-
-        Raises:
-            InvalidInputError: One is something else.
-        """
         order: Any = (
             order_by if issubclass(order_by.__class__, (tuple, list)) else () if order_by is None else (order_by,)
         )

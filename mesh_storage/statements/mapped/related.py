@@ -28,11 +28,6 @@ class Related:
 
     @classmethod
     def of(cls, model: Model[Any], load: Iterable[Any]) -> list[Related]:
-        """Return the relationships of some attributes.
-
-        Raises:
-            InvalidInputError: One is none of this model.
-        """
         named = checks.many("load", [load] if hasattr(load, "property") else load)
         properties: list[Any] = [getattr(each, "property", None) for each in named]
         if any(each not in model.mapper.relationships.values() for each in properties):

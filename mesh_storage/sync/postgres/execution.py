@@ -84,7 +84,6 @@ class Execution:
             setattr(other, name, ours)
 
     def fetch_all(self, statement: Statement, parameters: Parameters | None = None) -> list[Row]:
-        """Execute a statement and return all its rows."""
         if statement.writes:
             if self.options.read_only:
                 self.options.check_writable()

@@ -57,12 +57,10 @@ class LateTransaction(Transaction):
             self._busy.release()
 
     def perform(self, action: Callable[[*Ts], T], *args: *Ts) -> T:
-        """Run an action on the connection."""
         self.connect()
         return super().perform(action, *args)
 
     def commit(self) -> None:
-        """Commit."""
         self.connect()
         super().commit()
 
@@ -73,7 +71,6 @@ class LateTransaction(Transaction):
             call_sqlalchemy(self.session.follow_rollback)
 
     def fetch_all(self, statement: Statement, parameters: Parameters | None = None) -> list[Row]:
-        """Execute a statement and return all its rows."""
         self.connect()
         return super().fetch_all(statement, parameters)
 

@@ -67,7 +67,6 @@ class Pool:
 
     @property
     def in_use(self) -> int:
-        """The number of connections in use."""
         return len(self._lent)
 
     @property

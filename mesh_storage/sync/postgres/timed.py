@@ -254,7 +254,6 @@ class SessionCursor(psycopg.Cursor[Row]):
     def execute(
         self, query: Any, params: Params | None = None, *, prepare: bool | None = None, binary: bool | None = None
     ) -> Self:
-        """Execute a statement."""
         super().execute(query, params, prepare=prepare, binary=binary)
         if (self.statusmessage or "").startswith(_OUTDATING):
             self.connection.forget_prepared()  # type: ignore[attr-defined]

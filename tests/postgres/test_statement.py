@@ -1,4 +1,4 @@
-"""Many rows as arrays: any texts come to the server as they were, none missing and none more."""
+"""Statements: their text stays as it is, and any texts of many rows come to the server as they were."""
 
 from __future__ import annotations
 
@@ -31,3 +31,9 @@ def connection(mesh_storage_databases: Databases) -> Iterator[Admin]:
 def test_texts_and_none_come_as_they_were(connection: Admin, rows: list[tuple[str, str | None]]) -> None:
     parameters = {"one": [one for one, _ in rows], "two": [two for _, two in rows]}
     assert connection.execute(ECHO.sql, parameters).fetchall() == rows
+
+
+def test_only_a_name_behind_one_colon_is_a_parameter(connection: Admin) -> None:
+    statement = Statement(r"""SELECT :number % 4, '1'::integer, '12:30', ' \:a %s' AS "UPDATE" """, number="bigint")
+    assert connection.execute(statement.sql, {"number": 7}).fetchall() == [(3, 1, "12:30", " :a %s")]
+    assert not statement.writes
