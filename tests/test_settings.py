@@ -234,7 +234,7 @@ def test_a_password_shows_nowhere(values: dict[str, Any], source: str, monkeypat
 @pytest.fixture(scope="module")
 def with_password() -> Iterator[str]:
     """Yield the rest of the URL of a database whose owner `mesh` must give the canary as the password."""
-    server = EmbeddedServer.throw_away()
+    server = EmbeddedServer.temporary()
     admin = {**server.connect_arguments, "dbname": "postgres"}
     with psycopg.connect(**admin, autocommit=True) as connection:
         connection.execute(f"CREATE ROLE mesh LOGIN PASSWORD '{CANARY}'".encode())

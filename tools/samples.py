@@ -33,7 +33,7 @@ MOST_BYTES = 500_000
 def make(revision: str) -> Path:
     """Make the samples of a revision, and return their folder."""
     archived = subprocess.run(["git", "archive", revision], cwd=ROOT, check=True, capture_output=True).stdout
-    with tempfile.TemporaryDirectory() as temporary, closing(EmbeddedServer.throw_away(version=VERSION)) as server:
+    with tempfile.TemporaryDirectory() as temporary, closing(EmbeddedServer.temporary(version=VERSION)) as server:
         release, made = Path(temporary, "release"), Path(temporary, "made")
         made.mkdir()
         with tarfile.open(fileobj=BytesIO(archived)) as archive:

@@ -115,7 +115,7 @@ def _open_embedded(settings: Settings, *, create: bool, space: int) -> EmbeddedS
     if scheme == "memory":
         if rest not in ("", "//"):
             raise ConfigurationError("invalid setting 'url': nothing may follow memory:; use embedded: with a path")
-        return EmbeddedServer.throw_away(space=space)
+        return EmbeddedServer.temporary(space=space)
     if settings.url is None and (misnamed := variables.misnamed_url(Settings.model_fields, "MESH_STORAGE_")):
         raise ConfigurationError(f"'{misnamed}' has the URL of a server, but is no setting: name it MESH_STORAGE_URL")
     if settings.url is None and create and not (home := default_home()).exists():

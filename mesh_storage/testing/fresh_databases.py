@@ -175,7 +175,7 @@ def _server() -> Generator[dict[str, Any]]:
             raise ConfigurationError(f"MESH_STORAGE_TEST_URL: {error}") from None
         yield connect
         return
-    server = EmbeddedServer.throw_away()
+    server = EmbeddedServer.temporary()
     try:
         yield {**server.connect_arguments, "dbname": "postgres"}
     finally:

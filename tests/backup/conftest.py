@@ -31,7 +31,7 @@ def databases_of(mesh_storage_databases: Databases) -> Iterator[Callable[[str], 
                     pytest.skip("PostgreSQL 15 is not there")
                 databases = Databases(stack.enter_context(system_server(SYSTEM_15, "-c listen_addresses=''")))
             else:
-                server = EmbeddedServer.throw_away(version=version)
+                server = EmbeddedServer.temporary(version=version)
                 stack.callback(server.close)
                 databases = Databases({**server.connect_arguments, "dbname": "postgres"})
             stack.callback(databases.close)

@@ -20,8 +20,9 @@ import pytest
 from mesh_storage import ClosedError, ConfigurationError, MeshStorage, UnavailableError
 from mesh_storage.embedded import server
 from mesh_storage.embedded.server import EmbeddedServer
-from tests.embedded.processes import hold, places, postmaster, processes_that_name, put_and_get, supervisor
+from tests.embedded.processes import HOLD, hold, places, postmaster, processes_that_name, put_and_get, supervisor
 from tests.processes import eventually
+from tests.rolling.conftest import COMMIT, taken
 
 pytestmark = pytest.mark.slow
 
@@ -50,6 +51,22 @@ def test_several_processes_share_it_and_it_stops_with_the_last(home: Path) -> No
         assert alive(pid)
     assert eventually(lambda: not alive(pid))
     assert postmaster(home) is None
+
+
+@pytest.mark.parametrize("first", ["release", "checkout"])
+def test_the_newest_release_shares_it_whoever_starts_it(home: Path, tmp_path: Path, first: str) -> None:
+    url, release = f"embedded:{home}", taken(COMMIT, tmp_path / "release")
+    start = {"release": lambda: release.start(url, "-c", HOLD, url), "checkout": lambda: hold(url)}
+    with start.pop(first)() as starter:
+        places(starter)
+        pid = postmaster(home)
+        with start.popitem()[1]() as other:
+            assert places(other)[0] == home
+            starter.communicate("\n")
+            with MeshStorage.open(url) as storage, storage.begin() as uow:
+                assert uow.state.count("held by ") == 2
+            assert not eventually(lambda: postmaster(home) != pid, 1)
+    assert eventually(lambda: not processes_that_name(home))
 
 
 def test_it_stops_when_the_last_process_is_killed_and_the_data_stay(home: Path) -> None:
