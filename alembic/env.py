@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from contextlib import nullcontext
 from logging.config import fileConfig
 from typing import Any
 
@@ -17,10 +16,9 @@ from sqlalchemy.dialects.postgresql import DOMAIN
 from mesh_storage import environments, schema
 from mesh_storage.errors import MeshStorageError
 from mesh_storage.models import Base
-from mesh_storage.schema import adoption, migrator, releases, tables
-from mesh_storage.schema.keeping import keeping
-from mesh_storage.settings import Settings
-from mesh_storage.sync.server import open_server, require_session
+from mesh_storage.schema import adoption, keeping, migrator, releases, tables
+from mesh_storage.schema.environment import OFFLINE, connection_of
+from mesh_storage.sync.server import opened, require_session
 
 config = context.config
 # A service's own alembic.ini may leave the logging configuration to the service.
@@ -62,7 +60,7 @@ def compare_server_default(
 
 def keep_releases(*, ctx: MigrationContext, heads: set[str], **_: Any) -> None:
     """Say in the database which releases can work on it from now on, in the transaction of the revision."""
-    for statement in releases.keep(max(heads, default=None)):
+    for statement in releases.write_oldest_release(max(heads, default=None)):
         ctx.execute(statement)
 
 
@@ -84,7 +82,6 @@ def changes_revision() -> bool:
 
 
 def upgrades() -> bool:
-    """Return whether the command is an upgrade."""
     command = context.get_context().opts.get("fn")
     return changes_revision() and getattr(command, "__name__", "") not in {"downgrade", "do_stamp"}
 
@@ -92,8 +89,7 @@ def upgrades() -> bool:
 def is_of_newer_release(location: tables.Location) -> bool:
     """Return whether the schema has all that this release could upgrade it to, and more.
 
-    Raises:
-        SchemaMismatchError: This release cannot work on it, or is to revert what it does not know.
+    Raises `SchemaMismatchError` if this release cannot work on it, or is to revert what it does not know.
     """
     if location.revision in (None, *schema.revisions()):
         return False
@@ -103,7 +99,7 @@ def is_of_newer_release(location: tables.Location) -> bool:
 
 def begin(revision: str | None) -> None:
     """Let Alembic begin at the revision that the database is at, whichever release migrated it."""
-    for statement in releases.begin(revision):
+    for statement in releases.write_revision(revision):
         context.execute(statement)
 
 
@@ -133,11 +129,11 @@ def begin_online(connection: sqlalchemy.Connection, location: tables.Location) -
     if revision and upgrades() and connection.exec_driver_sql(releases.HALF_REVERTED).scalar():
         revision = releases.module(revision).down_revision
         begin(revision)
-        for statement in (*releases.keep(revision), releases.REVERTED):
+        for statement in (*releases.write_oldest_release(revision), releases.REVERTED):
             context.execute(statement)
         connection.commit()
     check_before_upgrade(connection)
-    migrator.take_over(connection, location)
+    releases.rename_version_table(connection, location)
     begin(revision)
     if not upgrades():
         context.execute(releases.REVERTING)
@@ -145,8 +141,7 @@ def begin_online(connection: sqlalchemy.Connection, location: tables.Location) -
 
 
 def run_offline() -> None:
-    """Generate the SQL without running it (offline mode)."""
-    context.configure(dialect_name="postgresql", literal_binds=True, dialect_opts={"paramstyle": "named"}, **OPTIONS)
+    context.configure(**OFFLINE, **OPTIONS)
     for revision in context.get_context().get_current_heads():  # as the command says
         context.execute("BEGIN")
         begin(revision)
@@ -157,80 +152,62 @@ def run_offline() -> None:
 
 def run_online(connect: dict[str, Any]) -> None:
     """Run the migrations; one that cannot get its locks in time is rolled back and retried, to not block traffic."""
-    engine = migrator.create_engine(connect)
+    with migrator.migration_lock(connect) as check_lock:
+        migrator.run(migrator.create_engine(connect), lambda connection: migrate(connection, check_lock))
 
-    def migrate(connection: sqlalchemy.Connection, check_turn: Callable[[], None]) -> None:
-        def applied(**_: Any) -> None:
-            check_turn()
-            keep()
 
-        options = OPTIONS | {"connection": connection, "on_version_apply": (keep_releases, applied)}
-        context.configure(**options)
-        location = migrator.settle(connection, changes=changes_revision())
-        if changes_revision():
-            if is_of_newer_release(location):
-                return
-            begin_online(connection, location)
-        elif location.revision == location.oldest_release and location.version_table and not location.shared:
-            context.configure(**options | {"version_table": location.version_table})
-        keep = keeping(connection)
+def migrate(connection: sqlalchemy.Connection, check_lock: Callable[[], object]) -> None:
+    callbacks = (keep_releases, lambda **_: check_lock(), lambda **_: keep())
+    options = OPTIONS | {"connection": connection, "on_version_apply": callbacks}
+    context.configure(**options)
+    location = migrator.enter_schema(connection)
+    if changes_revision():
+        migrator.refuse_prepared_transactions(connection, location.tables.values())
+        if is_of_newer_release(location):
+            return
+        begin_online(connection, location)
+    elif location.revision == location.oldest_release and location.version_table and not location.shared:
+        context.configure(**options | {"version_table": location.version_table})
+    keep = keeping.on_our_tables(connection)
+    connection.rollback()
+    try:
+        with context.begin_transaction():
+            context.run_migrations()
+    except sqlalchemy.exc.IntegrityError:
+        # A service inserted an invalid row after the check, which reports it when repeated.
         connection.rollback()
-        try:
-            with context.begin_transaction():
-                context.run_migrations()
-        except sqlalchemy.exc.IntegrityError:
-            # A service inserted an invalid row after the check, which reports it when repeated.
-            connection.rollback()
-            check_before_upgrade(connection)
-            raise
-        if changes_revision() and not upgrades():
-            context.execute(releases.REVERTED)
-            migrator.give_back(connection)
-
-    def run(check_turn: Callable[[], None]) -> None:
-        with engine.connect() as connection:
-            try:
-                migrate(connection, check_turn)
-            except sqlalchemy.exc.PendingRollbackError as error:
-                raise migrator.what_ended(error) from error
-
-    with migrator.turn(connect) as check_turn:
-        migrator.patiently(lambda: run(check_turn))
+        check_before_upgrade(connection)
+        raise
+    if changes_revision() and not upgrades():
+        context.execute(releases.REVERTED)
+        releases.restore_former_name(connection)
 
 
-def run_in(given: sqlalchemy.Engine | sqlalchemy.Connection) -> None:
+def run_in(bind: sqlalchemy.Engine | sqlalchemy.Connection) -> None:
     """Run on the connection of a test, possibly in its transaction; the test ensures that no one else migrates."""
-    with nullcontext(given) if isinstance(given, sqlalchemy.Connection) else given.connect() as connection:
+    with connection_of(bind) as connection:
         in_transaction = connection.in_transaction()
         options = OPTIONS | {"connection": connection, "on_version_apply": (keep_releases, lambda **_: keep())}
         context.configure(in_callers_transaction=in_transaction, **options)
         if changes_revision():
             begin(schema.current(connection))
-        keep = keeping(connection)
+        keep = keeping.on_our_tables(connection)
         if not in_transaction:
             connection.commit()
         with context.begin_transaction():
             context.run_migrations()
 
 
-def run_from_command_line() -> None:
-    """Run on the database of the settings."""
-    server = open_server(Settings())
-    try:
-        require_session(server)
-        run_online(server.connect)
-    finally:
-        server.close()
-
-
 if context.is_offline_mode():
     run_offline()
 elif (connect_arguments := config.attributes.get("connect")) is not None:
     run_online(connect_arguments)
-elif (given_connection := config.attributes.get("connection")) is not None:
-    run_in(given_connection)
+elif (callers := config.attributes.get("connection")) is not None:
+    run_in(callers)
 else:
     try:
-        run_from_command_line()
+        with opened(None) as server:
+            require_session(server)
+            run_online(server.connect)
     except MeshStorageError as error:  # an operator needs no traceback
         raise CommandError(str(error)) from error

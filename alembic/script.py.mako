@@ -10,8 +10,6 @@ from mesh_storage.schema import migration
 revision = "${up_revision}"
 down_revision = "${down_revision}"
 oldest_release = "${releases.oldest_release(down_revision)}"
-branch_labels = None
-depends_on = None
 
 
 def upgrade() -> None:

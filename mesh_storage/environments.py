@@ -57,12 +57,12 @@ def register() -> None:
     _take_turns(sys.modules["alembic.runtime.environment"])
     alembic: Any = sys.modules["alembic.autogenerate"]
 
-    def leave_alone(context: Any, *given: Any) -> None:
+    def leave_alone(context: Any, *arguments: Any) -> None:
         """Filter what the comparators after this one see, those of others included."""
         if not context.opts.get(OURS):
             context._object_filters.append(_filter(context.connection))  # noqa: SLF001 - see test_dependencies.py
         if "alembic.runtime.plugins" not in sys.modules:  # before 1.18, those of a dialect take the place of the others
-            alembic.comparators.dispatch("schema")(context, *given)
+            alembic.comparators.dispatch("schema")(context, *arguments)
 
     alembic.comparators.dispatch_for("schema", qualifier="postgresql")(leave_alone)
 
@@ -76,9 +76,9 @@ def _take_turns(alembic: Any) -> None:
         lock.acquire()
         return enter(context)
 
-    def leave_to_others(context: Any, *given: Any) -> None:
+    def leave_to_others(context: Any, *arguments: Any) -> None:
         try:
-            leave(context, *given)
+            leave(context, *arguments)
         finally:
             with suppress(RuntimeError):  # the environment that has imported this did not wait
                 lock.release()
@@ -89,9 +89,9 @@ def _take_turns(alembic: Any) -> None:
 def _filter(connection: Any) -> Callable[..., bool]:
     from mesh_storage.models import Base
     from mesh_storage.models.base import OURS as ours  # noqa: N811 - beside the option
-    from mesh_storage.schema.tables import FIRST, TABLES
+    from mesh_storage.schema.tables import GO_TABLES, TABLES
 
-    listed = {"tables": TABLES, "routines": [f"{table}_log" for table in FIRST]}
+    listed = {"tables": TABLES, "routines": [f"{table}_log" for table in GO_TABLES]}
     query = _ALONE.format(**{each: ", ".join(f"'{name}'" for name in names) for each, names in listed.items()})
     alone = {(schema, name) for schema, name in connection.exec_driver_sql(query)}
     default = connection.dialect.default_schema_name
@@ -109,8 +109,8 @@ def _filter(connection: Any) -> Callable[..., bool]:
             # Of these, only what the service's subclasses of our models have added.
             return compare_to is not None if kind == "table" else not reflected and item not in ours
         if kind == "table" and not reflected:
-            is_there = (default, name) in alone
-            return name not in TABLES or item.schema is not None or not (is_there or item.metadata is Base.metadata)
+            exists = (default, name) in alone
+            return name not in TABLES or item.schema is not None or not (exists or item.metadata is Base.metadata)
         if kind == "table":
             return compare_to is not None or (item.schema or default, name) not in alone
         if hasattr(item, "signature"):  # of alembic-utils

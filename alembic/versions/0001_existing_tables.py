@@ -15,8 +15,6 @@ from mesh_storage.schema import adoption, migration
 revision = "0001"
 down_revision = None
 oldest_release = "0001"
-branch_labels = None
-depends_on = None
 
 _AS_IT_IS = "the tables are those of the existing Go service; later revisions improve them"
 EXCEPTIONS = {

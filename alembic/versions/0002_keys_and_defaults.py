@@ -9,8 +9,6 @@ from mesh_storage.schema import migration
 revision = "0002"
 down_revision = "0001"
 oldest_release = "0002"
-branch_labels = None
-depends_on = None
 
 _AS_ASKED = "the downgrade drops what the upgrade added"
 LOST_BY_DOWNGRADE = {

@@ -13,8 +13,6 @@ from mesh_storage.schema import migration
 revision = "0003"
 down_revision = "0002"
 oldest_release = "0003"
-branch_labels = None
-depends_on = None
 
 EXCEPTIONS = {"changing-column-type": "no rewrite with time zone UTC, as a test verifies"}
 DOWNGRADE_EXCEPTIONS = {

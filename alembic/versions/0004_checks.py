@@ -12,8 +12,6 @@ from mesh_storage.schema import migration
 revision = "0004"
 down_revision = "0003"
 oldest_release = "0004"
-branch_labels = None
-depends_on = None
 
 EXCEPTIONS = {"ban-drop-constraint": "the same statement adds it again, or it never existed"}
 DOWNGRADE_EXCEPTIONS = {"ban-drop-constraint": "the downgrade drops what the upgrade added"}

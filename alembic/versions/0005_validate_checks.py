@@ -9,8 +9,6 @@ from mesh_storage.schema import migration
 revision = "0005"
 down_revision = "0004"
 oldest_release = "0005"
-branch_labels = None
-depends_on = None
 
 NAMES = {
     "mesh": ("mesh_id", "mesh_name", "status"),

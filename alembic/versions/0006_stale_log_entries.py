@@ -13,8 +13,6 @@ from mesh_storage.schema import migration
 revision = "0006"
 down_revision = "0005"
 oldest_release = "0006"
-branch_labels = None
-depends_on = None
 
 LOST_BY_DOWNGRADE = {
     "stale log entries that are there twice": """

@@ -7,8 +7,6 @@ from mesh_storage.schema import migration
 revision = "0007"
 down_revision = "0006"
 oldest_release = "0007"
-branch_labels = None
-depends_on = None
 
 KEY = "mesh_consensus_log_index_key"
 INDEXES = {

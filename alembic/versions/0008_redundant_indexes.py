@@ -7,8 +7,6 @@ from mesh_storage.schema import migration
 revision = "0008"
 down_revision = "0007"
 oldest_release = "0008"
-branch_labels = None
-depends_on = None
 
 INDEXES = {
     "idx_mesh_messages_timestamp": ("mesh_messages", "timestamp"),

@@ -13,8 +13,6 @@ from mesh_storage.schema import migration
 revision = "0009"
 down_revision = "0008"
 oldest_release = "0009"
-branch_labels = None
-depends_on = None
 
 TABLES = ("mesh_node_state", "mesh_routing_table")
 

@@ -9,8 +9,6 @@ from mesh_storage.schema import migration
 revision = "0010"
 down_revision = "0009"
 oldest_release = "0010"
-branch_labels = None
-depends_on = None
 
 WATCHED = ("mesh", "nodes", "routes", "mesh_state", "mesh_runtime_config", "mesh_routing_table")
 EXPIRING = ("mesh_state", "mesh_runtime_config")

@@ -7,8 +7,6 @@ from mesh_storage.schema import migration
 revision = "0011"
 down_revision = "0010"
 oldest_release = "0011"
-branch_labels = None
-depends_on = None
 
 INDEXES = {f"{table}_expires_at_idx": table for table in ("mesh_state", "mesh_runtime_config")}
 

@@ -7,8 +7,6 @@ from mesh_storage.schema import migration
 revision = "0012"
 down_revision = "0011"
 oldest_release = "0012"
-branch_labels = None
-depends_on = None
 
 
 def upgrade() -> None:

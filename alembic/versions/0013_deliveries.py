@@ -12,8 +12,6 @@ from mesh_storage.schema import migration
 revision = "0013"
 down_revision = "0012"
 oldest_release = "0013"
-branch_labels = None
-depends_on = None
 
 TABLES = ("mesh_deliveries", "mesh_delivery_lanes")
 CLAIMABLE = "state IN ('queued', 'leased')"

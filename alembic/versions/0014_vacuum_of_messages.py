@@ -12,8 +12,6 @@ from mesh_storage.schema import migration
 revision = "0014"
 down_revision = "0013"
 oldest_release = "0014"
-branch_labels = None
-depends_on = None
 
 STORAGE = {"autovacuum_vacuum_scale_factor": "0.02", "autovacuum_vacuum_threshold": "1000"}
 

@@ -11,8 +11,6 @@ from mesh_storage.schema.tables import AS_IT_IS
 revision = "0015"
 down_revision = "0014"
 oldest_release = "0014"
-branch_labels = None
-depends_on = None
 
 
 # Who deployed the schema as a superuser may have given away the tables alone.

@@ -9,8 +9,6 @@ from mesh_storage.schema import migration
 revision = "0016"
 down_revision = "0015"
 oldest_release = "0014"
-branch_labels = None
-depends_on = None
 
 WATCHED = ("mesh", "nodes", "routes", "mesh_state", "mesh_runtime_config", "mesh_routing_table")
 FUNCTIONS = ("mesh_delivery_seq", "mesh_changes_begin", "mesh_changes_keep")

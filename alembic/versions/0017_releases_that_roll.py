@@ -10,8 +10,6 @@ from mesh_storage.schema.tables import VERSION_TABLE
 revision = "0017"
 down_revision = "0016"
 oldest_release = "0014"
-branch_labels = None
-depends_on = None
 
 CONSTRAINT = f"{VERSION_TABLE}_downgrade_by_newer_release_check"
 EXCEPTIONS = {

@@ -12,8 +12,6 @@ from mesh_storage.schema.tables import AS_IT_IS
 revision = "0018"
 down_revision = "0017"
 oldest_release = "0014"
-branch_labels = None
-depends_on = None
 
 LOST_BY_DOWNGRADE = {
     "watched tables of services": f"SELECT count(*) FROM ({own_changes.NAMES}) AS names"  # noqa: S608 - our own text

@@ -12,8 +12,6 @@ from mesh_storage.schema import migration
 revision = "0019"
 down_revision = "0018"
 oldest_release = "0014"
-branch_labels = None
-depends_on = None
 
 TABLES = ("mesh_consensus_groups", "mesh_consensus_state", "mesh_consensus_entries")
 # Every append writes the row of its group anew.

@@ -7,8 +7,6 @@ from mesh_storage.schema import migration
 revision = "0020"
 down_revision = "0019"
 oldest_release = "0014"
-branch_labels = None
-depends_on = None
 
 TABLE = "mesh_deliveries"
 INDEXES = {

@@ -9,8 +9,6 @@ from mesh_storage.schema import migration
 revision = "0021"
 down_revision = "0020"
 oldest_release = "0014"
-branch_labels = None
-depends_on = None
 
 LOST_BY_DOWNGRADE = {
     "marks of lost nodes": "SELECT count(*) FROM mesh_node_state WHERE lost_at IS NOT NULL",

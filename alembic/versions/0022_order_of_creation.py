@@ -8,8 +8,6 @@ from mesh_storage.schema import migration
 revision = "0022"
 down_revision = "0021"
 oldest_release = "0014"
-branch_labels = None
-depends_on = None
 
 INDEX = "nodes_created_node_id_idx"
 

@@ -14,8 +14,6 @@ from mesh_storage.schema import adoption, migration
 revision = "0023"
 down_revision = "0022"
 oldest_release = "0014"
-branch_labels = None
-depends_on = None
 
 EXCEPTIONS = {
     "ban-drop-constraint": "the same statement adds it again",

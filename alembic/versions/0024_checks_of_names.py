@@ -9,8 +9,6 @@ from mesh_storage.schema import migration
 revision = "0024"
 down_revision = "0023"
 oldest_release = "0014"
-branch_labels = None
-depends_on = None
 
 NAMES = {"mesh_messages": ("from_node", "to_node"), "mesh_node_state": ("node_id",)}
 

@@ -9,8 +9,6 @@ from mesh_storage.schema import migration
 revision = "0025"
 down_revision = "0024"
 oldest_release = "0014"
-branch_labels = None
-depends_on = None
 
 EXCEPTIONS = {"ban-drop-constraint": "the same statement adds it again"}
 LOST_BY_DOWNGRADE = {"memberships of nodes in meshes": "SELECT count(*) FROM nodes WHERE mesh_id IS NOT NULL"}

@@ -9,8 +9,6 @@ from mesh_storage.schema import migration
 revision = "0026"
 down_revision = "0025"
 oldest_release = "0014"
-branch_labels = None
-depends_on = None
 
 BY_NAME, BY_ID = "nodes_mesh_id_node_name_idx", "nodes_mesh_id_node_id_idx"
 

@@ -12,8 +12,6 @@ from mesh_storage.schema import migration
 revision = "0027"
 down_revision = "0026"
 oldest_release = "0014"
-branch_labels = None
-depends_on = None
 
 LOST_BY_DOWNGRADE = {
     "results and other outcomes of deliveries": "SELECT count(*) FROM mesh_outcomes",

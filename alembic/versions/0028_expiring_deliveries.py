@@ -7,8 +7,6 @@ from mesh_storage.schema import migration
 revision = "0028"
 down_revision = "0027"
 oldest_release = "0014"
-branch_labels = None
-depends_on = None
 
 INDEX = "mesh_deliveries_expires_at_idx"
 

@@ -6,16 +6,18 @@ import logging
 import re
 from collections.abc import Callable, Collection, Generator, Iterator, Mapping
 from contextlib import contextmanager
-from dataclasses import dataclass, field
+from dataclasses import dataclass
 from pathlib import Path
 from typing import IO
 
 import psycopg
 
 from mesh_storage.backup import client_tools, refill
-from mesh_storage.backup.catalog import Connection, Name
+from mesh_storage.backup.arguments import Progress, Report
+from mesh_storage.backup.catalog import Name
 from mesh_storage.errors import ConfigurationError, InvalidInputError
 from mesh_storage.schema import changes
+from mesh_storage.schema.queries import Driver, column, value
 
 logger = logging.getLogger("mesh_storage")
 
@@ -40,23 +42,20 @@ _CREATED = re.compile(rb'^CREATE (?:UNLOGGED )?(?:TABLE|SEQUENCE) ((?:"(?:[^"]|"
 _COPY = re.compile(rb'COPY ((?:"(?:[^"]|"")*"|[^\s"])+) \((.*)\) FROM stdin;$')
 _NAME = re.compile(rb'"(?:[^"]|"")*"|[^\s,"]+')
 _CONSTRAINT = re.compile(rb'ADD CONSTRAINT ("(?:[^"]|"")*"|\S+) FOREIGN KEY')
-# SQLSTATEs meaning that the server lacks something a definition needs: an object, function, table, schema, extension
-# file, build option, setting or encoding. Names from the PostgreSQL manual, appendix A.
-_LACKING = frozenset(
-    code.sqlstate
-    for code in (
-        psycopg.errors.UndefinedObject,
-        psycopg.errors.UndefinedFunction,
-        psycopg.errors.UndefinedTable,
-        psycopg.errors.UndefinedParameter,
-        psycopg.errors.InvalidSchemaName,
-        psycopg.errors.InvalidParameterValue,
-        psycopg.errors.FeatureNotSupported,
-        psycopg.errors.UndefinedFile,
-        psycopg.errors.SyntaxError,
-        psycopg.errors.CharacterNotInRepertoire,
-        psycopg.errors.UntranslatableCharacter,
-    )
+# Errors meaning that the server lacks something a definition needs: an object, function, table, schema, extension
+# file, build option, setting or encoding.
+_LACKING = (
+    psycopg.errors.UndefinedObject,
+    psycopg.errors.UndefinedFunction,
+    psycopg.errors.UndefinedTable,
+    psycopg.errors.UndefinedParameter,
+    psycopg.errors.InvalidSchemaName,
+    psycopg.errors.InvalidParameterValue,
+    psycopg.errors.FeatureNotSupported,
+    psycopg.errors.UndefinedFile,
+    psycopg.errors.SyntaxError,
+    psycopg.errors.CharacterNotInRepertoire,
+    psycopg.errors.UntranslatableCharacter,
 )
 _NO_TABLE = (psycopg.errors.UndefinedTable.sqlstate, psycopg.errors.InvalidSchemaName.sqlstate)
 # At the top of the SQL; pg_restore knows more settings than an older server.
@@ -67,31 +66,32 @@ _SETTING = re.compile(rb"SET (\w+) = ")
 class Selection:
     """The selection of entries to restore."""
 
-    own: Collection[Name] = ()
+    of_service: Collection[Name]
     """The tables of the service's own, which come back with their triggers, rules and policies."""
-    made: Collection[str] | None = None
+    to_create: Collection[str] | None
     """The tables and sequences, by qualified name, that the archive creates; None for all."""
-    filled: Mapping[str, str] = field(default_factory=dict[str, str])
+    to_refill: Mapping[str, str]
     """The existing tables that it fills: their names here, by their names in the archive."""
+    rows: int
+    """How many rows the archive has."""
 
 
-def entries(program: Path, dump: Path, selection: Selection) -> list[str]:
+def _entries(program: Path, dump: Path, selection: Selection) -> list[str]:
     """Return the selected entries of an archive's list, without objects that other systems added to our tables."""
     with client_tools.output([program, "--list", dump], path=dump) as listing:
         lines = listing.read().decode().splitlines(keepends=True)
-
-    own = tuple(f"{namespace} {table} " for namespace, table in selection.own)
+    of_service = tuple(f"{namespace} {table} " for namespace, table in selection.of_service)
 
     def added(line: str) -> bool:
         kind = _ATTACHED.match(line)
-        return kind is not None and not line.startswith(own, kind.end())
+        return kind is not None and not line.startswith(of_service, kind.end())
 
-    def on_made_table(line: str) -> bool:
-        return selection.made is None or any(f" {table.rpartition('.')[2]} " in line for table in selection.made)
+    def on_created_table(line: str) -> bool:
+        names = selection.to_create
+        return names is None or any(f" {table.rpartition('.')[2]} " in line for table in names)
 
-    attached = [line for line in lines if added(line) and on_made_table(line)]
-    left_out = [line.split(" ", 3)[3].rsplit(" ", 1)[0] for line in attached if not _OURS.search(line)]
-    if left_out:
+    attached = [line for line in lines if added(line) and on_created_table(line)]
+    if left_out := [line.split(" ", 3)[3].rsplit(" ", 1)[0] for line in attached if not _OURS.search(line)]:
         logger.warning(
             "skipped, since other systems added it to the tables: %s",
             ", ".join(left_out),
@@ -100,22 +100,12 @@ def entries(program: Path, dump: Path, selection: Selection) -> list[str]:
     return [line for line in lines if not added(line)]
 
 
-def load(
-    connection: Connection,
-    program: Path,
-    dump: Path,
-    selection: Selection,
-    report: Callable[[str, int, int], None],
-) -> Callable[[], None]:
-    """Run the SQL of the selected entries; report the rows copied (of 0, the total being unknown) and indexes built.
+def load(connection: Driver, program: Path, dump: Path, selection: Selection, report: Report) -> Callable[[], None]:
+    """Run the SQL of the selected entries.
 
     Return what adds the foreign keys of the created tables, as soon as all tables have their indexes.
-
-    Raises:
-        ConfigurationError: The server lacks something a definition needs, such as an extension.
-        ConflictError: The rows do not fit into an existing table.
     """
-    wanted = entries(program, dump, selection)
+    wanted = _entries(program, dump, selection)
     with client_tools.file_with(wanted) as chosen:
         options = [f"--use-list={chosen}", "--no-owner", "--no-privileges", "--no-tablespaces", "--file=-"]
         with client_tools.output([program, *options, dump], path=dump) as script:
@@ -127,16 +117,10 @@ def load(
 
 @contextmanager
 def surroundings() -> Generator[None]:
-    """Translate errors that mean the server lacks something the backup needs, as opposed to a broken backup.
-
-    Raises:
-        ConfigurationError: In place of the server's error.
-    """
+    """Translate errors that mean the server lacks something the backup needs, as opposed to a broken backup."""
     try:
         yield
-    except psycopg.Error as error:
-        if error.sqlstate not in _LACKING:
-            raise
+    except _LACKING as error:
         raise ConfigurationError(
             f"this server lacks something that the backup needs: PostgreSQL reports {error.diag.message_primary!r} "
             f"(SQLSTATE {error.sqlstate}); install or create it first, or restore on a server that has it",
@@ -147,23 +131,20 @@ def surroundings() -> Generator[None]:
 class _Script:
     """The SQL of an archive, executed entry by entry in the transaction of a connection."""
 
-    def __init__(
-        self, connection: Connection, selection: Selection, report: Callable[[str, int, int], None], indexes: int
-    ) -> None:
+    def __init__(self, connection: Driver, selection: Selection, report: Report, indexes: int) -> None:
         self._connection = connection
-        self._made = None if selection.made is None else [name.encode() for name in selection.made]
-        self._filled = {name.encode(): here for name, here in selection.filled.items()}
+        self._to_create = None if selection.to_create is None else [name.encode() for name in selection.to_create]
+        self._to_refill = {name.encode(): here for name, here in selection.to_refill.items()}
         self._report = report
-        self._loaded = 0
+        self._rows, self._loaded = selection.rows, 0
         self._indexes, self._built = indexes, 0
         self._entry: list[bytes] = []
         self._foreign_keys: list[bytes] = []
-        self._settings = {name for (name,) in connection.execute("SELECT name FROM pg_settings")}
+        self._settings = {*column(connection, "SELECT name FROM pg_settings")}
         query = "SELECT 'lz4' = ANY(enumvals) FROM pg_settings WHERE name = 'default_toast_compression'"
-        self._lz4 = connection.execute(query).fetchone() == (True,)
+        self._lz4 = value(connection, query)
 
     def run(self, script: IO[bytes]) -> None:
-        """Execute the whole script."""
         for line in script:
             if line.startswith(_BEGIN):
                 self._execute()
@@ -191,7 +172,7 @@ class _Script:
 
     def _execute(self) -> None:
         entry, self._entry = b"".join(self._entry), []
-        if not entry or (self._made is not None and entry.startswith(_BEGIN) and not self._makes(entry)):
+        if not entry or (self._to_create is not None and entry.startswith(_BEGIN) and not self._creates(entry)):
             return
         if _BEGIN_FOREIGN_KEY.match(entry):
             self._foreign_keys.append(entry)
@@ -199,7 +180,7 @@ class _Script:
         policy = _BEGIN_POLICY.match(entry)
         with surroundings() if policy is None else self._for_roles(policy[1].decode()):
             self._connection.execute(entry)
-        if self._made is None and _BEGIN_INDEX.match(entry):
+        if self._to_create is None and _BEGIN_INDEX.match(entry):
             self._note_built()
 
     def add_foreign_keys(self) -> None:
@@ -214,7 +195,7 @@ class _Script:
                 if error.sqlstate not in _NO_TABLE or name is None:
                     raise
                 missing.append(_unquoted(name[1]))
-            if self._made is None:
+            if self._to_create is None:
                 self._note_built()
         if missing:
             logger.warning(
@@ -238,14 +219,19 @@ class _Script:
 
     def _note_built(self) -> None:
         self._built += 1
-        self._report("index", self._built, self._indexes)
+        self._report(Progress("index", self._built, self._indexes))
 
-    def _makes(self, entry: bytes) -> bool:
+    def _report_rows(self) -> None:
+        self._report(Progress("load", self._loaded, self._rows))
+
+    def _creates(self, entry: bytes) -> bool:
         """Return whether an entry belongs to a table or sequence to be created."""
         created = _CREATED.search(entry)
         if created is not None:
-            return created[1] in (self._made or ())
-        return any(re.search(rb"(?<![\w.\"])" + re.escape(name) + rb"(?![\w\"])", entry) for name in self._made or ())
+            return created[1] in (self._to_create or ())
+        return any(
+            re.search(rb"(?<![\w.\"])" + re.escape(name) + rb"(?![\w\"])", entry) for name in self._to_create or ()
+        )
 
     def _copy(self, statement: bytes, script: IO[bytes]) -> None:
         """Copy the rows of a table, if it is selected."""
@@ -253,25 +239,23 @@ class _Script:
         if header is None:
             raise InvalidInputError("the format of the rows in the backup is unknown", field="path")
         table = header[1]
-        rows = iter(script.readline, b"\\.\n")
-        if table in self._filled:
-            here = self._filled[table]
+        rows = _rows_in(script)
+        if table in self._to_refill:
+            here = self._to_refill[table]
             refill.check_columns(self._connection, here, [_unquoted(name) for name in _NAME.findall(header[2])])
             statement = b"COPY %s (%s) FROM stdin;" % (here.encode(), header[2])
-        elif self._made is not None and table not in self._made:
-            for row in rows:
-                _check_more(row)
+        elif self._to_create is not None and table not in self._to_create:
+            for _ in rows:
+                pass
             return
         with refill.fitting(table.decode()), surroundings():
             self._pass_on(statement, rows)
-        self._report("load", self._loaded, 0)
+        self._report_rows()
 
     def _pass_on(self, statement: bytes, rows: Iterator[bytes]) -> None:
-        """Send rows up to the end-of-data line, which no row can equal, since COPY doubles backslashes."""
         block, size, unreported = list[bytes](), 0, 0
         with self._connection.cursor() as cursor, cursor.copy(statement) as copy:
             for row in rows:
-                _check_more(row)
                 block.append(row)
                 size += len(row)
                 if size > _BLOCK:
@@ -279,7 +263,7 @@ class _Script:
                     unreported += size
                     block, size = list[bytes](), 0
                 if unreported > _REPORT:
-                    self._report("load", self._loaded, 0)
+                    self._report_rows()
                     unreported = 0
             self._send(copy, block)
 
@@ -288,9 +272,13 @@ class _Script:
         self._loaded += len(block)
 
 
-def _check_more(row: bytes) -> None:
-    if not row:
-        raise InvalidInputError("the rows of the backup end prematurely", field="path")
+def _rows_in(script: IO[bytes]) -> Iterator[bytes]:
+    """Yield the rows up to the end-of-data line, which no row can equal, since COPY doubles backslashes."""
+    for row in script:
+        if row == b"\\.\n":
+            return
+        yield row
+    raise InvalidInputError("the rows of the backup end prematurely", field="path")
 
 
 def _unquoted(name: bytes) -> str:

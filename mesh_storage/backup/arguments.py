@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import errno
 import os
 from collections.abc import Callable, Generator
 from contextlib import contextmanager
@@ -9,14 +10,12 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import TypeAlias
 
-from mesh_storage.backup.client_tools import path_error
-from mesh_storage.errors import (
-    InvalidInputError,
-)
+from mesh_storage.errors import InvalidInputError, UnavailableError
 
 JOBS = 4
 """Default number of parallel jobs."""
 _MOST_JOBS = 64
+DISK_FULL = (errno.ENOSPC, errno.EDQUOT, errno.EFBIG)
 
 
 @dataclass(frozen=True, slots=True)
@@ -52,7 +51,7 @@ def checked_report(progress: Report | None) -> Report:
         InvalidInputError: It cannot be called.
     """
     if progress is None:
-        return _ignore_progress
+        return lambda _progress: None
     if not callable(progress):
         raise InvalidInputError(
             f"progress must be a function that takes a Progress, not {type(progress).__name__}", field="progress"
@@ -61,43 +60,35 @@ def checked_report(progress: Report | None) -> Report:
 
 
 def check_flag(field: str, value: object) -> None:
-    """Validate an argument that is True or False.
-
-    Raises:
-        InvalidInputError: It is neither.
-    """
     if not isinstance(value, bool):
         raise InvalidInputError(f"{field} must be True or False, not {type(value).__name__}", field=field)
 
 
 def checked_path(path: str | os.PathLike[str]) -> Path:
-    """Return the absolute path of a backup.
-
-    Raises:
-        InvalidInputError: The file system cannot store it.
-    """
+    """Return the absolute path of a backup, if the file system can store it."""
     try:
-        found = Path(path).absolute()
-        name = os.fsencode(found)
+        absolute = Path(path).absolute()
+        name = os.fsencode(absolute)
     except (TypeError, UnicodeError) as error:
         raise InvalidInputError("path must be a str or Path that the file system can store", field="path") from error
     if b"\0" in name:
         raise InvalidInputError("path must not contain NUL", field="path")
-    return found
+    return absolute
 
 
 @contextmanager
 def path_errors(path: Path) -> Generator[None]:
-    """Translate the errors of files during a block.
-
-    Raises:
-        MeshStorageError: The path cannot be written; the message says why.
-    """
+    """Translate the errors of files during a block."""
     try:
         yield
     except OSError as error:
-        raise path_error(path, error) from error
+        if error.errno in DISK_FULL:
+            raise disk_full(path) from error
+        raise InvalidInputError(f"the path {str(path)!r} cannot be used: {error.strerror}", field="path") from error
 
 
-def _ignore_progress(_progress: Progress) -> None:
-    """Ignore the progress."""
+def disk_full(path: Path) -> UnavailableError:
+    """Return the error for a path on a full disk; not retryable, since a retry would fail again."""
+    return UnavailableError(
+        f"the disk is full, or a file size limit was reached, at {str(path)!r}; all files were removed", retryable=False
+    )

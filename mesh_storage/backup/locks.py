@@ -20,12 +20,15 @@ from typing import Any
 import psycopg
 
 from mesh_storage.backup import catalog
-from mesh_storage.backup.catalog import Connection
 from mesh_storage.errors import StorageTimeoutError, UnavailableError
+from mesh_storage.schema.migrator import IN_USE
+from mesh_storage.schema.queries import (
+    Driver,
+    value,
+)
 from mesh_storage.sync.postgres import engine
 
 _EXCLUSIVE = "ACCESS EXCLUSIVE"
-_MISSED = (psycopg.errors.LockNotAvailable, psycopg.errors.DeadlockDetected)
 _HOLD_UP_S = 0.3
 """Seconds for which an attempt holds others up, and for which they go on before the next."""
 _ATTEMPTS = 3
@@ -46,18 +49,9 @@ _HOLDERS = """
 """
 
 
-def take(connection: Connection, connect: Mapping[str, Any], tables: Sequence[str]) -> None:
-    """Lock tables exclusively for the rest of the transaction.
-
-    Args:
-        connection: A connection in a transaction.
-        connect: The arguments of `psycopg.connect` for further sessions, one for each table.
-        tables: The tables, as SQL.
-
-    Raises:
-        StorageTimeoutError: The tables were in use for longer than `lock_timeout`.
-    """
-    limit: int = catalog.value(connection, _MILLISECONDS, "lock_timeout")
+def take(connection: Driver, connect: Mapping[str, Any], tables: Sequence[str]) -> None:
+    """Lock tables exclusively to the end of the transaction, within `lock_timeout`; gates connect by `connect`."""
+    limit: int = value(connection, _MILLISECONDS, "lock_timeout")
     end = time.monotonic() + (limit / 1000 or math.inf)
     # Only another exclusive lock conflicts with it, and it is what the gates will wait for.
     _lock(connection, ", ".join(tables), "ACCESS SHARE", end)
@@ -65,7 +59,7 @@ def take(connection: Connection, connect: Mapping[str, Any], tables: Sequence[st
     while (missed := _try(connection, order, end)) is not None:
         if time.monotonic() > end:
             table = missed.removeprefix("ONLY ")
-            holders = catalog.value(connection, _HOLDERS, table) or "others each time"
+            holders = value(connection, _HOLDERS, table) or "others each time"
             raise StorageTimeoutError(
                 f"the table {table} was in use for longer than lock_timeout ({limit / 1000:g} s), by {holders}; "
                 "nothing was changed"
@@ -81,11 +75,11 @@ def take(connection: Connection, connect: Mapping[str, Any], tables: Sequence[st
     connection.execute(f"SET LOCAL lock_timeout = {limit}".encode())
 
 
-def _try(connection: Connection, order: Sequence[str], end: float) -> str | None:
+def _try(connection: Driver, order: Sequence[str], end: float) -> str | None:
     """Wait for the first table, and lock all if the others are free soon after; return one that was not."""
     first, *others = order
     missed: str | None = first
-    with suppress(*_MISSED), connection.transaction():
+    with suppress(*IN_USE), connection.transaction():
         # This holds up no unit of work, and the server ends an autovacuum that is in its way.
         _lock(connection, first, "SHARE UPDATE EXCLUSIVE", end)
         _lock(connection, first, _EXCLUSIVE, time.monotonic() + _HOLD_UP_S)
@@ -96,25 +90,25 @@ def _try(connection: Connection, order: Sequence[str], end: float) -> str | None
     return missed
 
 
-def _take_free(connection: Connection, tables: Iterable[str]) -> str | None:
+def _take_free(connection: Driver, tables: Iterable[str]) -> str | None:
     """Lock all tables if they are free; return one that is not."""
     each = None
-    with suppress(*_MISSED), connection.transaction():
+    with suppress(*IN_USE), connection.transaction():
         for each in tables:
             _lock(connection, each, _EXCLUSIVE, 0)
         return None
     return each
 
 
-def _let_through(connection: Connection, tables: Sequence[str], end: float) -> bool:
+def _let_through(connection: Driver, tables: Sequence[str], end: float) -> bool:
     """Wait behind gates for those who use the tables, and lock all; return whether they ended in time."""
-    catalog.value(connection, _LOOK_SOON)
-    looked: float = catalog.value(connection, _MILLISECONDS, "deadlock_timeout") / 1000
+    value(connection, _LOOK_SOON)
+    looked: float = value(connection, _MILLISECONDS, "deadlock_timeout") / 1000
     while _take_free(connection, tables) is not None:
         if time.monotonic() > end:
             return False
         for table in tables:
-            with suppress(*_MISSED), connection.transaction(force_rollback=True):
+            with suppress(*IN_USE), connection.transaction(force_rollback=True):
                 _lock(connection, table, _EXCLUSIVE, min(end, time.monotonic() + 2 * looked))
     return True
 
@@ -134,6 +128,6 @@ def _gates(connect: Mapping[str, Any], tables: Iterable[str]) -> Generator[None]
         yield
 
 
-def _lock(connection: Connection, tables: str, mode: str, end: float) -> None:
+def _lock(connection: Driver, tables: str, mode: str, end: float) -> None:
     left = 0 if end == math.inf else max(_AT_ONCE_MS, round((end - time.monotonic()) * 1000))
     connection.execute(f"SET LOCAL lock_timeout = {left}; LOCK TABLE {tables} IN {mode} MODE".encode())

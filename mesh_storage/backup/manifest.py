@@ -6,7 +6,8 @@ import hashlib
 import json
 import os
 import stat
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
+from contextlib import suppress
 from datetime import datetime
 from io import BufferedReader
 from pathlib import Path
@@ -14,7 +15,8 @@ from typing import Annotated, Self, cast
 
 from pydantic import BaseModel, ConfigDict, Field
 
-from mesh_storage.backup.client_tools import major, path_error
+from mesh_storage.backup.arguments import Progress, Report, path_errors
+from mesh_storage.backup.client_tools import major
 from mesh_storage.errors import InvalidInputError, NotFoundError
 
 FORMAT = 1
@@ -28,10 +30,12 @@ Version = Annotated[str, Field(pattern="^[0-9]{1,4}")]
 Number = Annotated[int, Field(ge=0, lt=1 << 63)]
 
 
-class Need(BaseModel):
-    """Something that tables need before they can be created, such as a type, a function or an extension."""
-
+class _Strict(BaseModel):
     model_config = ConfigDict(frozen=True, extra="forbid")
+
+
+class Need(_Strict):
+    """Something that tables need before they can be created, such as a type, a function or an extension."""
 
     kind: str
     names: list[str]
@@ -40,10 +44,8 @@ class Need(BaseModel):
     definition: str
 
 
-class SequenceState(BaseModel):
+class SequenceState(_Strict):
     """How far a sequence of a service's own tables had come."""
-
-    model_config = ConfigDict(frozen=True, extra="forbid")
 
     name: tuple[str, str]
     """Its PostgreSQL schema, and its own name."""
@@ -52,10 +54,8 @@ class SequenceState(BaseModel):
     """Whether `last` was given to a row; otherwise, it is the next one."""
 
 
-class Own(BaseModel):
+class ServicePart(_Strict):
     """What a backup has of the tables of a service's own."""
-
-    model_config = ConfigDict(frozen=True, extra="forbid")
 
     tables: dict[str, tuple[str, str]]
     """The PostgreSQL schema and the name of each, by its name in `rows`."""
@@ -66,10 +66,8 @@ class Own(BaseModel):
     """In the order in which they can be created."""
 
 
-class Manifest(BaseModel):
+class Manifest(_Strict):
     """The manifest of a backup, stored next to its dump."""
-
-    model_config = ConfigDict(frozen=True, extra="forbid")
 
     format: int = FORMAT
     """The version of the backup format."""
@@ -90,7 +88,7 @@ class Manifest(BaseModel):
     """The definitions of the domains and functions that the tables need."""
     references: dict[str, str]
     """The foreign keys to other systems' tables, with those tables."""
-    own: Own | None = None
+    own: ServicePart | None = None
     files: dict[str, str] = {}
     """The SHA-256 of each file, by its path in the backup."""
     sha256: str = ""
@@ -119,40 +117,36 @@ class Manifest(BaseModel):
             NotFoundError: No backup was found.
             InvalidInputError: It cannot be read, was altered, or has a newer format than this code supports.
         """
-        try:
-            (backup / _NAME).lstat()
-            with _open(backup, _NAME) as file:
-                content = file.read(_LONGEST + 1)
-        except (FileNotFoundError, NotADirectoryError):
-            raise NotFoundError("Backup", str(backup)) from None
-        except OSError as error:
-            raise path_error(backup, error) from error
+        with path_errors(backup):
+            try:
+                (backup / _NAME).lstat()
+                with _open(backup, _NAME) as file:
+                    content = file.read(_LONGEST + 1)
+            except (FileNotFoundError, NotADirectoryError):
+                raise NotFoundError("Backup", str(backup)) from None
         if len(content) > _LONGEST:
             raise _damaged(backup, f"its manifest is longer than {_LONGEST >> 20} MB")
         try:
             # Reads what editors and shells make of it too: another encoding of Unicode, with or without its mark.
-            words: object = json.loads(content)
+            fields: object = json.loads(content)
         except (ValueError, RecursionError):
             raise _damaged(backup, "its manifest was altered: it is no JSON of ours") from None
-        said: object = cast("dict[str, object]", words).get("format") if isinstance(words, dict) else None
-        if isinstance(said, int) and said not in (FORMAT, FORMAT_WITH_OWN):
+        number: object = cast("dict[str, object]", fields).get("format") if isinstance(fields, dict) else None
+        if isinstance(number, int) and number not in (FORMAT, FORMAT_WITH_OWN):
             known = f"this mesh_storage supports formats {FORMAT} and {FORMAT_WITH_OWN}"
-            raise _damaged(backup, f"its format is {str(said)[:20]}; {known}")
-        try:
-            manifest = cls.model_validate(words)
-            own = _own_checksum(manifest)
-        except ValueError:  # pydantic's errors too
-            raise _damaged(backup, "its manifest was altered") from None
-        if manifest.sha256 != own:
-            raise _damaged(backup, "its manifest was altered")
-        return manifest
+            raise _damaged(backup, f"its format is {str(number)[:20]}; {known}")
+        with suppress(ValueError):  # pydantic's errors too
+            manifest = cls.model_validate(fields)
+            if manifest.sha256 == _own_checksum(manifest):
+                return manifest
+        raise _damaged(backup, "its manifest was altered")
 
-    def write(self, backup: Path, progress: Callable[[int, int], None]) -> Self:
+    def write(self, backup: Path, report: Report) -> Self:
         """Add the checksums of a backup's files to the manifest, and write it next to them."""
         names, files = sorted(_files(backup)), dict[str, str]()
         for name in names:
             files[name] = _checksum(backup, name)
-            progress(len(files), len(names))
+            report(Progress("sum", len(files), len(names)))
         listed = self.model_copy(update={"files": files})
         complete = listed.model_copy(update={"sha256": _own_checksum(listed)})
         with (backup / _NAME).open("x", encoding="utf-8") as file:
@@ -161,13 +155,13 @@ class Manifest(BaseModel):
             os.fsync(file.fileno())
         return complete
 
-    def verify_files(self, backup: Path, progress: Callable[[int, int], None]) -> None:
+    def verify_files(self, backup: Path, report: Report) -> None:
         """Compare the files of a backup with their checksums.
 
         Raises:
             InvalidInputError: A file is missing, unexpected, unreadable, truncated or altered.
         """
-        try:
+        with path_errors(backup):
             names = set(_files(backup)) - {_NAME}
             if names != self.files.keys():
                 different = ", ".join(map(repr, sorted(names ^ self.files.keys())))
@@ -175,9 +169,7 @@ class Manifest(BaseModel):
             for number, name in enumerate(sorted(names), 1):
                 if _checksum(backup, name) != self.files[name]:
                     raise _damaged(backup, f"the file {name!r} was truncated or altered")
-                progress(number, len(names))
-        except OSError as error:
-            raise path_error(backup, error) from error
+                report(Progress("check", number, len(names)))
 
 
 def _own_checksum(manifest: Manifest) -> str:
@@ -196,11 +188,7 @@ def _checksum(backup: Path, name: str) -> str:
 
 
 def _open(backup: Path, name: str) -> BufferedReader:
-    """Open a file of a backup, which may be a link to one; anything else could keep the reader waiting for ever.
-
-    Raises:
-        InvalidInputError: It is no plain file.
-    """
+    """Open a file of a backup, which may be a link to one; anything else could keep the reader waiting for ever."""
     path = backup / name
     try:
         plain = stat.S_ISREG(path.stat().st_mode)

@@ -6,15 +6,20 @@ PostgreSQL knows what depends on what, and pg_dump writes definitions in an orde
 from __future__ import annotations
 
 import re
-from collections.abc import Collection, Iterable, Mapping
+from collections.abc import Collection, Iterator, Mapping
 from dataclasses import dataclass
 
 import psycopg
 
-from mesh_storage.backup import catalog
-from mesh_storage.backup.catalog import Connection, Name
-from mesh_storage.backup.manifest import Need
+from mesh_storage.backup.catalog import Name
+from mesh_storage.backup.manifest import Manifest, Need
 from mesh_storage.errors import InvalidInputError
+from mesh_storage.schema.queries import (
+    Driver,
+    execute,
+    rows,
+    value,
+)
 
 DUMP_OPTIONS = ("--schema-only", "--exclude-table=*.*", "--verbose")
 """Let pg_dump write the definitions of everything but tables, each with the object that it is of."""
@@ -29,7 +34,7 @@ _UNKNOWN = (
 
 
 @dataclass(frozen=True, slots=True)
-class Needed:
+class Dependencies:
     """What tables need."""
 
     objects: Collection[tuple[int, int]]
@@ -38,47 +43,45 @@ class Needed:
     """The sequences that defaults and identity columns draw from, with their OIDs."""
 
 
-def find(connection: Connection, ours: Collection[int], own: Collection[int]) -> Needed:
+def find(connection: Driver, ours: Collection[int], of_service: Collection[int]) -> Dependencies:
     """Return what tables need, given their OIDs.
 
     Triggers, rules and policies count for the service's own only, since ours are restored without those of others.
-
-    Raises:
-        InvalidInputError: They need other tables or views.
     """
-    found = catalog.rows(connection, _NEEDED, list(ours), list(own))
-    others = sorted({f"{needing} needs {said}" for *_, kind, said, needing in found if kind and kind not in "Sc"})
-    if others:
+    dependencies = rows(connection, _NEEDED, list(ours), list(of_service))
+    # Neither a sequence nor a composite type.
+    if others := sorted({f"{by} needs {what}" for *_, kind, what, by in dependencies if kind and kind not in "Sc"}):
         raise InvalidInputError(
             f"the tables need what is not in the backup: {', '.join(others)}; name that as well, or drop what needs it",
             field="tables",
         )
-    return Needed(
-        objects={(class_id, oid) for class_id, oid, _, _, kind, *_ in found if kind is None},
-        sequences={(schema, name): oid for _, oid, schema, name, kind, *_ in found if kind == "S"},
+    return Dependencies(
+        objects={(class_id, oid) for class_id, oid, _, _, kind, *_ in dependencies if kind is None},
+        sequences={(schema, name): oid for _, oid, schema, name, kind, *_ in dependencies if kind == "S"},
     )
 
 
-def definitions(connection: Connection, needed: Needed, script: str) -> list[Need]:
-    """Return the definitions of what tables need, from all those that pg_dump has written."""
+def definitions(connection: Driver, needed: Dependencies, script: str) -> Iterator[Need]:
+    """Yield the definitions of what tables need, from all those that pg_dump has written."""
     _, *entries = _ENTRY.split(script.rpartition(_END)[0])
-    found: list[Need] = []
     for class_id, oid, definition in zip(entries[::3], entries[1::3], entries[2::3], strict=True):
         if (int(class_id), int(oid)) in needed.objects:
-            ((kind, names, arguments),) = catalog.rows(connection, _ADDRESS, int(class_id), int(oid))
-            found.append(Need(kind=kind, names=names, arguments=arguments, definition=definition.strip()))
-    return found
+            ((kind, names, arguments),) = rows(connection, _ADDRESS, int(class_id), int(oid))
+            yield Need(kind=kind, names=names, arguments=arguments, definition=definition.strip())
 
 
-def create(connection: Connection, needed: Iterable[Need]) -> None:
-    """Create what does not exist; what does is left as it is."""
+def create(connection: Driver, manifest: Manifest) -> None:
+    """Create what the tables of a backup need and does not exist; function bodies are not checked."""
     connection.execute("SET LOCAL check_function_bodies = off")
-    for need in needed:
+    for need in manifest.own.needs if manifest.own else ():
         try:
             with connection.transaction():
-                catalog.value(connection, _EXISTS, need.kind, need.names, need.arguments)
+                value(connection, _EXISTS, need.kind, need.names, need.arguments)
         except _UNKNOWN:
-            connection.execute(need.definition.encode())
+            execute(connection, need.definition)
+    for name, definition in manifest.definitions.items():
+        if value(connection, f"SELECT {'to_regprocedure' if name.endswith(')') else 'to_regtype'}(%s)", name) is None:
+            execute(connection, definition)
 
 
 _ADDRESS = "SELECT type, object_names, object_args FROM pg_identify_object_as_address(%s::oid, %s::oid, 0)"

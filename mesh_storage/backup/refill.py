@@ -7,142 +7,125 @@ not validated, and indexes without dependents; triggers are disabled meanwhile.
 from __future__ import annotations
 
 import logging
-from collections.abc import Callable, Generator, Iterable, Mapping, Sequence
+from collections.abc import Generator, Iterable, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass
-from typing import Any, LiteralString
+from typing import Any, TypeAlias
 
 import psycopg
-from psycopg import sql
 
 from mesh_storage import schema
 from mesh_storage.backup import catalog, locks
-from mesh_storage.backup.catalog import Connection, Name
-from mesh_storage.backup.own import is_version
+from mesh_storage.backup.arguments import Progress, Report
+from mesh_storage.backup.catalog import Name
+from mesh_storage.backup.service_tables import is_version
 from mesh_storage.errors import ConflictError, MissingReferenceError
-from mesh_storage.schema import changes, silence, tables
+from mesh_storage.schema import changes, tables
+from mesh_storage.schema.queries import (
+    Driver,
+    column,
+    execute,
+    oid_of,
+    quoted,
+    rows,
+    value,
+)
 from mesh_storage.schema.tables import Location
 
 logger = logging.getLogger("mesh_storage")
 
 UNCHANGED = "nothing was changed"
+_Dropped: TypeAlias = list[tuple[str, str]]
+"""The names of dropped objects, each with the statements that recreate it."""
 
 
 @dataclass(frozen=True, slots=True)
-class DroppedObject:
-    """A dropped object, and the statements that recreate it."""
+class Existing:
+    """The tables of a backup that exist in a database."""
 
-    name: str
-    restore: str
-    """The statements."""
+    connection: Driver
+    location: Location
+    """Ours."""
+    of_service: Mapping[Name, int]
+    """Those of the service's own, with their OIDs."""
 
+    @property
+    def oids(self) -> list[int]:
+        return [*self.location.tables.values(), *self.of_service.values()]
 
-def lock(connection: Connection, connect: Mapping[str, Any], location: Location, own: Mapping[Name, int]) -> None:
-    """Lock the existing tables and all that changes with them, so that units of work wait for the restore.
-
-    Args:
-        connection: A connection in the transaction.
-        connect: The arguments of `psycopg.connect` for further sessions.
-        location: Our tables.
-        own: Those of the service's own that the backup has too.
-
-    Raises:
-        StorageTimeoutError: They were in use for longer than `lock_timeout`.
-    """
-    oids = [*location.tables.values(), *own.values()]
-    if not oids:
-        return
-    log = [tables.qualified(location.namespace, table) for table in tables.LOG_TABLES]
-    locks.take(connection, connect, [table for (table,) in _written(connection, _LOCKED, oids, log, oids, oids)])
+    @property
+    def names(self) -> list[Name]:
+        """All but our version table."""
+        ours = self.location.tables.keys() - {self.location.version_table}
+        return [*((self.location.namespace, table) for table in ours), *self.of_service]
 
 
-def check(connection: Connection, location: Location, own: Mapping[Name, int], *, overwrite: bool) -> None:
-    """Raise if the existing tables may not be emptied.
+def lock(existing: Existing, connect: Mapping[str, Any]) -> None:
+    """Lock the tables and all that changes with them, so that units of work wait for the restore."""
+    if existing.oids:
+        log = [quoted(existing.location.namespace, table) for table in tables.LOG_TABLES]
+        locked = _qualified(existing.connection, _LOCKED, oids=existing.oids, log=log)
+        locks.take(existing.connection, connect, [table for (table,) in locked])
 
-    Raises:
-        ConflictError: They contain rows and `overwrite` was not given.
-        SchemaMismatchError: Their schema is unknown, or newer than this code, which may not know all tables; or they
-            are not ordinary tables.
-    """
-    catalog.check_kinds(connection, [*location.tables.values(), *own.values()])
+
+def check(existing: Existing, *, overwrite: bool) -> None:
+    """Raise if the tables may not be emptied; nor may they if this code does not know all that their revision has."""
+    location = existing.location
+    catalog.check_kinds(existing.connection, existing.oids)
     if location.tables and location.revision is not None and location.revision not in schema.revisions():
         schema.check(location.revision)
-    if not overwrite:
-        exists = sql.SQL("SELECT EXISTS (SELECT FROM {})")
-        ours = [(location.namespace, table) for table in location.tables.keys() - {location.version_table}]
-        for name in (*ours, *(name for name in own if not is_version(name))):
-            if catalog.value(connection, exists.format(catalog.only([name]))):
-                raise ConflictError(
-                    f"the table {name[1]} contains rows; restore with overwrite (--overwrite) to replace those of all"
-                )
+    for name in () if overwrite else existing.names:
+        if not is_version(name) and value(existing.connection, f"SELECT EXISTS (SELECT FROM {catalog.only([name])})"):
+            raise ConflictError(
+                f"the table {name[1]} contains rows; restore with overwrite (--overwrite) to replace those of all"
+            )
 
 
-def empty(connection: Connection, location: Location, own: Mapping[Name, int]) -> list[DroppedObject]:
+def empty(existing: Existing) -> _Dropped:
     """Empty the tables, and return the foreign keys to them but for those of ours, to be recreated afterwards."""
-    ours = list(location.tables.values())
-    oids = [*ours, *own.values()]
-    taken = _take_off(connection, _FOREIGN_KEYS_OF_OTHERS, oids, ours)
-    full = [*((location.namespace, table) for table in location.tables.keys() - {location.version_table}), *own]
-    if full:
-        with _triggers_off(connection, oids):
-            connection.execute(sql.SQL("TRUNCATE {}").format(catalog.only(full)))
-    return taken
+    ours = [*existing.location.tables.values()]
+    foreign_keys = _drop(existing.connection, _FOREIGN_KEYS_OF_OTHERS, oids=existing.oids, ours=ours)
+    if existing.names:
+        with _triggers_off(existing):
+            execute(existing.connection, f"TRUNCATE {catalog.only(existing.names)}")
+    return foreign_keys
 
 
 @contextmanager
-def filling(
-    connection: Connection,
-    location: Location,
-    own: Mapping[Name, int],
-    taken: Sequence[DroppedObject],
-    report: Callable[[int, int], None],
-) -> Generator[None]:
-    """Prepare the emptied tables for their rows, and recreate everything after the block.
-
-    Args:
-        connection: A connection in the transaction.
-        location: Our tables.
-        own: Those of the service's own that are filled as well.
-        taken: The foreign keys that were dropped before.
-        report: Called after each index and foreign key with their number and the total.
-
-    Raises:
-        ConflictError: The rows violate a constraint that others added to the tables; the message names it.
-        MissingReferenceError: Rows of others refer to rows that are not in the backup, or vice versa.
-    """
-    oids = [*location.tables.values(), *own.values()]
-    with _triggers_off(connection, oids):
-        if location.tables:
-            version_table = sql.Identifier(location.namespace, tables.VERSION_TABLE)
-            connection.execute(sql.SQL("DELETE FROM {}").format(version_table))
+def filling(existing: Existing, foreign_keys: _Dropped, report: Report) -> Generator[None]:
+    """Prepare the emptied tables for their rows, and recreate everything after the block, and these foreign keys."""
+    connection, oids = existing.connection, existing.oids
+    with _triggers_off(existing):
+        if existing.location.tables:
+            execute(connection, f"DELETE FROM {quoted(existing.location.namespace, tables.VERSION_TABLE)}")
         connection.execute("SET LOCAL default_tablespace = ''")
-        keys = [*_take_off(connection, _FOREIGN_KEYS_AND_NOT_VALIDATED, oids), *taken]
-        indexes = _take_off(connection, _INDEXES, oids)
+        keys = [*_drop(connection, _FOREIGN_KEYS_AND_NOT_VALIDATED, oids=oids), *foreign_keys]
+        indexes = _drop(connection, _INDEXES, oids=oids)
         try:
             yield
             # The archive sets the parameters of its original server.
             catalog.set_up(connection)
-            for number, index in enumerate(indexes, 1):
-                connection.execute(index.restore.encode())
-                report(number, len(indexes) + len(keys))
+            for number, (_, create) in enumerate(indexes, 1):
+                execute(connection, create)
+                report(Progress("index", number, len(indexes) + len(keys)))
         except psycopg.IntegrityError as error:
             if not oids or isinstance(error, psycopg.errors.ForeignKeyViolation):
                 raise
             raise _does_not_fit(error) from error
     refused: dict[str, psycopg.Error] = {}
-    for number, key in enumerate(keys, len(indexes) + 1):
+    for number, (name, create) in enumerate(keys, len(indexes) + 1):
         try:
             with connection.transaction():
-                connection.execute(key.restore.encode())
+                execute(connection, create)
         except psycopg.errors.ForeignKeyViolation as error:
-            refused[key.name] = error
+            refused[name] = error
         except (psycopg.errors.UndefinedColumn, psycopg.errors.InvalidForeignKey) as error:
             raise ConflictError(
-                f"{key.name} refers to what the revision of the backup has not, PostgreSQL says "
+                f"{name} refers to what the revision of the backup has not, PostgreSQL says "
                 f"{error.diag.message_primary!r}; {UNCHANGED}. Drop that and create it anew after the restore",
                 sqlstate=error.sqlstate,
             ) from error
-        report(number, len(indexes) + len(keys))
+        report(Progress("index", number, len(indexes) + len(keys)))
     if refused:
         first = next(iter(refused.values()))
         raise MissingReferenceError(
@@ -153,40 +136,28 @@ def filling(
         ) from first
 
 
-def begin_log(connection: Connection, namespace: str, made: Iterable[str]) -> None:
+def begin_log(connection: Driver, *, created: bool) -> None:
     """Begin the log of changes anew, so that no cursor from before leads into it, and no version is given twice.
 
-    Args:
-        connection: A connection in the transaction of the restore.
-        namespace: The PostgreSQL schema of the tables.
-        made: The tables that were created, which lack their triggers.
+    Tables that were `created` get their triggers. The `search_path` must lead to them.
     """
-    with catalog.searching(connection, sql.Identifier(namespace).as_string()):
-        if catalog.value(connection, "SELECT to_regclass(%s)", tables.LOG) is None:
-            statements = [*changes.install()]
-        else:
-            statements = [*changes.renewed()] if [*made] else []
-        if statements and catalog.value(connection, silence.IS_THERE):
-            statements += silence.install()
-        for statement in (*statements, *changes.FORGET, changes.RENEW_VERSIONS):
-            connection.execute(statement.encode())
+    statements = [*changes.all_triggers()] if created else []
+    if not oid_of(connection, tables.LOG):
+        statements = [*changes.install()]
+    if statements and "lost_at" in column(connection, _COLUMNS, changes.NODE_STATES):
+        statements += changes.triggers_of_lost_nodes()
+    execute(connection, *statements, *changes.INVALIDATE_CURSORS, changes.renew(changes.SEQUENCE))
 
 
-def check_columns(connection: Connection, table: str, backed_up: Sequence[str]) -> None:
-    """Raise if a table lacks columns that the backup contains.
-
-    Raises:
-        ConflictError: The table lacks some.
-    """
-    there = [name for (name,) in catalog.rows(connection, _COLUMNS, table)]
-    gone = [f"{table}.{name}" for name in backed_up if name not in there]
-    if gone:
+def check_columns(connection: Driver, table: str, backed_up: Sequence[str]) -> None:
+    """Raise if a table lacks columns that the backup contains."""
+    columns = column(connection, _COLUMNS, table)
+    if gone := [f"{table}.{name}" for name in backed_up if name not in columns]:
         raise ConflictError(
             f"the backup has columns that the tables lack: {', '.join(gone)}; {UNCHANGED}. Add them, or restore "
             "into another database"
         )
-    new = [f"{table}.{name}" for name in there if name not in backed_up]
-    if new:
+    if new := [f"{table}.{name}" for name in columns if name not in backed_up]:
         logger.warning(
             "columns that are not in the backup were set to their defaults: %s",
             ", ".join(new),
@@ -196,11 +167,7 @@ def check_columns(connection: Connection, table: str, backed_up: Sequence[str]) 
 
 @contextmanager
 def fitting(table: str) -> Generator[None]:
-    """Say by name that values of the backup do not go into the columns of a table that is there.
-
-    Raises:
-        ConflictError: In place of the server's error, whose words may have values in them.
-    """
+    """Say by name that values of the backup do not go into the columns of a table; the server might quote them."""
     try:
         yield
     except psycopg.DataError as error:
@@ -213,61 +180,57 @@ def fitting(table: str) -> Generator[None]:
 
 
 def _does_not_fit(error: psycopg.Error) -> ConflictError:
-    said = error.diag
-    place = f" of {said.schema_name}.{said.table_name}" if said.table_name else ""
-    what = said.constraint_name or (said.column_name and f"column {said.column_name}") or "a constraint"
+    diagnosis = error.diag
+    place = f" of {diagnosis.schema_name}.{diagnosis.table_name}" if diagnosis.table_name else ""
+    what = diagnosis.constraint_name or (diagnosis.column_name and f"column {diagnosis.column_name}") or "a constraint"
     return ConflictError(
-        f"the rows of the backup violate {what}{place}, PostgreSQL reports {said.message_primary!r}; "
+        f"the rows of the backup violate {what}{place}, PostgreSQL reports {diagnosis.message_primary!r}; "
         f"{UNCHANGED}. Drop it, or restore into another database",
         sqlstate=error.sqlstate,
-        constraint=said.constraint_name,
+        constraint=diagnosis.constraint_name,
     )
 
 
-def _take_off(connection: Connection, query: LiteralString, *oids: list[int]) -> list[DroppedObject]:
-    found = _written(connection, query, *oids)
-    for _, drop, _ in found:
-        connection.execute(drop.encode())
-    return [DroppedObject(name, restore) for name, _, restore in found]
+def _drop(connection: Driver, query: str, **oids: list[int]) -> _Dropped:
+    objects = _qualified(connection, query, **oids)
+    execute(connection, *(drop for _, drop, _ in objects))
+    return [(name, create) for name, _, create in objects]
 
 
 @contextmanager
-def _triggers_off(connection: Connection, oids: list[int]) -> Generator[None]:
+def _triggers_off(existing: Existing) -> Generator[None]:
     """Disable the triggers of others during the block, so that the rows are restored unchanged."""
-    found = _written(connection, _TRIGGERS, oids)
-    for disable, _ in found:
-        connection.execute(disable.encode())
+    triggers = _qualified(existing.connection, _TRIGGERS, oids=existing.oids)
+    execute(existing.connection, *(disable for disable, _ in triggers))
     yield
-    for _, enable in found:
-        connection.execute(enable.encode())
+    execute(existing.connection, *(enable for _, enable in triggers))
 
 
-def _written(connection: Connection, query: LiteralString, *parameters: object) -> list[tuple[Any, ...]]:
+def _qualified(connection: Driver, query: str, **parameters: object) -> list[Any]:
     """Query definitions with all names qualified."""
     with catalog.searching(connection, ""):
-        return catalog.rows(connection, query, *parameters)
+        return rows(connection, query, **parameters)
 
 
-def advance_sequences(connection: Connection, namespace: str, listed: Iterable[str]) -> None:
+def advance_sequences(connection: Driver, names: Iterable[Name]) -> None:
     """Advance the sequences of columns past the restored values; setval is not undone if the transaction fails."""
-    names = [sql.Identifier(namespace, table).as_string() for table in listed]
-    for (statement,) in _written(connection, _SEQUENCES, names):
-        connection.execute(statement.encode())
+    for (statement,) in _qualified(connection, _SEQUENCES, tables=[quoted(*name) for name in names]):
+        execute(connection, statement)
 
 
 # All that a restore changes: our tables, the log of changes, and tables of others that foreign keys connect with ours.
 _LOCKED = """
-    SELECT 'ONLY ' || oid::regclass FROM unnest(%s::oid[]) AS oid
+    SELECT 'ONLY ' || oid::regclass FROM unnest(%(oids)s::oid[]) AS oid
     UNION
-    SELECT 'ONLY ' || log FROM unnest(%s::text[]) AS log WHERE to_regclass(log) IS NOT NULL
+    SELECT 'ONLY ' || log FROM unnest(%(log)s::text[]) AS log WHERE to_regclass(log) IS NOT NULL
     UNION
     SELECT other::regclass::text
     FROM pg_constraint, LATERAL (VALUES (conrelid, confrelid), (confrelid, conrelid)) AS ends (one, other)
-    WHERE contype = 'f' AND one = ANY(%s::oid[]) AND other <> ALL(%s::oid[])
+    WHERE contype = 'f' AND one = ANY(%(oids)s::oid[]) AND other <> ALL(%(oids)s::oid[])
     AND has_table_privilege(other, 'UPDATE, DELETE, TRUNCATE')
 """
 # The constraints of partitions follow those of their parent tables.
-_CONSTRAINTS: LiteralString = """
+_CONSTRAINTS = """
     SELECT format('%%I of %%s', conname, conrelid::regclass),
         format('ALTER TABLE %%s DROP CONSTRAINT %%I', conrelid::regclass, conname),
         format('ALTER TABLE %%s ADD CONSTRAINT %%I %%s;', conrelid::regclass, conname, pg_get_constraintdef(oid))
@@ -276,11 +239,12 @@ _CONSTRAINTS: LiteralString = """
     FROM pg_constraint WHERE conparentid = 0 AND coninhcount = 0
 """
 _FOREIGN_KEYS_OF_OTHERS = f"""
-    {_CONSTRAINTS} AND contype = 'f' AND confrelid = ANY(%s::oid[]) AND conrelid <> ALL(%s::oid[]) ORDER BY 1
+    {_CONSTRAINTS} AND contype = 'f' AND confrelid = ANY(%(oids)s::oid[]) AND conrelid <> ALL(%(ours)s::oid[])
+    ORDER BY 1
 """
 # What is not validated may be violated by existing rows, which may be those of the backup.
 _FOREIGN_KEYS_AND_NOT_VALIDATED = f"""
-    {_CONSTRAINTS} AND (contype = 'f' OR NOT convalidated) AND conrelid = ANY(%s::oid[]) ORDER BY 1
+    {_CONSTRAINTS} AND (contype = 'f' OR NOT convalidated) AND conrelid = ANY(%(oids)s::oid[]) ORDER BY 1
 """
 # Only indexes that are fully described by their definition and have no dependents.
 _INDEXES = """
@@ -288,7 +252,7 @@ _INDEXES = """
         pg_get_indexdef(indexrelid) || ';' || coalesce(format('COMMENT ON INDEX %%s IS %%L', indexrelid::regclass,
                                                               obj_description(indexrelid, 'pg_class')), '')
     FROM pg_index JOIN pg_class AS i ON i.oid = indexrelid
-    WHERE indrelid = ANY(%s::oid[]) AND indisvalid AND indisready AND NOT indisclustered AND NOT indisreplident
+    WHERE indrelid = ANY(%(oids)s::oid[]) AND indisvalid AND indisready AND NOT indisclustered AND NOT indisreplident
     AND reltablespace = 0 AND NOT EXISTS (SELECT FROM pg_constraint WHERE conindid = indexrelid)
     AND NOT EXISTS (SELECT FROM pg_attribute WHERE attrelid = indexrelid AND coalesce(attstattarget, -1) >= 0)
     AND NOT EXISTS (
@@ -302,7 +266,7 @@ _TRIGGERS = """
     SELECT format('ALTER TABLE %%s DISABLE TRIGGER %%I', tgrelid::regclass, tgname),
         format('ALTER TABLE %%s ENABLE %%s TRIGGER %%I', tgrelid::regclass,
                CASE tgenabled WHEN 'R' THEN 'REPLICA' WHEN 'A' THEN 'ALWAYS' END, tgname)
-    FROM pg_trigger WHERE NOT tgisinternal AND tgenabled <> 'D' AND tgrelid = ANY(%s::oid[])
+    FROM pg_trigger WHERE NOT tgisinternal AND tgenabled <> 'D' AND tgrelid = ANY(%(oids)s::oid[])
 """
 _COLUMNS = """
     SELECT attname FROM pg_attribute
@@ -318,5 +282,5 @@ _SEQUENCES = """
     JOIN pg_class AS s ON s.oid = objid AND relkind = 'S'
     JOIN pg_attribute ON attrelid = refobjid AND attnum = refobjsubid
     WHERE classid = 'pg_class'::regclass AND refclassid = 'pg_class'::regclass AND deptype IN ('a', 'i')
-    AND refobjid = ANY(%s::text[]::regclass[]) AND atttypid = ANY('{int2, int4, int8}'::regtype[])
+    AND refobjid = ANY(%(tables)s::text[]::regclass[]) AND atttypid = ANY('{int2, int4, int8}'::regtype[])
 """

@@ -4,46 +4,40 @@ from __future__ import annotations
 
 import logging
 import os
-from collections.abc import Mapping
 from dataclasses import replace
 from pathlib import Path
 
 import sqlalchemy
-from psycopg import sql
 
 from mesh_storage import schema
-from mesh_storage.backup import archive, catalog, client_tools, needs, own, refill, revisions
-from mesh_storage.backup.arguments import (
-    JOBS,
-    Progress,
-    Report,
-    check_flag,
-    check_jobs,
-    checked_path,
-    checked_report,
-)
-from mesh_storage.backup.catalog import Connection, Name
-from mesh_storage.backup.client_tools import ClientTools
+from mesh_storage.backup import archive, catalog, client_tools, needs, refill, revisions, service_tables
+from mesh_storage.backup.arguments import JOBS, Report, check_flag, check_jobs, checked_path, checked_report
+from mesh_storage.backup.catalog import Name
 from mesh_storage.backup.manifest import Manifest
-from mesh_storage.errors import (
-    ConfigurationError,
-    ConflictError,
-    InvalidInputError,
-    SchemaMismatchError,
-)
+from mesh_storage.errors import ConfigurationError, ConflictError, InvalidInputError, SchemaMismatchError
 from mesh_storage.postgres.server import Server
 from mesh_storage.schema import changes, distribution, migrator, releases, tables
-from mesh_storage.schema.tables import Location
+from mesh_storage.schema.queries import (
+    Driver,
+    execute,
+    oid_of,
+    quoted,
+    rows,
+    value,
+)
 from mesh_storage.sync.server import require_session
 
 logger = logging.getLogger("mesh_storage")
 
 DUMP = "dump"
 """The directory of the dump in that of a backup."""
-_LEFT = {tables.VERSION_TABLE}
-"""What a downgrade leaves that drops all other tables."""
-_INDEX_MEMORY_KB = 64 * 1024
-"""Memory for each process that builds an index; with less, the server uses fewer of them."""
+# Each process that builds an index gets 64 MB; with less, the server uses fewer of them.
+_PARALLEL = """
+    SELECT set_config('max_parallel_maintenance_workers', (%(jobs)s - 1)::text, true), set_config(
+        'maintenance_work_mem',
+        greatest(pg_size_bytes(current_setting('maintenance_work_mem')) / 1024, %(jobs)s * 65536) || 'kB', true
+    )
+"""
 
 
 def restore(
@@ -84,19 +78,15 @@ def restore(
     source, report = checked_path(path), checked_report(progress)
     check_jobs(jobs)
     check_flag("overwrite", overwrite)
-    manifest = check(source, report)
+    manifest = read_checked(source, report)
     require_session(server)
     restore_checked(server, manifest, source, report, overwrite=overwrite, jobs=jobs)
     logger.info("backup restored", extra={"event": "restore", "revision": manifest.revision, "rows": manifest.rows})
     return manifest
 
 
-def check(source: Path, report: Report) -> Manifest:
-    """Return the manifest of a backup that is whole, and that this code can restore.
-
-    Raises:
-        MeshStorageError: It is not; the message says why.
-    """
+def read_checked(source: Path, report: Report) -> Manifest:
+    """Return the manifest of a backup that is whole, and that this code can restore."""
     manifest = Manifest.read(source)
     if manifest.revision not in schema.revisions():
         raise SchemaMismatchError(
@@ -110,8 +100,48 @@ def check(source: Path, report: Report) -> Manifest:
         raise InvalidInputError(
             f"the backup cannot be used: it lacks the tables {', '.join(lacking)}; use another one", field="path"
         )
-    manifest.verify_files(source, lambda done, total: report(Progress("check", done, total)))
+    manifest.verify_files(source, report)
     return manifest
+
+
+def restore_checked(
+    server: Server, manifest: Manifest, source: Path, report: Report, *, overwrite: bool, jobs: int
+) -> None:
+    if not overwrite:  # before anybody is held up
+        with catalog.transaction(server) as (_, connection):
+            refill.check(_existing(connection, manifest), overwrite=False)
+    with migrator.migration_lock(server.connect), catalog.transaction(server) as (session, connection):
+        distribution.check_on_one_server(connection)
+        tools = client_tools.find(max(manifest.tool_major, client_tools.server_major(connection)))
+        refill.lock(_existing(connection, manifest), server.connect)
+        existing = _existing(connection, manifest)  # by now nobody else changes them
+        if existing.location.namespace != manifest.namespace:
+            raise ConfigurationError(
+                f"the tables of the backup are in schema {manifest.namespace}, but the connection selects "
+                f"{existing.location.namespace}; change it with the URL parameter "
+                f"{tables.parameter(manifest.namespace)}"
+            )
+        refill.check(existing, overwrite=overwrite)
+        if existing.location.tables.keys() == {tables.VERSION_TABLE}:  # left by a downgrade; the backup has its own
+            execute(connection, f"DROP TABLE {quoted(manifest.namespace, tables.VERSION_TABLE)}")
+            existing = replace(existing, location=replace(existing.location, tables={}))
+        foreign_keys = refill.empty(existing)
+        location = revisions.bring_to(session, connection, existing.location, manifest.revision)
+        existing = replace(existing, location=location)
+        selection = _select(existing, manifest)
+        rows(connection, _PARALLEL, jobs=jobs)
+        with refill.filling(existing, foreign_keys, report):
+            add_foreign_keys = archive.load(
+                connection, tools.directory / "pg_restore", source / DUMP, selection, report
+            )
+        add_foreign_keys()
+        _complete(session, existing, manifest)
+    if not location.tables and (manifest.revision, _version_table(manifest)) != (schema.head(), tables.VERSION_TABLE):
+        schema.upgrade_server(server)
+
+
+def _existing(connection: Driver, manifest: Manifest) -> refill.Existing:
+    return refill.Existing(connection, catalog.locate(connection), service_tables.existing(connection, manifest))
 
 
 def _version_table(manifest: Manifest) -> str:
@@ -119,116 +149,58 @@ def _version_table(manifest: Manifest) -> str:
     return former if former in manifest.ours else tables.VERSION_TABLE
 
 
-def _load(
-    session: sqlalchemy.Connection,
-    connection: Connection,
-    manifest: Manifest,
-    tools: ClientTools,
-    dump: Path,
-    *,
-    report: Report,
-    overwrite: bool,
-    jobs: int,
-) -> None:
-    """Run the transaction of a restore."""
-    location = catalog.locate(connection)
-    namespace = location.namespace
-    if namespace != manifest.namespace:
-        raise ConfigurationError(
-            f"the tables of the backup are in schema {manifest.namespace}, but the connection selects {namespace}; "
-            f"change it with the URL parameter {tables.parameter(manifest.namespace)}"
-        )
-    there = own.there(connection, manifest)
-    refill.check(connection, location, there, overwrite=overwrite)
-    if location.tables and location.tables.keys() <= _LEFT:  # the backup has its own
-        connection.execute(sql.SQL("DROP TABLE {}").format(catalog.names((namespace, name) for name in _LEFT)))
-        location = replace(location, tables={})
-    foreign_keys = refill.empty(connection, location, there)
-    location = revisions.bring_to(session, connection, location, manifest.revision)
-    selection = _select(connection, manifest, location, there)
-    connection.execute(
-        "SELECT set_config('max_parallel_maintenance_workers', %s::text, true), set_config('maintenance_work_mem',"
-        " greatest(pg_size_bytes(current_setting('maintenance_work_mem')) / 1024, %s)::text || 'kB', true)",
-        [jobs - 1, _INDEX_MEMORY_KB * jobs],
-    )
-    program, rows = tools.directory / "pg_restore", sum(manifest.rows.values())
-    with refill.filling(
-        connection, location, there, foreign_keys, lambda done, total: report(Progress("index", done, total))
-    ):
-        add_foreign_keys = archive.load(
-            connection, program, dump, selection, lambda step, done, total: report(Progress(step, done, total or rows))
-        )
-    add_foreign_keys()
-    version_table = tables.VERSION_TABLE if location.tables else _version_table(manifest)
-    ours = {table: name for table, name in manifest.ours.items() if table != _version_table(manifest)}
-    counted = ours | manifest.own_tables
-    found = catalog.count(connection, counted)
-    expected = {table: manifest.rows[table] for table in counted}
-    dumped = catalog.revision(connection, namespace, version_table) or ""
-    if found != expected or not releases.oldest_release(manifest.revision) <= dumped <= manifest.revision:
-        raise InvalidInputError("the dump does not match its manifest; nothing was restored", field="path")
-    if location.revision is None:
-        with catalog.searching(connection, sql.Identifier(namespace).as_string()):
-            for statement in releases.begin(manifest.revision):
-                connection.execute(statement.encode())
-    refill.advance_sequences(connection, namespace, ours)
-    own.advance_sequences(connection, manifest)
-    if manifest.revision >= changes.SINCE:
-        refill.begin_log(connection, namespace, [table for table in manifest.ours if table not in location.tables])
-    if location.tables:
-        # Whoever waits for the tables finds those that they know.
-        with catalog.searching(connection, sql.Identifier(namespace).as_string()):
-            revisions.bring_to(session, connection, catalog.locate(connection), schema.head())
-    # Before the commit, after which nothing may fail.
-    connection.execute(sql.SQL("ANALYZE {}").format(catalog.names(counted.values())))
-
-
-def _select(
-    connection: Connection, manifest: Manifest, location: Location, there: Mapping[Name, int]
-) -> archive.Selection:
+def _select(existing: refill.Existing, manifest: Manifest) -> archive.Selection:
     """Select the entries of the archive to restore, and prepare what the tables it creates need."""
-    version_table, here = _version_table(manifest), {table: table for table in location.tables}
+    connection, version_table = existing.connection, _version_table(manifest)
+    here = {table: table for table in existing.location.tables}
     if here:
         here[version_table] = tables.VERSION_TABLE
-    elif version_table != tables.VERSION_TABLE:
-        former = sql.Identifier(location.namespace, version_table).as_string()
-        if catalog.value(connection, "SELECT to_regclass(%s)", former):
-            raise ConflictError(
-                f"the version table of the backup is named {former}, which another service uses here; restore it "
-                "into a separate database, and take a new backup there"
-            )
-    filled = {name: (name[0], here[table]) for table, name in manifest.ours.items() if table in here}
-    filled |= {name: name for name in there}
-    all_tables = [*manifest.ours.values(), *manifest.own_tables.values()]
-    sequences = own.missing_sequences(connection, manifest)
-    made = [*(name for name in all_tables if name not in filled), *sequences]
-    if made:
+    elif version_table != tables.VERSION_TABLE and oid_of(
+        connection, former := quoted(manifest.namespace, version_table)
+    ):
+        raise ConflictError(
+            f"the version table of the backup is named {former}, which another service uses here; restore it into a "
+            "separate database, and take a new backup there"
+        )
+    to_refill = {name: (name[0], here[table]) for table, name in manifest.ours.items() if table in here}
+    to_refill |= {name: name for name in existing.of_service}
+    sequences = [each.name for each in manifest.own.sequences] if manifest.own else []
+    new_sequences = [name for name in sequences if not oid_of(connection, quoted(*name))]
+    to_create = [name for name in (*manifest.ours.values(), *manifest.own_tables.values()) if name not in to_refill]
+    if to_create or new_sequences:
         with archive.surroundings():
-            if manifest.own:
-                needs.create(connection, manifest.own.needs)
-            catalog.define(connection, manifest.definitions)
-    written = catalog.written(connection, {*all_tables, *filled.values(), *sequences})
-    everything = not filled and (manifest.own is None or len(sequences) == len(manifest.own.sequences))
+            needs.create(connection, manifest)
+
+    def as_dumped(name: Name) -> str:
+        return str(value(connection, "SELECT format('%%I.%%I', %s::text, %s::text)", *name))
+
+    everything = not to_refill and new_sequences == sequences
     return archive.Selection(
-        own=manifest.own_tables.values(),
-        made=None if everything else [written[name] for name in made],
-        filled={written[name]: written[name_here] for name, name_here in filled.items()},
+        of_service=manifest.own_tables.values(),
+        to_create=None if everything else [as_dumped(name) for name in (*to_create, *new_sequences)],
+        to_refill={as_dumped(name): as_dumped(name_here) for name, name_here in to_refill.items()},
+        rows=sum(manifest.rows.values()),
     )
 
 
-def restore_checked(
-    server: Server, manifest: Manifest, source: Path, report: Report, *, overwrite: bool, jobs: int
-) -> None:
-    """Restore a backup whose files have been checked."""
-    if not overwrite:  # before anybody is held up
-        with catalog.transaction(server) as (_, connection):
-            refill.check(connection, catalog.locate(connection), own.there(connection, manifest), overwrite=False)
-    with migrator.turn(server.connect), catalog.transaction(server) as (session, connection):
-        distribution.check_on_one_server(tables.by_psycopg(connection))
-        tools = client_tools.find(max(manifest.tool_major, client_tools.server_major(connection)))
-        location = catalog.locate(connection)
-        refill.lock(connection, server.connect, location, own.there(connection, manifest))
-        _load(session, connection, manifest, tools, source / DUMP, report=report, overwrite=overwrite, jobs=jobs)
-    is_older = manifest.revision != schema.head() or _version_table(manifest) != tables.VERSION_TABLE
-    if is_older and location.tables.keys() <= _LEFT:
-        schema.upgrade_server(server)
+def _complete(session: sqlalchemy.Connection, existing: refill.Existing, manifest: Manifest) -> None:
+    """Compare what was loaded with the manifest, and make it ready for use."""
+    connection, location = existing.connection, existing.location
+    ours = {table: name for table, name in manifest.ours.items() if table != _version_table(manifest)}
+    counted = ours | manifest.own_tables
+    version_table = quoted(manifest.namespace, tables.VERSION_TABLE if location.tables else _version_table(manifest))
+    dumped = value(connection, f"SELECT version_num FROM {version_table}") or ""
+    is_whole = catalog.count(connection, counted) == {table: manifest.rows[table] for table in counted}
+    if not is_whole or not releases.oldest_release(manifest.revision) <= dumped <= manifest.revision:
+        raise InvalidInputError("the dump does not match its manifest; nothing was restored", field="path")
+    refill.advance_sequences(connection, ours.values())
+    service_tables.advance_sequences(connection, manifest)
+    with catalog.searching(connection, quoted(manifest.namespace)):
+        if location.revision is None:
+            execute(connection, *releases.write_revision(manifest.revision))
+        if manifest.revision >= changes.SINCE:
+            refill.begin_log(connection, created=not manifest.ours.keys() <= location.tables.keys())
+        if location.tables:  # whoever waits for the tables finds those that they know
+            revisions.bring_to(session, connection, catalog.locate(connection), schema.head())
+    # Before the commit, after which nothing may fail.
+    execute(connection, f"ANALYZE {', '.join(quoted(*name) for name in counted.values())}")

@@ -5,61 +5,57 @@ from __future__ import annotations
 import psycopg
 import sqlalchemy
 import sqlalchemy.exc
-from psycopg import sql
 
 from mesh_storage import schema
 from mesh_storage.backup import catalog
-from mesh_storage.backup.catalog import Connection
 from mesh_storage.backup.refill import UNCHANGED
 from mesh_storage.errors import ConflictError
-from mesh_storage.schema import migrator, tables
+from mesh_storage.schema import releases, tables
 from mesh_storage.schema.deploy import migrate
+from mesh_storage.schema.queries import (
+    Driver,
+    column,
+    quoted,
+    value,
+)
 from mesh_storage.schema.tables import Location
 
 # Another object depends on what is to change (2B), or does not allow it (0A, 42).
 _IN_THE_WAY = ("2B", "0A", "42")
 
 
-def bring_to(session: sqlalchemy.Connection, connection: Connection, location: Location, revision: str) -> Location:
-    """Migrate the emptied tables to the revision of a backup, or the filled ones to the newest; return their location.
-
-    Raises:
-        ConflictError: Objects of others on the tables would be lost, or some of our tables are missing; the message
-            names them.
-    """
-    if location.tables.keys() <= {tables.VERSION_TABLE}:
+def bring_to(session: sqlalchemy.Connection, connection: Driver, location: Location, revision: str) -> Location:
+    """Migrate emptied tables to the revision of a backup, or filled ones to the newest; return their location."""
+    if location.tables.keys() <= {tables.VERSION_TABLE} or _fit(location, revision):
         return location
-    if _fit(location, revision):
-        return location
-    lacking = tables.missing(location.revision or "0001", location.tables)
-    if lacking:
+    if lacking := tables.missing(location.revision or "0001", location.tables):
         raise ConflictError(
             f"the tables {', '.join(sorted(location.tables))} exist at revision {location.revision or 'none'}, but "
             f"not {', '.join(lacking)}, so they cannot be migrated to {revision}, as in the backup; {UNCHANGED}. "
             "Restore a backup of the same revision, or drop or rename the existing tables"
         )
     oids = list(location.tables.values())
-    lock_timeout: str = catalog.value(connection, "SHOW lock_timeout")
-    migrator.take_over(session, location)
-    before = _given(connection, oids)
+    lock_timeout: str = value(connection, "SHOW lock_timeout")
+    releases.rename_version_table(session, location)
+    before = _granted(connection, oids)
     # Of an older schema, the newest one may do without something of ours.
     attached = _attached(connection, oids) if location.revision == schema.head() else set[str]()
     try:
-        with catalog.searching(connection, sql.Identifier(location.namespace).as_string()):
+        with catalog.searching(connection, quoted(location.namespace)):
             migrate(session, revision)
     except sqlalchemy.exc.DBAPIError as error:
-        said = error.orig
-        if not isinstance(said, psycopg.Error) or (said.sqlstate or "")[:2] not in _IN_THE_WAY:
+        refusal = error.orig
+        if not isinstance(refusal, psycopg.Error) or (refusal.sqlstate or "")[:2] not in _IN_THE_WAY:
             raise
         raise ConflictError(
             f"the tables cannot be migrated to revision {revision}, that of the backup, with what others have added "
-            f"to them: {said.diag.message_primary}: {said.diag.message_detail}; {UNCHANGED}. Drop it and recreate "
-            "it after the restore",
-            sqlstate=said.sqlstate,
+            f"to them: {refusal.diag.message_primary}: {refusal.diag.message_detail}; {UNCHANGED}. Drop it and "
+            "recreate it after the restore",
+            sqlstate=refusal.sqlstate,
         ) from error
-    lost, gone = before - _given(connection, oids), attached - _attached(connection, oids)
+    lost, gone = before - _granted(connection, oids), attached - _attached(connection, oids)
     if lost or gone:
-        again, attached_again = _given_again(session, connection, location)
+        again, attached_again = _at_head(session, connection, location)
         if again == before:
             lost = set[str]()
         if refused := sorted(lost | (gone - attached_again)):
@@ -81,67 +77,65 @@ def _fit(location: Location, revision: str) -> bool:
     return location.oldest_release <= revision <= location.revision
 
 
-def _given_again(
-    session: sqlalchemy.Connection, connection: Connection, location: Location
-) -> tuple[set[str], set[str]]:
+def _at_head(session: sqlalchemy.Connection, connection: Driver, location: Location) -> tuple[set[str], set[str]]:
     """Return what is on the same tables at the newest revision, whose migrations grant roles what they need."""
     connection.execute("SAVEPOINT older")
     try:
-        with catalog.searching(connection, sql.Identifier(location.namespace).as_string()):
+        with catalog.searching(connection, quoted(location.namespace)):
             migrate(session, schema.head())
-        made = catalog.locate(connection).tables
-        oids = [oid for table, oid in made.items() if table in location.tables]
-        return _given(connection, oids), _attached(connection, oids)
+        oids = [oid for table, oid in catalog.locate(connection).tables.items() if table in location.tables]
+        return _granted(connection, oids), _attached(connection, oids)
     finally:
         connection.execute("ROLLBACK TO older")
 
 
-def _given(connection: Connection, oids: list[int]) -> set[str]:
-    return {name for (name,) in catalog.rows(connection, _GIVEN, *[oids] * 6)}
+def _granted(connection: Driver, oids: list[int]) -> set[str]:
+    return {*column(connection, _GRANTED, oids=oids)}
 
 
-def _attached(connection: Connection, oids: list[int]) -> set[str]:
+def _attached(connection: Driver, oids: list[int]) -> set[str]:
     """Return all that goes with the tables when they are dropped, ours and what others have added."""
-    return {name for (name,) in catalog.rows(connection, _ATTACHED, *[oids] * 5)}
+    return {*column(connection, _ATTACHED, oids=oids)}
 
 
 _ATTACHED = """
     SELECT pg_describe_object(classid, objid, objsubid) FROM pg_depend
-    WHERE refclassid = 'pg_class'::regclass AND refobjid = ANY(%s::oid[]) AND deptype = 'a'
+    WHERE refclassid = 'pg_class'::regclass AND refobjid = ANY(%(oids)s::oid[]) AND deptype = 'a'
     UNION ALL
     SELECT format('column %%s of %%s', attname, attrelid::regclass) FROM pg_attribute
-    WHERE attrelid = ANY(%s::oid[]) AND attnum > 0 AND NOT attisdropped
+    WHERE attrelid = ANY(%(oids)s::oid[]) AND attnum > 0 AND NOT attisdropped
     UNION ALL
     SELECT format('%%s of %%s', option, pg_class.oid::regclass) FROM pg_class, unnest(reloptions) AS option
-    WHERE pg_class.oid = ANY(%s::oid[])
+    WHERE pg_class.oid = ANY(%(oids)s::oid[])
     UNION ALL
     SELECT format('row-level security on %%s', oid::regclass) FROM pg_class
-    WHERE oid = ANY(%s::oid[]) AND relrowsecurity
+    WHERE oid = ANY(%(oids)s::oid[]) AND relrowsecurity
     UNION ALL
     SELECT 'the comment on ' || pg_describe_object(classoid, objoid, objsubid) FROM pg_description
-    WHERE classoid = 'pg_class'::regclass AND objoid = ANY(%s::oid[])
+    WHERE classoid = 'pg_class'::regclass AND objoid = ANY(%(oids)s::oid[])
 """
 # What others have granted on or attached to a table or column, and is lost with it. An owner's own privileges are not
 # included.
-_GIVEN = """
+_GRANTED = """
     SELECT format('%%s on %%s to %%s', privilege_type, relname, coalesce(nullif(grantee, 0)::regrole::text, 'PUBLIC'))
     FROM pg_class, aclexplode(relacl)
-    WHERE pg_class.oid = ANY(%s::oid[]) AND grantee <> relowner
+    WHERE pg_class.oid = ANY(%(oids)s::oid[]) AND grantee <> relowner
     UNION ALL
     SELECT format('%%s on %%s.%%s to %%s', privilege_type, relname, attname,
                   coalesce(nullif(grantee, 0)::regrole::text, 'PUBLIC'))
     FROM pg_class JOIN pg_attribute ON attrelid = pg_class.oid AND NOT attisdropped, aclexplode(attacl)
-    WHERE pg_class.oid = ANY(%s::oid[])
+    WHERE pg_class.oid = ANY(%(oids)s::oid[])
     UNION ALL
-    SELECT format('policy %%s on %%s', polname, polrelid::regclass) FROM pg_policy WHERE polrelid = ANY(%s::oid[])
+    SELECT format('policy %%s on %%s', polname, polrelid::regclass) FROM pg_policy
+    WHERE polrelid = ANY(%(oids)s::oid[])
     UNION ALL
     SELECT format('publication %%s of %%s', pubname, prrelid::regclass)
-    FROM pg_publication_rel JOIN pg_publication AS p ON p.oid = prpubid WHERE prrelid = ANY(%s::oid[])
+    FROM pg_publication_rel JOIN pg_publication AS p ON p.oid = prpubid WHERE prrelid = ANY(%(oids)s::oid[])
     UNION ALL
     SELECT format('statistics object %%s on %%s', stxname, stxrelid::regclass) FROM pg_statistic_ext
-    WHERE stxrelid = ANY(%s::oid[])
+    WHERE stxrelid = ANY(%(oids)s::oid[])
     UNION ALL
     SELECT format('the rights on %%s, which default privileges would change', relname) FROM pg_class
-    WHERE oid = ANY(%s::oid[])
+    WHERE oid = ANY(%(oids)s::oid[])
     AND EXISTS (SELECT FROM pg_default_acl WHERE defaclobjtype = 'r' AND defaclnamespace IN (0, relnamespace))
 """

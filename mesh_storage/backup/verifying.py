@@ -9,21 +9,21 @@ from pathlib import Path
 from pydantic import SecretStr
 
 from mesh_storage.backup import catalog
-from mesh_storage.backup.arguments import (
-    JOBS,
-    Report,
-    check_jobs,
-    checked_path,
-    checked_report,
-)
+from mesh_storage.backup.arguments import JOBS, Report, check_jobs, checked_path, checked_report
 from mesh_storage.backup.manifest import Manifest
-from mesh_storage.backup.restoring import check, restore_checked
+from mesh_storage.backup.restoring import read_checked, restore_checked
 from mesh_storage.errors import (
     ConfigurationError,
     MeshStorageError,
     SchemaMismatchError,
     StorageTimeoutError,
     UnavailableError,
+)
+from mesh_storage.postgres.server import Server
+from mesh_storage.schema import tables
+from mesh_storage.schema.queries import (
+    execute,
+    quoted,
 )
 from mesh_storage.settings import Settings
 from mesh_storage.sync.server import open_server
@@ -50,28 +50,32 @@ def verify(path: str | os.PathLike[str], *, jobs: int = JOBS, progress: Report |
 
 
 def restore_temporarily(source: Path, jobs: int, report: Report) -> Manifest:
-    """Test-restore a backup into a temporary server.
-
-    Raises:
-        MeshStorageError: It is broken, or could not be verified here; the message says which.
-    """
+    """Test-restore a backup; the message of an error says whether it is broken, or could not be verified here."""
     try:
-        manifest = check(source, report)
-        with closing(open_server(_throw_away(), space=2 * manifest.size)) as server:
-            there = server if manifest.namespace == "public" else catalog.with_namespace(server, manifest.namespace)
-            restore_checked(there, manifest, source, report, overwrite=False, jobs=jobs)
+        manifest = read_checked(source, report)
+        with closing(open_server(_temporary(), space=2 * manifest.size)) as server:
+            restore_checked(
+                _with_namespace(server, manifest.namespace), manifest, source, report, overwrite=False, jobs=jobs
+            )
     except NOT_VERIFIED as error:
-        said = f"the backup could not be verified here, which does not mean that it is broken: {error}"
-        raise reworded(error, said) from error
+        message = f"the backup could not be verified here, which does not mean that it is broken: {error}"
+        raise reworded(error, message) from error
     return manifest
 
 
-def reworded(error: MeshStorageError, said: str) -> MeshStorageError:
-    """Return the same error in other words."""
-    return type(error)(said, sqlstate=error.sqlstate, retryable=error.retryable)
+def reworded(error: MeshStorageError, message: str) -> MeshStorageError:
+    return type(error)(message, sqlstate=error.sqlstate, retryable=error.retryable)
 
 
-def _throw_away() -> Settings:
+def _with_namespace(server: Server, namespace: str) -> Server:
+    """Return the server with connections that use a PostgreSQL schema."""
+    with catalog.connected(server) as connection:
+        execute(connection, f"CREATE SCHEMA IF NOT EXISTS {quoted(namespace)}")
+    options = f"{server.connect['options']} {tables.selecting(namespace)}"
+    return Server({**server.connect, "options": options}, server.embedded)
+
+
+def _temporary() -> Settings:
     """Return the settings of the temporary server; those of the environment are for the server of the service."""
     return Settings.model_construct(
         url=SecretStr("memory:"),

@@ -4,15 +4,14 @@ from __future__ import annotations
 
 import logging
 import os
+import re
 import shutil
 import tempfile
-from collections.abc import Iterable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from pathlib import Path
 
-from psycopg import sql
-
 from mesh_storage import schema
-from mesh_storage.backup import catalog, client_tools, needs, own, portable
+from mesh_storage.backup import catalog, client_tools, needs, service_tables
 from mesh_storage.backup.arguments import (
     JOBS,
     Progress,
@@ -23,25 +22,34 @@ from mesh_storage.backup.arguments import (
     checked_report,
     path_errors,
 )
-from mesh_storage.backup.catalog import Connection, Name
+from mesh_storage.backup.catalog import Name
 from mesh_storage.backup.client_tools import ClientTools
 from mesh_storage.backup.manifest import FORMAT_WITH_OWN, Manifest
-from mesh_storage.backup.own import OwnTables
 from mesh_storage.backup.restoring import DUMP
+from mesh_storage.backup.service_tables import ServiceTables
 from mesh_storage.backup.verifying import NOT_VERIFIED, restore_temporarily, reworded
-from mesh_storage.errors import (
-    AlreadyExistsError,
-    ConfigurationError,
-    MeshStorageError,
-    SchemaMismatchError,
-)
+from mesh_storage.errors import AlreadyExistsError, ConfigurationError, MeshStorageError, SchemaMismatchError
 from mesh_storage.postgres.server import Server
 from mesh_storage.schema import distribution
-from mesh_storage.schema.tables import Location, by_psycopg
+from mesh_storage.schema.queries import (
+    Driver,
+    execute,
+    quoted,
+    value,
+)
+from mesh_storage.schema.tables import Location
 from mesh_storage.statements import checks
 from mesh_storage.sync.server import require_session
 
 logger = logging.getLogger("mesh_storage")
+
+# PostgreSQL's own (its manual, ALTER TABLE). No extension adds any to columns, as it may to indexes; but a server may
+# mark them with more, which only a pg_dump of its own version leaves out.
+_OF_COLUMNS = {"n_distinct", "n_distinct_inherited"}
+_WORDS = re.compile(r"""--[^\n]*|"(?:[^"]|"")*"|'(?:[^']|'')*'""")
+"""Comments, quoted names and string literals, which may contain anything."""
+_NO_BRACKETS = str.maketrans("", "", "()")
+_SET = re.compile(r"^ALTER .*? ALTER COLUMN .*? SET \(([^()]+)\)", re.MULTILINE)
 
 
 def backup(
@@ -92,10 +100,10 @@ def backup(
     try:
         require_session(server)
         with catalog.connected(server) as connection:
-            distribution.check_on_one_server(by_psycopg(connection))
+            distribution.check_on_one_server(connection)
             manifest = _dump(connection, unfinished, named, jobs, report)
         with path_errors(target):
-            manifest = manifest.write(unfinished, lambda done, total: report(Progress("sum", done, total)))
+            manifest = manifest.write(unfinished, report)
         if verify:
             _verify_finished(unfinished, target, jobs, report)
         with path_errors(target):
@@ -107,11 +115,7 @@ def backup(
 
 
 def _verify_finished(unfinished: Path, target: Path, jobs: int, report: Report) -> None:
-    """Test-restore a finished backup; if that cannot be done here, keep it under a name that says so.
-
-    Raises:
-        MeshStorageError: It is broken, or could not be verified here; the message says which.
-    """
+    """Test-restore a finished backup; if that cannot be done here, keep it under a name that says so."""
     try:
         restore_temporarily(unfinished, jobs, report)
     except NOT_VERIFIED as error:
@@ -123,42 +127,46 @@ def _verify_finished(unfinished: Path, target: Path, jobs: int, report: Report) 
         raise reworded(error, f"{error}; it is complete, and kept at {str(kept)!r}") from error
 
 
-def _dump(connection: Connection, directory: Path, named: Sequence[str], jobs: int, report: Report) -> Manifest:
-    major, server_version = client_tools.server_major(connection), client_tools.server_version(connection)
-    suitable = client_tools.suitable(major, own=server_version, tls=client_tools.uses_tls(connection))
+def _dump(connection: Driver, directory: Path, named: Sequence[str], jobs: int, report: Report) -> Manifest:
+    major, version = client_tools.server_major(connection), client_tools.server_version(connection)
+    suitable = client_tools.suitable(major, server=version, tls=bool(connection.pgconn.ssl_in_use))
     environment, public = client_tools.same_server(connection)
     location = catalog.locate(connection)
     if location.version_table is None:
         schema.check(None)
-    found = own.find(connection, location, named)
+    service = service_tables.find(connection, location, named)
     with connection.transaction():
         connection.execute("SET TRANSACTION ISOLATION LEVEL REPEATABLE READ, READ ONLY")
         # Lock before the next statement takes the snapshot, so that no table is altered between snapshot and dump.
-        listed = catalog.names(_names(location, found).values())
-        connection.execute(sql.SQL("LOCK TABLE {} IN ACCESS SHARE MODE").format(listed))
+        listed = ", ".join(quoted(*name) for name in _names(location, service).values())
+        execute(connection, f"LOCK TABLE {listed} IN ACCESS SHARE MODE")
         location = catalog.locate(connection)
-        found = own.find(connection, location, named)
-        there = {**location.tables, **found.oids}
-        snapshot: str = catalog.value(connection, "SELECT pg_export_snapshot()")
-        lock_timeout: str = catalog.value(connection, "SHOW lock_timeout")
-        server = [f"--dbname={public}", "--no-password", f"--lock-wait-timeout={lock_timeout}"]
-        server += [f"--snapshot={snapshot}", "--no-owner", "--no-privileges", "--no-tablespaces"]
-        server += ["--no-publications", "--no-security-labels"]
-        options = _selecting(connection, location, found)
-        tools = _choose(connection, suitable, [*server, *options], environment, directory)
-        manifest = _describe(connection, location, found, tools)
-        pg_dump = tools.directory / "pg_dump"
+        service = service_tables.find(connection, location, named)
+        oids = {**location.tables, **service.oids}
+        snapshot, lock_timeout = (
+            value(connection, "SELECT pg_export_snapshot()"),
+            value(connection, "SHOW lock_timeout"),
+        )
+        common = [f"--dbname={public}", "--no-password", f"--lock-wait-timeout={lock_timeout}"]
+        common += [f"--snapshot={snapshot}", "--no-owner", "--no-privileges", "--no-tablespaces"]
+        common += ["--no-publications", "--no-security-labels"]
+
+        def script(tools: ClientTools, *options: str) -> bytes:
+            command: list[str | Path] = [tools.directory / "pg_dump", *common, *options]
+            with client_tools.output(command, path=directory, environment=environment) as output:
+                return output.read()
+
+        selecting = _selecting(connection, location, service)
+        tools = _choose(suitable, lambda tools: script(tools, *selecting, "--schema-only"), version)
+        manifest = _describe(connection, location, service, tools)
         if named:
-            with client_tools.output(
-                [pg_dump, *server, *needs.DUMP_OPTIONS], path=directory, environment=environment
-            ) as script:
-                described = own.describe(connection, found, script.read().decode())
+            described = service_tables.describe(connection, service, script(tools, *needs.DUMP_OPTIONS).decode())
             manifest = manifest.model_copy(update={"format": FORMAT_WITH_OWN, "own": described})
-        own.warn_of_others(connection, location.namespace, there.values())
+        service_tables.warn_of_others(connection, location.namespace, oids.values())
         output = ["--format=directory", f"--file={directory / DUMP}", f"--jobs={jobs}"]
-        copied, total = catalog.copied(connection, there, manifest.rows), sum(manifest.rows.values())
+        copied, total = catalog.copied(connection, oids, manifest.rows), sum(manifest.rows.values())
         client_tools.run(
-            [pg_dump, *server, *options, *output],
+            [tools.directory / "pg_dump", *common, *selecting, *output],
             environment=environment,
             path=directory,
             tick=lambda: report(Progress("dump", copied(), total)),
@@ -167,40 +175,22 @@ def _dump(connection: Connection, directory: Path, named: Sequence[str], jobs: i
     return manifest
 
 
-def _selecting(connection: Connection, location: Location, found: OwnTables) -> list[str]:
+def _selecting(connection: Driver, location: Location, service: ServiceTables) -> list[str]:
     """Return the options of pg_dump that select the tables, with sequences but without their state."""
-    own_sequences = [sql.Identifier(*name).as_string() for name in found.needed.sequences]
-    tables = [sql.Identifier(*name).as_string() for name in _names(location, found).values()]
+    sequences = [quoted(*name) for name in service.needed.sequences]
+    tables = [quoted(*name) for name in _names(location, service).values()]
     # That of ours is that of the rows, and reading it would take a privilege of its own; the manifest has the others'.
-    stateless = [*catalog.sequences(connection, location.tables), *own_sequences]
-    return [
-        *(f"--table={name}" for name in (*tables, *own_sequences)),
-        *(f"--exclude-table-data={name}" for name in stateless),
-    ]
+    stateless = [*catalog.sequences(connection, [*location.tables.values()]), *sequences]
+    return [f"--table={name}" for name in tables + sequences] + [f"--exclude-table-data={name}" for name in stateless]
 
 
-def _choose(
-    connection: Connection,
-    suitable: list[ClientTools],
-    options: list[str],
-    environment: dict[str, str],
-    directory: Path,
-) -> ClientTools:
-    """Return the first tools whose dump of the schema contains nothing that other servers do not support.
-
-    Raises:
-        ConfigurationError: There are none; the message says what to install.
-        MeshStorageError: pg_dump failed, and no other one succeeded.
-    """
+def _choose(suitable: list[ClientTools], dump_schema: Callable[[ClientTools], bytes], server: str) -> ClientTools:
+    """Return the first tools whose dump of the schema contains nothing that other servers do not support."""
     failure: MeshStorageError | None = None
-    refused: dict[str, list[str]] = {}
+    refused: dict[str, set[str]] = {}
     for tools in suitable:
-        program = tools.directory / "pg_dump"
         try:
-            with client_tools.output(
-                [program, *options, "--schema-only"], path=directory, environment=environment
-            ) as script:
-                marks = portable.marks(script.read().decode(errors="replace"))
+            marks = _unportable(dump_schema(tools).decode(errors="replace"))
         except MeshStorageError as error:
             failure = failure or error
         else:
@@ -209,22 +199,28 @@ def _choose(
             refused[tools.version] = marks
     if failure and not refused:
         raise failure
-    major, own = client_tools.server_major(connection), client_tools.server_version(connection)
-    said = sorted({mark for marks in refused.values() for mark in marks})
+    listed = ", ".join(sorted({mark for marks in refused.values() for mark in marks}))
     raise ConfigurationError(
         f"a backup by pg_dump {' or '.join(refused)} would not restore on other servers, since this one marks columns "
-        f"with {', '.join(said)}; install postgresql-client-{major} of the server's version {own}"
+        f"with {listed}; install postgresql-client-{client_tools.major(server)} of the server's version {server}"
     )
 
 
-def _names(location: Location, found: OwnTables) -> dict[str, Name]:
+def _unportable(script: str) -> set[str]:
+    """Return what a dump would set for columns and other servers refuse."""
+    bare = _WORDS.sub(lambda word: word[0].translate(_NO_BRACKETS) if word[0].startswith('"') else "", script)
+    options = {option.partition("=")[0].strip() for match in _SET.finditer(bare) for option in match[1].split(",")}
+    return options - _OF_COLUMNS
+
+
+def _names(location: Location, service: ServiceTables) -> dict[str, Name]:
     """Return the tables of a backup by the names that its manifest gives them."""
-    return {**{table: (location.namespace, table) for table in location.tables}, **found.names}
+    return {**{table: (location.namespace, table) for table in location.tables}, **service.names}
 
 
-def _describe(connection: Connection, location: Location, found: OwnTables, tools: ClientTools) -> Manifest:
+def _describe(connection: Driver, location: Location, service: ServiceTables, tools: ClientTools) -> Manifest:
     """Return the manifest for the snapshot of this transaction."""
-    revision, there = location.revision, {**location.tables, **found.oids}
+    revision, oids = location.revision, [*location.tables.values(), *service.oids.values()]
     if revision is None or revision not in schema.revisions():
         schema.check(revision, location.oldest_release)
         revision = schema.head()  # up to which this release knows all tables
@@ -233,21 +229,21 @@ def _describe(connection: Connection, location: Location, found: OwnTables, tool
             f"the database is at revision {revision}, but lacks the tables {', '.join(location.missing)} in schema "
             f"{location.namespace}; a backup of the rest would be incomplete"
         )
-    catalog.check_kinds(connection, there.values())
-    catalog.check_heirs(connection, there)
-    catalog.check_sizes(connection, there)
+    catalog.check_kinds(connection, oids)
+    catalog.check_heirs(connection, oids)
+    catalog.check_sizes(connection, oids)
     # So that all names are written with their schema.
     connection.execute("SET LOCAL search_path = ''")
     return Manifest(
-        created=catalog.value(connection, "SELECT now()"),
+        created=value(connection, "SELECT now()"),
         revision=revision,
         namespace=location.namespace,
         server_version=client_tools.server_version(connection),
         tool_version=tools.version,
-        size=catalog.size(connection, there),
-        rows=catalog.count(connection, _names(location, found)),
-        definitions=catalog.definitions(connection, location.tables),
-        references=catalog.references(connection, there),
+        size=value(connection, "SELECT sum(pg_total_relation_size(oid))::bigint FROM unnest(%s::oid[]) AS oid", oids),
+        rows=catalog.count(connection, _names(location, service)),
+        definitions=catalog.definitions(connection, [*location.tables.values()]),
+        references=catalog.references(connection, oids),
     )
 
 

@@ -89,7 +89,7 @@ class Users:
         """Let users come and go; return whether there are any, or the first may yet come."""
         for key, _ in self._selector.select(timeout):
             connection: Any = key.fileobj
-            if connection is self._listener:
+            if connection not in self._connected:  # the listener
                 if self._last is not None:
                     self._last.close()  # it is not the last after all
                 user, _ = connection.accept()

@@ -7,7 +7,8 @@ transaction id of each change: a reader takes what its snapshot sees and the sna
 All of them fire for rows that a subscription writes as well. Such a row gets a version of this database, larger than
 the one that it came with; the log and its epoch are each database's own, and not taken over from another.
 
-This is what `repair` and `restore` make. Revisions have their own copies in alembic/sql, so a change here needs one.
+This is what `repair` and `restore` make, in the current schema. Revisions have their own copies in alembic/sql, so a
+change here needs one.
 """
 
 from __future__ import annotations
@@ -17,38 +18,21 @@ from collections.abc import Iterator, Mapping
 from mesh_storage.schema.tables import EPOCH, LOG
 from mesh_storage.statements.logged import EXPIRING, EXPIRY, WATCHED
 
-DELIVERIES = "mesh_deliveries"
+DELIVERIES, NODE_STATES = "mesh_deliveries", "mesh_node_state"
 DELIVERIES_SEQUENCE = "mesh_deliveries_seq_seq"
 SEQ_TRIGGER = "mesh_deliveries_seq"
-
 SEQUENCE = "mesh_version_seq"
 SINCE = "0010"
 """The revision that creates the log and the triggers."""
-
 _EQUALS = "OPERATOR(pg_catalog.=)"
-
 _TIME = "(extract(epoch FROM clock_timestamp()) * 1000000)::bigint"
-
-
-def renew(sequence: str) -> str:
-    """Return the statement that advances a sequence past every number that this database or another copy of it had.
-
-    As etcd's `--bump-revision`: a restored database must not give out versions that clients have already seen. The Unix
-    time in microseconds is ahead of them, since each takes longer than a microsecond to be drawn.
-    """
-    return f"SELECT setval('{sequence}', greatest(last_value, {_TIME})) FROM {sequence}"  # noqa: S608 - our own name
-
-
-RENEW_VERSIONS = renew(SEQUENCE)
 BEGUN = 10**15
 """What is smaller was drawn from a sequence that began anew: the time in microseconds has been larger since 2001."""
 _MOST = 2**52
 """Up to here, which is the year 2112, the version that a row comes with counts: anybody may write anything there."""
 _LOCK = int.from_bytes(b"mesh_seq")
-KINDS = ("version", "log", "truncate")
-"""How the names of the triggers of a watched table end."""
 ALWAYS: Mapping[str, str] = {
-    **{f"{table}_{kind}": table for table in WATCHED for kind in KINDS},
+    **{f"{table}_{kind}": table for table in WATCHED for kind in ("version", "log", "truncate")},
     f"{EPOCH}_own": EPOCH,
     f"{EPOCH}_kept": EPOCH,
     SEQ_TRIGGER: DELIVERIES,
@@ -58,10 +42,8 @@ REPLICA: Mapping[str, str] = {f"{LOG}_own": LOG}
 """The trigger that fires for a subscription only, likewise."""
 TRIGGERED = (*WATCHED, EPOCH, LOG, DELIVERIES)
 """The tables of all these triggers."""
-OF_NODE_STATES: Mapping[str, str] = {
-    f"mesh_node_state_{kind}": "mesh_node_state" for kind in ("lost", "delete", "truncate")
-}
-"""Those of silence.py, which fire for every writer, likewise."""
+OF_NODE_STATES: Mapping[str, str] = {f"{NODE_STATES}_{kind}": NODE_STATES for kind in ("lost", "delete", "truncate")}
+"""Those for lost nodes, which fire for every writer, likewise."""
 TRIGGERS = frozenset((*ALWAYS, *REPLICA, *OF_NODE_STATES))
 """The names of all triggers."""
 DISTRIBUTED = """EXISTS (
@@ -69,17 +51,25 @@ DISTRIBUTED = """EXISTS (
 )"""
 """Whether Citus has the deliveries, or is about to."""
 # As a subquery, Citus accepts it.
-FORGET = (
+INVALIDATE_CURSORS = (
     f"TRUNCATE {LOG}",
-    f"UPDATE {EPOCH} SET epoch = (SELECT gen_random_uuid())",  # noqa: S608 - our own name
+    f"UPDATE {EPOCH} SET epoch = (SELECT gen_random_uuid())",
 )
-"""Empties the log and invalidates all cursors."""
+
+
+def renew(sequence: str) -> str:
+    """Return the statement that advances a sequence past every number that this database or another copy of it had.
+
+    As etcd's `--bump-revision`: a restored database must not give out versions that clients have already seen. The Unix
+    time in microseconds is ahead of them, since each takes longer than a microsecond to be drawn.
+    """
+    return f"SELECT setval('{sequence}', greatest(last_value, {_TIME})) FROM {sequence}"
 
 
 def install() -> Iterator[str]:
     """Yield the statements that create the log and the triggers, in the current schema."""
     yield f"CREATE SEQUENCE IF NOT EXISTS {SEQUENCE} AS bigint"
-    yield RENEW_VERSIONS
+    yield renew(SEQUENCE)
     yield f"""
         CREATE TABLE IF NOT EXISTS {LOG} (
             xid bigint NOT NULL DEFAULT pg_current_xact_id()::text::bigint,
@@ -99,11 +89,11 @@ def install() -> Iterator[str]:
             CONSTRAINT {EPOCH}_id_check CHECK (id)
         )
     """
-    yield f"INSERT INTO {EPOCH} DEFAULT VALUES ON CONFLICT DO NOTHING"  # noqa: S608 - our own name
-    yield from renewed()
+    yield f"INSERT INTO {EPOCH} DEFAULT VALUES ON CONFLICT DO NOTHING"
+    yield from all_triggers()
 
 
-def renewed() -> Iterator[str]:
+def all_triggers() -> Iterator[str]:
     """Yield the statements that create or replace all triggers with their functions, whatever there is of them."""
     yield from functions()
     for table in TRIGGERED:
@@ -118,16 +108,16 @@ def triggers(table: str) -> Iterator[str]:
     directly = "pg_trigger_depth() = 0"
     if table in WATCHED:
         version = "mesh_entry_version" if table in EXPIRING else "mesh_version"
-        yield create_trigger(f"{table}_version", f"BEFORE INSERT OR UPDATE ON {table}", "ROW", version)
-        yield create_trigger(f"{table}_log", f"AFTER INSERT OR DELETE OR UPDATE ON {table}", "ROW", f"{table}_log")
-        yield create_trigger(f"{table}_truncate", f"AFTER TRUNCATE ON {table}", "STATEMENT", "mesh_changes_lost")
+        yield _trigger(f"{table}_version", f"BEFORE INSERT OR UPDATE ON {table}", "ROW", version)
+        yield _trigger(f"{table}_log", f"AFTER INSERT OR DELETE OR UPDATE ON {table}", "ROW", f"{table}_log")
+        yield _trigger(f"{table}_truncate", f"AFTER TRUNCATE ON {table}", "STATEMENT", "mesh_changes_lost")
     else:
         begin = "mesh_changes_begin" if table == EPOCH else "mesh_changes_keep"
-        yield create_trigger(f"{table}_own", f"BEFORE INSERT ON {table}", "ROW", begin, when=directly)
+        yield _trigger(f"{table}_own", f"BEFORE INSERT ON {table}", "ROW", begin, when=directly)
     if table == EPOCH:
         by_subscription = f"{directly} AND current_setting('session_replication_role') = 'replica'"
         event = f"BEFORE UPDATE OR DELETE ON {table}"
-        yield create_trigger(f"{table}_kept", event, "ROW", "mesh_changes_keep", when=by_subscription)
+        yield _trigger(f"{table}_kept", event, "ROW", "mesh_changes_keep", when=by_subscription)
     for fires, names in (("ALWAYS", ALWAYS), ("REPLICA", REPLICA)):
         for name in (name for name, its_table in names.items() if its_table == table):
             yield f"ALTER TABLE {table} ENABLE {fires} TRIGGER {name}"
@@ -140,19 +130,55 @@ def _trigger_of_deliveries() -> str:
     return f"""
         DO $do$ BEGIN
             IF to_regclass('{DELIVERIES}') IS NOT NULL AND NOT {DISTRIBUTED} THEN
-                {create_trigger(SEQ_TRIGGER, event, "ROW", "mesh_delivery_seq", when=behind)};
+                {_trigger(SEQ_TRIGGER, event, "ROW", "mesh_delivery_seq", when=behind)};
                 ALTER TABLE {DELIVERIES} ENABLE ALWAYS TRIGGER {SEQ_TRIGGER};
             END IF;
         END $do$
     """
 
 
+def triggers_of_lost_nodes() -> Iterator[str]:
+    """Yield the statements that create or replace the triggers that log which nodes are lost, and which are back.
+
+    They log no other heartbeat, which pays for the comparison of two columns with NULL alone. Whoever writes it, the
+    state is no longer lost: what the earlier Go service and earlier versions leave there is cleared. A distributed
+    database has none of these triggers.
+    """
+    yield _function(
+        "mesh_node_lost",
+        f"""
+            IF TG_OP = 'UPDATE' THEN
+                IF NEW.lost_at < NEW.updated_at THEN NEW.lost_at := NULL; END IF;
+                IF NEW.lost_at IS NOT DISTINCT FROM OLD.lost_at THEN RETURN NEW; END IF;
+            END IF;
+            {_draw_number("0")}
+            INSERT INTO {{schema}}.{LOG} (number, aggregate, key) VALUES (drawn, 'node_states', OLD.node_id);
+            RETURN coalesce(NEW, OLD);
+        """,
+    )
+    changed, deleted, truncated = OF_NODE_STATES
+    is_lost = "OLD.lost_at IS NOT NULL"
+    triggers = (
+        _trigger(
+            changed,
+            f"BEFORE UPDATE ON {NODE_STATES}",
+            "ROW",
+            "mesh_node_lost",
+            when=f"{is_lost} OR NEW.lost_at IS NOT NULL",
+        ),
+        _trigger(deleted, f"BEFORE DELETE ON {NODE_STATES}", "ROW", "mesh_node_lost", when=is_lost),
+        _trigger(truncated, f"AFTER TRUNCATE ON {NODE_STATES}", "STATEMENT", "mesh_changes_lost"),
+        *(f"ALTER TABLE {NODE_STATES} ENABLE ALWAYS TRIGGER {name}" for name in OF_NODE_STATES),
+    )
+    yield f"DO $do$ BEGIN IF NOT {DISTRIBUTED} THEN {'; '.join(triggers)}; END IF; END $do$"
+
+
 def functions() -> Iterator[str]:
     """Yield the statements that create or replace all functions of the triggers."""
-    draw = f"{draw_number(f'OLD.version, least(NEW.version, {_MOST})')} NEW.version := drawn; RETURN NEW;"
-    yield create_function("mesh_version", draw)
+    draw = f"{_draw_number(f'OLD.version, least(NEW.version, {_MOST})')} NEW.version := drawn; RETURN NEW;"
+    yield _function("mesh_version", draw)
     # A new expiry alone is not a change: the renewal of a lease keeps its version.
-    yield create_function(
+    yield _function(
         "mesh_entry_version",
         f"""
             IF TG_OP {_EQUALS} 'UPDATE'
@@ -165,8 +191,8 @@ def functions() -> Iterator[str]:
             {draw}
         """,
     )
-    forget = f"UPDATE {{schema}}.{EPOCH} SET epoch = pg_catalog.gen_random_uuid()"  # noqa: S608 - our own name
-    yield create_function("mesh_changes_lost", f"{forget}; RETURN NULL;")
+    forget = f"UPDATE {{schema}}.{EPOCH} SET epoch = pg_catalog.gen_random_uuid()"
+    yield _function("mesh_changes_lost", f"{forget}; RETURN NULL;")
     for table in WATCHED:
         yield _log(table)
     yield from _functions_of_copies()
@@ -175,8 +201,8 @@ def functions() -> Iterator[str]:
 
 def _functions_of_copies() -> Iterator[str]:
     """Yield the functions for rows that come from another database, or to a sequence that did not come with them."""
-    yield create_function("mesh_changes_keep", "RETURN NULL;")
-    yield create_function(
+    yield _function("mesh_changes_keep", "RETURN NULL;")
+    yield _function(
         "mesh_changes_begin",
         f"""
             IF EXISTS (SELECT FROM {{schema}}.{EPOCH}) THEN RETURN NULL; END IF;
@@ -186,9 +212,9 @@ def _functions_of_copies() -> Iterator[str]:
     before = f"""(
         SELECT seq FROM {{schema}}.{DELIVERIES} WHERE receiver {_EQUALS} NEW.receiver AND key {_EQUALS} NEW.key
         ORDER BY seq DESC LIMIT 1
-    )"""  # noqa: S608 - our own name
+    )"""
     # A row that was copied keeps its place: only who draws a number in this session has it as the current one.
-    yield create_function(
+    yield _function(
         "mesh_delivery_seq",
         f"""
             IF NEW.seq > greatest({BEGUN}, {before}) THEN RETURN NEW; END IF;
@@ -196,7 +222,7 @@ def _functions_of_copies() -> Iterator[str]:
                 IF currval({{sequence}}) <> NEW.seq THEN RETURN NEW; END IF;
             EXCEPTION WHEN object_not_in_prerequisite_state THEN RETURN NEW;
             END;
-            {draw_number(before)}
+            {_draw_number(before)}
             NEW.seq := drawn; RETURN NEW;
         """,
         DELIVERIES_SEQUENCE,
@@ -206,7 +232,7 @@ def _functions_of_copies() -> Iterator[str]:
     )
 
 
-def draw_number(above: str) -> str:
+def _draw_number(above: str) -> str:
     """Return the statements that draw a number that is larger than all of `above`.
 
     If it is not, the sequence stands behind the rows: it began anew, or they were copied without it. Then it goes on at
@@ -229,14 +255,14 @@ def draw_number(above: str) -> str:
 
 def _log_change() -> str:
     """Return the statement that creates the function by which the triggers of own tables log; see own_changes.py."""
-    return create_function(
+    return _function(
         "mesh_log_change",
         f"""
-            {draw_number("0")}
+            {_draw_number("0")}
             INSERT INTO {{schema}}.{LOG} (number, aggregate, key)
             VALUES (drawn, $1::text || $2, $3);
             RETURN drawn;
-        """,  # noqa: S608 - our own name
+        """,
         takes="oid, text, text",
     )
 
@@ -247,7 +273,7 @@ def _log(table: str) -> str:
     It logs a new expiry alone as well, under another name.
     """
     aggregate, key = WATCHED[table]
-    draw, insert = draw_number("OLD.version"), f"INSERT INTO {{schema}}.{LOG} (number, aggregate, key) VALUES"
+    draw, insert = _draw_number("OLD.version"), f"INSERT INTO {{schema}}.{LOG} (number, aggregate, key) VALUES"
     touched = ""
     if table in EXPIRING:
         touched = f"""
@@ -257,7 +283,7 @@ def _log(table: str) -> str:
                 {draw} {insert} (drawn, '{EXPIRY[table]}', NEW.{key});
             END IF;
         """
-    return create_function(
+    return _function(
         f"{table}_log",
         f"""
             IF TG_OP {_EQUALS} 'DELETE' OR TG_OP {_EQUALS} 'UPDATE' AND NOT OLD.{key} {_EQUALS} NEW.{key} THEN
@@ -272,12 +298,8 @@ def _log(table: str) -> str:
     )
 
 
-def create_function(
-    name: str, body: str, sequence: str = SEQUENCE, settings: str = "", *, takes: str | None = None
-) -> str:
+def _function(name: str, body: str, sequence: str = SEQUENCE, settings: str = "", *, takes: str | None = None) -> str:
     """Return the statement that creates or replaces a trigger function, or one that takes these types of parameters.
-
-    It is in the current schema.
 
     It runs with the privileges of its owner, so that whoever may write a table needs no privilege on the log. So nobody
     else may choose what it does (PostgreSQL manual, CREATE FUNCTION, "Writing SECURITY DEFINER Functions Safely"):
@@ -331,7 +353,6 @@ _CLOSE = """
 """Takes the privilege from everybody but the owner, whom default privileges may have given it by name."""
 
 
-def create_trigger(name: str, event: str, level: str, function: str, *, when: str = "") -> str:
-    """Return the statement that creates or replaces a trigger, which fires `when` a condition holds."""
+def _trigger(name: str, event: str, level: str, function: str, *, when: str = "") -> str:
     condition = f"WHEN ({when}) " if when else ""
     return f"CREATE OR REPLACE TRIGGER {name} {event} FOR EACH {level} {condition}EXECUTE FUNCTION {function}()"

@@ -11,21 +11,15 @@ import psycopg
 import sqlalchemy
 
 from mesh_storage import environments
-from mesh_storage.errors import (
-    ConfigurationError,
-    MeshStorageError,
-    SchemaMismatchError,
-    UnavailableError,
-    translate,
-)
+from mesh_storage.errors import ConfigurationError, MeshStorageError, SchemaMismatchError, UnavailableError, translate
 from mesh_storage.postgres import presets
 from mesh_storage.postgres.server import Server
 from mesh_storage.postgres.transaction_options import BEGIN
 from mesh_storage.sanitizing import hidden
 from mesh_storage.schema import privileges, tables
-from mesh_storage.settings import settings_of
+from mesh_storage.schema.queries import Connection
 from mesh_storage.sync.postgres import engine
-from mesh_storage.sync.server import check_session, open_server, require_session
+from mesh_storage.sync.server import check_session, opened, require_session
 
 if TYPE_CHECKING:
     from alembic.config import Config
@@ -56,7 +50,7 @@ def head() -> str:
 
 def current(connection: sqlalchemy.Connection) -> str | None:
     """Return the revision of a database, or None if the schema was never deployed."""
-    return tables.revision_in(tables.by_sqlalchemy(connection))
+    return tables.locate_during_upgrade(connection).revision
 
 
 def examine(connection: sqlalchemy.Connection) -> tuple[str | None, tuple[str, ...]]:
@@ -67,9 +61,8 @@ def examine(connection: sqlalchemy.Connection) -> tuple[str | None, tuple[str, .
 
 def locate(connection: sqlalchemy.Connection) -> tuple[tables.Location, tuple[str, ...]]:
     """Return where the tables are, and the privileges on them that a service needs and this role lacks."""
-    fetch = tables.by_sqlalchemy(connection)
-    location = tables.locate_during_upgrade(fetch)
-    return location, privileges.missing(fetch, location.tables)
+    location = tables.locate_during_upgrade(connection)
+    return location, privileges.missing(connection, location.tables)
 
 
 def fits(revision: str | None, oldest_release: str | None = None) -> bool:
@@ -105,6 +98,15 @@ def check(revision: str | None, oldest_release: str | None = None) -> None:
     )
 
 
+def locate_complete(connection: Connection) -> tables.Location:
+    """Return where the tables are; raise `SchemaMismatchError` unless all of them are there, at the head revision."""
+    location = tables.locate_during_upgrade(connection)
+    check(location.revision)
+    if location.missing:
+        raise SchemaMismatchError(f"tables of the schema are missing: {', '.join(location.missing)}")
+    return location
+
+
 def ensure(server: Server) -> Server:
     """Deploy the schema on a bundled server; on any other, check that it exists.
 
@@ -123,7 +125,7 @@ def ensure(server: Server) -> Server:
             else:
                 check_session(connection, server)
             wrong = {name for (name,) in connection.execute(presets.UNSAFE)}
-            location = tables.locate_during_upgrade(tables.by_psycopg(connection))
+            location = tables.locate_during_upgrade(connection)
     except psycopg.Error as error:
         translated = translate(error)
         if isinstance(error, psycopg.errors.QueryCanceled):  # by a server that stood still, or by its operator
@@ -168,11 +170,8 @@ def upgrade(url: str | None = None, revision: str = "head") -> None:
         SchemaMismatchError: The schema is of a newer release, and this one cannot work on it.
     """
     url = hidden(url)
-    server = open_server(settings_of(url))
-    try:
+    with opened(url) as server:
         upgrade_server(server, revision)
-    finally:
-        server.close()
 
 
 def upgrade_server(server: Server, revision: str = "head") -> None:
@@ -191,11 +190,10 @@ def run(name: Literal["upgrade", "downgrade"], server: Server, revision: str) ->
         getattr(command, name)(alembic_config(server.connect), revision)
     except CommandError as error:
         raise MeshStorageError(f"the {name} to revision {revision} is impossible: {error}") from error
+    except MeshStorageError:
+        raise
     except Exception as error:
-        translated = translate(error)
-        if translated is error:
-            raise
-        raise translated from error
+        raise translate(error) from error
 
 
 def migrate(connection: sqlalchemy.Connection, revision: str) -> None:

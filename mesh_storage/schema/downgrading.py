@@ -2,18 +2,22 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable
-from typing import Any
+from collections.abc import Iterator, Sequence
+from contextlib import suppress
 
 import psycopg
 
-from mesh_storage.errors import ConflictError, InvalidInputError, translate
+from mesh_storage.errors import ConflictError, InvalidInputError
 from mesh_storage.postgres.server import Server
 from mesh_storage.sanitizing import hidden
 from mesh_storage.schema import deploy, releases, tables
-from mesh_storage.settings import settings_of
+from mesh_storage.schema.queries import (
+    Driver,
+    translated,
+    value,
+)
 from mesh_storage.sync.postgres import engine
-from mesh_storage.sync.server import open_server, require_session
+from mesh_storage.sync.server import opened, require_session
 
 BASE = "base"
 """Before the first revision."""
@@ -41,11 +45,8 @@ def downgrade(revision: str, url: str | None = None, *, discard: bool = False) -
         UnavailableError: The database cannot be reached.
     """
     url = hidden(url)
-    server = open_server(settings_of(url))
-    try:
+    with opened(url) as server:
         downgrade_server(revision, server, discard=discard)
-    finally:
-        server.close()
 
 
 def downgrade_server(revision: str, server: Server, *, discard: bool) -> str:
@@ -54,18 +55,15 @@ def downgrade_server(revision: str, server: Server, *, discard: bool) -> str:
     known = deploy.revisions()
     if revision not in (BASE, *known):
         raise InvalidInputError(f"there is no revision {revision!r}, only {', '.join(known)}, {BASE}", field="revision")
-    try:
-        with engine.connect(server.connect) as connection:
-            current = tables.revision_in(tables.by_psycopg(connection))
-            if current is None or current not in known:
-                deploy.check(current)
-                raise AssertionError("what is not known does not fit")
-            if revision != BASE and revision > current:
-                raise InvalidInputError(f"the database is at revision {current}, before {revision}", field="revision")
-            reverted = known[0 if revision == BASE else known.index(revision) + 1 : known.index(current) + 1]
-            lost = [] if discard else _lost(connection, reverted)
-    except psycopg.Error as error:
-        raise translate(error) from error
+    with translated(), engine.connect(server.connect) as connection:
+        current = tables.locate_during_upgrade(connection).revision
+        if current not in known:
+            deploy.check(current)
+        assert current is not None, "no schema does not fit"
+        if revision != BASE and revision > current:
+            raise InvalidInputError(f"the database is at revision {current}, before {revision}", field="revision")
+        reverted = known[0 if revision == BASE else known.index(revision) + 1 : known.index(current) + 1]
+        lost = [] if discard else [*_lost(connection, reverted)]
     if lost:
         raise ConflictError(
             f"the schema of revision {revision} cannot hold {', '.join(lost)}; nothing was changed. Remove that, or "
@@ -75,15 +73,11 @@ def downgrade_server(revision: str, server: Server, *, discard: bool) -> str:
     return current
 
 
-def _lost(connection: psycopg.Connection[Any], reverted: Iterable[str]) -> list[str]:
-    """Return what a database has that it has not without these revisions, with the number of each."""
-    found: list[str] = []
-    for revision in reversed([*reverted]):
+def _lost(connection: Driver, reverted: Sequence[str]) -> Iterator[str]:
+    """Yield what a database has that it has not without these revisions, with the number of each."""
+    for revision in reversed(reverted):
         for name, query in releases.lost_by_downgrade(revision).items():
-            try:
-                ((number,),) = connection.execute(query.encode()).fetchall()
-            except (psycopg.errors.UndefinedTable, psycopg.errors.UndefinedColumn):
-                continue  # a downgrade was interrupted after it had dropped that
-            if number:
-                found.append(f"{name} ({number:,})")
-    return found
+            # A downgrade may have been interrupted after it had dropped that.
+            with suppress(psycopg.errors.UndefinedTable, psycopg.errors.UndefinedColumn):
+                if number := value(connection, query):
+                    yield f"{name} ({number:,})"

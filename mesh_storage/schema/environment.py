@@ -6,7 +6,7 @@ import functools
 import logging.config
 from collections.abc import Callable, Generator, Mapping, Sequence
 from configparser import InterpolationError
-from contextlib import contextmanager, nullcontext, suppress
+from contextlib import AbstractContextManager, contextmanager, nullcontext, suppress
 from types import ModuleType
 from typing import Any, TypeAlias
 
@@ -17,16 +17,16 @@ from mesh_storage import environments
 from mesh_storage.errors import InvalidInputError, MeshStorageError, StorageTimeoutError, translate
 from mesh_storage.postgres.server import Server
 from mesh_storage.sanitizing import hidden
-from mesh_storage.schema import deploy, migrator, own
-from mesh_storage.schema.partly import Partly
-from mesh_storage.settings import settings_of
-from mesh_storage.sync.server import open_server, require_session
+from mesh_storage.schema import deploy, keeping, migrator, service_tables
+from mesh_storage.schema.partly import PartlyCommitted
+from mesh_storage.sync.server import opened, require_session
 
 IncludeObject: TypeAlias = Callable[[Any, str | None, str, bool, Any], bool]
 """Says whether Alembic compares an object: given that, its name and kind, whether it was reflected, its counterpart."""
-_Run: TypeAlias = Callable[[sqlalchemy.Connection, Callable[[], None]], None]
+_Run: TypeAlias = Callable[[sqlalchemy.Connection, Callable[[], object]], None]
 """Runs on a connection, and calls the function after each revision, which raises if another process migrates by now."""
 
+OFFLINE: dict[str, Any] = {"dialect_name": "postgresql", "literal_binds": True, "dialect_opts": {"paramstyle": "named"}}
 _PLACEHOLDER = "driver://"
 """How the URL begins that `alembic init` writes into alembic.ini."""
 _PARTITIONS = """
@@ -72,15 +72,13 @@ def run_migrations(
     try:
         listed = _listed(metadata)
         options = {"target_metadata": metadata, **_options(context, listed, include_object)}
-        run = functools.partial(_run, context, options, [*own.names_in(*listed)])
-        given = config.attributes.get("connection")
+        run = functools.partial(_run, context, options, [*service_tables.names_in(*listed)])
         if context.is_offline_mode():
-            named = {"paramstyle": "named"}
-            context.configure(dialect_name="postgresql", literal_binds=True, dialect_opts=named, **options)
+            context.configure(**OFFLINE, **options)
             with context.begin_transaction():
                 context.run_migrations()
-        elif given is not None:
-            _run_in(given, run)
+        elif (callers := config.attributes.get("connection")) is not None:
+            _run_in(callers, run)
         else:
             _run_on_server(context, run)
     except MeshStorageError as error:
@@ -91,11 +89,16 @@ def run_migrations(
         raise CommandError(str(error)) from error  # an operator needs no traceback
 
 
+def connection_of(bind: sqlalchemy.Engine | sqlalchemy.Connection) -> AbstractContextManager[sqlalchemy.Connection]:
+    """Return for a block the connection of a caller, which stays open, or a new one of a caller's engine."""
+    return nullcontext(bind) if isinstance(bind, sqlalchemy.Connection) else bind.connect()
+
+
 def _listed(metadata: object) -> list[sqlalchemy.MetaData]:
-    given: list[Any] = [*metadata] if isinstance(metadata, (list, tuple)) else [metadata]
-    if not given or not all(isinstance(each, sqlalchemy.MetaData) for each in given):
+    listed: list[Any] = [*metadata] if isinstance(metadata, (list, tuple)) else [metadata]
+    if not listed or not all(isinstance(each, sqlalchemy.MetaData) for each in listed):
         raise InvalidInputError("metadata must be that of the service's models, as in Base.metadata", field="metadata")
-    return given
+    return listed
 
 
 def _options(
@@ -126,15 +129,12 @@ def _options(
 def _run_on_server(context: ModuleType, run: _Run) -> None:
     """Run on the database that Alembic's configuration names, or the settings."""
     url = hidden(context.config.attributes.get("url")) or _written_url(context.config)
-    server = open_server(settings_of(None if not url or url.startswith(_PLACEHOLDER) else url))
-    try:
+    with opened(None if not url or url.startswith(_PLACEHOLDER) else url) as server:
         require_session(server)
         if server.embedded is not None:
             with _set_aside(context):
                 deploy.ensure(server)
         _migrate(server, run)
-    finally:
-        server.close()
 
 
 def _written_url(config: Any) -> str | None:
@@ -159,22 +159,15 @@ def _set_aside(context: ModuleType) -> Generator[None]:
 def _migrate(server: Server, run: _Run) -> None:
     """Run with the care of our own migrations."""
     engine = migrator.create_engine(server.connect)
-    partly = Partly(engine)
+    partly = PartlyCommitted(engine)
+    with migrator.migration_lock(server.connect) as check_lock:
 
-    def attempt(check_turn: Callable[[], None]) -> None:
         def applied() -> None:
-            check_turn()
+            check_lock()
             partly.applied = True
 
-        with engine.connect() as connection:
-            try:
-                run(connection, applied)
-            except sqlalchemy.exc.PendingRollbackError as error:
-                raise migrator.what_ended(error) from error
-
-    with migrator.turn(server.connect) as check_turn:
         try:
-            migrator.patiently(lambda: attempt(check_turn))
+            migrator.run(engine, lambda connection: run(connection, applied))
         except sqlalchemy.exc.DBAPIError as error:
             translated = translate(error)
             if isinstance(translated, StorageTimeoutError):
@@ -187,16 +180,16 @@ def _run(
     options: dict[str, Any],
     names: list[str],
     connection: sqlalchemy.Connection,
-    check_turn: Callable[[], None],
+    check_lock: Callable[[], object],
 ) -> None:
     """Run on a connection, and after each revision let roles keep what they need."""
     in_transaction = connection.in_transaction()
-    keep = own.keeping(connection, names)
+    keep = keeping.on_service_tables(connection, names)
     if not in_transaction:
         connection.rollback()
 
     def applied(**_: Any) -> None:
-        check_turn()
+        check_lock()
         keep()
 
     context.configure(connection=connection, on_version_apply=applied, **options)
@@ -204,9 +197,9 @@ def _run(
         context.run_migrations()
 
 
-def _run_in(given: sqlalchemy.Engine | sqlalchemy.Connection, run: _Run) -> None:
+def _run_in(callers: sqlalchemy.Engine | sqlalchemy.Connection, run: _Run) -> None:
     """Run on the connection of a caller; in its transaction, if there is one, after those of others that migrate."""
-    with nullcontext(given) if isinstance(given, sqlalchemy.Connection) else given.connect() as connection:
+    with connection_of(callers) as connection:
         if connection.in_transaction():
-            migrator.await_turn(connection)
+            migrator.lock_for_transaction(connection)
         run(connection, lambda: None)

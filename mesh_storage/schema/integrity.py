@@ -6,14 +6,18 @@ import functools
 import logging
 
 import psycopg
-from psycopg import sql
 
-from mesh_storage.errors import ConfigurationError, SchemaMismatchError, translate
+from mesh_storage.errors import ConfigurationError
 from mesh_storage.postgres.server import Server
 from mesh_storage.sanitizing import hidden
-from mesh_storage.schema import changes, deploy, migrator, own_changes, silence, tables
-from mesh_storage.settings import settings_of
-from mesh_storage.sync.server import open_server, require_session
+from mesh_storage.schema import changes, deploy, migrator, own_changes, tables
+from mesh_storage.schema.queries import (
+    execute,
+    quoted,
+    translated,
+    value,
+)
+from mesh_storage.sync.server import opened, require_session
 
 logger = logging.getLogger("mesh_storage")
 
@@ -29,10 +33,10 @@ _STEPS = (
     (changes.renew(changes.DELIVERIES_SEQUENCE),),
     tuple(changes.functions()),
     *((_LOCK.format(table), *changes.triggers(table)) for table in changes.TRIGGERED),
-    (_LOCK.format(silence.TABLE), *silence.install()),
+    (_LOCK.format(changes.NODE_STATES), *changes.triggers_of_lost_nodes()),
     (own_changes.REPAIR,),
     # Last: what was not logged until then is committed by now, since each table was locked.
-    (f"INSERT INTO {tables.EPOCH} DEFAULT VALUES ON CONFLICT DO NOTHING", *changes.FORGET),  # noqa: S608 - our own name
+    (f"INSERT INTO {tables.EPOCH} DEFAULT VALUES ON CONFLICT DO NOTHING", *changes.INVALIDATE_CURSORS),
 )
 """The transactions of a repair; no two tables that services write are locked at once."""
 BROKEN = f"""
@@ -52,7 +56,7 @@ BROKEN = f"""
         UNION ALL {own_changes.BROKEN}
         ORDER BY 1
     )
-"""  # noqa: S608 - our own names
+"""
 """What is missing or disabled, as an SQL expression that any role may evaluate, and that reads the catalog alone."""
 
 
@@ -74,39 +78,26 @@ def repair(url: str | None = None) -> tuple[str, ...]:
         UnavailableError: The database cannot be reached.
     """
     url = hidden(url)
-    server = open_server(settings_of(url))
-    try:
+    with opened(url) as server:
         return repair_server(server)
-    finally:
-        server.close()
 
 
 def repair_server(server: Server) -> tuple[str, ...]:
-    """Repair the database of a server that is already open."""
     require_session(server)
-    try:
-        with migrator.turn(server.connect), migrator.connect(server.connect) as connection:
-            location = tables.locate_during_upgrade(tables.by_psycopg(connection))
-            deploy.check(location.revision)
-            if location.missing:
-                raise SchemaMismatchError(f"tables of the schema are missing: {', '.join(location.missing)}")
-            path = sql.Identifier(location.namespace).as_string()
-            connection.execute("SELECT set_config('search_path', %s, false)", [path])
-            found = connection.execute(f"SELECT {BROKEN}".encode()).fetchone()
+    with translated(), migrator.migration_lock(server.connect), migrator.connect(server.connect) as connection:
 
-            def carry_out(statements: tuple[str, ...]) -> None:
-                with connection.transaction():
-                    for statement in statements:
-                        connection.execute(statement.encode())
+        def carry_out(step: tuple[str, ...]) -> None:
+            with connection.transaction():
+                execute(connection, *step)
 
+        try:
+            execute(connection, f"SET search_path TO {quoted(deploy.locate_complete(connection).namespace)}")
+            broken = tuple(value(connection, f"SELECT {BROKEN}"))
             for step in _STEPS:
-                migrator.patiently(functools.partial(carry_out, step))
-    except psycopg.errors.InsufficientPrivilege as error:
-        raise ConfigurationError(
-            "only the owner of the tables may repair them, who must own their sequences too: connect by that role"
-        ) from error
-    except psycopg.Error as error:
-        raise translate(error) from error
-    broken = tuple(found[0]) if found else ()
+                migrator.retry_while_locked(functools.partial(carry_out, step))
+        except psycopg.errors.InsufficientPrivilege as error:
+            raise ConfigurationError(
+                "only the owner of the tables may repair them, who must own their sequences too: connect by that role"
+            ) from error
     logger.info("repaired", extra={"event": "repair", "broken": list(broken)})
     return broken

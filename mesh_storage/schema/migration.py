@@ -14,25 +14,22 @@ import time
 from collections.abc import Callable, Generator
 from contextlib import contextmanager, nullcontext, suppress
 from itertools import chain, cycle, repeat
-from typing import Any, LiteralString
+from typing import Any
 
 import sqlalchemy.exc
 from alembic import op
 
+from mesh_storage.schema import migrator
 from mesh_storage.schema.changes import DISTRIBUTED
 from mesh_storage.schema.deploy import script_location
-from mesh_storage.schema.keeping import kept
-from mesh_storage.schema.migrator import (
-    HOLD_UP_MS,
-    IN_USE,
-    LOCK_PATIENCE_S,
-    OLD_TRANSACTION_S,
-    InUseError,
-    patiently,
-    refuse_prepared_transactions,
+from mesh_storage.schema.keeping import granted_by_upgrade
+from mesh_storage.schema.migrator import HOLD_UP_MS, OLD_TRANSACTION_S, InUseError
+from mesh_storage.schema.queries import (
+    column,
+    execute,
+    oid_of,
+    rows,
 )
-from mesh_storage.schema.own import rows
-from mesh_storage.schema.tables import AS_IT_IS
 
 logger = logging.getLogger("mesh_storage")
 LOCK_TIMEOUT_S = 5
@@ -43,7 +40,7 @@ More than `deadlock_timeout`, after which the server cancels an autovacuum that 
 _MOMENT_MS = 50
 """Milliseconds for which a table is locked at first, in the hope that nobody uses it for longer."""
 _REPAIRS = 100
-_GRANTS: LiteralString = """
+_GRANTS = """
     SELECT concat('GRANT ', string_agg(privilege, ', ' ORDER BY privilege), ' ON ', id::regclass,
                   ' TO ', CASE grantee WHEN 0 THEN 'PUBLIC' ELSE quote_ident(pg_get_userbyid(grantee)) END,
                   CASE WHEN is_grantable THEN ' WITH GRANT OPTION' END)
@@ -57,7 +54,7 @@ _GRANTS: LiteralString = """
     AND (is_grantable OR concat(privilege, ' ON ', id::regclass, ' TO ', pg_get_userbyid(grantee)) <> ALL(%s))
     GROUP BY id, grantee, is_grantable ORDER BY 1
 """
-_POLICIES: LiteralString = """
+_POLICIES = """
     SELECT format('DROP POLICY %%I ON %%s', polname, polrelid::regclass), concat(
         format('CREATE POLICY %%I ON %%s AS ', polname, polrelid::regclass),
         CASE WHEN polpermissive THEN 'PERMISSIVE' ELSE 'RESTRICTIVE' END, ' FOR ',
@@ -70,6 +67,10 @@ _POLICIES: LiteralString = """
         format('; COMMENT ON POLICY %%I ON %%s IS %%L', polname, polrelid::regclass, obj_description(oid, 'pg_policy'))
     )
     FROM pg_policy WHERE polrelid = to_regclass(%s)
+"""
+_HOLDERS = """
+    SELECT DISTINCT pid, application_name FROM pg_locks JOIN pg_stat_activity USING (pid)
+    WHERE relation = %s::regclass AND granted AND pid <> pg_backend_pid() ORDER BY pid
 """
 _OTHER_TRANSACTIONS = """
     SELECT pid, virtualtransaction, application_name, xact_start IS NOT NULL AS is_old
@@ -91,9 +92,14 @@ def run_frozen(revision: str, part: str) -> None:
             op.execute(statement)
 
 
+def _ask(query: str, *parameters: object) -> list[Any]:
+    """Return the rows of a query; none if SQL is only written."""
+    return [] if op.get_context().as_sql else rows(op.get_bind(), query, *parameters)
+
+
 def is_distributed() -> bool:
     """Return whether Citus has the messages and the node states; never if SQL is only written."""
-    return not op.get_context().as_sql and bool(op.get_bind().exec_driver_sql(f"SELECT {DISTRIBUTED}").scalar())
+    return _ask(f"SELECT {DISTRIBUTED}") == [(True,)]
 
 
 def lock(table: str, referring: str | None = None) -> None:
@@ -141,12 +147,12 @@ def begin_with(work: Callable[[], None]) -> None:
     if op.get_context().as_sql or _in_callers_transaction():
         work()
     else:
-        patiently(attempt)
+        migrator.retry_while_locked(attempt)
 
 
 def _lock(tables: tuple[str, ...], limit_ms: int) -> None:
-    offline, query = op.get_context().as_sql, "SELECT to_regclass('{}')::oid::bigint"
-    oids: list[Any] = [] if offline else [op.get_bind().exec_driver_sql(query.format(each)).scalar() for each in tables]
+    offline = op.get_context().as_sql
+    oids: list[Any] = [] if offline else [oid_of(op.get_bind(), table) for table in tables]
     if not all(oids):
         return
     wait_longer()
@@ -159,11 +165,11 @@ def _lock(tables: tuple[str, ...], limit_ms: int) -> None:
                 op.execute(f"SET LOCAL lock_timeout TO '{wait_ms}ms'")
                 op.execute(f"LOCK TABLE {table} IN ACCESS EXCLUSIVE MODE")
     except sqlalchemy.exc.DBAPIError as error:
-        if not isinstance(error.orig, IN_USE):
+        if not isinstance(error.orig, migrator.IN_USE):
             raise
-        refuse_prepared_transactions(op.get_bind(), oids)
+        migrator.refuse_prepared_transactions(op.get_bind(), oids)
         raise InUseError(
-            f"transactions that use {table} did not end within {LOCK_PATIENCE_S:.0f} s: {_holders(table)}"
+            f"transactions that use {table} did not end within {migrator.LOCK_PATIENCE_S:.0f} s: {_holders(table)}"
         ) from error
     op.execute(f"SET LOCAL lock_timeout TO '{HOLD_UP_MS}ms'")
 
@@ -178,22 +184,16 @@ def _end_transaction() -> None:
 @contextmanager
 def without_policies(table: str) -> Generator[None]:
     """Drop the policies of a locked table for a block, since PostgreSQL changes no type that one refers to."""
-    policies = [] if op.get_context().as_sql else rows(op.get_bind(), _POLICIES, table)
+    policies = _ask(_POLICIES, table)
     for drop, _ in policies:
-        op.get_bind().exec_driver_sql(drop, execution_options=AS_IT_IS)
+        execute(op.get_bind(), drop)
     yield
     for _, create in policies:
-        op.get_bind().exec_driver_sql(create, execution_options=AS_IT_IS)
+        execute(op.get_bind(), create)
 
 
 def _holders(table: str) -> str:
-    """Return a description of the sessions that hold locks on a table."""
-    query = (
-        "SELECT DISTINCT pid, application_name FROM pg_locks JOIN pg_stat_activity USING (pid) "  # noqa: S608 - our own names
-        f"WHERE relation = '{table}'::regclass AND granted AND pid <> pg_backend_pid() ORDER BY pid"
-    )
-    holders = op.get_bind().exec_driver_sql(query)
-    return ", ".join(_process(*holder) for holder in holders) or "different ones each time"
+    return ", ".join(_process(*holder) for holder in _ask(_HOLDERS, table)) or "different ones each time"
 
 
 def hold_nobody_up() -> None:
@@ -241,7 +241,7 @@ def create_index(
         InUseError: A long-running transaction of a service would keep the index from being completed.
     """
     online = not op.get_context().as_sql
-    if online and _is_valid(name):
+    if _ask("SELECT 1 FROM pg_index WHERE indexrelid = to_regclass(%s) AND indisvalid", name):
         return
     concurrently = "" if _in_callers_transaction() else "CONCURRENTLY "
     if online and concurrently:
@@ -268,9 +268,9 @@ def announce_lost_grants(*names: str) -> None:
     """Log the privileges on tables that a downgrade drops; as a warning those that the next upgrade does not grant."""
     if op.get_context().as_sql:
         return
-    there = [name for name in names if op.get_bind().exec_driver_sql(f"SELECT to_regclass('{name}')").scalar()]
-    lost = [grant for (grant,) in rows(op.get_bind(), _GRANTS, there, [*kept(op.get_bind())])]
-    restored = [grant for (grant,) in rows(op.get_bind(), _GRANTS, there, []) if grant not in lost]
+    existing = [name for name in names if oid_of(op.get_bind(), name)]
+    lost = column(op.get_bind(), _GRANTS, existing, [*granted_by_upgrade(op.get_bind())])
+    restored = [grant for grant in column(op.get_bind(), _GRANTS, existing, []) if grant not in lost]
     if restored:
         logger.info(
             "the downgrade drops tables with privileges that the next upgrade grants again by itself",
@@ -293,11 +293,6 @@ def _in_callers_transaction() -> bool:
     return bool(op.get_context().opts.get("in_callers_transaction"))
 
 
-def _is_valid(name: str) -> bool:
-    valid = f"SELECT indisvalid FROM pg_index WHERE indexrelid = to_regclass('{name}')"  # noqa: S608 - our own name
-    return bool(op.get_bind().exec_driver_sql(valid).scalar())
-
-
 def _await_old_transactions() -> None:
     """Raise if a long-running transaction would make a concurrent build time out at its end.
 
@@ -307,9 +302,9 @@ def _await_old_transactions() -> None:
     deadline = time.monotonic() + OLD_TRANSACTION_S
     young: set[Any] | None = None
     while True:
-        found = op.get_bind().exec_driver_sql(_OTHER_TRANSACTIONS.format(seconds=OLD_TRANSACTION_S)).fetchall()
-        old = next((each for each in found if each.is_old), None)
-        unknown = {each for each in found if not each.is_old}
+        others = op.get_bind().exec_driver_sql(_OTHER_TRANSACTIONS.format(seconds=OLD_TRANSACTION_S)).fetchall()
+        old = next((each for each in others if each.is_old), None)
+        unknown = {each for each in others if not each.is_old}
         young = unknown if young is None else young & unknown
         if old is None and time.monotonic() > deadline:
             old = min(young, default=None)

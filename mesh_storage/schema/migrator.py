@@ -2,10 +2,9 @@
 
 from __future__ import annotations
 
-import functools
 import logging
 import time
-from collections.abc import Callable, Generator, Iterable, Mapping, Sequence
+from collections.abc import Callable, Generator, Iterable, Mapping
 from contextlib import contextmanager
 from typing import Any
 
@@ -18,6 +17,14 @@ from mesh_storage.errors import StorageTimeoutError
 from mesh_storage.postgres import presets
 from mesh_storage.postgres.backoff import with_jitter
 from mesh_storage.schema import tables
+from mesh_storage.schema.queries import (
+    Driver,
+    execute,
+    numbers,
+    quoted,
+    rows,
+    value,
+)
 from mesh_storage.schema.tables import Location
 from mesh_storage.sync.postgres import engine
 
@@ -46,12 +53,6 @@ _OPTIONS = (
 )
 # Whatever new tables are preset to be, unless the URL says it: ours are updated.
 _STORED = "-c default_table_access_method=heap"
-_VERSION_KEY = f"{tables.VERSION_TABLE}_pkc"
-_GRANTEES = """
-    SELECT privilege_type, CASE grantee WHEN 0 THEN 'PUBLIC' ELSE quote_ident(pg_get_userbyid(grantee)) END,
-        CASE WHEN is_grantable THEN ' WITH GRANT OPTION' ELSE '' END
-    FROM pg_class, aclexplode(relacl) WHERE pg_class.oid = {table}
-"""
 _PREPARED_TRANSACTIONS = """
     SELECT DISTINCT gid, owner::text, prepared
     FROM pg_prepared_xacts JOIN pg_locks AS own ON own.transactionid = transaction
@@ -69,178 +70,95 @@ class InUseError(StorageTimeoutError):
 
 def create_engine(connect: dict[str, Any]) -> sqlalchemy.Engine:
     """Create the engine for migrations; its limits are connection options, so they apply from the first statement."""
-    made = engine.create_engine(_with_options(connect))
+    migrating = engine.create_engine(_with_options(connect))
 
-    @sqlalchemy.event.listens_for(made, "connect")
+    @sqlalchemy.event.listens_for(migrating, "connect")
     def lift(connection: Any, _record: Any) -> None:
         connection.execute(presets.OF_MIGRATIONS)
         connection.commit()
 
-    return made
+    return migrating
 
 
-def connect(arguments: Mapping[str, Any]) -> psycopg.Connection[tuple[Any, ...]]:
-    """Open a connection in autocommit mode with the limits of migrations.
-
-    Raises:
-        UnavailableError: The server cannot be reached, or rejects the connection.
-    """
-    made = engine.connect(_with_options(arguments))
-    made.execute(presets.OF_MIGRATIONS)
-    return made
+def connect(arguments: Mapping[str, Any]) -> Driver:
+    """Open a connection in autocommit mode with the limits of migrations."""
+    connection = engine.connect(_with_options(arguments))
+    connection.execute(presets.OF_MIGRATIONS)
+    return connection
 
 
 def _with_options(arguments: Mapping[str, Any]) -> dict[str, Any]:
     return {**arguments, "options": f"{_STORED} {arguments.get('options', '')} {_OPTIONS}"}
 
 
-def settle(connection: sqlalchemy.Connection, *, changes: bool) -> Location:
-    """Locate the tables, and set the `search_path` to their schema for the rest of the session.
-
-    Args:
-        connection: A connection without a transaction.
-        changes: Whether a revision is to be applied or reverted.
-
-    Raises:
-        ConfigurationError: It is ambiguous which tables are ours.
-        StorageTimeoutError: A prepared transaction holds a conflicting lock.
-    """
-    location = tables.locate(tables.by_sqlalchemy(connection))
-    if changes:
-        refuse_prepared_transactions(connection, location.tables.values())
-    path: list[str] = connection.exec_driver_sql("SELECT current_schemas(false)").scalar_one()
-    leading = f"SET search_path TO {tables.leading_to(location.namespace, path)}"
-    connection.exec_driver_sql(leading, execution_options=tables.AS_IT_IS)
+def enter_schema(connection: sqlalchemy.Connection) -> Location:
+    """Locate the tables, and put their schema first in the `search_path` for the rest of the session."""
+    location = tables.locate(connection)
+    path = dict.fromkeys([location.namespace, *value(connection, "SELECT current_schemas(false)")])
+    execute(connection, f"SET search_path TO {', '.join(map(quoted, path))}")
     connection.commit()
     return location
 
 
-def take_over(connection: sqlalchemy.Connection, location: Location) -> None:
-    """Rename a version table of the former name; if it also has rows of others, move our row to a new table.
-
-    Services keep their access: privileges and the owner are preserved.
-    """
-    if location.version_table != tables.FORMER_VERSION_TABLE:
-        return
-    former = tables.qualified(location.namespace, tables.FORMER_VERSION_TABLE)
-    ours = tables.qualified(location.namespace, tables.VERSION_TABLE)
-    run = functools.partial(connection.exec_driver_sql, execution_options=tables.AS_IT_IS)
-    run(f"LOCK TABLE {former} IN ACCESS EXCLUSIVE MODE")
-    if location.shared:
-        run(f"CREATE TABLE {ours} (LIKE {former})")
-        run(f"ALTER TABLE {ours} ADD CONSTRAINT {_VERSION_KEY} PRIMARY KEY (version_num)")
-        row = f"'{location.revision}'"
-        run(f"DELETE FROM {former} WHERE version_num = {row}")  # noqa: S608 - our own names
-        run(f"INSERT INTO {ours} VALUES ({row})")  # noqa: S608 - our own names
-        granted = run(_GRANTEES.format(table=location.tables[tables.FORMER_VERSION_TABLE])).fetchall()
-        for privilege, role, grantable in granted:
-            run(f"GRANT {privilege} ON {ours} TO {role}{grantable}")
-    else:
-        run(f"ALTER TABLE {former} RENAME TO {tables.VERSION_TABLE}")
-        run(f"ALTER TABLE {ours} RENAME CONSTRAINT {tables.FORMER_VERSION_TABLE}_pkc TO {_VERSION_KEY}")
-    logger.info(
-        "the version table is now %s",
-        ours,
-        extra={"event": "deploy", "version_table": tables.VERSION_TABLE, "revision": location.revision},
-    )
-
-
-def give_back(connection: sqlalchemy.Connection) -> None:
-    """Give the version table its former name again after a downgrade to where releases look for that.
-
-    If the service has a table of this name, it stays the service's. At the first revision, that of no release, the
-    earlier Go service's tables could not be told from those that were never migrated.
-    """
-    location = tables.locate(tables.by_sqlalchemy(connection))
-    if location.version_table == tables.VERSION_TABLE and location.revision in tables.FORMER_REVISIONS[1:]:
-        former = tables.qualified(location.namespace, tables.FORMER_VERSION_TABLE)
-        ours = tables.qualified(location.namespace, tables.VERSION_TABLE)
-        if connection.exec_driver_sql("SELECT to_regclass(%s)", (former,)).scalar() is None:
-            run = functools.partial(connection.exec_driver_sql, execution_options=tables.AS_IT_IS)
-            run(f"DROP TABLE {tables.qualified(location.namespace, tables.REVISION_TABLE)}")
-            run(f"ALTER TABLE {ours} RENAME CONSTRAINT {_VERSION_KEY} TO {tables.FORMER_VERSION_TABLE}_pkc")
-            run(f"ALTER TABLE {ours} RENAME TO {tables.FORMER_VERSION_TABLE}")
-    connection.commit()
-
-
 @contextmanager
-def turn(arguments: dict[str, Any]) -> Generator[Callable[[], None]]:
+def migration_lock(arguments: dict[str, Any]) -> Generator[Callable[[], object]]:
     """Hold the migration lock of this database during the block, waiting for other processes that hold it.
 
     The advisory lock is held by a separate connection without a transaction, so that it neither ends with one nor
     blocks a concurrent index build; the server releases it if this process dies. Yields a function that raises if that
     connection, and so the lock, was lost.
-
-    Raises:
-        StorageTimeoutError: Another process held the lock for longer than `TURN_TIMEOUT_S`.
     """
     with connect(arguments) as connection:
         deadline = time.monotonic() + TURN_TIMEOUT_S
-        while not _try_lock(connection):
+        while not value(connection, "SELECT pg_try_advisory_lock(%s)", _ADVISORY_LOCK):
             if time.monotonic() > deadline:
                 raise StorageTimeoutError(
                     f"another process has been migrating this database for over {TURN_TIMEOUT_S:.0f} s"
                 )
             time.sleep(0.2)
-
-        def check() -> None:
-            connection.execute("SELECT")
-
-        yield check
+        yield lambda: connection.execute("SELECT")
 
 
-def _try_lock(connection: psycopg.Connection[tuple[Any, ...]]) -> bool:
-    row = connection.execute("SELECT pg_try_advisory_lock(%s)", [_ADVISORY_LOCK]).fetchone()
-    return row is not None and bool(row[0])
+def run(migrating: sqlalchemy.Engine, work: Callable[[sqlalchemy.Connection], None]) -> None:
+    """Run work on a connection, and again on a new one for as long as it misses its locks."""
+
+    def attempt() -> None:
+        with migrating.connect() as connection:
+            try:
+                work(connection)
+            except sqlalchemy.exc.PendingRollbackError as error:
+                cause: BaseException = error  # SQLAlchemy's message about its state hides what ended the transaction
+                while isinstance(cause, sqlalchemy.exc.PendingRollbackError) and cause.__context__ is not None:
+                    cause = cause.__context__
+                raise cause from error
+
+    retry_while_locked(attempt)
 
 
-def await_turn(connection: sqlalchemy.Connection) -> None:
+def lock_for_transaction(connection: sqlalchemy.Connection) -> None:
     """Hold the migration lock to the end of the transaction of a connection, by whose limits it waits for others."""
     connection.exec_driver_sql(f"SELECT pg_advisory_xact_lock({_ADVISORY_LOCK})")
 
 
-def patiently(work: Callable[[], None]) -> None:
-    """Retry work until it acquires its locks, with pauses in which blocked transactions can proceed.
-
-    Raises:
-        InUseError: It acquired none within `LOCK_PATIENCE_S`.
-        sqlalchemy.exc.DBAPIError, psycopg.Error: The same, or another failure.
-    """
+def retry_while_locked(work: Callable[[], None]) -> None:
+    """Retry work until it acquires its locks, with pauses in which blocked transactions can proceed."""
     deadline = time.monotonic() + LOCK_PATIENCE_S
     pause = 2 * HOLD_UP_MS / 1000
     while True:
         try:
             return work()
         except (InUseError, sqlalchemy.exc.DBAPIError, psycopg.Error) as error:
-            if not _is_in_use(error) or time.monotonic() > deadline:
+            original = error.orig if isinstance(error, sqlalchemy.exc.DBAPIError) else error
+            if not isinstance(original, (InUseError, *IN_USE)) or time.monotonic() > deadline:
                 raise
         logger.info("waiting to retry: the tables are locked", extra={"event": "retry", "pause": pause})
         time.sleep(with_jitter(pause))
         pause = min(5.0, pause * 1.5)
 
 
-def what_ended(error: sqlalchemy.exc.PendingRollbackError) -> BaseException:
-    """Return the original error of a failed transaction, which SQLAlchemy's own message about its state hides."""
-    found: BaseException = error
-    while isinstance(found, sqlalchemy.exc.PendingRollbackError) and found.__context__ is not None:
-        found = found.__context__
-    return found
-
-
-def _is_in_use(error: Exception) -> bool:
-    original = error.orig if isinstance(error, sqlalchemy.exc.DBAPIError) else error
-    return isinstance(original, (InUseError, *IN_USE))
-
-
-def refuse_prepared_transactions(connection: sqlalchemy.Connection, tables: Iterable[int]) -> None:
-    """Raise if a prepared transaction holds a lock on tables of these OIDs, since it ends only by a statement.
-
-    Raises:
-        StorageTimeoutError: There is one, older than a two-phase commit takes.
-    """
-    oids = ", ".join(map(str, tables))
-    query = _PREPARED_TRANSACTIONS.format(oids=oids, seconds=OLD_TRANSACTION_S)
-    prepared: Sequence[Any] = connection.exec_driver_sql(query).fetchall() if oids else ()
+def refuse_prepared_transactions(connection: sqlalchemy.Connection, oids: Iterable[int]) -> None:
+    """Raise if a prepared transaction, which ends only by a statement, has locked one of these tables for long."""
+    prepared = rows(connection, _PREPARED_TRANSACTIONS.format(oids=numbers(oids), seconds=OLD_TRANSACTION_S))
     if prepared:
         listed = ", ".join(f"{gid!r} of {owner} since {since:%Y-%m-%d %H:%M:%S %Z}" for gid, owner, since in prepared)
         raise StorageTimeoutError(

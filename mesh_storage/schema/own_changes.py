@@ -18,6 +18,7 @@ import psycopg
 import sqlalchemy.exc
 
 from mesh_storage.errors import ConfigurationError, InvalidInputError, MeshStorageError, SchemaMismatchError
+from mesh_storage.schema.queries import literals
 from mesh_storage.schema.tables import TABLES
 from mesh_storage.statements.logged import OF_PARTITIONS, REPOSITORIES, ROWS, SIGNATURE, TRUNCATE, found, key, key_text
 
@@ -70,11 +71,7 @@ def unwatch_table(op: Operations, table: str) -> None:
 
 
 def _execute(op: Operations, table: object, lock: str, check: str, change: str) -> None:
-    """Execute one statement, which changes everything or nothing, also where the SQL of a migration is only written.
-
-    Raises:
-        MeshStorageError: It was refused.
-    """
+    """Execute one statement, which changes everything or nothing, also where the SQL of a migration is only written."""
     if not isinstance(table, str) or not table:
         raise InvalidInputError("table must be the name of a table", field="table")
     statement = f"""
@@ -121,7 +118,7 @@ def _execute(op: Operations, table: object, lock: str, check: str, change: str) 
             END IF;
             PERFORM set_config('search_path', path, true);
         END $do$
-    """  # noqa: S608 - a literal
+    """
     try:
         op.execute(statement)
     except sqlalchemy.exc.DBAPIError as error:
@@ -137,7 +134,7 @@ def _execute(op: Operations, table: object, lock: str, check: str, change: str) 
 
 def _literal(text: str) -> str:
     """Return text as SQL in which nobody, such as SQLAlchemy, finds a parameter or a quote."""
-    return f"""E'{re.sub(r"[^A-Za-z0-9_. -]", lambda found: f"{chr(92)}U{ord(found[0]):08X}", text)}'"""
+    return f"""E'{re.sub(r"[^A-Za-z0-9_. -]", lambda match: f"{chr(92)}U{ord(match[0]):08X}", text)}'"""
 
 
 _LOCK_TIMEOUT = "5s"
@@ -157,7 +154,7 @@ _CHECK = f"""
         SELECT CASE
             WHEN relkind NOT IN ('r', 'p') THEN given || ' is no table'
             WHEN relispartition THEN given || ' is a partition: name the table that it belongs to'
-            WHEN relnamespace = home AND relname IN ({", ".join(f"'{name}'" for name in TABLES)})
+            WHEN relnamespace = home AND relname IN ({literals(*TABLES)})
             THEN given || ' is a table of mesh_storage: what can be watched of these is watched already'
             WHEN NOT EXISTS (SELECT FROM {key("relation")} AS part) THEN given || ' has no primary key'
             ELSE (
@@ -175,7 +172,7 @@ _CHECK = f"""
             current_user || ' may not log changes; the owner of the tables of mesh_storage must run: GRANT EXECUTE ON '
             'FUNCTION ' || log_change::regprocedure || ' TO ' || quote_ident(current_user);
     END IF;
-"""  # noqa: S608 - our own names
+"""
 _ATTACH = f"""
     step := coalesce(
         (SELECT tgname FROM pg_trigger WHERE tgrelid = relation AND tgparentid = 0 AND tgname = '{ROWS}'),
@@ -187,7 +184,7 @@ _ATTACH = f"""
         || ' FOR EACH STATEMENT EXECUTE FUNCTION ' || routine || '(' || quote_literal(signature) || ')';
     EXECUTE 'ALTER TABLE ' || relation::regclass
         || ' ENABLE ALWAYS TRIGGER ' || step || ', ENABLE ALWAYS TRIGGER {TRUNCATE}';
-"""  # noqa: S608 - our own names
+"""
 """Puts the triggers on the table `relation`, given the function `routine` and what stands for the key."""
 # A partition fires the triggers of its table, which is what the log and its readers know. A number is assigned, though
 # nobody reads it, since PERFORM would take longer.
@@ -230,7 +227,7 @@ _MAKE = f"""
         EXECUTE step;
     END LOOP;
     {_ATTACH}
-"""  # noqa: S608 - our own text
+"""
 _DROP = """
     FOR step IN
         SELECT 'DROP TRIGGER ' || quote_ident(tgname) || ' ON ' || relation::regclass FROM pg_trigger
@@ -249,12 +246,12 @@ _WATCHED = f"""(
         prosrc, (SELECT quote_ident(nspname) FROM pg_namespace WHERE oid = {_HOME}) || '.mesh_log_change('
     ) > 0
     GROUP BY tgrelid, tgfoid, tgargs
-)"""  # noqa: S608 - our own names
+)"""
 BROKEN = f"""
     SELECT concat('trigger ', name, ' on ', tgrelid::regclass)
     FROM {_WATCHED} AS watched CROSS JOIN (VALUES ('{ROWS}'), ('{TRUNCATE}')) AS expected (name)
     WHERE name <> ALL(coalesce(firing, '{{}}'))
-"""  # noqa: S608 - our own names
+"""
 """Selects the triggers that are missing or disabled; a table that has neither counts as not watched."""
 REPAIR = f"""
     DO $do$
@@ -265,10 +262,10 @@ REPAIR = f"""
             WHERE coalesce(cardinality(firing), 0) < 2
         LOOP {_ATTACH} END LOOP;
     END $do$
-"""  # noqa: S608 - our own names
+"""
 """Puts these right."""
 NAMES = f"""
     SELECT DISTINCT nspname || '.' || relname FROM {_WATCHED} AS watched
     JOIN pg_class ON pg_class.oid = tgrelid JOIN pg_namespace ON pg_namespace.oid = relnamespace ORDER BY 1
-"""  # noqa: S608 - our own names
+"""
 """Selects the names of the tables, as `unwatch_table` takes them."""

@@ -17,7 +17,7 @@ from mesh_storage.errors import StorageTimeoutError
 from mesh_storage.schema import migrator
 
 
-class Partly:
+class PartlyCommitted:
     """Listens to the engine of a migration; `applied` is to be set when a revision is."""
 
     def __init__(self, engine: sqlalchemy.Engine) -> None:
@@ -57,7 +57,7 @@ class Partly:
                     "a revision has committed a part of itself and then missed a lock, and cannot go on from there, "
                     "since it has read rows meanwhile or left an invalid index; remove what it has made, and try again"
                 ) from error
-            migrator.patiently(partial(self._repeat, cursor))
+            migrator.retry_while_locked(partial(self._repeat, cursor))
         self._has_read |= cursor.description is not None
         if cursor.connection.autocommit:
             self._done.clear()

@@ -2,14 +2,17 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from typing import TypeAlias
 
-from psycopg import sql
+from mesh_storage.schema.queries import (
+    Connection,
+    literals,
+    rows,
+)
+from mesh_storage.schema.tables import EPOCH, LOG, REVISION_TABLE, SINCE, TABLES, VERSION_TABLE
 
-from mesh_storage.schema.tables import EPOCH, LOG, REVISION_TABLE, SINCE, TABLES, VERSION_TABLE, Fetch
-
-Needed: TypeAlias = Mapping[str, tuple[str, ...]]
+Grants: TypeAlias = Mapping[str, tuple[str, ...]]
 """The privileges on each table or sequence, in the words of GRANT; one on a single column is like `UPDATE (queued)`."""
 
 BECOME = "CASE WHEN current_setting('server_version_num')::int < 160000 THEN 'MEMBER' ELSE 'SET' END"
@@ -25,7 +28,7 @@ _NEEDED = {
     table: ("SELECT", "INSERT", "DELETE") if table in _NEVER_UPDATED else ALL for table in SINCE if table != _STALE
 }
 """What the units of work of a service need."""
-SERVICE: Needed = {
+SERVICE: Grants = {
     **_NEEDED,
     # A column that may be updated is what FOR UPDATE needs.
     "mesh_messages": ("SELECT", "INSERT", "UPDATE (queued)", "DELETE"),
@@ -35,7 +38,7 @@ SERVICE: Needed = {
     REVISION_TABLE: ("SELECT",),
 }
 """What a service needs that also watches, and queues or removes messages of others."""
-MAINTAINER: Needed = {
+MAINTAINER: Grants = {
     "mesh_state": ("SELECT", "UPDATE (expires_at)", "DELETE"),
     "mesh_runtime_config": ("SELECT", "UPDATE (expires_at)", "DELETE"),
     "mesh_messages": ("SELECT", "UPDATE (queued)", "DELETE"),
@@ -51,61 +54,57 @@ MAINTAINER: Needed = {
     REVISION_TABLE: ("SELECT",),
 }
 """What `maintain` needs, which decides what watchers can no longer go back to."""
-READER: Needed = dict.fromkeys((*TABLES, *SEQUENCES), ("SELECT",))
+READER: Grants = dict.fromkeys((*TABLES, *SEQUENCES), ("SELECT",))
 """What reads and backups need, `pg_dump` included."""
 
 
-def together(*kinds: Needed) -> Needed:
+def together(*kinds: Grants) -> Grants:
     """Return what a role needs that is all of these."""
-    found: dict[str, tuple[str, ...]] = {}
+    needed: dict[str, tuple[str, ...]] = {}
     for kind in kinds:
         for name, wanted in kind.items():
-            there = found.get(name, ())
-            found[name] = (*there, *(each for each in wanted if not {each, each.partition(" ")[0]} & {*there}))
-    return found
+            so_far = needed.get(name, ())
+            needed[name] = (*so_far, *(privilege for privilege in wanted if not is_among(privilege, so_far)))
+    return needed
 
 
-def grouped(privileges: Mapping[str, Sequence[str]]) -> list[tuple[str, str]]:
-    """Return lists of privileges, each with the list of tables that it is for."""
-    found: dict[str, list[str]] = {}
-    for table, each in privileges.items():
-        found.setdefault(", ".join(each), []).append(table)
-    return [(each, ", ".join(tables)) for each, tables in found.items()]
+def is_among(privilege: str, others: Sequence[str]) -> bool:
+    """Return whether a privilege is one of some, or is on a column of one that is."""
+    return privilege in others or privilege.partition(" ")[0] in others
+
+
+def by_table(pairs: Iterable[Sequence[str]]) -> Grants:
+    """Return the privileges on each table, given pairs of a table and a privilege."""
+    grants: dict[str, tuple[str, ...]] = {}
+    for table, privilege in pairs:
+        grants[table] = (*grants.get(table, ()), privilege)
+    return grants
+
+
+def clauses(grants: Grants) -> list[str]:
+    """Return what stands between GRANT and TO, with the tables together that have the same privileges."""
+    tables = by_table((", ".join(privileges), table) for table, privileges in grants.items())
+    return [f"{privileges} ON {', '.join(names)}" for privileges, names in tables.items()]
 
 
 def missing(
-    fetch: Fetch,
-    tables: Mapping[str, int],
-    needed: Needed = _NEEDED,
-    role: str = "current_user",
+    connection: Connection, oids: Mapping[str, int], needed: Grants = _NEEDED, role: str = ""
 ) -> tuple[str, ...]:
-    """Return what a role lacks, as in `INSERT, UPDATE ON nodes`, given the OIDs of the tables.
+    """Return what a role, by default that of the connection, lacks on existing tables, as in `INSERT ON nodes`.
 
     A privilege on a single column counts as granted: which columns a service needs depends on what it does.
-
-    Args:
-        fetch: Executes a query.
-        tables: The tables that exist, with their OIDs.
-        needed: What is needed on each.
-        role: An SQL expression for the name of the role.
     """
-    each = [
-        f"({sql.Literal(table).as_string()}, {tables[table]}, '{privilege.partition(' ')[0]}', '{privilege}')"
-        for table, privileges in needed.items()
-        if table in tables
-        for privilege in privileges
-    ]
-    if not each:
+    pairs = [(table, privilege) for table in needed if table in oids for privilege in needed[table]]
+    if not pairs:
         return ()
+    listed = ", ".join(f"({oids[pair[0]]}, {literals(*pair, pair[1].partition(' ')[0])})" for pair in pairs)
+    who = literals(role) if role else "current_user"
     query = f"""
-        SELECT name, words FROM (VALUES {", ".join(each)}) AS needed (name, id, privilege, words)
-        WHERE NOT CASE privilege WHEN 'DELETE' THEN has_table_privilege({role}, id::oid, privilege)
-            WHEN 'USAGE' THEN has_sequence_privilege({role}, id::oid, privilege)
-            ELSE has_any_column_privilege({role}, id::oid, privilege) END
-    """  # noqa: S608 - our own names
-    lacking = {(name, privilege) for name, privilege in fetch(query)}
-    found = {
-        table: [privilege for privilege in privileges if (table, privilege) in lacking]
-        for table, privileges in needed.items()
-    }
-    return tuple(f"{', '.join(privileges)} ON {table}" for table, privileges in found.items() if privileges)
+        SELECT name, words FROM (VALUES {listed}) AS needed (id, name, words, privilege)
+        WHERE NOT CASE privilege WHEN 'DELETE' THEN has_table_privilege({who}, id::oid, privilege)
+            WHEN 'USAGE' THEN has_sequence_privilege({who}, id::oid, privilege)
+            ELSE has_any_column_privilege({who}, id::oid, privilege) END
+    """
+    refused = rows(connection, query)
+    lacking = by_table(pair for pair in pairs if pair in refused)
+    return tuple(f"{', '.join(privileges)} ON {table}" for table, privileges in lacking.items())

@@ -1,15 +1,24 @@
-"""What a role was given on the tables, and the statements from there to what it needs."""
+"""What a role was granted on the tables, and the statements from there to what it needs."""
 
 from __future__ import annotations
 
+import logging
 from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import dataclass
-from typing import LiteralString
 
 from mesh_storage.errors import ConfigurationError
-from mesh_storage.schema.own import Connection, Own, named, rows
-from mesh_storage.schema.privileges import BECOME, SEQUENCES, Needed, grouped
+from mesh_storage.schema.privileges import BECOME, SEQUENCES, Grants, by_table, clauses, is_among, missing
+from mesh_storage.schema.queries import (
+    Connection,
+    column,
+    quoted,
+    rows,
+    value,
+)
+from mesh_storage.schema.service_tables import ServiceTables, closed_schemas, named
 from mesh_storage.schema.tables import FORMER_VERSION_TABLE, TABLES, VERSION_TABLE
+
+logger = logging.getLogger("mesh_storage")
 
 
 @dataclass(frozen=True, slots=True)
@@ -18,105 +27,122 @@ class Relations:
 
     ours: Mapping[str, str]
     """These names of our tables and sequences, by the plain ones."""
-    own: Own
-    """Those of the service's own."""
+    of_service: ServiceTables
 
     @classmethod
-    def of(cls, connection: Connection, namespace: str, models: Iterable[str], given: Iterable[str]) -> Relations:
-        """Return those of a database.
+    def find(cls, connection: Connection, namespace: str, models: Iterable[str], required: list[str]) -> Relations:
+        """Return those of a database, given the names of the service's own tables and sequences.
 
-        Args:
-            connection: A connection.
-            namespace: The PostgreSQL schema of our tables.
-            models: The names of the service's own tables and sequences. Those that are not there, or that somebody else
-                owns, such as the role of the service itself, are left out.
-            given: Likewise, but none may be left out.
-
-        Raises:
-            ConfigurationError: One of `given` would be.
+        Of `models`, those are left out that do not exist, or that somebody else owns, such as the role of the service
+        itself. For one of `required`, that is a `ConfigurationError`.
         """
         ours = dict(rows(connection, _OURS, namespace, [*TABLES, *SEQUENCES]))
-        given = list(given)
-        found = {name for name, qualified, *_ in named(connection, given) if qualified not in ours.values()}
-        if lacking := {*given} - found:
-            listed = ", ".join(sorted(lacking))
-            raise ConfigurationError(f"there is no table {listed} of the service's own that is for this role to grant")
-        return cls(ours, Own.find(connection, [*models, *given]))
-
-    def needed(self, kind: Needed, *, writes: bool | None) -> Needed:
-        """Return what a role needs on all of these, given what it needs on ours.
-
-        Args:
-            kind: What it needs on ours.
-            writes: Whether it writes the service's own tables, or only reads them; None if it does neither.
-        """
-        ours = {self.ours[name]: privileges for name, privileges in kind.items() if name in self.ours}
-        return ours if writes is None else {**ours, **self.own.needed(writes=writes)}
+        existing = {name for name, qualified, *_ in named(connection, required) if qualified not in ours.values()}
+        if lacking := ", ".join(sorted({*required} - existing)):
+            raise ConfigurationError(f"there is no table {lacking} of the service's own that is for this role to grant")
+        return cls(ours, ServiceTables.find(connection, [*models, *required]))
 
 
-def statements(connection: Connection, relations: Relations, role: str, needed: Needed) -> Iterator[str]:
-    """Yield the statements that give a role what it needs, and take what else it was given on the same tables."""
-    anchor = relations.ours[VERSION_TABLE]
-    ((database, namespace, owner, quoted),) = rows(connection, _PLACE, role, anchor)
-    yield f"GRANT CONNECT ON DATABASE {database} TO {quoted}"
-    yield f"GRANT USAGE ON SCHEMA {', '.join(name for (name,) in rows(connection, _SCHEMAS, [*needed]))} TO {quoted}"
-    if rows(connection, _BY_DEFAULT, anchor, role):
-        yield f"ALTER DEFAULT PRIVILEGES FOR ROLE {owner} IN SCHEMA {namespace} REVOKE ALL ON TABLES FROM {quoted}"
-    beyond: dict[str, list[str]] = {}
-    optional: dict[str, list[str]] = {}
-    for table, privilege, grantable in rows(connection, _GIVEN, [*{*relations.ours.values(), *needed}], role):
-        if not {privilege, privilege.partition(" ")[0]} & {*needed.get(table, ())}:
-            beyond.setdefault(table, []).append(privilege)
-        elif grantable:
-            optional.setdefault(table, []).append(privilege)
-    for privileges, listed in grouped(beyond):
-        yield f"REVOKE {privileges} ON {listed} FROM {quoted} CASCADE"
-    for privileges, listed in grouped(optional):
-        yield f"REVOKE GRANT OPTION FOR {privileges} ON {listed} FROM {quoted} CASCADE"
-    for privileges, listed in grouped(needed):
-        yield f"GRANT {privileges} ON {listed} TO {quoted}"
+class Role:
+    """A role that exists and does not own the tables, whose triggers run by the privileges of their owner.
+
+    It needs `on_ours`; `writes` says whether it writes the service's own tables or reads them, and is None for neither.
+    """
+
+    def __init__(
+        self, connection: Connection, relations: Relations, name: str, on_ours: Grants, *, writes: bool | None
+    ) -> None:
+        self._connection, self._relations, self._name = connection, relations, name
+        self._ours = [*relations.ours.values()]
+        self._anchor = relations.ours[VERSION_TABLE]
+        self._needed = {relations.ours[table]: on_ours[table] for table in on_ours if table in relations.ours}
+        if writes is not None:
+            self._needed |= relations.of_service.needed(writes=writes)
+        self._is_superuser = value(connection, "SELECT rolsuper FROM pg_roles WHERE rolname = %s", name)
+        if self._is_superuser is None:
+            raise ConfigurationError(f"there is no role {name}; run: CREATE ROLE {quoted(name)} LOGIN")
+        if name in column(connection, _OWNERS, self._ours):
+            raise ConfigurationError(f"{name} owns the tables, so it needs no grants; name another role")
+        self._grantee: str = value(connection, "SELECT quote_ident(%s)", name)
+        self._by_default = column(connection, _BY_DEFAULT, self._anchor, name)
+
+    def statements(self) -> Iterator[str]:
+        """Yield the statements that give it what it needs, and take what else it was granted on the same tables."""
+        connection, needed, grantee = self._connection, self._needed, self._grantee
+        ((database, namespace, owner),) = rows(connection, _PLACE, self._anchor)
+        yield f"GRANT CONNECT ON DATABASE {database} TO {grantee}"
+        yield f"GRANT USAGE ON SCHEMA {', '.join(column(connection, _SCHEMAS, [*needed]))} TO {grantee}"
+        if self._by_default:
+            yield f"ALTER DEFAULT PRIVILEGES FOR ROLE {owner} IN SCHEMA {namespace} REVOKE ALL ON TABLES FROM {grantee}"
+        beyond, optional = list[tuple[str, str]](), list[tuple[str, str]]()
+        for table, privilege, grantable in rows(connection, _GRANTED, [*{*self._ours, *needed}], self._name):
+            if not is_among(privilege, needed.get(table, ())):
+                beyond.append((table, privilege))
+            elif grantable:
+                optional.append((table, privilege))
+        yield from (f"REVOKE {clause} FROM {grantee} CASCADE" for clause in clauses(by_table(beyond)))
+        yield from (f"REVOKE GRANT OPTION FOR {each} FROM {grantee} CASCADE" for each in clauses(by_table(optional)))
+        yield from (f"GRANT {clause} TO {grantee}" for clause in clauses(needed))
+
+    def left_by_default(self) -> Iterator[str]:
+        """Yield the statement that takes what default privileges gave on tables that may not be the service's own."""
+        known, privileges = [*self._ours, *self._relations.of_service.tables], self._by_default
+        if privileges and (
+            theirs := column(self._connection, _SO_GIVEN, self._name, self._anchor, known, privileges, known)
+        ):
+            yield f"REVOKE {', '.join(privileges)} ON {', '.join(theirs)} FROM {self._grantee}"
+
+    def check_granted(self) -> None:
+        """Raise if something could not be granted, of which PostgreSQL only warns; log what could not be taken."""
+        connection, needed, role = self._connection, self._needed, self._name
+        ((connects, creates),) = rows(connection, _ENTERS, role=role, table=self._anchor)
+        lacking = [
+            *([] if connects else ["CONNECT ON the database"]),
+            *(f"USAGE ON the schema {closed}" for closed in closed_schemas(connection, needed, role)),
+            *missing(connection, dict(rows(connection, _OIDS, [*needed])), needed, role),
+        ]
+        if lacking:
+            raise ConfigurationError(
+                f"{role} would still lack {'; '.join(lacking)}: nothing was granted, since this is for the owners of "
+                "these to grant"
+            )
+        if self._is_superuser:
+            beyond = ["everything, as a superuser"]
+        else:
+            wanted = [f"{privilege} {table}" for table in needed for privilege in needed[table]]
+            beyond = clauses(by_table(rows(connection, _MAY, self._ours, role, wanted)))
+            beyond += ["CREATE ON the schema"] if creates else []
+        if beyond:
+            logger.warning(
+                "%s may do more than it needs, by what was granted to everybody, to a role that it is a member of, or "
+                "by others than the owner: %s",
+                role,
+                "; ".join(beyond),
+                extra={"event": "grant", "roles": [role], "privileges": beyond},
+            )
 
 
-def by_default(connection: Connection, relations: Relations, role: str) -> list[str]:
-    """Return the statements that take what default privileges gave on tables that are perhaps not the service's own."""
-    anchor, known = relations.ours[VERSION_TABLE], [*relations.ours.values(), *relations.own.tables]
-    given = [privilege for (privilege,) in rows(connection, _BY_DEFAULT, anchor, role)]
-    ((*_, quoted),) = rows(connection, _PLACE, role, anchor)
-    theirs = [table for (table,) in rows(connection, _SO_GIVEN, role, anchor, known, given, known)] if given else []
-    return [f"REVOKE {', '.join(given)} ON {', '.join(theirs)} FROM {quoted}"] if theirs else []
-
-
-def remaining(connection: Connection, relations: Relations, role: str, needed: Needed) -> list[str]:
-    """Return what a role may do beyond its needs, since everybody may, or a role that it may become."""
-    wanted = [f"{each} {table}" for table, privileges in needed.items() for each in privileges]
-    found: dict[str, list[str]] = {}
-    for table, privilege in rows(connection, _MAY, [*relations.ours.values()], role, wanted):
-        found.setdefault(table, []).append(privilege)
-    return [f"{privileges} ON {listed}" for privileges, listed in grouped(found)]
-
-
-_OURS: LiteralString = """
+_OURS = """
     SELECT relname, format('%%I.%%I', nspname, relname)
     FROM pg_class JOIN pg_namespace ON pg_namespace.oid = relnamespace
     WHERE nspname = %s AND relname = ANY(%s) AND relkind IN ('r', 'p', 'S')
 """
-_SCHEMAS: LiteralString = """
+_SCHEMAS = """
     SELECT DISTINCT quote_ident(nspname) FROM unnest(%s::text[]) AS name
     JOIN pg_class ON pg_class.oid = name::regclass JOIN pg_namespace ON pg_namespace.oid = relnamespace ORDER BY 1
 """
-_PLACE: LiteralString = """
-    SELECT quote_ident(current_database()), quote_ident(nspname), quote_ident(pg_get_userbyid(relowner)),
-        quote_ident(%s)
+_PLACE = """
+    SELECT quote_ident(current_database()), quote_ident(nspname), quote_ident(pg_get_userbyid(relowner))
     FROM pg_class JOIN pg_namespace ON pg_namespace.oid = relnamespace WHERE pg_class.oid = %s::regclass
 """
-_BY_DEFAULT: LiteralString = """
+_BY_DEFAULT = """
     SELECT privilege_type FROM pg_class
     JOIN pg_default_acl ON defaclrole = relowner AND defaclnamespace = relnamespace AND defaclobjtype = 'r',
     aclexplode(defaclacl) JOIN pg_roles ON pg_roles.oid = grantee
     WHERE pg_class.oid = %s::regclass AND rolname = %s
 """
 # What refers to our tables, or is the version table of a service, may be the service's own without being named.
-_SO_GIVEN: LiteralString = f"""
+_SO_GIVEN = f"""
     SELECT name FROM pg_roles, pg_class AS ours JOIN pg_class AS theirs USING (relnamespace, relowner)
     JOIN pg_namespace ON pg_namespace.oid = relnamespace, format('%%I.%%I', nspname, theirs.relname) AS name
     WHERE rolname = %s AND ours.oid = %s::regclass AND name <> ALL(%s) AND theirs.relkind IN ('r', 'p', 'v', 'm', 'f')
@@ -125,8 +151,8 @@ _SO_GIVEN: LiteralString = f"""
         SELECT FROM pg_constraint WHERE conrelid = theirs.oid AND confrelid = ANY(%s::text[]::regclass[]::oid[])
     )
     ORDER BY name
-"""  # noqa: S608 - our own name
-_GIVEN: LiteralString = """
+"""
+_GRANTED = """
     WITH ours AS (
         SELECT name, relacl, pg_class.oid FROM unnest(%s::text[]) AS name JOIN pg_class ON pg_class.oid = name::regclass
     ), given AS (
@@ -138,7 +164,7 @@ _GIVEN: LiteralString = """
     SELECT DISTINCT name, privilege_type, is_grantable FROM given JOIN pg_roles ON pg_roles.oid = grantee
     WHERE rolname = %s ORDER BY 1, 2
 """
-_MAY: LiteralString = f"""
+_MAY = f"""
     SELECT name, privilege FROM unnest(%s::text[]) AS name, unnest(
         '{{SELECT, INSERT, UPDATE, DELETE, TRUNCATE, REFERENCES, TRIGGER}}'::text[]
         || CASE WHEN current_setting('server_version_num')::int < 170000 THEN '{{}}' ELSE '{{MAINTAIN}}' END::text[]
@@ -148,4 +174,13 @@ _MAY: LiteralString = f"""
         WHERE pg_has_role(%s, oid, {BECOME}) AND has_table_privilege(oid, name::regclass, privilege)
     )
     AND concat(privilege, ' ', name) <> ALL(%s) ORDER BY name
-"""  # noqa: S608 - our own text
+"""
+_OWNERS = "SELECT pg_get_userbyid(relowner) FROM pg_class WHERE oid = ANY(%s::text[]::regclass[]::oid[])"
+_ENTERS = f"""
+    SELECT has_database_privilege(%(role)s, current_database(), 'CONNECT'), EXISTS (
+        SELECT FROM pg_roles WHERE pg_has_role(%(role)s, oid, {BECOME})
+        AND has_schema_privilege(oid, relnamespace, 'CREATE')
+    )
+    FROM pg_class WHERE oid = %(table)s::regclass
+"""
+_OIDS = "SELECT name, name::regclass::oid::bigint FROM unnest(%s::text[]) AS name"

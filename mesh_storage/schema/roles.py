@@ -4,40 +4,27 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Iterable
-from typing import Any, TypeAlias
 
-import psycopg
-from psycopg import sql
-
-from mesh_storage.errors import ConfigurationError, InvalidInputError, translate
+from mesh_storage.errors import InvalidInputError
 from mesh_storage.models import Base
 from mesh_storage.postgres.server import Server
 from mesh_storage.sanitizing import hidden
-from mesh_storage.schema import deploy, own, privileges, rights
-from mesh_storage.schema.privileges import Needed
-from mesh_storage.schema.rights import Relations
-from mesh_storage.schema.tables import FORMER_VERSION_TABLE, VERSION_TABLE, by_psycopg, locate_during_upgrade
-from mesh_storage.settings import settings_of
+from mesh_storage.schema import deploy, privileges, service_tables
+from mesh_storage.schema.queries import (
+    Driver,
+    execute,
+    translated,
+)
+from mesh_storage.schema.rights import Relations, Role
+from mesh_storage.schema.tables import FORMER_VERSION_TABLE, locate_during_upgrade
 from mesh_storage.sync.postgres import engine
-from mesh_storage.sync.server import open_server, require_session
+from mesh_storage.sync.server import opened, require_session
 
 logger = logging.getLogger("mesh_storage")
-
-Connection: TypeAlias = psycopg.Connection[tuple[Any, ...]]
 
 _LONGEST_NAME_BYTES = 63
 _EVERYBODY = ("public", "none")
 """No names of roles, not even in quotes (PostgreSQL's gram.y, RoleSpec)."""
-_ROLES = "SELECT rolname, rolsuper FROM pg_roles WHERE rolname = ANY(%s)"
-_OWNERS = "SELECT pg_get_userbyid(relowner) FROM pg_class WHERE oid = ANY(%s::text[]::regclass[]::oid[])"
-_ENTERS = f"""
-    SELECT has_database_privilege(%(role)s, current_database(), 'CONNECT'), EXISTS (
-        SELECT FROM pg_roles WHERE pg_has_role(%(role)s, oid, {privileges.BECOME})
-        AND has_schema_privilege(oid, relnamespace, 'CREATE')
-    )
-    FROM pg_class WHERE oid = %(table)s::regclass
-"""  # noqa: S608 - our own text
-_OIDS = "SELECT name, name::regclass::oid::bigint FROM unnest(%s::text[]) AS name"
 
 
 def grants(
@@ -72,11 +59,8 @@ def grants(
         UnavailableError: The database cannot be reached.
     """
     url = hidden(url)
-    server = open_server(settings_of(url))
-    try:
+    with opened(url) as server:
         return grants_on(server, service=service, reader=reader, maintainer=maintainer, tables=tables, apply=apply)
-    finally:
-        server.close()
 
 
 def grants_on(
@@ -88,68 +72,58 @@ def grants_on(
     tables: Iterable[str] = (),
     apply: bool,
 ) -> tuple[str, ...]:
-    """Return the statements for a server that is already open, and with `apply`, carry them out."""
     maintainer = service if maintainer is None else maintainer
-    given = {"service": service, "reader": reader, "maintainer": maintainer}
-    roles = list(dict.fromkeys(_checked(field, name) for field, name in given.items() if name is not None))
-    if not roles:
+    named = {"service": service, "reader": reader, "maintainer": maintainer}
+    names = list(dict.fromkeys(_checked(field, name) for field, name in named.items() if name is not None))
+    if not names:
         raise InvalidInputError("name the role of a service, of a reader, or of maintenance", field="service")
     if service is not None and service == reader:
         raise InvalidInputError("a service and a reader need roles of their own", field="reader")
+    kinds = ((privileges.SERVICE, service), (privileges.READER, reader), (privileges.MAINTAINER, maintainer))
     require_session(server)
-    try:
-        with engine.connect(server.connect) as connection:
-            location = locate_during_upgrade(by_psycopg(connection))
-            deploy.check(location.revision)
-            relations = Relations.of(connection, location.namespace, own.names_in(Base.metadata), tables)
-            _check_roles(connection, relations, roles)
-            needed = {role: _needed(relations, role, service, reader, maintainer) for role in roles}
-            statements = [
-                each for role in roles for each in rights.statements(connection, relations, role, needed[role])
-            ]
-            if apply:
-                left = [each for role in roles for each in rights.by_default(connection, relations, role)]
-                with connection.transaction():
-                    for statement in statements:
-                        connection.execute(statement.encode())
-                    for role in roles:
-                        _check_granted(connection, relations, role, needed[role])
-                logger.info("granted", extra={"event": "grant", "roles": roles})
-                _tell_taken([each for each in statements if "REVOKE" in each])
-                _tell_left(left)
-                if service is not None and not relations.own.tables:
-                    _tell_forgotten(connection, service)
-    except psycopg.Error as error:
-        raise translate(error) from error
-    return tuple(statements)
+    with translated(), engine.connect(server.connect) as connection:
+        location = locate_during_upgrade(connection)
+        deploy.check(location.revision)
+        relations = Relations.find(connection, location.namespace, service_tables.names_in(Base.metadata), [*tables])
+        roles: list[Role] = []
+        for name in names:
+            needed = privileges.together(*(kind for kind, holder in kinds if holder == name))
+            roles.append(Role(connection, relations, name, needed, writes={reader: False, service: True}.get(name)))
+        statements = tuple(statement for role in roles for statement in role.statements())
+        if apply:
+            _apply(connection, names, roles, statements)
+            if service is not None and not relations.of_service.tables:
+                _warn_of_unnamed_tables(connection, service)
+    return statements
 
 
-def _tell_taken(revoked: list[str]) -> None:
-    if revoked:
+def _apply(connection: Driver, names: list[str], roles: list[Role], statements: tuple[str, ...]) -> None:
+    left = [statement for role in roles for statement in role.left_by_default()]
+    with connection.transaction():
+        execute(connection, *statements)
+        for role in roles:
+            role.check_granted()
+    logger.info("granted", extra={"event": "grant", "roles": names})
+    if revoked := [statement for statement in statements if "REVOKE" in statement]:
         logger.warning(
             "taken back what was granted before: %s. Name a service's own tables by --table, and the role that runs "
             "maintain by --maintainer",
             "; ".join(revoked),
             extra={"event": "grant", "revoked": revoked},
         )
-
-
-def _tell_left(revoking: list[str]) -> None:
-    if revoking:
+    if left:
         logger.warning(
             "default privileges of an earlier version have given more, which stays, since these may be tables of the "
             "service's own. If they are not, run: %s",
-            "; ".join(revoking),
-            extra={"event": "grant", "left": revoking},
+            "; ".join(left),
+            extra={"event": "grant", "left": left},
         )
 
 
-def _tell_forgotten(connection: Connection, service: str) -> None:
+def _warn_of_unnamed_tables(connection: Driver, service: str) -> None:
     """Log that there are migrations of the service's own, but nobody has said on which tables it needs something."""
-    for _, name, oid, _ in own.named(connection, [FORMER_VERSION_TABLE]):
-        if privileges.missing(
-            by_psycopg(connection), {name: oid}, {name: ("SELECT",)}, sql.Literal(service).as_string()
-        ):
+    for _, name, oid, _ in service_tables.named(connection, [FORMER_VERSION_TABLE]):
+        if privileges.missing(connection, {name: oid}, {name: ("SELECT",)}, service):
             logger.warning(
                 "%s was granted nothing on tables of the service's own, whose revision is in %s: name them by --table",
                 service,
@@ -167,53 +141,3 @@ def _checked(field: str, name: object) -> str:
     ):
         raise InvalidInputError(f"{field} must be the name of a role, of 1 to {_LONGEST_NAME_BYTES} bytes", field=field)
     return name
-
-
-def _needed(relations: Relations, role: str, service: str | None, reader: str | None, maintainer: str | None) -> Needed:
-    """Return what a role needs, which may be that of maintenance besides another."""
-    kinds = ((privileges.SERVICE, service), (privileges.READER, reader), (privileges.MAINTAINER, maintainer))
-    ours = privileges.together(*(kind for kind, name in kinds if name == role))
-    return relations.needed(ours, writes=role == service if role in (service, reader) else None)
-
-
-def _check_roles(connection: Connection, relations: Relations, roles: list[str]) -> None:
-    """Raise for a role that does not exist, or that owns the tables, whose triggers run by its privileges."""
-    found = {name for name, _ in connection.execute(_ROLES, [roles])}
-    owners = {name for (name,) in connection.execute(_OWNERS, [[*relations.ours.values()]])}
-    for role in roles:
-        if role not in found:
-            made = sql.Identifier(role).as_string(connection)
-            raise ConfigurationError(f"there is no role {role}; run: CREATE ROLE {made} LOGIN")
-        if role in owners:
-            raise ConfigurationError(f"{role} owns the tables, so it needs no grants; name another role")
-
-
-def _check_granted(connection: Connection, relations: Relations, role: str, needed: Needed) -> None:
-    """Raise if something could not be granted, of which PostgreSQL only warns; log what could not be taken."""
-    where = {"role": role, "table": relations.ours[VERSION_TABLE]}
-    connects, creates = connection.execute(_ENTERS, where).fetchone() or (False, False)
-    oids: dict[str, int] = dict(connection.execute(_OIDS, [[*needed]]).fetchall())
-    name = sql.Literal(role).as_string(connection)
-    lacking = [
-        *([] if connects else ["CONNECT ON the database"]),
-        *(f"USAGE ON the schema {closed}" for closed in own.closed(connection, needed, role)),
-        *privileges.missing(by_psycopg(connection), oids, needed, name),
-    ]
-    if lacking:
-        raise ConfigurationError(
-            f"{role} would still lack {'; '.join(lacking)}: nothing was granted, since this is for the owners of these "
-            "to grant"
-        )
-    if connection.execute(_ROLES, [[role]]).fetchall() == [(role, True)]:
-        beyond = ["everything, as a superuser"]
-    else:
-        beyond = rights.remaining(connection, relations, role, needed)
-        beyond += ["CREATE ON the schema"] if creates else []
-    if beyond:
-        logger.warning(
-            "%s may do more than it needs, by what was granted to everybody, to a role that it is a member of, or by "
-            "others than the owner: %s",
-            role,
-            "; ".join(beyond),
-            extra={"event": "grant", "roles": [role], "privileges": beyond},
-        )

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Collection, Iterable, Mapping
 from dataclasses import dataclass
 from typing import Any, TypeAlias
 from urllib.parse import quote
@@ -11,9 +11,15 @@ from urllib.parse import quote
 import psycopg
 import sqlalchemy
 import sqlalchemy.exc
-from psycopg import sql
 
 from mesh_storage.errors import ConfigurationError, SchemaMismatchError
+from mesh_storage.schema.queries import (
+    Connection,
+    column,
+    literals,
+    quoted,
+    rows,
+)
 
 SINCE: Mapping[str, str] = {
     "mesh": "0001",
@@ -46,20 +52,19 @@ LOG_TABLES = (LOG, EPOCH)
 """The log of changes, from revision 0010 on. It is in no backup: a restore begins it anew."""
 TABLES = (*SINCE, VERSION_TABLE, REVISION_TABLE, *LOG_TABLES)
 
-FIRST = tuple(name for name, revision in SINCE.items() if revision == "0001")
+GO_TABLES = tuple(name for name, revision in SINCE.items() if revision == "0001")
 """Those of the Go service."""
 FORMER_REVISIONS = tuple(f"{number:04}" for number in range(1, 10))
 """Those whose releases look for `FORMER_VERSION_TABLE`."""
 _ALONE = "0014"
 """The last revision that `VERSION_TABLE` has by itself: the head of a release that knows no other table."""
-
 AS_IT_IS = {"no_parameters": True}
-"""The execution options of a statement with names in it: psycopg would look for parameters behind a "%"."""
+"""For revisions, the execution options of a statement with names in it: psycopg would look for parameters."""
 PREFIX = "mesh_"
 """How the names of all tables since the first revision begin, so that each version knows those of later ones."""
 
-Fetch: TypeAlias = Callable[[str], Sequence[Any]]
-"""Executes a query and returns its rows; see `by_psycopg` and `by_sqlalchemy`."""
+_Path: TypeAlias = Mapping[str, Mapping[str, int]]
+"""The schemas of the `search_path`, each with its relations that have the names of our tables, and their OIDs."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -85,23 +90,14 @@ class Location:
         return missing(self.revision, self.tables)
 
 
-def missing(revision: str | None, there: Iterable[str]) -> list[str]:
-    """Return the tables that belong to a revision but are not among those given."""
-    found = {*there}
-    return [name for name, since in SINCE.items() if revision is not None and since <= revision and name not in found]
+def missing(revision: str | None, existing: Collection[str]) -> list[str]:
+    """Return the tables that belong to a revision but are not among those that exist."""
+    return [
+        name for name, since in SINCE.items() if revision is not None and since <= revision and name not in existing
+    ]
 
 
-def by_psycopg(connection: psycopg.Connection[tuple[Any, ...]]) -> Fetch:
-    """Return a function that executes a query on a psycopg connection."""
-    return lambda query: connection.execute(query.encode()).fetchall()
-
-
-def by_sqlalchemy(connection: sqlalchemy.Connection) -> Fetch:
-    """Return a function that executes a query on a SQLAlchemy connection."""
-    return lambda query: connection.exec_driver_sql(query, execution_options=AS_IT_IS).fetchall()
-
-
-def locate(fetch: Fetch) -> Location:
+def locate(connection: Connection) -> Location:
     """Locate the tables in the schemas of the `search_path`, as unqualified names resolve.
 
     They are in the schema of the version table. Without one, they are where the tables of the first revision are: in
@@ -112,55 +108,39 @@ def locate(fetch: Fetch) -> Location:
         ConfigurationError: The `search_path` contains no existing schema, or finds tables in several.
         SchemaMismatchError: The version table contains several revisions.
     """
-    path = _search_path(fetch)
+    path = _search_path(connection)
     if not path:
         raise ConfigurationError(
             "the search_path of the connection contains no existing schema that may be used; create it, or grant "
             "USAGE on it"
         )
-    marked = next((namespace for namespace, found in path.items() if VERSION_TABLE in found), None)
-    if marked is not None:
-        location = Location(marked, _ours(path[marked]), VERSION_TABLE, *_revision(fetch, marked, path[marked]))
+    marked = next((namespace for namespace, relations in path.items() if VERSION_TABLE in relations), None)
+    namespace = marked or _unmarked(path)
+    ours = {name: oid for name, oid in path[namespace].items() if name in SINCE or name == VERSION_TABLE}
+    if marked:
+        location = Location(namespace, ours, VERSION_TABLE, *_revision(connection, namespace, path[namespace]))
         _check_marked(path, location)
         return location
-    namespace = _unmarked(path)
-    there = _ours(path[namespace])
-    if not {*FIRST} <= there.keys():
-        return Location(namespace, there, None, None, None)
-    return _former(fetch, path, namespace, there)
+    if not {*GO_TABLES} <= ours.keys():
+        return Location(namespace, ours, None, None, None)
+    return _former(connection, path, namespace, ours)
 
 
-def revision_in(fetch: Fetch) -> str | None:
-    """Return the revision of a database, or None if the schema was never deployed."""
-    return locate_during_upgrade(fetch).revision
-
-
-def locate_during_upgrade(fetch: Fetch) -> Location:
+def locate_during_upgrade(connection: Connection) -> Location:
     """Locate the tables, even if an upgrade by others renames the version table meanwhile."""
     try:
-        return locate(fetch)
+        return locate(connection)
     except (psycopg.errors.UndefinedTable, sqlalchemy.exc.ProgrammingError) as error:
         original = error.orig if isinstance(error, sqlalchemy.exc.ProgrammingError) else error
         if not isinstance(original, psycopg.errors.UndefinedTable):
             raise
-    return locate(fetch)
-
-
-def qualified(namespace: str, table: str) -> str:
-    """Return the schema-qualified, quoted name of a table."""
-    return sql.Identifier(namespace, table).as_string()
-
-
-def leading_to(namespace: str, path: Iterable[str]) -> str:
-    """Return the `search_path` with a schema moved to the front."""
-    rest = (name for name in path if name != namespace)
-    return ", ".join(sql.Identifier(name).as_string() for name in (namespace, *rest))
+    return locate(connection)
 
 
 def selecting(namespace: str) -> str:
     """Return libpq's option that selects a schema; a backslash escapes white space and backslashes."""
     plain = re.fullmatch("[a-z_][a-z0-9_]*", namespace)
-    name = namespace if plain else sql.Identifier(namespace).as_string()
+    name = namespace if plain else quoted(namespace)
     return "-csearch_path=" + re.sub(r"([\\\s])", r"\\\1", name)
 
 
@@ -185,62 +165,48 @@ def include_object(item: Any, name: str | None, kind: str, reflected: bool, comp
     return name not in TABLES or item.schema is not None
 
 
-def _search_path(fetch: Fetch) -> dict[str, dict[str, int]]:
-    """Return the schemas of the `search_path`, each with its relations that have the names of our tables."""
-    names = ", ".join(f"'{name}'" for name in (*TABLES, FORMER_VERSION_TABLE))
-    path: dict[str, dict[str, int]] = {}
-    for namespace, name, oid in fetch(
-        f"""
+def _search_path(connection: Connection) -> _Path:
+    query = f"""
         SELECT path.name, relname, pg_class.oid
         FROM unnest(current_schemas(false)) WITH ORDINALITY AS path (name, position)
         JOIN pg_namespace ON nspname = path.name
         LEFT JOIN pg_class ON relnamespace = pg_namespace.oid AND relkind NOT IN ('i', 'I', 't', 'c', 'S')
-            AND relname IN ({names})
+            AND relname IN ({literals(*TABLES, FORMER_VERSION_TABLE)})
             AND (relname <> '{FORMER_VERSION_TABLE}' OR has_table_privilege(pg_class.oid, 'SELECT'))
         ORDER BY position, relname
-        """  # noqa: S608 - our own names
-    ):
-        found = path.setdefault(namespace, {})
-        if name is not None:
-            found[name] = oid
+    """
+    path: dict[str, dict[str, int]] = {}
+    for namespace, name, oid in rows(connection, query):
+        path.setdefault(namespace, {}).update({} if name is None else {name: oid})
     return path
 
 
-def _ours(found: Mapping[str, int]) -> dict[str, int]:
-    return {name: oid for name, oid in found.items() if name in SINCE or name == VERSION_TABLE}
-
-
-def _revision(fetch: Fetch, namespace: str, there: Iterable[str]) -> tuple[str | None, str | None]:
+def _revision(connection: Connection, namespace: str, existing: Collection[str]) -> tuple[str | None, str | None]:
     """Return the revision, and the head of the oldest release that can work on it."""
-    listed = [table for table in (VERSION_TABLE, REVISION_TABLE) if table in there]
-    rows = fetch(
-        " UNION ALL ".join(f"SELECT '{table}', version_num FROM {qualified(namespace, table)}" for table in listed)  # noqa: S608 - our own names
-    )
-    found = {table: [revision for name, revision in rows if name == table] for table in listed}
-    for table, revisions in found.items():
-        if len(revisions) > 1:
+    listed = [table for table in (VERSION_TABLE, REVISION_TABLE) if table in existing]
+    query = " UNION ALL ".join(f"SELECT '{table}', version_num FROM {quoted(namespace, table)}" for table in listed)
+    stored = rows(connection, query)
+    for table in listed:
+        if len(revisions := [revision for name, revision in stored if name == table]) > 1:
             raise _ambiguous(f"{namespace}.{table}", revisions)
-    oldest, revision = (next(iter(found.get(table, ())), None) for table in (VERSION_TABLE, REVISION_TABLE))
+    oldest, revision = map(dict(stored).get, (VERSION_TABLE, REVISION_TABLE))
     # The second table is out of date if a release that knows the first one alone has migrated the database since.
     known = oldest is not None and revision is not None and _ALONE <= oldest < revision
     return (revision if known else oldest), oldest
 
 
-def _first_found(path: Mapping[str, Mapping[str, int]]) -> dict[str, str]:
+def _resolved(path: _Path) -> dict[str, str]:
     """Return the schema that each unqualified name resolves to."""
-    return {
-        name: next(namespace for namespace, found in path.items() if name in found)
-        for name in TABLES
-        if any(name in found for found in path.values())
-    }
+    places = {name: [namespace for namespace in path if name in path[namespace]] for name in TABLES}
+    return {name: namespaces[0] for name, namespaces in places.items() if namespaces}
 
 
-def _check_marked(path: Mapping[str, Mapping[str, int]], location: Location) -> None:
+def _check_marked(path: _Path, location: Location) -> None:
     """Raise if a name resolves to another schema than that of the version table."""
     order = list(path)
     astray = {
         name: namespace
-        for name, namespace in _first_found(path).items()
+        for name, namespace in _resolved(path).items()
         if order.index(namespace) < order.index(location.namespace)
         or (namespace != location.namespace and name in location.missing)
     }
@@ -252,17 +218,17 @@ def _check_marked(path: Mapping[str, Mapping[str, int]], location: Location) -> 
         )
 
 
-def _unmarked(path: Mapping[str, Mapping[str, int]]) -> str:
+def _unmarked(path: _Path) -> str:
     """Return the schema of the tables if there is no version table."""
     current, *_ = path
-    found = _first_found(path)
-    namespaces = {*found.values()}
+    resolved = _resolved(path)
+    namespaces = {*resolved.values()}
     if not namespaces or namespaces == {current}:
         return current
     (first, *others) = sorted(namespaces, key=list(path).index)
-    if not others and found.keys() >= {*FIRST}:
+    if not others and resolved.keys() >= {*GO_TABLES}:
         return first
-    listed = ", ".join(f"{namespace}.{name}" for name, namespace in found.items())
+    listed = ", ".join(f"{namespace}.{name}" for name, namespace in resolved.items())
     raise ConfigurationError(
         f"the tables of mesh_storage must be in one schema, but the search_path ({', '.join(path)}) finds {listed}, "
         f"and missing ones would be created in {current}; {_schema_hint(current)}, or move the tables together with "
@@ -274,52 +240,51 @@ def _schema_hint(namespace: str) -> str:
     return f"select the schema with the URL parameter {parameter(namespace)}, or another one"
 
 
-def _former(fetch: Fetch, path: Mapping[str, Mapping[str, int]], namespace: str, there: Mapping[str, int]) -> Location:
+def _former(connection: Connection, path: _Path, namespace: str, oids: Mapping[str, int]) -> Location:
     """Locate a version table under the former name, which others may use for their revisions too."""
-    revisions = _possible_revisions(fetch, there)
-    for other, found in path.items():
-        if FORMER_VERSION_TABLE not in found:
+    revisions = _possible_revisions(connection, oids)
+    for other, relations in path.items():
+        if FORMER_VERSION_TABLE not in relations:
             continue
-        rows = fetch(f"SELECT version_num FROM {qualified(other, FORMER_VERSION_TABLE)}")  # noqa: S608 - a quoted name
-        ours = [revision for (revision,) in rows if revision in revisions]
+        stored = column(connection, f"SELECT version_num FROM {quoted(other, FORMER_VERSION_TABLE)}")
+        ours = [revision for revision in stored if revision in revisions]
         if len(ours) > 1:
-            raise _ambiguous(f"{other}.{FORMER_VERSION_TABLE}", [revision for (revision,) in rows])
+            raise _ambiguous(f"{other}.{FORMER_VERSION_TABLE}", stored)
         if ours and other != namespace:
             raise ConfigurationError(
                 f"the tables of mesh_storage are in schema {namespace}, but their {FORMER_VERSION_TABLE} is in "
-                f"{other}; move it to the same schema: ALTER TABLE {qualified(other, FORMER_VERSION_TABLE)} SET SCHEMA "
-                f"{sql.Identifier(namespace).as_string()}"
+                f"{other}; move it to the same schema: ALTER TABLE {quoted(other, FORMER_VERSION_TABLE)} SET SCHEMA "
+                f"{quoted(namespace)}"
             )
         if ours:
-            tables = {**there, FORMER_VERSION_TABLE: found[FORMER_VERSION_TABLE]}
-            return Location(namespace, tables, FORMER_VERSION_TABLE, ours[0], ours[0], shared=len(rows) > 1)
+            tables = {**oids, FORMER_VERSION_TABLE: relations[FORMER_VERSION_TABLE]}
+            return Location(namespace, tables, FORMER_VERSION_TABLE, ours[0], ours[0], shared=len(stored) > 1)
     # Made by `Base.metadata.create_all`, or another environment has dropped what it did not know. All that follows the
     # first revision that they may be of can be run again.
-    return Location(namespace, there, None, next(iter(revisions), None), None)
+    return Location(namespace, oids, None, next(iter(revisions), None), None)
 
 
-def _possible_revisions(fetch: Fetch, there: Mapping[str, int]) -> list[str]:
+def _possible_revisions(connection: Connection, oids: Mapping[str, int]) -> list[str]:
     """Return the revisions up to 0009 that are consistent with the shape of the tables.
 
     A service's own revision may have the same name as one of ours. The Go service's tables look the same at revision
     0001 and before; they count as before, since the first revision does not change them.
     """
-    ((made, keys, zones, checks),) = fetch(
-        f"""
-        SELECT EXISTS (SELECT FROM pg_constraint WHERE conrelid = {there["mesh"]} AND conname = 'mesh_mesh_id_check'),
+    query = f"""
+        SELECT EXISTS (SELECT FROM pg_constraint WHERE conrelid = {oids["mesh"]} AND conname = 'mesh_mesh_id_check'),
             EXISTS (SELECT FROM pg_attribute
-                    WHERE attrelid = {there["mesh"]} AND attname = 'mesh_public_key' AND NOT attisdropped),
+                    WHERE attrelid = {oids["mesh"]} AND attname = 'mesh_public_key' AND NOT attisdropped),
             EXISTS (SELECT FROM pg_attribute
-                    WHERE attrelid = {there["mesh"]} AND attname = 'created' AND atttypid = 'timestamptz'::regtype),
+                    WHERE attrelid = {oids["mesh"]} AND attname = 'created' AND atttypid = 'timestamptz'::regtype),
             EXISTS (SELECT FROM pg_constraint
-                    WHERE conrelid = {there["mesh_state"]} AND conname = 'mesh_state_key_check')
-        """  # noqa: S608 - object ids
-    )
-    marks = {"0002": keys, "0003": zones, "0004": checks, "0006": "mesh_consensus_log_stale" in there}
+                    WHERE conrelid = {oids["mesh_state"]} AND conname = 'mesh_state_key_check')
+    """
+    ((created_by_us, keys, zones, checks),) = rows(connection, query)
+    marks = {"0002": keys, "0003": zones, "0004": checks, "0006": "mesh_consensus_log_stale" in oids}
     return [
         revision
         for revision in FORMER_REVISIONS
-        if all(holds == (mark <= revision) for mark, holds in marks.items()) and (made or revision != "0001")
+        if all(holds == (mark <= revision) for mark, holds in marks.items()) and (created_by_us or revision != "0001")
     ]
 
 

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import logging
-from contextlib import suppress
+from contextlib import closing, suppress
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
@@ -12,16 +12,14 @@ import psycopg
 from mesh_storage import variables
 from mesh_storage.errors import ConfigurationError
 from mesh_storage.postgres import presets
-from mesh_storage.postgres.arguments import connect_arguments, replica_arguments, session_arguments
+from mesh_storage.postgres.arguments import connect_arguments, local_parameters, replica_arguments, session_arguments
+from mesh_storage.postgres.server import Server
 from mesh_storage.postgres.url import split_scheme
-from mesh_storage.settings import Settings
+from mesh_storage.settings import Settings, settings_of
 from mesh_storage.sync.postgres import engine
 
 if TYPE_CHECKING:  # imported on demand
     from mesh_storage.embedded.server import EmbeddedServer
-
-from mesh_storage.postgres.arguments import local_parameters
-from mesh_storage.postgres.server import Server
 
 logger = logging.getLogger("mesh_storage")
 
@@ -45,12 +43,13 @@ def open_server(settings: Settings, *, create: bool = True, space: int = 0) -> S
     raise wrong
 
 
-def require_session(server: Server) -> None:
-    """Raise unless each connection has a dedicated session, as session-level locks and parameters require.
+def opened(url: str | None, *, create: bool = True) -> closing[Server]:
+    """Return the server of a URL, or else of the settings, for a block."""
+    return closing(open_server(settings_of(url), create=create))
 
-    Raises:
-        ConfigurationError: A pooler assigns a session per transaction.
-    """
+
+def require_session(server: Server) -> None:
+    """Raise unless each connection has a dedicated session, as session-level locks and parameters require."""
     if server.local_parameters is not None:
         raise ConfigurationError(
             "invalid setting 'transaction_pooling': migrations, grants, distribution, backup and restore need a "
@@ -64,9 +63,6 @@ def check_session(connection: psycopg.Connection[Any], server: Server) -> None:
     """Raise if a pooler that we were not told of assigns a session per transaction.
 
     Only one that ignores our options lets us connect. In session mode, this is all that it does.
-
-    Raises:
-        ConfigurationError: It does.
     """
     if not server.connect.get("options") or connection.execute(presets.OPTIONS_ARRIVED).fetchone() == (True,):
         return
@@ -94,9 +90,9 @@ def _open(settings: Settings, *, create: bool, space: int) -> Server:
     if settings.replica_url is not None:
         embedded.close()
         raise ConfigurationError("invalid setting 'replica_url': the bundled PostgreSQL has no replicas")
-    own = settings.model_copy(update={"transaction_pooling": False})
+    unpooled = settings.model_copy(update={"transaction_pooling": False})
     try:
-        connect = {**embedded.connect_arguments, **session_arguments(own, {}, {})}
+        connect = {**embedded.connect_arguments, **session_arguments(unpooled, {}, {})}
         _create_database(connect)
     except BaseException:
         embedded.close()

@@ -124,7 +124,7 @@ def texts(server: Server, query: str) -> list[Any]:
 
 def contents(server: Server) -> Contents:
     with engine.connect(server.connect) as connection:
-        location = tables.locate(tables.by_psycopg(connection))
+        location = tables.locate(connection)
         found: Contents = {}
         for table in location.tables:
             query = sql.SQL("SELECT * FROM ONLY {} AS t ORDER BY t::text").format(

@@ -97,7 +97,7 @@ def test_the_newest_release_is_the_best_and_of_its_major_version_the_servers_own
 ) -> None:
     made = [both(tmp_path / version, f"{version} (Debian {version}-0+deb12u1)") for version in there.split()]
     only(*made)
-    chosen = client_tools.suitable(client_tools.major(server), own=server)[0]
+    chosen = client_tools.suitable(client_tools.major(server), server=server)[0]
     assert chosen == ClientTools(tmp_path / best, best)
 
 
@@ -122,7 +122,7 @@ def test_programs_that_cannot_be_run_are_none(tmp_path: Path) -> None:
 def real(server: Server) -> ClientTools:
     with engine.connect(server.connect) as connection:
         own = client_tools.server_version(connection)
-        return client_tools.suitable(client_tools.server_major(connection), own=own)[0]
+        return client_tools.suitable(client_tools.server_major(connection), server=own)[0]
 
 
 def wrapped(directory: Path, real: ClientTools, **then: str) -> Path:

@@ -61,7 +61,7 @@ def test_it_migrates_again_what_was_brought_back_to_it(mesh_storage_url: str, re
         direction = "downgrade" if revision == "0012" else "upgrade"
         assert release.run(mesh_storage_url, "-m", "alembic", direction, revision)[0] == 0
         with psycopg.connect(mesh_storage_url) as connection:
-            assert tables.revision_in(tables.by_psycopg(connection)) == revision
+            assert tables.locate(connection).revision == revision
     schema.upgrade(mesh_storage_url)
     assert rows(mesh_storage_url, "SELECT version_num FROM mesh_revision") == [(schema.head(),)]
 

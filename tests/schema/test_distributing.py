@@ -23,7 +23,6 @@ from mesh_storage.errors import (
 )
 from mesh_storage.schema import distribution, migrator
 from mesh_storage.schema.distribution import COLUMNS, LOCAL
-from mesh_storage.schema.tables import by_psycopg
 from tests.repositories.calls import message
 from tests.schema.citus import Citus, Session
 from tests.schema.migrating import acting_as, execute, new_role, rows
@@ -350,7 +349,7 @@ def test_backups_and_restores_refuse_what_is_distributed_or_about_to_be(
 ) -> None:
     storage.backup(tmp_path / "before")
     with psycopg.connect(mesh_storage_url) as connection:
-        session = by_psycopg(cast("Any", Session(citus, connection)))
+        session = cast("Any", Session(citus, connection))
         citus.methods = {"mesh_state": "n"}
         distribution.check_on_one_server(session)
         citus.methods = {"mesh_messages": "h", "mesh_node_state": "h", "mesh_state": "n"}

@@ -85,7 +85,7 @@ def documented() -> dict[str, str]:
 def keyed_url(mesh_storage_url: str) -> str:
     """Return the URL of a database after those steps of a distribution that plain PostgreSQL can do."""
     with psycopg.connect(mesh_storage_url, autocommit=True) as connection:
-        for step in distribution.examine(connection).steps:
+        for step in distribution.distribute(mesh_storage_url, apply=False).steps:
             if not any("citus" in each or "distribut" in each for each in step):
                 with connection.transaction() if len(step) > 1 else nullcontext():
                     for statement in step:
@@ -117,7 +117,7 @@ def test_what_an_update_sets_is_immutable_or_one_moment() -> None:
 
 def test_a_new_epoch_comes_from_a_subquery() -> None:
     """What stays on the coordinator is known to Citus too, with the same rule."""
-    for sql in changes.FORGET:
+    for sql in changes.INVALIDATE_CURSORS:
         assert not re.search(r"SET .*(?<!\(SELECT )gen_random_uuid\(", sql), sql
 
 

@@ -116,7 +116,7 @@ def test_nothing_is_proposed_for_our_tables_in_a_newer_or_older_database(
 
 
 def test_our_later_tables_are_known_by_their_names() -> None:
-    assert [name for name in tables.TABLES if name not in tables.FIRST and not name.startswith(tables.PREFIX)] == []
+    assert [name for name in tables.TABLES if name not in tables.GO_TABLES and not name.startswith(tables.PREFIX)] == []
 
 
 def test_a_revision_waits_for_its_locks_without_holding_anybody_up(

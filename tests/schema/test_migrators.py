@@ -75,7 +75,7 @@ def test_of_five_at_once_one_does_the_work(legacy_url: str) -> None:
 def test_who_waits_for_its_turn_gives_up_in_time(legacy_url: str, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(migrator, "TURN_TIMEOUT_S", 0.5)
     with (
-        migrator.turn(server(legacy_url).connect),
+        migrator.migration_lock(server(legacy_url).connect),
         pytest.raises(StorageTimeoutError, match="another process has been migrating"),
     ):
         schema.upgrade(legacy_url)
@@ -115,7 +115,7 @@ def test_an_upgrade_puts_back_what_an_interrupted_downgrade_has_taken(
 
 
 def test_a_turn_that_was_lost_is_noticed_before_the_next_revision_counts(url: str) -> None:
-    with migrator.turn(server(url).connect) as check:
+    with migrator.migration_lock(server(url).connect) as check:
         check()
         execute(url, f"SELECT pg_terminate_backend(pid) {TURNS}")
         with pytest.raises(psycopg.OperationalError):

@@ -256,7 +256,7 @@ def test_a_version_table_of_the_former_name_is_taken_over(url: str, revision: st
     schema.upgrade(url, revision)
     to_former(url, *theirs)
     with psycopg.connect(url) as connection:
-        assert tables.revision_in(tables.by_psycopg(connection)) == revision
+        assert tables.locate(connection).revision == revision
     assert run_alembic(url, "current").split()[:1] == ([] if theirs else [revision])
     schema.upgrade(url)
     assert rows(url, OURS) == [(schema.head(),)]

@@ -6,21 +6,19 @@ import logging
 from collections.abc import Iterable
 from contextlib import nullcontext
 from dataclasses import dataclass
-from typing import Any
 
 import psycopg
 
-from mesh_storage.errors import ConfigurationError, ConflictError, MeshStorageError, SchemaMismatchError, translate
+from mesh_storage.errors import ConfigurationError, ConflictError, translate
 from mesh_storage.postgres.server import Server
 from mesh_storage.sanitizing import hidden
-from mesh_storage.schema import deploy, migrator, tables
-from mesh_storage.schema.distribution.catalog import COLUMNS, LOCAL, SEQUENTIAL, Catalog, literal, methods_of
-from mesh_storage.schema.distribution.obstacles import obstacles_of, to_others
-from mesh_storage.schema.distribution.steps import holds_up_nobody, steps_of, swaps_key
-from mesh_storage.settings import settings_of
-from mesh_storage.sync.server import open_server, require_session
+from mesh_storage.schema import changes, deploy, migrator
+from mesh_storage.schema.distribution import obstacles, plan
+from mesh_storage.schema.distribution.plan import COLUMNS, LOCAL, SEQUENTIAL, Catalog
+from mesh_storage.schema.queries import Driver, column, execute, literals, numbers, translated, value
+from mesh_storage.sync.server import opened, require_session
 
-__all__ = ["CHANGES", "COLUMNS", "LOCAL", "SEQUENTIAL", "Distribution", "check_on_one_server", "distribute", "examine"]
+__all__ = ["CHANGES", "COLUMNS", "LOCAL", "SEQUENTIAL", "Distribution", "check_on_one_server", "distribute"]
 
 logger = logging.getLogger("mesh_storage")
 
@@ -84,76 +82,41 @@ def distribute(url: str | None = None, *, apply: bool = True) -> Distribution:
             PostgreSQL says. What was done before stays done.
     """
     url = hidden(url)
-    server = open_server(settings_of(url))
-    try:
+    with opened(url) as server:
         return distribute_server(server, apply=apply)
-    finally:
-        server.close()
 
 
 def distribute_server(server: Server, *, apply: bool) -> Distribution:
-    """Distribute the database of a server that is already open."""
     require_session(server)
-    try:
-        with migrator.connect(server.connect) as connection:
-            return _apply(connection) if apply else examine(connection)
-    except psycopg.Error as error:
-        raise translate(error) from error
+    with translated(), migrator.connect(server.connect) as connection:
+        if apply and not value(connection, _LOCK):
+            raise ConflictError("another process is distributing this database", retryable=True)
+        catalog = Catalog(connection, deploy.locate_complete(connection))
+        if not (steps := tuple(plan.steps_of(catalog))):
+            return Distribution((), (), ())
+        lacking = tuple(obstacles.obstacles_of(catalog))
+        if apply:
+            _check_none(lacking)
+            for step in steps:
+                logger.info("distributing", extra={"event": "distribute", "statement": step[-1]})
+                _carry_out(connection, step, catalog)
+        return Distribution(steps, lacking, CHANGES)
 
 
-def examine(connection: psycopg.Connection[Any]) -> Distribution:
-    """Return what there is to do."""
-    return _examined(_find(connection))
-
-
-def _find(connection: psycopg.Connection[Any]) -> Catalog:
-    fetch = tables.by_psycopg(connection)
-    location = tables.locate_during_upgrade(fetch)
-    deploy.check(location.revision)
-    if location.missing:
-        raise SchemaMismatchError(f"tables of the schema are missing: {', '.join(location.missing)}")
-    return Catalog.of(fetch, location)
-
-
-def _examined(found: Catalog) -> Distribution:
-    if not (left := tuple(steps_of(found))):
-        return Distribution((), (), ())
-    return Distribution(left, tuple(obstacles_of(found)), CHANGES)
-
-
-def check_on_one_server(fetch: tables.Fetch) -> None:
-    """Raise if a backup or restore would not have all rows of one moment, or would not restore.
-
-    Raises:
-        ConfigurationError: Tables of the database are distributed, or are about to be.
-    """
-    oids = ", ".join(str(oid) for oid, method in (methods_of(fetch) or {}).items() if method == "h") or "NULL"
-    names = ", ".join(map(literal, COLUMNS))
-    spread = fetch(
-        f"SELECT oid::regclass::text FROM pg_class WHERE oid IN ({oids}) AND relname IN ({names}) ORDER BY 1"  # noqa: S608 - our own names
-    )
-    if listed := ", ".join(name for (name,) in spread):
+def check_on_one_server(connection: Driver) -> None:
+    """Raise if a backup or restore would not have all rows of one moment, or would not restore."""
+    oids = numbers(oid for oid, method in (plan.methods_of(connection) or {}).items() if method == "h")
+    query = f"SELECT oid::regclass::text FROM pg_class WHERE oid IN ({oids}) AND relname IN ({literals(*COLUMNS)})"
+    if listed := ", ".join(column(connection, f"{query} ORDER BY 1")):
         raise ConfigurationError(
             f"{listed}: distributed by Citus, so no snapshot covers all rows; back up and restore the servers "
             "themselves, at a common restore point (citus_create_restore_point)"
         )
-    if fetch("SELECT FROM pg_index WHERE indrelid = to_regclass('mesh_messages') AND indisprimary AND indnkeyatts > 1"):
+    if value(connection, f"SELECT {changes.DISTRIBUTED}"):
         raise ConfigurationError(
             "mesh_messages: it is being distributed, and by now an id may stand for several messages; run: "
             "mesh-storage distribute, which does what is left"
         )
-
-
-def _apply(connection: psycopg.Connection[Any]) -> Distribution:
-    if connection.execute(_LOCK.encode()).fetchone() != (True,):
-        raise ConflictError("another process is distributing this database", retryable=True)
-    found = _find(connection)
-    made = _examined(found)
-    _check_none(made.lacking)
-    for step in made.steps:
-        logger.info("distributing", extra={"event": "distribute", "statement": step[-1]})
-        _carry_out(connection, step, found)
-    return made
 
 
 def _check_none(lacking: Iterable[str]) -> None:
@@ -161,30 +124,27 @@ def _check_none(lacking: Iterable[str]) -> None:
         raise ConfigurationError(f"this database cannot be distributed: {said}")
 
 
-def _carry_out(connection: psycopg.Connection[Any], step: tuple[str, ...], found: Catalog) -> None:
+def _carry_out(connection: Driver, step: tuple[str, ...], catalog: Catalog) -> None:
     statement = step[0]
 
     def attempt() -> None:
         nonlocal statement
-        lock_timeout = 0 if holds_up_nobody(step) else LOCK_TIMEOUT_S
-        connection.execute(f"SET lock_timeout = '{lock_timeout}s'".encode())
+        lock_timeout = 0 if plan.holds_up_nobody(step) else LOCK_TIMEOUT_S
+        execute(connection, f"SET lock_timeout = '{lock_timeout}s'")
         with connection.transaction() if len(step) > 1 else nullcontext():
             for statement in step:
-                connection.execute(statement.encode())
-            if swaps_key(step):  # until it had its lock, somebody may have sent to others, whom purge would overlook
-                _check_none(to_others(found))
+                execute(connection, statement)
+            if plan.swaps_key(
+                step
+            ):  # until it had its lock, somebody may have sent to others, whom purge would overlook
+                _check_none(obstacles.to_others(catalog))
 
     try:
-        migrator.patiently(attempt)
+        migrator.retry_while_locked(attempt)
     except psycopg.Error as error:
-        raise _failed(statement, error) from error
-
-
-def _failed(statement: str, error: psycopg.Error) -> MeshStorageError:
-    """Return what to raise for a statement that failed."""
-    made = translate(error)
-    detail = f" ({error.diag.message_detail})" if error.diag.message_detail else ""
-    return type(made)(
-        f"{statement}: {made}{detail}. Remove the cause, and distribute it again, which does what is left",
-        sqlstate=made.sqlstate,
-    )
+        failure = translate(error)
+        detail = f" ({error.diag.message_detail})" if error.diag.message_detail else ""
+        raise type(failure)(
+            f"{statement}: {failure}{detail}. Remove the cause, and distribute it again, which does what is left",
+            sqlstate=failure.sqlstate,
+        ) from error

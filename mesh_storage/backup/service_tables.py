@@ -6,14 +6,20 @@ import logging
 from collections.abc import Collection, Iterable, Mapping
 from dataclasses import dataclass
 
-from psycopg import sql
-
 from mesh_storage.backup import catalog, needs
-from mesh_storage.backup.catalog import Connection, Name
-from mesh_storage.backup.manifest import Manifest, Own, SequenceState
-from mesh_storage.backup.needs import Needed
+from mesh_storage.backup.catalog import Name
+from mesh_storage.backup.manifest import Manifest, SequenceState, ServicePart
+from mesh_storage.backup.needs import Dependencies
 from mesh_storage.errors import ConfigurationError, ConflictError, InvalidInputError
 from mesh_storage.schema import tables
+from mesh_storage.schema.queries import (
+    Driver,
+    column,
+    oid_of,
+    quoted,
+    rows,
+    value,
+)
 from mesh_storage.schema.tables import Location
 
 logger = logging.getLogger("mesh_storage")
@@ -23,67 +29,62 @@ _VERSION_TABLE = tables.FORMER_VERSION_TABLE
 
 
 @dataclass(frozen=True, slots=True)
-class OwnTables:
+class ServiceTables:
     """Tables of a service's own, by the names that a manifest gives them."""
 
     names: Mapping[str, Name]
     oids: Mapping[str, int]
-    needed: Needed
+    needed: Dependencies
 
 
-def find(connection: Connection, location: Location, named: Collection[str]) -> OwnTables:
-    """Return the tables that are named, with the version table of the service's Alembic environment.
-
-    Raises:
-        InvalidInputError: One does not exist, is ours, is no ordinary table, or needs tables that are not named.
-        ConfigurationError: This role may not read all of them.
-    """
+def find(connection: Driver, location: Location, named: Collection[str]) -> ServiceTables:
+    """Return the tables that are named, with the version table of the service's Alembic environment."""
     if not named:
-        return OwnTables({}, {}, Needed(frozenset(), {}))
-    found = catalog.rows(connection, _NAMED, list(named), location.namespace)
-    if lacking := sorted({*named} - {given for given, *_ in found}):
+        return ServiceTables({}, {}, Dependencies(frozenset(), {}))
+    matches = rows(connection, _NAMED, list(named), location.namespace)
+    if lacking := sorted({*named} - {name for name, *_ in matches}):
         raise _refused(f"there is no table {', '.join(lacking)} (one outside of {location.namespace} is SCHEMA.TABLE)")
     known = {(location.namespace, table) for table in (*tables.TABLES, *location.tables)}
-    ours = [name for _, schema, name, _ in found if (schema, name) in known]
-    if ours:
+    if ours := [name for _, schema, name, _ in matches if (schema, name) in known]:
         raise _refused(
             f"{', '.join(ours)} belongs to mesh_storage, and is not to be named: a backup has all that it needs of ours"
         )
-    schemas = [schema for _, schema, _, _ in found]
-    versions = catalog.rows(connection, _VERSIONS, schemas, location.namespace, list(location.tables.values()))
-    oids = {(schema, name): oid for _, schema, name, oid in (*found, *versions)}
+    schemas = [schema for _, schema, _, _ in matches]
+    versions = rows(connection, _VERSIONS, schemas, location.namespace, list(location.tables.values()))
+    oids = {(schema, name): oid for _, schema, name, oid in (*matches, *versions)}
     names = {
         name if schema == location.namespace and "." not in name else f"{schema}.{name}": (schema, name)
         for schema, name in oids
     }
-    there = {table: oids[name] for table, name in names.items()}
-    if odd := catalog.odd_kinds(connection, there.values()):
-        raise _refused(f"only ordinary tables can be backed up, not {', '.join(odd)}")
-    needed = needs.find(connection, location.tables.values(), there.values())
-    _check_readable(connection, [*there.values(), *needed.sequences.values()])
-    return OwnTables(names, there, needed)
+    if odd := catalog.odd_kinds(connection, [*oids.values()]):
+        raise _refused(f"only ordinary tables can be backed up, not {odd}")
+    needed = needs.find(connection, location.tables.values(), oids.values())
+    if grants := column(connection, _LACKING, [*oids.values(), *needed.sequences.values()]):
+        raise ConfigurationError(
+            "this role may not read all of the service's own tables; run as their owner or a superuser: "
+            + "; ".join(grants)
+        )
+    return ServiceTables(names, {table: oids[name] for table, name in names.items()}, needed)
 
 
-def describe(connection: Connection, found: OwnTables, script: str) -> Own:
+def describe(connection: Driver, service: ServiceTables, script: str) -> ServicePart:
     """Return what the manifest says of the tables, given all definitions that pg_dump has written."""
-    positions = sql.SQL("SELECT last_value, is_called FROM {}")
-    return Own(
-        tables=dict(found.names),
-        revisions={table: _revisions(connection, name) for table, name in found.names.items() if is_version(name)},
+    return ServicePart(
+        tables=dict(service.names),
+        revisions={table: _revisions(connection, name) for table, name in service.names.items() if is_version(name)},
         sequences=[
-            SequenceState(name=name, last=last, given=given)
-            for name in found.needed.sequences
-            for last, given in catalog.rows(connection, positions.format(sql.Identifier(*name)))
+            SequenceState(name=name, last=last, given=is_called)
+            for name in service.needed.sequences
+            for last, is_called in rows(connection, f"SELECT last_value, is_called FROM {quoted(*name)}")
         ],
-        needs=needs.definitions(connection, found.needed, script),
+        needs=[*needs.definitions(connection, service.needed, script)],
     )
 
 
-def warn_of_others(connection: Connection, namespace: str, backed_up: Iterable[int]) -> None:
+def warn_of_others(connection: Driver, namespace: str, backed_up: Iterable[int]) -> None:
     """Log which tables of the database are not in a backup, given the OIDs of those that are."""
     known = [*tables.TABLES, _VERSION_TABLE]
-    others = [name for (name,) in catalog.rows(connection, _OTHERS, namespace, list(backed_up), known)]
-    if others:
+    if others := column(connection, _OTHERS, namespace, list(backed_up), known):
         logger.warning(
             "not in the backup, since they were not named: %s",
             ", ".join(others),
@@ -91,35 +92,26 @@ def warn_of_others(connection: Connection, namespace: str, backed_up: Iterable[i
         )
 
 
-def there(connection: Connection, manifest: Manifest) -> dict[Name, int]:
-    """Return those of a backup that exist here, with their OIDs.
-
-    Raises:
-        ConflictError: They are at another revision of the service's than in the backup.
-    """
-    found = {name: _oid(connection, name) for name in manifest.own_tables.values()}
+def existing(connection: Driver, manifest: Manifest) -> dict[Name, int]:
+    """Return those of a backup that exist here, with their OIDs; raise if they are at another revision."""
+    oids = {name: oid_of(connection, quoted(*name)) for name in manifest.own_tables.values()}
     for table, backed_up in manifest.own.revisions.items() if manifest.own else ():
         name = manifest.own_tables[table]
-        here = _revisions(connection, name) if found[name] else []
+        here = _revisions(connection, name) if oids[name] else []
         if here and here != backed_up:
             raise ConflictError(
                 f"the service's own tables are at the revision {', '.join(here)} of its own here ({table}), and at "
                 f"{', '.join(backed_up) or 'none'} in the backup; nothing was changed. Bring them there with the "
                 "service's migrations and back after the restore, or drop them and that table"
             )
-    return {name: oid for name, oid in found.items() if oid}
+    return {name: oid for name, oid in oids.items() if oid}
 
 
-def missing_sequences(connection: Connection, manifest: Manifest) -> list[Name]:
-    """Return the sequences of a backup that do not exist here."""
-    return [each.name for each in manifest.own.sequences if not _oid(connection, each.name)] if manifest.own else []
-
-
-def advance_sequences(connection: Connection, manifest: Manifest) -> None:
+def advance_sequences(connection: Driver, manifest: Manifest) -> None:
     """Let the sequences go on behind the last number of the backup, or where they are if that is further."""
     for each in manifest.own.sequences if manifest.own else ():
-        name = sql.Identifier(*each.name)
-        connection.execute(sql.SQL(_ADVANCE).format(name), [name.as_string(), each.last, each.given, name.as_string()])
+        name = quoted(*each.name)
+        value(connection, _ADVANCE.format(name), name, each.last, each.given, name)
 
 
 def is_version(name: Name) -> bool:
@@ -127,25 +119,8 @@ def is_version(name: Name) -> bool:
     return name[1] == _VERSION_TABLE
 
 
-def _oid(connection: Connection, name: Name) -> int | None:
-    oid: int | None = catalog.value(
-        connection, "SELECT to_regclass(%s)::oid::bigint", sql.Identifier(*name).as_string()
-    )
-    return oid
-
-
-def _revisions(connection: Connection, name: Name) -> list[str]:
-    query = sql.SQL("SELECT version_num FROM {} ORDER BY 1").format(sql.Identifier(*name))
-    return [revision for (revision,) in catalog.rows(connection, query)]
-
-
-def _check_readable(connection: Connection, oids: Collection[int]) -> None:
-    lacking = [statement for (statement,) in catalog.rows(connection, _LACKING, list(oids))]
-    if lacking:
-        raise ConfigurationError(
-            f"this role may not read all of the service's own tables; run as their owner or a superuser: "
-            f"{'; '.join(lacking)}"
-        )
+def _revisions(connection: Driver, name: Name) -> list[str]:
+    return column(connection, f"SELECT version_num FROM {quoted(*name)} ORDER BY 1")
 
 
 def _refused(reason: str) -> InvalidInputError:
@@ -189,7 +164,7 @@ _VERSIONS = f"""
     FROM unnest(%s::text[]) AS schema, pg_class JOIN pg_namespace ON pg_namespace.oid = relnamespace
     WHERE relname = '{_VERSION_TABLE}' AND relkind = 'r' AND nspname IN (schema, %s) AND pg_class.oid <> ALL(%s::oid[])
     ORDER BY schema, nspname = schema DESC
-"""  # noqa: S608 - our own name
+"""
 # A number that was given must not be given again: neither to a row that was deleted before the backup, nor after it.
 _ADVANCE = """
     SELECT setval(%s, last, given) FROM (

@@ -1,0 +1,164 @@
+"""What is distributed, how far a database has come, and the steps that are left."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping
+
+from mesh_storage.schema import tables
+from mesh_storage.schema.changes import DELIVERIES, NODE_STATES, OF_NODE_STATES, SEQ_TRIGGER
+from mesh_storage.schema.queries import (
+    Driver,
+    literals,
+    quoted,
+    rows,
+    value,
+)
+
+MESSAGES, LANES = "mesh_messages", "mesh_delivery_lanes"
+COLUMNS: Mapping[str, str] = {MESSAGES: "to_node", DELIVERIES: "receiver", LANES: "receiver", NODE_STATES: "node_id"}
+"""The tables that are distributed, each by this column; all others stay on the coordinator."""
+LOCAL = tuple(name for name in tables.TABLES if name not in COLUMNS)
+"""The tables that stay on the coordinator, and are known to Citus, so that a commit is atomic over all."""
+
+# By default, Citus refuses to write what a foreign key leads to, after a call of all shards in the same unit of work.
+SEQUENTIAL = "SET citus.multi_shard_modify_mode = 'sequential'"
+_MODE = """
+    SELECT datname, current_setting('citus.multi_shard_modify_mode', true) = 'sequential', pg_get_userbyid(datdba),
+        pg_has_role(datdba, 'USAGE')
+    FROM pg_database WHERE datname = current_database()
+"""
+_OIDS = """
+    SELECT relname, pg_class.oid::bigint FROM pg_class JOIN pg_namespace ON pg_namespace.oid = relnamespace
+    WHERE nspname = %s AND relname = ANY(%s) AND relkind = 'r'
+"""
+_OLD_KEY = """
+    SELECT relname FROM pg_index JOIN pg_class ON pg_class.oid = indexrelid
+    WHERE indrelid = {}::oid AND indisprimary AND indnkeyatts = 1
+"""
+# Citus keeps two tables in the same places only if these columns have the same type and collation.
+_TYPES = """
+    SELECT relname, concat(
+        format_type(atttypid, NULL),
+        CASE WHEN attcollation <> typcollation THEN ' COLLATE ' || attcollation::regcollation END
+    )
+    FROM pg_attribute JOIN pg_type ON pg_type.oid = atttypid JOIN pg_class ON pg_class.oid = attrelid
+    WHERE (attrelid, attname) IN ({})
+"""
+_NEW_KEY = "mesh_messages_to_node_id_key"
+_SWAP = f" ADD CONSTRAINT mesh_messages_pkey PRIMARY KEY USING INDEX {_NEW_KEY}"
+_ID_INDEX = "mesh_messages_id_idx"
+_INDEXES = """
+    SELECT relname, indisvalid FROM pg_index JOIN pg_class ON pg_class.oid = indexrelid WHERE indrelid = {}::oid
+"""
+
+
+class Catalog:
+    """The tables in a database, and how far they are distributed."""
+
+    def __init__(self, connection: Driver, location: tables.Location) -> None:
+        self.connection, self.namespace = connection, location.namespace
+        self.oids = {**dict(rows(connection, _OIDS, self.namespace, [*tables.TABLES])), **location.tables}
+        self.methods = methods_of(connection)
+        self.left = [table for table in COLUMNS if (self.methods or {}).get(self.oids[table]) != "h"]
+        """The tables that are yet to be distributed."""
+        self.old_key: str | None = value(connection, _OLD_KEY.format(self.oids[MESSAGES]))
+        """The name of the primary key of the messages, if that is not yet one for each receiver."""
+        types = dict(rows(connection, _TYPES.format(self.columns([MESSAGES, DELIVERIES, LANES]))))
+        self.receiver_type = types[MESSAGES]
+        self.retyped = [table for table in (DELIVERIES, LANES) if types[table] != self.receiver_type]
+        """The tables whose receiver is yet to get the type that it has in the messages."""
+        ((database, self.is_sequential, self.owner, self.may_set),) = rows(connection, _MODE)
+        self.make_sequential = f"ALTER DATABASE {quoted(database)} {SEQUENTIAL}"
+
+    def columns(self, names: Iterable[str]) -> str:
+        """Return the OIDs of some tables with the columns they are distributed by, as a list of rows."""
+        return ", ".join(f"({self.oids[table]}::oid, '{COLUMNS[table]}')" for table in names) or "(NULL, NULL)"
+
+    def name(self, relation: str) -> str:
+        return quoted(self.namespace, relation)
+
+
+def methods_of(connection: Driver) -> dict[int, str] | None:
+    """Return how each table known to Citus is spread, by OID: `h` by hash, `n` not; None where there is no Citus."""
+    if not rows(connection, "SELECT FROM pg_extension WHERE extname = 'citus'"):
+        return None
+    return dict(
+        rows(connection, "SELECT logicalrelid::oid::bigint, partmethod::text FROM pg_catalog.pg_dist_partition")
+    )
+
+
+def steps_of(catalog: Catalog) -> Iterable[tuple[str, ...]]:
+    """Yield the statements, in order; those of one step are one transaction."""
+    yield from _keys(catalog)
+    if not catalog.is_sequential:
+        yield (catalog.make_sequential,)
+    for table in LOCAL:
+        if table in catalog.oids and catalog.oids[table] not in (catalog.methods or {}):
+            yield (_add_local(catalog.name(table)),)
+    yield from _spread(catalog)
+    for table in COLUMNS:
+        # What a distributed table has on the coordinator itself is what it had before.
+        if table in catalog.left or value(catalog.connection, f"SELECT pg_relation_size({catalog.oids[table]}::oid)"):
+            yield (f"SELECT truncate_local_data_after_distributing_table({literals(catalog.name(table))})",)
+
+
+def swaps_key(step: tuple[str, ...]) -> bool:
+    """Return whether a step swaps the primary key, from which on nobody sends to others than the `to_node`."""
+    return any(statement.endswith(_SWAP) for statement in step)
+
+
+def holds_up_nobody(step: tuple[str, ...]) -> bool:
+    """Return whether nobody waits for a step, however long it waits for others."""
+    return " INDEX CONCURRENTLY " in step[0]
+
+
+def _keys(catalog: Catalog) -> Iterable[tuple[str, ...]]:
+    """Yield the steps to a primary key that contains the receiver; the old one serves until it is swapped."""
+    messages = catalog.name(MESSAGES)
+    valid = dict(rows(catalog.connection, _INDEXES.format(catalog.oids[MESSAGES])))
+    for name in (_NEW_KEY, _ID_INDEX):
+        if valid.get(name) is False:  # what a CREATE INDEX CONCURRENTLY that failed has left
+            yield (f"DROP INDEX CONCURRENTLY {catalog.name(name)}",)
+    old = catalog.old_key
+    if old is not None and not valid.get(_NEW_KEY):
+        yield (f"CREATE UNIQUE INDEX CONCURRENTLY {_NEW_KEY} ON {messages} (to_node, id)",)
+    if not valid.get(_ID_INDEX):  # before the key is swapped, when messages are looked for while others wait
+        yield (f"CREATE INDEX CONCURRENTLY {_ID_INDEX} ON {messages} (id)",)
+    if old is not None:
+        yield (
+            f"ALTER TABLE {messages} DROP CONSTRAINT {quoted(old)}",
+            f"ALTER TABLE {messages}{_SWAP}",
+        )
+
+
+def _spread(catalog: Catalog) -> Iterable[tuple[str, ...]]:
+    """Yield the steps that distribute the tables that are left."""
+    name = catalog.name
+    for table in catalog.retyped:  # it rewrites no row
+        yield (f"ALTER TABLE {name(table)} ALTER COLUMN receiver TYPE {catalog.receiver_type}",)
+    # The deliveries come first: Citus updates them beside messages on the coordinator, but not the other way round.
+    beside = "none" if MESSAGES in catalog.left else name(MESSAGES)
+    if calls := [
+        _create("create_distributed_table", name(table), "receiver", others)
+        for table, others in ((DELIVERIES, beside), (LANES, name(DELIVERIES)))
+        if table in catalog.left
+    ]:
+        # Citus takes no triggers on what it distributes.
+        yield (f"DROP TRIGGER IF EXISTS {SEQ_TRIGGER} ON {name(DELIVERIES)}", *calls)
+    if NODE_STATES in catalog.left:
+        dropped = (f"DROP TRIGGER IF EXISTS {trigger} ON {name(NODE_STATES)}" for trigger in OF_NODE_STATES)
+        yield (*dropped, _create("create_distributed_table", name(NODE_STATES), "node_id", "none"))
+    if MESSAGES in catalog.left:
+        yield (_create("create_distributed_table_concurrently", name(MESSAGES), "to_node", name(DELIVERIES)),)
+
+
+def _create(function: str, table: str, column: str, colocated: str) -> str:
+    return f"SELECT {function}({literals(table)}, '{column}', colocate_with => {literals(colocated)})"
+
+
+def _add_local(table: str) -> str:
+    # With those that it has foreign keys to or from; one of them may have been added by now.
+    return (
+        f"SELECT citus_add_local_table_to_metadata({literals(table)}, cascade_via_foreign_keys => true) "
+        f"WHERE NOT EXISTS (SELECT FROM pg_catalog.pg_dist_partition WHERE logicalrelid = {literals(table)}::regclass)"
+    )
