@@ -1,8 +1,6 @@
 <%! from mesh_storage.schema import releases %>\
 """${message}."""
 
-from __future__ import annotations
-
 from alembic import op
 
 from mesh_storage.schema import migration

@@ -4,8 +4,6 @@ A database that has them is adopted unchanged. In an empty one they are created,
 columns with the check constraint of the Go service's domain `ulid`.
 """
 
-from __future__ import annotations
-
 from contextlib import nullcontext
 
 from alembic import op

@@ -1,7 +1,5 @@
 """The authentication keys of a mesh, and a default for the timestamp of messages."""
 
-from __future__ import annotations
-
 from alembic import op
 
 from mesh_storage.schema import migration

@@ -4,8 +4,6 @@ With the session time zone UTC, both types have the same representation, and Pos
 rewriting the table (release notes of PostgreSQL 12).
 """
 
-from __future__ import annotations
-
 from alembic import op
 
 from mesh_storage.schema import migration

@@ -3,8 +3,6 @@
 Existing keys get our constraint names, by which errors are classified.
 """
 
-from __future__ import annotations
-
 from alembic import op
 
 from mesh_storage.schema import migration

@@ -1,7 +1,5 @@
 """Validation of the check constraints for existing rows, without blocking traffic."""
 
-from __future__ import annotations
-
 from alembic import op
 
 from mesh_storage.schema import migration

@@ -4,8 +4,6 @@ A leader of a higher term overwrites what an earlier one left at the same index 
 service kept both. The next revision moves stale entries here, so that they are not lost.
 """
 
-from __future__ import annotations
-
 from alembic import op
 
 from mesh_storage.schema import migration

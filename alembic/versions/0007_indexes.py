@@ -1,7 +1,5 @@
 """A unique index of the consensus log, and indexes for the queries of the repositories."""
 
-from __future__ import annotations
-
 from mesh_storage.schema import migration
 
 revision = "0007"

@@ -1,7 +1,5 @@
 """Removal of redundant indexes of the Go service, each of which slows down every write."""
 
-from __future__ import annotations
-
 from mesh_storage.schema import migration
 
 revision = "0008"

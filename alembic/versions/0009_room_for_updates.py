@@ -4,8 +4,6 @@ A HOT update needs free space on the page of the row (PostgreSQL manual, 66.7). 
 page needs as much space as they occupy, since no old version can be pruned before its commit.
 """
 
-from __future__ import annotations
-
 from alembic import op
 
 from mesh_storage.schema import migration

@@ -1,7 +1,5 @@
 """Versions, expiry, and a log of changes, kept by triggers, so that every writer takes part."""
 
-from __future__ import annotations
-
 from alembic import op
 
 from mesh_storage.schema import migration

@@ -1,7 +1,5 @@
 """Indexes of the entries that expire, by which `maintain` finds those that have."""
 
-from __future__ import annotations
-
 from mesh_storage.schema import migration
 
 revision = "0011"

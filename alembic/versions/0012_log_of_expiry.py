@@ -1,7 +1,5 @@
 """A log of what was given a new expiry and nothing else, which a cache must know."""
 
-from __future__ import annotations
-
 from mesh_storage.schema import migration
 
 revision = "0012"

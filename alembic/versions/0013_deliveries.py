@@ -3,8 +3,6 @@
 Every claim of a delivery writes its row anew, so vacuum comes early and does not pause.
 """
 
-from __future__ import annotations
-
 from alembic import op
 
 from mesh_storage.schema import migration

@@ -3,8 +3,6 @@
 The parameters that the owner of the table has set stay.
 """
 
-from __future__ import annotations
-
 from alembic import op
 
 from mesh_storage.schema import migration

@@ -1,7 +1,5 @@
 """The functions of the triggers run as the owner of the tables, so nobody else may execute them."""
 
-from __future__ import annotations
-
 from alembic import op
 
 from mesh_storage.errors import ConfigurationError

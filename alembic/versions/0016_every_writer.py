@@ -1,7 +1,5 @@
 """Triggers that fire for a subscription as well, and numbers that go on where a sequence stands behind the rows."""
 
-from __future__ import annotations
-
 from alembic import op
 
 from mesh_storage.schema import migration

@@ -1,7 +1,5 @@
 """The release of revision 0014 may work on later schemas, and so must not revert what it does not know."""
 
-from __future__ import annotations
-
 from alembic import op
 
 from mesh_storage.schema import migration

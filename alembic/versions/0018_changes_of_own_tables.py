@@ -1,7 +1,5 @@
 """A function that logs the changes of a service's own tables, once the service asks for that."""
 
-from __future__ import annotations
-
 from functools import partial
 
 from alembic import op

@@ -3,8 +3,6 @@
 The log of the group "" stays `mesh_consensus_log`, with the statements of those who know nothing of groups.
 """
 
-from __future__ import annotations
-
 from alembic import op
 
 from mesh_storage.schema import migration

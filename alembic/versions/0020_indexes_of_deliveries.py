@@ -1,7 +1,5 @@
 """Indexes of the deliveries: by which one claim finds what is due for many, and those that are open are listed."""
 
-from __future__ import annotations
-
 from mesh_storage.schema import migration
 
 revision = "0020"

@@ -1,7 +1,5 @@
 """When a node was found lost, and triggers that log who is lost and who is back."""
 
-from __future__ import annotations
-
 from alembic import op
 
 from mesh_storage.schema import migration

@@ -1,8 +1,5 @@
 """An index of the nodes in the order in which they were created."""
 
-from __future__ import annotations
-
-from mesh_storage.models.columns import in_python
 from mesh_storage.schema import migration
 
 revision = "0022"
@@ -10,12 +7,14 @@ down_revision = "0021"
 oldest_release = "0014"
 
 INDEX = "nodes_created_node_id_idx"
+CREATED = "greatest(least(created, timestamptz '9999-12-31 23:59:59.999999+00'), timestamptz '0001-01-01 00:00:00+00')"
+"""The time, within the years that Python has."""
 
 
 def upgrade() -> None:
     """Create the index concurrently."""
     with migration.beside_traffic():
-        migration.create_index(INDEX, "nodes", f"({in_python('created')}), node_id")
+        migration.create_index(INDEX, "nodes", f"({CREATED}), node_id")
 
 
 def downgrade() -> None:

@@ -5,8 +5,6 @@ they are added without that, and the next revision validates them. Citus distrib
 whose types it does not change; there they stay as they are.
 """
 
-from __future__ import annotations
-
 from alembic import context, op
 
 from mesh_storage.schema import adoption, migration

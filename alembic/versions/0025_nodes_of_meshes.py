@@ -1,7 +1,5 @@
 """The mesh of a node. Its foreign key holds for new rows at once, and the next revision validates it."""
 
-from __future__ import annotations
-
 from alembic import op
 
 from mesh_storage.schema import migration

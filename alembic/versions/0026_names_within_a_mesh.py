@@ -1,7 +1,5 @@
 """The indexes of the nodes of a mesh. Names stay unique among all nodes too, which the release before relies on."""
 
-from __future__ import annotations
-
 from alembic import op
 
 from mesh_storage.schema import migration

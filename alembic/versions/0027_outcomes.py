@@ -3,8 +3,6 @@
 Outcomes are kept for as long as their messages, so they are no rows of the queue, which vacuum reads often.
 """
 
-from __future__ import annotations
-
 from alembic import op
 
 from mesh_storage.schema import migration

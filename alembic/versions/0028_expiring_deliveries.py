@@ -1,7 +1,5 @@
 """An index of the deliveries that expire, by which `maintain` finds those that nobody has come for."""
 
-from __future__ import annotations
-
 from mesh_storage.schema import migration
 
 revision = "0028"

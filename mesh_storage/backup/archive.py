@@ -30,13 +30,9 @@ _INDEX = re.compile(r"\d+; \d+ \d+ (?:INDEX|(?:FK )?CONSTRAINT) ")
 _ATTACHED = re.compile(r"\d+; \d+ \d+ (?:TRIGGER|RULE|POLICY|ROW SECURITY) ")
 _OURS = re.compile(rf" (?:{'|'.join(changes.TRIGGERS)}) ")
 # The comment at the start of each entry in the SQL.
-_BEGIN = b"-- Name: "
-_BEGIN_INDEX = re.compile(rb"-- Name: .*; Type: (?:INDEX|CONSTRAINT); ")
-_BEGIN_FOREIGN_KEY = re.compile(rb"-- Name: .*; Type: FK CONSTRAINT; ")
-_BEGIN_POLICY = re.compile(rb"-- Name: (.*); Type: POLICY; ")
+_HEADER = re.compile(rb"-- Name: (?P<name>.*); Type: (?P<kind>[A-Z ]+); ")
 # Commands of psql only.
 _FOR_PSQL = re.compile(rb"\\(?:un)?restrict ")
-_BEGIN_TABLE = re.compile(rb"-- Name: .*; Type: TABLE; ")
 _COMPRESSION = re.compile(rb"ALTER TABLE ONLY .* ALTER COLUMN .* SET COMPRESSION lz4;$")
 _CREATED = re.compile(rb'^CREATE (?:UNLOGGED )?(?:TABLE|SEQUENCE) ((?:"(?:[^"]|"")*"|[^\s("])+)', re.MULTILINE)
 _COPY = re.compile(rb'COPY ((?:"(?:[^"]|"")*"|[^\s"])+) \((.*)\) FROM stdin;$')
@@ -76,43 +72,39 @@ class Selection:
     """How many rows the archive has."""
 
 
-def _entries(program: Path, dump: Path, selection: Selection) -> list[str]:
-    """Return the selected entries of an archive's list, without objects that other systems added to our tables."""
-    with client_tools.output([program, "--list", dump], path=dump) as listing:
-        lines = listing.read().decode().splitlines(keepends=True)
-    of_service = tuple(f"{namespace} {table} " for namespace, table in selection.of_service)
-
-    def added(line: str) -> bool:
-        kind = _ATTACHED.match(line)
-        return kind is not None and not line.startswith(of_service, kind.end())
-
-    def on_created_table(line: str) -> bool:
-        names = selection.to_create
-        return names is None or any(f" {table.rpartition('.')[2]} " in line for table in names)
-
-    attached = [line for line in lines if added(line) and on_created_table(line)]
-    if left_out := [line.split(" ", 3)[3].rsplit(" ", 1)[0] for line in attached if not _OURS.search(line)]:
-        logger.warning(
-            "skipped, since other systems added it to the tables: %s",
-            ", ".join(left_out),
-            extra={"event": "restore", "left_out": left_out},
-        )
-    return [line for line in lines if not added(line)]
-
-
 def load(connection: Driver, program: Path, dump: Path, selection: Selection, report: Report) -> Callable[[], None]:
     """Run the SQL of the selected entries.
 
     Return what adds the foreign keys of the created tables, as soon as all tables have their indexes.
     """
-    wanted = _entries(program, dump, selection)
-    with client_tools.file_with(wanted) as chosen:
+    entries = [*_entries(program, dump, selection)]
+    script = _Script(connection, selection, report, indexes=sum(bool(_INDEX.match(line)) for line in entries))
+    with client_tools.file_with(entries) as chosen:
         options = [f"--use-list={chosen}", "--no-owner", "--no-privileges", "--no-tablespaces", "--file=-"]
-        with client_tools.output([program, *options, dump], path=dump) as script:
-            indexes = sum(_INDEX.match(line) is not None for line in wanted)
-            loaded = _Script(connection, selection, report, indexes)
-            loaded.run(script)
-            return loaded.add_foreign_keys
+        with client_tools.output([program, *options, dump], path=dump) as output:
+            script.run(output)
+    return script.add_foreign_keys
+
+
+def _entries(program: Path, dump: Path, selection: Selection) -> Iterator[str]:
+    """Yield the entries of an archive's list, without objects that other systems added to our tables."""
+    with client_tools.output([program, "--list", dump], path=dump) as listing:
+        lines = listing.read().decode().splitlines(keepends=True)
+    of_service = tuple(f"{namespace} {table} " for namespace, table in selection.of_service)
+    created = [f" {table.rpartition('.')[2]} " for table in selection.to_create or ()]
+    left_out: list[str] = []
+    for line in lines:
+        attached = _ATTACHED.match(line)
+        if attached is None or line.startswith(of_service, attached.end()):
+            yield line
+        elif (selection.to_create is None or any(table in line for table in created)) and not _OURS.search(line):
+            left_out.append(line.split(" ", 3)[3].rsplit(" ", 1)[0])
+    if left_out:
+        logger.warning(
+            "skipped, since other systems added it to the tables: %s",
+            ", ".join(left_out),
+            extra={"event": "restore", "left_out": left_out},
+        )
 
 
 @contextmanager
@@ -139,6 +131,8 @@ class _Script:
         self._rows, self._loaded = selection.rows, 0
         self._indexes, self._built = indexes, 0
         self._entry: list[bytes] = []
+        self._name = self._kind = b""
+        """What the header of the entry says; the top of the script has none."""
         self._foreign_keys: list[bytes] = []
         self._settings = {*column(connection, "SELECT name FROM pg_settings")}
         query = "SELECT 'lz4' = ANY(enumvals) FROM pg_settings WHERE name = 'default_toast_compression'"
@@ -146,8 +140,9 @@ class _Script:
 
     def run(self, script: IO[bytes]) -> None:
         for line in script:
-            if line.startswith(_BEGIN):
+            if header := _HEADER.match(line):
                 self._execute()
+                self._name, self._kind = header["name"], header["kind"]
                 self._entry.append(line)
             elif line.startswith(b"COPY ") and line.endswith(b" FROM stdin;\n"):
                 self._execute()
@@ -160,27 +155,26 @@ class _Script:
         """Return whether a line is for psql only, lifts the limit of locks, or uses what this server lacks."""
         if _FOR_PSQL.match(line):
             return True
-        if self._entry and self._entry[0].startswith(_BEGIN):
-            if self._lz4 or not _COMPRESSION.match(line) or not _BEGIN_TABLE.match(self._entry[0]):
-                return False
+        if not self._kind and (setting := _SETTING.match(line)):
+            return setting[1] == b"lock_timeout" or setting[1].decode() not in self._settings
+        if self._kind == b"TABLE" and not self._lz4 and _COMPRESSION.match(line):
             logger.warning(
                 "this server does not support lz4; values are compressed with pglz", extra={"event": "restore"}
             )
             return True
-        setting = _SETTING.match(line)
-        return setting is not None and (setting[1] == b"lock_timeout" or setting[1].decode() not in self._settings)
+        return False
 
     def _execute(self) -> None:
-        entry, self._entry = b"".join(self._entry), []
-        if not entry or (self._to_create is not None and entry.startswith(_BEGIN) and not self._creates(entry)):
+        entry, kind = b"".join(self._entry), self._kind
+        self._entry, self._kind = [], b""
+        if not entry or (kind and not self._creates(entry)):
             return
-        if _BEGIN_FOREIGN_KEY.match(entry):
+        if kind == b"FK CONSTRAINT":
             self._foreign_keys.append(entry)
             return
-        policy = _BEGIN_POLICY.match(entry)
-        with surroundings() if policy is None else self._for_roles(policy[1].decode()):
+        with self._for_roles(self._name.decode()) if kind == b"POLICY" else surroundings():
             self._connection.execute(entry)
-        if self._to_create is None and _BEGIN_INDEX.match(entry):
+        if kind in (b"INDEX", b"CONSTRAINT"):
             self._note_built()
 
     def add_foreign_keys(self) -> None:
@@ -195,8 +189,7 @@ class _Script:
                 if error.sqlstate not in _NO_TABLE or name is None:
                     raise
                 missing.append(_unquoted(name[1]))
-            if self._to_create is None:
-                self._note_built()
+            self._note_built()
         if missing:
             logger.warning(
                 "foreign keys skipped, since the referenced tables do not exist: %s",
@@ -219,19 +212,16 @@ class _Script:
 
     def _note_built(self) -> None:
         self._built += 1
-        self._report(Progress("index", self._built, self._indexes))
-
-    def _report_rows(self) -> None:
-        self._report(Progress("load", self._loaded, self._rows))
+        if self._to_create is None:  # else those that are refilled report theirs
+            self._report(Progress("index", self._built, self._indexes))
 
     def _creates(self, entry: bytes) -> bool:
         """Return whether an entry belongs to a table or sequence to be created."""
-        created = _CREATED.search(entry)
-        if created is not None:
-            return created[1] in (self._to_create or ())
-        return any(
-            re.search(rb"(?<![\w.\"])" + re.escape(name) + rb"(?![\w\"])", entry) for name in self._to_create or ()
-        )
+        if self._to_create is None:
+            return True
+        if created := _CREATED.search(entry):
+            return created[1] in self._to_create
+        return any(re.search(rb'(?<![\w."])' + re.escape(name) + rb'(?![\w"])', entry) for name in self._to_create)
 
     def _copy(self, statement: bytes, script: IO[bytes]) -> None:
         """Copy the rows of a table, if it is selected."""
@@ -239,48 +229,41 @@ class _Script:
         if header is None:
             raise InvalidInputError("the format of the rows in the backup is unknown", field="path")
         table = header[1]
-        rows = _rows_in(script)
+        blocks = _blocks_of_rows(script)
         if table in self._to_refill:
             here = self._to_refill[table]
             refill.check_columns(self._connection, here, [_unquoted(name) for name in _NAME.findall(header[2])])
             statement = b"COPY %s (%s) FROM stdin;" % (here.encode(), header[2])
         elif self._to_create is not None and table not in self._to_create:
-            for _ in rows:
+            for _ in blocks:
                 pass
             return
-        with refill.fitting(table.decode()), surroundings():
-            self._pass_on(statement, rows)
-        self._report_rows()
-
-    def _pass_on(self, statement: bytes, rows: Iterator[bytes]) -> None:
-        block, size, unreported = list[bytes](), 0, 0
-        with self._connection.cursor() as cursor, cursor.copy(statement) as copy:
-            for row in rows:
-                block.append(row)
-                size += len(row)
-                if size > _BLOCK:
-                    self._send(copy, block)
-                    unreported += size
-                    block, size = list[bytes](), 0
-                if unreported > _REPORT:
-                    self._report_rows()
+        cursor = self._connection.cursor()
+        with refill.fitting(table.decode()), surroundings(), cursor, cursor.copy(statement) as copy:
+            unreported = 0
+            for rows, size in blocks:
+                copy.write(b"".join(rows))
+                self._loaded += len(rows)
+                if (unreported := unreported + size) > _REPORT:
+                    self._report(Progress("load", self._loaded, self._rows))
                     unreported = 0
-            self._send(copy, block)
-
-    def _send(self, copy: psycopg.Copy, block: list[bytes]) -> None:
-        copy.write(b"".join(block))
-        self._loaded += len(block)
+        self._report(Progress("load", self._loaded, self._rows))
 
 
-def _rows_in(script: IO[bytes]) -> Iterator[bytes]:
-    """Yield the rows up to the end-of-data line, which no row can equal, since COPY doubles backslashes."""
+def _blocks_of_rows(script: IO[bytes]) -> Iterator[tuple[list[bytes], int]]:
+    """Yield rows and their size, up to the end-of-data line, which no row can equal, since COPY doubles backslashes."""
+    rows, size = list[bytes](), 0
     for row in script:
         if row == b"\\.\n":
+            yield rows, size
             return
-        yield row
+        rows.append(row)
+        if (size := size + len(row)) > _BLOCK:
+            yield rows, size
+            rows, size = list[bytes](), 0
     raise InvalidInputError("the rows of the backup end prematurely", field="path")
 
 
 def _unquoted(name: bytes) -> str:
-    words = name.decode()
-    return words[1:-1].replace('""', '"') if words.startswith('"') else words
+    text = name.decode()
+    return text[1:-1].replace('""', '"') if text.startswith('"') else text

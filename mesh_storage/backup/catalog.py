@@ -4,24 +4,19 @@ from __future__ import annotations
 
 from collections.abc import Callable, Generator, Iterable, Mapping
 from contextlib import contextmanager
-from typing import TypeAlias
+from typing import Any, TypeAlias
 
 import psycopg
 import sqlalchemy
 import sqlalchemy.exc
 
+from mesh_storage.backup import client_tools
+from mesh_storage.backup.manifest import Manifest
 from mesh_storage.errors import ConflictError, InvalidInputError, SchemaMismatchError, connection_refused
 from mesh_storage.postgres import presets
 from mesh_storage.postgres.server import Server
-from mesh_storage.schema import tables
-from mesh_storage.schema.queries import (
-    Driver,
-    column,
-    quoted,
-    rows,
-    translated,
-    value,
-)
+from mesh_storage.schema import deploy, tables
+from mesh_storage.schema.queries import Driver, column, quoted, rows, translated, value
 from mesh_storage.schema.tables import Location
 from mesh_storage.sync.postgres import engine
 
@@ -43,21 +38,16 @@ def connected(server: Server) -> Generator[Driver]:
 @contextmanager
 def transaction(server: Server) -> Generator[tuple[sqlalchemy.Connection, Driver]]:
     """Run the block in a transaction for long-running work, in which migrations can take part."""
-    stalling = engine.create_engine({**server.connect, "tcp_user_timeout": _STALL_MS})
-    with (
-        translated(),
-        _connect(stalling.execution_options(isolation_level="READ COMMITTED")) as session,
-        session.begin(),
-    ):
+    with translated(), _connect({**server.connect, "tcp_user_timeout": _STALL_MS}) as session, session.begin():
         connection: Driver | None = session.connection.driver_connection
         assert connection is not None, "connected above"
         set_up(connection)
         yield session, connection
 
 
-def _connect(bind: sqlalchemy.Engine) -> sqlalchemy.Connection:
+def _connect(arguments: dict[str, Any]) -> sqlalchemy.Connection:
     try:
-        return bind.connect()
+        return engine.create_engine(arguments).execution_options(isolation_level="READ COMMITTED").connect()
     except sqlalchemy.exc.DBAPIError as error:
         refused, cause = connection_refused(error)
     raise refused from cause
@@ -98,14 +88,37 @@ def count(connection: Driver, names: Mapping[str, Name]) -> dict[str, int]:
     return {table: value(connection, f"SELECT count(*) FROM {only([name])}") for table, name in names.items()}
 
 
-def definitions(connection: Driver, oids: list[int]) -> dict[str, str]:
-    """Return the definitions of the domains and functions that the columns of the tables need."""
-    return {name: definition for name, definition, _ in rows(connection, _DEFINITIONS, oids, oids)}
-
-
-def references(connection: Driver, oids: list[int]) -> dict[str, str]:
-    """Return the foreign keys from the tables to other systems' tables, with those tables."""
-    return dict(rows(connection, _REFERENCES, oids, oids))
+def describe(connection: Driver, location: Location, names: Mapping[str, Name], oids: list[int], tool: str) -> Manifest:
+    """Return the manifest for the snapshot of this transaction; raise if a backup of the tables would lack anything."""
+    revision, ours = location.revision, [*location.tables.values()]
+    if revision is None or revision not in deploy.revisions():
+        deploy.check(revision, location.oldest_release)
+        revision = deploy.head()  # up to which this release knows all tables
+    if location.missing:
+        raise SchemaMismatchError(
+            f"the database is at revision {revision}, but lacks the tables {', '.join(location.missing)} in schema "
+            f"{location.namespace}; a backup of the rest would be incomplete"
+        )
+    check_kinds(connection, oids)
+    heirs = column(connection, _HEIRS, oids, oids)
+    if full := [name for name in heirs if value(connection, f"SELECT EXISTS (SELECT FROM {name})")]:
+        raise ConflictError(
+            f"tables that inherit from those of the backup contain rows, which it would not include: "
+            f"{', '.join(full)}; end the inheritance, or empty them"
+        )
+    _check_sizes(connection, oids)
+    connection.execute("SET LOCAL search_path = ''")  # so that all names are written with their schema
+    return Manifest(
+        created=value(connection, "SELECT now()"),
+        revision=revision,
+        namespace=location.namespace,
+        server_version=client_tools.server_version(connection),
+        tool_version=tool,
+        size=value(connection, "SELECT sum(pg_total_relation_size(oid))::bigint FROM unnest(%s::oid[]) AS oid", oids),
+        rows=count(connection, names),
+        definitions={name: definition for name, definition, _ in rows(connection, _DEFINITIONS, ours, ours)},
+        references=dict(rows(connection, _REFERENCES, oids, oids)),
+    )
 
 
 def sequences(connection: Driver, oids: list[int]) -> list[str]:
@@ -139,22 +152,12 @@ def check_kinds(connection: Driver, oids: list[int]) -> None:
         raise SchemaMismatchError(f"these are not ordinary tables: {odd}; they can be neither backed up nor restored")
 
 
-def check_heirs(connection: Driver, oids: list[int]) -> None:
-    heirs = column(connection, _HEIRS, oids, oids)
-    if full := [name for name in heirs if value(connection, f"SELECT EXISTS (SELECT FROM {name})")]:
-        raise ConflictError(
-            f"tables that inherit from those of the backup contain rows, which it would not include: "
-            f"{', '.join(full)}; end the inheritance, or empty them"
-        )
-
-
-def check_sizes(connection: Driver, oids: list[int]) -> None:
+def _check_sizes(connection: Driver, oids: list[int]) -> None:
     """Raise if a row is longer than the server can output as text: 1 GB, where a bytea value takes twice its size."""
     for namespace, table, key_text, bound in rows(connection, _BOUNDS, oids, _LONGEST_STORED):
         name = only([(namespace, table)])
-        for place, key in rows(
-            connection, f"SELECT ctid::text, {key_text} FROM {name} WHERE {bound} > {_LONGEST_LINE}"
-        ):
+        query = f"SELECT ctid::text, {key_text} FROM {name} WHERE {bound} > {_LONGEST_LINE}"
+        for place, key in rows(connection, query):
             statement = f"COPY (SELECT * FROM {name} WHERE ctid = '{place}') TO STDOUT".encode()
             try:
                 with connection.transaction(), connection.cursor() as cursor, cursor.copy(statement) as copy:

@@ -22,9 +22,7 @@ from mesh_storage.embedded.server import programs
 from mesh_storage.errors import ConfigurationError, MeshStorageError, UnavailableError
 from mesh_storage.postgres.environment import for_programs
 from mesh_storage.sanitizing import Secret
-from mesh_storage.schema.queries import (
-    Driver,
-)
+from mesh_storage.schema.queries import Driver
 
 _PLACES = ("usr/lib/postgresql/*/bin", "usr/pgsql-*/bin")
 """Where the packages of Debian and Red Hat install them."""

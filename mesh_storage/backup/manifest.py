@@ -6,7 +6,7 @@ import hashlib
 import json
 import os
 import stat
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import suppress
 from datetime import datetime
 from io import BufferedReader
@@ -15,7 +15,7 @@ from typing import Annotated, Self, cast
 
 from pydantic import BaseModel, ConfigDict, Field
 
-from mesh_storage.backup.arguments import Progress, Report, path_errors
+from mesh_storage.backup.arguments import path_errors
 from mesh_storage.backup.client_tools import major
 from mesh_storage.errors import InvalidInputError, NotFoundError
 
@@ -141,12 +141,12 @@ class Manifest(_Strict):
                 return manifest
         raise _damaged(backup, "its manifest was altered")
 
-    def write(self, backup: Path, report: Report) -> Self:
+    def write(self, backup: Path, progress: Callable[[int, int], None]) -> Self:
         """Add the checksums of a backup's files to the manifest, and write it next to them."""
         names, files = sorted(_files(backup)), dict[str, str]()
         for name in names:
             files[name] = _checksum(backup, name)
-            report(Progress("sum", len(files), len(names)))
+            progress(len(files), len(names))
         listed = self.model_copy(update={"files": files})
         complete = listed.model_copy(update={"sha256": _own_checksum(listed)})
         with (backup / _NAME).open("x", encoding="utf-8") as file:
@@ -155,7 +155,7 @@ class Manifest(_Strict):
             os.fsync(file.fileno())
         return complete
 
-    def verify_files(self, backup: Path, report: Report) -> None:
+    def verify_files(self, backup: Path, progress: Callable[[int, int], None]) -> None:
         """Compare the files of a backup with their checksums.
 
         Raises:
@@ -169,7 +169,7 @@ class Manifest(_Strict):
             for number, name in enumerate(sorted(names), 1):
                 if _checksum(backup, name) != self.files[name]:
                     raise _damaged(backup, f"the file {name!r} was truncated or altered")
-                report(Progress("check", number, len(names)))
+                progress(number, len(names))
 
 
 def _own_checksum(manifest: Manifest) -> str:

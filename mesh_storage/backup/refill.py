@@ -21,15 +21,7 @@ from mesh_storage.backup.catalog import Name
 from mesh_storage.backup.service_tables import is_version
 from mesh_storage.errors import ConflictError, MissingReferenceError
 from mesh_storage.schema import changes, tables
-from mesh_storage.schema.queries import (
-    Driver,
-    column,
-    execute,
-    oid_of,
-    quoted,
-    rows,
-    value,
-)
+from mesh_storage.schema.queries import Driver, column, execute, oid_of, quoted, rows, value
 from mesh_storage.schema.tables import Location
 
 logger = logging.getLogger("mesh_storage")

@@ -11,20 +11,13 @@ import sqlalchemy
 
 from mesh_storage import schema
 from mesh_storage.backup import archive, catalog, client_tools, needs, refill, revisions, service_tables
-from mesh_storage.backup.arguments import JOBS, Report, check_flag, check_jobs, checked_path, checked_report
+from mesh_storage.backup.arguments import JOBS, Progress, Report, check_flag, check_jobs, checked_path, checked_report
 from mesh_storage.backup.catalog import Name
 from mesh_storage.backup.manifest import Manifest
 from mesh_storage.errors import ConfigurationError, ConflictError, InvalidInputError, SchemaMismatchError
 from mesh_storage.postgres.server import Server
 from mesh_storage.schema import changes, distribution, migrator, releases, tables
-from mesh_storage.schema.queries import (
-    Driver,
-    execute,
-    oid_of,
-    quoted,
-    rows,
-    value,
-)
+from mesh_storage.schema.queries import Driver, execute, oid_of, quoted, rows, value
 from mesh_storage.sync.server import require_session
 
 logger = logging.getLogger("mesh_storage")
@@ -100,7 +93,7 @@ def read_checked(source: Path, report: Report) -> Manifest:
         raise InvalidInputError(
             f"the backup cannot be used: it lacks the tables {', '.join(lacking)}; use another one", field="path"
         )
-    manifest.verify_files(source, report)
+    manifest.verify_files(source, lambda done, total: report(Progress("check", done, total)))
     return manifest
 
 
@@ -122,7 +115,7 @@ def restore_checked(
                 f"{tables.parameter(manifest.namespace)}"
             )
         refill.check(existing, overwrite=overwrite)
-        if existing.location.tables.keys() == {tables.VERSION_TABLE}:  # left by a downgrade; the backup has its own
+        if [*existing.location.tables] == [tables.VERSION_TABLE]:  # left by a downgrade; the backup has its own
             execute(connection, f"DROP TABLE {quoted(manifest.namespace, tables.VERSION_TABLE)}")
             existing = replace(existing, location=replace(existing.location, tables={}))
         foreign_keys = refill.empty(existing)

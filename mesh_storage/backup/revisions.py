@@ -12,12 +12,7 @@ from mesh_storage.backup.refill import UNCHANGED
 from mesh_storage.errors import ConflictError
 from mesh_storage.schema import releases, tables
 from mesh_storage.schema.deploy import migrate
-from mesh_storage.schema.queries import (
-    Driver,
-    column,
-    quoted,
-    value,
-)
+from mesh_storage.schema.queries import Driver, column, quoted, value
 from mesh_storage.schema.tables import Location
 
 # Another object depends on what is to change (2B), or does not allow it (0A, 42).

@@ -12,14 +12,7 @@ from mesh_storage.backup.manifest import Manifest, SequenceState, ServicePart
 from mesh_storage.backup.needs import Dependencies
 from mesh_storage.errors import ConfigurationError, ConflictError, InvalidInputError
 from mesh_storage.schema import tables
-from mesh_storage.schema.queries import (
-    Driver,
-    column,
-    oid_of,
-    quoted,
-    rows,
-    value,
-)
+from mesh_storage.schema.queries import Driver, column, oid_of, quoted, rows, value
 from mesh_storage.schema.tables import Location
 
 logger = logging.getLogger("mesh_storage")

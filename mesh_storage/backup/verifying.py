@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import os
 from contextlib import closing
-from pathlib import Path
 
 from pydantic import SecretStr
 
@@ -21,10 +20,7 @@ from mesh_storage.errors import (
 )
 from mesh_storage.postgres.server import Server
 from mesh_storage.schema import tables
-from mesh_storage.schema.queries import (
-    execute,
-    quoted,
-)
+from mesh_storage.schema.queries import execute, quoted
 from mesh_storage.settings import Settings
 from mesh_storage.sync.server import open_server
 
@@ -46,11 +42,7 @@ def verify(path: str | os.PathLike[str], *, jobs: int = JOBS, progress: Report |
         UnavailableError: It could not be verified here: the bundled server does not start, or a disk is full.
     """
     check_jobs(jobs)
-    return restore_temporarily(checked_path(path), jobs, checked_report(progress))
-
-
-def restore_temporarily(source: Path, jobs: int, report: Report) -> Manifest:
-    """Test-restore a backup; the message of an error says whether it is broken, or could not be verified here."""
+    source, report = checked_path(path), checked_report(progress)
     try:
         manifest = read_checked(source, report)
         with closing(open_server(_temporary(), space=2 * manifest.size)) as server:

@@ -5,13 +5,13 @@ from __future__ import annotations
 import logging
 import os
 import re
+import secrets
 import shutil
-import tempfile
 from collections.abc import Callable, Iterable, Sequence
 from pathlib import Path
 
 from mesh_storage import schema
-from mesh_storage.backup import catalog, client_tools, needs, service_tables
+from mesh_storage.backup import catalog, client_tools, needs, service_tables, verifying
 from mesh_storage.backup.arguments import (
     JOBS,
     Progress,
@@ -27,16 +27,10 @@ from mesh_storage.backup.client_tools import ClientTools
 from mesh_storage.backup.manifest import FORMAT_WITH_OWN, Manifest
 from mesh_storage.backup.restoring import DUMP
 from mesh_storage.backup.service_tables import ServiceTables
-from mesh_storage.backup.verifying import NOT_VERIFIED, restore_temporarily, reworded
-from mesh_storage.errors import AlreadyExistsError, ConfigurationError, MeshStorageError, SchemaMismatchError
+from mesh_storage.errors import AlreadyExistsError, ConfigurationError, MeshStorageError
 from mesh_storage.postgres.server import Server
 from mesh_storage.schema import distribution
-from mesh_storage.schema.queries import (
-    Driver,
-    execute,
-    quoted,
-    value,
-)
+from mesh_storage.schema.queries import Driver, execute, quoted, value
 from mesh_storage.schema.tables import Location
 from mesh_storage.statements import checks
 from mesh_storage.sync.server import require_session
@@ -95,15 +89,17 @@ def backup(
     check_flag("verify", verify)
     if os.path.lexists(target):
         raise _already_exists(target)
-    with path_errors(target):
-        unfinished = Path(tempfile.mkdtemp(prefix=f".{target.name}-", suffix=".part", dir=target.parent))
+    # Named before it is made, so that it is removed at whatever moment a signal comes.
+    unfinished = target.with_name(f".{target.name}-{secrets.token_urlsafe(6)}.part")
     try:
+        with path_errors(target):
+            unfinished.mkdir(mode=0o700)
         require_session(server)
         with catalog.connected(server) as connection:
             distribution.check_on_one_server(connection)
             manifest = _dump(connection, unfinished, named, jobs, report)
         with path_errors(target):
-            manifest = manifest.write(unfinished, report)
+            manifest = manifest.write(unfinished, lambda done, total: report(Progress("sum", done, total)))
         if verify:
             _verify_finished(unfinished, target, jobs, report)
         with path_errors(target):
@@ -117,14 +113,14 @@ def backup(
 def _verify_finished(unfinished: Path, target: Path, jobs: int, report: Report) -> None:
     """Test-restore a finished backup; if that cannot be done here, keep it under a name that says so."""
     try:
-        restore_temporarily(unfinished, jobs, report)
-    except NOT_VERIFIED as error:
+        verifying.verify(unfinished, jobs=jobs, progress=report)
+    except verifying.NOT_VERIFIED as error:
         names = (f"{target.name}.unverified{number}" for number in ("", *(f"-{number}" for number in range(2, 1000))))
         kept = next(path for path in map(target.with_name, names) if not os.path.lexists(path))
         with path_errors(kept):
             _rename(unfinished, kept)
         logger.warning("backup written, but not verified: %s", kept, extra={"event": "backup", "path": str(kept)})
-        raise reworded(error, f"{error}; it is complete, and kept at {str(kept)!r}") from error
+        raise verifying.reworded(error, f"{error}; it is complete, and kept at {str(kept)!r}") from error
 
 
 def _dump(connection: Driver, directory: Path, named: Sequence[str], jobs: int, report: Report) -> Manifest:
@@ -158,7 +154,7 @@ def _dump(connection: Driver, directory: Path, named: Sequence[str], jobs: int, 
 
         selecting = _selecting(connection, location, service)
         tools = _choose(suitable, lambda tools: script(tools, *selecting, "--schema-only"), version)
-        manifest = _describe(connection, location, service, tools)
+        manifest = catalog.describe(connection, location, _names(location, service), [*oids.values()], tools.version)
         if named:
             described = service_tables.describe(connection, service, script(tools, *needs.DUMP_OPTIONS).decode())
             manifest = manifest.model_copy(update={"format": FORMAT_WITH_OWN, "own": described})
@@ -216,35 +212,6 @@ def _unportable(script: str) -> set[str]:
 def _names(location: Location, service: ServiceTables) -> dict[str, Name]:
     """Return the tables of a backup by the names that its manifest gives them."""
     return {**{table: (location.namespace, table) for table in location.tables}, **service.names}
-
-
-def _describe(connection: Driver, location: Location, service: ServiceTables, tools: ClientTools) -> Manifest:
-    """Return the manifest for the snapshot of this transaction."""
-    revision, oids = location.revision, [*location.tables.values(), *service.oids.values()]
-    if revision is None or revision not in schema.revisions():
-        schema.check(revision, location.oldest_release)
-        revision = schema.head()  # up to which this release knows all tables
-    if location.missing:
-        raise SchemaMismatchError(
-            f"the database is at revision {revision}, but lacks the tables {', '.join(location.missing)} in schema "
-            f"{location.namespace}; a backup of the rest would be incomplete"
-        )
-    catalog.check_kinds(connection, oids)
-    catalog.check_heirs(connection, oids)
-    catalog.check_sizes(connection, oids)
-    # So that all names are written with their schema.
-    connection.execute("SET LOCAL search_path = ''")
-    return Manifest(
-        created=value(connection, "SELECT now()"),
-        revision=revision,
-        namespace=location.namespace,
-        server_version=client_tools.server_version(connection),
-        tool_version=tools.version,
-        size=value(connection, "SELECT sum(pg_total_relation_size(oid))::bigint FROM unnest(%s::oid[]) AS oid", oids),
-        rows=catalog.count(connection, _names(location, service)),
-        definitions=catalog.definitions(connection, [*location.tables.values()]),
-        references=catalog.references(connection, oids),
-    )
 
 
 def _rename(unfinished: Path, target: Path) -> None:

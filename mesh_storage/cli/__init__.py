@@ -8,6 +8,7 @@ from __future__ import annotations
 import argparse
 import atexit
 import gc
+import json
 import os
 import signal
 import sys
@@ -49,48 +50,44 @@ def main(arguments: Sequence[str] | None = None) -> int:
     # Python would look for garbage in all that is left at the end, which takes longer than most commands.
     atexit.register(gc.freeze)
     line = parser()
-    given, unknown = line.parse_known_args(arguments)
+    options, unknown = line.parse_known_args(arguments)
     if unknown:  # of what follows an option, nothing is repeated: it may be a URL with a password
         named = [each.partition("=")[0] for each in unknown if each.startswith("-")] or unknown
         line.error(f"unrecognized arguments: {' '.join(named)}")
-    if given.url is not None and not given.on_server:
-        line.error(f"{given.command} does not use a database; omit --url")
+    if options.url is not None and not options.on_server:
+        line.error(f"{options.command} does not use a database; omit --url")
     try:
-        return _answer(given)
+        return _answer(options)
     except KeyboardInterrupt:
-        return _fail(given, Exit.INTERRUPTED, "KeyboardInterrupt", "interrupted")
+        return _fail(options, Exit.INTERRUPTED, "KeyboardInterrupt", "interrupted")
 
 
-def show(words: str, *, error: bool = False) -> None:
+def show(text: str, *, error: bool = False) -> None:
     """Print a text, whatever is in it, in the encoding of the terminal."""
     from mesh_storage.sanitizing import printable
 
     stream = sys.stderr if error else sys.stdout
     encoding = stream.encoding or "utf-8"
     try:
-        print(printable(words).encode(encoding, "backslashreplace").decode(encoding), file=stream, flush=True)
+        print(printable(text).encode(encoding, "backslashreplace").decode(encoding), file=stream, flush=True)
     except BrokenPipeError:  # nobody reads on, as behind `| head`: what was done stays done
         os.dup2(os.open(os.devnull, os.O_WRONLY), stream.fileno())
 
 
-def _answer(given: argparse.Namespace) -> int:
-    import json
-
+def _answer(options: argparse.Namespace) -> int:
     from mesh_storage.cli import commands
     from mesh_storage.errors import MeshStorageError
 
     try:
-        status, facts, words = commands.run(given)
+        status, facts, text = commands.run(options)
     except MeshStorageError as error:
-        return _fail(given, commands.exit_of(error), type(error).__name__, str(error))
-    show(json.dumps(facts) if given.json else words)
+        return _fail(options, commands.exit_of(error), type(error).__name__, str(error))
+    show(json.dumps(facts) if options.json else text)
     return status
 
 
-def _fail(given: argparse.Namespace, status: Exit, error: str, message: str) -> Exit:
-    import json
-
-    if given.json:
+def _fail(options: argparse.Namespace, status: Exit, error: str, message: str) -> Exit:
+    if options.json:
         show(json.dumps({"error": error, "message": message}))
     else:
         show(f"mesh-storage: {message}", error=True)
@@ -101,7 +98,6 @@ class _Parser(argparse.ArgumentParser):
     """A parser that repeats what was typed as printable text."""
 
     def error(self, message: str) -> NoReturn:
-        """Say what is wrong, and exit."""
         from mesh_storage.sanitizing import printable
 
         super().error(printable(message))
@@ -109,106 +105,102 @@ class _Parser(argparse.ArgumentParser):
 
 def parser(*, directories: object = None) -> argparse.ArgumentParser:
     """Return the parser; `directories` is what shtab completes the path of a directory with."""
-    everywhere = _Parser(add_help=False)
-    reaching = _Parser(add_help=False)
-    made = _Parser(
+    common = _Parser(add_help=False)
+    with_url = _Parser(add_help=False)
+    top = _Parser(
         prog="mesh-storage",
         description="Operate a mesh_storage database. Settings come from the environment (MESH_STORAGE_URL, ...) "
         "and from .env.",
         epilog="Exit codes: 0 success; 1 error; 2 usage error; 3 unhealthy; 4 schema older, newer or missing; "
         "5 configuration error; 6 database unavailable; 130 interrupted; 143 terminated.",
     )
-    made.add_argument("--version", action="version", version=f"%(prog)s {__version__}")
+    top.add_argument("--version", action="version", version=f"%(prog)s {__version__}")
     # Both are accepted before and after the command, where a default would override what was given before.
     where = "database URL; put a password in MESH_STORAGE_URL, not on the command line"
-    made.add_argument("--url", type=_secret, help=where)
-    reaching.add_argument("--url", type=_secret, default=argparse.SUPPRESS, help=where)
-    for place, default in ((made, False), (everywhere, argparse.SUPPRESS)):
+    top.add_argument("--url", type=_secret, help=where)
+    with_url.add_argument("--url", type=_secret, default=argparse.SUPPRESS, help=where)
+    for place, default in ((top, False), (common, argparse.SUPPRESS)):
         place.add_argument("--json", action="store_true", default=default, help="print one JSON object")
-    commands = made.add_subparsers(dest="command", required=True, metavar="COMMAND")
+    commands = top.add_subparsers(dest="command", required=True, metavar="COMMAND")
 
-    def add(name: str, words: str, *, on_server: bool = True) -> argparse.ArgumentParser:
-        parents = [reaching, everywhere] if on_server else [everywhere]
-        command = commands.add_parser(name, parents=parents, help=words, description=words[0].upper() + words[1:])
+    def add(name: str, text: str, *, on_server: bool = True) -> argparse.ArgumentParser:
+        parents = [with_url, common] if on_server else [common]
+        command = commands.add_parser(name, parents=parents, help=text, description=text[0].upper() + text[1:])
         command.set_defaults(on_server=on_server)
         return command
+
+    def add_table(command: argparse.ArgumentParser, text: str) -> None:
+        command.add_argument("--table", metavar="NAME", action="append", default=[], help=f"{text}; again for more")
 
     add("health", "check that the database responds, accepts writes and has a schema that fits")
     add("schema", "show the current, head and pending schema revisions")
     add("upgrade", "upgrade the schema to the head revision")
-    reverting = add("downgrade", "bring the schema back to an earlier revision, unless anything would be lost")
-    reverting.add_argument("revision", metavar="REVISION", help="such as the head of the release before")
-    reverting.add_argument("--discard", action="store_true", help="lose what the earlier schema cannot hold")
-    granting = add("roles", "print what to grant to the roles of a service and of a reader, or grant it")
-    granting.add_argument("--service", metavar="NAME", help="a role that uses the repositories")
-    granting.add_argument("--reader", metavar="NAME", help="a role that reads, and takes backups")
-    granting.add_argument("--maintainer", metavar="NAME", help="the role that runs maintain, if not the service's")
-    granting.add_argument(
-        "--table", metavar="NAME", action="append", default=[], help="a table of the service's own; again for more"
-    )
-    granting.add_argument("--apply", action="store_true", help="grant it, all or nothing, as the owner of the tables")
+    downgrade = add("downgrade", "bring the schema back to an earlier revision, unless anything would be lost")
+    downgrade.add_argument("revision", metavar="REVISION", help="such as the head of the release before")
+    downgrade.add_argument("--discard", action="store_true", help="lose what the earlier schema cannot hold")
+    roles = add("roles", "print what to grant to the roles of a service and of a reader, or grant it")
+    roles.add_argument("--service", metavar="NAME", help="a role that uses the repositories")
+    roles.add_argument("--reader", metavar="NAME", help="a role that reads, and takes backups")
+    roles.add_argument("--maintainer", metavar="NAME", help="the role that runs maintain, if not the service's")
+    add_table(roles, "a table of the service's own")
+    roles.add_argument("--apply", action="store_true", help="grant it, all or nothing, as the owner of the tables")
     add("repair", "put numbers, triggers and watchers right after rows were copied in by other means than restore")
-    spreading = add("distribute", "distribute what grows over the workers of Citus, beside other sessions")
-    spreading.add_argument("--dry-run", action="store_true", help="only show what it changes, lacks and does")
-    keeping = add("maintain", "remove what has expired and what is no longer kept, in steps that hold nobody up")
-    keeping.add_argument("--every", type=_interval, metavar="SECONDS", help="stay, and repeat it after so many seconds")
-    keeping.add_argument(
+    distribute = add("distribute", "distribute what grows over the workers of Citus, beside other sessions")
+    distribute.add_argument("--dry-run", action="store_true", help="only show what it changes, lacks and does")
+    maintain = add("maintain", "remove what has expired and what is no longer kept, in steps that hold nobody up")
+    maintain.add_argument(
+        "--every", type=_interval, metavar="SECONDS", help="stay, and repeat it after so many seconds"
+    )
+    maintain.add_argument(
         "--changes-older-than",
         type=_seconds,
         default=_CHANGES_S,
         metavar="SECONDS",
         help="age of the changes that are no longer kept for watchers (%(default)s)",
     )
-    keeping.add_argument(
+    maintain.add_argument(
         "--messages-older-than",
         type=_seconds,
         metavar="SECONDS",
         help="age of the messages to remove; none if not given",
     )
-    checking = add("verify-log", "check that the Raft logs have no gap, no falling term and all committed entries")
-    checking.add_argument("--group", metavar="NAME", help="the log of this group alone; '' is the unnamed one")
-    taking = add("backup", "take a backup without blocking reads or writes")
-    taking.add_argument(
+    verify_log = add("verify-log", "check that the Raft logs have no gap, no falling term and all committed entries")
+    verify_log.add_argument("--group", metavar="NAME", help="the log of this group alone; '' is the unnamed one")
+    backup = add("backup", "take a backup without blocking reads or writes")
+    backup.add_argument(
         "--verify", action="store_true", help="test-restore it into a temporary server before it is renamed into place"
     )
-    taking.add_argument(
-        "--table",
-        metavar="NAME",
-        action="append",
-        default=[],
-        help="a table of the service's own that goes into it too; again for more",
-    )
-    asking = add("psql", "start psql on the database")
-    asking.add_argument("arguments", nargs="*", help="arguments of psql; put options after --")
-    giving = add("restore", "restore a backup in one transaction")
-    giving.add_argument("--overwrite", action="store_true", help="replace the rows in the tables")
-    proving = add("verify", "verify a backup by restoring it into a temporary server", on_server=False)
-    for command in (taking, giving, proving):
+    add_table(backup, "a table of the service's own that goes into it too")
+    psql = add("psql", "start psql on the database")
+    psql.add_argument("arguments", nargs="*", help="arguments of psql; put options after --")
+    restore = add("restore", "restore a backup in one transaction")
+    restore.add_argument("--overwrite", action="store_true", help="replace the rows in the tables")
+    verify = add("verify", "verify a backup by restoring it into a temporary server", on_server=False)
+    for command in (backup, restore, verify):
         path = command.add_argument(
-            "path", help=f"the directory {'to create' if command is taking else 'of the backup'}"
+            "path", help=f"the directory {'to create' if command is backup else 'of the backup'}"
         )
         if directories is not None:
             vars(path)["complete"] = directories
         command.add_argument(
             "--jobs", type=_jobs, default=_JOBS, metavar="N", help="number of parallel processes (%(default)s)"
         )
-    completing = add("completion", "print a completion script for a shell", on_server=False)
-    completing.add_argument("shell", choices=_SHELLS)
-    return made
+    add("completion", "print a completion script for a shell", on_server=False).add_argument("shell", choices=_SHELLS)
+    return top
 
 
-def _secret(words: str) -> str:
+def _secret(text: str) -> str:
     from mesh_storage.sanitizing import Secret
 
-    return Secret(words)
+    return Secret(text)
 
 
-def _jobs(words: str) -> int:
+def _jobs(text: str) -> int:
     from mesh_storage import backup
     from mesh_storage.errors import InvalidInputError
 
     try:
-        jobs = int(words)
+        jobs = int(text)
         backup.check_jobs(jobs)
     except InvalidInputError as error:
         raise argparse.ArgumentTypeError(str(error)) from error
@@ -217,9 +209,9 @@ def _jobs(words: str) -> int:
     return jobs
 
 
-def _seconds(words: str) -> float:
+def _seconds(text: str) -> float:
     try:
-        seconds = float(words)
+        seconds = float(text)
     except ValueError:
         seconds = -1
     if not 0 <= seconds <= _CENTURY_S:
@@ -227,8 +219,8 @@ def _seconds(words: str) -> float:
     return seconds
 
 
-def _interval(words: str) -> float:
-    seconds = _seconds(words)
+def _interval(text: str) -> float:
+    seconds = _seconds(text)
     if not seconds:
         raise argparse.ArgumentTypeError("must be more than 0, or the database would have no rest")
     return seconds

@@ -243,7 +243,7 @@ class Supervisor:
             with (self._home / "server.log").open("ab") as log:
                 return self._launch("postgres", *options, stdout=log, stderr=log, pass_fds=[lock.fileno()])
 
-    def _launch(self, program: str, *arguments: str | Path, **options: Any) -> subprocess.Popen[bytes]:
+    def _launch(self, program: str, *arguments: str | Path, **options: Any) -> subprocess.Popen[Any]:
         """Start one of PostgreSQL's programs under the server's account."""
         if self._account:
             options |= {"user": self._account[0], "group": self._account[1], "extra_groups": []}
@@ -296,7 +296,7 @@ def main() -> None:
     supervisor = Supervisor(**json.loads(sys.argv[1]))
     if os.fork():
         os._exit(0)
-    signal.signal(signal.SIGTERM, lambda *_: sys.exit())
+    signal.signal(signal.SIGTERM, lambda _number, _frame: sys.exit())
     try:
         supervisor.run()
     finally:

@@ -50,7 +50,7 @@ def head() -> str:
 
 def current(connection: sqlalchemy.Connection) -> str | None:
     """Return the revision of a database, or None if the schema was never deployed."""
-    return tables.locate_during_upgrade(connection).revision
+    return tables.locate(connection).revision
 
 
 def examine(connection: sqlalchemy.Connection) -> tuple[str | None, tuple[str, ...]]:
@@ -61,7 +61,7 @@ def examine(connection: sqlalchemy.Connection) -> tuple[str | None, tuple[str, .
 
 def locate(connection: sqlalchemy.Connection) -> tuple[tables.Location, tuple[str, ...]]:
     """Return where the tables are, and the privileges on them that a service needs and this role lacks."""
-    location = tables.locate_during_upgrade(connection)
+    location = tables.locate(connection)
     return location, privileges.missing(connection, location.tables)
 
 
@@ -100,7 +100,7 @@ def check(revision: str | None, oldest_release: str | None = None) -> None:
 
 def locate_complete(connection: Connection) -> tables.Location:
     """Return where the tables are; raise `SchemaMismatchError` unless all of them are there, at the head revision."""
-    location = tables.locate_during_upgrade(connection)
+    location = tables.locate(connection)
     check(location.revision)
     if location.missing:
         raise SchemaMismatchError(f"tables of the schema are missing: {', '.join(location.missing)}")
@@ -125,7 +125,7 @@ def ensure(server: Server) -> Server:
             else:
                 check_session(connection, server)
             wrong = {name for (name,) in connection.execute(presets.UNSAFE)}
-            location = tables.locate_during_upgrade(connection)
+            location = tables.locate(connection)
     except psycopg.Error as error:
         translated = translate(error)
         if isinstance(error, psycopg.errors.QueryCanceled):  # by a server that stood still, or by its operator

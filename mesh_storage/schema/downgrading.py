@@ -11,11 +11,7 @@ from mesh_storage.errors import ConflictError, InvalidInputError
 from mesh_storage.postgres.server import Server
 from mesh_storage.sanitizing import hidden
 from mesh_storage.schema import deploy, releases, tables
-from mesh_storage.schema.queries import (
-    Driver,
-    translated,
-    value,
-)
+from mesh_storage.schema.queries import Driver, translated, value
 from mesh_storage.sync.postgres import engine
 from mesh_storage.sync.server import opened, require_session
 
@@ -56,7 +52,7 @@ def downgrade_server(revision: str, server: Server, *, discard: bool) -> str:
     if revision not in (BASE, *known):
         raise InvalidInputError(f"there is no revision {revision!r}, only {', '.join(known)}, {BASE}", field="revision")
     with translated(), engine.connect(server.connect) as connection:
-        current = tables.locate_during_upgrade(connection).revision
+        current = tables.locate(connection).revision
         if current not in known:
             deploy.check(current)
         assert current is not None, "no schema does not fit"

@@ -15,16 +15,14 @@ import sqlalchemy.exc
 
 from mesh_storage import environments
 from mesh_storage.errors import InvalidInputError, MeshStorageError, StorageTimeoutError, translate
-from mesh_storage.postgres.server import Server
 from mesh_storage.sanitizing import hidden
 from mesh_storage.schema import deploy, keeping, migrator, service_tables
 from mesh_storage.schema.partly import PartlyCommitted
+from mesh_storage.schema.queries import rows
 from mesh_storage.sync.server import opened, require_session
 
 IncludeObject: TypeAlias = Callable[[Any, str | None, str, bool, Any], bool]
 """Says whether Alembic compares an object: given that, its name and kind, whether it was reflected, its counterpart."""
-_Run: TypeAlias = Callable[[sqlalchemy.Connection, Callable[[], object]], None]
-"""Runs on a connection, and calls the function after each revision, which raises if another process migrates by now."""
 
 OFFLINE: dict[str, Any] = {"dialect_name": "postgresql", "literal_binds": True, "dialect_opts": {"paramstyle": "named"}}
 _PLACEHOLDER = "driver://"
@@ -70,17 +68,13 @@ def run_migrations(
     if on_command_line and config.config_file_name and config.file_config.has_section("loggers"):
         logging.config.fileConfig(config.config_file_name, disable_existing_loggers=False)
     try:
-        listed = _listed(metadata)
-        options = {"target_metadata": metadata, **_options(context, listed, include_object)}
-        run = functools.partial(_run, context, options, [*service_tables.names_in(*listed)])
+        environment = _Environment(context, metadata, include_object)
         if context.is_offline_mode():
-            context.configure(**OFFLINE, **options)
-            with context.begin_transaction():
-                context.run_migrations()
+            environment.run(**OFFLINE)
         elif (callers := config.attributes.get("connection")) is not None:
-            _run_in(callers, run)
+            environment.run_for_caller(callers)
         else:
-            _run_on_server(context, run)
+            environment.run_on_server()
     except MeshStorageError as error:
         if not on_command_line:
             raise
@@ -94,47 +88,79 @@ def connection_of(bind: sqlalchemy.Engine | sqlalchemy.Connection) -> AbstractCo
     return nullcontext(bind) if isinstance(bind, sqlalchemy.Connection) else bind.connect()
 
 
-def _listed(metadata: object) -> list[sqlalchemy.MetaData]:
-    listed: list[Any] = [*metadata] if isinstance(metadata, (list, tuple)) else [metadata]
-    if not listed or not all(isinstance(each, sqlalchemy.MetaData) for each in listed):
-        raise InvalidInputError("metadata must be that of the service's models, as in Base.metadata", field="metadata")
-    return listed
+class _Environment:
+    """Runs the migrations of a service in each of the ways that Alembic may be called."""
 
+    def __init__(self, context: ModuleType, metadata: Any, include_object: IncludeObject | None) -> None:
+        listed: list[Any] = [*metadata] if isinstance(metadata, (list, tuple)) else [metadata]
+        if not listed or not all(isinstance(each, sqlalchemy.MetaData) for each in listed):
+            raise InvalidInputError(
+                "metadata must be that of the service's models, as in Base.metadata", field="metadata"
+            )
+        self._context = context
+        self._names = [*service_tables.names_in(*listed)]
+        self._modelled = {(table.schema, table.name) for each in listed for table in each.tables.values()}
+        self._schemas = {None, *(schema for schema, _ in self._modelled)}
+        self._options: dict[str, Any] = {
+            "target_metadata": metadata,
+            "include_object": include_object,
+            "include_name": self._includes_name,
+            "include_schemas": len(self._schemas) > 1,
+            "transaction_per_migration": True,
+        }
 
-def _options(
-    context: ModuleType, metadata: list[sqlalchemy.MetaData], include_object: IncludeObject | None
-) -> dict[str, Any]:
-    """Return the options of `context.configure` for all kinds of connections."""
-    modelled = {(table.schema, table.name) for each in metadata for table in each.tables.values()}
-    schemas = {None, *(schema for schema, _ in modelled)}
+    def run(self, **options: Any) -> None:
+        self._context.configure(**options, **self._options)
+        with self._context.begin_transaction():
+            self._context.run_migrations()
 
-    @functools.cache
-    def partitions() -> set[tuple[str | None, str]]:
-        return {(schema, name) for schema, name in context.get_bind().exec_driver_sql(_PARTITIONS)} - modelled
+    def run_for_caller(self, bind: sqlalchemy.Engine | sqlalchemy.Connection) -> None:
+        """Run on the connection of a caller; in its transaction, if it has one, after those of others that migrate."""
+        with connection_of(bind) as connection:
+            if connection.in_transaction():
+                migrator.lock_for_transaction(connection)
+            self._run_on(connection)
 
-    def includes_name(name: str | None, kind: str, parents: Mapping[str, str | None]) -> bool:
+    def run_on_server(self) -> None:
+        """Run with the care of our own migrations, on the database of Alembic's configuration or of the settings."""
+        url = hidden(self._context.config.attributes.get("url")) or _written_url(self._context.config)
+        with opened(None if not url or url.startswith(_PLACEHOLDER) else url) as server:
+            require_session(server)
+            if server.embedded is not None:
+                with _set_aside(self._context):
+                    deploy.ensure(server)
+            engine = migrator.create_engine(server.connect)
+            partly = PartlyCommitted(engine)
+            with migrator.migration_lock(server.connect) as check_lock:
+                try:
+                    migrator.run(engine, lambda connection: self._run_on(connection, check_lock, partly.note_applied))
+                except sqlalchemy.exc.DBAPIError as error:
+                    if isinstance(translated := translate(error), StorageTimeoutError):
+                        raise translated from error
+                    raise  # whoever wrote the migration needs to see its statement
+
+    def _run_on(self, connection: sqlalchemy.Connection, *after_each: Callable[..., object]) -> None:
+        """Run on a connection, and after each revision let roles keep what they need."""
+        in_transaction = connection.in_transaction()
+        keep = keeping.on_service_tables(connection, self._names)
+        if not in_transaction:
+            connection.rollback()
+
+        def applied(**_: Any) -> None:
+            for call in (*after_each, keep):
+                call()
+
+        self.run(connection=connection, on_version_apply=applied)
+
+    def _includes_name(self, name: str | None, kind: str, parents: Mapping[str, str | None]) -> bool:
         """Leave out the schemas of others, and partitions, which belong to their table."""
         if kind == "schema":
-            return name in schemas
-        return kind != "table" or (parents["schema_name"], name) not in partitions()
+            return name in self._schemas
+        return kind != "table" or (parents["schema_name"], name) not in self._partitions
 
-    return {
-        "include_object": include_object,
-        "include_name": includes_name,
-        "include_schemas": len(schemas) > 1,
-        "transaction_per_migration": True,
-    }
-
-
-def _run_on_server(context: ModuleType, run: _Run) -> None:
-    """Run on the database that Alembic's configuration names, or the settings."""
-    url = hidden(context.config.attributes.get("url")) or _written_url(context.config)
-    with opened(None if not url or url.startswith(_PLACEHOLDER) else url) as server:
-        require_session(server)
-        if server.embedded is not None:
-            with _set_aside(context):
-                deploy.ensure(server)
-        _migrate(server, run)
+    @functools.cached_property
+    def _partitions(self) -> set[tuple[str | None, str]]:
+        return {*rows(self._context.get_bind(), _PARTITIONS)} - self._modelled
 
 
 def _written_url(config: Any) -> str | None:
@@ -154,52 +180,3 @@ def _set_aside(context: ModuleType) -> Generator[None]:
         yield
     finally:
         environment.__enter__()
-
-
-def _migrate(server: Server, run: _Run) -> None:
-    """Run with the care of our own migrations."""
-    engine = migrator.create_engine(server.connect)
-    partly = PartlyCommitted(engine)
-    with migrator.migration_lock(server.connect) as check_lock:
-
-        def applied() -> None:
-            check_lock()
-            partly.applied = True
-
-        try:
-            migrator.run(engine, lambda connection: run(connection, applied))
-        except sqlalchemy.exc.DBAPIError as error:
-            translated = translate(error)
-            if isinstance(translated, StorageTimeoutError):
-                raise translated from error
-            raise  # whoever wrote the migration needs to see its statement
-
-
-def _run(
-    context: ModuleType,
-    options: dict[str, Any],
-    names: list[str],
-    connection: sqlalchemy.Connection,
-    check_lock: Callable[[], object],
-) -> None:
-    """Run on a connection, and after each revision let roles keep what they need."""
-    in_transaction = connection.in_transaction()
-    keep = keeping.on_service_tables(connection, names)
-    if not in_transaction:
-        connection.rollback()
-
-    def applied(**_: Any) -> None:
-        check_lock()
-        keep()
-
-    context.configure(connection=connection, on_version_apply=applied, **options)
-    with context.begin_transaction():
-        context.run_migrations()
-
-
-def _run_in(callers: sqlalchemy.Engine | sqlalchemy.Connection, run: _Run) -> None:
-    """Run on the connection of a caller; in its transaction, if there is one, after those of others that migrate."""
-    with connection_of(callers) as connection:
-        if connection.in_transaction():
-            migrator.lock_for_transaction(connection)
-        run(connection, lambda: None)

@@ -11,12 +11,7 @@ from mesh_storage.errors import ConfigurationError
 from mesh_storage.postgres.server import Server
 from mesh_storage.sanitizing import hidden
 from mesh_storage.schema import changes, deploy, migrator, own_changes, tables
-from mesh_storage.schema.queries import (
-    execute,
-    quoted,
-    translated,
-    value,
-)
+from mesh_storage.schema.queries import execute, quoted, translated, value
 from mesh_storage.sync.server import opened, require_session
 
 logger = logging.getLogger("mesh_storage")

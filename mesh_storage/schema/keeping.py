@@ -8,15 +8,8 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator, Sequence
 
 from mesh_storage.schema.privileges import READER, SEQUENCES, SERVICE, Grants, clauses
-from mesh_storage.schema.queries import (
-    Connection,
-    column,
-    execute,
-    literals,
-    quoted,
-    rows,
-)
-from mesh_storage.schema.service_tables import ServiceTables, closed_schemas
+from mesh_storage.schema.queries import Connection, column, execute, literals, quoted, rows
+from mesh_storage.schema.service_tables import ServiceTables, schemas
 from mesh_storage.schema.tables import FORMER_VERSION_TABLE, GO_TABLES, TABLES, VERSION_TABLE
 
 _OUR_TABLES_AND_COLUMNS = f"""
@@ -93,8 +86,8 @@ def on_service_tables(connection: Connection, names: Sequence[str]) -> Callable[
         new = ServiceTables.find(connection, [*names, *created]).since(before)
         for role, writes in roles.items():
             needed = new.needed(writes=writes)
-            schemas = [f"USAGE ON SCHEMA {name}" for name in closed_schemas(connection, needed, role)]
-            execute(connection, *(f"GRANT {clause} TO {quoted(role)}" for clause in (*schemas, *clauses(needed))))
+            usage = [f"USAGE ON SCHEMA {name}" for name in schemas(connection, needed, closed_to=role)]
+            execute(connection, *(f"GRANT {clause} TO {quoted(role)}" for clause in (*usage, *clauses(needed))))
         (before, roles), known = look(), now
 
     return keep

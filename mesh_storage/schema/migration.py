@@ -24,12 +24,7 @@ from mesh_storage.schema.changes import DISTRIBUTED
 from mesh_storage.schema.deploy import script_location
 from mesh_storage.schema.keeping import granted_by_upgrade
 from mesh_storage.schema.migrator import HOLD_UP_MS, OLD_TRANSACTION_S, InUseError
-from mesh_storage.schema.queries import (
-    column,
-    execute,
-    oid_of,
-    rows,
-)
+from mesh_storage.schema.queries import column, execute, oid_of, rows
 
 logger = logging.getLogger("mesh_storage")
 LOCK_TIMEOUT_S = 5

@@ -17,14 +17,7 @@ from mesh_storage.errors import StorageTimeoutError
 from mesh_storage.postgres import presets
 from mesh_storage.postgres.backoff import with_jitter
 from mesh_storage.schema import tables
-from mesh_storage.schema.queries import (
-    Driver,
-    execute,
-    numbers,
-    quoted,
-    rows,
-    value,
-)
+from mesh_storage.schema.queries import Driver, execute, numbers, quoted, rows, value
 from mesh_storage.schema.tables import Location
 from mesh_storage.sync.postgres import engine
 

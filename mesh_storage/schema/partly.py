@@ -18,10 +18,10 @@ from mesh_storage.schema import migrator
 
 
 class PartlyCommitted:
-    """Listens to the engine of a migration; `applied` is to be set when a revision is."""
+    """Listens to the engine of a migration."""
 
     def __init__(self, engine: sqlalchemy.Engine) -> None:
-        self.applied = False
+        self._applied = False
         self._committed = False
         self._done: list[tuple[str, Any, Any]] = []
         """What the transaction in hand has executed, since something was committed: method, statement, parameters."""
@@ -31,11 +31,15 @@ class PartlyCommitted:
             sqlalchemy.event.listen(engine, event, partial(self._execute, method))
         sqlalchemy.event.listen(engine, "do_execute_no_params", self._execute_as_it_is)
 
+    def note_applied(self) -> None:
+        """Note that a revision is complete."""
+        self._applied = True
+
     def _begin(self, connection: sqlalchemy.Connection) -> None:
         # Outside a transaction, CREATE INDEX CONCURRENTLY and the like wait for others, and hold nobody up.
         alone = bool(getattr(connection.connection.driver_connection, "autocommit", False))
-        self._committed = alone or (self._committed and not self.applied)
-        self.applied, self._done, self._has_read = False, [], False
+        self._committed = alone or (self._committed and not self._applied)
+        self._applied, self._done, self._has_read = False, [], False
         connection.exec_driver_sql(f"SET lock_timeout TO '{0 if alone else migrator.HOLD_UP_MS}ms'")
 
     def _execute_as_it_is(self, cursor: psycopg.Cursor[Any], statement: str, context: object) -> bool:

@@ -5,11 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Mapping, Sequence
 from typing import TypeAlias
 
-from mesh_storage.schema.queries import (
-    Connection,
-    literals,
-    rows,
-)
+from mesh_storage.schema.queries import Connection, literals, rows
 from mesh_storage.schema.tables import EPOCH, LOG, REVISION_TABLE, SINCE, TABLES, VERSION_TABLE
 
 Grants: TypeAlias = Mapping[str, tuple[str, ...]]

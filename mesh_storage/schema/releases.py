@@ -16,12 +16,7 @@ from typing import TYPE_CHECKING
 import sqlalchemy
 
 from mesh_storage.schema.deploy import script_location
-from mesh_storage.schema.queries import (
-    execute,
-    oid_of,
-    quoted,
-    rows,
-)
+from mesh_storage.schema.queries import execute, oid_of, quoted, rows
 from mesh_storage.schema.tables import (
     FORMER_REVISIONS,
     FORMER_VERSION_TABLE,
@@ -79,14 +74,12 @@ def module(revision: str) -> ModuleType:
 
 def oldest_release(revision: str) -> str:
     """Return the head of the oldest release that can work on the schema of a revision."""
-    declared: str = module(revision).oldest_release
-    return declared
+    return str(module(revision).oldest_release)
 
 
 def lost_by_downgrade(revision: str) -> Mapping[str, str]:
     """Return what is lost by reverting a revision: its name, and a query for the number."""
-    declared: Mapping[str, str] = getattr(module(revision), "LOST_BY_DOWNGRADE", {})
-    return declared
+    return getattr(module(revision), "LOST_BY_DOWNGRADE", {})
 
 
 def write_revision(revision: str | None) -> Iterator[str]:

@@ -8,14 +8,8 @@ from dataclasses import dataclass
 
 from mesh_storage.errors import ConfigurationError
 from mesh_storage.schema.privileges import BECOME, SEQUENCES, Grants, by_table, clauses, is_among, missing
-from mesh_storage.schema.queries import (
-    Connection,
-    column,
-    quoted,
-    rows,
-    value,
-)
-from mesh_storage.schema.service_tables import ServiceTables, closed_schemas, named
+from mesh_storage.schema.queries import Connection, column, quoted, rows, value
+from mesh_storage.schema.service_tables import ServiceTables, named, schemas
 from mesh_storage.schema.tables import FORMER_VERSION_TABLE, TABLES, VERSION_TABLE
 
 logger = logging.getLogger("mesh_storage")
@@ -71,7 +65,7 @@ class Role:
         connection, needed, grantee = self._connection, self._needed, self._grantee
         ((database, namespace, owner),) = rows(connection, _PLACE, self._anchor)
         yield f"GRANT CONNECT ON DATABASE {database} TO {grantee}"
-        yield f"GRANT USAGE ON SCHEMA {', '.join(column(connection, _SCHEMAS, [*needed]))} TO {grantee}"
+        yield f"GRANT USAGE ON SCHEMA {', '.join(schemas(connection, needed))} TO {grantee}"
         if self._by_default:
             yield f"ALTER DEFAULT PRIVILEGES FOR ROLE {owner} IN SCHEMA {namespace} REVOKE ALL ON TABLES FROM {grantee}"
         beyond, optional = list[tuple[str, str]](), list[tuple[str, str]]()
@@ -98,7 +92,7 @@ class Role:
         ((connects, creates),) = rows(connection, _ENTERS, role=role, table=self._anchor)
         lacking = [
             *([] if connects else ["CONNECT ON the database"]),
-            *(f"USAGE ON the schema {closed}" for closed in closed_schemas(connection, needed, role)),
+            *(f"USAGE ON the schema {closed}" for closed in schemas(connection, needed, closed_to=role)),
             *missing(connection, dict(rows(connection, _OIDS, [*needed])), needed, role),
         ]
         if lacking:
@@ -126,10 +120,6 @@ _OURS = """
     SELECT relname, format('%%I.%%I', nspname, relname)
     FROM pg_class JOIN pg_namespace ON pg_namespace.oid = relnamespace
     WHERE nspname = %s AND relname = ANY(%s) AND relkind IN ('r', 'p', 'S')
-"""
-_SCHEMAS = """
-    SELECT DISTINCT quote_ident(nspname) FROM unnest(%s::text[]) AS name
-    JOIN pg_class ON pg_class.oid = name::regclass JOIN pg_namespace ON pg_namespace.oid = relnamespace ORDER BY 1
 """
 _PLACE = """
     SELECT quote_ident(current_database()), quote_ident(nspname), quote_ident(pg_get_userbyid(relowner))

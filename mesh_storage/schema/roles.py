@@ -10,13 +10,9 @@ from mesh_storage.models import Base
 from mesh_storage.postgres.server import Server
 from mesh_storage.sanitizing import hidden
 from mesh_storage.schema import deploy, privileges, service_tables
-from mesh_storage.schema.queries import (
-    Driver,
-    execute,
-    translated,
-)
+from mesh_storage.schema.queries import Driver, execute, translated
 from mesh_storage.schema.rights import Relations, Role
-from mesh_storage.schema.tables import FORMER_VERSION_TABLE, locate_during_upgrade
+from mesh_storage.schema.tables import FORMER_VERSION_TABLE, locate
 from mesh_storage.sync.postgres import engine
 from mesh_storage.sync.server import opened, require_session
 
@@ -60,16 +56,16 @@ def grants(
     """
     url = hidden(url)
     with opened(url) as server:
-        return grants_on(server, service=service, reader=reader, maintainer=maintainer, tables=tables, apply=apply)
+        return grants_on(server, service, reader, maintainer, tables, apply=apply)
 
 
 def grants_on(
     server: Server,
+    service: str | None,
+    reader: str | None,
+    maintainer: str | None,
+    tables: Iterable[str],
     *,
-    service: str | None = None,
-    reader: str | None = None,
-    maintainer: str | None = None,
-    tables: Iterable[str] = (),
     apply: bool,
 ) -> tuple[str, ...]:
     maintainer = service if maintainer is None else maintainer
@@ -82,7 +78,7 @@ def grants_on(
     kinds = ((privileges.SERVICE, service), (privileges.READER, reader), (privileges.MAINTAINER, maintainer))
     require_session(server)
     with translated(), engine.connect(server.connect) as connection:
-        location = locate_during_upgrade(connection)
+        location = locate(connection)
         deploy.check(location.revision)
         relations = Relations.find(connection, location.namespace, service_tables.names_in(Base.metadata), [*tables])
         roles: list[Role] = []

@@ -8,11 +8,7 @@ from dataclasses import dataclass, field
 import sqlalchemy
 
 from mesh_storage.schema.privileges import ALL, Grants
-from mesh_storage.schema.queries import (
-    Connection,
-    column,
-    rows,
-)
+from mesh_storage.schema.queries import Connection, column, rows
 from mesh_storage.schema.tables import FORMER_VERSION_TABLE, TABLES
 
 
@@ -76,9 +72,9 @@ def named(connection: Connection, names: Iterable[str]) -> list[tuple[str, str, 
     return rows(connection, _NAMED, [*names])
 
 
-def closed_schemas(connection: Connection, relations: Iterable[str], role: str) -> list[str]:
-    """Return the schemas of some relations that a role may not use."""
-    return column(connection, _CLOSED, [*relations], role)
+def schemas(connection: Connection, relations: Iterable[str], *, closed_to: str | None = None) -> list[str]:
+    """Return the schemas of some relations; or only those that a role may not use."""
+    return column(connection, _SCHEMAS, [*relations], closed_to)
 
 
 # Those of PostgreSQL itself have OIDs below 16384.
@@ -103,8 +99,8 @@ _DRAWN = """
     WHERE refclassid = 'pg_class'::regclass AND classid IN ('pg_class'::regclass, 'pg_attrdef'::regclass)
     AND coalesce(adrelid, refobjid) = ANY(%s::bigint[]::oid[]) AND pg_has_role(relowner, 'USAGE')
 """
-_CLOSED = """
+_SCHEMAS = """
     SELECT DISTINCT quote_ident(nspname) FROM unnest(%s::text[]) AS name
     JOIN pg_class ON pg_class.oid = name::regclass JOIN pg_namespace ON pg_namespace.oid = relnamespace
-    WHERE NOT has_schema_privilege(%s, pg_namespace.oid, 'USAGE')
+    WHERE has_schema_privilege(%s::name, pg_namespace.oid, 'USAGE') IS NOT TRUE ORDER BY 1
 """

@@ -13,13 +13,7 @@ import sqlalchemy
 import sqlalchemy.exc
 
 from mesh_storage.errors import ConfigurationError, SchemaMismatchError
-from mesh_storage.schema.queries import (
-    Connection,
-    column,
-    literals,
-    quoted,
-    rows,
-)
+from mesh_storage.schema.queries import Connection, column, literals, quoted, rows
 
 SINCE: Mapping[str, str] = {
     "mesh": "0001",
@@ -108,6 +102,15 @@ def locate(connection: Connection) -> Location:
         ConfigurationError: The `search_path` contains no existing schema, or finds tables in several.
         SchemaMismatchError: The version table contains several revisions.
     """
+    try:
+        return _locate(connection)
+    except (psycopg.Error, sqlalchemy.exc.DBAPIError) as error:
+        if not isinstance(getattr(error, "orig", error), psycopg.errors.UndefinedTable):
+            raise
+    return _locate(connection)  # an upgrade by others has renamed the version table meanwhile
+
+
+def _locate(connection: Connection) -> Location:
     path = _search_path(connection)
     if not path:
         raise ConfigurationError(
@@ -124,17 +127,6 @@ def locate(connection: Connection) -> Location:
     if not {*GO_TABLES} <= ours.keys():
         return Location(namespace, ours, None, None, None)
     return _former(connection, path, namespace, ours)
-
-
-def locate_during_upgrade(connection: Connection) -> Location:
-    """Locate the tables, even if an upgrade by others renames the version table meanwhile."""
-    try:
-        return locate(connection)
-    except (psycopg.errors.UndefinedTable, sqlalchemy.exc.ProgrammingError) as error:
-        original = error.orig if isinstance(error, sqlalchemy.exc.ProgrammingError) else error
-        if not isinstance(original, psycopg.errors.UndefinedTable):
-            raise
-    return locate(connection)
 
 
 def selecting(namespace: str) -> str:

@@ -72,8 +72,8 @@ def _mesh_storage_template(mesh_storage_prepare: Prepare | None) -> None:
 @pytest.fixture(scope="session")
 def mesh_storage_databases() -> Iterator[Databases]:
     """Yield the factory of databases, for the whole test session."""
-    with databases(_Template.prepare) as made:
-        yield made
+    with databases(_Template.prepare) as factory:
+        yield factory
 
 
 @pytest.fixture

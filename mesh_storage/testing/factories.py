@@ -48,8 +48,8 @@ class AggregateFactory(factory.Factory[M]):
     @classmethod
     def create(cls, *, uow: UnitOfWork | AsyncUnitOfWork, **attributes: Any) -> M | Coroutine[Any, Any, M]:
         """Build an aggregate and store it."""
-        made: M | Coroutine[Any, Any, M] = super().create(uow=uow, **attributes)
-        return made
+        stored: M | Coroutine[Any, Any, M] = super().create(uow=uow, **attributes)
+        return stored
 
     @overload
     @classmethod
@@ -75,8 +75,8 @@ class AggregateFactory(factory.Factory[M]):
         cls, model_class: type[M], *args: Any, uow: UnitOfWork | AsyncUnitOfWork, **kwargs: Any
     ) -> M | Coroutine[Any, Any, M]:
         steps = cls.store(uow, model_class(*args, **kwargs))
-        made: M | Coroutine[Any, Any, M] = _take_async(steps) if _is_async(uow) else _take(steps)
-        return made
+        stored: M | Coroutine[Any, Any, M] = _take_async(steps) if _is_async(uow) else _take(steps)
+        return stored
 
     @classmethod
     def _build(cls, model_class: type[M], *args: Any, uow: object = None, **kwargs: Any) -> M:
@@ -114,7 +114,7 @@ async def _take_async(steps: Steps) -> Any:
 class MeshFactory(AggregateFactory[Mesh]):
     """Builds meshes."""
 
-    class Meta:  # factory_boy's options
+    class Meta:
         model = Mesh
 
     name = factory.Sequence(lambda n: f"mesh-{n}")
@@ -130,7 +130,7 @@ class MeshFactory(AggregateFactory[Mesh]):
 class NodeFactory(AggregateFactory[Node]):
     """Builds nodes."""
 
-    class Meta:  # factory_boy's options
+    class Meta:
         model = Node
 
     name = factory.Sequence(lambda n: f"node-{n}")
@@ -146,7 +146,7 @@ class NodeFactory(AggregateFactory[Node]):
 class RouteFactory(AggregateFactory[Route]):
     """Builds routes; `create` also creates the nodes at both ends unless they exist."""
 
-    class Meta:  # factory_boy's options
+    class Meta:
         model = Route
 
     source_node_id = factory.LazyFunction(lambda: new_id("node"))
@@ -168,7 +168,7 @@ class RouteFactory(AggregateFactory[Route]):
 class MessageFactory(AggregateFactory[Message]):
     """Builds messages."""
 
-    class Meta:  # factory_boy's options
+    class Meta:
         model = Message
 
     id = factory.LazyFunction(lambda: new_id("msg"))
@@ -186,7 +186,7 @@ class MessageFactory(AggregateFactory[Message]):
 class StateEntryFactory(AggregateFactory[StateEntry]):
     """Builds entries of the shared state."""
 
-    class Meta:  # factory_boy's options
+    class Meta:
         model = StateEntry
 
     key = factory.Sequence(lambda n: f"key-{n}")
@@ -201,7 +201,7 @@ class StateEntryFactory(AggregateFactory[StateEntry]):
 class NodeStateFactory(AggregateFactory[NodeState]):
     """Builds node states."""
 
-    class Meta:  # factory_boy's options
+    class Meta:
         model = NodeState
 
     node_id = factory.LazyFunction(lambda: new_id("node"))
@@ -216,12 +216,12 @@ class NodeStateFactory(AggregateFactory[NodeState]):
 class LogEntryFactory(AggregateFactory[LogEntry]):
     """Builds entries of the consensus log with indexes from 1; `create` appends after the last entry."""
 
-    class Meta:  # factory_boy's options
+    class Meta:
         model = LogEntry
 
     term = 1
     index = factory.Sequence(lambda n: n + 1)
-    entry = factory.LazyAttribute(lambda made: {"command": "set", "key": f"key-{made.index}"})
+    entry = factory.LazyAttribute(lambda entry: {"command": "set", "key": f"key-{entry.index}"})
 
     @classmethod
     def store(cls, uow: Any, entity: LogEntry) -> Steps:
@@ -233,7 +233,7 @@ class LogEntryFactory(AggregateFactory[LogEntry]):
 class RoutingEntryFactory(AggregateFactory[RoutingEntry]):
     """Builds entries of the routing table."""
 
-    class Meta:  # factory_boy's options
+    class Meta:
         model = RoutingEntry
 
     destination = factory.Sequence(lambda n: f"destination-{n}")
@@ -248,7 +248,7 @@ class RoutingEntryFactory(AggregateFactory[RoutingEntry]):
 class ConfigEntryFactory(AggregateFactory[ConfigEntry]):
     """Builds entries of the runtime configuration."""
 
-    class Meta:  # factory_boy's options
+    class Meta:
         model = ConfigEntry
 
     key = factory.Sequence(lambda n: f"setting.{n}")

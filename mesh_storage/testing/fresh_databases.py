@@ -8,11 +8,10 @@ import re
 import secrets
 import time
 from collections.abc import Callable, Generator
-from contextlib import contextmanager, suppress
+from contextlib import closing, contextmanager, suppress
 from typing import Any, TypeAlias
 
 import psycopg
-from psycopg import sql
 
 from mesh_storage import schema
 from mesh_storage.embedded.server import EmbeddedServer
@@ -20,6 +19,7 @@ from mesh_storage.errors import ConfigurationError, UnavailableError
 from mesh_storage.postgres.server import Server
 from mesh_storage.postgres.url import as_url, parse_url
 from mesh_storage.schema import distribution
+from mesh_storage.schema.queries import column, execute, quoted, rows, value
 from mesh_storage.sync.postgres import engine
 
 _NAMES = "mesh_storage_test_"
@@ -34,7 +34,7 @@ _ONE_NODE = (
 # One at a time, since Citus gives its replication slots the same names in every database. "mesh_tst" as a number.
 _TURN = int.from_bytes(b"mesh_tst")
 _MARKED = "SELECT (classid::bigint << 32) | objid::bigint FROM pg_locks WHERE locktype = 'advisory' AND objsubid = 1"
-_FOUND = "SELECT datname FROM pg_database WHERE starts_with(datname, %s) AND pg_get_userbyid(datdba) = current_user"
+_OWNED = "SELECT datname FROM pg_database WHERE starts_with(datname, %s) AND pg_get_userbyid(datdba) = current_user"
 _OTHERS = """
     SELECT pid, usename, application_name FROM pg_stat_activity
     WHERE datname = %s
@@ -65,8 +65,7 @@ class Databases:
         self._admin.execute("SET idle_session_timeout = 0")
         self._admin.execute("SELECT pg_advisory_lock(%s)", [mark])
         # Copying files is faster, but takes two checkpoints, which nobody else on a server of their own should notice.
-        throw_away = self._admin.execute("SHOW fsync").fetchone() == ("off",)
-        self._strategy = "FILE_COPY" if throw_away else "WAL_LOG"
+        self._strategy = "FILE_COPY" if value(self._admin, "SHOW fsync") == "off" else "WAL_LOG"
         try:
             self._drop_stale()
             self._execute("CREATE DATABASE {} TEMPLATE template0 ENCODING 'UTF8'", self._template)
@@ -100,8 +99,7 @@ class Databases:
         """Distribute a database over one server, which is its coordinator and its worker."""
         server = Server({**self._connect, "dbname": name})
         with engine.connect(server.connect) as connection:
-            for statement in _ONE_NODE:
-                connection.execute(statement)
+            execute(connection, *_ONE_NODE)
         with self._admin.transaction():
             self._admin.execute("SELECT pg_advisory_xact_lock(%s)", [_TURN])
             distribution.distribute_server(server, apply=True)
@@ -114,8 +112,8 @@ class Databases:
             self._execute("DROP DATABASE IF EXISTS {} WITH (FORCE)", self._template)
 
     def _drop_stale(self) -> None:
-        marks = {mark for (mark,) in self._admin.execute(_MARKED)}
-        for (name,) in self._admin.execute(_FOUND, [_NAMES]).fetchall():
+        marks = column(self._admin, _MARKED)
+        for name in column(self._admin, _OWNED, _NAMES):
             number = name.removeprefix(_NAMES).partition("_")[0]
             if _NUMBER.fullmatch(number) and int(number, 16) not in marks:
                 with suppress(psycopg.Error):  # somebody who may not be disconnected uses it
@@ -131,7 +129,7 @@ class Databases:
     def _end_sessions(self, database: str, *, timeout: float) -> list[tuple[int, str, str]]:
         """Terminate the sessions of a database, and return those that are still there after the timeout."""
         deadline = time.monotonic() + timeout
-        while others := self._admin.execute(_OTHERS, [database]).fetchall():
+        while others := rows(self._admin, _OTHERS, database):
             if time.monotonic() > deadline:
                 return others
             for pid, _, _ in others:
@@ -141,14 +139,11 @@ class Databases:
         return []
 
     def _execute(self, statement: str, *names: str) -> None:
-        template: Any = statement  # psycopg's type is LiteralString, which all callers pass
-        self._admin.execute(sql.SQL(template).format(*map(sql.Identifier, names)))
+        execute(self._admin, statement.format(*map(quoted, names)))
 
     def _url(self, name: str) -> str:
         # Whoever opens it says the encoding, and not every driver knows this parameter.
-        return as_url(
-            {each: value for each, value in self._connect.items() if each != "client_encoding"} | {"dbname": name}
-        )
+        return as_url({key: self._connect[key] for key in self._connect if key != "client_encoding"} | {"dbname": name})
 
 
 @contextmanager
@@ -157,26 +152,19 @@ def databases(prepare: Prepare | None = None) -> Generator[Databases]:
 
     `prepare(url)` is called once, for the template: each database with the schema then has what it has put there.
     """
-    with _server() as connect:
-        made = Databases(connect, prepare, distribute=os.environ.get("MESH_STORAGE_TEST_DISTRIBUTE") == "1")
-        try:
-            yield made
-        finally:
-            made.close()
+    distribute = os.environ.get("MESH_STORAGE_TEST_DISTRIBUTE") == "1"
+    with _server() as connect, closing(Databases(connect, prepare, distribute=distribute)) as factory:
+        yield factory
 
 
 @contextmanager
 def _server() -> Generator[dict[str, Any]]:
-    url = os.environ.get("MESH_STORAGE_TEST_URL")
-    if url:
+    if url := os.environ.get("MESH_STORAGE_TEST_URL"):
         try:
             connect = parse_url(url)
         except ConfigurationError as error:
             raise ConfigurationError(f"MESH_STORAGE_TEST_URL: {error}") from None
         yield connect
-        return
-    server = EmbeddedServer.temporary()
-    try:
-        yield {**server.connect_arguments, "dbname": "postgres"}
-    finally:
-        server.close()
+    else:
+        with closing(EmbeddedServer.temporary()) as server:
+            yield {**server.connect_arguments, "dbname": "postgres"}

@@ -10,14 +10,15 @@ from contextlib import contextmanager
 from pathlib import Path
 from typing import Any, NamedTuple
 
-from psycopg import sql
+from alembic import command
 from psycopg.conninfo import conninfo_to_dict
 
-from mesh_storage import MeshStorage, Message
+from mesh_storage import MeshStorage, Message, schema
 from mesh_storage.backup import client_tools
 from mesh_storage.backup.manifest import Manifest, _own_checksum
 from mesh_storage.postgres.server import Server
 from mesh_storage.schema import tables
+from mesh_storage.schema.queries import column, execute, quoted, rows
 from mesh_storage.settings import Settings
 from mesh_storage.sync.postgres import engine
 from mesh_storage.sync.server import open_server
@@ -111,32 +112,30 @@ def fill(storage: MeshStorage) -> None:
         )
 
 
+def downgrade(server: Server, revision: str) -> None:
+    command.downgrade(schema.alembic_config(server.connect), revision)
+
+
 def run(server: Server, *statements: str) -> None:
     with engine.connect(server.connect) as connection:
-        for statement in statements:
-            connection.execute(statement.encode())
+        execute(connection, *statements)
 
 
 def texts(server: Server, query: str) -> list[Any]:
     with engine.connect(server.connect) as connection:
-        return [value for (value,) in connection.execute(query.encode()).fetchall()]
+        return column(connection, query)
 
 
 def contents(server: Server) -> Contents:
     with engine.connect(server.connect) as connection:
         location = tables.locate(connection)
-        found: Contents = {}
-        for table in location.tables:
-            query = sql.SQL("SELECT * FROM ONLY {} AS t ORDER BY t::text").format(
-                sql.Identifier(location.namespace, table)
-            )
-            found[table] = connection.execute(query).fetchall()
-        return found
+        query = "SELECT * FROM ONLY {} AS t ORDER BY t::text"
+        return {table: rows(connection, query.format(quoted(location.namespace, table))) for table in location.tables}
 
 
 def numbers(server: Server) -> dict[str, int]:
     """Count the rows of each table, as a manifest does."""
-    return {table: len(rows) for table, rows in contents(server).items()}
+    return {table: len(held) for table, held in contents(server).items()}
 
 
 def definition(server: Server) -> list[str]:

@@ -36,7 +36,7 @@ def make(folder: Path) -> Made:
     """Make what looks like a backup, and return its manifest too."""
     (folder / "dump").mkdir()
     (folder / "dump" / "toc.dat").write_bytes(b"table of contents")
-    return folder, CLEAN.write(folder, lambda _progress: None)
+    return folder, CLEAN.write(folder, lambda _done, _total: None)
 
 
 @pytest.fixture(scope="module")

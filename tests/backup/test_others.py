@@ -9,14 +9,9 @@ from pathlib import Path
 
 import pytest
 from alembic import command
-from backup_help import Saved, contents, definition, numbers, run, server_of, texts
+from backup_help import Saved, contents, definition, downgrade, numbers, run, server_of, texts
 
-from mesh_storage import (
-    ConflictError,
-    MeshStorage,
-    backup,
-    schema,
-)
+from mesh_storage import ConflictError, MeshStorage, backup, schema
 from mesh_storage.postgres.server import Server
 from mesh_storage.testing import Databases
 
@@ -272,7 +267,7 @@ def test_a_table_that_is_gone_comes_back_and_the_others_stay(server: Server, sav
 @pytest.mark.parametrize("revision", ["0001", "0005", "0008"])
 def test_it_stays_with_a_backup_of_another_revision(other: Server, bare: Server, tmp_path: Path, revision: str) -> None:
     head = backup.backup(other, tmp_path / "new")
-    command.downgrade(schema.alembic_config(other.connect), revision)
+    downgrade(other, revision)
     assert backup.backup(other, tmp_path / "old").revision == revision
     schema.upgrade_server(other)
     upgraded = contents(other)
@@ -285,7 +280,7 @@ def test_it_stays_with_a_backup_of_another_revision(other: Server, bare: Server,
     backup.restore(other, tmp_path / "old", overwrite=True)
     assert unordered(other) == before
     assert contents(other) | {"nodes": upgraded["nodes"]} == upgraded
-    command.downgrade(schema.alembic_config(other.connect), revision)
+    downgrade(other, revision)
     backup.restore(other, tmp_path / "new", overwrite=True)
     assert unordered(other) == before
     assert numbers(other) == head.rows
@@ -309,7 +304,7 @@ def test_what_a_table_would_lose_that_the_backup_has_not_is_named(
 ) -> None:
     with mesh_storage_databases.fresh() as url:
         older = server_of(url)
-        command.downgrade(schema.alembic_config(older.connect), "0009")  # the last revision without deliveries
+        downgrade(older, "0009")  # the last revision without deliveries
         backup.backup(older, tmp_path / "old")
     run(server, *LOST.values())
     before = definition(server)
@@ -349,7 +344,7 @@ def test_a_backup_goes_into_what_a_downgrade_has_left(server: Server, saved: Sav
     if not adopted:
         run(server, "CREATE DOMAIN ulid AS text")  # so that a downgrade leaves the tables to the Go service
     before = definition(server)
-    command.downgrade(schema.alembic_config(server.connect), "base")
+    downgrade(server, "base")
     if not adopted:
         run(server, "DROP TABLE mesh_alembic_version")
         with pytest.raises(ConflictError, match="overwrite"):

@@ -14,15 +14,7 @@ import pytest
 from backup_help import definition, run, server_of, texts
 from sqlalchemy import text
 
-from mesh_storage import (
-    ConfigurationError,
-    ConflictError,
-    InvalidInputError,
-    MeshStorage,
-    Node,
-    Settings,
-    backup,
-)
+from mesh_storage import ConfigurationError, ConflictError, InvalidInputError, MeshStorage, Node, Settings, backup
 from mesh_storage.aio import AsyncMeshStorage
 from mesh_storage.backup.manifest import Manifest
 from mesh_storage.cli import Exit, main
@@ -320,7 +312,7 @@ def test_a_role_that_may_not_read_all_of_them_is_told_what_it_lacks(service: Ser
     role = f"reader {os.getpid()}"
     run(service, f"CREATE ROLE \"{role}\" LOGIN PASSWORD 'hush'")
     try:
-        roles.grants_on(service, reader=role, tables=["alembic_version"], apply=True)
+        roles.grants_on(service, None, role, None, ["alembic_version"], apply=True)
         reader = Server({**service.connect, "user": role, "password": "hush"})
         with pytest.raises(ConfigurationError, match="run as their owner or a superuser: ") as refused:
             backup.backup(reader, tmp_path / "backup", tables=TABLES)

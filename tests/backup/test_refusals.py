@@ -6,10 +6,9 @@ from collections.abc import Callable
 from pathlib import Path
 
 import pytest
-from alembic import command
-from backup_help import Saved, contents, definition, rewrite, run, server_of
+from backup_help import Saved, contents, definition, downgrade, rewrite, run, server_of
 
-from mesh_storage import backup, errors, schema
+from mesh_storage import backup, errors
 from mesh_storage.backup.manifest import Manifest
 from mesh_storage.postgres.server import Server
 
@@ -106,7 +105,7 @@ def test_tables_of_others_with_our_names(bare: Server, saved: Saved) -> None:
 def oldest(saved: Saved, tmp_path_factory: pytest.TempPathFactory) -> Path:
     path = tmp_path_factory.mktemp("old") / "backup"
     with saved.copies.fresh() as url:
-        command.downgrade(schema.alembic_config(server_of(url).connect), "0001")
+        downgrade(server_of(url), "0001")
         backup.backup(server_of(url), path)
     return path
 
@@ -147,7 +146,7 @@ def test_a_broken_or_newer_backup_which_does_not_verify_either(server: Server, b
 
 
 def test_a_backup_of_another_revision_than_it_says(server: Server, tmp_path: Path) -> None:
-    command.downgrade(schema.alembic_config(server.connect), "0011")
+    downgrade(server, "0011")
     backup.backup(server, tmp_path / "backup")
     rewrite(tmp_path / "backup", revision="0010")  # which has the same columns
     check_refused(server, tmp_path / "backup", errors.InvalidInputError, "nothing was restored")

@@ -14,14 +14,7 @@ import psycopg
 import pytest
 from backup_help import Saved, contents, definition, run
 
-from mesh_storage import (
-    ConflictError,
-    MeshStorage,
-    Message,
-    Settings,
-    StorageTimeoutError,
-    backup,
-)
+from mesh_storage import ConflictError, MeshStorage, Message, Settings, StorageTimeoutError, backup
 from mesh_storage.backup import Progress, archive, verifying
 from mesh_storage.postgres.server import Server
 

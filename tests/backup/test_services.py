@@ -12,8 +12,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 import pytest
-from alembic import command
-from backup_help import Saved, run, server_of
+from backup_help import Saved, downgrade, run, server_of
 
 from mesh_storage import (
     CompactedError,
@@ -143,7 +142,7 @@ def test_a_backup_without_versions_gets_new_ones(
     with mesh_storage_databases.fresh() as url, MeshStorage.open(url) as storage:
         server = server_of(url)
         fill(storage)
-        command.downgrade(schema.alembic_config(server.connect), "0009")
+        downgrade(server, "0009")
         backup.backup(server, path)
         schema.upgrade_server(server)
         seen = write_what_is_undone(storage)
@@ -171,7 +170,7 @@ def test_units_of_work_wait_for_a_restore_and_go_on(storage: MeshStorage, server
 
     Nor do they ever meet the schema of the backup, which has no deliveries.
     """
-    command.downgrade(schema.alembic_config(server.connect), "0012")
+    downgrade(server, "0012")
     backup.backup(server, tmp_path / "backup")
     schema.upgrade_server(server)
     stop, errors = threading.Event(), list[MeshStorageError]()

@@ -11,14 +11,7 @@ from pathlib import Path
 import pytest
 from backup_help import SYSTEM_15, Saved, contents, definition, run, system_server
 
-from mesh_storage import (
-    ConfigurationError,
-    InvalidInputError,
-    MeshStorage,
-    MeshStorageError,
-    backup,
-    schema,
-)
+from mesh_storage import ConfigurationError, InvalidInputError, MeshStorage, MeshStorageError, backup, schema
 from mesh_storage.backup import client_tools
 from mesh_storage.backup.client_tools import ClientTools
 from mesh_storage.embedded.server import programs

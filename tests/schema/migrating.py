@@ -14,7 +14,7 @@ from psycopg import sql
 from psycopg.conninfo import conninfo_to_dict
 from sqlalchemy import make_url
 
-from mesh_storage import schema
+from mesh_storage import Change, MeshStorage, schema
 from mesh_storage.postgres.server import Server
 from mesh_storage.settings import Settings
 from mesh_storage.sync.server import open_server
@@ -85,3 +85,14 @@ def as_user(url: str, role: str) -> str:
 def acting_as(url: str, role: str) -> str:
     """Return the URL for sessions that become a role."""
     return f"{url}&options=-crole%3D{role}"
+
+
+def cursor_of(storage: MeshStorage) -> str:
+    with storage.begin() as uow:
+        return uow.changes.cursor()
+
+
+def changed(storage: MeshStorage, cursor: str | None, *tables: str) -> dict[str, Change]:
+    """Return the changes of tables since a cursor, by their keys."""
+    with storage.begin() as uow:
+        return {each.key: each for each in uow.changes.since(cursor, tables).changes}

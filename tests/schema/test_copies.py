@@ -15,11 +15,11 @@ import pytest
 from psycopg import sql
 from psycopg.conninfo import make_conninfo
 
-from mesh_storage import Change, CompactedError, ConfigurationError, MeshStorage, Message, schema
+from mesh_storage import CompactedError, ConfigurationError, MeshStorage, Message, schema
 from mesh_storage.schema import changes, tables
 from tests.processes import eventually
 from tests.roles import Service
-from tests.schema.migrating import execute
+from tests.schema.migrating import changed, cursor_of, execute
 from tests.servers import PostgresServer, new_server, unused_port
 
 pytestmark = pytest.mark.slow
@@ -58,17 +58,6 @@ def put(storage: MeshStorage, key: str) -> int:
     """Store an entry of the state, and return its version."""
     with storage.begin() as uow:
         return uow.state.put(key, b"").version or 0
-
-
-def cursor_of(storage: MeshStorage) -> str:
-    with storage.begin() as uow:
-        return uow.changes.cursor()
-
-
-def changed(storage: MeshStorage, cursor: str) -> dict[str, Change]:
-    """Return the changes of the state since a cursor, by their keys."""
-    with storage.begin() as uow:
-        return {each.key: each for each in uow.changes.since(cursor, ["state"]).changes}
 
 
 def send(storage: MeshStorage, *names: str) -> None:
@@ -114,8 +103,8 @@ def test_a_server_that_follows_by_logical_replication_takes_over(
             with before.begin() as uow:
                 uow.state.delete("k1")
             before.maintain()
-            assert eventually(lambda: changed(after, cursor).keys() == {"k0", "k1"}, 30), new.log()
-            taken_over = changed(after, cursor)
+            assert eventually(lambda: changed(after, cursor, "state").keys() == {"k0", "k1"}, 30), new.log()
+            taken_over = changed(after, cursor, "state")
             assert taken_over["k1"].entry is None
             assert taken_over["k0"].version > max(*first, last)
             execute(new.url, "DROP SUBSCRIPTION upgrade")
@@ -164,12 +153,12 @@ def test_a_watch_sees_what_is_written_while_ordinary_triggers_do_not_fire(mesh_s
         cursor = cursor_of(storage)
         change = "UPDATE mesh_state SET value = '2' WHERE key = 'changed'"
         execute(mesh_storage_url, as_replica, change, "DELETE FROM mesh_state WHERE key = 'deleted'")
-        found = changed(storage, cursor)
+        found = changed(storage, cursor, "state")
         assert {key: each.entry is None for key, each in found.items()} == {"changed": False, "deleted": True}
         assert min(each.version for each in found.values()) > max(written)
         execute(mesh_storage_url, as_replica, "TRUNCATE mesh_state")
         with pytest.raises(CompactedError):
-            changed(storage, cursor)
+            changed(storage, cursor, "state")
 
 
 def test_rows_that_are_loaded_keep_their_places_and_are_seen(mesh_storage_url: str) -> None:
@@ -195,7 +184,7 @@ def test_rows_that_are_loaded_keep_their_places_and_are_seen(mesh_storage_url: s
                         copy.write_row(row)
         send(storage, "m3", "m4")
         assert_received(storage, "m0", "m1", "m2", "m3", "m4")
-        assert changed(storage, cursor).keys() == {"loaded"}
+        assert changed(storage, cursor, "state").keys() == {"loaded"}
 
 
 def test_what_was_loaded_with_triggers_off_is_noticed_and_repaired(mesh_storage_url: str, service: Service) -> None:
@@ -221,7 +210,7 @@ def test_what_was_loaded_with_triggers_off_is_noticed_and_repaired(mesh_storage_
         assert storage.health().ok
         assert schema.repair(mesh_storage_url) == ()
         with pytest.raises(CompactedError):
-            changed(storage, cursor)
+            changed(storage, cursor, "state")
         with storage.begin() as uow:
             uow.state.delete("k")
         assert put(storage, "k") > 4_000_000_000_000_000

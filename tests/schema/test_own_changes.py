@@ -13,7 +13,6 @@ from hypothesis import strategies as st
 from psycopg import sql
 
 from mesh_storage import (
-    Change,
     CompactedError,
     ConfigurationError,
     ConflictError,
@@ -25,7 +24,7 @@ from mesh_storage import (
 )
 from mesh_storage.testing import Databases
 from tests.own_tables import migrate, written
-from tests.schema.migrating import as_user, downgrade, execute, new_role, rows, server
+from tests.schema.migrating import as_user, changed, cursor_of, downgrade, execute, new_role, rows, server
 
 AS_REPLICA = "SET session_replication_role = replica"
 TRIGGERS = "SELECT tgrelid::regclass::text, tgname::text FROM pg_trigger WHERE tgname LIKE 'mesh_watch%' ORDER BY 1, 2"
@@ -34,17 +33,6 @@ ROUTINES = "SELECT count(*) FROM pg_proc WHERE proname LIKE 'mesh_watch%'"
 
 def watch(url: str, table: str) -> None:
     migrate(url, lambda op: schema.watch_table(op, table))
-
-
-def changed(storage: MeshStorage, cursor: str | None, *tables: str) -> dict[str, Change]:
-    """Return the changes of tables since a cursor, by their keys."""
-    with storage.begin() as uow:
-        return {each.key: each for each in uow.changes.since(cursor, tables).changes}
-
-
-def cursor_of(storage: MeshStorage) -> str:
-    with storage.begin() as uow:
-        return uow.changes.cursor()
 
 
 # What cannot be watched

@@ -6,13 +6,7 @@ from collections.abc import Iterable, Mapping
 
 from mesh_storage.schema import tables
 from mesh_storage.schema.changes import DELIVERIES, NODE_STATES, OF_NODE_STATES, SEQ_TRIGGER
-from mesh_storage.schema.queries import (
-    Driver,
-    literals,
-    quoted,
-    rows,
-    value,
-)
+from mesh_storage.schema.queries import Driver, literals, quoted, rows, value
 
 MESSAGES, LANES = "mesh_messages", "mesh_delivery_lanes"
 COLUMNS: Mapping[str, str] = {MESSAGES: "to_node", DELIVERIES: "receiver", LANES: "receiver", NODE_STATES: "node_id"}
