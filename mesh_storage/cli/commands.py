@@ -41,10 +41,6 @@ from mesh_storage.sync.storage import MeshStorage
 Answer: TypeAlias = tuple[Exit, dict[str, Any], str]
 """Exit code of a command, its result as JSON fields, and the same result as text."""
 
-_HEALTH_FACTS = (
-    *("ok", "connected", "writable", "round_trip_ms", "revision", "head", "oldest_release", "missing_privileges"),
-    *("silent_workers", "transactions_left", "broken", "changed_collations", "advice"),
-)
 _BAR_WIDTH = 30
 _BAR_PAUSE_S = 0.1
 
@@ -80,8 +76,24 @@ def _reachable_health(server: Server) -> Health:
 def _health(_options: argparse.Namespace, server: Server) -> Answer:
     with _storage(server) as storage:
         health = storage.health()
-    facts = {name: getattr(health, name) for name in _HEALTH_FACTS}
-    facts |= {"replicas": [_replica(each) for each in health.replicas], "error": None, "message": None}
+    facts = {
+        "ok": health.ok,
+        "connected": health.connected,
+        "writable": health.writable,
+        "round_trip_ms": health.round_trip_ms,
+        "revision": health.revision,
+        "head": health.head,
+        "oldest_release": health.oldest_release,
+        "missing_privileges": health.missing_privileges,
+        "silent_workers": health.silent_workers,
+        "transactions_left": health.transactions_left,
+        "broken": health.broken,
+        "changed_collations": health.changed_collations,
+        "advice": health.advice,
+        "replicas": [_replica(each) for each in health.replicas],
+        "error": None,
+        "message": None,
+    }
     lacking = f"this role lacks {'; '.join(health.missing_privileges)} (see Roles and grants in docs/operations.md)"
     error = health.error
     if error is None and not health.writable:
