@@ -1,8 +1,6 @@
 <%! from mesh_storage.schema import releases %>\
 """${message}."""
 
-from __future__ import annotations
-
 from alembic import op
 
 from mesh_storage.schema import migration
@@ -10,8 +8,6 @@ from mesh_storage.schema import migration
 revision = "${up_revision}"
 down_revision = "${down_revision}"
 oldest_release = "${releases.oldest_release(down_revision)}"
-branch_labels = None
-depends_on = None
 
 
 def upgrade() -> None:

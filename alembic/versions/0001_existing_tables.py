@@ -4,8 +4,6 @@ A database that has them is adopted unchanged. In an empty one they are created,
 columns with the check constraint of the Go service's domain `ulid`.
 """
 
-from __future__ import annotations
-
 from contextlib import nullcontext
 
 from alembic import op
@@ -15,8 +13,6 @@ from mesh_storage.schema import adoption, migration
 revision = "0001"
 down_revision = None
 oldest_release = "0001"
-branch_labels = None
-depends_on = None
 
 _AS_IT_IS = "the tables are those of the existing Go service; later revisions improve them"
 EXCEPTIONS = {

@@ -4,8 +4,6 @@ With the session time zone UTC, both types have the same representation, and Pos
 rewriting the table (release notes of PostgreSQL 12).
 """
 
-from __future__ import annotations
-
 from alembic import op
 
 from mesh_storage.schema import migration
@@ -13,8 +11,6 @@ from mesh_storage.schema import migration
 revision = "0003"
 down_revision = "0002"
 oldest_release = "0003"
-branch_labels = None
-depends_on = None
 
 EXCEPTIONS = {"changing-column-type": "no rewrite with time zone UTC, as a test verifies"}
 DOWNGRADE_EXCEPTIONS = {

@@ -3,8 +3,6 @@
 Existing keys get our constraint names, by which errors are classified.
 """
 
-from __future__ import annotations
-
 from alembic import op
 
 from mesh_storage.schema import migration
@@ -12,8 +10,6 @@ from mesh_storage.schema import migration
 revision = "0004"
 down_revision = "0003"
 oldest_release = "0004"
-branch_labels = None
-depends_on = None
 
 EXCEPTIONS = {"ban-drop-constraint": "the same statement adds it again, or it never existed"}
 DOWNGRADE_EXCEPTIONS = {"ban-drop-constraint": "the downgrade drops what the upgrade added"}

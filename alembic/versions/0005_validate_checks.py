@@ -1,7 +1,5 @@
 """Validation of the check constraints for existing rows, without blocking traffic."""
 
-from __future__ import annotations
-
 from alembic import op
 
 from mesh_storage.schema import migration
@@ -9,8 +7,6 @@ from mesh_storage.schema import migration
 revision = "0005"
 down_revision = "0004"
 oldest_release = "0005"
-branch_labels = None
-depends_on = None
 
 NAMES = {
     "mesh": ("mesh_id", "mesh_name", "status"),

@@ -4,8 +4,6 @@ A leader of a higher term overwrites what an earlier one left at the same index 
 service kept both. The next revision moves stale entries here, so that they are not lost.
 """
 
-from __future__ import annotations
-
 from alembic import op
 
 from mesh_storage.schema import migration
@@ -13,8 +11,6 @@ from mesh_storage.schema import migration
 revision = "0006"
 down_revision = "0005"
 oldest_release = "0006"
-branch_labels = None
-depends_on = None
 
 LOST_BY_DOWNGRADE = {
     "stale log entries that are there twice": """

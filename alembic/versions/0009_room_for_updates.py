@@ -4,8 +4,6 @@ A HOT update needs free space on the page of the row (PostgreSQL manual, 66.7). 
 page needs as much space as they occupy, since no old version can be pruned before its commit.
 """
 
-from __future__ import annotations
-
 from alembic import op
 
 from mesh_storage.schema import migration
@@ -13,8 +11,6 @@ from mesh_storage.schema import migration
 revision = "0009"
 down_revision = "0008"
 oldest_release = "0009"
-branch_labels = None
-depends_on = None
 
 TABLES = ("mesh_node_state", "mesh_routing_table")
 

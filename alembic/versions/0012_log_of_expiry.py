@@ -1,14 +1,10 @@
 """A log of what was given a new expiry and nothing else, which a cache must know."""
 
-from __future__ import annotations
-
 from mesh_storage.schema import migration
 
 revision = "0012"
 down_revision = "0011"
 oldest_release = "0012"
-branch_labels = None
-depends_on = None
 
 
 def upgrade() -> None:

@@ -3,8 +3,6 @@
 Every claim of a delivery writes its row anew, so vacuum comes early and does not pause.
 """
 
-from __future__ import annotations
-
 from alembic import op
 
 from mesh_storage.schema import migration
@@ -12,8 +10,6 @@ from mesh_storage.schema import migration
 revision = "0013"
 down_revision = "0012"
 oldest_release = "0013"
-branch_labels = None
-depends_on = None
 
 TABLES = ("mesh_deliveries", "mesh_delivery_lanes")
 CLAIMABLE = "state IN ('queued', 'leased')"

@@ -3,8 +3,6 @@
 The parameters that the owner of the table has set stay.
 """
 
-from __future__ import annotations
-
 from alembic import op
 
 from mesh_storage.schema import migration
@@ -12,8 +10,6 @@ from mesh_storage.schema import migration
 revision = "0014"
 down_revision = "0013"
 oldest_release = "0014"
-branch_labels = None
-depends_on = None
 
 STORAGE = {"autovacuum_vacuum_scale_factor": "0.02", "autovacuum_vacuum_threshold": "1000"}
 

@@ -1,7 +1,5 @@
 """The functions of the triggers run as the owner of the tables, so nobody else may execute them."""
 
-from __future__ import annotations
-
 from alembic import op
 
 from mesh_storage.errors import ConfigurationError
@@ -11,8 +9,6 @@ from mesh_storage.schema.tables import AS_IT_IS
 revision = "0015"
 down_revision = "0014"
 oldest_release = "0014"
-branch_labels = None
-depends_on = None
 
 
 # Who deployed the schema as a superuser may have given away the tables alone.

@@ -1,7 +1,5 @@
 """Triggers that fire for a subscription as well, and numbers that go on where a sequence stands behind the rows."""
 
-from __future__ import annotations
-
 from alembic import op
 
 from mesh_storage.schema import migration
@@ -9,8 +7,6 @@ from mesh_storage.schema import migration
 revision = "0016"
 down_revision = "0015"
 oldest_release = "0014"
-branch_labels = None
-depends_on = None
 
 WATCHED = ("mesh", "nodes", "routes", "mesh_state", "mesh_runtime_config", "mesh_routing_table")
 FUNCTIONS = ("mesh_delivery_seq", "mesh_changes_begin", "mesh_changes_keep")

@@ -1,7 +1,5 @@
 """The release of revision 0014 may work on later schemas, and so must not revert what it does not know."""
 
-from __future__ import annotations
-
 from alembic import op
 
 from mesh_storage.schema import migration
@@ -10,8 +8,6 @@ from mesh_storage.schema.tables import VERSION_TABLE
 revision = "0017"
 down_revision = "0016"
 oldest_release = "0014"
-branch_labels = None
-depends_on = None
 
 CONSTRAINT = f"{VERSION_TABLE}_downgrade_by_newer_release_check"
 EXCEPTIONS = {

@@ -1,7 +1,5 @@
 """A function that logs the changes of a service's own tables, once the service asks for that."""
 
-from __future__ import annotations
-
 from functools import partial
 
 from alembic import op
@@ -12,8 +10,6 @@ from mesh_storage.schema.tables import AS_IT_IS
 revision = "0018"
 down_revision = "0017"
 oldest_release = "0014"
-branch_labels = None
-depends_on = None
 
 LOST_BY_DOWNGRADE = {
     "watched tables of services": f"SELECT count(*) FROM ({own_changes.NAMES}) AS names"  # noqa: S608 - our own text

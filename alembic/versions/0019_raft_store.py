@@ -3,8 +3,6 @@
 The log of the group "" stays `mesh_consensus_log`, with the statements of those who know nothing of groups.
 """
 
-from __future__ import annotations
-
 from alembic import op
 
 from mesh_storage.schema import migration
@@ -12,8 +10,6 @@ from mesh_storage.schema import migration
 revision = "0019"
 down_revision = "0018"
 oldest_release = "0014"
-branch_labels = None
-depends_on = None
 
 TABLES = ("mesh_consensus_groups", "mesh_consensus_state", "mesh_consensus_entries")
 # Every append writes the row of its group anew.

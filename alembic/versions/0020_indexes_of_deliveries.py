@@ -1,14 +1,10 @@
 """Indexes of the deliveries: by which one claim finds what is due for many, and those that are open are listed."""
 
-from __future__ import annotations
-
 from mesh_storage.schema import migration
 
 revision = "0020"
 down_revision = "0019"
 oldest_release = "0014"
-branch_labels = None
-depends_on = None
 
 TABLE = "mesh_deliveries"
 INDEXES = {

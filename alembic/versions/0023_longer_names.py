@@ -5,8 +5,6 @@ they are added without that, and the next revision validates them. Citus distrib
 whose types it does not change; there they stay as they are.
 """
 
-from __future__ import annotations
-
 from alembic import context, op
 
 from mesh_storage.schema import adoption, migration
@@ -14,8 +12,6 @@ from mesh_storage.schema import adoption, migration
 revision = "0023"
 down_revision = "0022"
 oldest_release = "0014"
-branch_labels = None
-depends_on = None
 
 EXCEPTIONS = {
     "ban-drop-constraint": "the same statement adds it again",

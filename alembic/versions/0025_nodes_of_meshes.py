@@ -1,7 +1,5 @@
 """The mesh of a node. Its foreign key holds for new rows at once, and the next revision validates it."""
 
-from __future__ import annotations
-
 from alembic import op
 
 from mesh_storage.schema import migration
@@ -9,8 +7,6 @@ from mesh_storage.schema import migration
 revision = "0025"
 down_revision = "0024"
 oldest_release = "0014"
-branch_labels = None
-depends_on = None
 
 EXCEPTIONS = {"ban-drop-constraint": "the same statement adds it again"}
 LOST_BY_DOWNGRADE = {"memberships of nodes in meshes": "SELECT count(*) FROM nodes WHERE mesh_id IS NOT NULL"}

@@ -1,7 +1,5 @@
 """The indexes of the nodes of a mesh. Names stay unique among all nodes too, which the release before relies on."""
 
-from __future__ import annotations
-
 from alembic import op
 
 from mesh_storage.schema import migration
@@ -9,8 +7,6 @@ from mesh_storage.schema import migration
 revision = "0026"
 down_revision = "0025"
 oldest_release = "0014"
-branch_labels = None
-depends_on = None
 
 BY_NAME, BY_ID = "nodes_mesh_id_node_name_idx", "nodes_mesh_id_node_id_idx"
 

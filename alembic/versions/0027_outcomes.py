@@ -3,8 +3,6 @@
 Outcomes are kept for as long as their messages, so they are no rows of the queue, which vacuum reads often.
 """
 
-from __future__ import annotations
-
 from alembic import op
 
 from mesh_storage.schema import migration
@@ -12,8 +10,6 @@ from mesh_storage.schema import migration
 revision = "0027"
 down_revision = "0026"
 oldest_release = "0014"
-branch_labels = None
-depends_on = None
 
 LOST_BY_DOWNGRADE = {
     "results and other outcomes of deliveries": "SELECT count(*) FROM mesh_outcomes",

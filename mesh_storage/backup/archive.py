@@ -6,16 +6,18 @@ import logging
 import re
 from collections.abc import Callable, Collection, Generator, Iterator, Mapping
 from contextlib import contextmanager
-from dataclasses import dataclass, field
+from dataclasses import dataclass
 from pathlib import Path
 from typing import IO
 
 import psycopg
 
 from mesh_storage.backup import client_tools, refill
-from mesh_storage.backup.catalog import Connection, Name
+from mesh_storage.backup.arguments import Progress, Report
+from mesh_storage.backup.catalog import Name
 from mesh_storage.errors import ConfigurationError, InvalidInputError
 from mesh_storage.schema import changes
+from mesh_storage.schema.queries import Driver, column, value
 
 logger = logging.getLogger("mesh_storage")
 
@@ -28,35 +30,28 @@ _INDEX = re.compile(r"\d+; \d+ \d+ (?:INDEX|(?:FK )?CONSTRAINT) ")
 _ATTACHED = re.compile(r"\d+; \d+ \d+ (?:TRIGGER|RULE|POLICY|ROW SECURITY) ")
 _OURS = re.compile(rf" (?:{'|'.join(changes.TRIGGERS)}) ")
 # The comment at the start of each entry in the SQL.
-_BEGIN = b"-- Name: "
-_BEGIN_INDEX = re.compile(rb"-- Name: .*; Type: (?:INDEX|CONSTRAINT); ")
-_BEGIN_FOREIGN_KEY = re.compile(rb"-- Name: .*; Type: FK CONSTRAINT; ")
-_BEGIN_POLICY = re.compile(rb"-- Name: (.*); Type: POLICY; ")
+_HEADER = re.compile(rb"-- Name: (?P<name>.*); Type: (?P<kind>[A-Z ]+); ")
 # Commands of psql only.
 _FOR_PSQL = re.compile(rb"\\(?:un)?restrict ")
-_BEGIN_TABLE = re.compile(rb"-- Name: .*; Type: TABLE; ")
 _COMPRESSION = re.compile(rb"ALTER TABLE ONLY .* ALTER COLUMN .* SET COMPRESSION lz4;$")
 _CREATED = re.compile(rb'^CREATE (?:UNLOGGED )?(?:TABLE|SEQUENCE) ((?:"(?:[^"]|"")*"|[^\s("])+)', re.MULTILINE)
 _COPY = re.compile(rb'COPY ((?:"(?:[^"]|"")*"|[^\s"])+) \((.*)\) FROM stdin;$')
 _NAME = re.compile(rb'"(?:[^"]|"")*"|[^\s,"]+')
 _CONSTRAINT = re.compile(rb'ADD CONSTRAINT ("(?:[^"]|"")*"|\S+) FOREIGN KEY')
-# SQLSTATEs meaning that the server lacks something a definition needs: an object, function, table, schema, extension
-# file, build option, setting or encoding. Names from the PostgreSQL manual, appendix A.
-_LACKING = frozenset(
-    code.sqlstate
-    for code in (
-        psycopg.errors.UndefinedObject,
-        psycopg.errors.UndefinedFunction,
-        psycopg.errors.UndefinedTable,
-        psycopg.errors.UndefinedParameter,
-        psycopg.errors.InvalidSchemaName,
-        psycopg.errors.InvalidParameterValue,
-        psycopg.errors.FeatureNotSupported,
-        psycopg.errors.UndefinedFile,
-        psycopg.errors.SyntaxError,
-        psycopg.errors.CharacterNotInRepertoire,
-        psycopg.errors.UntranslatableCharacter,
-    )
+# Errors meaning that the server lacks something a definition needs: an object, function, table, schema, extension
+# file, build option, setting or encoding.
+_LACKING = (
+    psycopg.errors.UndefinedObject,
+    psycopg.errors.UndefinedFunction,
+    psycopg.errors.UndefinedTable,
+    psycopg.errors.UndefinedParameter,
+    psycopg.errors.InvalidSchemaName,
+    psycopg.errors.InvalidParameterValue,
+    psycopg.errors.FeatureNotSupported,
+    psycopg.errors.UndefinedFile,
+    psycopg.errors.SyntaxError,
+    psycopg.errors.CharacterNotInRepertoire,
+    psycopg.errors.UntranslatableCharacter,
 )
 _NO_TABLE = (psycopg.errors.UndefinedTable.sqlstate, psycopg.errors.InvalidSchemaName.sqlstate)
 # At the top of the SQL; pg_restore knows more settings than an older server.
@@ -67,76 +62,57 @@ _SETTING = re.compile(rb"SET (\w+) = ")
 class Selection:
     """The selection of entries to restore."""
 
-    own: Collection[Name] = ()
+    of_service: Collection[Name]
     """The tables of the service's own, which come back with their triggers, rules and policies."""
-    made: Collection[str] | None = None
+    to_create: Collection[str] | None
     """The tables and sequences, by qualified name, that the archive creates; None for all."""
-    filled: Mapping[str, str] = field(default_factory=dict[str, str])
+    to_refill: Mapping[str, str]
     """The existing tables that it fills: their names here, by their names in the archive."""
+    rows: int
+    """How many rows the archive has."""
 
 
-def entries(program: Path, dump: Path, selection: Selection) -> list[str]:
-    """Return the selected entries of an archive's list, without objects that other systems added to our tables."""
+def load(connection: Driver, program: Path, dump: Path, selection: Selection, report: Report) -> Callable[[], None]:
+    """Run the SQL of the selected entries.
+
+    Return what adds the foreign keys of the created tables, as soon as all tables have their indexes.
+    """
+    entries = [*_entries(program, dump, selection)]
+    script = _Script(connection, selection, report, indexes=sum(bool(_INDEX.match(line)) for line in entries))
+    with client_tools.file_with(entries) as chosen:
+        options = [f"--use-list={chosen}", "--no-owner", "--no-privileges", "--no-tablespaces", "--file=-"]
+        with client_tools.output([program, *options, dump], path=dump) as output:
+            script.run(output)
+    return script.add_foreign_keys
+
+
+def _entries(program: Path, dump: Path, selection: Selection) -> Iterator[str]:
+    """Yield the entries of an archive's list, without objects that other systems added to our tables."""
     with client_tools.output([program, "--list", dump], path=dump) as listing:
         lines = listing.read().decode().splitlines(keepends=True)
-
-    own = tuple(f"{namespace} {table} " for namespace, table in selection.own)
-
-    def added(line: str) -> bool:
-        kind = _ATTACHED.match(line)
-        return kind is not None and not line.startswith(own, kind.end())
-
-    def on_made_table(line: str) -> bool:
-        return selection.made is None or any(f" {table.rpartition('.')[2]} " in line for table in selection.made)
-
-    attached = [line for line in lines if added(line) and on_made_table(line)]
-    left_out = [line.split(" ", 3)[3].rsplit(" ", 1)[0] for line in attached if not _OURS.search(line)]
+    of_service = tuple(f"{namespace} {table} " for namespace, table in selection.of_service)
+    created = [f" {table.rpartition('.')[2]} " for table in selection.to_create or ()]
+    left_out: list[str] = []
+    for line in lines:
+        attached = _ATTACHED.match(line)
+        if attached is None or line.startswith(of_service, attached.end()):
+            yield line
+        elif (selection.to_create is None or any(table in line for table in created)) and not _OURS.search(line):
+            left_out.append(line.split(" ", 3)[3].rsplit(" ", 1)[0])
     if left_out:
         logger.warning(
             "skipped, since other systems added it to the tables: %s",
             ", ".join(left_out),
             extra={"event": "restore", "left_out": left_out},
         )
-    return [line for line in lines if not added(line)]
-
-
-def load(
-    connection: Connection,
-    program: Path,
-    dump: Path,
-    selection: Selection,
-    report: Callable[[str, int, int], None],
-) -> Callable[[], None]:
-    """Run the SQL of the selected entries; report the rows copied (of 0, the total being unknown) and indexes built.
-
-    Return what adds the foreign keys of the created tables, as soon as all tables have their indexes.
-
-    Raises:
-        ConfigurationError: The server lacks something a definition needs, such as an extension.
-        ConflictError: The rows do not fit into an existing table.
-    """
-    wanted = entries(program, dump, selection)
-    with client_tools.file_with(wanted) as chosen:
-        options = [f"--use-list={chosen}", "--no-owner", "--no-privileges", "--no-tablespaces", "--file=-"]
-        with client_tools.output([program, *options, dump], path=dump) as script:
-            indexes = sum(_INDEX.match(line) is not None for line in wanted)
-            loaded = _Script(connection, selection, report, indexes)
-            loaded.run(script)
-            return loaded.add_foreign_keys
 
 
 @contextmanager
 def surroundings() -> Generator[None]:
-    """Translate errors that mean the server lacks something the backup needs, as opposed to a broken backup.
-
-    Raises:
-        ConfigurationError: In place of the server's error.
-    """
+    """Translate errors that mean the server lacks something the backup needs, as opposed to a broken backup."""
     try:
         yield
-    except psycopg.Error as error:
-        if error.sqlstate not in _LACKING:
-            raise
+    except _LACKING as error:
         raise ConfigurationError(
             f"this server lacks something that the backup needs: PostgreSQL reports {error.diag.message_primary!r} "
             f"(SQLSTATE {error.sqlstate}); install or create it first, or restore on a server that has it",
@@ -147,26 +123,26 @@ def surroundings() -> Generator[None]:
 class _Script:
     """The SQL of an archive, executed entry by entry in the transaction of a connection."""
 
-    def __init__(
-        self, connection: Connection, selection: Selection, report: Callable[[str, int, int], None], indexes: int
-    ) -> None:
+    def __init__(self, connection: Driver, selection: Selection, report: Report, indexes: int) -> None:
         self._connection = connection
-        self._made = None if selection.made is None else [name.encode() for name in selection.made]
-        self._filled = {name.encode(): here for name, here in selection.filled.items()}
+        self._to_create = None if selection.to_create is None else [name.encode() for name in selection.to_create]
+        self._to_refill = {name.encode(): here for name, here in selection.to_refill.items()}
         self._report = report
-        self._loaded = 0
+        self._rows, self._loaded = selection.rows, 0
         self._indexes, self._built = indexes, 0
         self._entry: list[bytes] = []
+        self._name = self._kind = b""
+        """What the header of the entry says; the top of the script has none."""
         self._foreign_keys: list[bytes] = []
-        self._settings = {name for (name,) in connection.execute("SELECT name FROM pg_settings")}
+        self._settings = {*column(connection, "SELECT name FROM pg_settings")}
         query = "SELECT 'lz4' = ANY(enumvals) FROM pg_settings WHERE name = 'default_toast_compression'"
-        self._lz4 = connection.execute(query).fetchone() == (True,)
+        self._lz4 = value(connection, query)
 
     def run(self, script: IO[bytes]) -> None:
-        """Execute the whole script."""
         for line in script:
-            if line.startswith(_BEGIN):
+            if header := _HEADER.match(line):
                 self._execute()
+                self._name, self._kind = header["name"], header["kind"]
                 self._entry.append(line)
             elif line.startswith(b"COPY ") and line.endswith(b" FROM stdin;\n"):
                 self._execute()
@@ -179,27 +155,26 @@ class _Script:
         """Return whether a line is for psql only, lifts the limit of locks, or uses what this server lacks."""
         if _FOR_PSQL.match(line):
             return True
-        if self._entry and self._entry[0].startswith(_BEGIN):
-            if self._lz4 or not _COMPRESSION.match(line) or not _BEGIN_TABLE.match(self._entry[0]):
-                return False
+        if not self._kind and (setting := _SETTING.match(line)):
+            return setting[1] == b"lock_timeout" or setting[1].decode() not in self._settings
+        if self._kind == b"TABLE" and not self._lz4 and _COMPRESSION.match(line):
             logger.warning(
                 "this server does not support lz4; values are compressed with pglz", extra={"event": "restore"}
             )
             return True
-        setting = _SETTING.match(line)
-        return setting is not None and (setting[1] == b"lock_timeout" or setting[1].decode() not in self._settings)
+        return False
 
     def _execute(self) -> None:
-        entry, self._entry = b"".join(self._entry), []
-        if not entry or (self._made is not None and entry.startswith(_BEGIN) and not self._makes(entry)):
+        entry, kind = b"".join(self._entry), self._kind
+        self._entry, self._kind = [], b""
+        if not entry or (kind and not self._creates(entry)):
             return
-        if _BEGIN_FOREIGN_KEY.match(entry):
+        if kind == b"FK CONSTRAINT":
             self._foreign_keys.append(entry)
             return
-        policy = _BEGIN_POLICY.match(entry)
-        with surroundings() if policy is None else self._for_roles(policy[1].decode()):
+        with self._for_roles(self._name.decode()) if kind == b"POLICY" else surroundings():
             self._connection.execute(entry)
-        if self._made is None and _BEGIN_INDEX.match(entry):
+        if kind in (b"INDEX", b"CONSTRAINT"):
             self._note_built()
 
     def add_foreign_keys(self) -> None:
@@ -214,8 +189,7 @@ class _Script:
                 if error.sqlstate not in _NO_TABLE or name is None:
                     raise
                 missing.append(_unquoted(name[1]))
-            if self._made is None:
-                self._note_built()
+            self._note_built()
         if missing:
             logger.warning(
                 "foreign keys skipped, since the referenced tables do not exist: %s",
@@ -238,14 +212,16 @@ class _Script:
 
     def _note_built(self) -> None:
         self._built += 1
-        self._report("index", self._built, self._indexes)
+        if self._to_create is None:  # else those that are refilled report theirs
+            self._report(Progress("index", self._built, self._indexes))
 
-    def _makes(self, entry: bytes) -> bool:
+    def _creates(self, entry: bytes) -> bool:
         """Return whether an entry belongs to a table or sequence to be created."""
-        created = _CREATED.search(entry)
-        if created is not None:
-            return created[1] in (self._made or ())
-        return any(re.search(rb"(?<![\w.\"])" + re.escape(name) + rb"(?![\w\"])", entry) for name in self._made or ())
+        if self._to_create is None:
+            return True
+        if created := _CREATED.search(entry):
+            return created[1] in self._to_create
+        return any(re.search(rb'(?<![\w."])' + re.escape(name) + rb'(?![\w"])', entry) for name in self._to_create)
 
     def _copy(self, statement: bytes, script: IO[bytes]) -> None:
         """Copy the rows of a table, if it is selected."""
@@ -253,46 +229,41 @@ class _Script:
         if header is None:
             raise InvalidInputError("the format of the rows in the backup is unknown", field="path")
         table = header[1]
-        rows = iter(script.readline, b"\\.\n")
-        if table in self._filled:
-            here = self._filled[table]
+        blocks = _blocks_of_rows(script)
+        if table in self._to_refill:
+            here = self._to_refill[table]
             refill.check_columns(self._connection, here, [_unquoted(name) for name in _NAME.findall(header[2])])
             statement = b"COPY %s (%s) FROM stdin;" % (here.encode(), header[2])
-        elif self._made is not None and table not in self._made:
-            for row in rows:
-                _check_more(row)
+        elif self._to_create is not None and table not in self._to_create:
+            for _ in blocks:
+                pass
             return
-        with refill.fitting(table.decode()), surroundings():
-            self._pass_on(statement, rows)
-        self._report("load", self._loaded, 0)
-
-    def _pass_on(self, statement: bytes, rows: Iterator[bytes]) -> None:
-        """Send rows up to the end-of-data line, which no row can equal, since COPY doubles backslashes."""
-        block, size, unreported = list[bytes](), 0, 0
-        with self._connection.cursor() as cursor, cursor.copy(statement) as copy:
-            for row in rows:
-                _check_more(row)
-                block.append(row)
-                size += len(row)
-                if size > _BLOCK:
-                    self._send(copy, block)
-                    unreported += size
-                    block, size = list[bytes](), 0
-                if unreported > _REPORT:
-                    self._report("load", self._loaded, 0)
+        cursor = self._connection.cursor()
+        with refill.fitting(table.decode()), surroundings(), cursor, cursor.copy(statement) as copy:
+            unreported = 0
+            for rows, size in blocks:
+                copy.write(b"".join(rows))
+                self._loaded += len(rows)
+                if (unreported := unreported + size) > _REPORT:
+                    self._report(Progress("load", self._loaded, self._rows))
                     unreported = 0
-            self._send(copy, block)
-
-    def _send(self, copy: psycopg.Copy, block: list[bytes]) -> None:
-        copy.write(b"".join(block))
-        self._loaded += len(block)
+        self._report(Progress("load", self._loaded, self._rows))
 
 
-def _check_more(row: bytes) -> None:
-    if not row:
-        raise InvalidInputError("the rows of the backup end prematurely", field="path")
+def _blocks_of_rows(script: IO[bytes]) -> Iterator[tuple[list[bytes], int]]:
+    """Yield rows and their size, up to the end-of-data line, which no row can equal, since COPY doubles backslashes."""
+    rows, size = list[bytes](), 0
+    for row in script:
+        if row == b"\\.\n":
+            yield rows, size
+            return
+        rows.append(row)
+        if (size := size + len(row)) > _BLOCK:
+            yield rows, size
+            rows, size = list[bytes](), 0
+    raise InvalidInputError("the rows of the backup end prematurely", field="path")
 
 
 def _unquoted(name: bytes) -> str:
-    words = name.decode()
-    return words[1:-1].replace('""', '"') if words.startswith('"') else words
+    text = name.decode()
+    return text[1:-1].replace('""', '"') if text.startswith('"') else text

@@ -6,7 +6,7 @@ import functools
 import logging.config
 from collections.abc import Callable, Generator, Mapping, Sequence
 from configparser import InterpolationError
-from contextlib import contextmanager, nullcontext, suppress
+from contextlib import AbstractContextManager, contextmanager, nullcontext, suppress
 from types import ModuleType
 from typing import Any, TypeAlias
 
@@ -15,18 +15,16 @@ import sqlalchemy.exc
 
 from mesh_storage import environments
 from mesh_storage.errors import InvalidInputError, MeshStorageError, StorageTimeoutError, translate
-from mesh_storage.postgres.server import Server
 from mesh_storage.sanitizing import hidden
-from mesh_storage.schema import deploy, migrator, own
-from mesh_storage.schema.partly import Partly
-from mesh_storage.settings import settings_of
-from mesh_storage.sync.server import open_server, require_session
+from mesh_storage.schema import deploy, keeping, migrator, service_tables
+from mesh_storage.schema.partly import PartlyCommitted
+from mesh_storage.schema.queries import rows
+from mesh_storage.sync.server import opened, require_session
 
 IncludeObject: TypeAlias = Callable[[Any, str | None, str, bool, Any], bool]
 """Says whether Alembic compares an object: given that, its name and kind, whether it was reflected, its counterpart."""
-_Run: TypeAlias = Callable[[sqlalchemy.Connection, Callable[[], None]], None]
-"""Runs on a connection, and calls the function after each revision, which raises if another process migrates by now."""
 
+OFFLINE: dict[str, Any] = {"dialect_name": "postgresql", "literal_binds": True, "dialect_opts": {"paramstyle": "named"}}
 _PLACEHOLDER = "driver://"
 """How the URL begins that `alembic init` writes into alembic.ini."""
 _PARTITIONS = """
@@ -70,19 +68,13 @@ def run_migrations(
     if on_command_line and config.config_file_name and config.file_config.has_section("loggers"):
         logging.config.fileConfig(config.config_file_name, disable_existing_loggers=False)
     try:
-        listed = _listed(metadata)
-        options = {"target_metadata": metadata, **_options(context, listed, include_object)}
-        run = functools.partial(_run, context, options, [*own.names_in(*listed)])
-        given = config.attributes.get("connection")
+        environment = _Environment(context, metadata, include_object)
         if context.is_offline_mode():
-            named = {"paramstyle": "named"}
-            context.configure(dialect_name="postgresql", literal_binds=True, dialect_opts=named, **options)
-            with context.begin_transaction():
-                context.run_migrations()
-        elif given is not None:
-            _run_in(given, run)
+            environment.run(**OFFLINE)
+        elif (callers := config.attributes.get("connection")) is not None:
+            environment.run_for_caller(callers)
         else:
-            _run_on_server(context, run)
+            environment.run_on_server()
     except MeshStorageError as error:
         if not on_command_line:
             raise
@@ -91,50 +83,84 @@ def run_migrations(
         raise CommandError(str(error)) from error  # an operator needs no traceback
 
 
-def _listed(metadata: object) -> list[sqlalchemy.MetaData]:
-    given: list[Any] = [*metadata] if isinstance(metadata, (list, tuple)) else [metadata]
-    if not given or not all(isinstance(each, sqlalchemy.MetaData) for each in given):
-        raise InvalidInputError("metadata must be that of the service's models, as in Base.metadata", field="metadata")
-    return given
+def connection_of(bind: sqlalchemy.Engine | sqlalchemy.Connection) -> AbstractContextManager[sqlalchemy.Connection]:
+    """Return for a block the connection of a caller, which stays open, or a new one of a caller's engine."""
+    return nullcontext(bind) if isinstance(bind, sqlalchemy.Connection) else bind.connect()
 
 
-def _options(
-    context: ModuleType, metadata: list[sqlalchemy.MetaData], include_object: IncludeObject | None
-) -> dict[str, Any]:
-    """Return the options of `context.configure` for all kinds of connections."""
-    modelled = {(table.schema, table.name) for each in metadata for table in each.tables.values()}
-    schemas = {None, *(schema for schema, _ in modelled)}
+class _Environment:
+    """Runs the migrations of a service in each of the ways that Alembic may be called."""
 
-    @functools.cache
-    def partitions() -> set[tuple[str | None, str]]:
-        return {(schema, name) for schema, name in context.get_bind().exec_driver_sql(_PARTITIONS)} - modelled
+    def __init__(self, context: ModuleType, metadata: Any, include_object: IncludeObject | None) -> None:
+        listed: list[Any] = [*metadata] if isinstance(metadata, (list, tuple)) else [metadata]
+        if not listed or not all(isinstance(each, sqlalchemy.MetaData) for each in listed):
+            raise InvalidInputError(
+                "metadata must be that of the service's models, as in Base.metadata", field="metadata"
+            )
+        self._context = context
+        self._names = [*service_tables.names_in(*listed)]
+        self._modelled = {(table.schema, table.name) for each in listed for table in each.tables.values()}
+        self._schemas = {None, *(schema for schema, _ in self._modelled)}
+        self._options: dict[str, Any] = {
+            "target_metadata": metadata,
+            "include_object": include_object,
+            "include_name": self._includes_name,
+            "include_schemas": len(self._schemas) > 1,
+            "transaction_per_migration": True,
+        }
 
-    def includes_name(name: str | None, kind: str, parents: Mapping[str, str | None]) -> bool:
+    def run(self, **options: Any) -> None:
+        self._context.configure(**options, **self._options)
+        with self._context.begin_transaction():
+            self._context.run_migrations()
+
+    def run_for_caller(self, bind: sqlalchemy.Engine | sqlalchemy.Connection) -> None:
+        """Run on the connection of a caller; in its transaction, if it has one, after those of others that migrate."""
+        with connection_of(bind) as connection:
+            if connection.in_transaction():
+                migrator.lock_for_transaction(connection)
+            self._run_on(connection)
+
+    def run_on_server(self) -> None:
+        """Run with the care of our own migrations, on the database of Alembic's configuration or of the settings."""
+        url = hidden(self._context.config.attributes.get("url")) or _written_url(self._context.config)
+        with opened(None if not url or url.startswith(_PLACEHOLDER) else url) as server:
+            require_session(server)
+            if server.embedded is not None:
+                with _set_aside(self._context):
+                    deploy.ensure(server)
+            engine = migrator.create_engine(server.connect)
+            partly = PartlyCommitted(engine)
+            with migrator.migration_lock(server.connect) as check_lock:
+                try:
+                    migrator.run(engine, lambda connection: self._run_on(connection, check_lock, partly.note_applied))
+                except sqlalchemy.exc.DBAPIError as error:
+                    if isinstance(translated := translate(error), StorageTimeoutError):
+                        raise translated from error
+                    raise  # whoever wrote the migration needs to see its statement
+
+    def _run_on(self, connection: sqlalchemy.Connection, *after_each: Callable[..., object]) -> None:
+        """Run on a connection, and after each revision let roles keep what they need."""
+        in_transaction = connection.in_transaction()
+        keep = keeping.on_service_tables(connection, self._names)
+        if not in_transaction:
+            connection.rollback()
+
+        def applied(**_: Any) -> None:
+            for call in (*after_each, keep):
+                call()
+
+        self.run(connection=connection, on_version_apply=applied)
+
+    def _includes_name(self, name: str | None, kind: str, parents: Mapping[str, str | None]) -> bool:
         """Leave out the schemas of others, and partitions, which belong to their table."""
         if kind == "schema":
-            return name in schemas
-        return kind != "table" or (parents["schema_name"], name) not in partitions()
+            return name in self._schemas
+        return kind != "table" or (parents["schema_name"], name) not in self._partitions
 
-    return {
-        "include_object": include_object,
-        "include_name": includes_name,
-        "include_schemas": len(schemas) > 1,
-        "transaction_per_migration": True,
-    }
-
-
-def _run_on_server(context: ModuleType, run: _Run) -> None:
-    """Run on the database that Alembic's configuration names, or the settings."""
-    url = hidden(context.config.attributes.get("url")) or _written_url(context.config)
-    server = open_server(settings_of(None if not url or url.startswith(_PLACEHOLDER) else url))
-    try:
-        require_session(server)
-        if server.embedded is not None:
-            with _set_aside(context):
-                deploy.ensure(server)
-        _migrate(server, run)
-    finally:
-        server.close()
+    @functools.cached_property
+    def _partitions(self) -> set[tuple[str | None, str]]:
+        return {*rows(self._context.get_bind(), _PARTITIONS)} - self._modelled
 
 
 def _written_url(config: Any) -> str | None:
@@ -154,59 +180,3 @@ def _set_aside(context: ModuleType) -> Generator[None]:
         yield
     finally:
         environment.__enter__()
-
-
-def _migrate(server: Server, run: _Run) -> None:
-    """Run with the care of our own migrations."""
-    engine = migrator.create_engine(server.connect)
-    partly = Partly(engine)
-
-    def attempt(check_turn: Callable[[], None]) -> None:
-        def applied() -> None:
-            check_turn()
-            partly.applied = True
-
-        with engine.connect() as connection:
-            try:
-                run(connection, applied)
-            except sqlalchemy.exc.PendingRollbackError as error:
-                raise migrator.what_ended(error) from error
-
-    with migrator.turn(server.connect) as check_turn:
-        try:
-            migrator.patiently(lambda: attempt(check_turn))
-        except sqlalchemy.exc.DBAPIError as error:
-            translated = translate(error)
-            if isinstance(translated, StorageTimeoutError):
-                raise translated from error
-            raise  # whoever wrote the migration needs to see its statement
-
-
-def _run(
-    context: ModuleType,
-    options: dict[str, Any],
-    names: list[str],
-    connection: sqlalchemy.Connection,
-    check_turn: Callable[[], None],
-) -> None:
-    """Run on a connection, and after each revision let roles keep what they need."""
-    in_transaction = connection.in_transaction()
-    keep = own.keeping(connection, names)
-    if not in_transaction:
-        connection.rollback()
-
-    def applied(**_: Any) -> None:
-        check_turn()
-        keep()
-
-    context.configure(connection=connection, on_version_apply=applied, **options)
-    with context.begin_transaction():
-        context.run_migrations()
-
-
-def _run_in(given: sqlalchemy.Engine | sqlalchemy.Connection, run: _Run) -> None:
-    """Run on the connection of a caller; in its transaction, if there is one, after those of others that migrate."""
-    with nullcontext(given) if isinstance(given, sqlalchemy.Connection) else given.connect() as connection:
-        if connection.in_transaction():
-            migrator.await_turn(connection)
-        run(connection, lambda: None)
