@@ -9,7 +9,7 @@ import threading
 from collections.abc import Generator, Iterator
 from contextlib import contextmanager
 from pathlib import Path
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
 import psycopg
 import pytest
@@ -27,6 +27,7 @@ if TYPE_CHECKING:  # imported as a plugin below, so that its assertions are rewr
 FROZEN_S = 6.0
 KEPT = ("MESH_STORAGE_TEST_URL", "MESH_STORAGE_TEST_DISTRIBUTE")
 
+pytest.register_assert_rewrite("tests.given")
 pytest_plugins = ["mesh_storage.testing", "tests.running"]
 
 
@@ -111,6 +112,13 @@ def uow(mesh_storage: MeshStorage) -> Iterator[UnitOfWork]:
     """Yield an open unit of work that nobody commits."""
     with mesh_storage.unit_of_work() as unit:
         yield unit
+
+
+@pytest.fixture
+def raw(mesh_storage_url: str) -> Iterator[psycopg.Connection[Any]]:
+    """Yield a connection that is none of the library's."""
+    with psycopg.connect(mesh_storage_url, autocommit=True) as connection:
+        yield connection
 
 
 @contextmanager

@@ -63,3 +63,24 @@ def changes_are_over(connection: psycopg.Connection[Any]) -> bool:
         "SELECT count(*) = 0 FROM mesh_changes WHERE xid >= pg_snapshot_xmin(pg_current_snapshot())::text::bigint"
     ).fetchone() or (None,)
     return over is True
+
+
+def python(code: str, *arguments: str, measured: bool = False) -> str:
+    """Return what a program prints, which must end well. What measures coverage imports much, and slows each line."""
+    environment = {name: value for name, value in os.environ.items() if measured or not name.startswith("COV")}
+    command = [sys.executable, "-c", code, *arguments]
+    ran = subprocess.run(command, capture_output=True, text=True, check=False, env=environment, timeout=120)
+    assert ran.returncode == 0, ran.stderr
+    return ran.stdout.strip()
+
+
+def holds_in_a_child(condition: Callable[[], object]) -> bool:
+    """Return whether something is true in a forked child, and raises nothing there."""
+    child = os.fork()
+    if not child:
+        holds = False
+        try:
+            holds = bool(condition())
+        finally:
+            os._exit(0 if holds else 1)
+    return os.waitpid(child, 0)[1] == 0

@@ -24,6 +24,7 @@ from mesh_storage.cli import Exit, main
 from mesh_storage.settings import Settings
 from mesh_storage.sync.server import open_server
 from mesh_storage.testing import Databases
+from tests.given import Raw
 from tests.processes import ROOT, changes_are_over, eventually
 
 SECRET = "hush-hush"  # noqa: S105 - what must not be printed
@@ -45,7 +46,7 @@ def url(mesh_storage_url: str, monkeypatch: pytest.MonkeyPatch) -> str:
 
 
 @pytest.fixture
-def admin(url: str) -> Iterator[psycopg.Connection[Any]]:
+def admin(url: str) -> Iterator[Raw]:
     with psycopg.connect(url, autocommit=True) as connection:
         yield connection
 
@@ -119,7 +120,7 @@ def test_health_of_a_database_that_takes_no_writes_or_is_not_there(url: str, cal
     assert (status, facts["connected"], facts["error"]) == (6, False, "UnavailableError")
 
 
-def test_health_names_what_is_broken_and_repair_mends_it(admin: psycopg.Connection[Any], call: Call) -> None:
+def test_health_names_what_is_broken_and_repair_mends_it(admin: Raw, call: Call) -> None:
     admin.execute("ALTER TABLE nodes DISABLE TRIGGER nodes_log")
     status, out, _ = call("health")
     assert status == 5
@@ -144,9 +145,7 @@ def test_a_database_without_schema_is_upgraded_by_upgrade_alone(bare: str, call:
     assert call("health", "--url", bare)[0] == 0
 
 
-def test_a_schema_that_is_current_behind_or_ahead(
-    url: str, admin: psycopg.Connection[Any], call: Call, tmp_path: Path
-) -> None:
+def test_a_schema_that_is_current_behind_or_ahead(url: str, admin: Raw, call: Call, tmp_path: Path) -> None:
     head = schema.head()
     assert call("schema", "--json") == (0, {"current": head, "head": head, "pending": []}, "")
     assert call("schema") == (0, f"current {head}, head {head}, pending none\n", "")
@@ -284,7 +283,7 @@ def test_what_is_missing_is_named(url: str, call: Call, tmp_path: Path, monkeypa
 @pytest.mark.parametrize("moment", ["it has begun", "it waits for the lock"])
 @pytest.mark.parametrize(("number", "status"), [(signal.SIGTERM, 143), (signal.SIGINT, 130)])
 def test_a_signal_leaves_no_backup_behind(
-    admin: psycopg.Connection[Any], tmp_path: Path, moment: str, number: signal.Signals, status: int
+    admin: Raw, tmp_path: Path, moment: str, number: signal.Signals, status: int
 ) -> None:
     def has_come() -> bool:
         assert process.poll() is None, "it ended too soon"
@@ -327,7 +326,7 @@ def test_backup_and_restore(url: str, bare: str, call: Call, tmp_path: Path) -> 
     assert call("health", "--url", bare)[0] == 0
 
 
-def test_maintain_removes_what_is_over(url: str, admin: psycopg.Connection[Any], call: Call) -> None:
+def test_maintain_removes_what_is_over(url: str, admin: Raw, call: Call) -> None:
     expire(url)
     with MeshStorage.open(url) as storage, storage.begin() as uow:
         uow.messages.store(Message(id="m", from_node="a", to_node="b", content=b"", timestamp=1))
@@ -339,7 +338,7 @@ def test_maintain_removes_what_is_over(url: str, admin: psycopg.Connection[Any],
 
 @pytest.mark.slow
 @pytest.mark.usefixtures("unmeasured")
-def test_maintain_stays_and_outlives_a_lock_and_an_outage(url: str, admin: psycopg.Connection[Any]) -> None:
+def test_maintain_stays_and_outlives_a_lock_and_an_outage(url: str, admin: Raw) -> None:
     with subprocess.Popen(
         [*PROGRAM, "maintain", "--every", "0.05"],
         stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True,
@@ -394,7 +393,7 @@ def test_psql_is_started_on_the_database(
             assert (done.stdout, done.returncode) == (printed, status), done.stderr
 
 
-def test_verify_log_tells_what_is_broken_in_which_group(url: str, admin: psycopg.Connection[Any], call: Call) -> None:
+def test_verify_log_tells_what_is_broken_in_which_group(url: str, admin: Raw, call: Call) -> None:
     assert call("verify-log") == (0, "sound: 1 log\n", "")
     with MeshStorage.open(url) as storage, storage.begin() as uow:
         for name in ("", "shard"):

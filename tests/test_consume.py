@@ -27,7 +27,7 @@ from mesh_storage import (
     schema,
 )
 from mesh_storage.sync.postgres.connection import ServerConnection
-from tests.contract.deliveries import EMPTY, backlog, consume_all, dead, records, send
+from tests.given import EMPTY, backlog, consume_all, dead, logged, send
 from tests.processes import eventually
 
 
@@ -46,7 +46,7 @@ def test_while_the_server_is_away_it_waits_and_says_so_once(
     stop = threading.Event()
     monkeypatch.setattr(storage._pool, "acquire", refused)
     storage.consume("b", lambda _uow, _delivery: stop.set(), stop=stop)
-    lost, back = records(caplog)
+    lost, back = logged(caplog, "consume")
     assert (lost["error"], lost["sqlstate"], lost["receiver"]) == ("UnavailableError", "57P03", "b")
     assert back["attempts"] == 5
     assert backlog(storage) == EMPTY
@@ -328,7 +328,7 @@ def test_the_handler_may_have_been_typed_into_a_shell(storage: MeshStorage, capl
     exec(compile("def handle(uow, delivery):\n    stop.set()\n    int('x')", "<stdin>", "exec"), typed)  # noqa: S102 - as a shell does
     send(storage, 1)
     storage.consume("b", typed["handle"], stop=typed["stop"])
-    assert [record["raised_at"] for record in records(caplog)] == ["<stdin>:3"]
+    assert [record["raised_at"] for record in logged(caplog, "consume")] == ["<stdin>:3"]
     assert backlog(storage).delayed == 1
 
 

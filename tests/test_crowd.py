@@ -14,11 +14,11 @@ from typing import Any
 
 import psycopg
 import pytest
-from sqlalchemy import Engine, event
+from sqlalchemy import event
 
 from mesh_storage import ConflictError, Delivery, MeshStorage, Message, Settings, UnavailableError
 from mesh_storage.aio import AsyncMeshStorage, AsyncUnitOfWork
-from tests.contract.deliveries import backlog, send
+from tests.given import backlog, executed, send
 from tests.processes import ROOT, eventually
 
 DYING = """
@@ -115,11 +115,7 @@ def test_a_second_cancellation_reaches_all_handlers_and_gives_their_deliveries_b
 @pytest.mark.slow
 def test_all_who_wait_share_one_question_and_hear_the_news() -> None:
     """On a server of its own, since a commit in any database is news."""
-    sent: list[str] = []
     stop, handled = threading.Event(), threading.Semaphore(0)
-
-    def note(_connection: Any, _cursor: Any, statement: str, *_: Any) -> None:
-        sent.append(statement)
 
     def is_quiet() -> bool:
         return len(sent) > 8 and all("pg_postmaster_start_time()), clock_timestamp()" in each for each in sent[-8:])
@@ -134,8 +130,7 @@ def test_all_who_wait_share_one_question_and_hear_the_news() -> None:
         mirror = stack.enter_context(storage.mirror("runtime_config", "nodes"))
         waiting = [threads.submit(storage.consume, name, lambda *_: handled.release(), stop=stop) for name in "bcd"]
         waiting.append(threads.submit(lead))
-        event.listen(Engine, "before_cursor_execute", note)
-        stack.callback(event.remove, Engine, "before_cursor_execute", note)
+        sent = stack.enter_context(executed())
         assert eventually(is_quiet)
         begun, asked = time.monotonic(), len(sent)
         assert eventually(lambda: len(sent) > asked + 4)

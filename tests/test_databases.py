@@ -20,6 +20,7 @@ import pytest
 from mesh_storage import ConfigurationError, MeshStorage, UnavailableError, schema, testing
 from mesh_storage.postgres.server import Server
 from mesh_storage.testing import Databases, fresh_databases
+from tests.given import Raw
 from tests.processes import ROOT, eventually
 
 FORK = multiprocessing.get_context("fork")
@@ -32,18 +33,18 @@ def connect(mesh_storage_databases: Databases) -> dict[str, Any]:
 
 
 @pytest.fixture
-def admin(connect: dict[str, Any]) -> Iterator[psycopg.Connection[Any]]:
+def admin(connect: dict[str, Any]) -> Iterator[Raw]:
     """Yield a connection to none of the databases."""
     with psycopg.connect(**connect, autocommit=True) as connection:
         yield connection
 
 
 @pytest.fixture
-def monitor(monkeypatch: pytest.MonkeyPatch) -> Iterator[list[psycopg.Connection[Any]]]:
+def monitor(monkeypatch: pytest.MonkeyPatch) -> Iterator[list[Raw]]:
     """Let a monitor connect to each template as soon as it is there, and stay."""
     upgrade = schema.upgrade_server
     with ExitStack() as sessions:
-        made: list[psycopg.Connection[Any]] = []
+        made: list[Raw] = []
 
         def upgrade_and_look(server: Server) -> None:
             upgrade(server)
@@ -94,9 +95,7 @@ def test_a_url_that_names_no_server_is_refused(url: str, monkeypatch: pytest.Mon
         pass
 
 
-def test_a_monitor_keeps_nobody_from_a_fresh_database(
-    connect: dict[str, Any], monitor: list[psycopg.Connection[Any]]
-) -> None:
+def test_a_monitor_keeps_nobody_from_a_fresh_database(connect: dict[str, Any], monitor: list[Raw]) -> None:
     made = Databases(connect)
     with made.fresh() as url, MeshStorage.open(url) as storage:
         assert storage.health().ok
@@ -111,8 +110,8 @@ def test_a_monitor_keeps_nobody_from_a_fresh_database(
 @pytest.mark.slow
 def test_a_monitor_that_may_not_be_disconnected_is_named(
     connect: dict[str, Any],
-    admin: psycopg.Connection[Any],
-    monitor: list[psycopg.Connection[Any]],
+    admin: Raw,
+    monitor: list[Raw],
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     """That of a superuser, where the tests are run by a role that may only create databases."""
@@ -139,7 +138,7 @@ def be_killed(connect: dict[str, Any], ready: Connection) -> None:
 
 
 def test_what_a_killed_run_has_left_is_dropped_by_the_next_and_nothing_else(
-    connect: dict[str, Any], admin: psycopg.Connection[Any], mesh_storage_url: str
+    connect: dict[str, Any], admin: Raw, mesh_storage_url: str
 ) -> None:
     receiving, sending = FORK.Pipe(duplex=False)
     process = FORK.Process(target=be_killed, args=[connect, sending])

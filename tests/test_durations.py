@@ -13,6 +13,7 @@ from hypothesis import strategies as st
 
 from mesh_storage import InvalidInputError, MeshStorage, Message
 from mesh_storage.postgres.durations import DAY_S, check_duration, check_seconds
+from tests.given import message
 
 
 def in_work(work: Callable[[Any, Any], object]) -> Callable[[MeshStorage, Any], object]:
@@ -47,10 +48,6 @@ def hold(storage: MeshStorage, **terms: Any) -> None:
 
 def cache(storage: MeshStorage, **terms: Any) -> None:
     storage.cached("redis://localhost", **terms).close()
-
-
-def message(number: int) -> Message:
-    return Message(id=f"m-{number}", from_node="a", to_node="b", content=b"")
 
 
 TAKEN: dict[str, Callable[[MeshStorage, Any], object]] = {

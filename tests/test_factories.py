@@ -3,24 +3,12 @@
 from __future__ import annotations
 
 import asyncio
-from typing import Any
 
 import pytest
 
 from mesh_storage import UnitOfWork, testing
 from mesh_storage.aio import AsyncMeshStorage
-
-FACTORIES: dict[str, type[testing.AggregateFactory[Any]]] = {
-    "meshes": testing.MeshFactory,
-    "nodes": testing.NodeFactory,
-    "routes": testing.RouteFactory,
-    "messages": testing.MessageFactory,
-    "state": testing.StateEntryFactory,
-    "node_states": testing.NodeStateFactory,
-    "consensus_log": testing.LogEntryFactory,
-    "routing_table": testing.RoutingEntryFactory,
-    "runtime_config": testing.ConfigEntryFactory,
-}
+from tests.repositories.kinds import FACTORIES
 
 
 class EdgeFactory(testing.NodeFactory):

@@ -11,15 +11,8 @@ from itertools import repeat
 import pytest
 from sqlalchemy import text
 
-from mesh_storage import (
-    ConflictError,
-    Delivery,
-    MeshStorage,
-    Message,
-    StorageTimeoutError,
-    UnavailableError,
-    UnitOfWork,
-)
+from mesh_storage import ConflictError, Delivery, MeshStorage, StorageTimeoutError, UnavailableError, UnitOfWork
+from tests.given import put, send
 
 
 @pytest.fixture
@@ -30,39 +23,30 @@ def storage(mesh_storage: MeshStorage, monkeypatch: pytest.MonkeyPatch) -> MeshS
     return mesh_storage
 
 
-def put(storage: MeshStorage, value: bytes) -> None:
-    with storage.begin() as uow:
-        uow.state.put("k", value)
-
-
 def test_a_watch_and_a_mirror_see_what_changes(storage: MeshStorage) -> None:
     batches = storage.watch("state", poll=0.01)
     assert next(batches).changes == []
     with storage.mirror("state", poll=0.01) as mirror:
-        put(storage, b"1")
+        put(storage, "k")
         assert [change.key for change in next(batches).changes] == ["k"]
         assert mirror.wait(30)
-    put(storage, b"2")
+    storage.run(lambda uow: uow.state.put("k", b"2"))
     assert [change.entry.value for change in next(batches).changes] == [b"2"]
 
 
 def test_a_worker_looks_again(storage: MeshStorage) -> None:
     def handle(_uow: UnitOfWork, delivery: Delivery) -> None:
         handled.append(delivery.message.id)
-        if delivery.message.id == "2":
+        if delivery.message.id == "m-2":
             stop.set()
 
-    def send(number: int) -> None:
-        with storage.begin() as uow:
-            uow.messages.send(Message(id=str(number), from_node="a", to_node="b", content=b""))
-
     handled, stop = list[str](), threading.Event()
-    send(1)
-    sending = threading.Timer(0.3, send, [2])
+    send(storage, 1)
+    sending = threading.Timer(0.3, send, [storage, 2])
     sending.start()
     storage.consume("b", handle, poll=0.01, stop=stop)
     sending.join()
-    assert handled == ["1", "2"]
+    assert handled == ["m-1", "m-2"]
 
 
 def wait_for_a_lease(storage: MeshStorage) -> None:

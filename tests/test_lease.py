@@ -3,12 +3,11 @@
 from __future__ import annotations
 
 import gc
-import os
 import subprocess
 import sys
 import threading
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Callable
 from contextlib import ExitStack, suppress
 from datetime import timedelta
 from pathlib import Path
@@ -16,7 +15,6 @@ from typing import Any
 
 import psycopg
 import pytest
-from sqlalchemy import Engine, event
 
 from mesh_storage import (
     ConflictError,
@@ -28,21 +26,15 @@ from mesh_storage import (
 )
 from mesh_storage.postgres import lease_term
 from mesh_storage.sync.postgres.connection import ServerConnection
-from tests.processes import eventually
+from tests.given import HOUR, Raw, executed
+from tests.processes import eventually, holds_in_a_child, python
 from tests.relay import Relay, relayed
 
 TTL = timedelta(seconds=0.6)
-LONG = timedelta(hours=1)
 
 
-@pytest.fixture
-def server(mesh_storage_url: str) -> Iterator[psycopg.Connection[Any]]:
-    with psycopg.connect(mesh_storage_url, autocommit=True) as connection:
-        yield connection
-
-
-def stored(server: psycopg.Connection[Any]) -> list[Any]:
-    return [bytes(value) for (value,) in server.execute("SELECT value FROM mesh_state ORDER BY key")]
+def stored(raw: Raw) -> list[Any]:
+    return [bytes(value) for (value,) in raw.execute("SELECT value FROM mesh_state ORDER BY key")]
 
 
 def renewing() -> list[threading.Thread]:
@@ -67,14 +59,14 @@ def renewing() -> list[threading.Thread]:
     ],
 )
 def test_a_wrong_argument_is_refused_at_once(storage: MeshStorage, field: str, value: Any) -> None:
-    given: dict[str, Any] = {"name": "leader", "holder": b"", "ttl": LONG, "wait": None} | {field: value}
+    given: dict[str, Any] = {"name": "leader", "holder": b"", "ttl": HOUR, "wait": None} | {field: value}
     with pytest.raises(InvalidInputError) as error:
         storage.lease(given.pop("name"), given.pop("holder"), **given)
     assert error.value.field == field
 
 
 def test_it_is_entered_once_at_a_time_and_has_no_token_before(storage: MeshStorage) -> None:
-    lease = storage.lease("leader", b"a", ttl=LONG)
+    lease = storage.lease("leader", b"a", ttl=HOUR)
     assert not lease.held
     for use in (lambda: lease.token, lambda: storage.begin(lease=lease)):
         with pytest.raises(MeshStorageError, match="not acquired"):
@@ -89,67 +81,50 @@ def test_it_is_entered_once_at_a_time_and_has_no_token_before(storage: MeshStora
 
 
 def test_a_renewal_is_one_statement(storage: MeshStorage) -> None:
-    executed: list[str] = []
-
-    def note(_connection: Any, _cursor: Any, statement: str, *_: Any) -> None:
-        executed.append(statement)
-
-    with storage.lease("leader", b"a", ttl=TTL):
-        event.listen(Engine, "before_cursor_execute", note)
-        try:
-            time.sleep(2 * TTL.total_seconds())
-        finally:
-            event.remove(Engine, "before_cursor_execute", note)
-    assert 3 <= len(executed) <= 6
-    assert all("UPDATE mesh_state SET expires_at" in each for each in executed)
+    with storage.lease("leader", b"a", ttl=TTL), executed() as statements:
+        time.sleep(2 * TTL.total_seconds())
+    assert 3 <= len(statements) <= 6
+    assert all("UPDATE mesh_state SET expires_at" in each for each in statements)
 
 
 def test_the_thread_ends_with_the_block(storage: MeshStorage) -> None:
     assert renewing() == []
-    with storage.lease("leader", b"a", ttl=LONG):
+    with storage.lease("leader", b"a", ttl=HOUR):
         (thread,) = renewing()
         assert thread.daemon
     assert renewing() == []
     with (
         suppress(ConflictError),
-        storage.lease("leader", b"a", ttl=LONG),
-        storage.lease("leader", b"b", ttl=LONG, wait=0),
+        storage.lease("leader", b"a", ttl=HOUR),
+        storage.lease("leader", b"b", ttl=HOUR, wait=0),
     ):
         pass
     assert renewing() == []
 
 
-def test_a_lease_that_is_dropped_without_leaving_is_renewed_no_longer(
-    storage: MeshStorage, server: psycopg.Connection[Any]
-) -> None:
+def test_a_lease_that_is_dropped_without_leaving_is_renewed_no_longer(storage: MeshStorage, raw: Raw) -> None:
     lease = storage.lease("leader", b"a", ttl=TTL)
     lease.__enter__()
     assert len(renewing()) == 1
     del lease
     gc.collect()
-    with storage.lease("leader", b"b", ttl=LONG, wait=TTL.total_seconds() + 1):
-        assert stored(server) == [b"b"]
+    with storage.lease("leader", b"b", ttl=HOUR, wait=TTL.total_seconds() + 1):
+        assert stored(raw) == [b"b"]
     assert eventually(lambda: renewing() == [])
 
 
-def test_a_forked_child_holds_nothing_and_gives_nothing_back(
-    storage: MeshStorage, server: psycopg.Connection[Any]
-) -> None:
+def test_a_forked_child_holds_nothing_and_gives_nothing_back(storage: MeshStorage, raw: Raw) -> None:
+    def leave() -> bool:
+        held = lease.held
+        stack.close()
+        return not held
+
     with ExitStack() as stack:
         lease = stack.enter_context(storage.lease("leader", b"parent", ttl=TTL))
-        child = os.fork()
-        if child == 0:
-            code = 1
-            try:
-                held = lease.held
-                stack.close()
-                code = 10 + held
-            finally:
-                os._exit(code)
-        assert os.waitstatus_to_exitcode(os.waitpid(child, 0)[1]) == 10
+        assert holds_in_a_child(leave)
         time.sleep(TTL.total_seconds())
         assert lease.held
-        assert stored(server) == [b"parent"]
+        assert stored(raw) == [b"parent"]
 
 
 @pytest.mark.skipif(sys.platform != "linux", reason="other platforms have no such clock")
@@ -157,20 +132,20 @@ def test_the_clock_goes_on_while_the_machine_is_suspended(
     storage: MeshStorage, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     assert lease_term.now() == pytest.approx(time.clock_gettime(time.CLOCK_BOOTTIME), abs=1)
-    with storage.lease("leader", b"a", ttl=LONG) as lease:
+    with storage.lease("leader", b"a", ttl=HOUR) as lease:
         awake = lease_term.now
-        monkeypatch.setattr(lease_term, "now", lambda: awake() + LONG.total_seconds())
+        monkeypatch.setattr(lease_term, "now", lambda: awake() + HOUR.total_seconds())
         assert not lease.held
 
 
 @pytest.mark.slow
-def test_a_lost_connection_is_no_lost_lease(storage: MeshStorage, server: psycopg.Connection[Any]) -> None:
+def test_a_lost_connection_is_no_lost_lease(storage: MeshStorage, raw: Raw) -> None:
     ttl = timedelta(seconds=2)
     with storage.lease("leader", b"a", ttl=ttl) as lease:
         end = time.monotonic() + 2 * ttl.total_seconds()
         while time.monotonic() < end:
             assert lease.held
-            server.execute(
+            raw.execute(
                 "SELECT pg_terminate_backend(pid) FROM pg_stat_activity"
                 " WHERE datname = current_database() AND pid <> pg_backend_pid()"
             )
@@ -178,11 +153,11 @@ def test_a_lost_connection_is_no_lost_lease(storage: MeshStorage, server: psycop
 
 
 def test_it_is_not_held_beyond_its_time_however_long_a_renewal_takes(
-    storage: MeshStorage, server: psycopg.Connection[Any], caplog: pytest.LogCaptureFixture
+    storage: MeshStorage, raw: Raw, caplog: pytest.LogCaptureFixture
 ) -> None:
     with storage.lease("leader", b"a", ttl=TTL) as lease:
-        with server.transaction():
-            server.execute("SELECT FROM mesh_state FOR UPDATE")
+        with raw.transaction():
+            raw.execute("SELECT FROM mesh_state FOR UPDATE")
             locked = time.monotonic()
             assert eventually(lambda: not lease.held)
             assert time.monotonic() - locked <= TTL.total_seconds() + 0.1
@@ -208,17 +183,17 @@ def test_an_outage_is_waited_out_within_the_wait(
     with relayed(mesh_storage_url, tmp_path) as relay, MeshStorage.open(relay.url) as storage:
         begin(relay)
         begun = time.monotonic()
-        with pytest.raises(error), storage.lease("leader", b"a", ttl=LONG, wait=0.5):
+        with pytest.raises(error), storage.lease("leader", b"a", ttl=HOUR, wait=0.5):
             pass
         assert time.monotonic() - begun < 3
         threading.Timer(0.5, end, [relay]).start()
-        with storage.lease("leader", b"a", ttl=LONG, wait=30) as lease:
+        with storage.lease("leader", b"a", ttl=HOUR, wait=30) as lease:
             assert lease.held
 
 
 @pytest.mark.parametrize("committed", [True, False])
 def test_a_lease_whose_commit_has_an_unknown_outcome_is_no_lease(
-    storage: MeshStorage, server: psycopg.Connection[Any], monkeypatch: pytest.MonkeyPatch, committed: bool
+    storage: MeshStorage, raw: Raw, monkeypatch: pytest.MonkeyPatch, committed: bool
 ) -> None:
     def lose_once(driver: ServerConnection, sql: bytes) -> None:
         monkeypatch.setattr(ServerConnection, "command", commit)
@@ -229,16 +204,15 @@ def test_a_lease_whose_commit_has_an_unknown_outcome_is_no_lease(
 
     commit = ServerConnection.command
     monkeypatch.setattr(ServerConnection, "command", lose_once)
-    with pytest.raises(UnavailableError), storage.lease("leader", b"a", ttl=LONG, wait=0):
+    with pytest.raises(UnavailableError), storage.lease("leader", b"a", ttl=HOUR, wait=0):
         pass
-    assert stored(server) == []
+    assert stored(raw) == []
     monkeypatch.setattr(ServerConnection, "command", lose_once)
-    with storage.lease("leader", b"a", ttl=LONG, wait=10) as lease:
-        assert server.execute("SELECT version FROM mesh_state").fetchall() == [(lease.token,)]
+    with storage.lease("leader", b"a", ttl=HOUR, wait=10) as lease:
+        assert raw.execute("SELECT version FROM mesh_state").fetchall() == [(lease.token,)]
 
 
 @pytest.mark.slow
-@pytest.mark.usefixtures("unmeasured")
 def test_ctrl_c_at_any_moment_leaves_nothing(mesh_storage_url: str) -> None:
     code = """
 import signal, sys, threading, time, os, random
@@ -260,10 +234,7 @@ with MeshStorage.open(sys.argv[1]) as storage:
             assert uow.state.find("leader") is None, number
 print(interrupted)
 """
-    ran = subprocess.run(
-        [sys.executable, "-c", code, mesh_storage_url], capture_output=True, text=True, check=False, timeout=120
-    )
-    assert (ran.returncode, ran.stdout) == (0, "60\n"), ran.stderr
+    assert python(code, mesh_storage_url) == "60"
 
 
 @pytest.mark.slow

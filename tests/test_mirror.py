@@ -2,21 +2,19 @@
 
 from __future__ import annotations
 
-import os
 import tempfile
 import threading
 import time
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from queue import SimpleQueue
-from typing import Any
 
 import pytest
 
 from mesh_storage import ClosedError, MeshStorage, MeshStorageError
 from mesh_storage.postgres import spool
-from tests.contract.changes import POLL, put
-from tests.processes import eventually
+from tests.given import POLL, put
+from tests.processes import eventually, holds_in_a_child
 from tests.relay import relayed
 
 
@@ -106,22 +104,15 @@ def test_it_goes_on_once_there_is_room_for_a_temporary_file_again(
 
 
 def test_a_forked_child_keeps_what_was_there_and_is_told_that_nothing_follows(storage: MeshStorage) -> None:
-    put(storage, "a")
-
-    def child(mirror: Any) -> bool:
+    def leave() -> bool:
         with pytest.raises(ClosedError):
             mirror.wait(30)
-        return list(mirror) == ["a"]
+        kept = list(mirror)
+        mirror.__exit__(None, None, None)
+        return kept == ["a"]
 
+    put(storage, "a")
     with storage.mirror("state", poll=POLL) as mirror:
-        pid = os.fork()
-        if not pid:
-            right = False
-            try:
-                right = child(mirror)
-                mirror.__exit__(None, None, None)
-            finally:
-                os._exit(0 if right else 1)
-        assert os.waitpid(pid, 0)[1] == 0
+        assert holds_in_a_child(leave)
         put(storage, "b")
         assert mirror.wait(30)

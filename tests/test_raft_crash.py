@@ -18,12 +18,12 @@ import psycopg
 import pytest
 
 from mesh_storage import MeshStorage, MeshStorageError, UnitOfWork, schema
+from tests.given import LAST
 from tests.processes import eventually
 from tests.servers import PostgresServer, new_server, unused_port
 
 pytestmark = pytest.mark.slow
 
-LAST = 2**63 - 1
 ROUNDS = 6
 # Writes until it is killed. What a line says is committed: a vote, or the state after an append.
 WRITER = """

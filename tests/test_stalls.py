@@ -16,13 +16,10 @@ from sqlalchemy import text
 
 from mesh_storage import MeshStorage, StateEntry, StorageTimeoutError, UnavailableError, UnitOfWork
 from tests.conftest import FROZEN_S, frozen
+from tests.given import backend, end_session, opened, stored
 from tests.processes import eventually, has_ended
-from tests.test_unit_of_work import Act, backend, keys, opened, wait_for_lock
-
-
-def terminate(storage: MeshStorage, pid: int) -> None:
-    with storage.begin() as uow:
-        assert uow.session.execute(text(f"SELECT pg_terminate_backend({pid}, 10000)")).scalar_one()
+from tests.repositories.calls import Work
+from tests.test_unit_of_work import wait_for_lock
 
 
 @pytest.mark.parametrize("leave", ["execute", "flush", "commit", "rollback", "end"])
@@ -33,7 +30,7 @@ def test_a_lost_connection_is_one_error_and_one_record_or_nothing_at_all(
     with pytest.raises(UnavailableError) if lost else nullcontext(), storage.unit_of_work() as uow:
         uow.session.add(StateEntry(key="lost", value=b""))
         uow.session.flush()
-        terminate(storage, backend(uow))
+        end_session(storage, uow)
         uow.session.add(StateEntry(key="lost too", value=b""))
         if leave == "execute":
             uow.session.execute(text("SELECT 1"))
@@ -41,7 +38,7 @@ def test_a_lost_connection_is_one_error_and_one_record_or_nothing_at_all(
             getattr(uow.session if leave == "flush" else uow, leave)()
     events = [getattr(record, "event", "") for record in caplog.records if record.levelno >= logging.WARNING]
     assert events == (["connection_lost"] if lost else [])
-    assert keys(storage) == []
+    assert stored(storage) == []
     assert storage.health().pool_in_use == 0
 
 
@@ -107,7 +104,7 @@ def put_in_a_savepoint(uow: UnitOfWork) -> None:
     ],
 )
 def test_a_server_that_stands_still_keeps_nobody_longer_than_the_timeout(
-    own: MeshStorage, before: Act, after: Act, *, is_late: bool
+    own: MeshStorage, before: Work, after: Work, *, is_late: bool
 ) -> None:
     late = pytest.raises(StorageTimeoutError) if is_late else nullcontext()
     with standing_still() as freeze, late, own.unit_of_work(timeout=0.3) as uow:
@@ -142,7 +139,7 @@ def test_an_interrupt_in_the_middle_of_a_statement_leaves_the_pool_clean(mesh_st
             with pytest.raises(KeyboardInterrupt), scope as uow:
                 uow.state.put("k", b"")
             interrupting.result()
-        assert keys(storage) == []
+        assert stored(storage) == []
         with storage.begin() as uow:
             uow.state.put("k", b"")
         assert storage.health().pool_in_use == 0

@@ -8,11 +8,9 @@ import threading
 import time
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
-from typing import Any
 
 import psycopg
 import pytest
-from pydantic import SecretStr
 from sqlalchemy import select, text
 from sqlalchemy.exc import DBAPIError
 
@@ -27,29 +25,15 @@ from mesh_storage import (
     Node,
     NodeState,
     SerializationError,
-    Settings,
     StateEntry,
     UnavailableError,
     UnitOfWork,
 )
 from mesh_storage.postgres.transaction_options import Isolation
+from tests.given import opened, stored
 from tests.processes import eventually
+from tests.repositories.calls import Work
 from tests.roles import Service
-
-Act = Callable[[UnitOfWork], object]
-
-
-def keys(storage: MeshStorage) -> list[str]:
-    with storage.unit_of_work(read_only=True) as uow:
-        return [entry.key for entry in uow.state.stream()]
-
-
-def opened(url: str, **settings: Any) -> MeshStorage:
-    return MeshStorage.open(settings=Settings(url=SecretStr(url), **settings))
-
-
-def backend(uow: UnitOfWork) -> int:
-    return int(uow.session.execute(text("SELECT pg_backend_pid()")).scalar_one())
 
 
 def wait_for_lock(uow: UnitOfWork) -> None:
@@ -81,7 +65,7 @@ def test_after_a_failed_flush_nothing_is_committed_unless_it_is_rolled_back(stor
         with pytest.raises(DBAPIError):
             flush_too_long(uow)
         uow.state.put("after", b"")
-    assert keys(storage) == []
+    assert stored(storage) == []
     with storage.begin() as uow:
         uow.state.put("before", b"")
         with pytest.raises(DBAPIError):
@@ -89,11 +73,11 @@ def test_after_a_failed_flush_nothing_is_committed_unless_it_is_rolled_back(stor
         uow.rollback()
         uow.session.add(StateEntry(key="session", value=b""))
         uow.state.put("repository", b"")
-    assert keys(storage) == ["repository", "session"]
+    assert stored(storage) == ["repository", "session"]
 
 
 @pytest.mark.parametrize("fail", [flush_too_long, add_too_long, divide_by_zero])
-def test_a_savepoint_undoes_what_the_session_did_and_no_more(storage: MeshStorage, fail: Act) -> None:
+def test_a_savepoint_undoes_what_the_session_did_and_no_more(storage: MeshStorage, fail: Work) -> None:
     with storage.begin() as uow:
         uow.state.put("before", b"")
         uow.session.add(StateEntry(key="session before", value=b""))
@@ -102,11 +86,11 @@ def test_a_savepoint_undoes_what_the_session_did_and_no_more(storage: MeshStorag
             fail(uow)
         uow.state.put("after", b"")
         uow.session.add(StateEntry(key="session after", value=b""))
-    assert keys(storage) == ["after", "before", "session after", "session before"]
+    assert stored(storage) == ["after", "before", "session after", "session before"]
 
 
 @pytest.mark.parametrize("end", [UnitOfWork.commit, UnitOfWork.rollback, lambda uow: uow.session.rollback()])
-def test_inside_of_a_savepoint_the_whole_cannot_end(storage: MeshStorage, end: Act) -> None:
+def test_inside_of_a_savepoint_the_whole_cannot_end(storage: MeshStorage, end: Work) -> None:
     with storage.begin() as uow, uow.savepoint():
         uow.state.put("goes on", b"")
         with pytest.raises(MeshStorageError, match="savepoint"):
@@ -117,7 +101,7 @@ def test_inside_of_a_savepoint_the_whole_cannot_end(storage: MeshStorage, end: A
         uow.state.put("before", b"")
         with uow.savepoint():
             end(uow)
-    assert keys(storage) == ["goes on", "inside of that"]
+    assert stored(storage) == ["goes on", "inside of that"]
 
 
 def test_a_rollback_of_the_session_rolls_back_everything(storage: MeshStorage) -> None:
@@ -125,7 +109,7 @@ def test_a_rollback_of_the_session_rolls_back_everything(storage: MeshStorage) -
         uow.state.put("before", b"")
         uow.session.rollback()
         uow.state.put("after", b"")
-    assert keys(storage) == ["after"]
+    assert stored(storage) == ["after"]
 
 
 @pytest.mark.parametrize("used", [True, False])
@@ -147,7 +131,7 @@ def test_what_a_block_of_the_session_has_rolled_back_is_not_taken_for_committed(
     with storage.begin() as uow, pytest.raises(KeyError), uow.session.begin_nested():
         uow.state.put("lost", b"")
         raise KeyError
-    assert keys(storage) == ["before", "within"]
+    assert stored(storage) == ["before", "within"]
 
 
 def test_after_an_undone_savepoint_of_the_session_an_update_succeeds(storage: MeshStorage) -> None:
@@ -242,7 +226,7 @@ def test_one_unit_of_work_cannot_be_entered_twice_at_once(mesh_storage_url: str)
             pass
         with scope as again:  # It is open no more.
             again.state.put("c", b"")
-        assert keys(storage) == ["c"]
+        assert stored(storage) == ["c"]
 
 
 def test_two_threads_in_one_unit_of_work_are_refused(storage: MeshStorage) -> None:
@@ -259,7 +243,7 @@ def test_two_threads_in_one_unit_of_work_are_refused(storage: MeshStorage) -> No
             assert reading.result() == {}
             uow.state.put("k", b"")
             uow.commit()
-    assert keys(storage) == ["k"]
+    assert stored(storage) == ["k"]
 
 
 def test_a_call_that_outlives_its_unit_of_work_disturbs_no_other(storage: MeshStorage) -> None:
@@ -274,7 +258,7 @@ def test_a_call_that_outlives_its_unit_of_work_disturbs_no_other(storage: MeshSt
             reading.result(5)
         with pytest.raises(ClosedError):
             uow.routing_table.all()
-    assert keys(storage) == ["k"]
+    assert stored(storage) == ["k"]
 
 
 def test_who_waits_for_a_connection_learns_that_the_storage_was_closed(mesh_storage_url: str) -> None:
@@ -329,7 +313,7 @@ def test_a_position_that_cannot_be_asked_for_leaves_transactions_as_they_are(
             with pytest.raises(MeshStorageError, match=r"storage\.position"):
                 _ = uow.position
             uow.state.put("not committed", b"")
-        assert keys(storage) == ["committed"]
+        assert stored(storage) == ["committed"]
 
 
 def test_run_refuses_a_coroutine_function_before_anything(storage: MeshStorage) -> None:

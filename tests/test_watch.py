@@ -7,7 +7,6 @@ import itertools
 import logging
 import os
 import tracemalloc
-from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
@@ -24,53 +23,34 @@ from mesh_storage import (
 )
 from mesh_storage.postgres.spool import Spool
 from mesh_storage.sync import watch
-from tests.contract.changes import POLL, keys, put
+from tests.given import END_OTHER_SESSIONS, POLL, Raw, keys, logged, put
 from tests.processes import eventually
 from tests.servers import new_cluster
 
 LARGE = int(os.environ.get("MESH_STORAGE_TEST_WATCH_ROWS", "20000"))
 
 
-@pytest.fixture
-def raw(mesh_storage_url: str) -> Iterator[psycopg.Connection[Any]]:
-    """Yield a connection that is none of the library's."""
-    with psycopg.connect(mesh_storage_url, autocommit=True) as connection:
-        yield connection
-
-
-def fill(raw: psycopg.Connection[Any], count: int) -> None:
+def fill(raw: Raw, count: int) -> None:
     """Store so many entries at once."""
     raw.execute(
         "INSERT INTO mesh_state (key, value) SELECT n, repeat('x', 200)::bytea FROM generate_series(1, %s) n", [count]
     )
 
 
-def end_all_others(raw: psycopg.Connection[Any]) -> None:
-    raw.execute(
-        "SELECT pg_terminate_backend(pid, 10000) FROM pg_stat_activity"
-        " WHERE datname = current_database() AND pid <> pg_backend_pid()"
-    )
-
-
-def records(caplog: pytest.LogCaptureFixture) -> list[dict[str, Any]]:
-    """Return what was logged about outages."""
-    return [vars(record) for record in caplog.records if vars(record).get("event") == "watch"]
-
-
 # Outages
 
 
 def test_lost_connections_are_replaced_and_the_outage_is_logged_once(
-    storage: MeshStorage, raw: psycopg.Connection[Any], caplog: pytest.LogCaptureFixture
+    storage: MeshStorage, raw: Raw, caplog: pytest.LogCaptureFixture
 ) -> None:
     caplog.set_level(logging.INFO, "mesh_storage")
     watching = storage.watch("state", poll=POLL)
     next(watching)
     for n in range(3):
-        end_all_others(raw)
+        raw.execute(END_OTHER_SESSIONS)
         raw.execute("INSERT INTO mesh_state (key, value) VALUES (%s, '')", [f"{n}"])
         assert keys(next(watching)) == [("state", f"{n}")]
-    lost, back = records(caplog)[::2], records(caplog)[1::2]
+    lost, back = logged(caplog, "watch")[::2], logged(caplog, "watch")[1::2]
     assert len(lost) == len(back) <= 3
     assert {record["levelname"] for record in lost} <= {"WARNING"}
     assert {record["levelname"] for record in back} <= {"INFO"}
@@ -97,21 +77,21 @@ def test_while_it_cannot_read_it_waits_and_says_so_once(
     put(storage, "meanwhile")
     monkeypatch.setattr(storage._pool, "acquire", refused)
     assert keys(next(watching)) == [("state", "meanwhile")]
-    lost, back = records(caplog)
+    lost, back = logged(caplog, "watch")
     assert (lost["error"], lost["sqlstate"]) == (type(error).__name__, error.sqlstate)
     assert back["attempts"] == 5
     assert back["duration_s"] > 0
 
 
 def test_a_session_that_ends_in_the_middle_of_a_large_batch_is_replaced(
-    storage: MeshStorage, raw: psycopg.Connection[Any], monkeypatch: pytest.MonkeyPatch
+    storage: MeshStorage, raw: Raw, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     fill(raw, 30_000)
     append, parts = Spool.append, itertools.count(1)
 
     def terminate(spool: Spool, rows: Any) -> None:
         if next(parts) == 2:
-            end_all_others(raw)
+            raw.execute(END_OTHER_SESSIONS)
         append(spool, rows)
 
     monkeypatch.setattr(Spool, "append", terminate)
@@ -125,7 +105,7 @@ def test_a_session_that_ends_in_the_middle_of_a_large_batch_is_replaced(
 
 
 def test_a_full_disk_is_an_error_that_leaves_the_connection_usable(
-    storage: MeshStorage, raw: psycopg.Connection[Any], monkeypatch: pytest.MonkeyPatch
+    storage: MeshStorage, raw: Raw, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def refuse(*_: Any) -> None:
         raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
@@ -142,7 +122,7 @@ def test_a_full_disk_is_an_error_that_leaves_the_connection_usable(
     ).fetchone() == (1,)
 
 
-def test_an_error_that_will_not_pass_is_raised(storage: MeshStorage, raw: psycopg.Connection[Any]) -> None:
+def test_an_error_that_will_not_pass_is_raised(storage: MeshStorage, raw: Raw) -> None:
     watching = storage.watch("state", poll=POLL)
     next(watching)
     raw.execute("ALTER TABLE mesh_changes RENAME TO elsewhere")
@@ -186,7 +166,7 @@ def test_a_new_cursor_comes_from_time_to_time_without_a_change(
 
 
 @pytest.mark.slow
-def test_the_memory_does_not_grow_with_the_batch(storage: MeshStorage, raw: psycopg.Connection[Any]) -> None:
+def test_the_memory_does_not_grow_with_the_batch(storage: MeshStorage, raw: Raw) -> None:
     cursor = next(storage.watch("state", poll=POLL)).cursor
     fill(raw, LARGE)
     for after in (cursor, None):

@@ -6,12 +6,12 @@ import os
 import signal
 from contextlib import suppress
 from pathlib import Path
-from typing import Any
 
 import psycopg
 import pytest
 
 from mesh_storage import MeshStorage
+from tests.given import Raw
 from tests.processes import eventually
 
 pytestmark = pytest.mark.slow
@@ -33,7 +33,7 @@ def test_a_transaction_gets_the_id_of_one_that_was_rolled_back_and_forgotten(tmp
                 return server() != killed
             return False
 
-        def connect() -> psycopg.Connection[Any]:
+        def connect() -> Raw:
             return psycopg.connect(**storage._server.connect, autocommit=True)
 
         watch = storage.watch("state", poll=0.02)

@@ -14,9 +14,9 @@ import pytest
 
 from mesh_storage.aio import AsyncLease, AsyncMeshStorage
 from tests.aio.conftest import RunAtRest, Watch, eventually
+from tests.given import HOUR
 
 TTL = timedelta(seconds=0.6)
-LONG = timedelta(hours=1)
 
 
 def renewing() -> list[asyncio.Task[Any]]:
@@ -24,7 +24,7 @@ def renewing() -> list[asyncio.Task[Any]]:
 
 
 async def lead(storage: AsyncMeshStorage, leads: asyncio.Event) -> None:
-    async with storage.lease("leader", b"a", ttl=LONG):
+    async with storage.lease("leader", b"a", ttl=HOUR):
         leads.set()
         await asyncio.Event().wait()
 
@@ -35,7 +35,7 @@ def test_cancelled_at_any_moment_it_leaves_nothing(run_at_rest: RunAtRest, watch
     async def work(storage: AsyncMeshStorage) -> None:
         led = 0
         started = time.monotonic()
-        async with storage.lease("leader", b"a", ttl=LONG):
+        async with storage.lease("leader", b"a", ttl=HOUR):
             took = time.monotonic() - started
         for number in itertools.count():
             leads = asyncio.Event()
@@ -86,14 +86,14 @@ def test_cancelled_while_it_waits_it_does_not_disturb_the_holder(run_at_rest: Ru
 
 def test_the_task_ends_with_the_block_or_the_lease(run_at_rest: RunAtRest) -> None:
     async def work(storage: AsyncMeshStorage) -> None:
-        async with storage.lease("leader", b"a", ttl=LONG):
+        async with storage.lease("leader", b"a", ttl=HOUR):
             assert len(renewing()) == 1
         assert not renewing()
         dropped: AsyncLease = storage.lease("leader", b"a", ttl=TTL)
         await dropped.__aenter__()
         del dropped
         gc.collect()
-        async with storage.lease("leader", b"b", ttl=LONG, wait=TTL.total_seconds() + 1) as lease:
+        async with storage.lease("leader", b"b", ttl=HOUR, wait=TTL.total_seconds() + 1) as lease:
             assert lease.held
             await eventually(lambda: len(renewing()) == 1)
 
@@ -105,7 +105,7 @@ def test_it_is_lost_while_the_event_loop_stands_still(run_at_rest: RunAtRest) ->
         async with storage.lease("leader", b"a", ttl=TTL) as lease:
             time.sleep(TTL.total_seconds())  # noqa: ASYNC251 - this is what must not be done
             assert not lease.held
-            async with storage.lease("leader", b"b", ttl=LONG, wait=5) as following:
+            async with storage.lease("leader", b"b", ttl=HOUR, wait=5) as following:
                 assert following.token > lease.token
                 await asyncio.sleep(TTL.total_seconds())
                 assert following.held

@@ -6,9 +6,6 @@ import asyncio
 import gc
 import hashlib
 import multiprocessing
-import os
-import subprocess
-import sys
 import threading
 import tracemalloc
 from contextlib import suppress
@@ -20,6 +17,7 @@ import pytest
 from mesh_storage import ClosedError, Mesh
 from mesh_storage.aio import AsyncMeshStorage
 from tests.aio.conftest import Run, RunAtRest, Watch, each_loop, eventually, opened, put
+from tests.processes import python
 
 pytestmark = [pytest.mark.slow, each_loop]
 
@@ -60,17 +58,8 @@ def test_opening_and_closing_never_block_the_event_loop(loop: str) -> None:
     gaps: list[float] = []
     # Nor does the measurement of coverage count, which slows every line, nor a full collection of garbage, which comes
     # after so many new objects, whoever made them, and takes 50 ms with all of SQLAlchemy loaded.
-    environment = {name: value for name, value in os.environ.items() if not name.startswith("COV")}
     while not gaps or (min(gaps) > 0.05 and len(gaps) < 10):
-        ran = subprocess.run(
-            [sys.executable, "-c", COLD_START, loop],
-            capture_output=True,
-            text=True,
-            check=True,
-            timeout=60,
-            env=environment,
-        )
-        gaps.append(float(ran.stdout))
+        gaps.append(float(python(COLD_START, loop)))
     assert min(gaps) <= 0.05, gaps
 
 

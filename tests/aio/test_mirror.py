@@ -9,18 +9,13 @@ from typing import Any
 import pytest
 
 from mesh_storage.aio import AsyncMeshStorage
-from tests.aio.conftest import RunAtRest, eventually
+from tests.aio.conftest import RunAtRest, eventually, put
 
 POLL = 0.005
 
 
 def following() -> list[asyncio.Task[Any]]:
     return [each for each in asyncio.all_tasks() if "AsyncRepeated" in repr(each.get_coro())]
-
-
-async def put(storage: AsyncMeshStorage, key: str) -> None:
-    async with storage.begin() as uow:
-        await uow.state.put(key, b"")
 
 
 def test_cancelled_at_any_moment_it_leaves_nothing(run_at_rest: RunAtRest) -> None:

@@ -3,9 +3,7 @@
 from __future__ import annotations
 
 import inspect
-import os
-import subprocess
-import sys
+import re
 from typing import Any
 
 import pytest
@@ -13,6 +11,7 @@ import pytest
 from mesh_storage import aio
 from mesh_storage.sync import repositories
 from mesh_storage.sync.cache import cached
+from tests.processes import python
 
 pytestmark = pytest.mark.slow
 
@@ -55,30 +54,23 @@ def test_what_is_cached_has_the_signatures_of_its_repository(name: str) -> None:
 # Imports
 
 
-def python(code: str) -> subprocess.CompletedProcess[str]:
-    # What measures coverage would import greenlet itself.
-    environment = {name: value for name, value in os.environ.items() if not name.startswith("COV")}
-    return subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, check=False, env=environment)
-
-
 def test_the_sync_side_imports_neither_the_async_side_nor_greenlet() -> None:
-    ran = python(
+    imported = python(
         "import sys, mesh_storage, mesh_storage.schema\n"
         "unwanted = ('mesh_storage.aio', 'greenlet', 'sqlalchemy.ext.asyncio')\n"
         "print([name for name in sys.modules if name.startswith(unwanted)])"
     )
-    assert (ran.returncode, ran.stdout.strip()) == (0, "[]"), ran.stderr
+    assert imported == "[]"
 
 
 def test_without_greenlet_the_sync_side_works_and_the_async_side_names_the_extra() -> None:
-    ran = python(
-        "import sys\n"
-        "sys.modules['greenlet'] = None\n"
-        "import mesh_storage\n"
-        "print(mesh_storage.MeshStorage.__name__)\n"
-        "import mesh_storage.aio"
-    )
-    assert ran.stdout.strip() == "MeshStorage"
-    assert ran.returncode == 1
-    assert ran.stderr.strip().splitlines()[-1].startswith("ImportError: ")
-    assert "mesh-storage[async]" in ran.stderr.strip().splitlines()[-1]
+    code = """
+import sys
+sys.modules["greenlet"] = None
+from mesh_storage import MeshStorage
+try:
+    import mesh_storage.aio
+except ImportError as error:
+    print(repr(error))
+"""
+    assert re.fullmatch(r"ImportError\(.*mesh-storage\[async].*", python(code))

@@ -5,14 +5,11 @@ from __future__ import annotations
 from collections.abc import Iterator
 from typing import Any
 
-import psycopg
 import pytest
 
 from mesh_storage import MeshStorage
 from tests.contract.conftest import Open, opener
 from tests.redis_server import RedisServer, redis_server
-
-Raw = psycopg.Connection[Any]
 
 POLL = 0.1
 LATEST = POLL + 0.1
@@ -44,13 +41,6 @@ def other(open_storage: Open, mesh_storage_url: str) -> Iterator[MeshStorage]:
 def redis() -> Iterator[RedisServer]:
     with redis_server() as server:
         yield server
-
-
-@pytest.fixture
-def raw(mesh_storage_url: str) -> Iterator[Raw]:
-    """Yield a connection that is none of the library's."""
-    with psycopg.connect(mesh_storage_url, autocommit=True) as connection:
-        yield connection
 
 
 def put(storage: MeshStorage, value: Any, key: str = "a", **given: Any) -> None:

@@ -2,9 +2,6 @@
 
 from __future__ import annotations
 
-import os
-import subprocess
-import sys
 from collections.abc import Callable
 from typing import Any
 
@@ -12,15 +9,8 @@ import pytest
 
 from mesh_storage import ConfigurationError, MeshStorage
 from mesh_storage.cache import client
+from tests.processes import python
 from tests.redis_server import RedisServer
-
-
-def python(code: str) -> str:
-    # What measures coverage would import more.
-    environment = {name: value for name, value in os.environ.items() if not name.startswith("COV")}
-    ran = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, check=False, env=environment)
-    assert ran.returncode == 0, ran.stderr
-    return ran.stdout.strip()
 
 
 @pytest.mark.slow

@@ -15,8 +15,9 @@ import pytest
 
 from mesh_storage import Cached, Mesh, MeshStorage, Message, UnavailableError
 from mesh_storage.aio import AsyncMeshStorage
-from tests.cache.conftest import NEVER, POLL, Raw, put
+from tests.cache.conftest import NEVER, POLL, put
 from tests.contract.conftest import Open
+from tests.given import Raw
 from tests.redis_server import PASSWORD, RedisServer, redis_cluster
 from tests.relay import Relay, relayed
 

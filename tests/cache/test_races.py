@@ -18,8 +18,9 @@ import pytest
 
 from mesh_storage import Cached, ConfigurationError, MeshStorage, UnitOfWork
 from mesh_storage.testing import Databases
-from tests.cache.conftest import LATEST, NEVER, POLL, Raw, entries_of, put
+from tests.cache.conftest import LATEST, NEVER, POLL, entries_of, put
 from tests.contract.conftest import Open
+from tests.given import Raw
 from tests.processes import eventually
 from tests.redis_server import RedisServer
 from tests.replicas.conftest import deployed
@@ -190,11 +191,11 @@ def test_restore_invalidates_caches(storage: MeshStorage, other: MeshStorage, re
     assert mine.runtime_config.value("a") == "newer"
 
 
-def kill_the_server(home: Path, _: psycopg.Connection[Any]) -> None:
+def kill_the_server(home: Path, _: Raw) -> None:
     os.kill(int((home / "data" / "postmaster.pid").read_text().split()[0]), signal.SIGKILL)
 
 
-def kill_a_session(_: Path, connection: psycopg.Connection[Any]) -> None:
+def kill_a_session(_: Path, connection: Raw) -> None:
     """Make the server recover, without a new postmaster."""
     os.kill(connection.info.backend_pid, signal.SIGKILL)
 
@@ -202,7 +203,7 @@ def kill_a_session(_: Path, connection: psycopg.Connection[Any]) -> None:
 @pytest.mark.slow
 @pytest.mark.parametrize("kill", [kill_the_server, kill_a_session])
 def test_transaction_ids_reused_after_a_crash(
-    tmp_path: Path, redis_url: str, kill: Callable[[Path, psycopg.Connection[Any]], None]
+    tmp_path: Path, redis_url: str, kill: Callable[[Path, Raw], None]
 ) -> None:
     """A cached read is from a position that the server forgets, and at which it is again after a commit."""
     home = tmp_path / "mesh"
@@ -236,7 +237,7 @@ def test_transaction_ids_reused_after_a_crash(
         assert cached.runtime_config.value("a") == 2
 
 
-def begin_time(connection: psycopg.Connection[Any]) -> Any:
+def begin_time(connection: Raw) -> Any:
     """Return what is new once the server has recovered."""
     query = "SELECT pg_postmaster_start_time(), pg_last_wal_replay_lsn()"
     return connection.execute(query).fetchone()

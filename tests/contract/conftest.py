@@ -9,7 +9,6 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import AbstractAsyncContextManager, AbstractContextManager, contextmanager
 from typing import Any, Protocol, cast
 
-import psycopg
 import pytest
 import uvloop
 from pydantic import SecretStr
@@ -141,13 +140,6 @@ def mesh_storage_url(emptied_database: EmptiedDatabase) -> Iterator[str]:
     """Yield the URL of a database that is as good as new."""
     with emptied_database.lend() as url:
         yield url
-
-
-@pytest.fixture
-def raw(mesh_storage_url: str) -> Iterator[psycopg.Connection[Any]]:
-    """Yield a connection that is none of the library's."""
-    with psycopg.connect(mesh_storage_url, autocommit=True) as connection:
-        yield connection
 
 
 @pytest.fixture(params=["sync", "asyncio", pytest.param("uvloop behind PgBouncer", marks=pytest.mark.slow)])

@@ -7,14 +7,13 @@ import threading
 from concurrent.futures import ThreadPoolExecutor
 from typing import Any
 
-import psycopg
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from mesh_storage import ConflictError, Delivery, InvalidInputError, MeshStorage, UnitOfWork
 from mesh_storage.statements import receipts
-from tests.contract.deliveries import EMPTY, backlog, claim, consume_all, ids, in_order, message, send, settle
+from tests.given import EMPTY, Raw, backlog, claim, consume_all, ids, in_order, message, send, settle
 from tests.processes import eventually
 
 
@@ -23,13 +22,13 @@ def results(storage: MeshStorage, number: int = 1) -> list[tuple[str, str, Any]]
     return [(each.receiver, each.state, each.result or each.reason) for each in page.items]
 
 
-def expire(raw: psycopg.Connection[Any], *numbers: int) -> None:
+def expire(raw: Raw, *numbers: int) -> None:
     raw.execute(
         "UPDATE mesh_deliveries SET expires_at = now() WHERE message_id = ANY(%s)", [[f"m-{n}" for n in numbers]]
     )
 
 
-def outcomes(raw: psycopg.Connection[Any]) -> int:
+def outcomes(raw: Raw) -> int:
     return len(raw.execute("SELECT FROM mesh_outcomes").fetchall())
 
 
@@ -104,7 +103,7 @@ def test_of_many_who_bring_the_same_answer_at_once_one_changes_something(storage
 
 
 @pytest.mark.one_server
-def test_results_are_listed_by_receiver_in_every_state(storage: MeshStorage, raw: psycopg.Connection[Any]) -> None:
+def test_results_are_listed_by_receiver_in_every_state(storage: MeshStorage, raw: Raw) -> None:
     states = ["Done", "dead", "delayed", "due", "expired", "leased", "waiting", "ä done"]
     send(storage, 0, key="k", receivers=["waiting"])
     send(storage, 1, key="k", receivers=states)
@@ -125,7 +124,7 @@ def test_results_are_listed_by_receiver_in_every_state(storage: MeshStorage, raw
 
 @pytest.mark.one_server
 @pytest.mark.parametrize("how", ["delete", "delete_many", "purge", "another service"])
-def test_outcomes_go_with_their_message(storage: MeshStorage, raw: psycopg.Connection[Any], how: str) -> None:
+def test_outcomes_go_with_their_message(storage: MeshStorage, raw: Raw, how: str) -> None:
     send(storage, 1)
     settle(storage, "ack", claim(storage), result=b"old")
     storage.maintain()
@@ -143,9 +142,7 @@ def test_outcomes_go_with_their_message(storage: MeshStorage, raw: psycopg.Conne
     assert outcomes(raw) == 0
 
 
-def test_what_has_expired_is_not_handed_out_and_the_next_of_its_key_follows(
-    storage: MeshStorage, raw: psycopg.Connection[Any]
-) -> None:
+def test_what_has_expired_is_not_handed_out_and_the_next_of_its_key_follows(storage: MeshStorage, raw: Raw) -> None:
     send(storage, 1, 2, 3, 4, key="k", expires=60)
     raw.execute("UPDATE mesh_deliveries SET attempts = 10 WHERE message_id = 'm-1'")
     expire(raw, 1, 2)
@@ -172,7 +169,7 @@ def test_neither_a_delay_nor_a_retry_holds_a_key_beyond_the_expiry(storage: Mesh
     assert results(storage) == results(storage, 2) == [("b", "expired", None)]
 
 
-def test_maintenance_expires_what_nobody_came_for(storage: MeshStorage, raw: psycopg.Connection[Any]) -> None:
+def test_maintenance_expires_what_nobody_came_for(storage: MeshStorage, raw: Raw) -> None:
     send(storage, 1, 2, 3, 4, key="k")
     storage.run(lambda uow: uow.messages.send_many([message(5, "c"), message(6, "d")], expires=0.001))
     expire(raw, 2)
@@ -205,7 +202,7 @@ def test_the_answer_of_a_handler_stands_if_it_returns_and_is_undone_if_it_raises
 
 @pytest.mark.parametrize("key", [None, "k"])
 def test_a_receiver_that_was_away_gets_what_is_behind_thousands_that_have_expired(
-    storage: MeshStorage, raw: psycopg.Connection[Any], key: str | None
+    storage: MeshStorage, raw: Raw, key: str | None
 ) -> None:
     many = 300 if key else 12_000
     if key:
@@ -219,7 +216,7 @@ def test_a_receiver_that_was_away_gets_what_is_behind_thousands_that_have_expire
     assert raw.execute("SELECT count(*) FROM mesh_outcomes WHERE state = 'expired'").fetchone() == (many,)
 
 
-def test_what_has_expired_is_the_same_before_it_is_removed(storage: MeshStorage, raw: psycopg.Connection[Any]) -> None:
+def test_what_has_expired_is_the_same_before_it_is_removed(storage: MeshStorage, raw: Raw) -> None:
     send(storage, 1, 2, 3, 4, key="k")
     expire(raw, 1, 2)
     counted = backlog(storage)
@@ -230,9 +227,7 @@ def test_what_has_expired_is_the_same_before_it_is_removed(storage: MeshStorage,
     assert in_order(storage) == [["m-3"]]
 
 
-def test_behind_an_expired_one_only_the_next_of_its_key_counts_as_due(
-    storage: MeshStorage, raw: psycopg.Connection[Any]
-) -> None:
+def test_behind_an_expired_one_only_the_next_of_its_key_counts_as_due(storage: MeshStorage, raw: Raw) -> None:
     send(storage, 1, key="k")
     send(storage, 2, key="k", delay=3600)
     send(storage, 3, key="k")

@@ -8,7 +8,6 @@ from datetime import timedelta
 from decimal import Decimal
 from typing import Any
 
-import psycopg
 import pytest
 import sqlalchemy
 
@@ -26,6 +25,7 @@ from mesh_storage import (
 )
 from mesh_storage.sync.cache import cached as module
 from tests.contract.conftest import Open
+from tests.given import Raw, executed
 from tests.own_tables import migrate
 from tests.processes import changes_are_over, eventually
 
@@ -51,15 +51,8 @@ def unpolled(storage: MeshStorage, redis_url: str) -> Cached:
 
 @pytest.fixture
 def statements() -> Iterator[list[str]]:
-    """Yield the statements that the library executes, as they come."""
-    made: list[str] = []
-
-    def note(_connection: Any, _cursor: Any, statement: str, *_: Any) -> None:
-        made.append(statement)
-
-    sqlalchemy.event.listen(sqlalchemy.Engine, "before_cursor_execute", note)
-    yield made
-    sqlalchemy.event.remove(sqlalchemy.Engine, "before_cursor_execute", note)
+    with executed() as so_far:
+        yield so_far
 
 
 def typed(value: Any) -> Any:
@@ -279,7 +272,7 @@ def test_what_others_do_not_read_costs_readers_nothing(
 # What others have committed
 
 
-def test_what_others_commit_is_seen_in_time_whoever_they_are(cached: Cached, raw: psycopg.Connection[Any]) -> None:
+def test_what_others_commit_is_seen_in_time_whoever_they_are(cached: Cached, raw: Raw) -> None:
     for n in range(4):
         assert cached.runtime_config.value("a", None) == (n - 1 if n else None)
         raw.execute(
@@ -296,9 +289,7 @@ def test_what_others_commit_is_seen_in_time_whoever_they_are(cached: Cached, raw
     assert cached.runtime_config.all() == {}
 
 
-def test_a_long_transaction_is_seen_after_its_commit(
-    storage: MeshStorage, cached: Cached, raw: psycopg.Connection[Any]
-) -> None:
+def test_a_long_transaction_is_seen_after_its_commit(storage: MeshStorage, cached: Cached, raw: Raw) -> None:
     with raw.transaction():
         raw.execute("INSERT INTO mesh_state (key, value) VALUES ('a', '')")
         for n in range(3):
@@ -311,7 +302,7 @@ def test_a_long_transaction_is_seen_after_its_commit(
 
 
 @pytest.mark.one_server
-def test_a_truncate_is_seen(storage: MeshStorage, cached: Cached, raw: psycopg.Connection[Any]) -> None:
+def test_a_truncate_is_seen(storage: MeshStorage, cached: Cached, raw: Raw) -> None:
     fill(storage)
     assert cached.routing_table.find("z") is not None
     raw.execute("TRUNCATE mesh_routing_table")
@@ -320,14 +311,14 @@ def test_a_truncate_is_seen(storage: MeshStorage, cached: Cached, raw: psycopg.C
     assert cached.routing_table.all() == {}
 
 
-def test_more_changes_than_are_read_at_once_are_seen(cached: Cached, raw: psycopg.Connection[Any]) -> None:
+def test_more_changes_than_are_read_at_once_are_seen(cached: Cached, raw: Raw) -> None:
     assert cached.state.find("20000") is None
     raw.execute("INSERT INTO mesh_state (key, value) SELECT number::text, '' FROM generate_series(1, 20000) AS number")
     time.sleep(LATEST)
     assert cached.state.find("20000") is not None
 
 
-def test_compacted_changes_are_no_loss(storage: MeshStorage, unpolled: Cached, raw: psycopg.Connection[Any]) -> None:
+def test_compacted_changes_are_no_loss(storage: MeshStorage, unpolled: Cached, raw: Raw) -> None:
     assert unpolled.state.find("a") is None
     raw.execute("INSERT INTO mesh_state (key, value) VALUES ('a', '')")
     assert eventually(lambda: changes_are_over(raw))
@@ -338,9 +329,7 @@ def test_compacted_changes_are_no_loss(storage: MeshStorage, unpolled: Cached, r
 # Expiry
 
 
-def test_what_has_expired_is_seen_by_no_read(
-    storage: MeshStorage, cached: Cached, raw: psycopg.Connection[Any]
-) -> None:
+def test_what_has_expired_is_seen_by_no_read(storage: MeshStorage, cached: Cached, raw: Raw) -> None:
     with storage.begin() as uow:
         uow.state.put("a", b"", ttl=timedelta(seconds=0.5))
         uow.runtime_config.put("a", 1, ttl=timedelta(seconds=0.5))
@@ -360,7 +349,7 @@ def test_what_has_expired_is_seen_by_no_read(
 
 @pytest.mark.parametrize("before", [timedelta(hours=1), None])
 def test_an_earlier_expiry_by_others_is_kept(
-    storage: MeshStorage, cached: Cached, raw: psycopg.Connection[Any], before: timedelta | None
+    storage: MeshStorage, cached: Cached, raw: Raw, before: timedelta | None
 ) -> None:
     with storage.begin() as uow:
         uow.state.put("a", b"", ttl=before)
@@ -389,7 +378,7 @@ def test_it_ends_by_itself_or_with_its_storage(open_storage: Open, mesh_storage_
 
 
 def test_many_changes_of_an_own_table_leave_the_entries_alone(
-    storage: MeshStorage, cached: Cached, raw: psycopg.Connection[Any], mesh_storage_url: str, statements: list[str]
+    storage: MeshStorage, cached: Cached, raw: Raw, mesh_storage_url: str, statements: list[str]
 ) -> None:
     with storage.begin() as uow:
         uow.state.put("a", b"1")

@@ -6,21 +6,13 @@ from collections.abc import Callable, Iterator
 from datetime import timedelta
 from typing import Any
 
-import psycopg
 import pytest
 from sqlalchemy import text
 
-from mesh_storage import (
-    Mesh,
-    MeshStorage,
-    MeshStorageError,
-    SerializationError,
-    StorageTimeoutError,
-    UnitOfWork,
-)
+from mesh_storage import Mesh, MeshStorage, MeshStorageError, SerializationError, StorageTimeoutError, UnitOfWork
 from mesh_storage.postgres import prepared
-from tests.contract.changes import stored
 from tests.contract.conftest import Open
+from tests.given import Raw, stored
 
 INSERT = text("INSERT INTO mesh_state (key, value) VALUES ('of the connection', '')")
 
@@ -102,9 +94,7 @@ def test_encoding_and_time_zone_of_a_session_change_no_value(alone: MeshStorage)
     assert {entry.key for entry in alone.run(lambda uow: uow.runtime_config.page()).items} == {"\xe9", "\xc3\xa9"}
 
 
-def test_a_column_of_another_type_is_read_right(
-    alone: MeshStorage, raw: psycopg.Connection[Any], monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_a_column_of_another_type_is_read_right(alone: MeshStorage, raw: Raw, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(prepared, "PLAN_LIFE_S", 0)  # so it is prepared anew each time
     alone.run(lambda uow: uow.consensus_log.append(7, 1, {}))
     for kind in ("integer", "numeric", "bigint"):
@@ -120,9 +110,7 @@ def test_a_session_may_deallocate_prepared_statements(alone: MeshStorage) -> Non
     assert alone.run(lambda uow: uow.state.get("k")).value == b"v"
 
 
-def test_a_conflict_stays_retryable_though_the_session_went_on(
-    alone: MeshStorage, raw: psycopg.Connection[Any]
-) -> None:
+def test_a_conflict_stays_retryable_though_the_session_went_on(alone: MeshStorage, raw: Raw) -> None:
     with pytest.raises(MeshStorageError) as error, alone.begin(isolation="repeatable read") as uow:
         connection = uow.session.connection()
         assert uow.state.count() == 0
@@ -133,6 +121,6 @@ def test_a_conflict_stays_retryable_though_the_session_went_on(
     assert error.value.retryable
 
 
-def test_a_timeout_is_told_though_nothing_is_open(alone: MeshStorage, raw: psycopg.Connection[Any]) -> None:
+def test_a_timeout_is_told_though_nothing_is_open(alone: MeshStorage, raw: Raw) -> None:
     with pytest.raises(StorageTimeoutError), alone.begin(timeout=0.1, read_only=True):
         raw.execute("SELECT pg_sleep(0.2)")

@@ -17,7 +17,7 @@ import pytest
 
 from mesh_storage import Backlog, Delivery, MeshStorage, SerializationError, StateEntry, UnavailableError, UnitOfWork
 from tests.contract.conftest import Open
-from tests.contract.deliveries import EMPTY, backlog, claim, consume_all, dead, ids, records, send
+from tests.given import EMPTY, Raw, backlog, claim, consume_all, dead, ids, logged, send
 from tests.processes import eventually
 
 
@@ -46,7 +46,7 @@ def test_a_worker_handles_what_comes_and_nothing_stops_it(
         assert [each.key for each in uow.state.stream(prefix="effect")] == [f"effect of m-{n}" for n in (2, 3, 4)]
     assert (dead(storage).message.id, dead(storage).reason) == ("m-1", "ZeroDivisionError: content: 1")
     assert ids(claim(storage)) == ["m-5"]
-    (record,) = records(caplog)
+    (record,) = logged(caplog, "consume")
     assert (record["error"], record["attempts"], record["dead"]) == ("ZeroDivisionError", 1, True)
     assert str(record["raised_at"]).startswith(__file__)
     assert "content" not in str({name: value for name, value in record.items() if name != "exc_info"})
@@ -64,7 +64,7 @@ def test_where_a_handler_failed_is_its_own_line_and_not_that_of_a_library(
 
     send(storage, 1)
     storage.consume("b", handle, stop=stop)
-    (record,) = records(caplog)
+    (record,) = logged(caplog, "consume")
     assert str(record["raised_at"]).startswith(str(Path(__file__).parent))
 
 
@@ -166,7 +166,7 @@ def test_what_a_handler_says_of_its_delivery_is_undone_with_all_else(storage: Me
 
 @pytest.mark.parametrize("how", SAYING)
 def test_what_a_handler_says_of_a_delivery_that_it_has_lost_has_no_effect(
-    storage: MeshStorage, raw: psycopg.Connection[Any], how: str
+    storage: MeshStorage, raw: Raw, how: str
 ) -> None:
     stop = threading.Event()
 
@@ -227,7 +227,7 @@ def test_an_outage_elsewhere_is_waited_out(storage: MeshStorage, caplog: pytest.
     send(storage, 1, 2)
     consume_all(storage, handle, batch=2, max_attempts=1)
     assert sorted(set(handled)) == [("m-1", 1), ("m-2", 1)]
-    (record,) = records(caplog)
+    (record,) = logged(caplog, "consume")
     assert (record["receiver"], record["error"]) == ("b", "UnavailableError")
 
 
@@ -249,9 +249,7 @@ def test_waiting_for_a_lock_is_no_attempt(open_storage: Open, mesh_storage_url: 
     assert attempts == [1, 1, 1]
 
 
-def test_a_session_that_the_server_ends_is_no_attempt_and_has_no_effect(
-    storage: MeshStorage, raw: psycopg.Connection[Any]
-) -> None:
+def test_a_session_that_the_server_ends_is_no_attempt_and_has_no_effect(storage: MeshStorage, raw: Raw) -> None:
     handled: list[tuple[str, int]] = []
 
     def handle(uow: UnitOfWork, delivery: Delivery) -> None:
@@ -327,7 +325,7 @@ def test_what_is_given_back_unbegun_has_lost_no_attempt(storage: MeshStorage) ->
 
 
 def test_a_failure_is_tried_again_later_and_the_last_time_set_aside(
-    storage: MeshStorage, raw: psycopg.Connection[Any], caplog: pytest.LogCaptureFixture
+    storage: MeshStorage, raw: Raw, caplog: pytest.LogCaptureFixture
 ) -> None:
     def handle(_: UnitOfWork, __: Delivery) -> None:
         raise ValueError("secret \0 \ud800" + "x" * 5000)
@@ -340,13 +338,13 @@ def test_a_failure_is_tried_again_later_and_the_last_time_set_aside(
         raw.execute("UPDATE mesh_deliveries SET available_at = now()")
         working.result(60)
     assert (dead(storage).attempts, str(dead(storage).reason)[:20]) == (2, "ValueError: secret  ")
-    assert [(record["attempts"], record["dead"]) for record in records(caplog)] == [(1, False), (2, True)]
-    assert all("secret" not in str(record) for record in records(caplog))
+    assert [(record["attempts"], record["dead"]) for record in logged(caplog, "consume")] == [(1, False), (2, True)]
+    assert all("secret" not in str(record) for record in logged(caplog, "consume"))
 
 
 @pytest.mark.parametrize("how", ["its lease was over", "it was acknowledged or deleted"])
 def test_a_lost_delivery_has_no_effect_and_is_logged(
-    storage: MeshStorage, raw: psycopg.Connection[Any], caplog: pytest.LogCaptureFixture, how: str
+    storage: MeshStorage, raw: Raw, caplog: pytest.LogCaptureFixture, how: str
 ) -> None:
     effects = ["effect 2"] if how == "its lease was over" else []
 
@@ -362,12 +360,12 @@ def test_a_lost_delivery_has_no_effect_and_is_logged(
     consume_all(storage, handle, lease=timedelta(minutes=1))
     with storage.begin(read_only=True) as uow:
         assert [entry.key for entry in uow.state.stream()] == effects
-    (record,) = records(caplog)
+    (record,) = logged(caplog, "consume")
     assert (record["message_id"], record["attempts"]) == ("m-1", 1)
     assert f"lost, so its effects were rolled back: {how} before the end" in record["message"]
 
 
-def test_what_others_have_meanwhile_is_not_handled(storage: MeshStorage, raw: psycopg.Connection[Any]) -> None:
+def test_what_others_have_meanwhile_is_not_handled(storage: MeshStorage, raw: Raw) -> None:
     def handle(_: UnitOfWork, delivery: Delivery) -> None:
         handled.append(delivery.message.id)
         if delivery.message.id == "m-4":
@@ -396,9 +394,7 @@ def test_one_of_a_batch_that_is_gone_keeps_none_of_the_others_from_being_given_b
     assert (backlog(storage).due, backlog(storage).leased) == (3, 0)
 
 
-def test_one_of_a_batch_that_is_lost_keeps_no_other_from_being_extended(
-    storage: MeshStorage, raw: psycopg.Connection[Any]
-) -> None:
+def test_one_of_a_batch_that_is_lost_keeps_no_other_from_being_extended(storage: MeshStorage, raw: Raw) -> None:
     def end_of(number: int) -> Any:
         return raw.execute("SELECT available_at FROM mesh_deliveries WHERE message_id = %s", [f"m-{number}"]).fetchone()
 
@@ -428,5 +424,5 @@ def test_a_conflict_of_the_effects_is_no_lost_lease(storage: MeshStorage, caplog
     send(storage, 1)
     consume_all(storage, handle, max_attempts=1)
     assert str(dead(storage).reason).startswith("ConflictError: ")
-    (record,) = records(caplog)
+    (record,) = logged(caplog, "consume")
     assert (record["error"], record["dead"]) == ("ConflictError", True)

@@ -6,13 +6,12 @@ import threading
 from concurrent.futures import ThreadPoolExecutor
 from typing import Any
 
-import psycopg
 import pytest
 from sqlalchemy import text
 
 from mesh_storage import Delivery, InvalidInputError, MeshStorage, NodeState, UnitOfWork
 from tests.contract.conftest import Open
-from tests.contract.deliveries import EMPTY, backlog, claim, consume_all, send
+from tests.given import EMPTY, Raw, backlog, claim, consume_all, send
 from tests.processes import eventually
 
 
@@ -76,7 +75,7 @@ def test_those_of_a_key_come_one_after_the_other_and_no_more_than_asked_for_at_o
 
 
 def test_those_whose_workers_died_again_and_again_go_one_by_one_and_pay_nothing_while_they_wait(
-    storage: MeshStorage, raw: psycopg.Connection[Any]
+    storage: MeshStorage, raw: Raw
 ) -> None:
     attempts: list[list[int]] = []
 
@@ -92,7 +91,7 @@ def test_those_whose_workers_died_again_and_again_go_one_by_one_and_pay_nothing_
 
 
 def test_it_stops_after_those_in_hand_whose_leases_it_extends_and_a_removed_receiver_has_no_effects(
-    storage: MeshStorage, raw: psycopg.Connection[Any]
+    storage: MeshStorage, raw: Raw
 ) -> None:
     begun, go_on, stop = threading.Barrier(3), threading.Event(), threading.Event()
 

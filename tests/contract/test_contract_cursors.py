@@ -5,12 +5,11 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Any
 
-import psycopg
 import pytest
 
 from mesh_storage import CompactedError, InvalidInputError, MeshStorage
-from tests.contract.changes import POLL, cursor, keys, put, since
 from tests.contract.conftest import Open
+from tests.given import POLL, Raw, cursor, keys, put, since
 from tests.processes import changes_are_over, eventually
 
 
@@ -27,7 +26,7 @@ def test_a_cursor_goes_on_where_it_was_for_anybody(
         assert keys(batch) == [("state", f"{n}")]
 
 
-def compact(raw: psycopg.Connection[Any]) -> None:
+def compact(raw: Raw) -> None:
     assert eventually(lambda: changes_are_over(raw))
     with raw.transaction():
         row = raw.execute("SELECT max(xid) + 1 FROM mesh_changes").fetchone()
@@ -43,9 +42,7 @@ LOST = {
 
 @pytest.mark.one_server
 @pytest.mark.parametrize("how", ["compacted", *LOST])
-def test_a_cursor_whose_changes_are_lost_is_refused(
-    storage: MeshStorage, raw: psycopg.Connection[Any], how: str
-) -> None:
+def test_a_cursor_whose_changes_are_lost_is_refused(storage: MeshStorage, raw: Raw, how: str) -> None:
     watch = storage.watch("state", poll=POLL)
     start = next(watch).cursor
     put(storage, "a")
@@ -68,9 +65,7 @@ def test_a_cursor_whose_changes_are_lost_is_refused(
     assert keys(since(storage, fresh.cursor)) == [("state", "b")]
 
 
-def test_a_cursor_that_is_young_enough_outlives_a_compaction(
-    storage: MeshStorage, raw: psycopg.Connection[Any]
-) -> None:
+def test_a_cursor_that_is_young_enough_outlives_a_compaction(storage: MeshStorage, raw: Raw) -> None:
     put(storage, "a")
     assert eventually(lambda: changes_are_over(raw))
     start = cursor(storage)

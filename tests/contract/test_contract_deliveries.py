@@ -9,11 +9,10 @@ from concurrent.futures import ThreadPoolExecutor
 from datetime import timedelta
 from typing import Any
 
-import psycopg
 import pytest
 
 from mesh_storage import AlreadyExistsError, ConflictError, Delivery, MeshStorage, MeshStorageError, Message
-from tests.contract.deliveries import EMPTY, backlog, claim, dead, ids, in_order, message, send, settle
+from tests.given import EMPTY, Raw, backlog, claim, dead, ids, in_order, message, send, settle
 
 LEASE = timedelta(seconds=30)
 NOW = timedelta(0)
@@ -21,7 +20,7 @@ OLD, NEW = 1_000, 2**40
 SETTLING: dict[str, tuple[Any, ...]] = {"ack": (), "nack": (), "extend": (LEASE,), "bury": ("reason",)}
 
 
-def lapse(raw: psycopg.Connection[Any], message_id: str = "%") -> None:
+def lapse(raw: Raw, message_id: str = "%") -> None:
     """Let leases and delays be over."""
     raw.execute(
         "UPDATE mesh_deliveries SET available_at = now() WHERE state IN ('leased', 'queued') AND message_id LIKE %s",
@@ -75,9 +74,7 @@ def test_a_message_to_several_receivers_is_one_row_and_a_delivery_for_each(stora
 
 
 @pytest.mark.parametrize("since", ["nobody", "another"])
-def test_a_lost_lease_is_refused_and_with_it_the_unit_of_work(
-    storage: MeshStorage, raw: psycopg.Connection[Any], since: str
-) -> None:
+def test_a_lost_lease_is_refused_and_with_it_the_unit_of_work(storage: MeshStorage, raw: Raw, since: str) -> None:
     send(storage, 1, 2)
     lost, *held = claim(storage)
     lapse(raw, "m-1")
@@ -102,7 +99,7 @@ def test_a_lost_lease_is_refused_and_with_it_the_unit_of_work(
         uow.messages.ack(held)
 
 
-def test_an_acknowledgement_that_is_open_keeps_the_delivery(storage: MeshStorage, raw: psycopg.Connection[Any]) -> None:
+def test_an_acknowledgement_that_is_open_keeps_the_delivery(storage: MeshStorage, raw: Raw) -> None:
     send(storage, 1)
     deliveries = claim(storage, lease=timedelta(seconds=0.3))
     with storage.begin() as uow:
@@ -112,7 +109,7 @@ def test_an_acknowledgement_that_is_open_keeps_the_delivery(storage: MeshStorage
     assert backlog(storage).due == 0
 
 
-def test_given_back_it_waits_by_attempts_or_as_said(storage: MeshStorage, raw: psycopg.Connection[Any]) -> None:
+def test_given_back_it_waits_by_attempts_or_as_said(storage: MeshStorage, raw: Raw) -> None:
     send(storage, 1, 2)
     for attempt, longest in enumerate((1, 2, 4, 8), start=1):
         deliveries = claim(storage)
@@ -134,7 +131,7 @@ def test_given_back_it_waits_by_attempts_or_as_said(storage: MeshStorage, raw: p
 @pytest.mark.parametrize("receivers", [["b"], ["b", "c"]])
 @pytest.mark.parametrize("number", [1, 2])
 def test_what_a_delivery_is_counts_and_not_what_its_holder_remembers(
-    storage: MeshStorage, raw: psycopg.Connection[Any], receivers: list[str], number: int
+    storage: MeshStorage, raw: Raw, receivers: list[str], number: int
 ) -> None:
     """As when another process makes it anew, of what identifies the lease."""
 
@@ -184,7 +181,7 @@ def test_one_alone_is_settled_as_several_are(storage: MeshStorage) -> None:
     assert (found.leased, found.delayed, found.dead) == (1, 1, 1)
 
 
-def test_a_delay_is_kept(storage: MeshStorage, raw: psycopg.Connection[Any]) -> None:
+def test_a_delay_is_kept(storage: MeshStorage, raw: Raw) -> None:
     with storage.begin() as uow:
         uow.messages.send(message(1), delay=timedelta(hours=1))
         uow.messages.send_many([message(2)], delay=timedelta(hours=1))
@@ -244,7 +241,7 @@ def test_who_cancels_what_others_hold_leaves_nothing_that_keeps_its_message(
     assert ids(claim(storage)) == ["m-3"]
 
 
-def test_what_was_claimed_too_often_is_set_aside(storage: MeshStorage, raw: psycopg.Connection[Any]) -> None:
+def test_what_was_claimed_too_often_is_set_aside(storage: MeshStorage, raw: Raw) -> None:
     send(storage, 1)
     for attempts in (1, 2, 3):
         (delivery,) = claim(storage, max_attempts=3)
@@ -270,7 +267,7 @@ def test_those_of_a_key_go_one_at_a_time_in_the_order_of_sending(storage: MeshSt
     assert [each.key for each in claim(storage)] == ["k"]
 
 
-def test_a_first_one_that_fails_holds_its_key_and_no_other(storage: MeshStorage, raw: psycopg.Connection[Any]) -> None:
+def test_a_first_one_that_fails_holds_its_key_and_no_other(storage: MeshStorage, raw: Raw) -> None:
     send(storage, 1, 2, key="k")
     send(storage, 3, key="other")
     first, other = claim(storage)
@@ -293,7 +290,7 @@ def test_a_first_one_that_fails_holds_its_key_and_no_other(storage: MeshStorage,
 @pytest.mark.parametrize("key", [None, "k"])
 @pytest.mark.parametrize("claimed", [False, True])
 def test_a_message_that_another_service_deleted_is_passed_over(
-    storage: MeshStorage, raw: psycopg.Connection[Any], key: str | None, *, claimed: bool
+    storage: MeshStorage, raw: Raw, key: str | None, *, claimed: bool
 ) -> None:
     send(storage, 1, 2, 3, key=key)
     if claimed:
@@ -329,7 +326,7 @@ def test_old_messages_without_a_delivery_are_removed(storage: MeshStorage) -> No
 @pytest.mark.one_server
 @pytest.mark.parametrize("receivers", [None, ["b", "c"]])
 def test_a_dead_first_one_whose_message_another_service_deleted_holds_its_key_until_maintenance(
-    storage: MeshStorage, raw: psycopg.Connection[Any], receivers: list[str] | None
+    storage: MeshStorage, raw: Raw, receivers: list[str] | None
 ) -> None:
     send(storage, 1, 2, 3, key="k", receivers=receivers)
     settle(storage, "bury", claim(storage), "reason")
@@ -342,7 +339,7 @@ def test_a_dead_first_one_whose_message_another_service_deleted_holds_its_key_un
 
 
 @pytest.mark.one_server
-def test_what_was_only_stored_is_queued_once(storage: MeshStorage, raw: psycopg.Connection[Any]) -> None:
+def test_what_was_only_stored_is_queued_once(storage: MeshStorage, raw: Raw) -> None:
     with storage.begin() as uow:
         uow.messages.store_many([message(2, timestamp=OLD + 1), message(1, timestamp=OLD + 2)])
         uow.messages.store(message(3, timestamp=OLD - 1))

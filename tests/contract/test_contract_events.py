@@ -11,7 +11,8 @@ from sqlalchemy import Engine, event
 from sqlalchemy.engine import ExceptionContext, ExecutionContext
 from sqlalchemy.exc import IntegrityError
 
-from mesh_storage import AlreadyExistsError, MeshStorage, MeshStorageError, Node
+from mesh_storage import AlreadyExistsError, MeshStorage, MeshStorageError
+from tests.given import node
 
 Listen = Callable[..., None]
 
@@ -28,10 +29,6 @@ def listen() -> Iterator[Listen]:
     yield add
     for name, listener in listening:
         event.remove(Engine, name, listener)
-
-
-def node(name: str = "a") -> Node:
-    return Node(name=name, ip_address="10.0.0.1")
 
 
 def test_a_listener_finds_the_context_of_a_statement_and_keeps_its_own_there(

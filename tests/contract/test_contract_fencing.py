@@ -22,8 +22,8 @@ from mesh_storage import (
     UnitOfWork,
 )
 from tests.contract.conftest import Open
+from tests.given import HOUR, Raw
 
-LONG = timedelta(hours=1)
 TTL = timedelta(seconds=0.6)
 
 
@@ -31,13 +31,13 @@ def work(uow: UnitOfWork) -> None:
     uow.routing_table.put("a", {"by": "leader"})
 
 
-def there(raw: psycopg.Connection[Any]) -> int:
+def there(raw: Raw) -> int:
     found = raw.execute("SELECT count(*) FROM mesh_routing_table").fetchone()
     assert found is not None
     return int(found[0])
 
 
-def put(raw: psycopg.Connection[Any], key: str, value: bytes) -> None:
+def put(raw: Raw, key: str, value: bytes) -> None:
     raw.execute(
         "INSERT INTO mesh_state (key, value) VALUES (%s, %s)"
         " ON CONFLICT (key) DO UPDATE SET value = excluded.value, expires_at = NULL",
@@ -82,10 +82,8 @@ WAYS = [by_begin, by_commit, by_run, by_session]
 
 
 @pytest.mark.parametrize("way", WAYS)
-def test_it_is_committed_while_the_lease_is_held(
-    storage: MeshStorage, raw: psycopg.Connection[Any], way: Callable[..., None]
-) -> None:
-    with storage.lease("it's \\ ours; COMMIT --", b"a", ttl=LONG) as lease:
+def test_it_is_committed_while_the_lease_is_held(storage: MeshStorage, raw: Raw, way: Callable[..., None]) -> None:
+    with storage.lease("it's \\ ours; COMMIT --", b"a", ttl=HOUR) as lease:
         way(storage, lease, lambda: None)
         assert there(raw) == 1
         assert lease.held
@@ -93,9 +91,9 @@ def test_it_is_committed_while_the_lease_is_held(
 
 @pytest.mark.parametrize("way", WAYS)
 def test_if_another_took_the_lease_meanwhile_nothing_is_stored_and_the_error_tells_who(
-    storage: MeshStorage, raw: psycopg.Connection[Any], way: Callable[..., None]
+    storage: MeshStorage, raw: Raw, way: Callable[..., None]
 ) -> None:
-    with storage.lease("leader", b"a", ttl=LONG) as lease:
+    with storage.lease("leader", b"a", ttl=HOUR) as lease:
         with pytest.raises(ConflictError, match="another holds the lease 'leader'") as error:
             way(storage, lease, lambda: put(raw, "leader", b"usurper"))
         assert (error.value.holder, error.value.retryable, error.value.committed) == (b"usurper", False, "no")
@@ -106,8 +104,8 @@ def test_if_another_took_the_lease_meanwhile_nothing_is_stored_and_the_error_tel
 
 
 @pytest.mark.parametrize("end", ["DELETE FROM mesh_state", "UPDATE mesh_state SET expires_at = now()"])
-def test_if_nobody_has_it_the_error_says_so(storage: MeshStorage, raw: psycopg.Connection[Any], end: str) -> None:
-    with storage.lease("leader", b"a", ttl=LONG) as lease:
+def test_if_nobody_has_it_the_error_says_so(storage: MeshStorage, raw: Raw, end: str) -> None:
+    with storage.lease("leader", b"a", ttl=HOUR) as lease:
         with pytest.raises(ConflictError, match="by nobody") as error, storage.begin(lease=lease) as uow:
             work(uow)
             raw.execute(end.encode())
@@ -115,21 +113,19 @@ def test_if_nobody_has_it_the_error_says_so(storage: MeshStorage, raw: psycopg.C
     assert there(raw) == 0
 
 
-def test_after_the_block_of_the_lease_nothing_is_committed_not_even_nothing(
-    storage: MeshStorage, raw: psycopg.Connection[Any]
-) -> None:
-    with storage.lease("leader", b"a", ttl=LONG) as lease, storage.begin(lease=lease):
+def test_after_the_block_of_the_lease_nothing_is_committed_not_even_nothing(storage: MeshStorage, raw: Raw) -> None:
+    with storage.lease("leader", b"a", ttl=HOUR) as lease, storage.begin(lease=lease):
         pass
     with pytest.raises(ConflictError), storage.begin(lease=lease):
         pass
-    with storage.lease("leader", b"b", ttl=LONG), pytest.raises(ConflictError) as error:
+    with storage.lease("leader", b"b", ttl=HOUR), pytest.raises(ConflictError) as error:
         by_begin(storage, lease, lambda: None)
     assert error.value.holder == b"b"
     assert there(raw) == 0
 
 
-def test_each_commit_of_a_unit_of_work_is_fenced(storage: MeshStorage, raw: psycopg.Connection[Any]) -> None:
-    with storage.lease("leader", b"a", ttl=LONG) as lease, storage.unit_of_work(lease=lease) as uow:
+def test_each_commit_of_a_unit_of_work_is_fenced(storage: MeshStorage, raw: Raw) -> None:
+    with storage.lease("leader", b"a", ttl=HOUR) as lease, storage.unit_of_work(lease=lease) as uow:
         uow.routing_table.put("first", {})
         uow.commit()
         uow.routing_table.put("second", {})
@@ -139,9 +135,7 @@ def test_each_commit_of_a_unit_of_work_is_fenced(storage: MeshStorage, raw: psyc
         assert [entry.destination for entry in uow.routing_table.stream()] == ["first"]
 
 
-def test_it_may_take_longer_than_the_lease_lasts_which_is_renewed_meanwhile(
-    storage: MeshStorage, raw: psycopg.Connection[Any]
-) -> None:
+def test_it_may_take_longer_than_the_lease_lasts_which_is_renewed_meanwhile(storage: MeshStorage, raw: Raw) -> None:
     with storage.lease("leader", b"a", ttl=TTL) as lease:
         by_begin(storage, lease, lambda: time.sleep(2 * TTL.total_seconds()))
         assert lease.held
@@ -151,9 +145,9 @@ def test_it_may_take_longer_than_the_lease_lasts_which_is_renewed_meanwhile(
 @pytest.mark.one_server
 @pytest.mark.parametrize("isolation", ["repeatable read", "serializable"])
 def test_with_a_snapshot_a_renewal_meanwhile_is_a_concurrent_update(
-    storage: MeshStorage, raw: psycopg.Connection[Any], isolation: Any
+    storage: MeshStorage, raw: Raw, isolation: Any
 ) -> None:
-    with storage.lease("leader", b"a", ttl=LONG) as lease:
+    with storage.lease("leader", b"a", ttl=HOUR) as lease:
         with pytest.raises(SerializationError) as error, storage.begin(lease=lease, isolation=isolation) as uow:
             work(uow)
             raw.execute("UPDATE mesh_state SET expires_at = expires_at + interval '1 s'")
@@ -164,7 +158,7 @@ def test_with_a_snapshot_a_renewal_meanwhile_is_a_concurrent_update(
 
 
 def test_who_takes_the_lease_waits_for_a_commit_that_has_found_it_held(
-    storage: MeshStorage, mesh_storage_url: str, raw: psycopg.Connection[Any]
+    storage: MeshStorage, mesh_storage_url: str, raw: Raw
 ) -> None:
     # A deferred trigger holds the commit up behind the check, until the lock is free.
     raw.execute("CREATE TABLE held_up (id int)")
@@ -184,7 +178,7 @@ def test_who_takes_the_lease_waits_for_a_commit_that_has_found_it_held(
 
     try:
         with (
-            storage.lease("leader", b"a", ttl=LONG) as lease,
+            storage.lease("leader", b"a", ttl=HOUR) as lease,
             ThreadPoolExecutor(2) as threads,
             psycopg.connect(mesh_storage_url) as gate,
             psycopg.connect(mesh_storage_url) as usurper,
@@ -206,16 +200,14 @@ def test_who_takes_the_lease_waits_for_a_commit_that_has_found_it_held(
 
 
 @pytest.mark.one_server
-def test_a_value_that_is_refused_only_at_the_commit_is_no_lost_lease(
-    storage: MeshStorage, raw: psycopg.Connection[Any]
-) -> None:
+def test_a_value_that_is_refused_only_at_the_commit_is_no_lost_lease(storage: MeshStorage, raw: Raw) -> None:
     raw.execute(
         "CREATE FUNCTION refuse() RETURNS trigger LANGUAGE plpgsql AS $$ BEGIN RETURN 1 / 0; END $$;"
         "CREATE CONSTRAINT TRIGGER refused AFTER INSERT ON mesh_routing_table DEFERRABLE INITIALLY DEFERRED"
         " FOR EACH ROW EXECUTE FUNCTION refuse()"
     )
     try:
-        with storage.lease("leader", b"a", ttl=LONG) as lease, pytest.raises(InvalidInputError) as error:
+        with storage.lease("leader", b"a", ttl=HOUR) as lease, pytest.raises(InvalidInputError) as error:
             by_begin(storage, lease, lambda: None)
         assert error.value.sqlstate == "22012"
     finally:
@@ -229,7 +221,7 @@ def test_a_lease_that_does_not_fit_is_refused_at_once(
     with pytest.raises(InvalidInputError, match="must be a lease, not str") as error:
         storage.begin(lease=wrong)
     assert error.value.field == "lease"
-    with open_storage(mesh_storage_url) as other, other.lease("leader", b"a", ttl=LONG) as lease:
+    with open_storage(mesh_storage_url) as other, other.lease("leader", b"a", ttl=HOUR) as lease:
         for begin in (storage.begin, storage.unit_of_work, lambda lease: storage.run(work, lease=lease)):
             with pytest.raises(InvalidInputError, match="of another storage") as error:
                 begin(lease=lease)
@@ -239,9 +231,9 @@ def test_a_lease_that_does_not_fit_is_refused_at_once(
 
 
 def test_what_the_session_could_not_store_fails_the_unit_of_work_under_a_lease_too(
-    storage: MeshStorage, raw: psycopg.Connection[Any]
+    storage: MeshStorage, raw: Raw
 ) -> None:
-    with storage.lease("leader", b"a", ttl=LONG) as lease:
+    with storage.lease("leader", b"a", ttl=HOUR) as lease:
         with pytest.raises(MeshStorageError, match="an earlier call"), storage.begin(lease=lease) as uow:
             uow.session.add(Node(name="x" * 5000, ip_address="10.0.0.1"))
             with pytest.raises(InvalidInputError):

@@ -5,17 +5,14 @@ from __future__ import annotations
 import threading
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
-from datetime import timedelta
 from typing import Any
 
-import psycopg
 import pytest
 
 from mesh_storage import ConflictError, Delivery, InvalidInputError, MeshStorage, Message, UnitOfWork
-from tests.contract.deliveries import EMPTY, backlog, claim, ids, message, send, settle
+from tests.given import EMPTY, HOUR, Raw, backlog, claim, ids, message, send, settle
 from tests.processes import eventually
 
-HOUR = timedelta(hours=1)
 FLEET = [f"n-{number}" for number in range(1000)]
 FOREIGN = """
     WITH stored AS (
@@ -36,29 +33,23 @@ def send_to(storage: MeshStorage, *receivers: str, **given: Any) -> None:
             uow.messages.send(message(number, receiver), **given)
 
 
-def claim_of(storage: MeshStorage, receivers: Any, **given: Any) -> list[Delivery]:
-    return storage.run(lambda uow: uow.messages.claim(receivers, **given))
-
-
 @pytest.mark.parametrize("foreign", [False, True])
-def test_the_longest_due_come_first_whoever_they_are_for(
-    storage: MeshStorage, raw: psycopg.Connection[Any], *, foreign: bool
-) -> None:
+def test_the_longest_due_come_first_whoever_they_are_for(storage: MeshStorage, raw: Raw, *, foreign: bool) -> None:
     if foreign:
         raw.execute(FOREIGN)
     send_to(storage, "b", "c", "x", "b", "d", "c")
-    first = claim_of(storage, (name for name in ["c", "b", "d", "b", "nobody"]), limit=3)
+    first = claim(storage, (name for name in ["c", "b", "d", "b", "nobody"]), limit=3)
     assert [(each.message.id, each.receiver) for each in first] == [("m-0", "b"), ("m-1", "c"), ("m-3", "b")]
     assert {(each.attempts, each.state) for each in first} == {(1, "leased")}
-    assert ids(claim_of(storage, ["b", "c", "d"], limit=10)) == ["m-4", "m-5"]
-    assert claim_of(storage, ["b", "c", "d"], limit=10) == []
-    assert claim_of(storage, []) == []
+    assert ids(claim(storage, ["b", "c", "d"], limit=10)) == ["m-4", "m-5"]
+    assert claim(storage, ["b", "c", "d"], limit=10) == []
+    assert claim(storage, []) == []
     assert ids(claim(storage, receiver="x")) == ["m-2"]
 
 
 @pytest.mark.parametrize("foreign", [False, True])
 def test_claims_for_the_same_receivers_never_get_the_same_and_wait_for_nobody(
-    storage: MeshStorage, raw: psycopg.Connection[Any], *, foreign: bool
+    storage: MeshStorage, raw: Raw, *, foreign: bool
 ) -> None:
     if foreign:
         raw.execute(FOREIGN)
@@ -71,7 +62,7 @@ def test_claims_for_the_same_receivers_never_get_the_same_and_wait_for_nobody(
         def work(_: int) -> list[str]:
             found: list[str] = []
             together.wait(30)
-            while deliveries := claim_of(storage, FLEET, limit=7):
+            while deliveries := claim(storage, FLEET, limit=7):
                 found += ids(deliveries)
             return found
 
@@ -91,11 +82,11 @@ SETTLED: dict[str, tuple[tuple[Any, ...], dict[str, int]]] = {
 
 @pytest.mark.parametrize("how", SETTLED)
 def test_deliveries_of_several_receivers_are_settled_together_or_not_at_all(
-    storage: MeshStorage, raw: psycopg.Connection[Any], how: str
+    storage: MeshStorage, raw: Raw, how: str
 ) -> None:
     arguments, left = SETTLED[how]
     send_to(storage, "b", "c", "d")
-    deliveries = claim_of(storage, ["b", "c", "d"], limit=10)
+    deliveries = claim(storage, ["b", "c", "d"], limit=10)
     raw.execute("UPDATE mesh_deliveries SET token = token + 1 WHERE receiver = 'c'")  # as whoever claims it
     with pytest.raises(ConflictError, match="1 of "):
         settle(storage, how, deliveries, *arguments)
@@ -111,20 +102,18 @@ def test_deliveries_of_several_receivers_are_settled_together_or_not_at_all(
 def test_the_next_of_each_key_follows_for_each_receiver(storage: MeshStorage) -> None:
     send_to(storage, "b", "c", "b", "c", "d", key="k")
     for expected in (["m-0", "m-1", "m-4"], ["m-2", "m-3"], []):
-        deliveries = claim_of(storage, ["b", "c", "d"], limit=10)
+        deliveries = claim(storage, ["b", "c", "d"], limit=10)
         assert ids(deliveries) == expected
         settle(storage, "ack", deliveries)
     assert backlog(storage, None) == EMPTY
 
 
-def test_what_was_claimed_too_often_or_deleted_makes_room_for_others(
-    storage: MeshStorage, raw: psycopg.Connection[Any]
-) -> None:
+def test_what_was_claimed_too_often_or_deleted_makes_room_for_others(storage: MeshStorage, raw: Raw) -> None:
     send_to(storage, "b", "c", "b", "c", key="k")
-    assert ids(claim_of(storage, ["b", "c"], limit=2, max_attempts=1)) == ["m-0", "m-1"]
+    assert ids(claim(storage, ["b", "c"], limit=2, max_attempts=1)) == ["m-0", "m-1"]
     raw.execute("UPDATE mesh_deliveries SET available_at = now()")
     raw.execute("DELETE FROM mesh_messages WHERE id = 'm-1'")
-    assert ids(claim_of(storage, ["b", "c"], limit=2, max_attempts=1)) == ["m-3"]  # behind the one that was deleted
+    assert ids(claim(storage, ["b", "c"], limit=2, max_attempts=1)) == ["m-3"]  # behind the one that was deleted
     assert [(each.receiver, each.reason) for each in storage.run(lambda uow: uow.messages.dead()).items] == [
         ("b", "not acknowledged in 1 claims")
     ]
@@ -156,13 +145,13 @@ def test_one_worker_handles_what_comes_for_a_fleet(storage: MeshStorage, batch: 
 # What is open
 
 
-def test_what_is_open_is_listed_with_its_state(storage: MeshStorage, raw: psycopg.Connection[Any]) -> None:
+def test_what_is_open_is_listed_with_its_state(storage: MeshStorage, raw: Raw) -> None:
     send_to(storage, "b", "c", "b", "c", "b")
     with storage.begin() as uow:
         uow.messages.send(message("later", "b"), delay=HOUR)
         uow.messages.send(message("first", "b"), key="k")
         uow.messages.send(message("second", "b"), key="k")
-    leased, buried, lapsed, acknowledged = claim_of(storage, ["b", "c"], limit=4)
+    leased, buried, lapsed, acknowledged = claim(storage, ["b", "c"], limit=4)
     settle(storage, "bury", [buried], "no use")
     settle(storage, "ack", [acknowledged])
     raw.execute("UPDATE mesh_deliveries SET available_at = now() WHERE message_id = 'm-2'")
@@ -195,7 +184,7 @@ def test_what_is_open_is_listed_with_its_state(storage: MeshStorage, raw: psycop
 @pytest.mark.parametrize("newest_first", [False, True])
 @pytest.mark.parametrize("receiver", ["b", None])
 def test_pages_of_what_is_open_have_all_of_it_once(
-    storage: MeshStorage, raw: psycopg.Connection[Any], receiver: str | None, *, newest_first: bool
+    storage: MeshStorage, raw: Raw, receiver: str | None, *, newest_first: bool
 ) -> None:
     with storage.begin() as uow:
         uow.messages.send_many(message(number) for number in range(25))
@@ -213,9 +202,7 @@ def test_pages_of_what_is_open_have_all_of_it_once(
     assert found == (expected[::-1] if newest_first else expected)
 
 
-def test_what_nobody_holds_is_cancelled_and_the_next_of_its_key_follows(
-    storage: MeshStorage, raw: psycopg.Connection[Any]
-) -> None:
+def test_what_nobody_holds_is_cancelled_and_the_next_of_its_key_follows(storage: MeshStorage, raw: Raw) -> None:
     send(storage, 1, 2, 3, key="k")
     send(storage, 4, 5, 6)
     send(storage, 7, delay=HOUR)

@@ -2,15 +2,14 @@
 
 from __future__ import annotations
 
-from typing import Any
-
 import psycopg
 import pytest
 
 from mesh_storage import MeshStorage, MeshStorageError, StorageTimeoutError, UnavailableError, schema
+from tests.given import Raw
 
 
-def test_health_tells_each_fact_and_writes_nothing(storage: MeshStorage, raw: psycopg.Connection[Any]) -> None:
+def test_health_tells_each_fact_and_writes_nothing(storage: MeshStorage, raw: Raw) -> None:
     # Not the catalogs, which autovacuum writes to while it holds a table.
     listed = raw.execute("SELECT quote_ident(tablename) FROM pg_tables WHERE schemaname = 'public'")
     tables = [row[0] for row in listed]
@@ -27,7 +26,7 @@ def test_health_tells_each_fact_and_writes_nothing(storage: MeshStorage, raw: ps
     assert 0 < health.round_trip_ms < 2000
 
 
-def test_health_tells_what_is_wrong(storage: MeshStorage, raw: psycopg.Connection[Any], mesh_storage_url: str) -> None:
+def test_health_tells_what_is_wrong(storage: MeshStorage, raw: Raw, mesh_storage_url: str) -> None:
     database = raw.info.dbname
     disconnect = (
         "SELECT pg_terminate_backend(pid, 10000) FROM pg_stat_activity WHERE pid <> pg_backend_pid() AND datname = %s"

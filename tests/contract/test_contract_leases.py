@@ -15,10 +15,10 @@ import pytest
 
 from mesh_storage import ClosedError, ConflictError, MeshStorage
 from tests.contract.conftest import Open
+from tests.given import HOUR
 from tests.processes import eventually
 
 TTL = timedelta(seconds=0.6)
-LONG = timedelta(hours=1)
 
 
 def stored(storage: MeshStorage, name: str = "leader") -> Any:
@@ -38,10 +38,10 @@ def taken(storage: MeshStorage, holder: bytes = b"other", **given: Any) -> Any:
 
 
 def test_it_is_an_entry_of_the_shared_state_which_is_gone_with_the_block(storage: MeshStorage) -> None:
-    with storage.lease("leader", b"node-a", ttl=LONG) as lease:
+    with storage.lease("leader", b"node-a", ttl=HOUR) as lease:
         entry = stored(storage)
         assert (entry.value, entry.version) == (b"node-a", lease.token)
-        assert abs(entry.expires_at - entry.updated_at - LONG) < timedelta(seconds=1)
+        assert abs(entry.expires_at - entry.updated_at - HOUR) < timedelta(seconds=1)
         assert lease.held
     assert not lease.held
     assert stored(storage) is None
@@ -60,18 +60,18 @@ def test_it_is_renewed_for_as_long_as_the_block_runs(storage: MeshStorage) -> No
 
 
 def test_who_does_not_get_it_learns_who_has_it(storage: MeshStorage) -> None:
-    with storage.lease("leader", b"node-a", ttl=LONG) as lease:
+    with storage.lease("leader", b"node-a", ttl=HOUR) as lease:
         # The holder's name says nothing: another of the same name is another.
         for holder in (b"node-b", b"node-a"):
             refused = taken(storage, holder)
             assert (refused.holder, refused.actual) == (b"node-a", lease.token)
         assert lease.held
-        with storage.lease("another", b"node-b", ttl=LONG, wait=0) as other:
+        with storage.lease("another", b"node-b", ttl=HOUR, wait=0) as other:
             assert other.token > lease.token
 
 
 def test_a_wait_ends_when_it_is_over_and_not_before(storage: MeshStorage) -> None:
-    with storage.lease("leader", b"node-a", ttl=LONG):
+    with storage.lease("leader", b"node-a", ttl=HOUR):
         begun = time.monotonic()
         assert taken(storage, wait=0.5).holder == b"node-a"
         assert time.monotonic() - begun >= 0.5
@@ -80,12 +80,12 @@ def test_a_wait_ends_when_it_is_over_and_not_before(storage: MeshStorage) -> Non
 @pytest.mark.parametrize("wait", [None, 30])
 def test_who_waits_gets_it_soon_after_it_is_given_back(storage: MeshStorage, wait: float | None) -> None:
     def follow() -> tuple[float, int]:
-        with storage.lease("leader", b"node-b", ttl=LONG, wait=wait) as lease:
+        with storage.lease("leader", b"node-b", ttl=HOUR, wait=wait) as lease:
             assert lease.held
             return time.monotonic(), lease.token
 
     with ThreadPoolExecutor(1) as threads:
-        with storage.lease("leader", b"node-a", ttl=LONG) as lease:
+        with storage.lease("leader", b"node-a", ttl=HOUR) as lease:
             following = threads.submit(follow)
             time.sleep(0.3)  # It waits by then; if not, the less is shown.
             assert not following.done()
@@ -97,9 +97,9 @@ def test_who_waits_gets_it_soon_after_it_is_given_back(storage: MeshStorage, wai
 
 def test_tokens_rise_from_holder_to_holder(storage: MeshStorage) -> None:
     tokens = []
-    one = storage.lease("leader", b"node-a", ttl=LONG, wait=0)
+    one = storage.lease("leader", b"node-a", ttl=HOUR, wait=0)
     for number in range(6):
-        with one if number == 3 else storage.lease("leader", b"node-a", ttl=LONG, wait=0) as lease:
+        with one if number == 3 else storage.lease("leader", b"node-a", ttl=HOUR, wait=0) as lease:
             tokens.append(lease.token)
     assert tokens == sorted(set(tokens))
 
@@ -201,7 +201,7 @@ def test_what_has_expired_is_free_and_what_never_expires_is_not(storage: MeshSto
     assert (refused.holder, refused.actual) == (b"for ever", version)
     with psycopg.connect(mesh_storage_url, autocommit=True) as connection:
         connection.execute("UPDATE mesh_state SET expires_at = now()")
-    with storage.lease("leader", b"a", ttl=LONG, wait=0) as lease:
+    with storage.lease("leader", b"a", ttl=HOUR, wait=0) as lease:
         assert lease.token > version
 
 
@@ -211,11 +211,11 @@ def test_what_an_overtaken_holder_writes_late_is_refused(storage: MeshStorage, m
             uow.state.check("leader", version=token)
             uow.state.put("written", value)
 
-    with storage.lease("leader", b"a", ttl=LONG) as lease:
+    with storage.lease("leader", b"a", ttl=HOUR) as lease:
         write(lease.token, b"in time")
         with psycopg.connect(mesh_storage_url, autocommit=True) as connection:
             connection.execute("UPDATE mesh_state SET expires_at = now() WHERE key = 'leader'")
-        with storage.lease("leader", b"b", ttl=LONG, wait=0) as following:
+        with storage.lease("leader", b"b", ttl=HOUR, wait=0) as following:
             assert lease.held  # nobody told it yet
             with pytest.raises(ConflictError) as error:
                 write(lease.token, b"late")
@@ -252,7 +252,7 @@ def test_it_is_acquired_once_at_a_time(storage: MeshStorage) -> None:
     def elect(number: int) -> Any:
         together.wait(30)
         try:
-            with storage.lease("leader", b"%d" % number, ttl=LONG, wait=0) as lease:
+            with storage.lease("leader", b"%d" % number, ttl=HOUR, wait=0) as lease:
                 held.append(lease.token)
                 together.wait(30)
         except ConflictError as error:

@@ -12,8 +12,8 @@ import pytest
 
 from mesh_storage import Batch, InvalidInputError, MeshStorage, Node, NodeState, UnitOfWork
 from mesh_storage.testing import Databases, NodeFactory
-from tests.contract.changes import POLL
 from tests.contract.conftest import Open
+from tests.given import POLL, Raw
 
 MINUTE = timedelta(minutes=1)
 # As the earlier Go service and earlier versions write a heartbeat.
@@ -31,7 +31,7 @@ def add(storage: MeshStorage, count: int) -> list[str]:
     return ids
 
 
-def silence(raw: psycopg.Connection[Any], ids: Iterable[str], minutes: int = 10) -> None:
+def silence(raw: Raw, ids: Iterable[str], minutes: int = 10) -> None:
     """Let nodes have reported last some minutes ago."""
     silent = "UPDATE mesh_node_state SET updated_at = now() - %s * interval '1 min' WHERE node_id = ANY(%s)"
     raw.execute(silent, [minutes, list(ids)])
@@ -56,9 +56,7 @@ REPORTS: dict[str, Callable[[UnitOfWork, str], NodeState]] = {
 
 
 @pytest.mark.parametrize("report", REPORTS)
-def test_a_node_is_lost_once_until_it_reports_again(
-    storage: MeshStorage, raw: psycopg.Connection[Any], report: str
-) -> None:
+def test_a_node_is_lost_once_until_it_reports_again(storage: MeshStorage, raw: Raw, report: str) -> None:
     ids = add(storage, 3)
     assert lost(storage) == []
     silence(raw, ids[:2])
@@ -77,9 +75,7 @@ def test_a_node_is_lost_once_until_it_reports_again(
     assert lost(storage) == ids[:1]
 
 
-def test_only_existing_nodes_are_lost_and_as_many_as_asked_for(
-    storage: MeshStorage, raw: psycopg.Connection[Any]
-) -> None:
+def test_only_existing_nodes_are_lost_and_as_many_as_asked_for(storage: MeshStorage, raw: Raw) -> None:
     ids = add(storage, 5)
     with storage.begin() as uow:
         uow.nodes.delete(ids[0])
@@ -91,9 +87,7 @@ def test_only_existing_nodes_are_lost_and_as_many_as_asked_for(
 
 
 @pytest.mark.one_server
-def test_a_node_may_report_under_its_name_and_of_two_states_the_later_counts(
-    storage: MeshStorage, raw: psycopg.Connection[Any]
-) -> None:
+def test_a_node_may_report_under_its_name_and_of_two_states_the_later_counts(storage: MeshStorage, raw: Raw) -> None:
     def shown() -> dict[str, Any]:
         with storage.begin(read_only=True) as uow:
             by_contact = [node.name for node in uow.nodes.page(order_by="last_seen").items]
@@ -119,7 +113,7 @@ def test_a_node_may_report_under_its_name_and_of_two_states_the_later_counts(
 
 @pytest.mark.one_server
 def test_of_many_who_ask_one_is_told_of_each_and_none_waits_for_a_heartbeat(
-    storage: MeshStorage, open_storage: Open, mesh_storage_url: str, raw: psycopg.Connection[Any]
+    storage: MeshStorage, open_storage: Open, mesh_storage_url: str, raw: Raw
 ) -> None:
     ids = add(storage, 300)
     silence(raw, ids)
@@ -144,7 +138,7 @@ def test_of_many_who_ask_one_is_told_of_each_and_none_waits_for_a_heartbeat(
 
 
 @pytest.mark.one_server
-def test_who_reports_as_earlier_versions_do_is_back_too(storage: MeshStorage, raw: psycopg.Connection[Any]) -> None:
+def test_who_reports_as_earlier_versions_do_is_back_too(storage: MeshStorage, raw: Raw) -> None:
     ids = add(storage, 2)
     silence(raw, ids)
     assert lost(storage) == ids
@@ -181,9 +175,7 @@ def told(batch: Batch) -> dict[str, bool]:
 
 
 @pytest.mark.one_server
-def test_a_watch_sees_who_is_lost_and_who_is_back_and_no_heartbeat(
-    storage: MeshStorage, raw: psycopg.Connection[Any]
-) -> None:
+def test_a_watch_sees_who_is_lost_and_who_is_back_and_no_heartbeat(storage: MeshStorage, raw: Raw) -> None:
     ids = add(storage, 4)
     silence(raw, ids[:1])
     assert lost(storage) == ids[:1]
@@ -207,9 +199,7 @@ def test_a_watch_sees_who_is_lost_and_who_is_back_and_no_heartbeat(
 
 
 @pytest.mark.one_server
-def test_a_heartbeat_concerns_nobody_who_reads_other_changes(
-    storage: MeshStorage, raw: psycopg.Connection[Any]
-) -> None:
+def test_a_heartbeat_concerns_nobody_who_reads_other_changes(storage: MeshStorage, raw: Raw) -> None:
     silence(raw, add(storage, 1))
     with storage.begin() as uow:
         cursor = uow.changes.cursor()
@@ -222,9 +212,7 @@ def test_a_heartbeat_concerns_nobody_who_reads_other_changes(
 # Silent ones
 
 
-def test_silent_states_are_listed_in_parts_and_without_nodes_that_are_no_more(
-    storage: MeshStorage, raw: psycopg.Connection[Any]
-) -> None:
+def test_silent_states_are_listed_in_parts_and_without_nodes_that_are_no_more(storage: MeshStorage, raw: Raw) -> None:
     ids = add(storage, 7)
     silence(raw, ids[3:], minutes=5)
     silence(raw, ids[:3], minutes=9)  # at one moment, so their ids decide

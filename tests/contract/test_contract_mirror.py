@@ -13,12 +13,11 @@ from multiprocessing import get_context
 from operator import setitem
 from typing import Any
 
-import psycopg
 import pytest
 
 from mesh_storage import ClosedError, InvalidInputError, MeshStorage, MeshStorageError, Node, Route, RoutingEntry
-from tests.contract.changes import POLL
 from tests.contract.conftest import Open
+from tests.given import POLL, Raw
 from tests.processes import eventually
 
 MANY = 1500
@@ -96,9 +95,7 @@ def test_what_it_shows_can_be_given_to_another_process_and_not_be_changed(storag
                 change()
 
 
-def test_it_holds_what_the_repository_returns_and_follows_each_change(
-    storage: MeshStorage, raw: psycopg.Connection[Any]
-) -> None:
+def test_it_holds_what_the_repository_returns_and_follows_each_change(storage: MeshStorage, raw: Raw) -> None:
     put(storage, a={"via": "b"}, b={"via": "b"})
     with storage.mirror("routing_table", poll=POLL) as mirror:
         with storage.begin(read_only=True) as uow:
@@ -168,9 +165,7 @@ def test_readers_see_one_moment_however_large_the_changes(storage: MeshStorage) 
 
 @pytest.mark.one_server
 @pytest.mark.parametrize("loss", [COMPACT, TRUNCATE, DISCONNECT], ids=["compacted", "truncated", "disconnected"])
-def test_nobody_sees_when_it_begins_anew_or_connects_again(
-    storage: MeshStorage, raw: psycopg.Connection[Any], loss: str
-) -> None:
+def test_nobody_sees_when_it_begins_anew_or_connects_again(storage: MeshStorage, raw: Raw, loss: str) -> None:
     raw.execute(
         "INSERT INTO mesh_routing_table (destination, route) SELECT n, 'true' FROM generate_series(1, %s) n", [MANY]
     )
@@ -190,7 +185,7 @@ def test_nobody_sees_when_it_begins_anew_or_connects_again(
                 assert "2" not in table
 
 
-def test_it_goes_on_when_what_was_wrong_is_put_right(storage: MeshStorage, raw: psycopg.Connection[Any]) -> None:
+def test_it_goes_on_when_what_was_wrong_is_put_right(storage: MeshStorage, raw: Raw) -> None:
     with storage.mirror("routing_table", poll=POLL) as mirror:
         raw.execute("ALTER TABLE mesh_changes RENAME TO elsewhere")
         try:
@@ -244,7 +239,7 @@ def test_arguments_are_checked_by_the_call_itself(storage: MeshStorage) -> None:
         assert error.value.field == field
 
 
-def test_what_is_wrong_at_the_beginning_is_raised(storage: MeshStorage, raw: psycopg.Connection[Any]) -> None:
+def test_what_is_wrong_at_the_beginning_is_raised(storage: MeshStorage, raw: Raw) -> None:
     raw.execute("ALTER TABLE mesh_changes_epoch RENAME TO elsewhere")
     try:
         with pytest.raises(MeshStorageError, match="mesh-storage upgrade"), storage.mirror("state"):

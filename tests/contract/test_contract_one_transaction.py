@@ -19,10 +19,7 @@ from mesh_storage import (
     RoutingEntry,
     StateEntry,
 )
-
-
-def node(name: str = "a", **values: Any) -> Node:
-    return Node(name=name, ip_address="10.0.0.1", **values)
+from tests.given import node
 
 
 @pytest.fixture

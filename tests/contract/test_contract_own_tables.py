@@ -14,10 +14,8 @@ from sqlalchemy import text
 
 from mesh_storage import Batch, CompactedError, InvalidInputError, MeshStorage, SchemaMismatchError, schema
 from tests import roles
-from tests.contract.changes import POLL, cursor, keys, put, since
+from tests.given import POLL, Raw, cursor, keys, put, since
 from tests.own_tables import migrate
-
-Raw = psycopg.Connection[Any]
 
 CREATE = f"""
     CREATE TABLE sites (id bigint PRIMARY KEY, name text);

@@ -6,12 +6,12 @@ import math
 from contextlib import ExitStack
 from typing import Any
 
-import psycopg
 import pytest
 from sqlalchemy import text
 
 from mesh_storage import ConfigurationError, MeshStorage, MeshStorageError, Node, UnavailableError, UnitOfWork
 from tests.contract.conftest import Open
+from tests.given import Raw
 
 ROUNDS = 8  # psycopg prepares what was executed five times.
 CONNECTIONS = 4
@@ -56,13 +56,6 @@ def warm_up(storage: MeshStorage) -> None:
 
 
 @pytest.fixture
-def other(mesh_storage_url: str) -> Any:
-    """Yield a connection that is none of the library's."""
-    with psycopg.connect(mesh_storage_url, autocommit=True) as connection:
-        yield connection
-
-
-@pytest.fixture
 def warm(open_storage: Open, mesh_storage_url: str) -> Any:
     """Yield a storage all of whose connections have prepared their statements."""
     with open_storage(mesh_storage_url, pool_size=CONNECTIONS) as storage:
@@ -70,33 +63,31 @@ def warm(open_storage: Open, mesh_storage_url: str) -> Any:
         yield storage
 
 
-def test_an_added_or_dropped_column_is_not_noticed(warm: MeshStorage, other: psycopg.Connection[Any]) -> None:
+def test_an_added_or_dropped_column_is_not_noticed(warm: MeshStorage, raw: Raw) -> None:
     for change in ("ADD COLUMN extra text DEFAULT 'x'", "ALTER COLUMN extra TYPE varchar(9)", "DROP COLUMN extra"):
         for table in ("mesh_state", "nodes", "mesh_node_state"):
-            other.execute(f"ALTER TABLE {table} {change}")
+            raw.execute(f"ALTER TABLE {table} {change}")
         with warm.begin(read_only=True) as uow:
             read(uow)
         with warm.begin() as uow:
             write(uow)
 
 
-def test_an_added_column_is_not_noticed_in_the_middle(warm: MeshStorage, other: psycopg.Connection[Any]) -> None:
+def test_an_added_column_is_not_noticed_in_the_middle(warm: MeshStorage, raw: Raw) -> None:
     with warm.begin(read_only=True) as reading, warm.begin() as writing:
         reading.routing_table.find("to")
         writing.routing_table.put("to", {})
         for table in ("mesh_state", "nodes", "mesh_node_state"):
-            other.execute(f"ALTER TABLE {table} ADD COLUMN extra int NOT NULL DEFAULT 1")
+            raw.execute(f"ALTER TABLE {table} ADD COLUMN extra int NOT NULL DEFAULT 1")
         read(reading)
         write(writing)
 
 
 @pytest.mark.parametrize("how", [{}, {"read_only": True}, {"isolation": "repeatable read"}])
-def test_a_column_of_another_type_costs_one_attempt_at_most(
-    warm: MeshStorage, other: psycopg.Connection[Any], how: dict[str, Any]
-) -> None:
+def test_a_column_of_another_type_costs_one_attempt_at_most(warm: MeshStorage, raw: Raw, how: dict[str, Any]) -> None:
     for kind in ("text", "varchar(300)"):
-        other.execute(f"ALTER TABLE mesh_state ALTER key TYPE {kind}")
-        other.execute(f"ALTER TABLE nodes ALTER node_name TYPE {kind}")
+        raw.execute(f"ALTER TABLE mesh_state ALTER key TYPE {kind}")
+        raw.execute(f"ALTER TABLE nodes ALTER node_name TYPE {kind}")
         warm.run(read, attempts=2, **how)
         for _ in range(CONNECTIONS):
             with ExitStack() as stack:
@@ -108,13 +99,13 @@ def test_a_column_of_another_type_costs_one_attempt_at_most(
 
 @pytest.mark.one_server
 def test_the_error_for_it_is_retryable(
-    open_storage: Open, mesh_storage_url: str, other: psycopg.Connection[Any], request: pytest.FixtureRequest
+    open_storage: Open, mesh_storage_url: str, raw: Raw, request: pytest.FixtureRequest
 ) -> None:
     if "PgBouncer" in request.node.name:
         pytest.skip("nothing is prepared there")
     with open_storage(mesh_storage_url, pool_size=CONNECTIONS) as storage:
         warm_up(storage)
-        other.execute("ALTER TABLE mesh_state ALTER key TYPE text")
+        raw.execute("ALTER TABLE mesh_state ALTER key TYPE text")
         with pytest.raises(UnavailableError) as error, storage.begin() as uow:
             uow.state.get("k")
         assert (error.value.retryable, error.value.sqlstate) == (True, "0A000")

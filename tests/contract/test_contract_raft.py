@@ -18,8 +18,8 @@ from mesh_storage import (
     NotFoundError,
     Snapshot,
 )
+from tests.given import LAST, Raw
 
-LAST = 2**63 - 1
 NOTHING = HardState(0, None, 0, 0, 0, 0, 0, 0)
 
 
@@ -337,9 +337,7 @@ def test_groups_do_not_see_each_other(uow: Any) -> None:
     assert uow.consensus_log.group("a").count() == 2
 
 
-def test_the_go_service_reads_and_writes_the_group_without_a_name(
-    storage: MeshStorage, raw: psycopg.Connection[Any]
-) -> None:
+def test_the_go_service_reads_and_writes_the_group_without_a_name(storage: MeshStorage, raw: Raw) -> None:
     insert = "INSERT INTO mesh_consensus_log (term, index, entry) VALUES (%s, %s, %s)"
     raw.execute(insert, (1, 1, '{"go": 1}'))
     with storage.begin() as uow:
@@ -362,7 +360,7 @@ def test_the_go_service_reads_and_writes_the_group_without_a_name(
 # What is broken
 
 
-def test_each_broken_invariant_is_told_by_name_and_index(storage: MeshStorage, raw: psycopg.Connection[Any]) -> None:
+def test_each_broken_invariant_is_told_by_name_and_index(storage: MeshStorage, raw: Raw) -> None:
     storage.run(lambda uow: uow.consensus_log.append_entries(2, 0, 0, log(1, 1, 2, 2, 2, 2), 4))
     storage.run(lambda uow: uow.consensus_log.install_snapshot(1, 1, b""))
 
@@ -384,7 +382,7 @@ def test_each_broken_invariant_is_told_by_name_and_index(storage: MeshStorage, r
 
 
 @pytest.mark.parametrize("name", ["", "group"])
-def test_who_has_lost_the_vote_gives_no_other(storage: MeshStorage, raw: psycopg.Connection[Any], name: str) -> None:
+def test_who_has_lost_the_vote_gives_no_other(storage: MeshStorage, raw: Raw, name: str) -> None:
     storage.run(lambda uow: uow.consensus_log.group(name).vote(1, "a"))
     raw.execute("DELETE FROM mesh_consensus_state")
     with pytest.raises(MeshStorageError, match=f"the term and vote of group '{name}' are lost"):
@@ -403,9 +401,7 @@ def test_who_has_lost_the_vote_gives_no_other(storage: MeshStorage, raw: psycopg
         "last_index = commit_index - 1",
     ],
 )
-def test_the_database_refuses_a_state_that_cannot_be(
-    storage: MeshStorage, raw: psycopg.Connection[Any], wrong: str
-) -> None:
+def test_the_database_refuses_a_state_that_cannot_be(storage: MeshStorage, raw: Raw, wrong: str) -> None:
     storage.run(lambda uow: uow.consensus_log.append_entries(2, 0, 0, log(1, 1, 2), 2))
     with pytest.raises(psycopg.errors.CheckViolation):
         raw.execute(f"UPDATE mesh_consensus_state SET {wrong}".encode())

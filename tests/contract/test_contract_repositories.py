@@ -3,28 +3,12 @@
 from __future__ import annotations
 
 import inspect
-from collections.abc import Iterable
-from typing import Any
 
 import pytest
 
-from mesh_storage import (
-    InvalidInputError,
-    Mesh,
-    MeshStorage,
-    Message,
-    UnitOfWork,
-)
+from mesh_storage import InvalidInputError, Mesh, MeshStorage, UnitOfWork
 from mesh_storage.sync import repositories
-
-
-def message(number: int, **given: Any) -> Message:
-    parts = {"id": f"m{number}", "from_node": "a", "to_node": "b", "content": b"hello", "timestamp": number}
-    return Message(**(parts | given))
-
-
-def each(name: str, aggregates: Iterable[Any]) -> list[Any]:
-    return [getattr(aggregate, name) for aggregate in aggregates]
+from tests.given import message
 
 
 def test_pages_and_batches_have_their_sizes_where_none_is_given() -> None:
@@ -42,15 +26,15 @@ def test_a_patch_of_what_is_not_there_makes_it(uow: UnitOfWork) -> None:
 
 def test_a_stream_gives_everything_and_may_be_left_early(storage: MeshStorage) -> None:
     with storage.begin() as uow:
-        uow.messages.store_many(message(number) for number in range(100, 125))
+        uow.messages.store_many(message(number, timestamp=number) for number in range(100, 125))
         for batch_size in (1, 5, 24, 25, 26):
-            assert each("timestamp", uow.messages.stream(batch_size=batch_size)) == list(range(100, 125))
+            assert [each.timestamp for each in uow.messages.stream(batch_size=batch_size)] == list(range(100, 125))
         for found in uow.messages.stream(batch_size=2):
             if found.timestamp == 104:
                 break
         left = uow.messages.stream(batch_size=2)
         assert next(left).timestamp == 100
-        uow.messages.delete("m124")
+        uow.messages.delete("m-124")
         left.close()
     assert storage.health().pool_in_use == 0
     with storage.unit_of_work() as uow:

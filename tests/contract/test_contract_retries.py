@@ -26,8 +26,8 @@ from mesh_storage import (
 )
 from mesh_storage.aio.postgres.transaction import AsyncTransaction
 from mesh_storage.sync.postgres.transaction import Transaction
-from tests.contract.changes import Undo
 from tests.contract.conftest import Open
+from tests.given import Raw, Undo
 from tests.processes import eventually
 
 
@@ -147,7 +147,7 @@ def test_a_conflict_of_the_session_is_one_though_its_error_was_caught(
 
 
 def test_a_change_whose_commit_was_refused_is_stored_by_the_next_attempt(
-    storage: MeshStorage, node: Node, raw: psycopg.Connection[Any]
+    storage: MeshStorage, node: Node, raw: Raw
 ) -> None:
     raw.execute("CREATE FUNCTION refuse() RETURNS trigger LANGUAGE plpgsql AS 'BEGIN RAISE SQLSTATE ''40001''; END'")
     raw.execute(

@@ -4,16 +4,14 @@ from __future__ import annotations
 
 import secrets
 from collections.abc import Callable
-from typing import Any
 
-import psycopg
 import pytest
 from sqlalchemy import select, text
 from sqlalchemy.exc import IntegrityError
 
 from mesh_storage import AlreadyExistsError, MeshStorage, MeshStorageError, SerializationError, StateEntry, UnitOfWork
-from tests.contract.changes import Undo, stored
 from tests.contract.conftest import Open
+from tests.given import Raw, Undo, end_session, stored
 
 
 def test_the_session_is_in_the_same_transaction(storage: MeshStorage) -> None:
@@ -83,9 +81,7 @@ def is_rolled_back(storage: MeshStorage, entry: StateEntry) -> None:
 def loses_its_connection(storage: MeshStorage, entry: StateEntry) -> None:
     with storage.unit_of_work() as uow:
         add_and_flush(uow, entry)
-        pid = uow.session.execute(text("SELECT pg_backend_pid()")).scalar_one()
-        with storage.begin() as other:
-            other.session.execute(text(f"SELECT pg_terminate_backend({pid}, 10000)"))
+        end_session(storage, uow)
         with pytest.raises(MeshStorageError):
             uow.state.count()
         uow.rollback()
@@ -203,7 +199,7 @@ def test_a_savepoint_of_the_session_that_is_left_open_is_committed(storage: Mesh
 
 
 def test_a_role_that_is_preset_stays_after_a_session(
-    open_storage: Open, mesh_storage_url: str, raw: psycopg.Connection[Any], request: pytest.FixtureRequest
+    open_storage: Open, mesh_storage_url: str, raw: Raw, request: pytest.FixtureRequest
 ) -> None:
     if "PgBouncer" in request.node.name:
         pytest.skip("a pooler has sessions of its own role")

@@ -2,16 +2,16 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
 from datetime import UTC, datetime, timedelta
 from typing import Any
 
-import psycopg
 import pytest
 from sqlalchemy import DateTime, inspect, select, text
 
-from mesh_storage import LogEntry, MeshStorage, NodeState, StateEntry, UnitOfWork, testing
+from mesh_storage import LogEntry, MeshStorage, NodeState, StateEntry, UnitOfWork
 from mesh_storage.models.base import Base, attribute_names, table_of
+from tests.given import Raw
+from tests.repositories.kinds import FACTORIES
 
 FIRST = datetime.min.replace(tzinfo=UTC)
 LAST = datetime.max.replace(tzinfo=UTC)
@@ -25,24 +25,6 @@ STRANGE = {
     "294276-12-31 23:59:59.999999+00": LAST,
 }
 AT_THE_EDGE = {"0001-01-01 00:00:00+00": FIRST, "9999-12-31 23:59:59.999999+00": LAST}
-FACTORIES: dict[str, type[testing.AggregateFactory[Any]]] = {
-    "meshes": testing.MeshFactory,
-    "nodes": testing.NodeFactory,
-    "routes": testing.RouteFactory,
-    "messages": testing.MessageFactory,
-    "state": testing.StateEntryFactory,
-    "node_states": testing.NodeStateFactory,
-    "consensus_log": testing.LogEntryFactory,
-    "routing_table": testing.RoutingEntryFactory,
-    "runtime_config": testing.ConfigEntryFactory,
-}
-
-
-@pytest.fixture
-def legacy(mesh_storage_url: str) -> Iterator[psycopg.Connection[Any]]:
-    """Yield a connection by which an older service writes what it likes."""
-    with psycopg.connect(mesh_storage_url, autocommit=True) as connection:
-        yield connection
 
 
 def times_of(model: type[Base]) -> dict[str, str]:
@@ -62,7 +44,7 @@ def read(repository: Any, aggregate: Any) -> list[Any]:
 
 @pytest.mark.parametrize("name", FACTORIES)
 def test_a_time_that_python_cannot_hold_breaks_no_reading(
-    storage: MeshStorage, mesh_storage: MeshStorage, legacy: psycopg.Connection[Any], name: str
+    storage: MeshStorage, mesh_storage: MeshStorage, raw: Raw, name: str
 ) -> None:
     with mesh_storage.begin() as uow:
         aggregate = FACTORIES[name].create(uow=uow)
@@ -70,20 +52,18 @@ def test_a_time_that_python_cannot_hold_breaks_no_reading(
     table = table_of(type(aggregate)).name
     for stored, expected in (STRANGE | AT_THE_EDGE).items():
         for column in columns.values():
-            legacy.execute(f"UPDATE {table} SET {column} = %s", [stored])
+            raw.execute(f"UPDATE {table} SET {column} = %s", [stored])
         with storage.begin(read_only=True) as uow:
             found = read(getattr(uow, name), aggregate)
             assert len(found) >= 3
             assert {getattr(each, column) for each in found for column in columns} <= {expected}
         for column in columns.values():
-            row = legacy.execute(f"SELECT {column} = %s FROM {table}", [stored]).fetchone()
+            row = raw.execute(f"SELECT {column} = %s FROM {table}", [stored]).fetchone()
             assert row == (True,)
 
 
-def test_ordinary_rows_beside_such_a_row_are_read_exactly(
-    storage: MeshStorage, legacy: psycopg.Connection[Any]
-) -> None:
-    legacy.execute(
+def test_ordinary_rows_beside_such_a_row_are_read_exactly(storage: MeshStorage, raw: Raw) -> None:
+    raw.execute(
         "INSERT INTO mesh_state (key, value, created_at, updated_at) VALUES"
         " ('a', 'a', now(), 'infinity'), ('b', 'b', '2026-01-02 03:04:05.000006+00', '-infinity'),"
         " ('c', 'c', NULL, '2026-01-02 03:04:05+00')"
@@ -97,8 +77,8 @@ def test_ordinary_rows_beside_such_a_row_are_read_exactly(
 
 
 @pytest.mark.parametrize("count", [2, 2000])
-def test_a_watch_reads_such_times_too(storage: MeshStorage, legacy: psycopg.Connection[Any], count: int) -> None:
-    legacy.execute(
+def test_a_watch_reads_such_times_too(storage: MeshStorage, raw: Raw, count: int) -> None:
+    raw.execute(
         "INSERT INTO mesh_state (key, value, created_at, updated_at, expires_at)"
         " SELECT n, '', '-infinity', '2026-01-02 03:04:05.000006+00',"
         " (ARRAY['infinity', NULL]::timestamptz[])[n %% 2 + 1]"
@@ -116,20 +96,18 @@ def test_a_watch_reads_such_times_too(storage: MeshStorage, legacy: psycopg.Conn
     assert {entry.expires_at for entry in entries} == {LAST, None}
 
 
-def test_a_write_that_gives_such_a_time_back_is_made_once(
-    storage: MeshStorage, legacy: psycopg.Connection[Any]
-) -> None:
-    legacy.execute("INSERT INTO mesh_state (key, value, created_at) VALUES ('k', '1', 'infinity')")
+def test_a_write_that_gives_such_a_time_back_is_made_once(storage: MeshStorage, raw: Raw) -> None:
+    raw.execute("INSERT INTO mesh_state (key, value, created_at) VALUES ('k', '1', 'infinity')")
     with storage.begin() as uow:
         assert uow.state.put("k", b"2").created_at == LAST
     with storage.begin() as uow:
         assert uow.state.get("k").value == b"2"
-    assert legacy.execute("SELECT created_at::text FROM mesh_state").fetchone() == ("infinity",)
+    assert raw.execute("SELECT created_at::text FROM mesh_state").fetchone() == ("infinity",)
 
 
-def test_a_session_reads_such_times_too(storage: MeshStorage, legacy: psycopg.Connection[Any]) -> None:
+def test_a_session_reads_such_times_too(storage: MeshStorage, raw: Raw) -> None:
     for number, stored in enumerate(STRANGE):
-        legacy.execute("INSERT INTO mesh_state (key, value, created_at) VALUES (%s, '', %s)", [str(number), stored])
+        raw.execute("INSERT INTO mesh_state (key, value, created_at) VALUES (%s, '', %s)", [str(number), stored])
     with storage.begin() as uow:
         rows = uow.session.execute(select(StateEntry.created_at).order_by(StateEntry.key)).scalars().all()
         assert rows == list(STRANGE.values())

@@ -8,7 +8,6 @@ import threading
 from concurrent.futures import ThreadPoolExecutor
 from typing import Any
 
-import psycopg
 import pytest
 from sqlalchemy import text
 
@@ -26,8 +25,8 @@ from mesh_storage import (
     UnavailableError,
     UnitOfWork,
 )
-from tests.contract.changes import Undo, stored
 from tests.contract.conftest import Open
+from tests.given import Raw, Undo, stored
 
 
 def setting(uow: UnitOfWork, name: str) -> str:
@@ -48,7 +47,7 @@ WAITING = (
 )
 
 
-def terminate_within_commit(raw: psycopg.Connection[Any]) -> threading.Thread:
+def terminate_within_commit(raw: Raw) -> threading.Thread:
     """Let the next commit of something in the shared state wait, and end its session in a thread."""
     for statement in WAITING:
         raw.execute(statement)
@@ -143,7 +142,7 @@ def test_a_read_only_unit_of_work_reads_and_refuses_to_write(storage: MeshStorag
 
 
 def test_durability_and_isolation_are_what_was_asked_for_and_do_not_stay_with_the_connection(
-    open_storage: Open, mesh_storage_url: str, raw: psycopg.Connection[Any]
+    open_storage: Open, mesh_storage_url: str, raw: Raw
 ) -> None:
     raw.execute(f"ALTER DATABASE {raw.info.dbname} SET synchronous_commit = on")
     with open_storage(mesh_storage_url, pool_size=1) as storage:
@@ -185,7 +184,7 @@ def test_what_no_transaction_can_be_is_refused(storage: MeshStorage, name: str, 
 
 @pytest.mark.parametrize(("name", "sqlstate"), [("lock_timeout", "55P03"), ("statement_timeout", "57014")])
 def test_the_timeouts_of_the_settings_are_kept(
-    open_storage: Open, mesh_storage_url: str, raw: psycopg.Connection[Any], name: str, sqlstate: str
+    open_storage: Open, mesh_storage_url: str, raw: Raw, name: str, sqlstate: str
 ) -> None:
     with open_storage(mesh_storage_url, **{name: 0.1}) as storage, raw.transaction():
         raw.execute("LOCK TABLE mesh_state")
@@ -194,9 +193,7 @@ def test_the_timeouts_of_the_settings_are_kept(
         assert error.value.sqlstate == sqlstate
 
 
-def test_the_timeout_ends_a_statement_a_wait_for_a_lock_and_the_whole(
-    storage: MeshStorage, raw: psycopg.Connection[Any]
-) -> None:
+def test_the_timeout_ends_a_statement_a_wait_for_a_lock_and_the_whole(storage: MeshStorage, raw: Raw) -> None:
     with storage.begin() as uow:
         uow.state.put("a", b"")
     with raw.transaction():
@@ -231,7 +228,7 @@ def test_a_full_pool_is_unavailable_and_free_again_afterwards(open_storage: Open
         assert storage.health().pool_in_use == 0
 
 
-def test_a_lost_connection_is_unavailable_and_replaced(storage: MeshStorage, raw: psycopg.Connection[Any]) -> None:
+def test_a_lost_connection_is_unavailable_and_replaced(storage: MeshStorage, raw: Raw) -> None:
     with pytest.raises(UnavailableError) as error, storage.begin() as uow:
         uow.state.put("a", b"")
         raw.execute(
@@ -339,9 +336,7 @@ def test_after_close_every_call_is_a_closed_error(open_storage: Open, mesh_stora
         assert stored(storage) == ["b", "c"]
 
 
-def test_a_commit_whose_session_is_ended_has_an_unknown_outcome(
-    storage: MeshStorage, raw: psycopg.Connection[Any]
-) -> None:
+def test_a_commit_whose_session_is_ended_has_an_unknown_outcome(storage: MeshStorage, raw: Raw) -> None:
     thread = terminate_within_commit(raw)
     with pytest.raises(UnavailableError) as error, storage.begin() as uow:
         uow.state.put("k", b"v")
@@ -349,9 +344,7 @@ def test_a_commit_whose_session_is_ended_has_an_unknown_outcome(
     assert (error.value.committed, error.value.retryable) == ("unknown", True)
 
 
-def test_run_does_not_forget_that_an_earlier_attempt_has_an_unknown_outcome(
-    storage: MeshStorage, raw: psycopg.Connection[Any]
-) -> None:
+def test_run_does_not_forget_that_an_earlier_attempt_has_an_unknown_outcome(storage: MeshStorage, raw: Raw) -> None:
     thread = terminate_within_commit(raw)
     attempts = itertools.count(1)
 

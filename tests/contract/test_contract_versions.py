@@ -23,6 +23,7 @@ from mesh_storage import (
     UnitOfWork,
 )
 from tests.contract.conftest import Open
+from tests.given import Raw
 from tests.processes import changes_are_over, eventually
 
 DAY = timedelta(days=1)
@@ -55,7 +56,7 @@ def expire(uow: UnitOfWork, table: str, key: str) -> None:
     )
 
 
-def test_a_version_changes_with_every_write_and_only_grows(storage: MeshStorage, raw: psycopg.Connection[Any]) -> None:
+def test_a_version_changes_with_every_write_and_only_grows(storage: MeshStorage, raw: Raw) -> None:
     def current() -> int:
         with storage.begin() as uow:
             version = uow.state.get("k").version

@@ -8,23 +8,12 @@ import threading
 from datetime import timedelta
 from typing import Any
 
-import psycopg
 import pytest
 from sqlalchemy import text
 
-from mesh_storage import (
-    Batch,
-    ClosedError,
-    InvalidInputError,
-    Mesh,
-    MeshStorage,
-    Node,
-    Route,
-    StateEntry,
-    UnitOfWork,
-)
-from tests.contract.changes import EVERYTHING, POLL, cursor, keys, put, since, values
+from mesh_storage import Batch, ClosedError, InvalidInputError, Mesh, MeshStorage, Node, Route, StateEntry, UnitOfWork
 from tests.contract.conftest import Open
+from tests.given import EVERYTHING, POLL, Raw, cursor, keys, put, since, values
 
 # What a batch is
 
@@ -130,7 +119,7 @@ def by_key(batch: Batch) -> dict[tuple[str, str], bool]:
 
 
 @pytest.mark.one_server
-def test_other_writers(storage: MeshStorage, raw: psycopg.Connection[Any]) -> None:
+def test_other_writers(storage: MeshStorage, raw: Raw) -> None:
     start = cursor(storage)
     raw.execute("INSERT INTO mesh_state (key, value) VALUES ('sql', 'x'), ('old name', 'x')")
     raw.execute("UPDATE mesh_state SET key = 'new name' WHERE key = 'old name'")
@@ -163,7 +152,7 @@ def test_what_goes_with_a_deleted_node(storage: MeshStorage) -> None:
     assert by_key(since(storage, start)) == {("nodes", here.id): False, ("routes", route.id): False}
 
 
-def test_what_is_undone_or_changes_nothing_is_no_change(storage: MeshStorage, raw: psycopg.Connection[Any]) -> None:
+def test_what_is_undone_or_changes_nothing_is_no_change(storage: MeshStorage, raw: Raw) -> None:
     put(storage, "there")
     start = cursor(storage)
     with storage.unit_of_work() as uow:
@@ -178,9 +167,7 @@ def test_what_is_undone_or_changes_nothing_is_no_change(storage: MeshStorage, ra
     assert keys(since(storage, start)) == [("state", "after it")]
 
 
-def test_an_entry_that_expired_is_none_and_its_removal_a_change(
-    storage: MeshStorage, raw: psycopg.Connection[Any]
-) -> None:
+def test_an_entry_that_expired_is_none_and_its_removal_a_change(storage: MeshStorage, raw: Raw) -> None:
     start = cursor(storage)
     with storage.begin() as uow:
         uow.state.put("short", b"", ttl=timedelta(milliseconds=1))
@@ -249,7 +236,7 @@ def test_what_is_read_is_committed_with_what_comes_of_it(storage: MeshStorage) -
 # Large batches
 
 
-def test_a_large_batch_comes_in_parts_of_one_moment(storage: MeshStorage, raw: psycopg.Connection[Any]) -> None:
+def test_a_large_batch_comes_in_parts_of_one_moment(storage: MeshStorage, raw: Raw) -> None:
     watch = storage.watch("state", "runtime_config", poll=POLL)
     start = next(watch).cursor
     with raw.transaction():

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import os
 import signal
 import time
 from collections.abc import Generator, Iterator
@@ -17,7 +16,7 @@ import pytest
 
 from mesh_storage import MeshStorage, MeshStorageError, UnavailableError, UnitOfWork
 from mesh_storage.aio import AsyncMeshStorage
-from tests.processes import eventually
+from tests.processes import eventually, holds_in_a_child
 from tests.replicas.conftest import (
     Open,
     disturbed,
@@ -232,14 +231,7 @@ def test_a_forked_child_reads_from_replicas_by_connections_of_its_own(servers: R
     with MeshStorage.open(settings=settings_of(servers)) as storage:
         position = put(storage, b"forked")
         assert read_from(servers.standbys, storage, after=position) == b"forked"
-        child = os.fork()
-        if child == 0:
-            code = 1
-            try:
-                code = 0 if read(storage, after=position)[0] == b"forked" else 2
-            finally:
-                os._exit(code)
-        assert os.waitpid(child, 0)[1] == 0
+        assert holds_in_a_child(lambda: read(storage, after=position)[0] == b"forked")
         assert read_from(servers.standbys, storage, after=position) == b"forked"
 
 

@@ -13,11 +13,11 @@ from typing import Any
 
 import pytest
 from pydantic import SecretStr
-from sqlalchemy import event, insert, text
-from sqlalchemy.engine import Engine
+from sqlalchemy import insert, text
 
 from mesh_storage import ConfigurationError, InvalidInputError, MeshStorage, Settings, StateEntry, StorageTimeoutError
 from mesh_storage.postgres import clock
+from tests.given import executed
 from tests.processes import eventually
 from tests.replicas.conftest import Open, pause, port_of, ports, put, read, read_from, reasons, resume
 from tests.servers import PASSWORD, Replication, execute
@@ -200,14 +200,8 @@ def test_pools_and_fallbacks_are_measured(servers: Replication, opens: Open) -> 
 
 
 def test_a_write_is_refused_before_anything_is_sent(replicated: MeshStorage) -> None:
-    sent: list[str] = []
-
-    def note(_connection: object, _cursor: object, statement: str, *_: object) -> None:
-        sent.append(statement)
-
     read(replicated)
-    event.listen(Engine, "before_cursor_execute", note)
-    try:
+    with executed() as sent:
         for write in (
             lambda uow: uow.state.put("k", b"v"),
             lambda uow: uow.state.delete("k"),
@@ -217,8 +211,6 @@ def test_a_write_is_refused_before_anything_is_sent(replicated: MeshStorage) -> 
         ):
             with pytest.raises(InvalidInputError, match="read-only"), replicated.begin(**READING) as uow:
                 write(uow)
-    finally:
-        event.remove(Engine, "before_cursor_execute", note)
     assert [each for each in sent if "mesh_state" in each] == []
     with pytest.raises(InvalidInputError, match="read-only"), replicated.begin(**READING) as uow:
         uow.session.execute(text("DELETE FROM mesh_state"))  # which only the server understands

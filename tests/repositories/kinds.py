@@ -6,8 +6,9 @@ from collections.abc import Iterable
 from typing import Any
 
 import pytest
+from sqlalchemy import text
 
-from mesh_storage import testing
+from mesh_storage import UnitOfWork, testing
 
 KINDS: dict[str, tuple[Any, str]] = {
     "meshes": (testing.MeshFactory, "id"),
@@ -19,6 +20,7 @@ KINDS: dict[str, tuple[Any, str]] = {
     "routing_table": (testing.RoutingEntryFactory, "destination"),
     "runtime_config": (testing.ConfigEntryFactory, "key"),
 }
+FACTORIES = {kind: factory for kind, (factory, _) in KINDS.items()} | {"consensus_log": testing.LogEntryFactory}
 
 every_kind = pytest.mark.parametrize("kind", KINDS)
 
@@ -38,3 +40,13 @@ def check_listing(repository: Any, ids: list[str], **matches: Any) -> None:
     first = repository.page(**matches, limit=2)
     rest = repository.page(**matches, after=first.next).items if first.next else []
     assert [found.id for found in (*first.items, *rest)] == ids
+
+
+def entries_read(uow: UnitOfWork, *tables: str) -> int:
+    """Return how many entries of some tables and their indexes this transaction has read."""
+    query = """
+        SELECT sum(pg_stat_get_xact_tuples_returned(read))::bigint
+        FROM unnest(CAST(:tables AS regclass[])) AS t,
+             LATERAL (SELECT t::oid AS read UNION ALL SELECT indexrelid FROM pg_index WHERE indrelid = t) AS r
+    """
+    return int(uow.session.execute(text(query), {"tables": [*tables]}).scalar_one())

@@ -17,11 +17,11 @@ from sqlalchemy import text
 
 from mesh_storage import ConflictError, Delivery, MeshStorage, Message, NotFoundError
 from mesh_storage.statements.deliveries import State
+from tests.given import HOUR
 
 pytestmark = pytest.mark.slow
 
 RUNS = settings(max_examples=25, stateful_step_count=40, deadline=None, suppress_health_check=list(HealthCheck))
-HOUR = timedelta(hours=1)
 MOST_ATTEMPTS = 4
 # The statement has one moment for all rows, as those of the library have.
 LAPSE = """

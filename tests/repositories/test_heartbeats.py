@@ -12,6 +12,7 @@ from psycopg.conninfo import conninfo_to_dict
 
 from mesh_storage import MeshStorage, UnitOfWork
 from mesh_storage.testing import Databases
+from tests.given import Raw
 from tests.processes import eventually
 from tools import test_matrix
 
@@ -29,8 +30,8 @@ class Use(NamedTuple):
     indexes: int
 
 
-def use(server: psycopg.Connection[Any], table: str) -> Use:
-    row = server.execute(
+def use(raw: Raw, table: str) -> Use:
+    row = raw.execute(
         "SELECT n_tup_upd, n_tup_hot_upd, pg_relation_size(relid), pg_indexes_size(relid)"
         " FROM pg_stat_user_tables WHERE relname = %s",
         [table],
@@ -39,10 +40,10 @@ def use(server: psycopg.Connection[Any], table: str) -> Use:
     return Use(*row)
 
 
-def use_after(server: psycopg.Connection[Any], table: str, updates: int) -> Use:
+def use_after(raw: Raw, table: str, updates: int) -> Use:
     """Check that all updates were made in place, once the server has counted them, and return the use."""
-    assert eventually(lambda: use(server, table).updates >= updates)  # a session tells them when it ends
-    after = use(server, table)
+    assert eventually(lambda: use(raw, table).updates >= updates)  # a session tells them when it ends
+    after = use(raw, table)
     assert after.updates == updates
     assert after.in_place >= 0.95 * updates
     return after
@@ -71,13 +72,6 @@ def mesh_storage_url(own_databases: Databases) -> Iterator[str]:
         yield url
 
 
-@pytest.fixture
-def server(mesh_storage_url: str) -> Iterator[psycopg.Connection[Any]]:
-    """Yield a connection that is none of the library's."""
-    with psycopg.connect(mesh_storage_url, autocommit=True) as connection:
-        yield connection
-
-
 def heartbeats(ids: list[str], number: int) -> dict[str, Any]:
     return {node_id: {"status": "up", "seq": number} for node_id in ids}
 
@@ -86,26 +80,24 @@ def node_ids(count: int) -> list[str]:
     return [f"node_{number:026}" for number in range(count)]
 
 
-def test_many_heartbeats_are_stored_in_place(mesh_storage_url: str, server: psycopg.Connection[Any]) -> None:
+def test_many_heartbeats_are_stored_in_place(mesh_storage_url: str, raw: Raw) -> None:
     ids, chance = node_ids(NODES), random.Random(1)
     with MeshStorage.open(mesh_storage_url) as storage:
         with storage.begin() as uow:
             uow.node_states.put_many(heartbeats(ids, 0))
-        before = use(server, "mesh_node_state")
+        before = use(raw, "mesh_node_state")
         for number in range(HEARTBEATS // NODES):
             # In the order of their ids, all rows of a page are stored by one statement, which is the worst for it.
             order = ids if number % 2 else chance.sample(ids, NODES)
             for start in range(0, NODES, BATCH):
                 with storage.begin(durability="relaxed") as uow:
                     uow.node_states.put_many(heartbeats(order[start : start + BATCH], number))
-    after = use_after(server, "mesh_node_state", HEARTBEATS)
+    after = use_after(raw, "mesh_node_state", HEARTBEATS)
     assert after.table <= 1.1 * before.table
     assert after.indexes <= 1.1 * before.indexes
 
 
-def test_they_are_stored_in_place_while_a_snapshot_keeps_the_old_versions(
-    mesh_storage_url: str, server: psycopg.Connection[Any]
-) -> None:
+def test_they_are_stored_in_place_while_a_snapshot_keeps_the_old_versions(mesh_storage_url: str, raw: Raw) -> None:
     ids = node_ids(BATCH)
     with MeshStorage.open(mesh_storage_url) as storage:
         for number in range(10):
@@ -113,7 +105,7 @@ def test_they_are_stored_in_place_while_a_snapshot_keeps_the_old_versions(
                 backup.isolation_level = psycopg.IsolationLevel.REPEATABLE_READ
                 backup.execute("SELECT count(*) FROM mesh_node_state")
                 uow.node_states.put_many(heartbeats(ids, number))
-    use_after(server, "mesh_node_state", 9 * BATCH)
+    use_after(raw, "mesh_node_state", 9 * BATCH)
 
 
 PUTS: dict[str, Callable[[UnitOfWork, str, int], object]] = {
@@ -127,20 +119,16 @@ PUTS: dict[str, Callable[[UnitOfWork, str, int], object]] = {
 
 
 @pytest.mark.parametrize("name", PUTS)
-def test_what_is_put_one_by_one_is_stored_in_place(
-    mesh_storage_url: str, server: psycopg.Connection[Any], name: str
-) -> None:
+def test_what_is_put_one_by_one_is_stored_in_place(mesh_storage_url: str, raw: Raw, name: str) -> None:
     with MeshStorage.open(mesh_storage_url) as storage:
         for number in range(11):
             for key in node_ids(200):
                 with storage.begin(durability="relaxed") as uow:
                     PUTS[name](uow, key, number)
-    use_after(server, name, 2000)
+    use_after(raw, name, 2000)
 
 
-def test_a_routing_table_that_changes_as_a_whole_is_stored_in_place(
-    mesh_storage_url: str, server: psycopg.Connection[Any]
-) -> None:
+def test_a_routing_table_that_changes_as_a_whole_is_stored_in_place(mesh_storage_url: str, raw: Raw) -> None:
     with MeshStorage.open(mesh_storage_url) as storage:
         for number in range(11):
             routes = {key: {"latency_ms": number} for key in node_ids(2000)}
@@ -149,4 +137,4 @@ def test_a_routing_table_that_changes_as_a_whole_is_stored_in_place(
                     uow.routing_table.put_many(routes)
                 else:
                     uow.routing_table.replace_all(routes)
-    use_after(server, "mesh_routing_table", 20_000)
+    use_after(raw, "mesh_routing_table", 20_000)

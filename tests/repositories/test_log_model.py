@@ -13,19 +13,15 @@ from hypothesis.stateful import RuleBasedStateMachine, invariant, rule, run_stat
 from sqlalchemy import text
 
 from mesh_storage import ConflictError, InvalidInputError, MeshStorage, UnitOfWork
+from tests.given import LAST, Undo
 
 pytestmark = pytest.mark.slow
 
 RUNS = settings(max_examples=25, stateful_step_count=40, deadline=None, suppress_health_check=list(HealthCheck))
-LAST = 2**63 - 1
 
 steps = st.sampled_from([1] * 10 + [2, 0])
 rises = st.sampled_from([0] * 6 + [1, -1])
 Entries: TypeAlias = list[tuple[int, int, Any]]
-
-
-class Undo(Exception):  # noqa: N818 - no error: it ends a savepoint
-    """Leaves a savepoint so that what was done in it is undone."""
 
 
 def stored(uow: UnitOfWork) -> Entries:

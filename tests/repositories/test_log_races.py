@@ -17,11 +17,10 @@ from mesh_storage import (
     SerializationError,
     UnitOfWork,
 )
+from tests.given import LAST
 from tests.processes import eventually
 from tests.repositories.calls import Work
 from tests.repositories.races import DEADLINE_S, ROUNDS, against, race, waiting
-
-LAST = 2**63 - 1
 
 
 def log(term: int, *indexes: int) -> list[LogEntry]:

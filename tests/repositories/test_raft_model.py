@@ -13,12 +13,11 @@ from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, invariant, rule, run_state_machine_as_test
 
 from mesh_storage import ConflictError, MeshStorage, NotFoundError, Snapshot
-from tests.repositories.test_log_model import Undo
+from tests.given import LAST, Undo
 
 pytestmark = pytest.mark.slow
 
 RUNS = settings(max_examples=20, stateful_step_count=40, deadline=None, suppress_health_check=list(HealthCheck))
-LAST = 2**63 - 1
 near = st.integers(-3, 3)
 
 

@@ -13,11 +13,11 @@ import psycopg
 import pytest
 
 from mesh_storage import ConflictError, MeshStorage, NotFoundError
+from tests.given import LAST
 from tests.processes import eventually
 from tests.repositories.calls import Work
 from tests.repositories.races import DEADLINE_S, ROUNDS, against, race, waiting
 
-LAST = 2**63 - 1
 SECONDS = 4.0
 GROUPS = pytest.mark.parametrize("name", ["", "group"])
 

@@ -9,8 +9,7 @@ from typing import Any
 import pytest
 
 from mesh_storage import ConflictError, InvalidInputError, MeshStorage, NotFoundError, Snapshot
-
-LAST = 2**63 - 1
+from tests.given import LAST
 
 
 def log(entries: dict[int, int]) -> list[tuple[int, int, Any]]:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import subprocess
 import sys
 from typing import Any
 
@@ -10,16 +9,9 @@ import pytest
 from opentelemetry.sdk.trace import TracerProvider
 
 from mesh_storage import ConfigurationError, InvalidInputError, MeshStorage, Telemetry
+from tests.processes import python
 
 pytestmark = pytest.mark.slow
-
-
-def python(code: str, *arguments: str) -> list[str]:
-    """Return the lines that a program prints."""
-    command = [sys.executable, "-c", code, *arguments]
-    ran = subprocess.run(command, capture_output=True, text=True, check=False, timeout=120)
-    assert ran.returncode == 0, ran.stderr
-    return ran.stdout.splitlines()
 
 
 @pytest.mark.parametrize(
@@ -43,7 +35,7 @@ with MeshStorage.open(sys.argv[1], telemetry={telemetry}) as storage, storage.be
     assert (uow.state.get("k").value, len(list(uow.state.stream()))) == (b"v", 1)
 print({then})
 """
-    assert python(code, mesh_storage_url) == [printed]
+    assert python(code, mesh_storage_url, measured=True) == printed
 
 
 def test_without_the_extra_telemetry_names_it(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -70,7 +62,7 @@ with MeshStorage.open(sys.argv[1], telemetry=Telemetry()) as before:
         print(list(recorder.by("db.client.operation.duration", "db.operation.name").values()))
         print(list(recorder.by("db.client.connection.count", "db.client.connection.state").values()))
 """
-    assert python(code, mesh_storage_url) == ["2", "[2]", "[2, 0]"]
+    assert python(code, mesh_storage_url, measured=True).splitlines() == ["2", "[2]", "[2, 0]"]
 
 
 @pytest.mark.parametrize("given", [True, {}, Telemetry, TracerProvider()])

@@ -8,20 +8,17 @@ from typing import Any
 import pytest
 from opentelemetry import trace
 from opentelemetry.trace import SpanKind, StatusCode
-from sqlalchemy import Engine, event, text
+from sqlalchemy import Engine, event
 
 from mesh_storage import AlreadyExistsError, InvalidInputError, MeshStorage, Message, NotFoundError, UnavailableError
 from mesh_storage.postgres.server import Server
 from mesh_storage.postgres.url import parse_url
 from mesh_storage.telemetry.observed import Observed
 from mesh_storage.testing import MeshFactory, MessageFactory, NodeFactory, RouteFactory
+from tests.given import end_session, message
 from tests.telemetry.recorder import Recorder
 
 DURATION = "db.client.operation.duration"
-
-
-def message(number: int) -> Message:
-    return Message(id=f"m{number}", from_node="a", to_node="b", content=b"content")
 
 
 def test_call_has_a_span_and_a_duration(measured: MeshStorage, recorder: Recorder, mesh_storage_url: str) -> None:
@@ -153,9 +150,7 @@ def test_a_stream_that_fails_says_so(measured: MeshStorage, recorder: Recorder) 
         uow.messages.store_many(message(each) for each in range(5))
         rows = uow.messages.stream(batch_size=2)
         next(rows)
-        pid = uow.session.execute(text("SELECT pg_backend_pid()")).scalar_one()
-        with measured.begin() as other:
-            assert other.session.execute(text(f"SELECT pg_terminate_backend({pid}, 10000)")).scalar_one()
+        end_session(measured, uow)
         list(rows)
     assert recorder.by(DURATION, "db.operation.name", "error.type")["messages.stream", "UnavailableError"] == 1
     (span,) = recorder.spans("messages.stream")

@@ -6,25 +6,20 @@ import threading
 import time
 from concurrent.futures import ThreadPoolExecutor
 from datetime import timedelta
-from typing import Any
 
 import psycopg
 import pytest
-from pydantic import SecretStr
 
-from mesh_storage import Delivery, MeshStorage, Settings, StorageTimeoutError, UnavailableError, UnitOfWork
+from mesh_storage import Delivery, MeshStorage, StorageTimeoutError, UnavailableError, UnitOfWork
 from mesh_storage.models.base import new_id
 from mesh_storage.sync.postgres.connection import ServerConnection
 from mesh_storage.testing import Databases, MessageFactory
+from tests.given import opened
 from tests.processes import eventually
 from tests.telemetry.recorder import Recorder
 
 POOL = "db.client.connection."
 NAME = "db.client.connection.pool.name"
-
-
-def opened(url: str, recorder: Recorder, **settings: Any) -> MeshStorage:
-    return MeshStorage.open(settings=Settings(url=SecretStr(url), **settings), telemetry=recorder.telemetry())
 
 
 def use(storage: MeshStorage) -> None:
@@ -36,7 +31,7 @@ def test_connections_are_counted_by_state(mesh_storage_url: str, recorder: Recor
     def counts() -> dict[str, int]:
         return recorder.by(f"{POOL}count", f"{POOL}state")
 
-    with opened(mesh_storage_url, recorder, pool_size=3) as storage:
+    with opened(mesh_storage_url, recorder.telemetry(), pool_size=3) as storage:
         assert counts() == {"idle": 0, "used": 0}
         with storage.begin():
             assert counts() == {"idle": 0, "used": 1}
@@ -51,7 +46,7 @@ def test_who_waits_is_counted_while_it_waits(mesh_storage_url: str, recorder: Re
     def pending() -> int:
         return int(recorder.by(f"{POOL}pending_requests")[()])
 
-    with opened(mesh_storage_url, recorder, pool_size=1) as storage, ThreadPoolExecutor(2) as threads:
+    with opened(mesh_storage_url, recorder.telemetry(), pool_size=1) as storage, ThreadPoolExecutor(2) as threads:
         with storage.begin():
             assert pending() == 0
             waiting = [threads.submit(use, storage) for _ in range(2)]
@@ -62,7 +57,7 @@ def test_who_waits_is_counted_while_it_waits(mesh_storage_url: str, recorder: Re
 
 
 def test_a_wait_in_vain_is_a_timeout_whoever_limits_it(mesh_storage_url: str, recorder: Recorder) -> None:
-    with opened(mesh_storage_url, recorder, pool_size=1, pool_timeout=0.05) as storage:
+    with opened(mesh_storage_url, recorder.telemetry(), pool_size=1, pool_timeout=0.05) as storage:
         assert recorder.by(f"{POOL}timeouts") == {}
         with storage.begin():
             for timeout, error in ((None, UnavailableError), (0.01, StorageTimeoutError)):
@@ -84,7 +79,7 @@ def test_times_are_those_between_the_steps_of_a_connection(mesh_storage_url: str
             time.sleep(0.3)
 
     held = threading.Event()
-    with opened(mesh_storage_url, recorder, pool_size=1) as storage:
+    with opened(mesh_storage_url, recorder.telemetry(), pool_size=1) as storage:
         use(storage)
         first = sums()
         assert [count for count, _ in first.values()] == [1, 1, 1]
@@ -129,8 +124,8 @@ def test_each_open_storage_has_a_pool(mesh_storage_databases: Databases, recorde
 
 def test_storages_of_one_name_hide_nothing_of_each_other(mesh_storage_url: str, recorder: Recorder) -> None:
     with (
-        opened(mesh_storage_url, recorder, pool_size=3) as one,
-        opened(mesh_storage_url, recorder, pool_size=4) as two,
+        opened(mesh_storage_url, recorder.telemetry(), pool_size=3) as one,
+        opened(mesh_storage_url, recorder.telemetry(), pool_size=4) as two,
         one.lease("leader", b"a", ttl=timedelta(minutes=1)),
         two.lease("leader of two", b"a", ttl=timedelta(minutes=1)),
     ):

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import logging
-import os
 import time
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
@@ -19,11 +18,10 @@ from mesh_storage import MeshStorage
 from mesh_storage.sync.postgres.timed import TimedConnection
 from mesh_storage.telemetry.statistics import QUERY
 from mesh_storage.testing import MessageFactory
-from tests.processes import eventually
+from tests.given import Raw
+from tests.processes import eventually, holds_in_a_child
 from tests.replicas.conftest import deployed, pause, put, resume
 from tests.telemetry.recorder import Recorder
-
-Raw = psycopg.Connection[Any]
 
 TABLE = "db.collection.name"
 NAMES = {
@@ -193,10 +191,7 @@ def test_statistics_after_a_lost_connection(recorder: Recorder, raw: Raw, caplog
 @pytest.mark.usefixtures("observed")
 def test_a_forked_child_reads_by_a_connection_of_its_own(recorder: Recorder) -> None:
     assert NAMES & recorder.metrics().keys()
-    child = os.fork()
-    if not child:
-        os._exit(0 if NAMES & recorder.metrics().keys() else 1)
-    assert os.waitpid(child, 0)[1] == 0
+    assert holds_in_a_child(lambda: NAMES & recorder.metrics().keys())
     assert NAMES & recorder.metrics().keys()
 
 

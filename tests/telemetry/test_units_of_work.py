@@ -11,11 +11,11 @@ from opentelemetry import trace
 from opentelemetry.sdk.trace import TracerProvider
 from opentelemetry.sdk.trace.sampling import ALWAYS_OFF
 from opentelemetry.trace import SpanKind, StatusCode
-from pydantic import SecretStr
 from sqlalchemy import select
 
-from mesh_storage import MeshStorage, Settings, Telemetry, UnavailableError
+from mesh_storage import MeshStorage, Telemetry, UnavailableError
 from mesh_storage.sync.postgres.connection import ServerConnection
+from tests.given import opened
 from tests.telemetry.recorder import Recorder
 
 DURATION = "mesh_storage.unit_of_work.duration"
@@ -84,8 +84,7 @@ def test_outcome_of_a_unit_of_work(measured: MeshStorage, recorder: Recorder, mo
 
 
 def test_one_that_gets_no_connection_is_rolled_back(mesh_storage_url: str, recorder: Recorder) -> None:
-    settings = Settings(url=SecretStr(mesh_storage_url), pool_size=1, pool_timeout=0.05)
-    with MeshStorage.open(settings=settings, telemetry=recorder.telemetry()) as storage, storage.begin():
+    with opened(mesh_storage_url, recorder.telemetry(), pool_size=1, pool_timeout=0.05) as storage, storage.begin():
         with pytest.raises(UnavailableError), storage.begin():
             pass
         assert outcomes(recorder) == {("rolled_back", "UnavailableError"): 1}
@@ -114,8 +113,7 @@ def test_one_that_is_not_sampled_records_no_spans_but_metrics(mesh_storage_url: 
 
 
 def test_slow_unit_of_work_names_its_calls(mesh_storage_url: str, caplog: pytest.LogCaptureFixture) -> None:
-    settings = Settings(url=SecretStr(mesh_storage_url), slow_unit_of_work=1e-9)
-    with MeshStorage.open(settings=settings, telemetry=Recorder().telemetry()) as storage, storage.begin() as uow:
+    with opened(mesh_storage_url, Recorder().telemetry(), slow_unit_of_work=1e-9) as storage, storage.begin() as uow:
         uow.state.put("a", b"v")
         uow.state.put("b", b"v")
         list(uow.messages.stream())

@@ -20,9 +20,9 @@ from mesh_storage import (
     UnitOfWork,
 )
 from mesh_storage.models.base import new_id
-from mesh_storage.testing import MeshFactory, NodeFactory, RouteFactory
+from mesh_storage.testing import NodeFactory, RouteFactory
+from tests.repositories.kinds import FACTORIES
 
-FACTORIES: dict[str, Any] = {"meshes": MeshFactory, "nodes": NodeFactory, "routes": RouteFactory}
 A, B = new_id("node"), new_id("node")
 MODELS: dict[str, Any] = {"meshes": Mesh, "nodes": Node, "routes": Route}
 NEEDED: dict[str, dict[str, str]] = {
@@ -67,7 +67,7 @@ GIVEN: dict[str, dict[str, Any]] = {
         "status": "STATUS_CONNECTED",
     },
 }
-every_kind = pytest.mark.parametrize("kind", FACTORIES)
+every_kind = pytest.mark.parametrize("kind", MODELS)
 with_a_name = pytest.mark.parametrize("kind", ["meshes", "nodes"])
 
 

@@ -16,6 +16,7 @@ from sqlalchemy import text
 from mesh_storage import InvalidInputError, MeshStorage, Node, UnitOfWork
 from mesh_storage.models.base import new_id
 from mesh_storage.testing import Databases, NodeFactory
+from tests.given import ids
 from tests.repositories.test_cursors import encoded
 
 ORDERS = ("id", "name", "created", "last_seen")
@@ -48,10 +49,6 @@ def fill(uow: UnitOfWork, count: int = 12) -> dict[str, list[Node]]:
         "created": sorted(made, key=lambda node: (node.created, node.id)),
         "last_seen": sorted(made, key=lambda node: (seen.get(node.id, never), node.id)),
     }
-
-
-def ids(nodes: Any) -> list[str]:
-    return [node.id for node in nodes]
 
 
 FILTERS: list[tuple[dict[str, Any], Callable[[Node], bool]]] = [

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import itertools
 from datetime import datetime, timedelta, timezone
-from typing import Any
 
 import pytest
 from hypothesis import HealthCheck, example, given, settings
@@ -14,13 +13,10 @@ from sqlalchemy import func, select
 from mesh_storage import InvalidInputError, MeshStorage, Node, Route, UnitOfWork
 from mesh_storage.models.base import new_id
 from mesh_storage.testing import NodeFactory
+from tests.given import ids
 from tests.repositories.kinds import check_listing
 
 NORTH, SOUTH = new_id("region"), new_id("region")
-
-
-def ids(nodes: Any) -> list[str]:
-    return [node.id for node in nodes]
 
 
 def test_add_many_gives_them_back_in_the_order_given(uow: UnitOfWork) -> None:

@@ -10,6 +10,7 @@ import pytest
 from mesh_storage import InvalidInputError, Route, UnitOfWork
 from mesh_storage.models.base import new_id
 from mesh_storage.testing import NodeFactory, RouteFactory
+from tests.given import ids
 
 
 def add(uow: UnitOfWork, source: str, target: str, **given: Any) -> str:
@@ -19,10 +20,6 @@ def add(uow: UnitOfWork, source: str, target: str, **given: Any) -> str:
 
 def nodes(uow: UnitOfWork, number: int) -> list[str]:
     return [node.id for node in NodeFactory.create_batch(number, uow=uow)]
-
-
-def ids(routes: list[Route]) -> list[str]:
-    return [route.id for route in routes]
 
 
 @pytest.mark.parametrize(

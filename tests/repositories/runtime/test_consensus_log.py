@@ -8,8 +8,7 @@ from typing import Any
 import pytest
 
 from mesh_storage import ConflictError, InvalidInputError, LogEntry, MeshStorage, NotFoundError, UnitOfWork
-
-LAST = 2**63 - 1
+from tests.given import LAST
 
 
 def test_append_gives_the_stored_entry_and_the_same_again(storage: MeshStorage) -> None:

@@ -11,20 +11,15 @@ import psycopg
 import pytest
 from sqlalchemy import text
 
-from mesh_storage import (
-    AlreadyExistsError,
-    ConflictError,
-    Delivery,
-    InvalidInputError,
-    MeshStorage,
-    Message,
-    UnitOfWork,
-)
+from mesh_storage import AlreadyExistsError, ConflictError, Delivery, InvalidInputError, MeshStorage, UnitOfWork
 from mesh_storage.postgres import low_water_marks
 from mesh_storage.postgres.low_water_marks import BEGINNING, LowWaterMarks
+from tests.given import Raw, claim, message, send, take
 from tests.processes import eventually
-from tests.repositories.runtime.conftest import claim, delete_as_another_service, entries_read, message, send, take
+from tests.repositories.kinds import entries_read
 
+DELETE = "DELETE FROM mesh_messages WHERE id = 'm-1'"
+"""As another service deletes a message, but not its deliveries."""
 LEASED = Delivery(message(1), "b", 1, 1, datetime(2026, 1, 1, tzinfo=UTC))
 LONG = timedelta(days=36_501)
 REFUSED: dict[str, tuple[str, Any]] = {
@@ -76,19 +71,17 @@ def test_nothing_is_settled_without_a_delivery(uow: UnitOfWork) -> None:
 
 def test_a_different_message_among_many_is_refused(storage: MeshStorage) -> None:
     send(storage, 1)
-    other = Message(id="m-1", from_node="a", to_node="b", content=b"other")
     with pytest.raises(AlreadyExistsError), storage.begin() as uow:
-        uow.messages.send_many([message(2), other])
+        uow.messages.send_many([message(2), message(1, content=b"other")])
     assert take(storage, 10) == ["m-1"]
 
 
 @pytest.mark.slow
 @pytest.mark.one_server
 def test_a_key_is_not_looked_up_in_the_whole_queue_though_that_was_empty_when_the_session_began(
-    storage: MeshStorage, mesh_storage_url: str
+    storage: MeshStorage, raw: Raw
 ) -> None:
-    with psycopg.connect(mesh_storage_url, autocommit=True) as owner:
-        owner.execute("VACUUM ANALYZE mesh_deliveries")
+    raw.execute("VACUUM ANALYZE mesh_deliveries")
     query = "SELECT seq_tup_read + idx_tup_fetch FROM pg_stat_xact_user_tables WHERE relname = 'mesh_deliveries'"
     with storage.unit_of_work() as uow:
         for number in range(10):
@@ -101,7 +94,7 @@ def test_a_key_is_not_looked_up_in_the_whole_queue_though_that_was_empty_when_th
 
 @pytest.mark.slow
 @pytest.mark.one_server
-def test_a_claim_does_not_look_at_those_that_wait_behind_a_key(storage: MeshStorage, mesh_storage_url: str) -> None:
+def test_a_claim_does_not_look_at_those_that_wait_behind_a_key(storage: MeshStorage, raw: Raw) -> None:
     send(storage, 0, key="hot")
     fill = """
         WITH stored AS (
@@ -113,8 +106,7 @@ def test_a_claim_does_not_look_at_those_that_wait_behind_a_key(storage: MeshStor
     """
     with storage.begin() as uow:
         uow.session.execute(text(fill))
-    with psycopg.connect(mesh_storage_url) as owner:
-        owner.execute("ANALYZE mesh_messages, mesh_deliveries, mesh_delivery_lanes")
+    raw.execute("ANALYZE mesh_messages, mesh_deliveries, mesh_delivery_lanes")
     query = "SELECT seq_tup_read + idx_tup_fetch FROM pg_stat_xact_user_tables WHERE relname = 'mesh_deliveries'"
     with storage.unit_of_work() as uow:
         before = uow.session.execute(text(query)).scalar_one()  # what the session has not reported yet
@@ -198,7 +190,7 @@ def test_it_is_remembered_for_a_thousand_receivers_where_a_look_begins() -> None
     ("state", "key"), [*itertools.product(("queued", "leased", "dead"), (None, "k")), ("waiting", "k")]
 )
 def test_the_delivery_of_a_message_that_another_service_deleted_becomes_that_of_a_new_one(
-    storage: MeshStorage, mesh_storage_url: str, key: str | None, state: str, how: str
+    storage: MeshStorage, raw: Raw, key: str | None, state: str, how: str
 ) -> None:
     send(storage, *([0] if state == "waiting" else []), 1, key=key)
     with storage.begin() as uow:
@@ -206,8 +198,8 @@ def test_the_delivery_of_a_message_that_another_service_deleted_becomes_that_of_
             claimed = uow.messages.claim("b")
         if state == "dead":
             uow.messages.bury(claimed, "reason")
-    delete_as_another_service(mesh_storage_url, 1)
-    new = Message(id="m-1", from_node="a", to_node="b", content=b"new")
+    raw.execute(DELETE)
+    new = message(1, content=b"new")
     with storage.begin() as uow:
         if how == "send":
             uow.messages.send(new, key=key)
@@ -229,11 +221,9 @@ def test_the_delivery_of_a_message_that_another_service_deleted_becomes_that_of_
 
 
 @pytest.mark.parametrize("former", [None, "another"])
-def test_such_a_delivery_under_another_key_is_a_conflict(
-    storage: MeshStorage, mesh_storage_url: str, former: str | None
-) -> None:
+def test_such_a_delivery_under_another_key_is_a_conflict(storage: MeshStorage, raw: Raw, former: str | None) -> None:
     send(storage, 1, key=former)
-    delete_as_another_service(mesh_storage_url, 1)
+    raw.execute(DELETE)
     with pytest.raises(ConflictError, match="m-1"):
         send(storage, 1, key="k")
     assert take(storage) == []  # it is removed
@@ -243,11 +233,11 @@ def test_such_a_delivery_under_another_key_is_a_conflict(
 
 
 def test_a_dead_one_whose_message_another_service_deleted_goes_when_it_is_driven_back(
-    storage: MeshStorage, mesh_storage_url: str
+    storage: MeshStorage, raw: Raw
 ) -> None:
     send(storage, 1, 2, key="k")
     storage.run(lambda uow: uow.messages.bury(uow.messages.claim("b"), "reason"))
-    delete_as_another_service(mesh_storage_url, 1)
+    raw.execute(DELETE)
     assert storage.run(lambda uow: uow.messages.redrive("b")) == 1
     assert take(storage) == ["m-2"]
 

@@ -11,9 +11,9 @@ from typing import Any
 import pytest
 
 from mesh_storage import MeshStorage, Message, UnitOfWork
+from tests.given import claim, message, send, take
 from tests.processes import eventually
 from tests.repositories.races import against
-from tests.repositories.runtime.conftest import claim, message, send, take
 
 
 def test_who_sends_to_a_key_waits_for_who_did_before(storage: MeshStorage) -> None:

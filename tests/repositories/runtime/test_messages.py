@@ -8,6 +8,7 @@ from typing import Any
 import pytest
 
 from mesh_storage import AlreadyExistsError, MeshStorage, Message, UnitOfWork
+from tests.given import ids
 from tests.repositories.kinds import check_listing
 
 OTHER = {"from_node": "node-x", "to_node": "node-y", "content": b"other", "timestamp": 7}
@@ -17,10 +18,6 @@ def message(**given: Any) -> Message:
     return Message(
         **({"id": "m", "from_node": "node-a", "to_node": "node-b", "content": b"hello", "timestamp": 5} | given)
     )
-
-
-def ids(messages: Any) -> list[str]:
-    return [found.id for found in messages]
 
 
 def test_the_same_message_again_changes_nothing(storage: MeshStorage) -> None:

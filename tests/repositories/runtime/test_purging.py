@@ -14,7 +14,7 @@ from mesh_storage import MeshStorage, MeshStorageError, Message
 from mesh_storage.postgres import low_water_marks
 from mesh_storage.statements import removal
 from mesh_storage.testing import Databases
-from tests.repositories.runtime.conftest import entries_read
+from tests.repositories.kinds import entries_read
 
 ROWS = 2_000
 STEP = 100

@@ -1,0 +1,197 @@
+"""What tests begin with and look at; each step on a storage is a unit of work of its own."""
+
+from __future__ import annotations
+
+import threading
+from collections.abc import Callable, Generator, Iterable
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import contextmanager
+from datetime import timedelta
+from typing import Any
+
+import psycopg
+import pytest
+import sqlalchemy
+from pydantic import SecretStr
+from sqlalchemy import text
+
+from mesh_storage import (
+    Backlog,
+    Batch,
+    Delivery,
+    InvalidInputError,
+    MeshStorage,
+    Message,
+    Node,
+    Settings,
+    Telemetry,
+    UnitOfWork,
+)
+from tests.processes import eventually
+
+Raw = psycopg.Connection[Any]
+"""A connection that is none of the library's."""
+
+EMPTY = Backlog(0, 0, 0, 0, 0, None, ())
+EVERYTHING = ["meshes", "nodes", "routes", "state", "runtime_config", "routing_table"]
+HOUR = timedelta(hours=1)
+LAST = 2**63 - 1
+POLL = 0.02
+END_OTHER_SESSIONS = """
+    SELECT pg_terminate_backend(pid, 10000) FROM pg_stat_activity
+    WHERE datname = current_database() AND pid <> pg_backend_pid()
+"""
+
+
+class Undo(Exception):  # noqa: N818 - nothing went wrong
+    """Ends a block without a commit."""
+
+
+def opened(url: str, telemetry: Telemetry | None = None, **settings: Any) -> MeshStorage:
+    return MeshStorage.open(settings=Settings(url=SecretStr(url), **settings), telemetry=telemetry)
+
+
+def node(name: str = "a", **columns: Any) -> Node:
+    return Node(name=name, ip_address="10.0.0.1", **columns)
+
+
+def ids(aggregates: Iterable[Any]) -> list[str]:
+    """Return the ids of aggregates, and of deliveries those of their messages."""
+    return [each.message.id if isinstance(each, Delivery) else each.id for each in aggregates]
+
+
+def backend(uow: UnitOfWork) -> int:
+    """Return the process of the server that serves a unit of work."""
+    return int(uow.session.execute(text("SELECT pg_backend_pid()")).scalar_one())
+
+
+def end_session(storage: MeshStorage, uow: UnitOfWork) -> None:
+    """Let the server end the session of a unit of work."""
+    with storage.begin() as other:
+        assert other.session.execute(text(f"SELECT pg_terminate_backend({backend(uow)}, 10000)")).scalar_one()
+
+
+@contextmanager
+def refused(field: str, match: str | None = None) -> Generator[pytest.ExceptionInfo[InvalidInputError]]:
+    """Expect that a block is refused by the name of a field or an argument."""
+    with pytest.raises(InvalidInputError, match=match) as error:
+        yield error
+    assert error.value.field == field
+
+
+def logged(caplog: pytest.LogCaptureFixture, event: str) -> list[dict[str, Any]]:
+    """Return the records of one kind of event."""
+    return [vars(record) for record in caplog.records if vars(record).get("event") == event]
+
+
+@contextmanager
+def executed() -> Generator[list[str]]:
+    """Yield the statements that the library executes in a block, as they come."""
+    statements: list[str] = []
+
+    def note(_connection: Any, _cursor: Any, statement: str, *_: Any) -> None:
+        statements.append(statement)
+
+    sqlalchemy.event.listen(sqlalchemy.Engine, "before_cursor_execute", note)
+    try:
+        yield statements
+    finally:
+        sqlalchemy.event.remove(sqlalchemy.Engine, "before_cursor_execute", note)
+
+
+# The shared state, and changes
+
+
+def put(storage: MeshStorage, *keys: str) -> None:
+    with storage.begin() as uow:
+        for key in keys:
+            uow.state.put(key, b"")
+
+
+def stored(storage: MeshStorage) -> list[str]:
+    """Return the keys of the shared state that are committed."""
+    with storage.begin(read_only=True) as uow:
+        return [entry.key for entry in uow.state.stream()]
+
+
+def cursor(storage: MeshStorage) -> str:
+    with storage.begin(read_only=True) as uow:
+        return uow.changes.cursor()
+
+
+def since(storage: MeshStorage, after: str | None, aggregates: list[str] = EVERYTHING, prefix: str = "") -> Batch:
+    with storage.begin(read_only=True) as uow:
+        return uow.changes.since(after, aggregates, prefix=prefix)
+
+
+def keys(batch: Batch) -> list[tuple[str, str]]:
+    return [(change.aggregate, change.key) for change in batch.changes]
+
+
+def values(batch: Batch) -> dict[str, Any]:
+    return {change.key: change.entry and change.entry.value for change in batch.changes}
+
+
+# Messages and their deliveries
+
+
+def message(number: int | str, to: str = "b", **columns: Any) -> Message:
+    return Message(**{"id": f"m-{number}", "from_node": "a", "to_node": to, "content": f"{number}".encode()} | columns)
+
+
+def send(storage: MeshStorage, *numbers: int, **options: Any) -> None:
+    with storage.begin() as uow:
+        for number in numbers:
+            uow.messages.send(message(number), **options)
+
+
+def claim(storage: MeshStorage, receiver: str | Iterable[str] = "b", limit: int = 10, **options: Any) -> list[Delivery]:
+    with storage.begin() as uow:
+        return uow.messages.claim(receiver, limit=limit, **options)
+
+
+def settle(storage: MeshStorage, how: str, deliveries: list[Delivery], *args: Any, **options: Any) -> Any:
+    """Acknowledge, extend, give back or set aside."""
+    with storage.begin() as uow:
+        return getattr(uow.messages, how)(deliveries, *args, **options)
+
+
+def take(storage: MeshStorage, limit: int = 1, **options: Any) -> list[str]:
+    """Claim and acknowledge."""
+    deliveries = claim(storage, limit=limit, **options)
+    settle(storage, "ack", deliveries)
+    return ids(deliveries)
+
+
+def in_order(storage: MeshStorage, limit: int = 10, **options: Any) -> list[list[str]]:
+    """Claim and acknowledge until nothing is due, and return the ids of each claim."""
+    return list(iter(lambda: take(storage, limit, **options), []))
+
+
+def backlog(storage: MeshStorage, receiver: str | None = "b") -> Backlog:
+    with storage.begin(read_only=True) as uow:
+        return uow.messages.backlog(receiver)
+
+
+def dead(storage: MeshStorage) -> Delivery:
+    """Return the only delivery that was set aside."""
+    with storage.begin(read_only=True) as uow:
+        (found,) = uow.messages.dead("b").items
+    return found
+
+
+def consume_all(storage: MeshStorage, handle: Callable[[UnitOfWork, Delivery], object], **options: Any) -> None:
+    """Consume until nothing is left but what was set aside."""
+
+    def is_done() -> bool:
+        left = backlog(storage)
+        return working.done() or not (left.due or left.leased or left.delayed or left.waiting)
+
+    stop = threading.Event()
+    with ThreadPoolExecutor(1) as threads:
+        working = threads.submit(storage.consume, "b", handle, **{"poll": 0.02, "stop": stop} | options)
+        try:
+            assert eventually(is_done)
+        finally:
+            stop.set()
+        working.result(30)
