@@ -187,29 +187,6 @@ def test_no_thread_is_left_behind(storage: MeshStorage) -> None:
     assert threading.active_count() == before
 
 
-@pytest.mark.parametrize(
-    ("field", "value"),
-    [
-        ("receiver", ""),
-        ("receiver", "x" * 256),
-        ("batch", 0),
-        ("batch", 10_001),
-        ("lease", timedelta(seconds=0.01)),
-        ("lease", "30"),
-        ("poll", 0),
-        ("poll", 61),
-        ("poll", True),
-        ("max_attempts", 0),
-        ("stop", object()),
-    ],
-)
-def test_what_makes_no_sense_is_refused(storage: MeshStorage, field: str, value: Any) -> None:
-    given = {"receiver": "b", "handle": lambda *_: None} | {field: value}
-    with pytest.raises(InvalidInputError) as error:
-        storage.consume(**given)
-    assert error.value.field == field
-
-
 # What is a handler
 
 

@@ -13,7 +13,7 @@ from hypothesis import strategies as st
 
 from mesh_storage import InvalidInputError, MeshStorage, Message
 from mesh_storage.postgres.durations import DAY_S, check_duration, check_seconds
-from tests.given import message
+from tests.given import message, refused
 
 
 def in_work(work: Callable[[Any, Any], object]) -> Callable[[MeshStorage, Any], object]:
@@ -88,9 +88,8 @@ def test_seconds_and_a_timedelta_are_taken_and_nothing_else(storage: MeshStorage
     for value in (5, 5.5, timedelta(seconds=5)):
         take(storage, value)
     for wrong in ("5", True, float("nan"), float("inf"), 10**400, timedelta.max, [5]):
-        with pytest.raises(InvalidInputError, match=f"{field} must be seconds or a timedelta") as error:
+        with refused(field, match=f"{field} must be seconds or a timedelta"):
             take(storage, wrong)
-        assert error.value.field == field
 
 
 def test_both_mean_the_same_time(storage: MeshStorage) -> None:

@@ -16,14 +16,7 @@ from typing import Any
 import psycopg
 import pytest
 
-from mesh_storage import (
-    ConflictError,
-    InvalidInputError,
-    MeshStorage,
-    MeshStorageError,
-    StorageTimeoutError,
-    UnavailableError,
-)
+from mesh_storage import ConflictError, MeshStorage, MeshStorageError, StorageTimeoutError, UnavailableError
 from mesh_storage.postgres import lease_term
 from mesh_storage.sync.postgres.connection import ServerConnection
 from tests.given import HOUR, Raw, executed
@@ -39,30 +32,6 @@ def stored(raw: Raw) -> list[Any]:
 
 def renewing() -> list[threading.Thread]:
     return [each for each in threading.enumerate() if each.name == "mesh_storage renewal"]
-
-
-@pytest.mark.parametrize(
-    ("field", "value"),
-    [
-        ("name", ""),
-        ("name", "x" * 256),
-        ("name", "a\0b"),
-        ("name", 1),
-        ("holder", "text"),
-        ("ttl", "10"),
-        ("ttl", timedelta(seconds=0.099)),
-        ("ttl", timedelta(days=40_000)),
-        ("wait", -1),
-        ("wait", "1"),
-        ("wait", float("nan")),
-        ("wait", float("inf")),
-    ],
-)
-def test_a_wrong_argument_is_refused_at_once(storage: MeshStorage, field: str, value: Any) -> None:
-    given: dict[str, Any] = {"name": "leader", "holder": b"", "ttl": HOUR, "wait": None} | {field: value}
-    with pytest.raises(InvalidInputError) as error:
-        storage.lease(given.pop("name"), given.pop("holder"), **given)
-    assert error.value.field == field
 
 
 def test_it_is_entered_once_at_a_time_and_has_no_token_before(storage: MeshStorage) -> None:

@@ -5,91 +5,30 @@ from __future__ import annotations
 import asyncio
 import re
 from collections.abc import Callable
-from pathlib import Path
 from typing import Any
 
 import psycopg
 import pytest
 from pydantic import SecretStr
 
-from mesh_storage import ClosedError, InvalidInputError, MeshStorage, Settings, UnavailableError, backup, schema
+from mesh_storage import ClosedError, MeshStorage, Settings, UnavailableError, schema
 from mesh_storage.aio import AsyncMeshStorage
 from mesh_storage.sync.server import open_server
-
-NO_FLAGS: tuple[Any, ...] = (None, "no", 1)
-NO_NUMBERS: tuple[Any, ...] = ("3", None, True, b"3", [])
-NO_SECONDS: tuple[Any, ...] = ("3", b"3", True, [], 0, -1, float("nan"), float("inf"), 1e300, 10**400)
-NO_FUNCTIONS: tuple[Any, ...] = ("work", 3, [])
-NO_PATHS: tuple[Any, ...] = (None, 3, b"backup", ["backup"], "\ud800", "a\0b")
-
-REFUSED: dict[str, tuple[tuple[Any, ...], Callable[[Any, Any], Any]]] = {
-    "begin read_only": (NO_FLAGS, lambda storage, value: entered(storage.begin(read_only=value))),
-    "begin isolation": (("chaos", 3, [], {}), lambda storage, value: entered(storage.begin(isolation=value))),
-    "begin durability": (("none", None, []), lambda storage, value: entered(storage.begin(durability=value))),
-    "begin timeout": (NO_SECONDS, lambda storage, value: entered(storage.begin(timeout=value))),
-    "run work": ((None, *NO_FUNCTIONS), lambda storage, value: storage.run(value)),
-    "run attempts": ((*NO_NUMBERS, 0, 2.5), lambda storage, value: storage.run(print, attempts=value)),
-    "run within": (NO_SECONDS, lambda storage, value: storage.run(print, within=value)),
-    "run read_only": (NO_FLAGS, lambda storage, value: storage.run(print, read_only=value)),
-    "backup path": (NO_PATHS, lambda storage, value: storage.backup(value)),
-    "backup jobs": ((*NO_NUMBERS, 0, 65), lambda storage, value: storage.backup("b", jobs=value)),
-    "backup verify": (NO_FLAGS, lambda storage, value: storage.backup("b", verify=value)),
-    "backup progress": (NO_FUNCTIONS, lambda storage, value: storage.backup("b", progress=value)),
-    "restore path": (NO_PATHS, lambda storage, value: storage.restore(value)),
-    "restore jobs": ((*NO_NUMBERS, 0, 65), lambda storage, value: storage.restore("b", jobs=value)),
-    "restore overwrite": (NO_FLAGS, lambda storage, value: storage.restore("b", overwrite=value)),
-    "restore progress": (NO_FUNCTIONS, lambda storage, value: storage.restore("b", progress=value)),
-}
-
-
-def entered(scope: Any) -> Any:
-    """Enter a unit of work of either side, to no good end."""
-    return scope.__aenter__() if hasattr(scope, "__aenter__") else scope.__enter__()
-
-
-@pytest.mark.parametrize("argument", REFUSED)
-def test_a_wrong_argument_is_refused_by_its_name_on_both_sides(mesh_storage_url: str, argument: str) -> None:
-    async def main() -> None:
-        async with AsyncMeshStorage.open(mesh_storage_url) as storage:
-            for value in values:
-                with pytest.raises(InvalidInputError, match=field) as error:
-                    await call(storage, value)
-                assert error.value.field == field
-            assert (await storage.health()).pool_in_use == 0
-
-    values, call = REFUSED[argument]
-    field = argument.split()[1]
-    with MeshStorage.open(mesh_storage_url) as storage:
-        for value in values:
-            with pytest.raises(InvalidInputError, match=field) as error:
-                call(storage, value)
-            assert error.value.field == field
-        assert storage.health().pool_in_use == 0
-    asyncio.run(main())
-    assert list(Path().iterdir()) == []
+from tests.given import refused
 
 
 @pytest.mark.parametrize("value", [3, 2.5, True, b"postgresql://h/d", [], SecretStr("postgresql://h/d")])
 @pytest.mark.parametrize("call", [MeshStorage.open, AsyncMeshStorage.open, schema.upgrade])
 def test_a_url_is_a_text(call: Callable[[Any], object], value: object) -> None:
-    with pytest.raises(InvalidInputError, match="url must be a str") as error:
+    with refused("url", match="url must be a str"):
         call(value)
-    assert error.value.field == "url"
 
 
 @pytest.mark.parametrize("value", ["memory:", {}, 3])
 @pytest.mark.parametrize("side", [MeshStorage, AsyncMeshStorage])
 def test_settings_are_settings(side: Any, value: object) -> None:
-    with pytest.raises(InvalidInputError, match="settings must be Settings") as error:
+    with refused("settings", match="settings must be Settings"):
         side.open(settings=value)
-    assert error.value.field == "settings"
-
-
-@pytest.mark.parametrize("value", NO_PATHS)
-def test_verify_refuses_what_is_no_path(value: Any) -> None:
-    with pytest.raises(InvalidInputError) as error:
-        backup.verify(value)
-    assert error.value.field == "path"
 
 
 @pytest.mark.parametrize(

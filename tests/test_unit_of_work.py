@@ -30,7 +30,7 @@ from mesh_storage import (
     UnitOfWork,
 )
 from mesh_storage.postgres.transaction_options import Isolation
-from tests.given import opened, stored
+from tests.given import opened, refused, stored
 from tests.processes import eventually
 from tests.repositories.calls import Work
 from tests.roles import Service
@@ -321,9 +321,8 @@ def test_run_refuses_a_coroutine_function_before_anything(storage: MeshStorage) 
         raise AssertionError("it is never called")
 
     storage.close()  # So to begin anything would be another error.
-    with pytest.raises(InvalidInputError, match="AsyncMeshStorage") as error:
+    with refused("work", match="AsyncMeshStorage"):
         storage.run(work)
-    assert error.value.field == "work"
 
 
 def test_the_pauses_of_run_double_from_20_ms_to_2_s_minus_half_of_that_by_chance(

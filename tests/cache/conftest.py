@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 
 from mesh_storage import MeshStorage
-from tests.contract.conftest import Open, opener
+from tests.contract.conftest import Open, opener, unwrapped
 from tests.redis_server import RedisServer, redis_server
 
 POLL = 0.1
@@ -50,4 +50,4 @@ def put(storage: MeshStorage, value: Any, key: str = "a", **given: Any) -> None:
 
 def entries_of(cached: Any) -> Any:
     """Return what reads and writes the entries in Redis; a cache of the asyncio side is behind other names."""
-    return (vars(cached).get("_wrapped") or cached)._reader._entries
+    return unwrapped(cached)._reader._entries

@@ -42,7 +42,8 @@ class Blocking:
 
     def run(self, work: Callable[[UnitOfWork], Any], **given: Any) -> Any:
         """Call blocking work in a thread, from where it may wait for the loop in its turn."""
-        return self._wait(self._wrapped.run(lambda uow: asyncio.to_thread(work, self._adapt(uow)), **given))
+        in_thread = (lambda uow: asyncio.to_thread(work, self._adapt(uow))) if callable(work) else work
+        return self._wait(self._wrapped.run(in_thread, **given))
 
     def consume(self, receiver: str, handle: Callable[[UnitOfWork, Delivery], Any], **given: Any) -> None:
         """Consume with a blocking handler, which runs in a thread."""
@@ -120,6 +121,11 @@ class BlockingMirror(Blocking, Mapping[str, Any]):
 
     def values(self) -> Any:
         return self._wrapped.values()
+
+
+def unwrapped(adapted: Any) -> Any:
+    """Return the object of the library itself, of either side."""
+    return adapted._wrapped if isinstance(adapted, Blocking) else adapted
 
 
 @contextmanager

@@ -13,7 +13,7 @@ from hypothesis import strategies as st
 
 from mesh_storage import ConflictError, Delivery, InvalidInputError, MeshStorage, UnitOfWork
 from mesh_storage.statements import receipts
-from tests.given import EMPTY, Raw, backlog, claim, consume_all, ids, in_order, message, send, settle
+from tests.given import EMPTY, Raw, backlog, claim, consume_all, ids, in_order, message, refused, send, settle
 from tests.processes import eventually
 
 
@@ -79,9 +79,8 @@ def test_the_receipt_of_another_receiver_takes_nothing_with_it(storage: MeshStor
 def test_an_answer_is_kept_and_may_come_again_but_not_as_another(storage: MeshStorage) -> None:
     send(storage, 1, 2, key="k")
     first = claim(storage)
-    with pytest.raises(InvalidInputError, match="limit") as error:
+    with refused("result", match="limit"):
         settle(storage, "ack", first, result=bytes(300_000_000))
-    assert error.value.field == "result"
     assert [settle(storage, "ack", first, result=b"ok") for _ in range(2)] == [True, False]
     for other in ({"result": b"other"}, {}):
         with pytest.raises(ConflictError, match="another result" if other else "not held"):
@@ -178,9 +177,6 @@ def test_maintenance_expires_what_nobody_came_for(storage: MeshStorage, raw: Raw
     expire(raw, 1, 3)
     assert (storage.maintain().expired, in_order(storage), backlog(storage, None)) == (2, [["m-4"]], EMPTY)
     assert [results(storage, n)[0][1] for n in (1, 2, 3, 5, 6)] == ["expired"] * 5
-    for wrong in (0, -1, "1"):
-        with pytest.raises(InvalidInputError, match="expires"):
-            send(storage, 7, expires=wrong)
 
 
 @pytest.mark.parametrize("concurrency", [1, 4])

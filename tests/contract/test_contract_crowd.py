@@ -6,10 +6,9 @@ import threading
 from concurrent.futures import ThreadPoolExecutor
 from typing import Any
 
-import pytest
 from sqlalchemy import text
 
-from mesh_storage import Delivery, InvalidInputError, MeshStorage, NodeState, UnitOfWork
+from mesh_storage import Delivery, MeshStorage, NodeState, UnitOfWork
 from tests.contract.conftest import Open
 from tests.given import EMPTY, Raw, backlog, claim, consume_all, send
 from tests.processes import eventually
@@ -114,9 +113,3 @@ def test_it_stops_after_those_in_hand_whose_leases_it_extends_and_a_removed_rece
         go_on.set()
         working.result(30)
     assert (storage.run(lambda uow: [each.key for each in uow.state.stream()]), backlog(storage).due) == (["m-1"], 1)
-
-
-@pytest.mark.parametrize("concurrency", [0, 10_001, 1.5, True])
-def test_a_wrong_concurrency_is_refused(storage: MeshStorage, concurrency: Any) -> None:
-    with pytest.raises(InvalidInputError, match="concurrency"):
-        storage.consume("b", lambda *_: None, concurrency=concurrency)

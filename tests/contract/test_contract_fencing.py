@@ -22,7 +22,7 @@ from mesh_storage import (
     UnitOfWork,
 )
 from tests.contract.conftest import Open
-from tests.given import HOUR, Raw
+from tests.given import HOUR, Raw, refused
 
 TTL = timedelta(seconds=0.6)
 
@@ -218,14 +218,12 @@ def test_a_lease_that_does_not_fit_is_refused_at_once(
     storage: MeshStorage, open_storage: Open, mesh_storage_url: str
 ) -> None:
     wrong: Any = "leader"
-    with pytest.raises(InvalidInputError, match="must be a lease, not str") as error:
+    with refused("lease", match="must be a lease, not str"):
         storage.begin(lease=wrong)
-    assert error.value.field == "lease"
     with open_storage(mesh_storage_url) as other, other.lease("leader", b"a", ttl=HOUR) as lease:
         for begin in (storage.begin, storage.unit_of_work, lambda lease: storage.run(work, lease=lease)):
-            with pytest.raises(InvalidInputError, match="of another storage") as error:
+            with refused("lease", match="of another storage"):
                 begin(lease=lease)
-            assert error.value.field == "lease"
         with pytest.raises(InvalidInputError, match="read_only"), other.begin(read_only=True, lease=lease):
             pass
 

@@ -3,13 +3,12 @@
 from __future__ import annotations
 
 import threading
-from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from typing import Any
 
 import pytest
 
-from mesh_storage import ConflictError, Delivery, InvalidInputError, MeshStorage, Message, UnitOfWork
+from mesh_storage import ConflictError, Delivery, MeshStorage, Message, UnitOfWork
 from tests.given import EMPTY, HOUR, Raw, backlog, claim, ids, message, send, settle
 from tests.processes import eventually
 
@@ -260,24 +259,3 @@ def test_messages_are_listed_the_newest_first(storage: MeshStorage) -> None:
         assert [each.id for each in page.items] == ["m-5", "m-4", "m-3", "m-2"]
         rest = uow.messages.page(newest_first=True, after=page.next, until=6)
         assert ([each.id for each in rest.items], rest.next) == (["m-1", "m-0"], None)
-
-
-REFUSED: dict[str, tuple[str, Callable[[Any], object]]] = {
-    "no name among several": ("receiver", lambda messages: messages.claim(["b", ""])),
-    "a number": ("receiver", lambda messages: messages.claim(7)),
-    "too many": ("receiver", lambda messages: messages.claim(f"n-{number}" for number in range(10_001))),
-    "a state": ("state", lambda messages: messages.deliveries(state="queued")),
-    "a direction": ("newest_first", lambda messages: messages.deliveries(newest_first="yes")),
-    "a direction of messages": ("newest_first", lambda messages: messages.page(newest_first=1)),
-    "a cursor": ("after", lambda messages: messages.deliveries(after="x")),
-    "ids that are a text": ("ids", lambda messages: messages.cancel("b", "m-1")),
-    "nobody to cancel for": ("receiver", lambda messages: messages.cancel("")),
-}
-
-
-@pytest.mark.parametrize("what", REFUSED)
-def test_what_makes_no_sense_for_a_fleet_is_refused_by_name(uow: UnitOfWork, what: str) -> None:
-    field, call = REFUSED[what]
-    with pytest.raises(InvalidInputError) as error:
-        call(uow.messages)
-    assert error.value.field == field

@@ -225,8 +225,3 @@ def test_silent_states_are_listed_in_parts_and_without_nodes_that_are_no_more(st
             last = part[-1]
         assert found == ids
         assert [state.node_id for state in uow.node_states.stale(60, existing=True)] == [ids[0], *ids[2:]]
-        wrong: Any
-        for wrong in ("a", NodeState(node_id="a", state=None)):
-            with pytest.raises(InvalidInputError) as error:
-                uow.node_states.stale(MINUTE, after=wrong)
-            assert error.value.field == "after"

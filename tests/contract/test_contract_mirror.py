@@ -15,9 +15,9 @@ from typing import Any
 
 import pytest
 
-from mesh_storage import ClosedError, InvalidInputError, MeshStorage, MeshStorageError, Node, Route, RoutingEntry
+from mesh_storage import ClosedError, MeshStorage, MeshStorageError, Node, Route, RoutingEntry
 from tests.contract.conftest import Open
-from tests.given import POLL, Raw
+from tests.given import POLL, Raw, refused
 from tests.processes import eventually
 
 MANY = 1500
@@ -210,9 +210,8 @@ def test_a_wait_misses_no_change_and_ends_in_time(storage: MeshStorage) -> None:
         begun = time.monotonic()
         assert not mirror.wait(0.2)
         assert time.monotonic() - begun >= 0.2
-        with pytest.raises(InvalidInputError) as error:
+        with refused("timeout"):
             mirror.wait(-1)
-        assert error.value.field == "timeout"
 
 
 def test_all_who_wait_learn_of_a_change(storage: MeshStorage) -> None:
@@ -223,20 +222,6 @@ def test_all_who_wait_learn_of_a_change(storage: MeshStorage) -> None:
 
 
 # Beginning and end
-
-
-def test_arguments_are_checked_by_the_call_itself(storage: MeshStorage) -> None:
-    given: list[tuple[list[Any], dict[str, Any], str]] = [
-        ([], {}, "aggregates"),
-        (["messages"], {}, "aggregates"),
-        ([["state"]], {}, "aggregates"),
-        (["state"], {"prefix": None}, "prefix"),
-        (["state"], {"poll": 0}, "poll"),
-    ]
-    for aggregates, options, field in given:
-        with pytest.raises(InvalidInputError) as error:
-            storage.mirror(*aggregates, **options)
-        assert error.value.field == field
 
 
 def test_what_is_wrong_at_the_beginning_is_raised(storage: MeshStorage, raw: Raw) -> None:

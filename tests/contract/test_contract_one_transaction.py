@@ -19,6 +19,7 @@ from mesh_storage import (
     RoutingEntry,
     StateEntry,
 )
+from tests.contract.conftest import unwrapped
 from tests.given import node
 
 
@@ -137,7 +138,7 @@ def test_autoflush_may_be_switched_off_as_in_sqlalchemy(storage: MeshStorage, ke
     with storage.begin() as uow:
         found = uow.session.get(Node, key)
         assert found is not None
-        with getattr(uow.session, "_wrapped", uow.session).no_autoflush:
+        with unwrapped(uow.session).no_autoflush:
             found.port = 9000
             assert uow.nodes.get(key).port == 8443
         assert uow.nodes.get(key).port == 9000

@@ -14,7 +14,7 @@ from sqlalchemy import text
 
 from mesh_storage import Batch, CompactedError, InvalidInputError, MeshStorage, SchemaMismatchError, schema
 from tests import roles
-from tests.given import POLL, Raw, cursor, keys, put, since
+from tests.given import POLL, Raw, cursor, keys, put, refused, since
 from tests.own_tables import migrate
 
 CREATE = f"""
@@ -141,9 +141,8 @@ def test_changes_of_the_own_unit_of_work_are_refused(storage: MeshStorage) -> No
 def test_names_that_cannot_be_watched_are_refused(storage: MeshStorage, raw: Raw) -> None:
     raw.execute(f"CREATE TABLE plain (id int PRIMARY KEY); GRANT ALL ON plain TO {roles.NAME}".encode())
     for name in ("plain", "mesh_messages", "site", "public.site"):
-        with pytest.raises(InvalidInputError, match=f"watch_table; not {name}") as error:
+        with refused("aggregates", match=f"watch_table; not {name}"):
             next(storage.watch("sites", name, "state"))
-        assert error.value.field == "aggregates"
     with pytest.raises(InvalidInputError):
         since(storage, None, ["sites", ""])
     assert len(since(storage, None, ["public.sites"]).changes) == 2

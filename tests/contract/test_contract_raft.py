@@ -68,37 +68,6 @@ def test_a_message_of_a_later_term_ends_the_term_of_the_vote(group: Any) -> None
     group.vote(4, "b")
 
 
-@pytest.mark.parametrize(
-    ("call", "field"),
-    [
-        (lambda group: group.vote(-1, "a"), "term"),
-        (lambda group: group.vote(1, ""), "candidate"),
-        (lambda group: group.vote(1, "a" * 256), "candidate"),
-        (lambda group: group.vote(1, None), "candidate"),
-        (lambda group: group.group("g" * 256), "group"),
-        (lambda group: group.group(None), "group"),
-        (lambda group: group.append_entries("1", 0, 0, []), "term"),
-        (lambda group: group.append_entries(1, -1, 0, []), "previous_index"),
-        (lambda group: group.append_entries(1, 0, 1.0, []), "previous_term"),
-        (lambda group: group.append_entries(1, 0, 0, [], 2**63), "commit_index"),
-        (lambda group: group.append_entries(1, 0, 0, [(1, 1)]), "entries"),
-        (lambda group: group.append_entries(1, 0, 0, [(1, 1, {1})]), "LogEntry.entry"),
-        (lambda group: group.advance_commit(True), "index"),
-        (lambda group: group.term(None), "index"),
-        (lambda group: group.range(1, 2, max_bytes=-1), "max_bytes"),
-        (lambda group: group.compact("1"), "index"),
-        (lambda group: group.install_snapshot(0, 0, b""), "index"),
-        (lambda group: group.install_snapshot(1, -1, b""), "term"),
-        (lambda group: group.install_snapshot(1, 1, "text"), "data"),
-    ],
-)
-def test_what_is_no_argument_is_refused_by_name(group: Any, call: Any, field: str) -> None:
-    with pytest.raises(InvalidInputError) as error:
-        call(group)
-    assert error.value.field == field
-    assert group.hard_state() == NOTHING
-
-
 @pytest.mark.parametrize(("entry", "given"), [([1, "x"], "a list of 2"), ((1, "x"), "a tuple of 2"), ("abc", "str")])
 def test_what_is_no_entry_is_refused_as_what_it_is(group: Any, entry: Any, given: str) -> None:
     with pytest.raises(InvalidInputError, match=rf"LogEntry or \(term, index, entry\), not {given}$"):

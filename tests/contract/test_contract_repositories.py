@@ -4,11 +4,9 @@ from __future__ import annotations
 
 import inspect
 
-import pytest
-
-from mesh_storage import InvalidInputError, Mesh, MeshStorage, UnitOfWork
+from mesh_storage import Mesh, MeshStorage, UnitOfWork
 from mesh_storage.sync import repositories
-from tests.given import message
+from tests.given import message, refused
 
 
 def test_pages_and_batches_have_their_sizes_where_none_is_given() -> None:
@@ -43,7 +41,6 @@ def test_a_stream_gives_everything_and_may_be_left_early(storage: MeshStorage) -
 
 def test_one_object_is_not_added_twice(uow: UnitOfWork) -> None:
     mesh = Mesh(name="one")
-    with pytest.raises(InvalidInputError) as error:
+    with refused("entities"):
         uow.meshes.add_many([mesh, Mesh(name="two"), mesh])
-    assert error.value.field == "entities"
     assert uow.meshes.count() == 0

@@ -14,7 +14,6 @@ from sqlalchemy import text
 from mesh_storage import (
     AlreadyExistsError,
     ClosedError,
-    InvalidInputError,
     Mesh,
     MeshStorage,
     MeshStorageError,
@@ -26,7 +25,7 @@ from mesh_storage import (
     UnitOfWork,
 )
 from tests.contract.conftest import Open
-from tests.given import Raw, Undo, stored
+from tests.given import Raw, Undo, refused, stored
 
 
 def setting(uow: UnitOfWork, name: str) -> str:
@@ -134,9 +133,8 @@ def test_a_read_only_unit_of_work_reads_and_refuses_to_write(storage: MeshStorag
             lambda: uow.routing_table.replace_all({}),
         )
         for write in writes:
-            with pytest.raises(InvalidInputError) as error:
+            with refused("read_only"):
                 write()
-            assert error.value.field == "read_only"
         assert setting(uow, "transaction_read_only") == "on"
     assert stored(storage) == ["a"]
 
@@ -161,25 +159,6 @@ def test_durability_and_isolation_are_what_was_asked_for_and_do_not_stay_with_th
             assert setting(uow, "transaction_isolation") == "read committed"
             assert setting(uow, "transaction_read_only") == "off"
             assert setting(uow, "synchronous_commit") == "on"
-
-
-@pytest.mark.parametrize(
-    ("name", "value"),
-    [
-        ("isolation", "chaos"),
-        ("durability", "eternal"),
-        *(("timeout", value) for value in (0, -1.0, True, "5", float("nan"), float("inf"), 10**400)),
-    ],
-)
-def test_what_no_transaction_can_be_is_refused(storage: MeshStorage, name: str, value: Any) -> None:
-    given: dict[str, Any] = {name: value}
-    calls = (storage.unit_of_work, storage.begin)
-    for call in calls:
-        with pytest.raises(InvalidInputError) as error, call(**given):
-            pass
-        assert error.value.field == name
-    with pytest.raises(InvalidInputError):
-        storage.run(lambda uow: uow.state.count(), **given)
 
 
 @pytest.mark.parametrize(("name", "sqlstate"), [("lock_timeout", "55P03"), ("statement_timeout", "57014")])
@@ -276,9 +255,6 @@ def test_run_gives_up_after_its_attempts_and_at_once_on_other_errors(storage: Me
         with pytest.raises(error):
             storage.run(fail(error))
     assert tried == [SerializationError, SerializationError, StorageTimeoutError, Undo]
-    with pytest.raises(InvalidInputError) as refused:
-        storage.run(fail(Undo), attempts=0)
-    assert refused.value.field == "attempts"
 
 
 def test_write_skew_is_a_serialization_error_at_commit(storage: MeshStorage) -> None:

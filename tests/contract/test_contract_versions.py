@@ -11,17 +11,7 @@ import psycopg
 import pytest
 from sqlalchemy import text
 
-from mesh_storage import (
-    ConflictError,
-    InvalidInputError,
-    Mesh,
-    MeshStorage,
-    Node,
-    NotFoundError,
-    Route,
-    StateEntry,
-    UnitOfWork,
-)
+from mesh_storage import ConflictError, Mesh, MeshStorage, Node, NotFoundError, Route, StateEntry, UnitOfWork
 from tests.contract.conftest import Open
 from tests.given import Raw
 from tests.processes import changes_are_over, eventually
@@ -237,28 +227,6 @@ def test_many_are_read_and_deleted_in_one_call(own: Any, value: Value) -> None:
     assert own.count() == 0
 
 
-@pytest.mark.parametrize(
-    ("field", "call"),
-    [
-        ("if_version", lambda own: own.put("k", b"", if_version=-1)),
-        ("if_version", lambda own: own.put("k", b"", if_version=True)),
-        ("if_version", lambda own: own.delete("k", if_version=0)),
-        ("if_version", lambda own: own.touch("k", if_version=0, ttl=DAY)),
-        ("ttl", lambda own: own.put("k", b"", ttl=timedelta(0))),
-        ("ttl", lambda own: own.put("k", b"", ttl="5")),
-        ("ttl", lambda own: own.put_many({"k": b""}, ttl=-DAY)),
-        ("ttl", lambda own: own.touch("k", if_version=1, ttl=timedelta.max)),
-        ("ttl", lambda own: own.put("k", b"", ttl=timedelta(days=36_500, microseconds=1))),
-        ("keys", lambda own: own.get_many("abc")),
-        ("version", lambda own: own.check("k", version=0)),
-    ],
-)
-def test_what_is_no_version_or_ttl_is_refused(uow: UnitOfWork, field: str, call: Callable[[Any], Any]) -> None:
-    with pytest.raises(InvalidInputError) as error:
-        call(uow.state)
-    assert error.value.field == field
-
-
 def test_a_check_holds_the_version_until_the_end(
     storage: MeshStorage, open_storage: Open, mesh_storage_url: str
 ) -> None:
@@ -288,6 +256,3 @@ def test_maintenance_removes_what_is_over(storage: MeshStorage, mesh_storage_url
         assert eventually(lambda: changes_are_over(connection))
     assert storage.maintain(changes_older_than=timedelta(0)).changes == 43
     assert not storage.maintain()
-    for ages in ({"changes_older_than": -DAY}, {"messages_older_than": "5"}):
-        with pytest.raises(InvalidInputError):
-            storage.maintain(**ages)

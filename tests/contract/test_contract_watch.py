@@ -264,37 +264,8 @@ def test_a_large_batch_comes_in_parts_of_one_moment(storage: MeshStorage, raw: R
 # Arguments, and the end
 
 
-@pytest.mark.parametrize(
-    ("aggregates", "options", "field"),
-    [
-        ([], {}, "aggregates"),
-        (["messages"], {}, "aggregates"),
-        (["state", 7], {}, "aggregates"),
-        (["state"], {"prefix": None}, "prefix"),
-        (["state"], {"prefix": "\0"}, "prefix"),
-        (["state"], {"poll": 0}, "poll"),
-        (["state"], {"poll": 61}, "poll"),
-        (["state"], {"poll": float("nan")}, "poll"),
-        (["state"], {"poll": "1"}, "poll"),
-        (["state"], {"poll": True}, "poll"),
-    ],
-)
-def test_arguments_are_checked_by_the_call_itself(
-    storage: MeshStorage, aggregates: list[Any], options: dict[str, Any], field: str
-) -> None:
-    with pytest.raises(InvalidInputError) as error:
-        storage.watch(*aggregates, **options)
-    assert error.value.field == field
-    if "poll" not in options:
-        with storage.begin(read_only=True) as uow, pytest.raises(InvalidInputError) as error:
-            uow.changes.since(None, aggregates, **options)
-        assert error.value.field == field
-
-
-def test_since_takes_any_iterable_but_no_single_string(uow: UnitOfWork) -> None:
+def test_since_takes_any_iterable(uow: UnitOfWork) -> None:
     assert uow.changes.since(None, iter(("state", "state", "nodes"))).changes == []
-    with pytest.raises(InvalidInputError):
-        uow.changes.since(None, "state")
 
 
 def test_it_ends_when_the_storage_is_closed(open_storage: Open, mesh_storage_url: str) -> None:

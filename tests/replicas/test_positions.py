@@ -22,8 +22,9 @@ from pydantic import SecretStr
 from sqlalchemy import event, insert
 from sqlalchemy.engine import Engine
 
-from mesh_storage import ConfigurationError, ConflictError, InvalidInputError, MeshStorage, StateEntry
+from mesh_storage import ConfigurationError, ConflictError, MeshStorage, StateEntry
 from tests.contract.conftest import opener
+from tests.given import refused
 from tests.replicas.conftest import Open, deployed, disturbed, port_of, ports, put, read, read_from, reasons
 from tests.servers import Replication, execute
 
@@ -180,9 +181,8 @@ def test_positions_are_known_after_a_commit_and_are_in_order(replicated: MeshSto
 
 
 def test_a_position_of_another_cluster_is_refused(replicated: MeshStorage, storage: MeshStorage) -> None:
-    with pytest.raises(InvalidInputError, match="another database cluster") as error:
+    with refused("after", match="another database cluster"):
         read(replicated, after=storage.position())
-    assert error.value.field == "after"
 
 
 def test_replaced_cluster_is_noticed(replicated: MeshStorage, servers: Replication) -> None:

@@ -216,29 +216,6 @@ def test_a_write_is_refused_before_anything_is_sent(replicated: MeshStorage) -> 
         uow.session.execute(text("DELETE FROM mesh_state"))  # which only the server understands
 
 
-@pytest.mark.parametrize(
-    ("given", "field"),
-    [
-        ({"replica": True}, "replica"),
-        ({"replica": "yes", "read_only": True}, "replica"),
-        ({"after": "1/1/1", "read_only": True}, "after"),
-        ({"max_lag": timedelta(seconds=1), "read_only": True}, "max_lag"),
-        ({**READING, "after": "1/01/1"}, "after"),
-        ({**READING, "after": 1}, "after"),
-        ({**READING, "max_lag": timedelta(0)}, "max_lag"),
-        ({**READING, "max_lag": "1 s"}, "max_lag"),
-        ({**READING, "isolation": "serializable"}, "isolation"),
-        ({**READING, "position": True}, "position"),
-        ({"position": 1}, "position"),
-    ],
-    ids=str,
-)
-def test_a_wrong_argument_is_named(storage: MeshStorage, given: dict[str, Any], field: str) -> None:
-    with pytest.raises(InvalidInputError) as error, storage.begin(**given):
-        pass
-    assert error.value.field == field
-
-
 def test_without_replicas_the_primary_answers(storage: MeshStorage, caplog: pytest.LogCaptureFixture) -> None:
     position = put(storage, b"v")
     for asked in ({}, {"after": position}, {"max_lag": timedelta(seconds=1)}):

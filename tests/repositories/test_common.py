@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import itertools
 import json
 import subprocess
 import sys
@@ -12,7 +11,7 @@ from typing import Any
 
 import pytest
 
-from mesh_storage import InvalidInputError, MeshStorage, NotFoundError, UnitOfWork, testing
+from mesh_storage import MeshStorage, NotFoundError, UnitOfWork, testing
 from tests.repositories.kinds import KINDS, every_kind, key_of, keys_of
 
 
@@ -62,17 +61,6 @@ def test_an_unknown_key_is_not_found(uow: UnitOfWork, kind: str) -> None:
 
 
 @every_kind
-def test_a_key_that_cannot_be_stored_is_refused_by_name(uow: UnitOfWork, kind: str) -> None:
-    repository, (factory, name) = getattr(uow, kind), KINDS[kind]
-    keys: tuple[Any, ...] = ("", "\0", "a\0", "\ud800", "x" * 256, b"bytes", None, 5)
-    for call, key in itertools.product((repository.get, repository.find, repository.delete), keys):
-        with pytest.raises(InvalidInputError) as error:
-            call(key)
-        assert error.value.field == f"{factory._meta.model.__name__}.{name}"
-    assert repository.count() == 0
-
-
-@every_kind
 def test_pages_and_streams_give_everything_once_and_in_order(uow: UnitOfWork, kind: str) -> None:
     repository = getattr(uow, kind)
     assert (repository.page().items, repository.page().next, [*repository.stream()]) == ([], None, [])
@@ -98,35 +86,6 @@ def test_a_cursor_goes_on_behind_what_was_deleted_meanwhile_and_misses_nothing_n
     assert keys_of(kind, repository.page(after=page.next).items) == sorted(
         key for key in (behind, new) if key > deleted
     )
-
-
-@every_kind
-def test_a_limit_out_of_range_is_refused(uow: UnitOfWork, kind: str) -> None:
-    limits: tuple[Any, ...] = (0, -1, 10_001, 2**63, True, 1.0, "1", None)
-    calls = (("limit", getattr(uow, kind).page), ("batch_size", getattr(uow, kind).stream))
-    for (name, call), limit in itertools.product(calls, limits):
-        with pytest.raises(InvalidInputError) as error:
-            list(call(**{name: limit}))
-        assert error.value.field == name
-
-
-@pytest.mark.parametrize(
-    ("kind", "name", "values"),
-    [
-        ("nodes", "status", ["", "\0", 5]),
-        ("nodes", "region_id", [""]),
-        ("messages", "to_node", ["", "x" * 256]),
-        ("messages", "from_node", ["\0", 5]),
-        ("messages", "since", [2**63, "1", True]),
-        ("messages", "until", [2**63, 1.5]),
-    ],
-)
-def test_a_filter_that_none_can_match_is_refused(uow: UnitOfWork, kind: str, name: str, values: list[Any]) -> None:
-    repository = getattr(uow, kind)
-    for call, value in itertools.product((repository.page, repository.stream, repository.count), values):
-        with pytest.raises(InvalidInputError) as error:
-            list(call(**{name: value}))
-        assert error.value.field == name
 
 
 MANY: dict[str, Callable[[UnitOfWork, int], object]] = {

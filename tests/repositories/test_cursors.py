@@ -14,6 +14,7 @@ from hypothesis import strategies as st
 
 from mesh_storage import ConflictError, InvalidInputError, MeshStorage, UnavailableError, UnitOfWork
 from mesh_storage.testing import Databases, MessageFactory, NodeFactory
+from tests.given import refused
 
 quick = settings(
     derandomize=True, database=None, deadline=None, max_examples=60, suppress_health_check=list(HealthCheck)
@@ -53,9 +54,8 @@ BAD: list[Any] = [
 def test_what_is_no_cursor_is_refused(shared: MeshStorage, page: Callable[[UnitOfWork, str], object]) -> None:
     with shared.begin(read_only=True) as uow:
         for cursor in BAD:
-            with pytest.raises(InvalidInputError) as error:
+            with refused("after"):
                 page(uow, cursor)
-            assert error.value.field == "after"
 
 
 def edited(cursor: str) -> st.SearchStrategy[str]:

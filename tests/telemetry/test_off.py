@@ -8,7 +8,8 @@ from typing import Any
 import pytest
 from opentelemetry.sdk.trace import TracerProvider
 
-from mesh_storage import ConfigurationError, InvalidInputError, MeshStorage, Telemetry
+from mesh_storage import ConfigurationError, MeshStorage, Telemetry
+from tests.given import refused
 from tests.processes import python
 
 pytestmark = pytest.mark.slow
@@ -67,14 +68,12 @@ with MeshStorage.open(sys.argv[1], telemetry=Telemetry()) as before:
 
 @pytest.mark.parametrize("given", [True, {}, Telemetry, TracerProvider()])
 def test_what_is_no_telemetry_is_refused_before_anything_is_opened(given: Any) -> None:
-    with pytest.raises(InvalidInputError, match="telemetry") as error:
+    with refused("telemetry", match="telemetry"):
         MeshStorage.open("postgresql://nowhere.invalid/none", telemetry=given)
-    assert error.value.field == "telemetry"
 
 
 @pytest.mark.parametrize("name", ["meter_provider", "tracer_provider"])
 def test_a_wrong_provider_is_refused_by_name(name: str) -> None:
     wrong: Any = {name: object()}
-    with pytest.raises(InvalidInputError, match=name) as error:
+    with refused(name, match=name):
         Telemetry(**wrong)
-    assert error.value.field == name

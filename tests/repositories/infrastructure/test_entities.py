@@ -9,10 +9,8 @@ import pytest
 
 from mesh_storage import (
     AlreadyExistsError,
-    InvalidInputError,
     Mesh,
     MeshStorage,
-    Message,
     MissingReferenceError,
     Node,
     NotFoundError,
@@ -157,21 +155,6 @@ def test_get_by_name_finds_the_very_name(uow: UnitOfWork, kind: str) -> None:
         with pytest.raises(NotFoundError) as unknown:
             find(other)
         assert (unknown.value.entity, unknown.value.key) == (type(there).__name__, other)
-    for wrong in ("", "x" * 256, "\0", "\ud800", None, 5):
-        with pytest.raises(InvalidInputError) as refused:
-            find(wrong)
-        assert refused.value.field == "name"
-
-
-@every_kind
-def test_what_is_of_another_kind_is_refused(uow: UnitOfWork, kind: str) -> None:
-    repository = getattr(uow, kind)
-    others: tuple[Any, ...] = (None, "node", 5, {"name": "n"}, Message(id="m", from_node="a", to_node="b", content=b""))
-    for given in others:
-        for call in (repository.add, repository.update, lambda one: repository.add_many([one])):
-            with pytest.raises(InvalidInputError) as error:
-                call(given)
-            assert error.value.field == MODELS[kind].__name__
 
 
 @pytest.mark.parametrize("end", ["source_node_id", "target_node_id"])

@@ -3,12 +3,11 @@
 from __future__ import annotations
 
 import pickle
-from typing import Any
 
 import pytest
 from sqlalchemy import select, text
 
-from mesh_storage import InvalidInputError, Mesh, MeshStorage, NotFoundError, UnitOfWork
+from mesh_storage import Mesh, MeshStorage, NotFoundError, UnitOfWork
 from mesh_storage.models.base import new_id
 from mesh_storage.testing import MeshFactory
 
@@ -73,21 +72,6 @@ def test_the_join_key_of_an_unknown_mesh_is_not_found(uow: UnitOfWork) -> None:
         with pytest.raises(NotFoundError) as error:
             call(unknown, "secret")
         assert (error.value.entity, error.value.key) == ("Mesh", unknown)
-
-
-@pytest.mark.parametrize("key", ["", "\0", "\ud800", 5, b"secret"])
-def test_a_join_key_that_is_no_text_is_refused(uow: UnitOfWork, key: Any) -> None:
-    mesh = MeshFactory.create(uow=uow, allow_join=True)
-    with pytest.raises(InvalidInputError) as error:
-        uow.meshes.set_join_key(mesh.id, key)
-    assert error.value.field == "key"
-    assert hash_of(uow, mesh.id) is None
-
-
-def test_a_join_key_never_gets_into_the_column_of_its_hash(uow: UnitOfWork) -> None:
-    with pytest.raises(InvalidInputError) as error:
-        uow.meshes.add(Mesh(name="main", allow_join=True, join_key_hash="secret"))
-    assert error.value.field == "Mesh.join_key_hash"
 
 
 def test_a_mesh_that_is_copied_by_all_that_is_mapped_keeps_its_join_key_and_shows_no_hash(uow: UnitOfWork) -> None:

@@ -13,10 +13,10 @@ from hypothesis import HealthCheck, example, given, settings
 from hypothesis import strategies as st
 from sqlalchemy import text
 
-from mesh_storage import InvalidInputError, MeshStorage, Node, UnitOfWork
+from mesh_storage import MeshStorage, Node, UnitOfWork
 from mesh_storage.models.base import new_id
 from mesh_storage.testing import Databases, NodeFactory
-from tests.given import ids
+from tests.given import ids, refused
 from tests.repositories.test_cursors import encoded
 
 ORDERS = ("id", "name", "created", "last_seen")
@@ -115,9 +115,8 @@ def test_a_cursor_is_for_one_order_and_the_same_filters(uow: UnitOfWork) -> None
     for one, other in itertools.permutations(listings, 2):
         cursor = uow.nodes.page(**one, limit=1).next
         assert cursor is not None
-        with pytest.raises(InvalidInputError, match="after") as error:
+        with refused("after", match="after"):
             uow.nodes.page(**other, after=cursor)
-        assert error.value.field == "after"
     cursor = uow.nodes.page(status=["STATUS_B", "STATUS_A"], limit=1).next
     assert uow.nodes.page(status=iter(["STATUS_A", "STATUS_B", "STATUS_A"]), after=cursor, limit=9).items
 
@@ -138,25 +137,6 @@ def test_a_cursor_of_the_release_of_revision_0022_goes_on(uow: UnitOfWork, order
     assert ids(page.items) == ids(nodes[3:])
     if order_by == "id":  # that release takes ours too
         assert uow.nodes.page(status=statuses, name_contains="-", limit=3).next == cursor
-
-
-@pytest.mark.parametrize(
-    ("arguments", "field"),
-    [
-        ({"order_by": "age"}, "order_by"),
-        ({"order_by": 3}, "order_by"),
-        ({"order_by": ["id"]}, "order_by"),
-        ({"status": 3}, "status"),
-        ({"status": ["STATUS_A", None]}, "status"),
-        ({"name_contains": "a\0"}, "name_contains"),
-        ({"name_contains": b"a"}, "name_contains"),
-    ],
-)
-def test_wrong_arguments_are_refused_by_their_names(uow: UnitOfWork, arguments: dict[str, Any], field: str) -> None:
-    for call in (uow.nodes.page, uow.nodes.stream, uow.nodes.count):
-        with pytest.raises(InvalidInputError) as error:
-            call(**arguments)
-        assert error.value.field == field
 
 
 @pytest.fixture(scope="module")

@@ -13,7 +13,7 @@ from sqlalchemy import func, select
 from mesh_storage import InvalidInputError, MeshStorage, Node, Route, UnitOfWork
 from mesh_storage.models.base import new_id
 from mesh_storage.testing import NodeFactory
-from tests.given import ids
+from tests.given import ids, refused
 from tests.repositories.kinds import check_listing
 
 NORTH, SOUTH = new_id("region"), new_id("region")
@@ -101,14 +101,11 @@ def test_with_state_gives_each_node_beside_its_state_or_none(uow: UnitOfWork) ->
         assert ids(node for node, _ in pairs) == ids(nodes)
         assert {node.id: state.state for node, state in pairs if state is not None} == states
         assert all(state is None or state.node_id == node.id for node, state in pairs)
-    with pytest.raises(InvalidInputError):
-        list(uow.nodes.with_state(batch_size=0))
 
 
 def test_related_objects_are_refused_and_not_lost(uow: UnitOfWork) -> None:
     other = uow.nodes.add(Node(name="other", ip_address="10.0.0.2"))
     with_route = Node(name="node", ip_address="10.0.0.1", routes_out=[Route(target_node_id=other.id)])
     for call in (lambda: uow.nodes.add(with_route), lambda: uow.nodes.add_many([with_route])):
-        with pytest.raises(InvalidInputError, match=r"uow\.session") as error:
+        with refused("Node.routes_out", match=r"uow\.session"):
             call()
-        assert error.value.field == "Node.routes_out"

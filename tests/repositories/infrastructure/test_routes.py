@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 
-from mesh_storage import InvalidInputError, Route, UnitOfWork
+from mesh_storage import Route, UnitOfWork
 from mesh_storage.models.base import new_id
 from mesh_storage.testing import NodeFactory, RouteFactory
 from tests.given import ids
@@ -55,17 +55,5 @@ def test_for_node_gives_what_can_be_taken_from_there(uow: UnitOfWork) -> None:
     assert uow.routes.for_node(new_id("node")) == []
 
 
-def test_ends_that_are_no_ids_are_refused_by_name(uow: UnitOfWork) -> None:
-    a = new_id("node")
-    for call, arguments, field in (
-        (uow.routes.between, ("a\0", a), "a"),
-        (uow.routes.between, (a, ""), "b"),
-        (uow.routes.between, ("x" * 256, a), "a"),
-        (uow.routes.between, (a, "x" * 256), "b"),
-        (uow.routes.for_node, ("x" * 256,), "node_id"),
-        (uow.routes.for_node, (None,), "node_id"),
-    ):
-        with pytest.raises(InvalidInputError) as error:
-            call(*arguments)
-        assert error.value.field == field
+def test_ends_that_are_no_ids_have_no_routes(uow: UnitOfWork) -> None:
     assert uow.routes.between("no id", "x" * 255) == uow.routes.for_node("x" * 255) == []

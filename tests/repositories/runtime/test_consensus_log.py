@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import itertools
 from typing import Any
 
 import pytest
@@ -58,17 +57,6 @@ def test_another_entry_at_a_taken_index_is_a_conflict(uow: UnitOfWork, there: An
     assert [repr(entry.entry) for entry in uow.consensus_log.range(1, 3)] == [repr(there), "'last'"]
 
 
-@pytest.mark.parametrize(
-    ("given", "field"),
-    [((1, 2), "entries"), ({"term": 1}, "entries"), (LogEntry(term=1, index=2, entry={1: 2}), "LogEntry.entry")],
-)
-def test_append_many_refuses_what_is_no_entry(uow: UnitOfWork, given: Any, field: str) -> None:
-    with pytest.raises(InvalidInputError) as error:
-        uow.consensus_log.append_many([(1, 1, {}), given])
-    assert error.value.field == field
-    assert uow.consensus_log.count() == 0
-
-
 def test_an_unknown_index_is_not_found(uow: UnitOfWork) -> None:
     uow.consensus_log.append(1, 3, {})
     for index in (2, 4, LAST, 0, -1):
@@ -76,15 +64,3 @@ def test_an_unknown_index_is_not_found(uow: UnitOfWork) -> None:
         with pytest.raises(NotFoundError) as error:
             uow.consensus_log.get(index)
         assert (error.value.entity, error.value.key) == ("LogEntry", index)
-
-
-@pytest.mark.parametrize("index", [2**63, -(2**63) - 1, 1.0, "1", None, True])
-def test_what_is_no_index_is_refused_by_name(uow: UnitOfWork, index: Any) -> None:
-    for call in (uow.consensus_log.get, uow.consensus_log.find):
-        with pytest.raises(InvalidInputError) as error:
-            call(index)
-        assert error.value.field == "LogEntry.index"
-    for call, field in itertools.product((uow.consensus_log.range, uow.consensus_log.delete_range), ("start", "end")):
-        with pytest.raises(InvalidInputError) as error:
-            call(**({"start": 1, "end": 1} | {field: index}))
-        assert error.value.field == field

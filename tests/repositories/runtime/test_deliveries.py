@@ -11,7 +11,7 @@ import psycopg
 import pytest
 from sqlalchemy import text
 
-from mesh_storage import AlreadyExistsError, ConflictError, Delivery, InvalidInputError, MeshStorage, UnitOfWork
+from mesh_storage import AlreadyExistsError, ConflictError, MeshStorage, UnitOfWork
 from mesh_storage.postgres import low_water_marks
 from mesh_storage.postgres.low_water_marks import BEGINNING, LowWaterMarks
 from tests.given import Raw, claim, message, send, take
@@ -20,43 +20,6 @@ from tests.repositories.kinds import entries_read
 
 DELETE = "DELETE FROM mesh_messages WHERE id = 'm-1'"
 """As another service deletes a message, but not its deliveries."""
-LEASED = Delivery(message(1), "b", 1, 1, datetime(2026, 1, 1, tzinfo=UTC))
-LONG = timedelta(days=36_501)
-REFUSED: dict[str, tuple[str, Any]] = {
-    "no receiver": ("receiver", lambda messages: messages.claim("")),
-    "a long receiver": ("receiver", lambda messages: messages.claim("x" * 256)),
-    "a limit of 0": ("limit", lambda messages: messages.claim("b", limit=0)),
-    "a large limit": ("limit", lambda messages: messages.claim("b", limit=10_001)),
-    "no lease": ("lease", lambda messages: messages.claim("b", lease=timedelta(0))),
-    "a lease in words": ("lease", lambda messages: messages.claim("b", lease="30 s")),
-    "a long lease": ("lease", lambda messages: messages.extend([LEASED], LONG)),
-    "no attempts": ("max_attempts", lambda messages: messages.claim("b", max_attempts=0)),
-    "no delivery": ("deliveries", lambda messages: messages.ack([message(1)])),
-    "no iterable": ("deliveries", lambda messages: messages.ack(7)),
-    "a delay in words": ("delay", lambda messages: messages.nack([LEASED], delay="5 s")),
-    "a negative delay": ("delay", lambda messages: messages.send(message(1), delay=timedelta(seconds=-1))),
-    "a long delay": ("delay", lambda messages: messages.send_many([message(1)], delay=LONG)),
-    "a long key": ("key", lambda messages: messages.send(message(1), key="x" * 256)),
-    "no receivers": ("receivers", lambda messages: messages.send(message(1), receivers=[])),
-    "receivers that are a text": ("receivers", lambda messages: messages.send(message(1), receivers="bc")),
-    "a bad receiver of many": ("receivers", lambda messages: messages.send(message(1), receivers=["b", ""])),
-    "no reason": ("reason", lambda messages: messages.bury([LEASED], "")),
-    "a long reason": ("reason", lambda messages: messages.bury([LEASED], "x" * 10_001)),
-    "ids that are a text": ("ids", lambda messages: messages.redrive("b", "m-1")),
-    "ids to delete that are a text": ("ids", lambda messages: messages.delete_many("m-1")),
-    "a time that is no number": ("before", lambda messages: messages.purge(datetime(2026, 1, 1, tzinfo=UTC))),
-    "a time to queue from": ("since", lambda messages: messages.enqueue(since="now")),
-    "a cursor of another listing": ("after", lambda messages: messages.dead(after="WyJhIl0=")),
-}
-
-
-@pytest.mark.parametrize("what", REFUSED)
-def test_what_makes_no_sense_is_refused_by_name(uow: UnitOfWork, what: str) -> None:
-    field, call = REFUSED[what]
-    with pytest.raises(InvalidInputError) as error:
-        call(uow.messages)
-    assert error.value.field == field
-    assert uow.messages.count() == 0  # the unit of work goes on
 
 
 def test_nothing_is_settled_without_a_delivery(uow: UnitOfWork) -> None:

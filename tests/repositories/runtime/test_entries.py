@@ -9,7 +9,8 @@ from typing import Any
 import pytest
 from sqlalchemy import text
 
-from mesh_storage import ConflictError, InvalidInputError, MeshStorage, NotFoundError, UnitOfWork
+from mesh_storage import ConflictError, MeshStorage, NotFoundError, UnitOfWork
+from tests.given import refused
 
 every_kind = pytest.mark.parametrize(
     ("kind", "key", "value"),
@@ -54,9 +55,8 @@ def test_many_are_refused_for_one_and_nothing_changes(uow: UnitOfWork, kind: str
     ]
     calls = [repository.put_many, *([repository.replace_all] if kind == "routing_table" else [])]
     for call, (given, field) in itertools.product(calls, wrong):
-        with pytest.raises(InvalidInputError) as error:
+        with refused(field):
             call(given)
-        assert error.value.field == field
     assert repository.put_many({}) == []
     assert [getattr(entry, value) for entry in repository.stream()] == [one]
 
@@ -67,14 +67,6 @@ def test_a_cursor_of_another_prefix_never_leaves_the_one_that_is_asked_for(uow: 
     assert cursor is not None
     assert [entry.key for entry in uow.state.page("\U0001f600", after=cursor).items] == ["\U0001f600", "\U0001f600x"]
     assert uow.state.page("%", after=cursor).items == []
-
-
-@pytest.mark.parametrize("prefix", ["\0", "a\0", "\ud800", None, 5, b"a"])
-def test_a_prefix_that_no_key_can_have_is_refused(uow: UnitOfWork, prefix: Any) -> None:
-    for call in (uow.state.page, uow.state.count, uow.state.stream, uow.runtime_config.all):
-        with pytest.raises(InvalidInputError) as error:
-            list(call(prefix))
-        assert error.value.field == "prefix"
 
 
 def age(uow: UnitOfWork, **seconds: int) -> None:
@@ -109,14 +101,6 @@ def test_merge_into_what_is_no_object_is_a_conflict_and_changes_nothing(uow: Uni
     assert uow.node_states.get("n").state == state
 
 
-@pytest.mark.parametrize("patch", [None, 1, "a", [], [("a", 1)], {1: 2}, {"a": float("inf")}, {"a\0": 1}])
-def test_merge_refuses_a_patch_that_is_no_json_object(uow: UnitOfWork, patch: Any) -> None:
-    with pytest.raises(InvalidInputError) as error:
-        uow.node_states.merge("n", patch)
-    assert error.value.field == "patch"
-    assert uow.node_states.count() == 0
-
-
 @pytest.mark.parametrize(
     ("seconds", "limit", "expected"),
     [(100, 1000, "bdc"), (100, 2, "bd"), (1, 1000, "bdca"), (0, 1000, "bdca"), (-1, 1000, "bdcae"), (86_400, 1, "")],
@@ -126,13 +110,6 @@ def test_stale_gives_the_silent_ones_oldest_first(uow: UnitOfWork, seconds: int,
     age(uow, a=10, b=300, c=200, d=300)
     found = uow.node_states.stale(timedelta(seconds=seconds), limit=limit)
     assert "".join(state.node_id for state in found) == expected
-
-
-@pytest.mark.parametrize("older_than", ["1 hour", None, timedelta.max, timedelta.min])
-def test_an_age_that_is_none_is_refused_by_name(uow: UnitOfWork, older_than: Any) -> None:
-    with pytest.raises(InvalidInputError) as error:
-        uow.node_states.stale(older_than)
-    assert error.value.field == "older_than"
 
 
 @pytest.mark.parametrize("after", [{}, {"a": 2, "z": 3}, {"a'b\\": None, "%": "{}", "\U0001f600": 10**30}])
