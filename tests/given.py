@@ -180,7 +180,9 @@ def dead(storage: MeshStorage) -> Delivery:
     return found
 
 
-def consume_all(storage: MeshStorage, handle: Callable[[UnitOfWork, Delivery], object], **options: Any) -> None:
+def consume_all(
+    storage: MeshStorage, handle: Callable[[UnitOfWork, Delivery], object], seconds: float = 60, **options: Any
+) -> None:
     """Consume until nothing is left but what was set aside."""
 
     def is_done() -> bool:
@@ -191,7 +193,7 @@ def consume_all(storage: MeshStorage, handle: Callable[[UnitOfWork, Delivery], o
     with ThreadPoolExecutor(1) as threads:
         working = threads.submit(storage.consume, "b", handle, **{"poll": 0.02, "stop": stop} | options)
         try:
-            assert eventually(is_done)
+            assert eventually(is_done, seconds)
         finally:
             stop.set()
         working.result(30)

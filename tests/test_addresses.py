@@ -16,8 +16,9 @@ from psycopg.conninfo import conninfo_to_dict
 from pydantic import SecretStr
 from sqlalchemy import text
 
-from mesh_storage import ConfigurationError, MeshStorage, Settings, UnavailableError, schema
+from mesh_storage import ConfigurationError, Delivery, MeshStorage, Settings, UnavailableError, UnitOfWork, schema
 from mesh_storage.postgres.arguments import connect_arguments, replica_arguments
+from tests.given import consume_all, dead, send
 
 FULL = "me:p%40ss@one:5433,two:5434/mesh?target_session_attrs=read-write&connect_timeout=3&application_name=a+b%20c"
 PARTS = {
@@ -223,6 +224,18 @@ def test_a_database_of_another_encoding_gives_text_as_it_came(other_encoding: st
             uow.state.put("schlüssel", b"v")
         with storage.begin(read_only=True) as uow:
             assert uow.state.get("schlüssel").key == "schlüssel"
+
+
+@pytest.mark.parametrize("other_encoding", ["LATIN1"], indirect=True)
+def test_a_reason_that_the_encoding_of_the_database_lacks_ends_no_worker(other_encoding: str) -> None:
+    def handle(_uow: UnitOfWork, _delivery: Delivery) -> None:
+        raise ValueError("5 \u20ac")
+
+    schema.upgrade(other_encoding)
+    with MeshStorage.open(other_encoding) as storage:
+        send(storage, 1)
+        consume_all(storage, handle, max_attempts=1)
+        assert dead(storage).reason == "ValueError: 5 \\u20ac"
 
 
 @pytest.mark.parametrize("encoding", ["SQL_ASCII", "LATIN1", "nonsense"])

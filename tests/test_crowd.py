@@ -9,16 +9,15 @@ import threading
 import time
 from collections import Counter
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import ExitStack, suppress
-from typing import Any
+from contextlib import ExitStack
 
 import psycopg
 import pytest
 from sqlalchemy import event
 
-from mesh_storage import ConflictError, Delivery, MeshStorage, Message, Settings, UnavailableError
+from mesh_storage import Delivery, MeshStorage, Message
 from mesh_storage.aio import AsyncMeshStorage, AsyncUnitOfWork
-from tests.given import backlog, executed, send
+from tests.given import executed, send
 from tests.processes import ROOT, eventually
 
 DYING = """
@@ -88,30 +87,6 @@ def test_a_thousand_devices_are_waited_for_at_once_over_ten_connections(
     }
 
 
-def test_a_second_cancellation_reaches_all_handlers_and_gives_their_deliveries_back(
-    storage: MeshStorage, mesh_storage_url: str
-) -> None:
-    async def main() -> None:
-        begun = asyncio.Barrier(4)
-
-        async def handle(_uow: AsyncUnitOfWork, _delivery: Delivery) -> None:
-            await begun.wait()
-            await asyncio.Event().wait()
-
-        async with AsyncMeshStorage.open(mesh_storage_url) as opened, asyncio.timeout(60):
-            working = asyncio.create_task(opened.consume("b", handle, concurrency=5))
-            await begun.wait()
-            working.cancel()
-            assert (await asyncio.wait([working], timeout=0.3))[1]
-            working.cancel()
-            await asyncio.wait([working])
-            assert working.cancelled()
-
-    send(storage, 1, 2, 3)
-    asyncio.run(main())
-    assert backlog(storage).due == 3
-
-
 @pytest.mark.slow
 def test_all_who_wait_share_one_question_and_hear_the_news() -> None:
     """On a server of its own, since a commit in any database is news."""
@@ -143,35 +118,3 @@ def test_all_who_wait_share_one_question_and_hear_the_news() -> None:
         assert handled.acquire(timeout=10)
         stop.set()
         assert [each.result(30) for each in waiting] == [None] * 4
-
-
-def test_a_handler_that_got_no_connection_is_not_acknowledged(storage: MeshStorage, mesh_storage_url: str) -> None:
-    has_it, was_refused, stop = threading.Event(), threading.Event(), threading.Event()
-
-    def handle(uow: Any, delivery: Delivery) -> None:
-        if delivery.message.id == "m-1":
-            uow.state.put("m-1", b"")
-            has_it.set()
-            was_refused.wait(10)
-            return
-        has_it.wait(10)
-        with suppress(UnavailableError):
-            uow.state.put("m-2", b"")
-        stop.set()
-        was_refused.set()
-
-    send(storage, 1, 2)
-    with MeshStorage.open(settings=Settings(url=mesh_storage_url, pool_size=1, pool_timeout=0.3)) as small:
-        small.consume("b", handle, concurrency=2, stop=stop)
-    assert [each.message.id for each in storage.run(lambda uow: uow.messages.deliveries()).items] == ["m-2"]
-
-
-def test_a_slow_look_does_not_end_the_wait_for_a_lease(storage: MeshStorage, mesh_storage_url: str) -> None:
-    with storage.lease("lead", b"1", ttl=30), psycopg.connect(mesh_storage_url) as raw:
-        raw.execute("LOCK mesh_state")
-        unlocking, began = threading.Timer(0.5, raw.commit), time.monotonic()
-        unlocking.start()
-        with pytest.raises(ConflictError), storage.lease("lead", b"2", ttl=30, wait=1.2):
-            pass
-        unlocking.join()
-        assert time.monotonic() - began >= 1.2

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 import re
 from collections.abc import Callable
 from typing import Any
@@ -14,6 +13,7 @@ from pydantic import SecretStr
 from mesh_storage import ClosedError, MeshStorage, Settings, UnavailableError, schema
 from mesh_storage.aio import AsyncMeshStorage
 from mesh_storage.sync.server import open_server
+from tests.contract.conftest import opener, unwrapped
 from tests.given import refused
 
 
@@ -48,31 +48,12 @@ def test_repr_tells_where_the_database_is_and_no_password(url: str, place: str) 
         assert repr(storage) == f"<MeshStorage on server {place}: open, 0 of 10 connections in use>"
 
 
-def test_repr_tells_the_pool_and_whether_it_is_open() -> None:
-    async def main() -> None:
-        async with AsyncMeshStorage.open("memory:") as storage, storage.begin():
-            assert re.fullmatch(f"<Async{opened}", repr(storage))
-        assert repr(storage).endswith(": closed>")
-
-    opened = r"MeshStorage on embedded /.+/mesh: open, 1 of 10 connections in use>"
-    asyncio.run(main())
-    with MeshStorage.open("memory:") as storage, storage.begin():
-        assert re.fullmatch(f"<{opened}", repr(storage))
-    assert repr(storage).endswith(": closed>")
-
-
-def test_an_empty_or_committed_async_unit_of_work_may_have_a_timeout(mesh_storage_url: str) -> None:
-    async def main() -> None:
-        async with AsyncMeshStorage.open(mesh_storage_url) as storage:
-            async with storage.begin(timeout=5):
-                pass
-            async with storage.begin(timeout=5) as uow:
-                await uow.state.put("k", b"")
-                await uow.commit()
-            async with storage.begin(read_only=True) as uow:
-                assert await uow.state.count() == 1
-
-    asyncio.run(main())
+@pytest.mark.parametrize(("api", "name"), [("sync", "MeshStorage"), ("asyncio", "AsyncMeshStorage")])
+def test_repr_tells_the_pool_and_whether_it_is_open(api: str, name: str) -> None:
+    with opener(api) as opens, opens("memory:") as storage, storage.begin():
+        said = repr(unwrapped(storage))
+    assert re.fullmatch(f"<{name} on embedded /.+/mesh: open, 1 of 10 connections in use>", said)
+    assert repr(unwrapped(storage)).endswith(": closed>")
 
 
 def test_a_storage_lives_as_long_as_its_unit_of_work() -> None:

@@ -4,10 +4,8 @@ from __future__ import annotations
 
 import logging
 import sys
-import threading
 import time
 from collections.abc import Callable
-from concurrent.futures import ThreadPoolExecutor
 
 import psycopg
 import pytest
@@ -30,20 +28,9 @@ from mesh_storage import (
     UnitOfWork,
 )
 from mesh_storage.postgres.transaction_options import Isolation
-from tests.given import opened, refused, stored
-from tests.processes import eventually
+from tests.given import opened, stored
 from tests.repositories.calls import Work
 from tests.roles import Service
-
-
-def wait_for_lock(uow: UnitOfWork) -> None:
-    """Return when another connection to this database waits for a lock."""
-    # pg_stat_activity would stay the same for the whole transaction.
-    query = """
-        SELECT count(*) > 0 FROM pg_locks JOIN pg_database ON pg_database.oid = database
-        WHERE NOT granted AND datname = current_database()
-    """
-    assert eventually(lambda: bool(uow.session.execute(text(query)).scalar_one()), 20)
 
 
 def add_too_long(uow: UnitOfWork) -> None:
@@ -229,55 +216,6 @@ def test_one_unit_of_work_cannot_be_entered_twice_at_once(mesh_storage_url: str)
         assert stored(storage) == ["c"]
 
 
-def test_two_threads_in_one_unit_of_work_are_refused(storage: MeshStorage) -> None:
-    with storage.begin() as holder, ThreadPoolExecutor(1) as threads:
-        holder.session.execute(text("LOCK TABLE mesh_routing_table"))
-        with storage.unit_of_work() as uow:
-            reading = threads.submit(uow.routing_table.all)
-            wait_for_lock(holder)
-            calls: list[Callable[[], object]] = [lambda: uow.state.put("k", b""), uow.commit, uow.rollback]
-            for call in calls:
-                with pytest.raises(MeshStorageError, match="two threads"):
-                    call()
-            holder.commit()
-            assert reading.result() == {}
-            uow.state.put("k", b"")
-            uow.commit()
-    assert stored(storage) == ["k"]
-
-
-def test_a_call_that_outlives_its_unit_of_work_disturbs_no_other(storage: MeshStorage) -> None:
-    with storage.begin() as holder, ThreadPoolExecutor(1) as threads:
-        holder.session.execute(text("LOCK TABLE mesh_routing_table"))
-        with storage.unit_of_work() as uow:
-            reading = threads.submit(uow.routing_table.all)
-            wait_for_lock(holder)
-        with storage.begin() as other:
-            other.state.put("k", b"")
-        with pytest.raises(MeshStorageError):  # cancelled, although the lock is still held
-            reading.result(5)
-        with pytest.raises(ClosedError):
-            uow.routing_table.all()
-    assert stored(storage) == ["k"]
-
-
-def test_who_waits_for_a_connection_learns_that_the_storage_was_closed(mesh_storage_url: str) -> None:
-    storage = opened(mesh_storage_url, pool_size=1, pool_timeout=1.5)
-    waiting = threading.Event()
-
-    def wait() -> None:
-        waiting.set()
-        with storage.begin():
-            pass
-
-    with storage.begin(), ThreadPoolExecutor(1) as threads:
-        waiter = threads.submit(wait)
-        waiting.wait()
-        storage.close()
-        with pytest.raises(ClosedError):
-            waiter.result()
-
-
 def test_after_the_end_all_is_closed_but_what_was_read(storage: MeshStorage) -> None:
     with storage.begin() as uow:
         entry = uow.state.put("k", b"v")
@@ -314,15 +252,6 @@ def test_a_position_that_cannot_be_asked_for_leaves_transactions_as_they_are(
                 _ = uow.position
             uow.state.put("not committed", b"")
         assert stored(storage) == ["committed"]
-
-
-def test_run_refuses_a_coroutine_function_before_anything(storage: MeshStorage) -> None:
-    async def work(_: UnitOfWork) -> None:
-        raise AssertionError("it is never called")
-
-    storage.close()  # So to begin anything would be another error.
-    with refused("work", match="AsyncMeshStorage"):
-        storage.run(work)
 
 
 def test_the_pauses_of_run_double_from_20_ms_to_2_s_minus_half_of_that_by_chance(

@@ -4,26 +4,20 @@ from __future__ import annotations
 
 import errno
 import itertools
-import logging
 import os
+import signal
 import tracemalloc
+from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
 import psycopg
 import pytest
 
-from mesh_storage import (
-    ConfigurationError,
-    MeshStorage,
-    MeshStorageError,
-    StorageTimeoutError,
-    UnavailableError,
-    schema,
-)
+from mesh_storage import ConfigurationError, MeshStorage, MeshStorageError, schema
 from mesh_storage.postgres.spool import Spool
 from mesh_storage.sync import watch
-from tests.given import END_OTHER_SESSIONS, POLL, Raw, keys, logged, put
+from tests.given import END_OTHER_SESSIONS, POLL, Raw, keys, put
 from tests.processes import eventually
 from tests.servers import new_cluster
 
@@ -38,49 +32,6 @@ def fill(raw: Raw, count: int) -> None:
 
 
 # Outages
-
-
-def test_lost_connections_are_replaced_and_the_outage_is_logged_once(
-    storage: MeshStorage, raw: Raw, caplog: pytest.LogCaptureFixture
-) -> None:
-    caplog.set_level(logging.INFO, "mesh_storage")
-    watching = storage.watch("state", poll=POLL)
-    next(watching)
-    for n in range(3):
-        raw.execute(END_OTHER_SESSIONS)
-        raw.execute("INSERT INTO mesh_state (key, value) VALUES (%s, '')", [f"{n}"])
-        assert keys(next(watching)) == [("state", f"{n}")]
-    lost, back = logged(caplog, "watch")[::2], logged(caplog, "watch")[1::2]
-    assert len(lost) == len(back) <= 3
-    assert {record["levelname"] for record in lost} <= {"WARNING"}
-    assert {record["levelname"] for record in back} <= {"INFO"}
-
-
-@pytest.mark.parametrize(
-    "error",
-    [UnavailableError("away", sqlstate="57P03"), StorageTimeoutError("locked", sqlstate="55P03")],
-    ids=["server", "lock"],
-)
-def test_while_it_cannot_read_it_waits_and_says_so_once(
-    storage: MeshStorage, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch, error: MeshStorageError
-) -> None:
-    caplog.set_level(logging.INFO, "mesh_storage")
-    watching = storage.watch("state", poll=POLL)
-    next(watching)
-    acquire, attempts = storage._pool.acquire, itertools.count(1)
-
-    def refused(*args: Any, **kwargs: Any) -> Any:
-        if next(attempts) <= 6:  # the first one is the question whether to look
-            raise error
-        return acquire(*args, **kwargs)
-
-    put(storage, "meanwhile")
-    monkeypatch.setattr(storage._pool, "acquire", refused)
-    assert keys(next(watching)) == [("state", "meanwhile")]
-    lost, back = logged(caplog, "watch")
-    assert (lost["error"], lost["sqlstate"]) == (type(error).__name__, error.sqlstate)
-    assert back["attempts"] == 5
-    assert back["duration_s"] > 0
 
 
 def test_a_session_that_ends_in_the_middle_of_a_large_batch_is_replaced(
@@ -122,14 +73,6 @@ def test_a_full_disk_is_an_error_that_leaves_the_connection_usable(
     ).fetchone() == (1,)
 
 
-def test_an_error_that_will_not_pass_is_raised(storage: MeshStorage, raw: Raw) -> None:
-    watching = storage.watch("state", poll=POLL)
-    next(watching)
-    raw.execute("ALTER TABLE mesh_changes RENAME TO elsewhere")
-    with pytest.raises(Exception, match="mesh-storage upgrade"):
-        next(watching)
-
-
 @pytest.mark.slow
 def test_a_standby_is_refused_until_it_is_promoted(programs: Path) -> None:
     with new_cluster(programs) as cluster:
@@ -144,6 +87,49 @@ def test_a_standby_is_refused_until_it_is_promoted(programs: Path) -> None:
             assert eventually(lambda: storage.health().writable)
             put(storage, "a")
             assert keys(next(storage.watch("state", poll=POLL))) == [("state", "a")]
+
+
+@pytest.mark.slow
+def test_a_transaction_gets_the_id_of_one_that_was_rolled_back_and_forgotten(tmp_path: Path) -> None:
+    """The server is killed while it is watched, and nothing is lost."""
+    home = tmp_path / "mesh"
+    reused = 0
+    with MeshStorage.open(f"embedded:{home}") as storage:
+
+        def server() -> int:
+            return int((home / "data" / "postmaster.pid").read_text().split()[0])
+
+        def is_back() -> bool:
+            with suppress(psycopg.OperationalError):
+                connect().close()
+                return server() != killed
+            return False
+
+        def connect() -> Raw:
+            return psycopg.connect(**storage._server.connect, autocommit=True)
+
+        watching = storage.watch("state", poll=0.02)
+        cursor = next(watching).cursor
+        for key in map(str, range(4)):
+            with connect() as connection:
+                connection.execute("CHECKPOINT")
+                with connection.transaction(force_rollback=True):  # nothing of it needs to be on disk
+                    connection.execute("INSERT INTO mesh_state (key, value) VALUES ('rolled back', '')")
+                    forgotten = connection.execute("SELECT pg_current_xact_id()::text::bigint").fetchone()
+                with storage.begin(read_only=True) as uow:
+                    cursor = uow.changes.since(cursor, ["state"]).cursor
+                killed = server()
+                os.kill(killed, signal.SIGKILL)
+            assert eventually(is_back, 60)
+            storage.run(lambda uow, key=key: uow.state.put(key, b""), within=30)
+            with storage.begin(read_only=True) as uow:
+                batches = [uow.changes.since(cursor, ["state"]), next(watching)]
+            assert [[change.key for change in batch.changes] for batch in batches] == [[key]] * 2
+            with connect() as connection:
+                reused += (
+                    connection.execute("SELECT xid FROM mesh_changes WHERE key = %s", [key]).fetchone() == forgotten
+                )
+    assert reused, "no id was used anew, so nothing was tried"
 
 
 def test_a_new_cursor_comes_from_time_to_time_without_a_change(

@@ -5,7 +5,8 @@ from __future__ import annotations
 import asyncio
 import random
 import time
-from contextlib import aclosing, suppress
+from collections.abc import Callable
+from contextlib import ExitStack, aclosing, suppress
 from pathlib import Path
 from typing import Any
 
@@ -27,6 +28,7 @@ from tests.aio.conftest import (
     put,
     storage_at_rest,
 )
+from tests.conftest import FROZEN_S, frozen
 from tests.relay import Relay, relayed
 
 pytestmark = each_loop
@@ -338,3 +340,50 @@ def test_after_a_timeout_around_a_statement_nothing_is_committed(run_at_rest: Ru
         assert watch.keys() == ["after"]
 
     run_at_rest(work)
+
+
+# While the server stands still
+
+
+async def call(uow: AsyncUnitOfWork, freeze: Callable[[float], None]) -> None:
+    freeze(0.1)
+    await uow.state.put("k", b"")
+
+
+async def send_much(uow: AsyncUnitOfWork, freeze: Callable[[float], None]) -> None:
+    freeze(0.5)
+    await uow.state.put("k", bytes(60_000_000))  # more than the socket takes
+
+
+async def pause(uow: AsyncUnitOfWork, freeze: Callable[[float], None]) -> None:
+    await uow.state.put("k", b"")
+    freeze(0.1)
+    await asyncio.sleep(FROZEN_S)
+
+
+async def undo(uow: AsyncUnitOfWork, freeze: Callable[[float], None]) -> None:
+    async with uow.savepoint():
+        await uow.session.execute(text("SELECT 1"))
+        freeze(0.1)
+        raise ValueError
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("act", "timeout"), [(call, 0.5), (send_much, None), (pause, None), (undo, None)])
+def test_cancelled_while_the_server_stands_still(run: Run, act: Any, timeout: float | None) -> None:
+    async def main() -> None:
+        def freeze(cancel_after: float) -> None:
+            thaw.enter_context(frozen(pid))
+            limit.reschedule(asyncio.get_running_loop().time() + cancel_after)
+
+        async with AsyncMeshStorage.open("memory:") as storage:
+            begun = time.monotonic()
+            with ExitStack() as thaw, pytest.raises(TimeoutError):
+                async with asyncio.timeout(None) as limit, storage.begin(timeout=timeout) as uow:
+                    pid = await uow.session.scalar(text("SELECT pg_backend_pid()"))
+                    await act(uow, freeze)
+            assert time.monotonic() - begun < FROZEN_S / 2
+            health = await storage.health()
+            assert (health.ok, health.pool_in_use) == (True, 0)
+
+    run(main())

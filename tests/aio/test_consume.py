@@ -59,6 +59,27 @@ def test_a_cancelled_task_gives_back_the_rest(
     assert run(with_messages(mesh_storage_url, 3, work)) == (stored, due, "")
 
 
+def test_a_second_cancellation_reaches_all_handlers_and_gives_their_deliveries_back(
+    run: Run, mesh_storage_url: str
+) -> None:
+    async def work(storage: AsyncMeshStorage) -> None:
+        begun = asyncio.Barrier(4)
+
+        async def handle(_uow: AsyncUnitOfWork, _delivery: Delivery) -> None:
+            await begun.wait()
+            await asyncio.Event().wait()
+
+        working = asyncio.create_task(storage.consume("b", handle, concurrency=5))
+        await begun.wait()
+        working.cancel()
+        assert (await asyncio.wait([working], timeout=0.3))[1]
+        working.cancel()
+        await asyncio.wait([working])
+        assert working.cancelled()
+
+    assert run(with_messages(mesh_storage_url, 3, work)) == ([], 3, "")
+
+
 def test_what_a_handler_awaits_is_cancelled_and_the_worker_goes_on(run: Run, mesh_storage_url: str) -> None:
     async def work(storage: AsyncMeshStorage) -> None:
         stop = asyncio.Event()

@@ -4,13 +4,15 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Callable
+from typing import Any
 
 import pytest
 from sqlalchemy import text
 
 from mesh_storage import MeshStorageError, Node
 from mesh_storage.aio import AsyncMeshStorage, AsyncUnitOfWork
-from tests.aio.conftest import RunAtRest, Watch, eventually, put
+from mesh_storage.aio.postgres import concurrency
+from tests.aio.conftest import Run, RunAtRest, Watch, eventually, put
 
 
 def test_two_hundred_tasks_share_a_pool_of_ten(run_at_rest: RunAtRest, watch: Watch) -> None:
@@ -115,3 +117,26 @@ def test_other_tasks_go_on_while_many_rows_are_added(run_at_rest: RunAtRest) -> 
             assert (await task, len(taken)) == (nodes, 21)
 
     run_at_rest(work)
+
+
+def test_an_ordinary_unit_of_work_takes_no_task_of_its_own_and_leaves_none(run: Run, mesh_storage_url: str) -> None:
+    async def main() -> None:
+        loop = asyncio.get_running_loop()
+        made = list[asyncio.Task[Any]]()
+
+        def note(loop: asyncio.AbstractEventLoop, work: Any, **more: Any) -> asyncio.Task[Any]:
+            made.append(asyncio.Task(work, loop=loop, **more))
+            return made[-1]
+
+        async with AsyncMeshStorage.open(mesh_storage_url) as storage:
+            await put(storage, "k")  # It connects, which is a task.
+            loop.set_task_factory(note)
+            await put(storage, "k")
+            async with storage.unit_of_work(read_only=True) as uow:
+                assert (await uow.state.get("k")).value == b""
+            loop.set_task_factory(None)
+            assert made == []
+            assert [task for task in concurrency._background if task.done()] == []
+            assert not concurrency._unfinished.get(storage._pool._slots)
+
+    run(main())

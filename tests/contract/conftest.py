@@ -165,6 +165,10 @@ def open_storage(request: pytest.FixtureRequest, mesh_storage_url: str, service:
             yield lambda url, **settings: opens(urls.get(url, url), transaction_pooling=True, **settings)
 
 
+without_pooler = pytest.mark.parametrize("open_storage", ["sync", "asyncio"], indirect=True)
+"""Marks a test of what is not so behind a pooler, or does not pass through it."""
+
+
 @contextmanager
 def opener(api: str) -> Generator[Open]:
     """Yield what opens a storage of an API."""

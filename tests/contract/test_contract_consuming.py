@@ -15,9 +15,18 @@ from typing import Any
 import psycopg
 import pytest
 
-from mesh_storage import Backlog, Delivery, MeshStorage, SerializationError, StateEntry, UnavailableError, UnitOfWork
+from mesh_storage import (
+    Backlog,
+    ClosedError,
+    Delivery,
+    MeshStorage,
+    SerializationError,
+    StateEntry,
+    UnavailableError,
+    UnitOfWork,
+)
 from tests.contract.conftest import Open
-from tests.given import EMPTY, Raw, backlog, claim, consume_all, dead, ids, logged, send
+from tests.given import EMPTY, HOUR, Raw, backlog, claim, consume_all, dead, ids, logged, send
 from tests.processes import eventually
 
 
@@ -68,6 +77,15 @@ def test_where_a_handler_failed_is_its_own_line_and_not_that_of_a_library(
     assert str(record["raised_at"]).startswith(str(Path(__file__).parent))
 
 
+def test_the_handler_may_have_been_typed_into_a_shell(storage: MeshStorage, caplog: pytest.LogCaptureFixture) -> None:
+    typed: dict[str, Any] = {"stop": threading.Event()}
+    exec(compile("def handle(uow, delivery):\n    stop.set()\n    int('x')", "<stdin>", "exec"), typed)  # noqa: S102 - as a shell does
+    send(storage, 1)
+    storage.consume("b", typed["handle"], stop=typed["stop"])
+    assert [record["raised_at"] for record in logged(caplog, "consume")] == ["<stdin>:3"]
+    assert backlog(storage).delayed == 1
+
+
 def test_a_slow_unit_of_work_names_its_handler(
     open_storage: Open, mesh_storage_url: str, caplog: pytest.LogCaptureFixture
 ) -> None:
@@ -105,6 +123,26 @@ def test_a_lease_is_extended_for_as_long_as_it_is_handled(storage: MeshStorage) 
         working.result(30)
     assert attempts == [1, 1]
     assert backlog(storage) == EMPTY
+
+
+def test_a_worker_ends_with_its_storage(open_storage: Open, mesh_storage_url: str) -> None:
+    with ThreadPoolExecutor(1) as threads, open_storage(mesh_storage_url) as storage:
+        send(storage, 1)
+        handling, closed = threading.Event(), threading.Event()
+
+        def handle(_: UnitOfWork, __: Delivery) -> None:
+            handling.set()
+            assert closed.wait(30)
+
+        working = threads.submit(storage.consume, "b", handle)
+        assert handling.wait(30)
+        storage.close()
+        closed.set()
+        working.result(30)
+        with pytest.raises(ClosedError):
+            storage.consume("b", handle)
+    with open_storage(mesh_storage_url) as storage:
+        assert backlog(storage) == EMPTY
 
 
 # What a handler says of its own delivery
@@ -321,6 +359,24 @@ def test_what_is_given_back_unbegun_has_lost_no_attempt(storage: MeshStorage) ->
     assert sorted(handled) == [("m-1", 1), ("m-2", 1), ("m-3", 1), ("m-3", 2), ("m-4", 1)]
 
 
+@pytest.mark.one_server
+def test_a_batch_whose_first_attempt_could_not_be_counted_does_not_wait_for_the_end_of_its_leases(
+    storage: MeshStorage, raw: Raw
+) -> None:
+    raw.execute(
+        "CREATE SEQUENCE counted; GRANT USAGE ON SEQUENCE counted TO PUBLIC;"
+        "CREATE FUNCTION refuse_once() RETURNS trigger LANGUAGE plpgsql AS $$ BEGIN"
+        " IF nextval('counted') = 1 THEN RAISE lock_not_available; END IF; RETURN NEW; END $$;"
+        "CREATE TRIGGER refuse_once BEFORE UPDATE ON mesh_deliveries FOR EACH ROW"
+        " WHEN (OLD.state = 'leased' AND NEW.state = 'leased' AND OLD.attempts < NEW.attempts)"
+        " EXECUTE FUNCTION refuse_once()"
+    )
+    handled: list[Delivery] = []
+    send(storage, 1, 2, 3)
+    consume_all(storage, lambda _, delivery: handled.append(delivery), batch=3, lease=HOUR, seconds=10)
+    assert sorted(ids(handled)) == ["m-1", "m-2", "m-3"]
+
+
 # Failures, and leases that are lost
 
 
@@ -340,6 +396,23 @@ def test_a_failure_is_tried_again_later_and_the_last_time_set_aside(
     assert (dead(storage).attempts, str(dead(storage).reason)[:20]) == (2, "ValueError: secret  ")
     assert [(record["attempts"], record["dead"]) for record in logged(caplog, "consume")] == [(1, False), (2, True)]
     assert all("secret" not in str(record) for record in logged(caplog, "consume"))
+
+
+class SpeechlessError(Exception):
+    """An error without a text."""
+
+    def __str__(self) -> str:
+        raise ValueError
+
+
+def test_an_error_without_a_text_stops_nothing(storage: MeshStorage) -> None:
+    def handle(_: UnitOfWork, delivery: Delivery) -> None:
+        if delivery.message.id == "m-1":
+            raise SpeechlessError
+
+    send(storage, 1, 2)
+    consume_all(storage, handle, max_attempts=1)
+    assert dead(storage).reason == "SpeechlessError: no text"
 
 
 @pytest.mark.parametrize("how", ["its lease was over", "it was acknowledged or deleted"])

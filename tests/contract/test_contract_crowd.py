@@ -4,11 +4,12 @@ from __future__ import annotations
 
 import threading
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
 from typing import Any
 
 from sqlalchemy import text
 
-from mesh_storage import Delivery, MeshStorage, NodeState, UnitOfWork
+from mesh_storage import Delivery, MeshStorage, NodeState, UnavailableError, UnitOfWork
 from tests.contract.conftest import Open
 from tests.given import EMPTY, Raw, backlog, claim, consume_all, send
 from tests.processes import eventually
@@ -113,3 +114,26 @@ def test_it_stops_after_those_in_hand_whose_leases_it_extends_and_a_removed_rece
         go_on.set()
         working.result(30)
     assert (storage.run(lambda uow: [each.key for each in uow.state.stream()]), backlog(storage).due) == (["m-1"], 1)
+
+
+def test_a_handler_that_got_no_connection_is_not_acknowledged(
+    storage: MeshStorage, open_storage: Open, mesh_storage_url: str
+) -> None:
+    has_it, was_refused, stop = threading.Event(), threading.Event(), threading.Event()
+
+    def handle(uow: Any, delivery: Delivery) -> None:
+        if delivery.message.id == "m-1":
+            uow.state.put("m-1", b"")
+            has_it.set()
+            was_refused.wait(10)
+            return
+        has_it.wait(10)
+        with suppress(UnavailableError):
+            uow.state.put("m-2", b"")
+        stop.set()
+        was_refused.set()
+
+    send(storage, 1, 2)
+    with open_storage(mesh_storage_url, pool_size=1, pool_timeout=0.3) as small:
+        small.consume("b", handle, concurrency=2, stop=stop)
+    assert [each.message.id for each in storage.run(lambda uow: uow.messages.deliveries()).items] == ["m-2"]

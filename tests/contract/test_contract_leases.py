@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import logging
+import sys
 import threading
 import time
 from collections.abc import Callable
@@ -14,8 +15,9 @@ import psycopg
 import pytest
 
 from mesh_storage import ClosedError, ConflictError, MeshStorage
+from mesh_storage.postgres import lease_term
 from tests.contract.conftest import Open
-from tests.given import HOUR
+from tests.given import HOUR, Raw, executed, logged
 from tests.processes import eventually
 
 TTL = timedelta(seconds=0.6)
@@ -27,7 +29,7 @@ def stored(storage: MeshStorage, name: str = "leader") -> Any:
 
 
 def events(caplog: pytest.LogCaptureFixture) -> list[str]:
-    return [each.getMessage() for each in caplog.records if vars(each).get("event") == "lease"]
+    return [record["message"] for record in logged(caplog, "lease")]
 
 
 def taken(storage: MeshStorage, holder: bytes = b"other", **given: Any) -> Any:
@@ -46,6 +48,8 @@ def test_it_is_an_entry_of_the_shared_state_which_is_gone_with_the_block(storage
     assert not lease.held
     assert stored(storage) is None
     assert lease.token == entry.version
+    with storage.lease("leader", b"node-a", ttl=HOUR, wait=0) as again:
+        assert again.token > lease.token
 
 
 def test_it_is_renewed_for_as_long_as_the_block_runs(storage: MeshStorage) -> None:
@@ -57,6 +61,34 @@ def test_it_is_renewed_for_as_long_as_the_block_runs(storage: MeshStorage) -> No
             assert stored(storage).version == lease.token == first.version
             time.sleep(0.02)
         assert stored(storage).expires_at > first.expires_at + 2 * TTL
+
+
+@pytest.mark.skipif(sys.platform != "linux", reason="other platforms have no such clock")
+def test_the_clock_goes_on_while_the_machine_is_suspended(
+    storage: MeshStorage, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    assert lease_term.now() == pytest.approx(time.clock_gettime(time.CLOCK_BOOTTIME), abs=1)
+    with storage.lease("leader", b"a", ttl=HOUR) as lease:
+        awake = lease_term.now
+        monkeypatch.setattr(lease_term, "now", lambda: awake() + HOUR.total_seconds())
+        assert not lease.held
+
+
+def test_it_is_not_held_beyond_its_time_however_long_a_renewal_takes(
+    storage: MeshStorage, raw: Raw, caplog: pytest.LogCaptureFixture
+) -> None:
+    with storage.lease("leader", b"a", ttl=TTL) as lease:
+        with raw.transaction():
+            raw.execute("SELECT FROM mesh_state FOR UPDATE")
+            locked = time.monotonic()
+            assert eventually(lambda: not lease.held)
+            assert time.monotonic() - locked <= TTL.total_seconds() + 0.1
+            assert eventually(lambda: "lease lost" in caplog.text)
+            leaving = time.monotonic()
+        time.sleep(TTL.total_seconds())
+        assert not lease.held  # also now that it could be renewed
+    assert time.monotonic() - leaving < 5
+    assert [vars(each)["reason"] for each in caplog.records if each.getMessage() == "lease lost"] == ["expired"]
 
 
 def test_who_does_not_get_it_learns_who_has_it(storage: MeshStorage) -> None:
@@ -77,6 +109,17 @@ def test_a_wait_ends_when_it_is_over_and_not_before(storage: MeshStorage) -> Non
         assert time.monotonic() - begun >= 0.5
 
 
+def test_a_slow_look_does_not_end_the_wait_for_a_lease(storage: MeshStorage, mesh_storage_url: str) -> None:
+    with storage.lease("lead", b"1", ttl=30), psycopg.connect(mesh_storage_url) as raw:
+        raw.execute("LOCK mesh_state")
+        unlocking, began = threading.Timer(0.5, raw.commit), time.monotonic()
+        unlocking.start()
+        with pytest.raises(ConflictError), storage.lease("lead", b"2", ttl=30, wait=1.2):
+            pass
+        unlocking.join()
+        assert time.monotonic() - began >= 1.2
+
+
 @pytest.mark.parametrize("wait", [None, 30])
 def test_who_waits_gets_it_soon_after_it_is_given_back(storage: MeshStorage, wait: float | None) -> None:
     def follow() -> tuple[float, int]:
@@ -95,18 +138,9 @@ def test_who_waits_gets_it_soon_after_it_is_given_back(storage: MeshStorage, wai
     assert token > lease.token
 
 
-def test_tokens_rise_from_holder_to_holder(storage: MeshStorage) -> None:
-    tokens = []
-    one = storage.lease("leader", b"node-a", ttl=HOUR, wait=0)
-    for number in range(6):
-        with one if number == 3 else storage.lease("leader", b"node-a", ttl=HOUR, wait=0) as lease:
-            tokens.append(lease.token)
-    assert tokens == sorted(set(tokens))
-
-
 @pytest.mark.parametrize("by", ["put", "delete", "SQL", "expiry"])
 def test_it_is_not_held_any_more_once_another_took_it(
-    storage: MeshStorage, mesh_storage_url: str, caplog: pytest.LogCaptureFixture, by: str
+    storage: MeshStorage, raw: Raw, caplog: pytest.LogCaptureFixture, by: str
 ) -> None:
     caplog.set_level(logging.INFO, "mesh_storage")
     with storage.lease("leader", b"secret holder", ttl=TTL) as lease:
@@ -115,38 +149,40 @@ def test_it_is_not_held_any_more_once_another_took_it(
                 uow.state.put("leader", b"usurper") if by == "put" else uow.state.delete("leader")
         else:
             change = "DELETE FROM mesh_state" if by == "SQL" else "UPDATE mesh_state SET expires_at = now()"
-            with psycopg.connect(mesh_storage_url, autocommit=True) as connection:
-                connection.execute(change)
+            raw.execute(change)
         assert eventually(lambda: not lease.held, TTL.total_seconds())
         with pytest.raises(ConflictError) as error, storage.begin() as uow:
             uow.state.check("leader", version=lease.token)
         assert error.value.holder == (b"usurper" if by == "put" else None)
         assert eventually(lambda: "lease lost" in events(caplog))
     assert events(caplog) == ["lease acquired", "lease lost"]
-    lost = next(each for each in caplog.records if each.getMessage() == "lease lost")
-    assert (lost.levelno, vars(lost)["reason"]) == (logging.WARNING, "taken")
+    _, lost = logged(caplog, "lease")
+    assert (lost["levelno"], lost["reason"]) == (logging.WARNING, "taken")
     # What another put there stays there.
     assert (stored(storage) is not None) == (by == "put")
     assert "secret" not in caplog.text
     assert not any("secret" in str(vars(each)) for each in caplog.records)
 
 
-def test_what_became_of_it_is_logged(storage: MeshStorage, caplog: pytest.LogCaptureFixture) -> None:
+def test_what_became_of_it_is_logged_and_a_renewal_is_one_statement_without_a_record(
+    storage: MeshStorage, caplog: pytest.LogCaptureFixture
+) -> None:
     caplog.set_level(logging.INFO, "mesh_storage")
-    with storage.lease("leader", b"secret holder", ttl=TTL) as lease:
-        time.sleep(TTL.total_seconds())  # renewals are not worth a record
+    with storage.lease("leader", b"secret holder", ttl=TTL) as lease, executed() as statements:
+        time.sleep(2 * TTL.total_seconds())
+    assert 3 <= len(statements) <= 6
+    assert all("UPDATE mesh_state SET expires_at" in each for each in statements)
     assert events(caplog) == ["lease acquired", "lease released"]
-    for record in caplog.records:
-        assert "secret" not in str(vars(record))
-        if vars(record).get("event") == "lease":
-            assert (vars(record)["lease"], vars(record)["token"]) == ("leader", lease.token)
+    assert {(record["lease"], record["token"]) for record in logged(caplog, "lease")} == {("leader", lease.token)}
+    assert not any("secret" in str(vars(each)) for each in caplog.records)
 
 
 @pytest.mark.slow
-def test_leaving_masks_nothing_whatever_became_of_the_entry(open_storage: Open, mesh_storage_url: str) -> None:
+def test_leaving_masks_nothing_whatever_became_of_the_entry(
+    open_storage: Open, mesh_storage_url: str, raw: Raw
+) -> None:
     def lose(_: MeshStorage) -> None:
-        with psycopg.connect(mesh_storage_url, autocommit=True) as connection:
-            connection.execute("DELETE FROM mesh_state")
+        raw.execute("DELETE FROM mesh_state")
 
     def lock(_: MeshStorage) -> None:
         connection = psycopg.connect(mesh_storage_url)
@@ -194,18 +230,17 @@ def test_no_connection_of_the_pool_is_needed(open_storage: Open, mesh_storage_ur
             assert storage.health().pool_in_use == 1
 
 
-def test_what_has_expired_is_free_and_what_never_expires_is_not(storage: MeshStorage, mesh_storage_url: str) -> None:
+def test_what_has_expired_is_free_and_what_never_expires_is_not(storage: MeshStorage, raw: Raw) -> None:
     with storage.begin() as uow:
         version = uow.state.put("leader", b"for ever").version
     refused = taken(storage, wait=0.3)
     assert (refused.holder, refused.actual) == (b"for ever", version)
-    with psycopg.connect(mesh_storage_url, autocommit=True) as connection:
-        connection.execute("UPDATE mesh_state SET expires_at = now()")
+    raw.execute("UPDATE mesh_state SET expires_at = now()")
     with storage.lease("leader", b"a", ttl=HOUR, wait=0) as lease:
         assert lease.token > version
 
 
-def test_what_an_overtaken_holder_writes_late_is_refused(storage: MeshStorage, mesh_storage_url: str) -> None:
+def test_what_an_overtaken_holder_writes_late_is_refused(storage: MeshStorage, raw: Raw) -> None:
     def write(token: int, value: bytes) -> None:
         with storage.begin() as uow:
             uow.state.check("leader", version=token)
@@ -213,8 +248,7 @@ def test_what_an_overtaken_holder_writes_late_is_refused(storage: MeshStorage, m
 
     with storage.lease("leader", b"a", ttl=HOUR) as lease:
         write(lease.token, b"in time")
-        with psycopg.connect(mesh_storage_url, autocommit=True) as connection:
-            connection.execute("UPDATE mesh_state SET expires_at = now() WHERE key = 'leader'")
+        raw.execute("UPDATE mesh_state SET expires_at = now() WHERE key = 'leader'")
         with storage.lease("leader", b"b", ttl=HOUR, wait=0) as following:
             assert lease.held  # nobody told it yet
             with pytest.raises(ConflictError) as error:

@@ -15,19 +15,15 @@ from typing import Any
 
 import pytest
 
-from mesh_storage import ClosedError, MeshStorage, MeshStorageError, Node, Route, RoutingEntry
+from mesh_storage import ClosedError, MeshStorage, Node, Route, RoutingEntry
 from tests.contract.conftest import Open
-from tests.given import POLL, Raw, refused
+from tests.given import END_OTHER_SESSIONS, POLL, Raw, refused
 from tests.processes import eventually
 
 MANY = 1500
 """More than a batch holds that is read as a whole."""
 COMPACT = "UPDATE mesh_changes_epoch SET epoch = gen_random_uuid()"
 TRUNCATE = "TRUNCATE mesh_runtime_config"
-DISCONNECT = (
-    "SELECT pg_terminate_backend(pid) FROM pg_stat_activity"
-    " WHERE datname = current_database() AND pid <> pg_backend_pid()"
-)
 
 
 def put(storage: MeshStorage, **routes: Any) -> None:
@@ -164,7 +160,9 @@ def test_readers_see_one_moment_however_large_the_changes(storage: MeshStorage) 
 
 
 @pytest.mark.one_server
-@pytest.mark.parametrize("loss", [COMPACT, TRUNCATE, DISCONNECT], ids=["compacted", "truncated", "disconnected"])
+@pytest.mark.parametrize(
+    "loss", [COMPACT, TRUNCATE, END_OTHER_SESSIONS], ids=["compacted", "truncated", "disconnected"]
+)
 def test_nobody_sees_when_it_begins_anew_or_connects_again(storage: MeshStorage, raw: Raw, loss: str) -> None:
     raw.execute(
         "INSERT INTO mesh_routing_table (destination, route) SELECT n, 'true' FROM generate_series(1, %s) n", [MANY]
@@ -188,10 +186,8 @@ def test_nobody_sees_when_it_begins_anew_or_connects_again(storage: MeshStorage,
 def test_it_goes_on_when_what_was_wrong_is_put_right(storage: MeshStorage, raw: Raw) -> None:
     with storage.mirror("routing_table", poll=POLL) as mirror:
         raw.execute("ALTER TABLE mesh_changes RENAME TO elsewhere")
-        try:
-            assert eventually(lambda: mirror.age > 10 * POLL)
-        finally:
-            raw.execute("ALTER TABLE elsewhere RENAME TO mesh_changes")
+        assert eventually(lambda: mirror.age > 10 * POLL)
+        raw.execute("ALTER TABLE elsewhere RENAME TO mesh_changes")
         put(storage, a=1)
         assert mirror.wait(30)
         assert list(mirror) == ["a"]
@@ -222,15 +218,6 @@ def test_all_who_wait_learn_of_a_change(storage: MeshStorage) -> None:
 
 
 # Beginning and end
-
-
-def test_what_is_wrong_at_the_beginning_is_raised(storage: MeshStorage, raw: Raw) -> None:
-    raw.execute("ALTER TABLE mesh_changes_epoch RENAME TO elsewhere")
-    try:
-        with pytest.raises(MeshStorageError, match="mesh-storage upgrade"), storage.mirror("state"):
-            pass
-    finally:
-        raw.execute("ALTER TABLE elsewhere RENAME TO mesh_changes_epoch")
 
 
 def test_after_its_block_it_stays_as_it_is(storage: MeshStorage) -> None:

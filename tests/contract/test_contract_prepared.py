@@ -10,7 +10,7 @@ import pytest
 from sqlalchemy import text
 
 from mesh_storage import ConfigurationError, MeshStorage, MeshStorageError, Node, UnavailableError, UnitOfWork
-from tests.contract.conftest import Open
+from tests.contract.conftest import Open, without_pooler
 from tests.given import Raw
 
 ROUNDS = 8  # psycopg prepares what was executed five times.
@@ -97,12 +97,9 @@ def test_a_column_of_another_type_costs_one_attempt_at_most(warm: MeshStorage, r
         write(uow)
 
 
+@without_pooler
 @pytest.mark.one_server
-def test_the_error_for_it_is_retryable(
-    open_storage: Open, mesh_storage_url: str, raw: Raw, request: pytest.FixtureRequest
-) -> None:
-    if "PgBouncer" in request.node.name:
-        pytest.skip("nothing is prepared there")
+def test_the_error_for_it_is_retryable(open_storage: Open, mesh_storage_url: str, raw: Raw) -> None:
     with open_storage(mesh_storage_url, pool_size=CONNECTIONS) as storage:
         warm_up(storage)
         raw.execute("ALTER TABLE mesh_state ALTER key TYPE text")

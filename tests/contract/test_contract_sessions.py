@@ -10,7 +10,7 @@ from sqlalchemy import select, text
 from sqlalchemy.exc import IntegrityError
 
 from mesh_storage import AlreadyExistsError, MeshStorage, MeshStorageError, SerializationError, StateEntry, UnitOfWork
-from tests.contract.conftest import Open
+from tests.contract.conftest import Open, without_pooler
 from tests.given import Raw, Undo, end_session, stored
 
 
@@ -198,11 +198,8 @@ def test_a_savepoint_of_the_session_that_is_left_open_is_committed(storage: Mesh
     assert stored(storage) == ["k"]
 
 
-def test_a_role_that_is_preset_stays_after_a_session(
-    open_storage: Open, mesh_storage_url: str, raw: Raw, request: pytest.FixtureRequest
-) -> None:
-    if "PgBouncer" in request.node.name:
-        pytest.skip("a pooler has sessions of its own role")
+@without_pooler
+def test_a_role_that_is_preset_stays_after_a_session(open_storage: Open, mesh_storage_url: str, raw: Raw) -> None:
     login, owner = (f"{name}_{secrets.token_hex(4)}" for name in ("login", "owner"))
     raw.execute(f"CREATE ROLE {login} LOGIN SUPERUSER")
     raw.execute(f"CREATE ROLE {owner} SUPERUSER")

@@ -18,7 +18,6 @@ from mesh_storage import (
     MeshStorage,
     MeshStorageError,
     Message,
-    NotFoundError,
     SerializationError,
     StorageTimeoutError,
     UnavailableError,
@@ -33,34 +32,6 @@ def setting(uow: UnitOfWork, name: str) -> str:
 
 
 # One statement each, since Citus takes no several.
-WAITING = (
-    """
-    CREATE FUNCTION wait() RETURNS trigger LANGUAGE plpgsql
-        AS 'BEGIN PERFORM pg_advisory_xact_lock(1); RETURN NULL; END'
-    """,
-    """
-    CREATE CONSTRAINT TRIGGER wait AFTER INSERT ON mesh_state DEFERRABLE INITIALLY DEFERRED
-        FOR EACH ROW EXECUTE FUNCTION wait()
-    """,
-    "SELECT pg_advisory_lock(1)",
-)
-
-
-def terminate_within_commit(raw: Raw) -> threading.Thread:
-    """Let the next commit of something in the shared state wait, and end its session in a thread."""
-    for statement in WAITING:
-        raw.execute(statement)
-
-    def terminate() -> None:
-        while not raw.execute(
-            "SELECT pg_terminate_backend(pid) FROM pg_locks WHERE locktype = 'advisory' AND NOT granted "
-            "AND database = (SELECT oid FROM pg_database WHERE datname = current_database())"
-        ).fetchall():
-            pass
-
-    thread = threading.Thread(target=terminate)
-    thread.start()
-    return thread
 
 
 def test_a_unit_of_work_spans_all_repositories_and_is_all_or_nothing(storage: MeshStorage) -> None:
@@ -191,6 +162,15 @@ def test_the_timeout_ends_a_statement_a_wait_for_a_lock_and_the_whole(storage: M
     assert stored(storage) == ["a", "b"]
 
 
+def test_an_empty_or_committed_unit_of_work_may_have_a_timeout(storage: MeshStorage) -> None:
+    with storage.begin(timeout=5):
+        pass
+    with storage.begin(timeout=5) as uow:
+        uow.state.put("k", b"")
+        uow.commit()
+    assert stored(storage) == ["k"]
+
+
 def test_a_full_pool_is_unavailable_and_free_again_afterwards(open_storage: Open, mesh_storage_url: str) -> None:
     with open_storage(mesh_storage_url, pool_size=2, pool_timeout=0.1) as storage:
         with storage.begin() as one, storage.begin() as two:
@@ -205,20 +185,6 @@ def test_a_full_pool_is_unavailable_and_free_again_afterwards(open_storage: Open
             two.state.put("b", b"")
         assert stored(storage) == ["a", "b"]
         assert storage.health().pool_in_use == 0
-
-
-def test_a_lost_connection_is_unavailable_and_replaced(storage: MeshStorage, raw: Raw) -> None:
-    with pytest.raises(UnavailableError) as error, storage.begin() as uow:
-        uow.state.put("a", b"")
-        raw.execute(
-            "SELECT pg_terminate_backend(%s::int)", [uow.session.execute(text("SELECT pg_backend_pid()")).scalar()]
-        )
-        uow.state.put("b", b"")
-    assert error.value.retryable
-    assert stored(storage) == []
-    with storage.begin() as uow:
-        uow.state.put("c", b"")
-    assert stored(storage) == ["c"]
 
 
 def test_run_begins_anew_after_a_retryable_error(storage: MeshStorage, caplog: pytest.LogCaptureFixture) -> None:
@@ -310,26 +276,3 @@ def test_after_close_every_call_is_a_closed_error(open_storage: Open, mesh_stora
                 pass
     with open_storage(mesh_storage_url) as storage:
         assert stored(storage) == ["b", "c"]
-
-
-def test_a_commit_whose_session_is_ended_has_an_unknown_outcome(storage: MeshStorage, raw: Raw) -> None:
-    thread = terminate_within_commit(raw)
-    with pytest.raises(UnavailableError) as error, storage.begin() as uow:
-        uow.state.put("k", b"v")
-    thread.join()
-    assert (error.value.committed, error.value.retryable) == ("unknown", True)
-
-
-def test_run_does_not_forget_that_an_earlier_attempt_has_an_unknown_outcome(storage: MeshStorage, raw: Raw) -> None:
-    thread = terminate_within_commit(raw)
-    attempts = itertools.count(1)
-
-    def work(uow: UnitOfWork) -> None:
-        if next(attempts) == 2:
-            uow.state.get("not there")
-        uow.state.put("k", b"v")
-
-    with pytest.raises(NotFoundError) as error:
-        storage.run(work)
-    thread.join()
-    assert (next(attempts), error.value.committed) == (3, "unknown")

@@ -1,4 +1,4 @@
-"""Leases in tasks: cancelled at any moment, ended with the block, and lost while the event loop stands still."""
+"""Leases and mirrors in tasks: cancelled at any moment they leave nothing, and they share the event loop."""
 
 from __future__ import annotations
 
@@ -13,49 +13,58 @@ from typing import Any
 import pytest
 
 from mesh_storage.aio import AsyncLease, AsyncMeshStorage
-from tests.aio.conftest import RunAtRest, Watch, eventually
+from tests.aio.conftest import RunAtRest, Watch, eventually, put
 from tests.given import HOUR
 
 TTL = timedelta(seconds=0.6)
+POLL = 0.005
 
 
-def renewing() -> list[asyncio.Task[Any]]:
+def background() -> list[asyncio.Task[Any]]:
     return [each for each in asyncio.all_tasks() if "AsyncRepeated" in repr(each.get_coro())]
 
 
-async def lead(storage: AsyncMeshStorage, leads: asyncio.Event) -> None:
-    async with storage.lease("leader", b"a", ttl=HOUR):
-        leads.set()
+def leader(storage: AsyncMeshStorage) -> Any:
+    return storage.lease("leader", b"a", ttl=HOUR)
+
+
+async def hold(block: Any, entered: asyncio.Event) -> None:
+    async with block:
+        entered.set()
         await asyncio.Event().wait()
 
 
-def test_cancelled_at_any_moment_it_leaves_nothing(run_at_rest: RunAtRest, watch: Watch) -> None:
+@pytest.mark.parametrize("block", [leader, lambda storage: storage.mirror("state", poll=POLL)], ids=["lease", "mirror"])
+def test_cancelled_at_any_moment_it_leaves_nothing(run_at_rest: RunAtRest, watch: Watch, block: Any) -> None:
     moments = 40
 
     async def work(storage: AsyncMeshStorage) -> None:
-        led = 0
+        held = 0
         started = time.monotonic()
-        async with storage.lease("leader", b"a", ttl=HOUR):
+        async with block(storage):
             took = time.monotonic() - started
         for number in itertools.count():
-            leads = asyncio.Event()
-            task = asyncio.create_task(lead(storage, leads))
+            entered = asyncio.Event()
+            task = asyncio.create_task(hold(block(storage), entered))
             asyncio.get_running_loop().call_later(number * took / moments, task.cancel)
             with pytest.raises(asyncio.CancelledError):
                 await task
             assert watch.keys() == [], number
-            assert not renewing()
-            led += leads.is_set()
-            if led >= 5 and number >= moments:
+            assert not background()
+            held += entered.is_set()
+            if held >= moments / 2 and number >= moments:
                 break
 
     run_at_rest(work)
 
 
+# Leases
+
+
 def test_cancelled_twice_it_is_given_back_all_the_same(run_at_rest: RunAtRest, watch: Watch) -> None:
     async def work(storage: AsyncMeshStorage) -> None:
         leads = asyncio.Event()
-        task = asyncio.create_task(lead(storage, leads))
+        task = asyncio.create_task(hold(leader(storage), leads))
         await leads.wait()
         assert watch.keys() == ["leader"]
         for _ in range(5):
@@ -71,7 +80,7 @@ def test_cancelled_twice_it_is_given_back_all_the_same(run_at_rest: RunAtRest, w
 def test_cancelled_while_it_waits_it_does_not_disturb_the_holder(run_at_rest: RunAtRest, watch: Watch) -> None:
     async def work(storage: AsyncMeshStorage) -> None:
         async with storage.lease("leader", b"holder", ttl=TTL) as lease:
-            tasks = [asyncio.create_task(lead(storage, asyncio.Event())) for _ in range(5)]
+            tasks = [asyncio.create_task(hold(leader(storage), asyncio.Event())) for _ in range(5)]
             for task in tasks:
                 await asyncio.sleep(0.1)
                 task.cancel()
@@ -87,15 +96,15 @@ def test_cancelled_while_it_waits_it_does_not_disturb_the_holder(run_at_rest: Ru
 def test_the_task_ends_with_the_block_or_the_lease(run_at_rest: RunAtRest) -> None:
     async def work(storage: AsyncMeshStorage) -> None:
         async with storage.lease("leader", b"a", ttl=HOUR):
-            assert len(renewing()) == 1
-        assert not renewing()
+            assert len(background()) == 1
+        assert not background()
         dropped: AsyncLease = storage.lease("leader", b"a", ttl=TTL)
         await dropped.__aenter__()
         del dropped
         gc.collect()
         async with storage.lease("leader", b"b", ttl=HOUR, wait=TTL.total_seconds() + 1) as lease:
             assert lease.held
-            await eventually(lambda: len(renewing()) == 1)
+            await eventually(lambda: len(background()) == 1)
 
     run_at_rest(work)
 
@@ -110,5 +119,56 @@ def test_it_is_lost_while_the_event_loop_stands_still(run_at_rest: RunAtRest) ->
                 await asyncio.sleep(TTL.total_seconds())
                 assert following.held
                 assert not lease.held
+
+    run_at_rest(work)
+
+
+# Mirrors
+
+
+def test_each_task_that_waits_learns_of_each_change_also_while_it_works(run_at_rest: RunAtRest) -> None:
+    async def work(storage: AsyncMeshStorage) -> None:
+        async with storage.mirror("state", poll=POLL) as mirror:
+            go_on, seen = asyncio.Event(), list[str]()
+
+            async def be_slow() -> None:
+                await mirror.wait()
+                await go_on.wait()
+                assert await mirror.wait(0), "the second change came meanwhile"
+
+            async def be_quick() -> None:
+                for _ in range(2):
+                    await mirror.wait()
+                    seen[:] = mirror
+
+            async with asyncio.TaskGroup() as group:
+                group.create_task(be_slow())
+                group.create_task(be_quick())
+                await put(storage, "a")
+                await eventually(lambda: seen == ["a"])
+                await put(storage, "b")
+                await eventually(lambda: seen == ["a", "b"])
+                go_on.set()
+
+    run_at_rest(work)
+
+
+def test_filling_a_large_one_lets_others_of_the_event_loop_go_on(run_at_rest: RunAtRest) -> None:
+    async def work(storage: AsyncMeshStorage) -> None:
+        async with storage.begin() as uow:
+            await uow.routing_table.replace_all({f"{n}": n for n in range(20_000)})
+        turns = 0
+
+        async def count() -> None:
+            nonlocal turns
+            while True:
+                turns += 1
+                await asyncio.sleep(0)
+
+        counting = asyncio.create_task(count())
+        async with storage.mirror("routing_table") as mirror:
+            counting.cancel()
+            assert len(mirror) == 20_000
+        assert turns >= 20_000 / 250
 
     run_at_rest(work)

@@ -1,0 +1,319 @@
+"""What the blocking side does by itself: threads, forks and signals. What both sides promise is in tests/contract."""
+
+from __future__ import annotations
+
+import gc
+import os
+import signal
+import subprocess
+import sys
+import threading
+import time
+from collections.abc import Callable
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import AbstractContextManager, ExitStack, suppress
+from datetime import timedelta
+from queue import SimpleQueue
+from typing import Any
+
+import psycopg
+import pytest
+from sqlalchemy import text
+
+from mesh_storage import ClosedError, ConflictError, MeshStorage, MeshStorageError, UnavailableError, UnitOfWork
+from mesh_storage.sync.postgres.connection import ServerConnection
+from tests.given import HOUR, POLL, Raw, opened, put, stored
+from tests.processes import eventually, holds_in_a_child, python
+
+TTL = timedelta(seconds=0.6)
+
+
+def background() -> list[threading.Thread]:
+    """Return the threads that renew a lease or keep a mirror."""
+    return [each for each in threading.enumerate() if each.name == "mesh_storage renewal"]
+
+
+def wait_for_lock(uow: UnitOfWork) -> None:
+    """Return when another connection to this database waits for a lock."""
+    # pg_stat_activity would stay the same for the whole transaction.
+    query = """
+        SELECT count(*) > 0 FROM pg_locks JOIN pg_database ON pg_database.oid = database
+        WHERE NOT granted AND datname = current_database()
+    """
+    assert eventually(lambda: bool(uow.session.execute(text(query)).scalar_one()), 20)
+
+
+# Units of work
+
+
+def test_two_threads_in_one_unit_of_work_are_refused(storage: MeshStorage) -> None:
+    with storage.begin() as holder, ThreadPoolExecutor(1) as threads:
+        holder.session.execute(text("LOCK TABLE mesh_routing_table"))
+        with storage.unit_of_work() as uow:
+            reading = threads.submit(uow.routing_table.all)
+            wait_for_lock(holder)
+            calls: list[Callable[[], object]] = [lambda: uow.state.put("k", b""), uow.commit, uow.rollback]
+            for call in calls:
+                with pytest.raises(MeshStorageError, match="two threads"):
+                    call()
+            holder.commit()
+            assert reading.result() == {}
+            uow.state.put("k", b"")
+            uow.commit()
+    assert stored(storage) == ["k"]
+
+
+def test_a_call_that_outlives_its_unit_of_work_disturbs_no_other(storage: MeshStorage) -> None:
+    with storage.begin() as holder, ThreadPoolExecutor(1) as threads:
+        holder.session.execute(text("LOCK TABLE mesh_routing_table"))
+        with storage.unit_of_work() as uow:
+            reading = threads.submit(uow.routing_table.all)
+            wait_for_lock(holder)
+        with storage.begin() as other:
+            other.state.put("k", b"")
+        with pytest.raises(MeshStorageError):  # cancelled, although the lock is still held
+            reading.result(5)
+        with pytest.raises(ClosedError):
+            uow.routing_table.all()
+    assert stored(storage) == ["k"]
+
+
+def test_who_waits_for_a_connection_learns_that_the_storage_was_closed(mesh_storage_url: str) -> None:
+    storage = opened(mesh_storage_url, pool_size=1, pool_timeout=1.5)
+    waiting = threading.Event()
+
+    def wait() -> None:
+        waiting.set()
+        with storage.begin():
+            pass
+
+    with storage.begin(), ThreadPoolExecutor(1) as threads:
+        waiter = threads.submit(wait)
+        waiting.wait()
+        storage.close()
+        with pytest.raises(ClosedError):
+            waiter.result()
+
+
+def test_a_time_that_was_not_over_ends_nothing_later(storage: MeshStorage) -> None:
+    for timeout in (*[0.5] * 20, 100 * 86_400):
+        with storage.begin(timeout=timeout) as uow:
+            uow.state.put("k", b"")
+    with storage.begin() as uow:
+        uow.session.execute(text("SELECT pg_sleep(0.7)"))
+    assert [thread.name for thread in threading.enumerate() if thread.name.startswith("mesh_storage")] == []
+
+
+def test_an_interrupt_in_the_middle_of_a_statement_leaves_the_pool_clean(mesh_storage_url: str) -> None:
+    with opened(mesh_storage_url, pool_size=1, pool_timeout=5) as storage, opened(mesh_storage_url) as other:
+        with other.begin() as holder, ThreadPoolExecutor(1) as threads:
+            holder.session.execute(text("LOCK TABLE mesh_state"))
+
+            def interrupt() -> None:
+                wait_for_lock(holder)
+                os.kill(os.getpid(), signal.SIGINT)
+
+            interrupting = threads.submit(interrupt)
+            scope: AbstractContextManager[UnitOfWork] = storage.begin()
+            with pytest.raises(KeyboardInterrupt), scope as uow:
+                uow.state.put("k", b"")
+            interrupting.result()
+        assert stored(storage) == []
+        with storage.begin() as uow:
+            uow.state.put("k", b"")
+        assert storage.health().pool_in_use == 0
+
+
+# Leases
+
+
+def holders(raw: Raw) -> list[Any]:
+    return [bytes(value) for (value,) in raw.execute("SELECT value FROM mesh_state ORDER BY key")]
+
+
+def test_a_lease_is_entered_once_at_a_time_and_has_no_token_before(storage: MeshStorage) -> None:
+    lease = storage.lease("leader", b"a", ttl=HOUR)
+    assert not lease.held
+    for use in (lambda: lease.token, lambda: storage.begin(lease=lease)):
+        with pytest.raises(MeshStorageError, match="not acquired"):
+            use()
+    with lease:
+        token = lease.token
+        with pytest.raises(MeshStorageError, match="already acquired"), lease:
+            pass
+        assert lease.held
+    with lease:
+        assert lease.token > token
+
+
+def test_the_thread_of_a_lease_ends_with_the_block(storage: MeshStorage) -> None:
+    assert background() == []
+    with storage.lease("leader", b"a", ttl=HOUR):
+        (thread,) = background()
+        assert thread.daemon
+    assert background() == []
+    with (
+        suppress(ConflictError),
+        storage.lease("leader", b"a", ttl=HOUR),
+        storage.lease("leader", b"b", ttl=HOUR, wait=0),
+    ):
+        pass
+    assert background() == []
+
+
+def test_a_lease_that_is_dropped_without_leaving_is_renewed_no_longer(storage: MeshStorage, raw: Raw) -> None:
+    lease = storage.lease("leader", b"a", ttl=TTL)
+    lease.__enter__()
+    assert len(background()) == 1
+    del lease
+    gc.collect()
+    with storage.lease("leader", b"b", ttl=HOUR, wait=TTL.total_seconds() + 1):
+        assert holders(raw) == [b"b"]
+    assert eventually(lambda: background() == [])
+
+
+def test_a_forked_child_holds_nothing_and_gives_nothing_back(storage: MeshStorage, raw: Raw) -> None:
+    def leave() -> bool:
+        held = lease.held
+        stack.close()
+        return not held
+
+    with ExitStack() as stack:
+        lease = stack.enter_context(storage.lease("leader", b"parent", ttl=TTL))
+        assert holds_in_a_child(leave)
+        time.sleep(TTL.total_seconds())
+        assert lease.held
+        assert holders(raw) == [b"parent"]
+
+
+@pytest.mark.parametrize("committed", [True, False])
+def test_a_lease_whose_commit_has_an_unknown_outcome_is_no_lease(
+    storage: MeshStorage, raw: Raw, monkeypatch: pytest.MonkeyPatch, committed: bool
+) -> None:
+    def lose_once(driver: ServerConnection, sql: bytes) -> None:
+        monkeypatch.setattr(ServerConnection, "command", commit)
+        if committed:
+            commit(driver, sql)
+        driver.pgconn.finish()
+        raise psycopg.OperationalError("the connection is lost")
+
+    commit = ServerConnection.command
+    monkeypatch.setattr(ServerConnection, "command", lose_once)
+    with pytest.raises(UnavailableError), storage.lease("leader", b"a", ttl=HOUR, wait=0):
+        pass
+    assert holders(raw) == []
+    monkeypatch.setattr(ServerConnection, "command", lose_once)
+    with storage.lease("leader", b"a", ttl=HOUR, wait=10) as lease:
+        assert raw.execute("SELECT version FROM mesh_state").fetchall() == [(lease.token,)]
+
+
+@pytest.mark.slow
+def test_ctrl_c_at_any_moment_leaves_nothing(mesh_storage_url: str) -> None:
+    code = """
+import signal, sys, threading, time, os, random
+from datetime import timedelta
+from mesh_storage import MeshStorage
+
+interrupted = 0
+with MeshStorage.open(sys.argv[1]) as storage:
+    for number in range(60):
+        timer = threading.Timer(random.uniform(0, 0.02), os.kill, (os.getpid(), signal.SIGINT))
+        try:
+            timer.start()
+            with storage.lease("leader", b"a", ttl=timedelta(hours=1)) as lease:
+                time.sleep(30)
+        except KeyboardInterrupt:
+            interrupted += 1
+        timer.join()
+        with storage.begin(read_only=True) as uow:
+            assert uow.state.find("leader") is None, number
+print(interrupted)
+"""
+    assert python(code, mesh_storage_url) == "60"
+
+
+@pytest.mark.slow
+def test_a_signal_whose_handler_exits_ends_a_watch_and_gives_the_lease_back(mesh_storage_url: str) -> None:
+    code = """
+import signal, sys
+from datetime import timedelta
+from mesh_storage import MeshStorage
+
+signal.signal(signal.SIGTERM, lambda *_: sys.exit())
+with MeshStorage.open(sys.argv[1]) as storage, storage.lease("leader", b"a", ttl=timedelta(hours=1)):
+    for batch in storage.watch("routes", poll=60):
+        print("watching", flush=True)
+"""
+    command = [sys.executable, "-c", code, mesh_storage_url]
+    with subprocess.Popen(command, stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True) as process:
+        try:
+            assert process.stdout is not None
+            assert process.stdout.readline() == "watching\n"
+            process.terminate()
+            assert (*process.communicate(timeout=30), process.returncode) == ("", "", 0)
+        finally:
+            process.kill()
+    with MeshStorage.open(mesh_storage_url) as storage, storage.begin(read_only=True) as uow:
+        assert uow.state.find("leader") is None
+
+
+# Mirrors
+
+
+def test_a_mirror_has_one_block_and_nothing_to_read_before(storage: MeshStorage) -> None:
+    mirror = storage.mirror("state")
+    for read in (lambda: len(mirror), lambda: mirror["a"], lambda: mirror.get("a"), lambda: "a" in mirror):
+        with pytest.raises(MeshStorageError, match="in a `with` block"):
+            read()
+    with mirror, pytest.raises(MeshStorageError, match="used before"), mirror:
+        pass
+
+
+def test_the_thread_of_a_mirror_ends_with_the_block_at_once(storage: MeshStorage) -> None:
+    with storage.mirror("state", poll=60):
+        assert len(background()) == 1
+        begun = time.monotonic()
+    assert background() == []
+    assert time.monotonic() - begun < 5
+
+
+def test_each_thread_that_waits_learns_of_each_change_also_while_it_works(storage: MeshStorage) -> None:
+    """One is quick and has waited again before the other is done with the change before."""
+    with storage.mirror("state", poll=POLL) as mirror, ThreadPoolExecutor(2) as threads:
+        go_on, quick_saw = threading.Event(), SimpleQueue[int]()
+
+        def be_slow() -> int:
+            assert mirror.wait(30)
+            go_on.wait(30)
+            assert mirror.wait(0), "the second change came meanwhile"
+            return len(mirror)
+
+        def be_quick() -> None:
+            for _ in range(2):
+                assert mirror.wait(30)
+                quick_saw.put(len(mirror))
+
+        slow, quick = threads.submit(be_slow), threads.submit(be_quick)
+        put(storage, "a")
+        assert quick_saw.get(timeout=30) == 1
+        assert eventually(lambda: len(mirror._awaited) == 2)
+        put(storage, "b")
+        assert quick_saw.get(timeout=30) == 2
+        quick.result(30)
+        go_on.set()
+        assert slow.result(30) == 2
+
+
+def test_a_forked_child_keeps_what_was_there_and_is_told_that_nothing_follows(storage: MeshStorage) -> None:
+    def leave() -> bool:
+        with pytest.raises(ClosedError):
+            mirror.wait(30)
+        kept = list(mirror)
+        mirror.__exit__(None, None, None)
+        return kept == ["a"]
+
+    put(storage, "a")
+    with storage.mirror("state", poll=POLL) as mirror:
+        assert holds_in_a_child(leave)
+        put(storage, "b")
+        assert mirror.wait(30)
