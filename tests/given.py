@@ -23,6 +23,7 @@ from mesh_storage import (
     MeshStorage,
     Message,
     Node,
+    Page,
     Settings,
     Telemetry,
     UnitOfWork,
@@ -58,6 +59,49 @@ def node(name: str = "a", **columns: Any) -> Node:
 def ids(aggregates: Iterable[Any]) -> list[str]:
     """Return the ids of aggregates, and of deliveries those of their messages."""
     return [each.message.id if isinstance(each, Delivery) else each.id for each in aggregates]
+
+
+def pages(page: Callable[..., Page[Any]], *arguments: Any, **options: Any) -> list[list[Any]]:
+    """Return the items of each page of a listing."""
+    read = [page(*arguments, **options)]
+    while read[-1].next is not None:
+        read.append(page(*arguments, **options, after=read[-1].next))
+    return [each.items for each in read]
+
+
+def listed(page: Callable[..., Page[Any]], *arguments: Any, **options: Any) -> list[Any]:
+    """Return the items of all pages of a listing."""
+    return [item for items in pages(page, *arguments, **options) for item in items]
+
+
+def at_once(count: int, work: Callable[[], Any]) -> list[Any]:
+    """Let some threads begin the same work at one moment, and return what each gives."""
+    together = threading.Barrier(count)
+
+    def begin(_: int) -> Any:
+        together.wait(30)
+        return work()
+
+    with ThreadPoolExecutor(count) as threads:
+        return list(threads.map(begin, range(count)))
+
+
+@contextmanager
+def undone(uow: UnitOfWork) -> Generator[None]:
+    """Run a block in a savepoint, which an error then leaves."""
+    with pytest.raises(Undo), uow.savepoint():
+        yield
+        raise Undo
+
+
+def at_commit(raw: Raw, table: str, statement: str) -> None:
+    """Let each commit of a new row of a table run a statement of PL/pgSQL."""
+    body = f"$$ BEGIN {statement}; RETURN NULL; END $$"
+    raw.execute(f"CREATE FUNCTION at_commit() RETURNS trigger LANGUAGE plpgsql AS {body}")
+    raw.execute(
+        f"CREATE CONSTRAINT TRIGGER at_commit AFTER INSERT ON {table} DEFERRABLE INITIALLY DEFERRED"
+        " FOR EACH ROW EXECUTE FUNCTION at_commit()"
+    )
 
 
 def backend(uow: UnitOfWork) -> int:

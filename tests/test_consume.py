@@ -14,7 +14,7 @@ from psycopg.pq import TransactionStatus
 
 from mesh_storage import Delivery, InvalidInputError, MeshStorage, UnitOfWork
 from mesh_storage.sync.postgres.connection import ServerConnection
-from tests.given import EMPTY, backlog, consume_all, dead, refused, send
+from tests.given import EMPTY, backlog, consume_all, dead, refused, send, stored
 
 
 @pytest.mark.parametrize("writes", [True, False])
@@ -60,8 +60,7 @@ def test_an_interrupt_gives_back_what_is_in_hand(storage: MeshStorage) -> None:
     with pytest.raises(KeyboardInterrupt):
         storage.consume("b", handle, batch=2)
     assert (backlog(storage).due, backlog(storage).leased) == (2, 0)
-    with storage.begin(read_only=True) as uow:
-        assert uow.state.find("effect") is None
+    assert stored(storage) == []
 
 
 def test_no_thread_is_left_behind(storage: MeshStorage) -> None:

@@ -8,7 +8,6 @@ from typing import Any
 import psycopg
 import pytest
 from psycopg.pq import DiagnosticField
-from pydantic import SecretStr
 from sqlalchemy import text
 
 import mesh_storage
@@ -24,12 +23,12 @@ from mesh_storage import (
     Route,
     SchemaMismatchError,
     SerializationError,
-    Settings,
     StorageTimeoutError,
     UnavailableError,
     UnitOfWork,
 )
 from mesh_storage.errors import translate
+from tests.given import Raw, at_commit, backend, opened
 
 CLASSES = [
     value
@@ -142,38 +141,32 @@ def test_an_error_costs_the_connection_only_where_that_is_the_cause(
     mesh_storage_url: str, sqlstate: str, *, stays: bool
 ) -> None:
     """Memory may be free again at once; a prepared statement that a session has not, it has not next time either."""
-    backend = text("SELECT pg_backend_pid()")
-    with MeshStorage.open(settings=Settings(url=SecretStr(mesh_storage_url), pool_size=1)) as storage:
+    with opened(mesh_storage_url, pool_size=1) as storage:
         with pytest.raises(MeshStorageError), storage.begin() as uow:
-            before = uow.session.scalars(backend).one()
+            before = backend(uow)
             fail(uow, sqlstate)
         with storage.begin() as uow:
-            assert (uow.session.scalars(backend).one() == before) is stays
+            assert (backend(uow) == before) is stays
 
 
 def test_a_connection_that_died_in_the_pool_is_replaced_before_anybody_sees_it(storage: MeshStorage) -> None:
-    backend = text("SELECT pg_backend_pid()")
     with storage.begin() as one, storage.begin() as two:
-        before = {uow.session.scalars(backend).one() for uow in (one, two)}
+        before = {backend(uow) for uow in (one, two)}
     with storage.begin() as uow:
-        survivor = uow.session.scalars(backend).one()
+        survivor = backend(uow)
         (other,) = before - {survivor}
         uow.session.execute(text(f"SELECT pg_terminate_backend({other}, 5000)"))
     with storage.begin() as one, storage.begin() as two:
         assert (one.state.count(), two.state.count()) == (0, 0)
-        assert {uow.session.scalars(backend).one() for uow in (one, two)} & before == {survivor}
+        assert {backend(uow) for uow in (one, two)} & before == {survivor}
 
 
 @pytest.mark.parametrize(("sqlstate", "committed"), [("XX000", "unknown"), ("23514", "no")])
 def test_a_commit_that_ends_in_an_internal_error_may_have_happened(
-    storage: MeshStorage, sqlstate: str, committed: str
+    storage: MeshStorage, raw: Raw, sqlstate: str, committed: str
 ) -> None:
     """So it does where a worker of a distributed database has committed, and was lost before it could say so."""
-    with storage.begin() as uow:
-        raising = f"BEGIN RAISE SQLSTATE '{sqlstate}'; END"
-        uow.session.execute(text(f"CREATE FUNCTION fail() RETURNS trigger LANGUAGE plpgsql AS $$ {raising} $$"))
-        trigger = "CREATE CONSTRAINT TRIGGER last AFTER INSERT ON nodes DEFERRABLE INITIALLY DEFERRED"
-        uow.session.execute(text(f"{trigger} FOR EACH ROW EXECUTE FUNCTION fail()"))
+    at_commit(raw, "nodes", f"RAISE SQLSTATE '{sqlstate}'")
     with pytest.raises(MeshStorageError) as error, storage.begin() as uow:
         uow.nodes.add(Node(name="n", ip_address="10.0.0.1"))
     assert (error.value.committed, error.value.sqlstate) == (committed, sqlstate)

@@ -69,8 +69,7 @@ def test_a_call_that_outlives_its_unit_of_work_disturbs_no_other(storage: MeshSt
         with storage.unit_of_work() as uow:
             reading = threads.submit(uow.routing_table.all)
             wait_for_lock(holder)
-        with storage.begin() as other:
-            other.state.put("k", b"")
+        put(storage, "k")
         with pytest.raises(MeshStorageError):  # cancelled, although the lock is still held
             reading.result(5)
         with pytest.raises(ClosedError):
@@ -119,8 +118,7 @@ def test_an_interrupt_in_the_middle_of_a_statement_leaves_the_pool_clean(mesh_st
                 uow.state.put("k", b"")
             interrupting.result()
         assert stored(storage) == []
-        with storage.begin() as uow:
-            uow.state.put("k", b"")
+        put(storage, "k")
         assert storage.health().pool_in_use == 0
 
 

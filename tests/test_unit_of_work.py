@@ -28,7 +28,7 @@ from mesh_storage import (
     UnitOfWork,
 )
 from mesh_storage.postgres.transaction_options import Isolation
-from tests.given import opened, stored
+from tests.given import opened, put, stored
 from tests.repositories.calls import Work
 from tests.roles import Service
 
@@ -142,8 +142,7 @@ def test_after_an_undone_savepoint_of_the_session_an_update_succeeds(storage: Me
 def test_what_follows_a_failure_is_retryable_if_that_was(storage: MeshStorage) -> None:
     with storage.unit_of_work(isolation="repeatable read") as uow:
         uow.state.count()
-        with storage.begin() as other:
-            other.state.put("k", b"")
+        put(storage, "k")
         with pytest.raises(SerializationError):
             uow.state.put("k", b"")
         for call, said in ((uow.nodes.count, "earlier call"), (uow.commit, "not committed")):

@@ -29,6 +29,7 @@ from tests.aio.conftest import (
     storage_at_rest,
 )
 from tests.conftest import FROZEN_S, frozen
+from tests.given import at_commit
 from tests.relay import Relay, relayed
 
 pytestmark = each_loop
@@ -132,14 +133,7 @@ def test_cancelled_while_a_statement_waits_for_a_lock(run_at_rest: RunAtRest, wa
 
 @pytest.mark.parametrize("times", [1, 2])
 def test_cancelled_while_the_commit_waits(run_at_rest: RunAtRest, watch: Watch, times: int) -> None:
-    watch.connection.execute(
-        "CREATE FUNCTION wait() RETURNS trigger LANGUAGE plpgsql AS"
-        " $$ BEGIN PERFORM pg_advisory_xact_lock_shared(42); RETURN NULL; END $$"
-    )
-    watch.connection.execute(
-        "CREATE CONSTRAINT TRIGGER wait AFTER INSERT ON mesh_state DEFERRABLE INITIALLY DEFERRED"
-        " FOR EACH ROW EXECUTE FUNCTION wait()"
-    )
+    at_commit(watch.connection, "mesh_state", "PERFORM pg_advisory_xact_lock_shared(42)")
 
     async def work(storage: AsyncMeshStorage) -> None:
         watch.other.execute("SELECT pg_advisory_lock(42)")

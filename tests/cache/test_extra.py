@@ -26,8 +26,7 @@ import sys
 sys.modules["redis"] = None
 from mesh_storage import ConfigurationError, MeshStorage
 with MeshStorage.open({mesh_storage_url!r}) as storage:
-    with storage.begin() as uow:
-        uow.state.put("a", b"")
+    put(storage, "a")
     try:
         storage.cached("redis://:hush@localhost")
     except ConfigurationError as error:

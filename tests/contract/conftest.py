@@ -7,17 +7,18 @@ import inspect
 from collections.abc import AsyncGenerator, Callable, Coroutine, Generator, Iterator, Mapping
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import AbstractAsyncContextManager, AbstractContextManager, contextmanager
-from typing import Any, Protocol, cast
+from typing import Any, Protocol
 
 import pytest
 import uvloop
 from pydantic import SecretStr
 
-from mesh_storage import Delivery, MeshStorage, Settings, UnitOfWork
+from mesh_storage import Delivery, MeshStorage, Settings, Telemetry, UnitOfWork
 from mesh_storage.aio import AsyncLease, AsyncMeshStorage, AsyncMirror
 from mesh_storage.aio.scope import AsyncScope
 from tests import roles
 from tests.emptied import EmptiedDatabase
+from tests.given import opened
 from tests.pgbouncer import pgbouncer
 
 LOOPS: dict[str, Callable[[], asyncio.AbstractEventLoop] | None] = {"asyncio": None, "uvloop": uvloop.new_event_loop}
@@ -173,16 +174,13 @@ without_pooler = pytest.mark.parametrize("open_storage", ["sync", "asyncio"], in
 def opener(api: str) -> Generator[Open]:
     """Yield what opens a storage of an API."""
     if api == "sync":
-        yield lambda url, **settings: MeshStorage.open(settings=Settings(url=SecretStr(url), **settings))
+        yield opened
         return
     with loop_in_a_thread(LOOPS[api]) as loop:
 
-        @contextmanager
-        def open_async(url: str, **settings: Any) -> Generator[MeshStorage]:
-            opening = AsyncMeshStorage.open(settings=Settings(url=SecretStr(url), **settings))
-            manager: Any = Blocking(None, loop)._enter(opening)
-            with manager as storage:
-                yield cast("MeshStorage", storage)
+        def open_async(url: str, telemetry: Telemetry | None = None, **settings: Any) -> Any:
+            opening = AsyncMeshStorage.open(settings=Settings(url=SecretStr(url), **settings), telemetry=telemetry)
+            return Blocking(None, loop)._enter(opening)
 
         yield open_async
 
@@ -190,8 +188,8 @@ def opener(api: str) -> Generator[Open]:
 @pytest.fixture
 def storage(open_storage: Open, mesh_storage_url: str) -> Iterator[MeshStorage]:
     """Yield a storage that is open on a fresh database."""
-    with open_storage(mesh_storage_url) as opened:
-        yield opened
+    with open_storage(mesh_storage_url) as storage:
+        yield storage
 
 
 @pytest.fixture

@@ -3,8 +3,6 @@
 from __future__ import annotations
 
 import re
-import threading
-from concurrent.futures import ThreadPoolExecutor
 from typing import Any
 
 import pytest
@@ -13,7 +11,21 @@ from hypothesis import strategies as st
 
 from mesh_storage import ConflictError, Delivery, InvalidInputError, MeshStorage, UnitOfWork
 from mesh_storage.statements import receipts
-from tests.given import EMPTY, Raw, backlog, claim, consume_all, ids, in_order, message, refused, send, settle
+from tests.given import (
+    EMPTY,
+    Raw,
+    at_once,
+    backlog,
+    claim,
+    consume_all,
+    ids,
+    in_order,
+    listed,
+    message,
+    refused,
+    send,
+    settle,
+)
 from tests.processes import eventually
 
 
@@ -91,14 +103,8 @@ def test_an_answer_is_kept_and_may_come_again_but_not_as_another(storage: MeshSt
 
 def test_of_many_who_bring_the_same_answer_at_once_one_changes_something(storage: MeshStorage) -> None:
     send(storage, 1)
-    claimed, together = claim(storage), threading.Barrier(4)
-
-    def answer(_: int) -> Any:
-        together.wait(30)
-        return settle(storage, "ack", claimed, result=b"ok")
-
-    with ThreadPoolExecutor(4) as threads:
-        assert sorted(threads.map(answer, range(4))) == [False, False, False, True]
+    claimed = claim(storage)
+    assert sorted(at_once(4, lambda: settle(storage, "ack", claimed, result=b"ok"))) == [False, False, False, True]
 
 
 @pytest.mark.one_server
@@ -113,12 +119,9 @@ def test_results_are_listed_by_receiver_in_every_state(storage: MeshStorage, raw
     claim(storage, receiver="leased")
     raw.execute("UPDATE mesh_deliveries SET expires_at = now() WHERE receiver IN ('expired', 'leased', 'dead')")
     with storage.begin(read_only=True) as uow:
-        pages = [uow.messages.results("m-1", limit=3)]
-        while pages[-1].next:
-            pages.append(uow.messages.results("m-1", limit=3, after=pages[-1].next))
-    listed = [each for page in pages for each in page.items]
-    assert [(each.receiver, each.state) for each in listed] == [(name, name.split()[-1].lower()) for name in states]
-    assert [each.state for each in listed if each.at] == ["done", "dead", "expired", "done"]
+        answers = listed(uow.messages.results, "m-1", limit=3)
+    assert [(each.receiver, each.state) for each in answers] == [(name, name.split()[-1].lower()) for name in states]
+    assert [each.state for each in answers if each.at] == ["done", "dead", "expired", "done"]
 
 
 @pytest.mark.one_server

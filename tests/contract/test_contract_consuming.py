@@ -7,7 +7,6 @@ import threading
 import time
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import suppress
 from datetime import timedelta
 from pathlib import Path
 from typing import Any
@@ -26,7 +25,7 @@ from mesh_storage import (
     UnitOfWork,
 )
 from tests.contract.conftest import Open
-from tests.given import EMPTY, HOUR, Raw, backlog, claim, consume_all, dead, ids, logged, send
+from tests.given import EMPTY, HOUR, Raw, backlog, claim, consume_all, dead, ids, logged, put, send, stored, undone
 from tests.processes import eventually
 
 
@@ -51,8 +50,7 @@ def test_a_worker_handles_what_comes_and_nothing_stops_it(
         send(storage, 4, 5)
         working.result(30)
     assert seen == ["m-1", "m-2", "m-3", "m-4"]
-    with storage.begin(read_only=True) as uow:
-        assert [each.key for each in uow.state.stream(prefix="effect")] == [f"effect of m-{n}" for n in (2, 3, 4)]
+    assert stored(storage) == [f"effect of m-{n}" for n in (2, 3, 4)]
     assert (dead(storage).message.id, dead(storage).reason) == ("m-1", "ZeroDivisionError: content: 1")
     assert ids(claim(storage)) == ["m-5"]
     (record,) = logged(caplog, "consume")
@@ -170,9 +168,8 @@ def test_what_a_handler_says_of_its_delivery_stands_if_it_returns(storage: MeshS
         handled.append((delivery.message.id, delivery.attempts))
         uow.state.put(delivery.message.id, b"")
         if delivery.message.id == "m-1":
-            with suppress(ZeroDivisionError), uow.savepoint():
+            with undone(uow):
                 say(uow, delivery)
-                raise ZeroDivisionError
             say(uow, delivery)
         if len(handled) == (3 if left == EMPTY else 2):
             stop.set()
@@ -192,9 +189,8 @@ def test_what_a_handler_says_of_its_delivery_is_undone_with_all_else(storage: Me
         if delivery.message.id == "m-1":
             SAYING[how][0](uow, delivery)
             raise ValueError("no use")
-        with suppress(ZeroDivisionError), uow.savepoint():  # then it is acknowledged as usual
+        with undone(uow):  # then it is acknowledged as usual
             SAYING[how][0](uow, delivery)
-            raise ZeroDivisionError
 
     send(storage, 1, 2)
     consume_all(storage, handle, max_attempts=1)
@@ -217,8 +213,7 @@ def test_what_a_handler_says_of_a_delivery_that_it_has_lost_has_no_effect(
     send(storage, 1)
     storage.consume("b", handle, stop=stop)
     assert backlog(storage).leased == 1
-    with storage.begin(read_only=True) as uow:
-        assert uow.state.find("effect") is None
+    assert stored(storage) == []
 
 
 def test_who_settles_early_keeps_no_other_of_its_batch_from_being_extended(storage: MeshStorage) -> None:
@@ -431,8 +426,7 @@ def test_a_lost_delivery_has_no_effect_and_is_logged(
 
     send(storage, 1)
     consume_all(storage, handle, lease=timedelta(minutes=1))
-    with storage.begin(read_only=True) as uow:
-        assert [entry.key for entry in uow.state.stream()] == effects
+    assert stored(storage) == effects
     (record,) = logged(caplog, "consume")
     assert (record["message_id"], record["attempts"]) == ("m-1", 1)
     assert f"lost, so its effects were rolled back: {how} before the end" in record["message"]
@@ -492,8 +486,7 @@ def test_a_conflict_of_the_effects_is_no_lost_lease(storage: MeshStorage, caplog
         with storage.begin() as other:
             other.state.put("stock", b"of somebody else")
 
-    with storage.begin() as uow:
-        uow.state.put("stock", b"")
+    put(storage, "stock")
     send(storage, 1)
     consume_all(storage, handle, max_attempts=1)
     assert str(dead(storage).reason).startswith("ConflictError: ")

@@ -4,8 +4,6 @@ from __future__ import annotations
 
 import itertools
 import pickle
-import threading
-from concurrent.futures import ThreadPoolExecutor
 from datetime import timedelta
 from typing import Any
 
@@ -362,23 +360,6 @@ def test_what_was_only_stored_is_queued_once(storage: MeshStorage, raw: Raw) -> 
         uow.messages.send(message(3, timestamp=OLD - 1))  # was not
         assert uow.messages.enqueue(since=0) == 0
     assert ids(claim(storage)) == ["m-3"]
-
-
-def test_two_never_claim_the_same(storage: MeshStorage) -> None:
-    with storage.begin() as uow:
-        uow.messages.send_many([message(number) for number in range(200)])
-    together = threading.Barrier(4)
-
-    def work(_: int) -> list[str]:
-        found = []
-        together.wait(30)
-        while deliveries := claim(storage, limit=7):
-            found += ids(deliveries)
-        return found
-
-    with ThreadPoolExecutor(4) as threads:
-        found = [each for part in threads.map(work, range(4)) for each in part]
-    assert sorted(found) == sorted({f"m-{number}" for number in range(200)})
 
 
 @pytest.mark.parametrize("key", [None, "k"])

@@ -38,6 +38,7 @@ from tests.given import (
     HOUR,
     POLL,
     Raw,
+    at_commit,
     backend,
     backlog,
     end_session,
@@ -110,23 +111,10 @@ def test_a_lost_connection_is_no_lost_lease(storage: MeshStorage, raw: Raw) -> N
             time.sleep(0.5)
 
 
-WAITING = (
-    """
-    CREATE FUNCTION wait() RETURNS trigger LANGUAGE plpgsql
-        AS 'BEGIN PERFORM pg_advisory_xact_lock(1); RETURN NULL; END'
-    """,
-    """
-    CREATE CONSTRAINT TRIGGER wait AFTER INSERT ON mesh_state DEFERRABLE INITIALLY DEFERRED
-        FOR EACH ROW EXECUTE FUNCTION wait()
-    """,
-    "SELECT pg_advisory_lock(1)",
-)
-
-
 def terminate_within_commit(raw: Raw) -> threading.Thread:
     """Let the next commit of something in the shared state wait, and end its session in a thread."""
-    for statement in WAITING:
-        raw.execute(statement)
+    at_commit(raw, "mesh_state", "PERFORM pg_advisory_xact_lock(1)")
+    raw.execute("SELECT pg_advisory_lock(1)")
 
     def terminate() -> None:
         while not raw.execute(

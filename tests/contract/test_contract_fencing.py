@@ -22,7 +22,8 @@ from mesh_storage import (
     UnitOfWork,
 )
 from tests.contract.conftest import Open
-from tests.given import HOUR, Raw, refused
+from tests.given import HOUR, Raw, at_commit, refused
+from tests.processes import eventually
 
 TTL = timedelta(seconds=0.6)
 
@@ -32,9 +33,7 @@ def work(uow: UnitOfWork) -> None:
 
 
 def there(raw: Raw) -> int:
-    found = raw.execute("SELECT count(*) FROM mesh_routing_table").fetchone()
-    assert found is not None
-    return int(found[0])
+    return raw.execute("SELECT FROM mesh_routing_table").rowcount
 
 
 def put(raw: Raw, key: str, value: bytes) -> None:
@@ -160,58 +159,32 @@ def test_with_a_snapshot_a_renewal_meanwhile_is_a_concurrent_update(
 def test_who_takes_the_lease_waits_for_a_commit_that_has_found_it_held(
     storage: MeshStorage, mesh_storage_url: str, raw: Raw
 ) -> None:
-    # A deferred trigger holds the commit up behind the check, until the lock is free.
-    raw.execute("CREATE TABLE held_up (id int)")
-    raw.execute(
-        "CREATE FUNCTION wait_for_it() RETURNS trigger LANGUAGE plpgsql SECURITY DEFINER AS"
-        " $$ BEGIN PERFORM pg_advisory_xact_lock(7); RETURN NULL; END $$"
-    )
-    raw.execute(
-        "CREATE CONSTRAINT TRIGGER held_up AFTER INSERT ON mesh_routing_table DEFERRABLE INITIALLY DEFERRED"
-        " FOR EACH ROW EXECUTE FUNCTION wait_for_it()"
-    )
-    waiting = "SELECT count(*) FROM pg_stat_activity WHERE wait_event_type = 'Lock' AND datname = current_database()"
-
-    def wait_for(number: int) -> None:
-        while (found := raw.execute(waiting).fetchone()) is None or found[0] < number:
-            time.sleep(0.01)
-
-    try:
-        with (
-            storage.lease("leader", b"a", ttl=HOUR) as lease,
-            ThreadPoolExecutor(2) as threads,
-            psycopg.connect(mesh_storage_url) as gate,
-            psycopg.connect(mesh_storage_url) as usurper,
-        ):
-            gate.execute("SELECT pg_advisory_xact_lock(7)")
-            committing = threads.submit(by_begin, storage, lease, lambda: None)
-            wait_for(1)
-            taking = threads.submit(put, usurper, "leader", b"b")
-            wait_for(2)
-            assert not taking.done()
-            gate.commit()
-            committing.result(30)
-            taking.result(30)
-        assert there(raw) == 1
-    finally:
-        raw.execute("DROP TRIGGER held_up ON mesh_routing_table")
-        raw.execute("DROP FUNCTION wait_for_it()")
-        raw.execute("DROP TABLE held_up")
+    at_commit(raw, "mesh_routing_table", "PERFORM pg_advisory_xact_lock(7)")  # behind the check of the lease
+    waiting = "SELECT FROM pg_stat_activity WHERE wait_event_type = 'Lock' AND datname = current_database()"
+    with (
+        storage.lease("leader", b"a", ttl=HOUR) as lease,
+        ThreadPoolExecutor(2) as threads,
+        psycopg.connect(mesh_storage_url) as gate,
+        psycopg.connect(mesh_storage_url) as usurper,
+    ):
+        gate.execute("SELECT pg_advisory_xact_lock(7)")
+        committing = threads.submit(by_begin, storage, lease, lambda: None)
+        assert eventually(lambda: raw.execute(waiting).rowcount >= 1)
+        taking = threads.submit(put, usurper, "leader", b"b")
+        assert eventually(lambda: raw.execute(waiting).rowcount >= 2)
+        assert not taking.done()
+        gate.commit()
+        committing.result(30)
+        taking.result(30)
+    assert there(raw) == 1
 
 
 @pytest.mark.one_server
 def test_a_value_that_is_refused_only_at_the_commit_is_no_lost_lease(storage: MeshStorage, raw: Raw) -> None:
-    raw.execute(
-        "CREATE FUNCTION refuse() RETURNS trigger LANGUAGE plpgsql AS $$ BEGIN RETURN 1 / 0; END $$;"
-        "CREATE CONSTRAINT TRIGGER refused AFTER INSERT ON mesh_routing_table DEFERRABLE INITIALLY DEFERRED"
-        " FOR EACH ROW EXECUTE FUNCTION refuse()"
-    )
-    try:
-        with storage.lease("leader", b"a", ttl=HOUR) as lease, pytest.raises(InvalidInputError) as error:
-            by_begin(storage, lease, lambda: None)
-        assert error.value.sqlstate == "22012"
-    finally:
-        raw.execute("DROP FUNCTION refuse() CASCADE")
+    at_commit(raw, "mesh_routing_table", "PERFORM 1 / 0")
+    with storage.lease("leader", b"a", ttl=HOUR) as lease, pytest.raises(InvalidInputError) as error:
+        by_begin(storage, lease, lambda: None)
+    assert error.value.sqlstate == "22012"
 
 
 def test_a_lease_that_does_not_fit_is_refused_at_once(

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import itertools
 import threading
 from concurrent.futures import ThreadPoolExecutor
 from typing import Any
@@ -9,7 +10,7 @@ from typing import Any
 import pytest
 
 from mesh_storage import ConflictError, Delivery, MeshStorage, Message, UnitOfWork
-from tests.given import EMPTY, HOUR, Raw, backlog, claim, ids, message, send, settle
+from tests.given import EMPTY, HOUR, Raw, at_once, backlog, claim, ids, message, pages, send, settle
 from tests.processes import eventually
 
 FLEET = [f"n-{number}" for number in range(1000)]
@@ -46,29 +47,21 @@ def test_the_longest_due_come_first_whoever_they_are_for(storage: MeshStorage, r
     assert ids(claim(storage, receiver="x")) == ["m-2"]
 
 
-@pytest.mark.parametrize("foreign", [False, True])
+@pytest.mark.parametrize(("receiver", "foreign"), [("b", False), (FLEET, False), (FLEET, True)])
 def test_claims_for_the_same_receivers_never_get_the_same_and_wait_for_nobody(
-    storage: MeshStorage, raw: Raw, *, foreign: bool
+    storage: MeshStorage, raw: Raw, receiver: str | list[str], *, foreign: bool
 ) -> None:
+    def claim_all() -> list[str]:
+        return ids(itertools.chain(*iter(lambda: claim(storage, receiver, limit=7), [])))
+
     if foreign:
         raw.execute(FOREIGN)
     with storage.begin() as uow:
-        uow.messages.send_many(message(number, FLEET[number % 50]) for number in range(400))
-    with storage.unit_of_work() as held:
-        kept = ids(held.messages.claim(FLEET, limit=100))  # not committed: others pass over them
-        together = threading.Barrier(3)
-
-        def work(_: int) -> list[str]:
-            found: list[str] = []
-            together.wait(30)
-            while deliveries := claim(storage, FLEET, limit=7):
-                found += ids(deliveries)
-            return found
-
-        with ThreadPoolExecutor(3) as threads:
-            taken = [each for part in threads.map(work, range(3)) for each in part]
-        held.commit()
-    assert sorted(kept + taken) == sorted(f"m-{number}" for number in range(400))
+        uow.messages.send_many(message(number, "b" if receiver == "b" else FLEET[number % 50]) for number in range(400))
+    with storage.begin() as held:
+        kept = ids(held.messages.claim(receiver, limit=100))  # not committed: others pass over them
+        taken = at_once(4, claim_all)
+    assert sorted(itertools.chain(kept, *taken)) == sorted(f"m-{number}" for number in range(400))
 
 
 SETTLED: dict[str, tuple[tuple[Any, ...], dict[str, int]]] = {
@@ -188,17 +181,11 @@ def test_pages_of_what_is_open_have_all_of_it_once(
     with storage.begin() as uow:
         uow.messages.send_many(message(number) for number in range(25))
     raw.execute("DELETE FROM mesh_messages WHERE id IN ('m-7', 'm-8', 'm-9', 'm-10')")  # by another service
-    found, after = list[str](), None
     with storage.begin(read_only=True) as uow:
-        while True:
-            page = uow.messages.deliveries(receiver, newest_first=newest_first, after=after, limit=4)
-            found += ids(page.items)
-            after = page.next
-            if after is None:
-                break
-            assert len(page.items) == 4
+        read = pages(uow.messages.deliveries, receiver, newest_first=newest_first, limit=4)
+    assert {len(items) for items in read[:-1]} == {4}
     expected = [f"m-{number}" for number in range(25) if number not in range(7, 11)]
-    assert found == (expected[::-1] if newest_first else expected)
+    assert ids(itertools.chain(*read)) == (expected[::-1] if newest_first else expected)
 
 
 def test_what_nobody_holds_is_cancelled_and_the_next_of_its_key_follows(storage: MeshStorage, raw: Raw) -> None:
@@ -247,14 +234,14 @@ def test_messages_are_listed_the_newest_first(storage: MeshStorage) -> None:
                 Message(id=f"m-{number}", from_node="a", to_node=to_node, content=b"", timestamp=timestamp)
             )
 
-        def listed(**given: Any) -> list[str]:
+        def newest(**given: Any) -> list[str]:
             return [each.id for each in uow.messages.stream(newest_first=True, **given)]
 
-        assert listed() == listed(batch_size=1) == listed(batch_size=2) == [f"m-{n}" for n in (5, 4, 3, 2, 1, 0)]
-        assert listed(to_node="b") == ["m-5", "m-3", "m-1"]
-        assert listed(from_node="a", to_node="c", batch_size=1) == ["m-4", "m-2", "m-0"]
-        assert listed(since=5, until=7) == ["m-3", "m-2", "m-1"]
-        assert listed(since=6, until=6) == []
+        assert newest() == newest(batch_size=1) == newest(batch_size=2) == [f"m-{n}" for n in (5, 4, 3, 2, 1, 0)]
+        assert newest(to_node="b") == ["m-5", "m-3", "m-1"]
+        assert newest(from_node="a", to_node="c", batch_size=1) == ["m-4", "m-2", "m-0"]
+        assert newest(since=5, until=7) == ["m-3", "m-2", "m-1"]
+        assert newest(since=6, until=6) == []
         page = uow.messages.page(newest_first=True, limit=4)
         assert [each.id for each in page.items] == ["m-5", "m-4", "m-3", "m-2"]
         rest = uow.messages.page(newest_first=True, after=page.next, until=6)

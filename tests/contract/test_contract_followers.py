@@ -10,7 +10,6 @@ import random
 import threading
 import time
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import suppress
 
 import psycopg
 import pytest
@@ -19,6 +18,7 @@ from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, rule, run_state_machine_as_test
 
 from mesh_storage import Batch, MeshStorage
+from tests.given import undone
 
 pytestmark = pytest.mark.slow
 
@@ -77,9 +77,8 @@ class Writers:
             elif how == "delete":
                 uow.state.delete_prefix(key)
             elif how == "savepoint":
-                with suppress(ZeroDivisionError), uow.savepoint():
+                with undone(uow):
                     uow.state.put(key, value)
-                    raise ZeroDivisionError
             else:
                 uow.state.put(key, value)
             if how == "late":

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-import threading
+import itertools
 from collections.abc import Callable, Iterable
 from datetime import UTC, datetime, timedelta
 from typing import Any
@@ -12,8 +12,7 @@ import pytest
 
 from mesh_storage import Batch, InvalidInputError, MeshStorage, Node, NodeState, UnitOfWork
 from mesh_storage.testing import Databases, NodeFactory
-from tests.contract.conftest import Open
-from tests.given import POLL, Raw
+from tests.given import POLL, Raw, at_once
 
 MINUTE = timedelta(minutes=1)
 # As the earlier Go service and earlier versions write a heartbeat.
@@ -112,28 +111,15 @@ def test_a_node_may_report_under_its_name_and_of_two_states_the_later_counts(sto
 
 
 @pytest.mark.one_server
-def test_of_many_who_ask_one_is_told_of_each_and_none_waits_for_a_heartbeat(
-    storage: MeshStorage, open_storage: Open, mesh_storage_url: str, raw: Raw
-) -> None:
+def test_of_many_who_ask_one_is_told_of_each_and_none_waits_for_a_heartbeat(storage: MeshStorage, raw: Raw) -> None:
+    def ask() -> list[str]:
+        return [node_id for told in iter(lambda: lost(storage, limit=20), []) for node_id in told]
+
     ids = add(storage, 300)
     silence(raw, ids)
-    found: list[str] = []
-    together = threading.Barrier(4, timeout=30)
-
-    def ask() -> None:
-        with open_storage(mesh_storage_url) as other:
-            together.wait()
-            while told := lost(other, limit=20):
-                found.extend(told)
-
-    askers = [threading.Thread(target=ask) for _ in range(4)]
     with storage.begin(timeout=30) as uow:
         uow.node_states.put_many(dict.fromkeys(ids[:50], "here"))
-        for asker in askers:
-            asker.start()
-        for asker in askers:
-            asker.join()
-    assert sorted(found) == ids[50:]
+        assert sorted(itertools.chain(*at_once(4, ask))) == ids[50:]
     assert lost(storage) == []
 
 

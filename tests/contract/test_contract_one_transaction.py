@@ -20,7 +20,7 @@ from mesh_storage import (
     StateEntry,
 )
 from tests.contract.conftest import unwrapped
-from tests.given import node
+from tests.given import node, undone
 
 
 @pytest.fixture
@@ -86,9 +86,8 @@ def test_an_object_of_the_session_is_as_before_once_a_savepoint_undoes_what_a_re
     with storage.begin() as uow:
         held = uow.session.get(NodeState, key)
         assert held is not None
-        with suppress(ZeroDivisionError), uow.savepoint():
+        with undone(uow):
             getattr(uow.node_states, write)(*given)
-            raise ZeroDivisionError
         assert held.state == {"load": 1, "status": "up"}
         held.state["load"] = 2
     assert storage.run(lambda uow: uow.node_states.get(key).state) == {"load": 2, "status": "up"}

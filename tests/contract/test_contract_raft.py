@@ -56,8 +56,9 @@ def test_a_vote_is_given_once_in_a_term(group: Any) -> None:
     for term, candidate in ((3, "b"), (2, "a"), (2, "b"), (0, "a")):
         with pytest.raises(ConflictError):
             group.vote(term, candidate)
-    group.vote(4, "b")
-    assert (group.hard_state().term, group.hard_state().vote) == (4, "b")
+    for term in (4, LAST):
+        group.vote(term, "b")
+        assert (group.hard_state().term, group.hard_state().vote) == (term, "b")
 
 
 def test_a_message_of_a_later_term_ends_the_term_of_the_vote(group: Any) -> None:
@@ -162,7 +163,7 @@ def test_a_range_is_limited_by_bytes(group: Any) -> None:
     assert read(3, 10, 350) == [3, 4, 5]
     assert read(3, 4, LAST) == [3, 4]
     assert read(-5, LAST, LAST) == list(range(1, 11))
-    assert read(11, 12, 100) == read(4, 3, 100) == []
+    assert read(11, 12, 100) == read(4, 3, 100) == group.range(5, 4) == []
 
 
 def test_the_term_of_an_index_is_known_up_to_the_boundary(group: Any) -> None:
@@ -196,8 +197,9 @@ def test_a_compacted_log_remembers_where_it_begins(group: Any) -> None:
     group.compact(2)
     assert group.hard_state() == HardState(2, None, 3, 2, 1, 3, 4, 2)
     assert ([entry.index for entry in group.range(1, LAST)], group.count(), group.find(2)) == ([3, 4], 2, None)
-    group.compact(1)
-    assert group.hard_state().snapshot_index == 2
+    for index in (2, 1):
+        group.compact(index)
+        assert group.hard_state() == HardState(2, None, 3, 2, 1, 3, 4, 2)
     assert (group.first_index(), group.last_index(), group.verify()) == (3, 4, [])
 
 
@@ -232,14 +234,14 @@ def test_a_snapshot_takes_the_place_of_a_shorter_log(group: Any) -> None:
     assert (group.snapshot(), group.verify()) == (Snapshot(20, 4, b""), [])
 
 
-@pytest.mark.parametrize(("term", "left"), [(1, [2, 2]), (2, [])])
-def test_a_snapshot_over_a_longer_log_keeps_what_follows_it(group: Any, term: int, left: list[int]) -> None:
+@pytest.mark.parametrize(("index", "term", "left"), [(2, 1, [2, 2]), (2, 2, []), (4, 2, [])])
+def test_a_snapshot_over_a_longer_log_keeps_what_follows_it(group: Any, index: int, term: int, left: list[int]) -> None:
     group.append_entries(2, 0, 0, log(1, 1, 2, 2), 1)
-    group.install_snapshot(2, term, b"two")
-    assert terms(group) == left
+    group.install_snapshot(index, term, b"data")
+    assert (group.snapshot(), terms(group)) == (Snapshot(index, term, b"data"), left)
     state = group.hard_state()
-    assert (state.commit_index, state.snapshot_index, state.last_index) == (2, 2, 2 + len(left))
-    assert group.append(3, 3 + len(left), "next").term == 3
+    assert (state.commit_index, state.snapshot_index, state.last_index) == (index, index, index + len(left))
+    assert group.append(3, index + len(left) + 1, "next").term == 3
     assert group.verify() == []
 
 

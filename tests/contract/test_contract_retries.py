@@ -27,7 +27,7 @@ from mesh_storage import (
 from mesh_storage.aio.postgres.transaction import AsyncTransaction
 from mesh_storage.sync.postgres.transaction import Transaction
 from tests.contract.conftest import Open
-from tests.given import Raw, Undo
+from tests.given import Raw, Undo, at_commit, undone
 from tests.processes import eventually
 
 
@@ -55,9 +55,8 @@ def several_times(uow: UnitOfWork, node: Node) -> None:
     uow.nodes.update(node)
     with uow.savepoint():
         uow.nodes.update(node)
-        with pytest.raises(Undo), uow.savepoint():
+        with undone(uow):
             uow.nodes.update(node)
-            raise Undo
     uow.nodes.update(node)
 
 
@@ -113,9 +112,8 @@ def test_after_an_undone_savepoint_an_update_succeeds(
 ) -> None:
     node.port = 7
     with storage.begin() as uow:
-        with pytest.raises(Undo), uow.savepoint():
+        with undone(uow):
             write(uow, node)
-            raise Undo
         assert uow.nodes.get(node.id).port == 8443
         uow.nodes.update(node)
         uow.rollback()
@@ -149,11 +147,7 @@ def test_a_conflict_of_the_session_is_one_though_its_error_was_caught(
 def test_a_change_whose_commit_was_refused_is_stored_by_the_next_attempt(
     storage: MeshStorage, node: Node, raw: Raw
 ) -> None:
-    raw.execute("CREATE FUNCTION refuse() RETURNS trigger LANGUAGE plpgsql AS 'BEGIN RAISE SQLSTATE ''40001''; END'")
-    raw.execute(
-        "CREATE CONSTRAINT TRIGGER refuse AFTER INSERT ON mesh_state DEFERRABLE INITIALLY DEFERRED"
-        " FOR EACH ROW EXECUTE FUNCTION refuse()"
-    )
+    at_commit(raw, "mesh_state", "RAISE serialization_failure")
     attempts: list[object] = []
 
     def work(uow: UnitOfWork) -> None:

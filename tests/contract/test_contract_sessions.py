@@ -11,7 +11,7 @@ from sqlalchemy.exc import IntegrityError
 
 from mesh_storage import AlreadyExistsError, MeshStorage, MeshStorageError, SerializationError, StateEntry, UnitOfWork
 from tests.contract.conftest import Open, without_pooler
-from tests.given import Raw, Undo, end_session, stored
+from tests.given import Raw, Undo, end_session, stored, undone
 
 
 def test_the_session_is_in_the_same_transaction(storage: MeshStorage) -> None:
@@ -103,9 +103,8 @@ def is_refused(storage: MeshStorage, entry: StateEntry) -> None:
 
 def is_in_a_savepoint(storage: MeshStorage, entry: StateEntry) -> None:
     with storage.begin() as uow:
-        with pytest.raises(Undo), uow.savepoint():
+        with undone(uow):
             add_and_flush(uow, entry)
-            raise Undo
         uow.session.add(entry)
 
 
@@ -170,9 +169,8 @@ def test_a_savepoint_that_failed_leaves_the_objects_from_outside_of_it_in_the_se
         uow.state.put("k", b"old")
     with storage.begin() as uow:
         entry = uow.session.scalars(select(StateEntry)).one()
-        with pytest.raises(Undo), uow.savepoint():
+        with undone(uow):
             uow.state.put("undone", b"")
-            raise Undo
         entry.value = b"new"
     with storage.begin() as uow:
         assert uow.state.get("k").value == b"new"

@@ -24,14 +24,11 @@ from mesh_storage import (
     UnitOfWork,
 )
 from tests.contract.conftest import Open
-from tests.given import Raw, Undo, refused, stored
+from tests.given import Raw, Undo, put, refused, stored, undone
 
 
 def setting(uow: UnitOfWork, name: str) -> str:
     return str(uow.session.execute(text(f"SHOW {name}")).scalar_one())
-
-
-# One statement each, since Citus takes no several.
 
 
 def test_a_unit_of_work_spans_all_repositories_and_is_all_or_nothing(storage: MeshStorage) -> None:
@@ -64,9 +61,8 @@ def test_a_savepoint_undoes_its_own_block_alone(storage: MeshStorage) -> None:
             with pytest.raises(AlreadyExistsError), uow.savepoint():
                 uow.state.put("undone", b"")
                 uow.meshes.add(Mesh(name="taken"))
-        with pytest.raises(Undo), uow.savepoint():
+        with undone(uow):
             uow.state.put("undone too", b"")
-            raise Undo
         uow.state.put("last", b"")
     assert stored(storage) == ["kept", "last"]
 
@@ -92,8 +88,7 @@ def test_nothing_is_committed_after_an_error_that_was_caught(storage: MeshStorag
 
 @pytest.mark.parametrize("isolation", [None, "repeatable read", "serializable"])
 def test_a_read_only_unit_of_work_reads_and_refuses_to_write(storage: MeshStorage, isolation: Any) -> None:
-    with storage.begin() as uow:
-        uow.state.put("a", b"")
+    put(storage, "a")
     with storage.begin(read_only=True, isolation=isolation) as uow:
         assert uow.state.count() == 1
         writes = (
@@ -144,8 +139,7 @@ def test_the_timeouts_of_the_settings_are_kept(
 
 
 def test_the_timeout_ends_a_statement_a_wait_for_a_lock_and_the_whole(storage: MeshStorage, raw: Raw) -> None:
-    with storage.begin() as uow:
-        uow.state.put("a", b"")
+    put(storage, "a")
     with raw.transaction():
         raw.execute("UPDATE mesh_state SET value = 'locked'")
         with pytest.raises(StorageTimeoutError) as error, storage.begin(timeout=0.2) as uow:

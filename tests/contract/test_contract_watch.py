@@ -13,7 +13,7 @@ from sqlalchemy import text
 
 from mesh_storage import Batch, ClosedError, InvalidInputError, Mesh, MeshStorage, Node, Route, StateEntry, UnitOfWork
 from tests.contract.conftest import Open
-from tests.given import EVERYTHING, POLL, Raw, cursor, keys, put, since, values
+from tests.given import EVERYTHING, POLL, Raw, cursor, keys, put, since, undone, values
 
 # What a batch is
 
@@ -158,9 +158,8 @@ def test_what_is_undone_or_changes_nothing_is_no_change(storage: MeshStorage, ra
     with storage.unit_of_work() as uow:
         uow.state.put("rolled back", b"")
     with storage.begin() as uow:
-        with pytest.raises(ZeroDivisionError), uow.savepoint():
+        with undone(uow):
             uow.state.put("in a savepoint", b"")
-            raise ZeroDivisionError
         uow.state.put("after it", b"")
     raw.execute("INSERT INTO mesh_state (key, value) VALUES ('there', 'x') ON CONFLICT DO NOTHING")
     raw.execute("UPDATE mesh_state SET value = 'x' WHERE key = 'nowhere'")
@@ -215,8 +214,7 @@ def test_a_cursor_within_a_unit_of_work_comes_before_its_changes(storage: MeshSt
 def test_a_cursor_and_a_listing_of_one_snapshot(storage: MeshStorage, isolation: Any) -> None:
     with storage.begin(read_only=True, isolation=isolation) as uow:
         start = uow.changes.cursor()
-        with storage.begin() as other:
-            other.state.put("a", b"")
+        put(storage, "a")
         assert uow.state.count() == 0
         assert uow.changes.since(start, ["state"]).changes == []
     assert keys(since(storage, start)) == [("state", "a")]

@@ -8,17 +8,16 @@ import random
 import signal
 import threading
 from collections.abc import Generator, Iterator
-from contextlib import AbstractContextManager, contextmanager
+from contextlib import contextmanager
 from pathlib import Path
 from typing import Any, Protocol
 
 import pytest
-from pydantic import SecretStr
 from sqlalchemy import text
 
 from mesh_storage import MeshStorage, Settings, UnitOfWork, schema
-from mesh_storage.aio import AsyncMeshStorage
-from tests.contract.conftest import Blocking, loop_in_a_thread
+from tests.contract.conftest import opener
+from tests.given import logged
 from tests.servers import PostgresServer, Replication, execute, new_replication
 
 PATIENCE_S = 30.0
@@ -95,12 +94,13 @@ def disturbed(standbys: list[PostgresServer], *, kill: bool = False) -> Generato
         thread.join()
 
 
-def settings_of(servers: Replication, **given: Any) -> Settings:
+def settings_for(servers: Replication, **given: Any) -> dict[str, Any]:
     """Return settings for the primary and all standbys, unless others are given."""
-    urls = {"url": servers.url(), "replica_url": servers.url(*servers.standbys)}
-    urls |= {name: given.pop(name) for name in urls if name in given}
-    secrets = {name: url and SecretStr(url) for name, url in urls.items()}
-    return Settings(**{"replica_timeout": PATIENCE_S, **secrets, **given})
+    return {"url": servers.url(), "replica_url": servers.url(*servers.standbys), "replica_timeout": PATIENCE_S} | given
+
+
+def settings_of(servers: Replication, **given: Any) -> Settings:
+    return Settings(**settings_for(servers, **given))
 
 
 class Open(Protocol):
@@ -112,20 +112,10 @@ class Open(Protocol):
 @pytest.fixture(params=["sync", "asyncio"])
 def opens(request: pytest.FixtureRequest) -> Iterator[Open]:
     """Yield what opens a storage of either API, behind the names of the sync one."""
-    if request.param == "sync":
-        yield lambda servers, telemetry=None, **given: MeshStorage.open(
-            settings=settings_of(servers, **given), telemetry=telemetry
+    with opener(request.param) as open_storage:
+        yield lambda servers, telemetry=None, **given: open_storage(
+            telemetry=telemetry, **settings_for(servers, **given)
         )
-        return
-    with loop_in_a_thread(None) as loop:
-
-        def open_async(
-            servers: Replication, telemetry: Any = None, **given: Any
-        ) -> AbstractContextManager[MeshStorage]:
-            opening = AsyncMeshStorage.open(settings=settings_of(servers, **given), telemetry=telemetry)
-            return Blocking(None, loop)._enter(opening)
-
-        yield open_async
 
 
 @pytest.fixture
@@ -166,8 +156,4 @@ def ports(*servers: PostgresServer) -> set[int]:
 
 def reasons(caplog: pytest.LogCaptureFixture) -> list[str]:
     """Return why the primary has answered in place of a replica, as logged."""
-    return [
-        record.__dict__["reason"]
-        for record in caplog.records
-        if record.levelno == logging.WARNING and record.__dict__.get("event") == "replica"
-    ]
+    return [record["reason"] for record in logged(caplog, "replica") if record["levelno"] == logging.WARNING]

@@ -33,15 +33,6 @@ def keys_of(kind: str, aggregates: Iterable[Any]) -> list[str]:
     return [key_of(kind, aggregate) for aggregate in aggregates]
 
 
-def check_listing(repository: Any, ids: list[str], **matches: Any) -> None:
-    """Check that what matches is counted and listed in order, by pages and by a stream."""
-    assert repository.count(**matches) == len(ids)
-    assert [found.id for found in repository.stream(**matches, batch_size=2)] == ids
-    first = repository.page(**matches, limit=2)
-    rest = repository.page(**matches, after=first.next).items if first.next else []
-    assert [found.id for found in (*first.items, *rest)] == ids
-
-
 def entries_read(uow: UnitOfWork, *tables: str) -> int:
     """Return how many entries of some tables and their indexes this transaction has read."""
     query = """

@@ -12,6 +12,7 @@ from typing import Any
 import pytest
 
 from mesh_storage import MeshStorage, NotFoundError, UnitOfWork, testing
+from tests.given import pages
 from tests.repositories.kinds import KINDS, every_kind, key_of, keys_of
 
 
@@ -66,12 +67,8 @@ def test_pages_and_streams_give_everything_once_and_in_order(uow: UnitOfWork, ki
     assert (repository.page().items, repository.page().next, [*repository.stream()]) == ([], None, [])
     stored = sorted(keys_of(kind, create(uow, kind, 7)))
     for limit in (1, 2, 3, 6, 7, 8, 10_000):
-        pages = [repository.page(limit=limit)]
-        while pages[-1].next is not None:
-            pages.append(repository.page(limit=limit, after=pages[-1].next))
-        assert [key for page in pages for key in keys_of(kind, page.items)] == stored
-        assert [len(page.items) for page in pages[:-1]] == [limit] * (len(pages) - 1)
-        assert len(pages) == -(-7 // limit)
+        expected = [stored[start : start + limit] for start in range(0, 7, limit)]
+        assert [keys_of(kind, items) for items in pages(repository.page, limit=limit)] == expected
         assert keys_of(kind, repository.stream(batch_size=limit)) == stored
 
 

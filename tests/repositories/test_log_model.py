@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from contextlib import ExitStack, suppress
+from contextlib import ExitStack
 from typing import Any, TypeAlias
 
 import pytest
@@ -13,7 +13,7 @@ from hypothesis.stateful import RuleBasedStateMachine, invariant, rule, run_stat
 from sqlalchemy import text
 
 from mesh_storage import ConflictError, InvalidInputError, MeshStorage, UnitOfWork
-from tests.given import LAST, Undo
+from tests.given import LAST, undone
 
 pytestmark = pytest.mark.slow
 
@@ -55,10 +55,9 @@ class Log(RuleBasedStateMachine):
 
     @rule()
     def undo_a_savepoint(self) -> None:
-        with suppress(Undo), self.uow.savepoint():
+        with undone(self.uow):
             self.uow.consensus_log.delete_range(1, LAST)
             self.uow.consensus_log.append(1, 1, "undone")
-            raise Undo
 
     @invariant()
     def this_unit_of_work_sees_what_it_did(self) -> None:

@@ -3,7 +3,10 @@
 from __future__ import annotations
 
 from collections.abc import Iterable
-from typing import Any
+from contextlib import nullcontext
+from functools import partial
+from operator import attrgetter
+from typing import Any, NamedTuple
 
 import pytest
 from sqlalchemy import text
@@ -11,29 +14,115 @@ from sqlalchemy import text
 from mesh_storage import (
     AlreadyExistsError,
     ConflictError,
+    InvalidInputError,
     MeshStorage,
     MeshStorageError,
-    Message,
     NotFoundError,
     SerializationError,
     UnitOfWork,
 )
 from mesh_storage.testing import MeshFactory, NodeFactory
+from tests.given import LAST, message
 from tests.repositories.calls import Work
 from tests.repositories.races import ROUNDS, against, race
 
 
-def store(content: bytes, *ids: str) -> Work:
+def call(method: str, *arguments: Any) -> Work:
+    """Return the call of a method of a repository, such as "state.put"."""
+    return lambda uow: attrgetter(method)(uow)(*arguments)
+
+
+def store(content: bytes, *numbers: int | str) -> Work:
     """Return the storing of one message, or of many at once."""
-    messages = [Message(id=id_, from_node="a", to_node="b", content=content, timestamp=1) for id_ in ids]
-    return lambda uow: uow.messages.store_many(messages) if len(ids) > 1 else uow.messages.store(messages[0]).content
+    messages = [message(number, content=content, timestamp=1) for number in numbers]
+    return call("messages.store_many", messages) if len(messages) > 1 else call("messages.store", *messages)
 
 
-def append(entry: str, *indexes: int) -> Work:
+def append(entry: str, *indexes: int, term: int = 1) -> Work:
     """Return the appending of one entry, or of many at once."""
-    if len(indexes) > 1:
-        return lambda uow: uow.consensus_log.append_many([(1, index, entry) for index in indexes])
-    return lambda uow: uow.consensus_log.append(1, indexes[0], entry).entry
+    entries = [(term, index, entry) for index in indexes]
+    return call("consensus_log.append_many", entries) if len(entries) > 1 else call("consensus_log.append", *entries[0])
+
+
+def everything(uow: UnitOfWork) -> dict[str, Any]:
+    """Return what these races have stored, of the kinds of which there is something."""
+    kinds = {
+        "meshes": [mesh.name for mesh in uow.meshes.stream()],
+        "nodes": [node.name for node in uow.nodes.stream()],
+        "messages": {each.id: each.content for each in uow.messages.stream()},
+        "state": {entry.key: entry.value for entry in uow.state.stream()},
+        "node_states": {each.node_id: each.state for each in uow.node_states.stream()},
+        "routing_table": uow.routing_table.all(),
+        "log": {entry.index: entry.entry for entry in uow.consensus_log.range(1, LAST)},
+    }
+    return {kind: rows for kind, rows in kinds.items() if rows}
+
+
+class Race(NamedTuple):
+    """What is done first, what waits for that, and what is there in the end."""
+
+    first: Work
+    second: Work
+    left: dict[str, Any]
+    error: type[MeshStorageError] | None = None
+    """What the second is told, if it loses."""
+    before: Work = lambda _: None
+    commit: bool = True
+    """Whether the first is committed."""
+
+
+put_entry, merge = partial(call, "state.put"), partial(call, "node_states.merge")
+swap, delete = partial(call, "routing_table.replace_all"), partial(call, "consensus_log.delete_range")
+in_a_table = partial(Race, swap({"a": 1, "b": 1, "c": 1}), before=call("routing_table.put_many", {"a": 0, "b": 0}))
+
+
+def in_a_log(first: Work, second: Work, entries: str, start: int = 1, **more: Any) -> Race:
+    """Return a race in a log of the entries "ooo", after which it has these from an index on."""
+    left = {"log": dict(enumerate(entries, start))} if entries else {}
+    return Race(first, second, left, before=append("o", 1, 2, 3), **more)
+
+
+RACES = {
+    "two puts": Race(put_entry("k", b"1"), put_entry("k", b"2"), {"state": {"k": b"2"}}),
+    "a put after a rollback": Race(put_entry("k", b"1"), put_entry("k", b"2"), {"state": {"k": b"2"}}, commit=False),
+    "two deletes": Race(*[call("state.delete", "k")] * 2, {}, NotFoundError, before=put_entry("k", b"")),
+    "two patches": Race(
+        merge("n", {"a": 1, "c": 1}), merge("n", {"b": 2, "c": 2}), {"node_states": {"n": {"a": 1, "b": 2, "c": 2}}}
+    ),
+    "the same message": Race(*[store(b"1", 1)] * 2, {"messages": {"m-1": b"1"}}),
+    "the same messages": Race(*[store(b"1", 1, 2)] * 2, {"messages": {"m-1": b"1", "m-2": b"1"}}),
+    "a message that is deleted": Race(
+        call("messages.delete", "m-1"), store(b"2", 1), {"messages": {"m-1": b"2"}}, before=store(b"1", 1)
+    ),
+    "two swaps": in_a_table(swap({"b": 2, "d": 2}), {"routing_table": {"b": 2, "d": 2}}),
+    "a swap after a rollback": in_a_table(swap({"b": 2, "d": 2}), {"routing_table": {"b": 2, "d": 2}}, commit=False),
+    "a put after a swap": in_a_table(
+        call("routing_table.put_many", {"d": 2}), {"routing_table": {"a": 1, "b": 1, "c": 1, "d": 2}}
+    ),
+    "the same entry": Race(*[append("x", 1)] * 2, {"log": {1: "x"}}),
+    "the same entries": Race(*[append("x", 1, 2)] * 2, {"log": {1: "x", 2: "x"}}),
+    "append what another took a part of": in_a_log(append("o", 3, 4), append("o", 4, 5), "ooooo"),
+    "append after a rollback": in_a_log(append("x", 4), append("y", 4, term=2), "oooy", commit=False),
+    "append many behind the end that is deleted": in_a_log(
+        delete(3, LAST), append("x", 4, 5), "oo", error=ConflictError
+    ),
+    "append one behind the end that is deleted": in_a_log(delete(2, 3), append("x", 4), "o", error=ConflictError),
+    "append behind a log that is deleted": in_a_log(delete(1, 3), append("x", 4), "x", start=4),
+    "append behind a log whose prefix is deleted": in_a_log(delete(1, 2), append("x", 4), "ox", start=3),
+    "append in place of the end that is deleted": in_a_log(delete(2, 3), append("x", 2, 3), "oxx"),
+    "delete an end behind which is appended": in_a_log(append("x", 4), delete(3, 3), "ooox", error=InvalidInputError),
+    "delete a prefix while the end grows": in_a_log(append("x", 4), delete(1, 3), "x", start=4),
+    "delete all while the end grows": in_a_log(append("x", 4), delete(1, LAST), ""),
+    "delete a prefix while the end is deleted": in_a_log(delete(2, 3), delete(1, 2), ""),
+}
+
+
+@pytest.mark.parametrize("case", RACES.values(), ids=list(RACES))
+def test_who_has_waited_for_another_decides_by_what_is_there(storage: MeshStorage, case: Race) -> None:
+    storage.run(case.before)
+    with pytest.raises(case.error) if case.error else nullcontext():
+        against(storage, case.first, case.second, commit=case.commit)
+    assert storage.run(everything) == case.left
 
 
 SAME_KEY: dict[str, tuple[Work, Work, type[MeshStorageError]]] = {
@@ -54,16 +143,6 @@ SAME_KEY: dict[str, tuple[Work, Work, type[MeshStorageError]]] = {
     "beginning of the log, many": (append("first", 5, 6), append("second", 1, 2, 3), ConflictError),
 }
 same_key = pytest.mark.parametrize("case", SAME_KEY)
-
-
-def everything(uow: UnitOfWork) -> list[Any]:
-    """Return what these races have stored."""
-    return [
-        [mesh.name for mesh in uow.meshes.stream()],
-        [node.name for node in uow.nodes.stream()],
-        [(found.id, found.content) for found in uow.messages.stream()],
-        [(entry.index, entry.entry) for entry in uow.consensus_log.range(1, 9)],
-    ]
 
 
 @same_key
@@ -97,34 +176,13 @@ def test_of_two_at_once_one_wins(storage: MeshStorage, case: str) -> None:
                 uow.session.execute(text(f"DELETE FROM {table}"))
 
 
-@pytest.mark.parametrize(
-    "work",
-    [store(b"1", "m"), store(b"1", "m", "n"), append("x", 1), append("x", 1, 2)],
-    ids=["store", "store_many", "append", "append_many"],
-)
-def test_the_same_thing_twice_at_once_is_done_once_and_no_error(storage: MeshStorage, work: Work) -> None:
-    against(storage, work, work)
-    with storage.unit_of_work() as uow:
-        before = everything(uow)
-        work(uow)
-        assert everything(uow) == before
-
-
-@pytest.mark.parametrize("commit", [True, False])
-def test_the_last_of_two_puts_of_one_key_stays(storage: MeshStorage, commit: bool) -> None:
-    against(storage, lambda uow: uow.state.put("k", b"1"), lambda uow: uow.state.put("k", b"2"), commit=commit)
-    assert storage.run(lambda uow: uow.state.get("k").value) == b"2"
-
-
 @pytest.mark.parametrize("isolation", ["repeatable read", "serializable"])
 def test_under_a_snapshot_the_second_put_of_one_key_is_a_serialization_error(
     storage: MeshStorage, isolation: str
 ) -> None:
     storage.run(lambda uow: uow.state.put("k", b"0"))
     with pytest.raises(SerializationError) as error:
-        against(
-            storage, lambda uow: uow.state.put("k", b"1"), lambda uow: uow.state.put("k", b"2"), isolation=isolation
-        )
+        against(storage, put_entry("k", b"1"), put_entry("k", b"2"), isolation=isolation)
     assert (error.value.retryable, error.value.sqlstate) == (True, "40001")
     assert storage.run(lambda uow: uow.state.get("k").value) == b"1"
 
@@ -144,52 +202,10 @@ def test_puts_of_the_same_keys_in_opposite_orders_do_not_deadlock(storage: MeshS
             assert len({state.state for state in uow.node_states.stream()}) == 1
 
 
-def test_two_patches_of_one_state_are_both_kept(storage: MeshStorage) -> None:
-    against(
-        storage,
-        lambda uow: uow.node_states.merge("n", {"a": 1, "c": 1}),
-        lambda uow: uow.node_states.merge("n", {"b": 2, "c": 2}),
-    )
-    assert storage.run(lambda uow: uow.node_states.get("n").state) == {"a": 1, "b": 2, "c": 2}
-
-
-def test_a_key_that_another_deletes_at_the_same_moment_is_not_found(storage: MeshStorage) -> None:
-    storage.run(lambda uow: uow.state.put("k", b""))
-    with pytest.raises(NotFoundError):
-        against(storage, lambda uow: uow.state.delete("k"), lambda uow: uow.state.delete("k"))
-
-
-def test_a_message_that_another_deletes_at_the_same_moment_is_stored_again(storage: MeshStorage) -> None:
-    storage.run(store(b"1", "m"))
-    against(storage, lambda uow: uow.messages.delete("m"), store(b"2", "m"))
-    assert storage.run(lambda uow: uow.messages.get("m").content) == b"2"
-
-
-SWAP: Work = lambda uow: uow.routing_table.replace_all({"a": 1, "b": 1, "c": 1})  # noqa: E731 - beside its like
-
-
-@pytest.mark.parametrize(
-    ("second", "commit", "left"),
-    [
-        (lambda uow: uow.routing_table.replace_all({"b": 2, "d": 2}), True, {"b": 2, "d": 2}),
-        (lambda uow: uow.routing_table.replace_all({"b": 2, "d": 2}), False, {"b": 2, "d": 2}),
-        (lambda uow: uow.routing_table.put_many({"d": 2}), True, {"a": 1, "b": 1, "c": 1, "d": 2}),
-    ],
-    ids=["a swap", "a swap after a rollback", "a put"],
-)
-def test_what_waits_for_a_swap_of_the_routing_table_stays(
-    storage: MeshStorage, second: Work, commit: bool, left: dict[str, int]
-) -> None:
-    storage.run(lambda uow: uow.routing_table.put_many({"a": 0, "b": 0}))
-    against(storage, SWAP, second, commit=commit)
-    assert storage.run(lambda uow: uow.routing_table.all()) == left
-
-
 def test_swaps_of_the_routing_table_at_once_never_mix(storage: MeshStorage) -> None:
     tables = [{f"{name}{number}": name for number in range(50)} | {"both": name} for name in "abc"]
-    works: list[Work] = [lambda uow, table=table: uow.routing_table.replace_all(table) for table in tables]
     for _ in range(ROUNDS):
-        outcomes = race(storage, *works, lambda uow: uow.routing_table.all())
+        outcomes = race(storage, *map(swap, tables), lambda uow: uow.routing_table.all())
         assert outcomes[:3] == [None] * 3
         assert outcomes[3] in ({}, *tables)
         with storage.unit_of_work() as uow:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from contextlib import ExitStack, suppress
+from contextlib import ExitStack
 from dataclasses import dataclass, field
 from typing import Any
 
@@ -13,7 +13,7 @@ from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, invariant, rule, run_state_machine_as_test
 
 from mesh_storage import ConflictError, MeshStorage, NotFoundError, Snapshot
-from tests.given import LAST, Undo
+from tests.given import LAST, undone
 
 pytestmark = pytest.mark.slow
 
@@ -104,11 +104,10 @@ class Store(RuleBasedStateMachine):
 
     @rule()
     def undo_a_savepoint(self) -> None:
-        with suppress(Undo), self.uow.savepoint():
+        with undone(self.uow):
             self.group.append_entries(
                 self.model.term + 1, self.model.last, self.model.term_at(self.model.last) or 0, []
             )
-            raise Undo
 
     @rule(
         later=st.integers(-1, 2), back=st.integers(-1, 5), other=st.booleans(),

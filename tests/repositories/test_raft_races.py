@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import itertools
 import random
 import time
 from collections.abc import Callable
@@ -12,7 +13,7 @@ from typing import Any
 import psycopg
 import pytest
 
-from mesh_storage import ConflictError, MeshStorage, NotFoundError
+from mesh_storage import ConflictError, InvalidInputError, MeshStorage, NotFoundError, SerializationError, UnitOfWork
 from tests.given import LAST
 from tests.processes import eventually
 from tests.repositories.calls import Work
@@ -172,3 +173,65 @@ def test_a_reader_sees_the_right_entry_or_none_whoever_writes(storage: MeshStora
         counts = [each.result(20) for each in working]
     assert min(counts) > 0, counts
     terms(storage, name)
+
+
+# Appends and deletes that know of no leader
+
+
+def stored(uow: UnitOfWork) -> list[tuple[int, int]]:
+    return [(entry.term, entry.index) for entry in uow.consensus_log.range(1, LAST)]
+
+
+@pytest.mark.parametrize("commit", [True, False])
+def test_a_service_that_locks_nothing_may_be_faster(storage: MeshStorage, mesh_storage_url: str, commit: bool) -> None:
+    """The unique index decides: who waited for it learns that the other was first, or is first itself."""
+    storage.run(lambda uow: uow.consensus_log.append_many(log(1, 1)))
+    with psycopg.connect(mesh_storage_url) as other, ThreadPoolExecutor(1) as threads:
+        other.execute('INSERT INTO mesh_consensus_log (term, index, entry) VALUES (1, 2, \'{"of": 1, "at": 2}\')')
+        appending = threads.submit(storage.run, lambda uow: uow.consensus_log.append_many(log(1, 2, 3)), attempts=1)
+        assert eventually(lambda: waiting(storage) == 1, DEADLINE_S)
+        (other.commit if commit else other.rollback)()
+        if commit:
+            with pytest.raises(ConflictError, match="another service appended") as lost:
+                appending.result(DEADLINE_S)
+            assert lost.value.retryable
+            storage.run(lambda uow: uow.consensus_log.append_many(log(1, 2, 3)))
+        appending.exception(DEADLINE_S)
+    assert storage.run(stored) == [(1, 1), (1, 2), (1, 3)]
+
+
+def test_leaders_that_append_at_once_leave_one_log_of_whole_batches(storage: MeshStorage) -> None:
+    last = 1
+    storage.run(lambda uow: uow.consensus_log.append(1, last, "first"))
+    for term in range(2, ROUNDS + 2):
+        batches = [[(term, last + 1 + index, size) for index in range(size)] for size in (1, 2, 3)]
+        works: list[Work] = [lambda uow, batch=batch: uow.consensus_log.append_many(batch) for batch in batches]
+        outcomes = race(storage, *works)
+        assert sorted(type(outcome) is ConflictError for outcome in outcomes) == [False, True, True]
+        with storage.unit_of_work() as uow:
+            added = [(entry.term, entry.index, entry.entry) for entry in uow.consensus_log.range(last + 1, LAST)]
+        assert added == batches[outcomes.index(None)]
+        last += len(added)
+
+
+def test_the_log_keeps_its_rules_under_deletes_and_appends_at_once(storage: MeshStorage) -> None:
+    def extend(uow: UnitOfWork) -> None:
+        last = uow.consensus_log.last_index()
+        uow.consensus_log.append_many(log(max(1, uow.consensus_log.last_term()), *range(last + 1, last + 4)))
+
+    def compact(uow: UnitOfWork) -> None:
+        first = uow.consensus_log.first_index()
+        uow.consensus_log.delete_range(1, first + 1)
+
+    def truncate(uow: UnitOfWork) -> None:
+        last = uow.consensus_log.last_index()
+        uow.consensus_log.delete_range(last, LAST)
+
+    for _ in range(ROUNDS):
+        outcomes = race(storage, extend, compact, extend, truncate)
+        for outcome in outcomes:
+            assert outcome is None or isinstance(outcome, (ConflictError, InvalidInputError, SerializationError))
+        with storage.unit_of_work() as uow:
+            for (term, index), (next_term, next_index) in itertools.pairwise(stored(uow)):
+                assert next_index == index + 1
+                assert next_term >= term

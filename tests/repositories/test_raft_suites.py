@@ -1,5 +1,7 @@
-"""What the tests of other Raft stores ask for, in our own words: the storage of etcd, the log stores of hashicorp/raft,
-the suite of openraft, and the journal of PySyncObj."""
+"""What the tests of other Raft stores ask for, in our own words: etcd, hashicorp/raft-wal and openraft.
+
+What they share with test_contract_raft.py is said there.
+"""
 
 from __future__ import annotations
 
@@ -8,7 +10,7 @@ from typing import Any
 
 import pytest
 
-from mesh_storage import ConflictError, InvalidInputError, MeshStorage, NotFoundError, Snapshot
+from mesh_storage import ConflictError, InvalidInputError
 from tests.given import LAST
 
 
@@ -39,16 +41,7 @@ def etcd(group: Any) -> Any:
     return group
 
 
-# etcd: Term, Entries, FirstIndex, LastIndex, Compact, CreateSnapshot, Append, ApplySnapshot
-
-
-@pytest.mark.parametrize(("index", "term"), [(2, None), (3, 3), (4, 4), (5, 5), (6, None)])
-def test_etcd_term(etcd: Any, index: int, term: int | None) -> None:
-    if term is None:
-        with pytest.raises(NotFoundError):
-            etcd.term(index)
-    else:
-        assert etcd.term(index) == term
+# etcd: its entries, and what is appended
 
 
 @pytest.mark.parametrize(
@@ -69,30 +62,6 @@ def test_etcd_entries(etcd: Any, start: int, end: int, most: int | None, found: 
     etcd.append_entries(6, 5, 5, log({6: 6}))
     expected = [index for index in found if index <= end]
     assert [entry.index for entry in etcd.range(start, end, max_bytes=most)] == expected
-
-
-def test_etcd_first_and_last_index(etcd: Any) -> None:
-    assert ends(etcd) == (4, 5)
-    etcd.append_entries(5, 5, 5, log({6: 5}), 6)
-    etcd.compact(4)
-    assert ends(etcd) == (5, 6)
-
-
-@pytest.mark.parametrize(("index", "boundary"), [(2, 3), (3, 3), (4, 4), (5, 5)])
-def test_etcd_compact(etcd: Any, index: int, boundary: int) -> None:
-    etcd.advance_commit(5)
-    etcd.compact(index)
-    etcd.compact(index)
-    state = etcd.hard_state()
-    assert (state.snapshot_index, state.snapshot_term, state.last_index) == (boundary, boundary, 5)
-    assert len(terms(etcd)) == 5 - boundary
-
-
-@pytest.mark.parametrize("index", [4, 5])
-def test_etcd_create_snapshot(etcd: Any, index: int) -> None:
-    etcd.install_snapshot(index, etcd.term(index), b"data")
-    assert etcd.snapshot() == Snapshot(index, index, b"data")
-    assert etcd.hard_state().last_index == 5
 
 
 @pytest.mark.parametrize(
@@ -118,35 +87,6 @@ def test_etcd_append(etcd: Any, given: dict[int, int], there: dict[int, int] | N
         assert terms(etcd) == there
 
 
-def test_etcd_apply_snapshot(group: Any) -> None:
-    group.install_snapshot(4, 4, b"four")
-    with pytest.raises(ConflictError):
-        group.install_snapshot(3, 3, b"three")
-    assert group.snapshot() == Snapshot(4, 4, b"four")
-
-
-# hashicorp/raft-boltdb: the log, and the stable store of term and vote
-
-
-def test_boltdb_log(group: Any) -> None:
-    assert ends(group) == (0, 0)
-    with pytest.raises(NotFoundError):
-        group.get(1)
-    group.append(1, 1, b"log1")
-    group.append_many([(1, 2, b"log2"), (1, 3, b"log3")])
-    assert [group.get(index).entry for index in (1, 2, 3)] == [b"log1", b"log2", b"log3"]
-    assert ends(group) == (1, 3)
-    assert group.delete_range(1, 2) == 2
-    assert (group.find(1), group.find(2), group.get(3).entry) == (None, None, b"log3")
-
-
-def test_boltdb_stable_store(storage: MeshStorage) -> None:
-    assert storage.run(lambda uow: uow.consensus_log.hard_state()).vote is None
-    storage.run(lambda uow: uow.consensus_log.vote(LAST, "hello"))
-    state = storage.run(lambda uow: uow.consensus_log.hard_state())
-    assert (state.term, state.vote) == (LAST, "hello")
-
-
 # hashicorp/raft-wal: StoreLogs and DeleteRange
 
 STORED: dict[str, tuple[list[range], range | None]] = {
@@ -156,6 +96,7 @@ STORED: dict[str, tuple[list[range], range | None]] = {
     "more": ([range(1, 11), range(11, 21)], range(1, 21)),
     "many times": ([range(start, start + 50) for start in range(1, 1000, 50)], range(1, 1001)),
     "a gap": ([range(1, 11), range(12, 21)], None),
+    "a gap inside a batch": ([range(1, 4, 2)], None),
 }
 
 
@@ -168,16 +109,11 @@ def test_wal_store_logs(group: Any, case: str) -> None:
     if expected is None:
         with pytest.raises(ConflictError):
             group.append_many((1, index, index) for index in last)
+        assert group.count() == sum(map(len, before))
     else:
         group.append_many((1, index, index) for index in last)
         assert [entry.entry for entry in group.range(1, LAST)] == list(expected)
         assert ends(group) == ((expected[0], expected[-1]) if expected else (0, 0))
-
-
-def test_wal_gap_inside_a_batch(group: Any) -> None:
-    with pytest.raises(ConflictError):
-        group.append_many([(1, 1, 0), (1, 3, 0)])
-    assert ends(group) == (0, 0)
 
 
 DELETED: dict[str, tuple[int, int, Iterable[int] | None]] = {
@@ -211,13 +147,6 @@ def test_wal_delete_range(group: Any, case: str) -> None:
     assert group.append(1, following, "next").index == following
 
 
-def test_wal_stays_as_it_is_when_it_is_opened_again(storage: MeshStorage, mesh_storage_url: str) -> None:
-    storage.run(lambda uow: uow.consensus_log.append_entries(2, 0, 0, log({1: 1, 2: 2}), 1))
-    before = storage.run(lambda uow: (uow.consensus_log.hard_state(), terms(uow.consensus_log)))
-    with MeshStorage.open(mesh_storage_url) as again, again.begin() as uow:
-        assert (uow.consensus_log.hard_state(), terms(uow.consensus_log)) == before
-
-
 # openraft: the state of a log after each of its operations: first, last, boundary
 
 OPENRAFT: dict[str, tuple[Callable[[Any], object], tuple[int, int, int]]] = {
@@ -241,69 +170,3 @@ def test_openraft_log_state(group: Any, case: str) -> None:
     state = group.hard_state()
     assert (state.first_index, state.last_index, state.snapshot_index) == expected
     assert state.last_term == 1
-
-
-def test_openraft_reads(group: Any) -> None:
-    group.append_many((1, index, "") for index in range(1, 11))
-    group.advance_commit(10)
-    assert [entry.index for entry in group.range(5, 7)] == [5, 6, 7]
-    assert group.range(5, 4) == []
-    group.compact(5)
-    assert (group.find(5), group.find(11)) == (None, None)
-    assert group.get(6).index == 6
-
-
-def test_openraft_saves_a_vote(group: Any) -> None:
-    group.vote(100, "10")
-    assert (group.hard_state().term, group.hard_state().vote) == (100, "10")
-
-
-# PySyncObj: the journal keeps what it had when it is opened again
-
-
-def test_pysyncobj_journal(storage: MeshStorage) -> None:
-    def act(work: Callable[[Any], object]) -> list[bytes]:
-        storage.run(lambda uow: work(uow.consensus_log))
-        with storage.unit_of_work() as uow:
-            return [entry.entry for entry in uow.consensus_log.range(1, LAST)]
-
-    assert act(lambda journal: journal.append_many((0, n, b"cmd%d" % n) for n in (1, 2, 3))) == [
-        b"cmd1",
-        b"cmd2",
-        b"cmd3",
-    ]
-    assert act(lambda journal: journal.delete_range(3, LAST)) == [b"cmd1", b"cmd2"]
-    assert act(lambda journal: journal.delete_range(1, 1)) == [b"cmd2"]
-
-
-# The costs
-
-
-@pytest.mark.parametrize("name", ["", "group"])
-def test_a_call_reads_a_few_rows_however_long_the_log_is(storage: MeshStorage, name: str) -> None:
-    """PostgreSQL knows nothing of the tables yet, and a long transaction keeps what was there before."""
-    calls: list[Callable[[Any], object]] = [
-        lambda group: group.hard_state(),
-        lambda group: group.last_index(),
-        lambda group: group.term(500),
-        lambda group: group.append(1, 2001, "x"),
-        lambda group: group.append_entries(2, 2001, 1, [(2, 2002, "x")], 2000),
-        lambda group: group.append_entries(3, 2001, 1, [(3, 2002, "y")], 2001),
-        lambda group: group.vote(4, "a"),
-    ]
-    read = """
-        SELECT coalesce(sum(seq_tup_read + coalesce(idx_tup_fetch, 0)), 0) FROM pg_stat_xact_user_tables
-        WHERE relname ~ '^mesh_consensus'
-    """
-    with storage.unit_of_work(isolation="repeatable read") as old:
-        old.state.count()
-        for start in range(1, 2001, 100):
-            storage.run(lambda uow, start=start: uow.consensus_log.group(name).append_many(
-                (1, index, "x") for index in range(start, start + 100)
-            ))  # fmt: skip
-        for call in calls:
-            with storage.begin() as uow:
-                connection = uow.session.connection()
-                before = connection.exec_driver_sql(read).scalar_one()
-                call(uow.consensus_log.group(name))
-                assert connection.exec_driver_sql(read).scalar_one() - before < 30

@@ -16,7 +16,7 @@ from sqlalchemy import text
 from mesh_storage import MeshStorage, Node, UnitOfWork
 from mesh_storage.models.base import new_id
 from mesh_storage.testing import Databases, NodeFactory
-from tests.given import ids, refused
+from tests.given import ids, listed, refused
 from tests.repositories.test_cursors import encoded
 
 ORDERS = ("id", "name", "created", "last_seen")
@@ -56,6 +56,9 @@ FILTERS: list[tuple[dict[str, Any], Callable[[Node], bool]]] = [
     ({"status": "STATUS_A"}, lambda node: node.status == "STATUS_A"),
     ({"status": ["STATUS_C", "STATUS_A", "STATUS_A"]}, lambda node: node.status in ("STATUS_A", "STATUS_C")),
     ({"status": []}, lambda _: False),
+    ({"status": "STATUS_NONE"}, lambda _: False),
+    ({"status": "STATUS_A", "region_id": REGION}, lambda node: (node.status, node.region_id) == ("STATUS_A", REGION)),
+    ({"status": None, "region_id": new_id("region")}, lambda _: False),
     ({"region_id": REGION}, lambda node: node.region_id == REGION),
     ({"name_contains": "X-"}, lambda node: "x-" in node.name.lower()),
     ({"name_contains": ""}, lambda _: True),
@@ -66,22 +69,13 @@ FILTERS: list[tuple[dict[str, Any], Callable[[Node], bool]]] = [
 ]
 
 
-def pages(uow: UnitOfWork, **arguments: Any) -> Iterator[list[str]]:
-    """Yield the ids of the nodes on each page."""
-    page = uow.nodes.page(**arguments)
-    yield ids(page.items)
-    while page.next is not None:
-        page = uow.nodes.page(**arguments, after=page.next)
-        yield ids(page.items)
-
-
 @pytest.mark.parametrize("order_by", ORDERS)
 def test_each_order_lists_all_that_match_once(uow: UnitOfWork, order_by: str) -> None:
     nodes = fill(uow)[order_by]
     for matches, predicate in FILTERS:
         arguments: dict[str, Any] = {**matches, "order_by": order_by}
         expected = ids(filter(predicate, nodes))
-        assert list(itertools.chain(*pages(uow, **arguments, limit=2))) == expected
+        assert ids(listed(uow.nodes.page, **arguments, limit=2)) == expected
         assert ids(uow.nodes.stream(**arguments, batch_size=5)) == expected
         assert uow.nodes.count(**arguments) == len(expected)
 
@@ -97,7 +91,7 @@ def test_times_that_python_has_not_are_listed_once_and_none_comes_last(uow: Unit
             "UPDATE mesh_node_state SET updated_at = CAST(:time AS timestamptz) WHERE node_id = :id",
         ):
             uow.session.execute(text(update), {"time": time, "id": node.id})
-    found = list(itertools.chain(*pages(uow, order_by=order_by, limit=1)))
+    found = ids(listed(uow.nodes.page, order_by=order_by, limit=1))
     assert sorted(found) == sorted(ids(nodes))
     place = {node.id: number % len(times) for number, node in enumerate(nodes)}
     assert [place[each] > 3 for each in found] == [False] * 16 + [True] * 8

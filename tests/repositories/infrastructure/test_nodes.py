@@ -1,8 +1,7 @@
-"""Nodes: many are added at once, filtered by status and region, and read beside their state."""
+"""Nodes: many are added at once, and read beside their state."""
 
 from __future__ import annotations
 
-import itertools
 from datetime import datetime, timedelta, timezone
 
 import pytest
@@ -14,9 +13,8 @@ from mesh_storage import InvalidInputError, MeshStorage, Node, Route, UnitOfWork
 from mesh_storage.models.base import new_id
 from mesh_storage.testing import NodeFactory
 from tests.given import ids, refused
-from tests.repositories.kinds import check_listing
 
-NORTH, SOUTH = new_id("region"), new_id("region")
+NORTH = new_id("region")
 
 
 def test_add_many_gives_them_back_in_the_order_given(uow: UnitOfWork) -> None:
@@ -77,19 +75,6 @@ def test_update_stores_the_default_for_none_where_there_is_one(storage: MeshStor
         assert not uow.session.is_modified(node)
     found = storage.run(lambda uow: uow.nodes.get(node.id))
     assert {name: getattr(found, name) for name in defaults} == defaults
-
-
-def test_listings_are_filtered_by_status_and_region(uow: UnitOfWork) -> None:
-    statuses, regions = ("STATUS_PENDING", "STATUS_CONNECTED"), (NORTH, SOUTH, None)
-    nodes = [
-        NodeFactory.create(uow=uow, status=status, region_id=region)
-        for status, region, _ in itertools.product(statuses, regions, range(3))
-    ]
-    for status, region in itertools.product((*statuses, "STATUS_NONE", None), (NORTH, SOUTH, new_id("region"), None)):
-        expected = [
-            node.id for node in nodes if status in (None, node.status) and (region is None or region == node.region_id)
-        ]
-        check_listing(uow.nodes, expected, status=status, region_id=region)
 
 
 def test_with_state_gives_each_node_beside_its_state_or_none(uow: UnitOfWork) -> None:

@@ -1,7 +1,8 @@
-"""The ends of the consensus log, and what is no entry or another one; the rest is in test_log_model.py."""
+"""The ends of the consensus log, what is another entry, and what a call costs; the rest is in test_log_model.py."""
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from typing import Any
 
 import pytest
@@ -64,3 +65,33 @@ def test_an_unknown_index_is_not_found(uow: UnitOfWork) -> None:
         with pytest.raises(NotFoundError) as error:
             uow.consensus_log.get(index)
         assert (error.value.entity, error.value.key) == ("LogEntry", index)
+
+
+@pytest.mark.parametrize("name", ["", "group"])
+def test_a_call_reads_a_few_rows_however_long_the_log_is(storage: MeshStorage, name: str) -> None:
+    """PostgreSQL knows nothing of the tables yet, and a long transaction keeps what was there before."""
+    calls: list[Callable[[Any], object]] = [
+        lambda group: group.hard_state(),
+        lambda group: group.last_index(),
+        lambda group: group.term(500),
+        lambda group: group.append(1, 2001, "x"),
+        lambda group: group.append_entries(2, 2001, 1, [(2, 2002, "x")], 2000),
+        lambda group: group.append_entries(3, 2001, 1, [(3, 2002, "y")], 2001),
+        lambda group: group.vote(4, "a"),
+    ]
+    read = """
+        SELECT coalesce(sum(seq_tup_read + coalesce(idx_tup_fetch, 0)), 0) FROM pg_stat_xact_user_tables
+        WHERE relname ~ '^mesh_consensus'
+    """
+    with storage.unit_of_work(isolation="repeatable read") as old:
+        old.state.count()
+        for start in range(1, 2001, 100):
+            storage.run(lambda uow, start=start: uow.consensus_log.group(name).append_many(
+                (1, index, "x") for index in range(start, start + 100)
+            ))  # fmt: skip
+        for call in calls:
+            with storage.begin() as uow:
+                connection = uow.session.connection()
+                before = connection.exec_driver_sql(read).scalar_one()
+                call(uow.consensus_log.group(name))
+                assert connection.exec_driver_sql(read).scalar_one() - before < 30

@@ -8,8 +8,7 @@ from typing import Any
 import pytest
 
 from mesh_storage import AlreadyExistsError, MeshStorage, Message, UnitOfWork
-from tests.given import ids
-from tests.repositories.kinds import check_listing
+from tests.given import ids, listed
 
 OTHER = {"from_node": "node-x", "to_node": "node-y", "content": b"other", "timestamp": 7}
 
@@ -85,7 +84,10 @@ def test_listings_are_filtered_by_ends_and_time(uow: UnitOfWork) -> None:
             and (since is None or since <= found.timestamp)
             and (until is None or found.timestamp < until)
         )
-        check_listing(uow.messages, expected, to_node=to_node, from_node=from_node, since=since, until=until)
+        matches = {"to_node": to_node, "from_node": from_node, "since": since, "until": until}
+        assert uow.messages.count(**matches) == len(expected)
+        assert ids(uow.messages.stream(**matches, batch_size=2)) == expected
+        assert ids(listed(uow.messages.page, **matches, limit=2)) == expected
 
 
 def test_a_cursor_never_leads_out_of_the_times_that_are_asked_for(uow: UnitOfWork) -> None:

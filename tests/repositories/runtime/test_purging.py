@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
-from contextlib import suppress
 from datetime import timedelta
 
 import psycopg
@@ -14,6 +13,7 @@ from mesh_storage import MeshStorage, MeshStorageError, Message
 from mesh_storage.postgres import low_water_marks
 from mesh_storage.statements import removal
 from mesh_storage.testing import Databases
+from tests.given import undone
 from tests.repositories.kinds import entries_read
 
 ROWS = 2_000
@@ -77,9 +77,8 @@ def test_what_was_not_committed_is_the_oldest_again(storage: MeshStorage, by: st
     store(storage, *range(100, 110))
     with storage.unit_of_work() as uow:
         if by == "savepoint":
-            with suppress(ZeroDivisionError), uow.savepoint():
+            with undone(uow):
                 assert uow.messages.purge(200, limit=3) == 3
-                raise ZeroDivisionError
         else:
             assert uow.messages.purge(200, limit=3) == 3
         if by == "commit":
