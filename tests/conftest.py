@@ -101,6 +101,14 @@ def emptied_database(mesh_storage_databases: Databases, service: roles.Service) 
     database.close()
 
 
+@pytest.fixture(scope="session")
+def unchanged_url(mesh_storage_databases: Databases, service: roles.Service) -> Iterator[str]:
+    """Yield the URL of the database for tests that commit nothing, so that it need not be emptied."""
+    with mesh_storage_databases.fresh() as url:
+        service.url(url)
+        yield url
+
+
 @pytest.fixture
 def storage(mesh_storage: MeshStorage) -> MeshStorage:
     """Return the storage by a shorter name."""

@@ -80,7 +80,8 @@ class Blocking:
             while (item := self._wait(following())) is not self:
                 yield item
         finally:
-            if not self._loop.is_closed():  # as when a test has left it, and it is collected later
+            # One that a test has left is collected later: in any thread, also in the loop's own or after its end.
+            if self._loop.is_running() and asyncio._get_running_loop() is None:
                 self._wait(items.aclose())
 
     @contextmanager
@@ -149,21 +150,30 @@ def mesh_storage_url(emptied_database: EmptiedDatabase) -> Iterator[str]:
         yield url
 
 
-@pytest.fixture(params=["sync", "asyncio", pytest.param("uvloop behind PgBouncer", marks=pytest.mark.slow)])
-def open_storage(request: pytest.FixtureRequest, mesh_storage_url: str, service: roles.Service) -> Iterator[Open]:
+SIDES = ["sync", "asyncio", pytest.param("uvloop behind PgBouncer", marks=pytest.mark.slow)]
+
+
+@contextmanager
+def opener_for(side: str, database: str, service: roles.Service) -> Generator[Open]:
     """Yield what opens a storage: of the sync API, or of the async one behind the same names; both also by a pooler.
 
     The sync API is used by the role of a service, which may do no more than it needs.
     """
-    api, _, pooled = request.param.partition(" behind ")
+    api, _, pooled = side.partition(" behind ")
     with opener(api) as opens:
         if not pooled:
-            urls = {mesh_storage_url: service.url(mesh_storage_url)} if api == "sync" else {}
+            urls = {database: service.url(database)} if api == "sync" else {}
             yield lambda url, **settings: opens(urls.get(url, url), **settings)
             return
-        with pgbouncer(mesh_storage_url, sessions=20) as pooled_url:
-            urls = {mesh_storage_url: pooled_url}
+        with pgbouncer(database, sessions=20) as pooled_url:
+            urls = {database: pooled_url}
             yield lambda url, **settings: opens(urls.get(url, url), transaction_pooling=True, **settings)
+
+
+@pytest.fixture(params=SIDES)
+def open_storage(request: pytest.FixtureRequest, mesh_storage_url: str, service: roles.Service) -> Iterator[Open]:
+    with opener_for(request.param, mesh_storage_url, service) as opens:
+        yield opens
 
 
 without_pooler = pytest.mark.parametrize("open_storage", ["sync", "asyncio"], indirect=True)
@@ -192,8 +202,15 @@ def storage(open_storage: Open, mesh_storage_url: str) -> Iterator[MeshStorage]:
         yield storage
 
 
+@pytest.fixture(scope="module", params=SIDES)
+def unchanged(request: pytest.FixtureRequest, unchanged_url: str, service: roles.Service) -> Iterator[MeshStorage]:
+    """Yield a storage for all tests of a module that commit nothing."""
+    with opener_for(request.param, unchanged_url, service) as opens, opens(unchanged_url) as storage:
+        yield storage
+
+
 @pytest.fixture
-def uow(storage: MeshStorage) -> Iterator[UnitOfWork]:
-    """Yield an open unit of work that nobody commits."""
-    with storage.unit_of_work() as unit:
+def uow(unchanged: MeshStorage) -> Iterator[UnitOfWork]:
+    """Yield an open unit of work that nobody commits, on another database than that of `storage`."""
+    with unchanged.unit_of_work() as unit:
         yield unit

@@ -10,7 +10,7 @@ import threading
 import time
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import ExitStack, contextmanager, nullcontext
+from contextlib import ExitStack, closing, contextmanager, nullcontext
 from datetime import timedelta
 from pathlib import Path
 from typing import Any
@@ -389,8 +389,8 @@ def test_a_mirror_goes_on_once_there_is_room_for_a_temporary_file_again(
     ids=["worker", "watch", "mirror"],
 )
 def test_an_error_that_will_not_pass_is_raised(storage: MeshStorage, raw: Raw, table: str, go_on: Any) -> None:
-    watching = storage.watch("state", poll=POLL)
-    next(watching)
-    raw.execute(f"ALTER TABLE {table} RENAME TO elsewhere")
-    with pytest.raises(SchemaMismatchError, match="mesh-storage upgrade"):
-        go_on(storage, watching)
+    with closing(storage.watch("state", poll=POLL)) as watching:
+        next(watching)
+        raw.execute(f"ALTER TABLE {table} RENAME TO elsewhere")
+        with pytest.raises(SchemaMismatchError, match="mesh-storage upgrade"):
+            go_on(storage, watching)

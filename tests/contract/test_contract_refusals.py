@@ -5,7 +5,7 @@ from __future__ import annotations
 import inspect
 import itertools
 import math
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
 from typing import Any, NamedTuple
@@ -13,8 +13,7 @@ from typing import Any, NamedTuple
 import pytest
 
 from mesh_storage import Delivery, LogEntry, Mesh, MeshStorage, NodeState, UnitOfWork, backup
-from mesh_storage.testing import Databases
-from tests.contract.conftest import opener, unwrapped
+from tests.contract.conftest import unwrapped
 from tests.given import HOUR, executed, message, node, refused
 from tests.repositories.kinds import KINDS
 
@@ -28,6 +27,8 @@ class Refusal(NamedTuple):
     values: Sequence[Any]
     field: str = ""
     """What the error names, if that is not the argument."""
+    words: str = ""
+    """What its message says, if that is not the field."""
     beside: Mapping[str, Any] = {}
     """Other arguments of the call."""
 
@@ -38,6 +39,7 @@ NO_PREFIXES = ("\0", "a\0", "\ud800", None, 5, b"a")
 NO_SIZES = (-1, 10_001, 2**63, True, 1.0, "1", None, 0)  # 0 at the end: a loop that takes no rows has no end
 NO_INDEXES = (2**63, -(2**63) - 1, 1.0, "1", None, True)
 NO_ENTITIES = (None, "node", 5, {"name": "n"}, message(1))
+NO_ENTRIES = ([(1, 1, {}), (1, 2)], [{"term": 1}])
 NO_FLAGS = (None, "no", "yes", 1)
 NO_NUMBERS = ("3", None, True, b"3", [], 0)
 NO_SECONDS = ("3", b"3", True, [], 0, -1, -1.0, NAN, INFINITY, 1e300, 10**400)
@@ -109,7 +111,7 @@ OF_REPOSITORIES = [
     Refusal("changes", "since", "aggregates", [*NO_AGGREGATES, "state"]),
     Refusal("changes", "since", "prefix", NO_PREFIXES),
     # Messages and deliveries
-    Refusal("messages", "store", "message", [Mesh(name="m")]),
+    Refusal("messages", "store", "message", [Mesh(name="m")], words="Message"),
     Refusal("messages", LISTING, "to_node", ["", LONG]),
     Refusal("messages", LISTING, "from_node", ["\0", 5]),
     Refusal("messages", LISTING, "since", [2**63, "1", True]),
@@ -127,7 +129,7 @@ OF_REPOSITORIES = [
     Refusal("messages", "claim", "limit", NO_SIZES),
     Refusal("messages", "claim", "max_attempts", [0]),
     Refusal("messages", "claim extend", "lease", [timedelta(0), "30 s", CENTURY]),
-    Refusal("messages", "ack", "deliveries", [[message(1)], 7]),
+    Refusal("messages", "ack", "deliveries", [[message(1)], 7], words="(?i)deliver"),
     Refusal("messages", "bury", "reason", ["", "x" * 10_001]),
     Refusal("messages", "cancel", "receiver", [""]),
     Refusal("messages", "redrive cancel delete_many", "ids", ["m-1"]),
@@ -144,7 +146,7 @@ OF_REPOSITORIES = [
     Refusal("consensus_log", "append_entries", "previous_index", [-1]),
     Refusal("consensus_log", "append_entries", "previous_term", [1.0]),
     Refusal("consensus_log", "append_entries", "commit_index", [2**63]),
-    Refusal("consensus_log", "append_entries append_many", "entries", [[(1, 1, {}), (1, 2)], [{"term": 1}]]),
+    Refusal("consensus_log", "append_entries append_many", "entries", NO_ENTRIES, words="LogEntry"),
     Refusal("consensus_log", "append_entries", "entries", [[(1, 1, {1})]], "LogEntry.entry"),
     Refusal("consensus_log", "append_many", "entries", [[LogEntry(term=1, index=2, entry={1: 2})]], "LogEntry.entry"),
     Refusal("consensus_log", "install_snapshot", "index", [0]),
@@ -163,7 +165,7 @@ OF_THE_STORAGE = [
     Refusal("storage", "begin", "max_lag", [HOUR], beside={"read_only": True}),
     Refusal("storage", "begin", "after", ["1/01/1", 1], beside=READING),
     Refusal("storage", "begin", "max_lag", [timedelta(0), "1 s"], beside=READING),
-    Refusal("storage", "begin", "isolation", ["serializable"], beside=READING),
+    Refusal("storage", "begin", "isolation", ["serializable"], words="serializable", beside=READING),
     Refusal("storage", "begin", "position", [True], beside=READING),
     Refusal("storage", "run", "work", [None, *NO_FUNCTIONS]),
     Refusal("storage", "run", "attempts", [*NO_NUMBERS, 2.5]),
@@ -193,13 +195,6 @@ OF_THE_STORAGE = [
 ]
 
 
-@pytest.fixture(scope="module", params=["sync", "asyncio"])
-def storage(request: pytest.FixtureRequest, mesh_storage_databases: Databases) -> Iterator[MeshStorage]:
-    """Yield a storage for all rows, none of which reaches its database."""
-    with mesh_storage_databases.fresh() as url, opener(request.param) as opens, opens(url) as shared:
-        yield shared
-
-
 def check(owner: Any, refusal: Refusal, **right: Any) -> None:
     """Call each method of a repository or storage with each wrong value."""
     for name, value in itertools.product(refusal.methods.split(), refusal.values):
@@ -212,7 +207,7 @@ def check(owner: Any, refusal: Refusal, **right: Any) -> None:
         arguments = {**needed, **refusal.beside, refusal.argument: value}
         aggregates = arguments.pop("aggregates") if name in ("watch", "mirror") else ()
         field = refusal.field or refusal.argument
-        with executed() as statements, refused(field, match=field):
+        with executed() as statements, refused(field, match=refusal.words or field):
             answer = getattr(owner, name)(*aggregates, **arguments)
             if name in ("begin", "unit_of_work"):
                 answer.__enter__()
@@ -234,9 +229,11 @@ def test_a_repository_refuses_a_wrong_argument_by_its_name(uow: UnitOfWork, refu
 
 
 @pytest.mark.parametrize("refusal", OF_THE_STORAGE, ids=named)
-def test_a_storage_refuses_a_wrong_argument_by_its_name(storage: MeshStorage, redis_url: str, refusal: Refusal) -> None:
-    check(storage, refusal, **RIGHT, redis_url=redis_url)
-    assert storage.health().pool_in_use == 0
+def test_a_storage_refuses_a_wrong_argument_by_its_name(
+    unchanged: MeshStorage, redis_url: str, refusal: Refusal
+) -> None:
+    check(unchanged, refusal, **RIGHT, redis_url=redis_url)
+    assert unchanged.health().pool_in_use == 0
     assert list(Path().iterdir()) == []
 
 
