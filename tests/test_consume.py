@@ -14,7 +14,7 @@ from psycopg.pq import TransactionStatus
 
 from mesh_storage import Delivery, InvalidInputError, MeshStorage, UnitOfWork
 from mesh_storage.sync.postgres.connection import ServerConnection
-from tests.given import EMPTY, backlog, consume_all, dead, refused, send, stored
+from tests.given import EMPTY, backlog, consume_all, dead, logged, refused, send, stored
 
 
 @pytest.mark.parametrize("writes", [True, False])
@@ -155,3 +155,12 @@ def test_a_generator_that_its_decorator_runs_is_a_handler(storage: MeshStorage) 
     send(storage, 1)
     consume_all(storage, handle)
     assert backlog(storage) == EMPTY
+
+
+def test_the_handler_may_have_been_typed_into_a_shell(storage: MeshStorage, caplog: pytest.LogCaptureFixture) -> None:
+    typed: dict[str, Any] = {"stop": threading.Event()}
+    exec(compile("def handle(uow, delivery):\n    stop.set()\n    int('x')", "<stdin>", "exec"), typed)  # noqa: S102 - as a shell does
+    send(storage, 1)
+    storage.consume("b", typed["handle"], stop=typed["stop"])
+    assert [record["raised_at"] for record in logged(caplog, "consume")] == ["<stdin>:3"]
+    assert backlog(storage).delayed == 1

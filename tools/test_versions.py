@@ -22,6 +22,7 @@ TESTS = (
     "tests/test_factories.py",
     "tests/cache/test_extra.py",
     "tests/contract/test_contract_events.py",
+    "tests/contract/test_contract_faults.py",
     "tests/contract/test_contract_one_transaction.py",
     "tests/contract/test_contract_transactions.py",
     "tests/models",

@@ -14,8 +14,9 @@ from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, rule, run_state_machine_as_test
 
 from mesh_storage import MeshStorage
-from tests.cache.conftest import NEVER, Raw, entries_of
+from tests.cache.conftest import NEVER, entries_of
 from tests.contract.conftest import Open
+from tests.given import Raw
 from tests.redis_server import RedisServer
 
 pytestmark = pytest.mark.slow

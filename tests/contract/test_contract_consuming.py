@@ -75,15 +75,6 @@ def test_where_a_handler_failed_is_its_own_line_and_not_that_of_a_library(
     assert str(record["raised_at"]).startswith(str(Path(__file__).parent))
 
 
-def test_the_handler_may_have_been_typed_into_a_shell(storage: MeshStorage, caplog: pytest.LogCaptureFixture) -> None:
-    typed: dict[str, Any] = {"stop": threading.Event()}
-    exec(compile("def handle(uow, delivery):\n    stop.set()\n    int('x')", "<stdin>", "exec"), typed)  # noqa: S102 - as a shell does
-    send(storage, 1)
-    storage.consume("b", typed["handle"], stop=typed["stop"])
-    assert [record["raised_at"] for record in logged(caplog, "consume")] == ["<stdin>:3"]
-    assert backlog(storage).delayed == 1
-
-
 def test_a_slow_unit_of_work_names_its_handler(
     open_storage: Open, mesh_storage_url: str, caplog: pytest.LogCaptureFixture
 ) -> None:

@@ -16,7 +16,7 @@ from typing import Any
 import pytest
 
 from mesh_storage import ClosedError, MeshStorage, Node, Route, RoutingEntry
-from tests.contract.conftest import Open
+from tests.contract.conftest import Open, without_pooler
 from tests.given import END_OTHER_SESSIONS, POLL, Raw, refused
 from tests.processes import eventually
 
@@ -69,6 +69,8 @@ def test_it_follows_though_every_connection_of_the_pool_is_in_use(open_storage: 
                 assert [change.key for change in next(watched).changes] == [f"b{number}"]
 
 
+@pytest.mark.slow
+@without_pooler
 def test_what_it_shows_can_be_given_to_another_process_and_not_be_changed(storage: MeshStorage) -> None:
     put(storage, a={"via": "b"})
     with storage.begin() as uow:

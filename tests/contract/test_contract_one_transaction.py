@@ -19,7 +19,7 @@ from mesh_storage import (
     RoutingEntry,
     StateEntry,
 )
-from tests.contract.conftest import unwrapped
+from tests.contract.conftest import unwrapped, without_pooler
 from tests.given import node, undone
 
 
@@ -93,6 +93,8 @@ def test_an_object_of_the_session_is_as_before_once_a_savepoint_undoes_what_a_re
     assert storage.run(lambda uow: uow.node_states.get(key).state) == {"load": 2, "status": "up"}
 
 
+@pytest.mark.slow
+@without_pooler
 def test_a_repository_writes_beside_more_objects_than_a_statement_takes_parameters(storage: MeshStorage) -> None:
     entries = {str(number): b"1" for number in range(2**16)}
     with storage.begin() as uow:
@@ -187,7 +189,8 @@ def test_a_session_may_join_at_any_place_among_savepoints(
     assert [place for place, entry in entries.items() if not inspect(entry).transient] == of_session
 
 
-@pytest.mark.parametrize("number", [3, 2500])
+@without_pooler
+@pytest.mark.parametrize("number", [3, pytest.param(2500, marks=pytest.mark.slow)])
 def test_json_that_is_changed_in_place_is_stored_though_nobody_keeps_its_object(
     storage: MeshStorage, number: int
 ) -> None:

@@ -218,6 +218,7 @@ BY_ID: dict[str, Callable[[Any], object]] = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.one_server
 @pytest.mark.parametrize("name", BY_ID)
 @pytest.mark.parametrize("collation", ["default", "C"])
