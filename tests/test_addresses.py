@@ -77,7 +77,7 @@ MARKS = st.text(" ab1:/?#@&=+,;[]$()'\"\\é", min_size=1, max_size=9)
 
 
 @quick
-@given(ANY | MARKS, ANY | MARKS, ANY | MARKS)
+@given(ANY | MARKS, ANY | MARKS, (ANY | MARKS).filter(lambda name: "://" not in name))  # refused as part of a URL
 def test_any_encoded_part_of_a_url_is_taken_as_it_is(user: str, password: str, database: str) -> None:
     url = f"postgresql://{quote(user, '')}:{quote(password, '')}@db:5433/{quote(database, '')}"
     wanted = {"user": user, "password": password, "host": "db", "port": "5433", "dbname": database}

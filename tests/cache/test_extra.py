@@ -26,7 +26,8 @@ import sys
 sys.modules["redis"] = None
 from mesh_storage import ConfigurationError, MeshStorage
 with MeshStorage.open({mesh_storage_url!r}) as storage:
-    put(storage, "a")
+    with storage.begin() as uow:
+        uow.state.put("a", b"")
     try:
         storage.cached("redis://:hush@localhost")
     except ConfigurationError as error:
