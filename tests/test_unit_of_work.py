@@ -4,15 +4,11 @@ from __future__ import annotations
 
 import logging
 import sys
-import threading
 import time
 from collections.abc import Callable
-from concurrent.futures import ThreadPoolExecutor
-from typing import Any
 
 import psycopg
 import pytest
-from pydantic import SecretStr
 from sqlalchemy import select, text
 from sqlalchemy.exc import DBAPIError
 
@@ -27,39 +23,14 @@ from mesh_storage import (
     Node,
     NodeState,
     SerializationError,
-    Settings,
     StateEntry,
     UnavailableError,
     UnitOfWork,
 )
 from mesh_storage.postgres.transaction_options import Isolation
-from tests.processes import eventually
+from tests.given import opened, put, stored
+from tests.repositories.calls import Work
 from tests.roles import Service
-
-Act = Callable[[UnitOfWork], object]
-
-
-def keys(storage: MeshStorage) -> list[str]:
-    with storage.unit_of_work(read_only=True) as uow:
-        return [entry.key for entry in uow.state.stream()]
-
-
-def opened(url: str, **settings: Any) -> MeshStorage:
-    return MeshStorage.open(settings=Settings(url=SecretStr(url), **settings))
-
-
-def backend(uow: UnitOfWork) -> int:
-    return int(uow.session.execute(text("SELECT pg_backend_pid()")).scalar_one())
-
-
-def wait_for_lock(uow: UnitOfWork) -> None:
-    """Return when another connection to this database waits for a lock."""
-    # pg_stat_activity would stay the same for the whole transaction.
-    query = """
-        SELECT count(*) > 0 FROM pg_locks JOIN pg_database ON pg_database.oid = database
-        WHERE NOT granted AND datname = current_database()
-    """
-    assert eventually(lambda: bool(uow.session.execute(text(query)).scalar_one()), 20)
 
 
 def add_too_long(uow: UnitOfWork) -> None:
@@ -81,7 +52,7 @@ def test_after_a_failed_flush_nothing_is_committed_unless_it_is_rolled_back(stor
         with pytest.raises(DBAPIError):
             flush_too_long(uow)
         uow.state.put("after", b"")
-    assert keys(storage) == []
+    assert stored(storage) == []
     with storage.begin() as uow:
         uow.state.put("before", b"")
         with pytest.raises(DBAPIError):
@@ -89,11 +60,11 @@ def test_after_a_failed_flush_nothing_is_committed_unless_it_is_rolled_back(stor
         uow.rollback()
         uow.session.add(StateEntry(key="session", value=b""))
         uow.state.put("repository", b"")
-    assert keys(storage) == ["repository", "session"]
+    assert stored(storage) == ["repository", "session"]
 
 
 @pytest.mark.parametrize("fail", [flush_too_long, add_too_long, divide_by_zero])
-def test_a_savepoint_undoes_what_the_session_did_and_no_more(storage: MeshStorage, fail: Act) -> None:
+def test_a_savepoint_undoes_what_the_session_did_and_no_more(storage: MeshStorage, fail: Work) -> None:
     with storage.begin() as uow:
         uow.state.put("before", b"")
         uow.session.add(StateEntry(key="session before", value=b""))
@@ -102,11 +73,11 @@ def test_a_savepoint_undoes_what_the_session_did_and_no_more(storage: MeshStorag
             fail(uow)
         uow.state.put("after", b"")
         uow.session.add(StateEntry(key="session after", value=b""))
-    assert keys(storage) == ["after", "before", "session after", "session before"]
+    assert stored(storage) == ["after", "before", "session after", "session before"]
 
 
 @pytest.mark.parametrize("end", [UnitOfWork.commit, UnitOfWork.rollback, lambda uow: uow.session.rollback()])
-def test_inside_of_a_savepoint_the_whole_cannot_end(storage: MeshStorage, end: Act) -> None:
+def test_inside_of_a_savepoint_the_whole_cannot_end(storage: MeshStorage, end: Work) -> None:
     with storage.begin() as uow, uow.savepoint():
         uow.state.put("goes on", b"")
         with pytest.raises(MeshStorageError, match="savepoint"):
@@ -117,7 +88,7 @@ def test_inside_of_a_savepoint_the_whole_cannot_end(storage: MeshStorage, end: A
         uow.state.put("before", b"")
         with uow.savepoint():
             end(uow)
-    assert keys(storage) == ["goes on", "inside of that"]
+    assert stored(storage) == ["goes on", "inside of that"]
 
 
 def test_a_rollback_of_the_session_rolls_back_everything(storage: MeshStorage) -> None:
@@ -125,7 +96,7 @@ def test_a_rollback_of_the_session_rolls_back_everything(storage: MeshStorage) -
         uow.state.put("before", b"")
         uow.session.rollback()
         uow.state.put("after", b"")
-    assert keys(storage) == ["after"]
+    assert stored(storage) == ["after"]
 
 
 @pytest.mark.parametrize("used", [True, False])
@@ -147,7 +118,7 @@ def test_what_a_block_of_the_session_has_rolled_back_is_not_taken_for_committed(
     with storage.begin() as uow, pytest.raises(KeyError), uow.session.begin_nested():
         uow.state.put("lost", b"")
         raise KeyError
-    assert keys(storage) == ["before", "within"]
+    assert stored(storage) == ["before", "within"]
 
 
 def test_after_an_undone_savepoint_of_the_session_an_update_succeeds(storage: MeshStorage) -> None:
@@ -171,8 +142,7 @@ def test_after_an_undone_savepoint_of_the_session_an_update_succeeds(storage: Me
 def test_what_follows_a_failure_is_retryable_if_that_was(storage: MeshStorage) -> None:
     with storage.unit_of_work(isolation="repeatable read") as uow:
         uow.state.count()
-        with storage.begin() as other:
-            other.state.put("k", b"")
+        put(storage, "k")
         with pytest.raises(SerializationError):
             uow.state.put("k", b"")
         for call, said in ((uow.nodes.count, "earlier call"), (uow.commit, "not committed")):
@@ -242,56 +212,7 @@ def test_one_unit_of_work_cannot_be_entered_twice_at_once(mesh_storage_url: str)
             pass
         with scope as again:  # It is open no more.
             again.state.put("c", b"")
-        assert keys(storage) == ["c"]
-
-
-def test_two_threads_in_one_unit_of_work_are_refused(storage: MeshStorage) -> None:
-    with storage.begin() as holder, ThreadPoolExecutor(1) as threads:
-        holder.session.execute(text("LOCK TABLE mesh_routing_table"))
-        with storage.unit_of_work() as uow:
-            reading = threads.submit(uow.routing_table.all)
-            wait_for_lock(holder)
-            calls: list[Callable[[], object]] = [lambda: uow.state.put("k", b""), uow.commit, uow.rollback]
-            for call in calls:
-                with pytest.raises(MeshStorageError, match="two threads"):
-                    call()
-            holder.commit()
-            assert reading.result() == {}
-            uow.state.put("k", b"")
-            uow.commit()
-    assert keys(storage) == ["k"]
-
-
-def test_a_call_that_outlives_its_unit_of_work_disturbs_no_other(storage: MeshStorage) -> None:
-    with storage.begin() as holder, ThreadPoolExecutor(1) as threads:
-        holder.session.execute(text("LOCK TABLE mesh_routing_table"))
-        with storage.unit_of_work() as uow:
-            reading = threads.submit(uow.routing_table.all)
-            wait_for_lock(holder)
-        with storage.begin() as other:
-            other.state.put("k", b"")
-        with pytest.raises(MeshStorageError):  # cancelled, although the lock is still held
-            reading.result(5)
-        with pytest.raises(ClosedError):
-            uow.routing_table.all()
-    assert keys(storage) == ["k"]
-
-
-def test_who_waits_for_a_connection_learns_that_the_storage_was_closed(mesh_storage_url: str) -> None:
-    storage = opened(mesh_storage_url, pool_size=1, pool_timeout=1.5)
-    waiting = threading.Event()
-
-    def wait() -> None:
-        waiting.set()
-        with storage.begin():
-            pass
-
-    with storage.begin(), ThreadPoolExecutor(1) as threads:
-        waiter = threads.submit(wait)
-        waiting.wait()
-        storage.close()
-        with pytest.raises(ClosedError):
-            waiter.result()
+        assert stored(storage) == ["c"]
 
 
 def test_after_the_end_all_is_closed_but_what_was_read(storage: MeshStorage) -> None:
@@ -329,17 +250,7 @@ def test_a_position_that_cannot_be_asked_for_leaves_transactions_as_they_are(
             with pytest.raises(MeshStorageError, match=r"storage\.position"):
                 _ = uow.position
             uow.state.put("not committed", b"")
-        assert keys(storage) == ["committed"]
-
-
-def test_run_refuses_a_coroutine_function_before_anything(storage: MeshStorage) -> None:
-    async def work(_: UnitOfWork) -> None:
-        raise AssertionError("it is never called")
-
-    storage.close()  # So to begin anything would be another error.
-    with pytest.raises(InvalidInputError, match="AsyncMeshStorage") as error:
-        storage.run(work)
-    assert error.value.field == "work"
+        assert stored(storage) == ["committed"]
 
 
 def test_the_pauses_of_run_double_from_20_ms_to_2_s_minus_half_of_that_by_chance(

@@ -5,14 +5,11 @@ from __future__ import annotations
 from collections.abc import Iterator
 from typing import Any
 
-import psycopg
 import pytest
 
 from mesh_storage import MeshStorage
-from tests.contract.conftest import Open, opener
+from tests.contract.conftest import Open, opener, unwrapped
 from tests.redis_server import RedisServer, redis_server
-
-Raw = psycopg.Connection[Any]
 
 POLL = 0.1
 LATEST = POLL + 0.1
@@ -46,13 +43,6 @@ def redis() -> Iterator[RedisServer]:
         yield server
 
 
-@pytest.fixture
-def raw(mesh_storage_url: str) -> Iterator[Raw]:
-    """Yield a connection that is none of the library's."""
-    with psycopg.connect(mesh_storage_url, autocommit=True) as connection:
-        yield connection
-
-
 def put(storage: MeshStorage, value: Any, key: str = "a", **given: Any) -> None:
     with storage.begin() as uow:
         uow.runtime_config.put(key, value, **given)
@@ -60,4 +50,4 @@ def put(storage: MeshStorage, value: Any, key: str = "a", **given: Any) -> None:
 
 def entries_of(cached: Any) -> Any:
     """Return what reads and writes the entries in Redis; a cache of the asyncio side is behind other names."""
-    return (vars(cached).get("_wrapped") or cached)._reader._entries
+    return unwrapped(cached)._reader._entries

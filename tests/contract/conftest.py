@@ -7,18 +7,18 @@ import inspect
 from collections.abc import AsyncGenerator, Callable, Coroutine, Generator, Iterator, Mapping
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import AbstractAsyncContextManager, AbstractContextManager, contextmanager
-from typing import Any, Protocol, cast
+from typing import Any, Protocol
 
-import psycopg
 import pytest
 import uvloop
 from pydantic import SecretStr
 
-from mesh_storage import Delivery, MeshStorage, Settings, UnitOfWork
+from mesh_storage import Delivery, MeshStorage, Settings, Telemetry, UnitOfWork
 from mesh_storage.aio import AsyncLease, AsyncMeshStorage, AsyncMirror
 from mesh_storage.aio.scope import AsyncScope
 from tests import roles
 from tests.emptied import EmptiedDatabase
+from tests.given import opened
 from tests.pgbouncer import pgbouncer
 
 LOOPS: dict[str, Callable[[], asyncio.AbstractEventLoop] | None] = {"asyncio": None, "uvloop": uvloop.new_event_loop}
@@ -43,7 +43,8 @@ class Blocking:
 
     def run(self, work: Callable[[UnitOfWork], Any], **given: Any) -> Any:
         """Call blocking work in a thread, from where it may wait for the loop in its turn."""
-        return self._wait(self._wrapped.run(lambda uow: asyncio.to_thread(work, self._adapt(uow)), **given))
+        in_thread = (lambda uow: asyncio.to_thread(work, self._adapt(uow))) if callable(work) else work
+        return self._wait(self._wrapped.run(in_thread, **given))
 
     def consume(self, receiver: str, handle: Callable[[UnitOfWork, Delivery], Any], **given: Any) -> None:
         """Consume with a blocking handler, which runs in a thread."""
@@ -79,7 +80,8 @@ class Blocking:
             while (item := self._wait(following())) is not self:
                 yield item
         finally:
-            if not self._loop.is_closed():  # as when a test has left it, and it is collected later
+            # One that a test has left is collected later: in any thread, also in the loop's own or after its end.
+            if self._loop.is_running() and asyncio._get_running_loop() is None:
                 self._wait(items.aclose())
 
     @contextmanager
@@ -123,6 +125,11 @@ class BlockingMirror(Blocking, Mapping[str, Any]):
         return self._wrapped.values()
 
 
+def unwrapped(adapted: Any) -> Any:
+    """Return the object of the library itself, of either side."""
+    return adapted._wrapped if isinstance(adapted, Blocking) else adapted
+
+
 @contextmanager
 def loop_in_a_thread(factory: Callable[[], asyncio.AbstractEventLoop] | None) -> Generator[asyncio.AbstractEventLoop]:
     """Run an event loop for a block."""
@@ -143,44 +150,47 @@ def mesh_storage_url(emptied_database: EmptiedDatabase) -> Iterator[str]:
         yield url
 
 
-@pytest.fixture
-def raw(mesh_storage_url: str) -> Iterator[psycopg.Connection[Any]]:
-    """Yield a connection that is none of the library's."""
-    with psycopg.connect(mesh_storage_url, autocommit=True) as connection:
-        yield connection
+SIDES = ["sync", "asyncio", pytest.param("uvloop behind PgBouncer", marks=pytest.mark.slow)]
 
 
-@pytest.fixture(params=["sync", "asyncio", pytest.param("uvloop behind PgBouncer", marks=pytest.mark.slow)])
-def open_storage(request: pytest.FixtureRequest, mesh_storage_url: str, service: roles.Service) -> Iterator[Open]:
+@contextmanager
+def opener_for(side: str, database: str, service: roles.Service) -> Generator[Open]:
     """Yield what opens a storage: of the sync API, or of the async one behind the same names; both also by a pooler.
 
     The sync API is used by the role of a service, which may do no more than it needs.
     """
-    api, _, pooled = request.param.partition(" behind ")
+    api, _, pooled = side.partition(" behind ")
     with opener(api) as opens:
         if not pooled:
-            urls = {mesh_storage_url: service.url(mesh_storage_url)} if api == "sync" else {}
+            urls = {database: service.url(database)} if api == "sync" else {}
             yield lambda url, **settings: opens(urls.get(url, url), **settings)
             return
-        with pgbouncer(mesh_storage_url, sessions=20) as pooled_url:
-            urls = {mesh_storage_url: pooled_url}
+        with pgbouncer(database, sessions=20) as pooled_url:
+            urls = {database: pooled_url}
             yield lambda url, **settings: opens(urls.get(url, url), transaction_pooling=True, **settings)
+
+
+@pytest.fixture(params=SIDES)
+def open_storage(request: pytest.FixtureRequest, mesh_storage_url: str, service: roles.Service) -> Iterator[Open]:
+    with opener_for(request.param, mesh_storage_url, service) as opens:
+        yield opens
+
+
+without_pooler = pytest.mark.parametrize("open_storage", ["sync", "asyncio"], indirect=True)
+"""Marks a test of what is not so behind a pooler, or does not pass through it."""
 
 
 @contextmanager
 def opener(api: str) -> Generator[Open]:
     """Yield what opens a storage of an API."""
     if api == "sync":
-        yield lambda url, **settings: MeshStorage.open(settings=Settings(url=SecretStr(url), **settings))
+        yield opened
         return
     with loop_in_a_thread(LOOPS[api]) as loop:
 
-        @contextmanager
-        def open_async(url: str, **settings: Any) -> Generator[MeshStorage]:
-            opening = AsyncMeshStorage.open(settings=Settings(url=SecretStr(url), **settings))
-            manager: Any = Blocking(None, loop)._enter(opening)
-            with manager as storage:
-                yield cast("MeshStorage", storage)
+        def open_async(url: str, telemetry: Telemetry | None = None, **settings: Any) -> Any:
+            opening = AsyncMeshStorage.open(settings=Settings(url=SecretStr(url), **settings), telemetry=telemetry)
+            return Blocking(None, loop)._enter(opening)
 
         yield open_async
 
@@ -188,12 +198,19 @@ def opener(api: str) -> Generator[Open]:
 @pytest.fixture
 def storage(open_storage: Open, mesh_storage_url: str) -> Iterator[MeshStorage]:
     """Yield a storage that is open on a fresh database."""
-    with open_storage(mesh_storage_url) as opened:
-        yield opened
+    with open_storage(mesh_storage_url) as storage:
+        yield storage
+
+
+@pytest.fixture(scope="module", params=SIDES)
+def unchanged(request: pytest.FixtureRequest, unchanged_url: str, service: roles.Service) -> Iterator[MeshStorage]:
+    """Yield a storage for all tests of a module that commit nothing."""
+    with opener_for(request.param, unchanged_url, service) as opens, opens(unchanged_url) as storage:
+        yield storage
 
 
 @pytest.fixture
-def uow(storage: MeshStorage) -> Iterator[UnitOfWork]:
-    """Yield an open unit of work that nobody commits."""
-    with storage.unit_of_work() as unit:
+def uow(unchanged: MeshStorage) -> Iterator[UnitOfWork]:
+    """Yield an open unit of work that nobody commits, on another database than that of `storage`."""
+    with unchanged.unit_of_work() as unit:
         yield unit

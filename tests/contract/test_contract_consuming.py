@@ -7,7 +7,6 @@ import threading
 import time
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import suppress
 from datetime import timedelta
 from pathlib import Path
 from typing import Any
@@ -15,9 +14,18 @@ from typing import Any
 import psycopg
 import pytest
 
-from mesh_storage import Backlog, Delivery, MeshStorage, SerializationError, StateEntry, UnavailableError, UnitOfWork
+from mesh_storage import (
+    Backlog,
+    ClosedError,
+    Delivery,
+    MeshStorage,
+    SerializationError,
+    StateEntry,
+    UnavailableError,
+    UnitOfWork,
+)
 from tests.contract.conftest import Open
-from tests.contract.deliveries import EMPTY, backlog, claim, consume_all, dead, ids, records, send
+from tests.given import EMPTY, HOUR, Raw, backlog, claim, consume_all, dead, ids, logged, put, send, stored, undone
 from tests.processes import eventually
 
 
@@ -42,11 +50,10 @@ def test_a_worker_handles_what_comes_and_nothing_stops_it(
         send(storage, 4, 5)
         working.result(30)
     assert seen == ["m-1", "m-2", "m-3", "m-4"]
-    with storage.begin(read_only=True) as uow:
-        assert [each.key for each in uow.state.stream(prefix="effect")] == [f"effect of m-{n}" for n in (2, 3, 4)]
+    assert stored(storage) == [f"effect of m-{n}" for n in (2, 3, 4)]
     assert (dead(storage).message.id, dead(storage).reason) == ("m-1", "ZeroDivisionError: content: 1")
     assert ids(claim(storage)) == ["m-5"]
-    (record,) = records(caplog)
+    (record,) = logged(caplog, "consume")
     assert (record["error"], record["attempts"], record["dead"]) == ("ZeroDivisionError", 1, True)
     assert str(record["raised_at"]).startswith(__file__)
     assert "content" not in str({name: value for name, value in record.items() if name != "exc_info"})
@@ -64,7 +71,7 @@ def test_where_a_handler_failed_is_its_own_line_and_not_that_of_a_library(
 
     send(storage, 1)
     storage.consume("b", handle, stop=stop)
-    (record,) = records(caplog)
+    (record,) = logged(caplog, "consume")
     assert str(record["raised_at"]).startswith(str(Path(__file__).parent))
 
 
@@ -107,6 +114,26 @@ def test_a_lease_is_extended_for_as_long_as_it_is_handled(storage: MeshStorage) 
     assert backlog(storage) == EMPTY
 
 
+def test_a_worker_ends_with_its_storage(open_storage: Open, mesh_storage_url: str) -> None:
+    with ThreadPoolExecutor(1) as threads, open_storage(mesh_storage_url) as storage:
+        send(storage, 1)
+        handling, closed = threading.Event(), threading.Event()
+
+        def handle(_: UnitOfWork, __: Delivery) -> None:
+            handling.set()
+            assert closed.wait(30)
+
+        working = threads.submit(storage.consume, "b", handle)
+        assert handling.wait(30)
+        storage.close()
+        closed.set()
+        working.result(30)
+        with pytest.raises(ClosedError):
+            storage.consume("b", handle)
+    with open_storage(mesh_storage_url) as storage:
+        assert backlog(storage) == EMPTY
+
+
 # What a handler says of its own delivery
 
 SAYING: dict[str, tuple[Callable[[UnitOfWork, Delivery], object], Backlog]] = {
@@ -132,9 +159,8 @@ def test_what_a_handler_says_of_its_delivery_stands_if_it_returns(storage: MeshS
         handled.append((delivery.message.id, delivery.attempts))
         uow.state.put(delivery.message.id, b"")
         if delivery.message.id == "m-1":
-            with suppress(ZeroDivisionError), uow.savepoint():
+            with undone(uow):
                 say(uow, delivery)
-                raise ZeroDivisionError
             say(uow, delivery)
         if len(handled) == (3 if left == EMPTY else 2):
             stop.set()
@@ -154,9 +180,8 @@ def test_what_a_handler_says_of_its_delivery_is_undone_with_all_else(storage: Me
         if delivery.message.id == "m-1":
             SAYING[how][0](uow, delivery)
             raise ValueError("no use")
-        with suppress(ZeroDivisionError), uow.savepoint():  # then it is acknowledged as usual
+        with undone(uow):  # then it is acknowledged as usual
             SAYING[how][0](uow, delivery)
-            raise ZeroDivisionError
 
     send(storage, 1, 2)
     consume_all(storage, handle, max_attempts=1)
@@ -166,7 +191,7 @@ def test_what_a_handler_says_of_its_delivery_is_undone_with_all_else(storage: Me
 
 @pytest.mark.parametrize("how", SAYING)
 def test_what_a_handler_says_of_a_delivery_that_it_has_lost_has_no_effect(
-    storage: MeshStorage, raw: psycopg.Connection[Any], how: str
+    storage: MeshStorage, raw: Raw, how: str
 ) -> None:
     stop = threading.Event()
 
@@ -179,8 +204,7 @@ def test_what_a_handler_says_of_a_delivery_that_it_has_lost_has_no_effect(
     send(storage, 1)
     storage.consume("b", handle, stop=stop)
     assert backlog(storage).leased == 1
-    with storage.begin(read_only=True) as uow:
-        assert uow.state.find("effect") is None
+    assert stored(storage) == []
 
 
 def test_who_settles_early_keeps_no_other_of_its_batch_from_being_extended(storage: MeshStorage) -> None:
@@ -227,7 +251,7 @@ def test_an_outage_elsewhere_is_waited_out(storage: MeshStorage, caplog: pytest.
     send(storage, 1, 2)
     consume_all(storage, handle, batch=2, max_attempts=1)
     assert sorted(set(handled)) == [("m-1", 1), ("m-2", 1)]
-    (record,) = records(caplog)
+    (record,) = logged(caplog, "consume")
     assert (record["receiver"], record["error"]) == ("b", "UnavailableError")
 
 
@@ -249,9 +273,7 @@ def test_waiting_for_a_lock_is_no_attempt(open_storage: Open, mesh_storage_url: 
     assert attempts == [1, 1, 1]
 
 
-def test_a_session_that_the_server_ends_is_no_attempt_and_has_no_effect(
-    storage: MeshStorage, raw: psycopg.Connection[Any]
-) -> None:
+def test_a_session_that_the_server_ends_is_no_attempt_and_has_no_effect(storage: MeshStorage, raw: Raw) -> None:
     handled: list[tuple[str, int]] = []
 
     def handle(uow: UnitOfWork, delivery: Delivery) -> None:
@@ -323,11 +345,29 @@ def test_what_is_given_back_unbegun_has_lost_no_attempt(storage: MeshStorage) ->
     assert sorted(handled) == [("m-1", 1), ("m-2", 1), ("m-3", 1), ("m-3", 2), ("m-4", 1)]
 
 
+@pytest.mark.one_server
+def test_a_batch_whose_first_attempt_could_not_be_counted_does_not_wait_for_the_end_of_its_leases(
+    storage: MeshStorage, raw: Raw
+) -> None:
+    raw.execute(
+        "CREATE SEQUENCE counted; GRANT USAGE ON SEQUENCE counted TO PUBLIC;"
+        "CREATE FUNCTION refuse_once() RETURNS trigger LANGUAGE plpgsql AS $$ BEGIN"
+        " IF nextval('counted') = 1 THEN RAISE lock_not_available; END IF; RETURN NEW; END $$;"
+        "CREATE TRIGGER refuse_once BEFORE UPDATE ON mesh_deliveries FOR EACH ROW"
+        " WHEN (OLD.state = 'leased' AND NEW.state = 'leased' AND OLD.attempts < NEW.attempts)"
+        " EXECUTE FUNCTION refuse_once()"
+    )
+    handled: list[Delivery] = []
+    send(storage, 1, 2, 3)
+    consume_all(storage, lambda _, delivery: handled.append(delivery), batch=3, lease=HOUR, seconds=10)
+    assert sorted(ids(handled)) == ["m-1", "m-2", "m-3"]
+
+
 # Failures, and leases that are lost
 
 
 def test_a_failure_is_tried_again_later_and_the_last_time_set_aside(
-    storage: MeshStorage, raw: psycopg.Connection[Any], caplog: pytest.LogCaptureFixture
+    storage: MeshStorage, raw: Raw, caplog: pytest.LogCaptureFixture
 ) -> None:
     def handle(_: UnitOfWork, __: Delivery) -> None:
         raise ValueError("secret \0 \ud800" + "x" * 5000)
@@ -340,13 +380,30 @@ def test_a_failure_is_tried_again_later_and_the_last_time_set_aside(
         raw.execute("UPDATE mesh_deliveries SET available_at = now()")
         working.result(60)
     assert (dead(storage).attempts, str(dead(storage).reason)[:20]) == (2, "ValueError: secret  ")
-    assert [(record["attempts"], record["dead"]) for record in records(caplog)] == [(1, False), (2, True)]
-    assert all("secret" not in str(record) for record in records(caplog))
+    assert [(record["attempts"], record["dead"]) for record in logged(caplog, "consume")] == [(1, False), (2, True)]
+    assert all("secret" not in str(record) for record in logged(caplog, "consume"))
+
+
+class SpeechlessError(Exception):
+    """An error without a text."""
+
+    def __str__(self) -> str:
+        raise ValueError
+
+
+def test_an_error_without_a_text_stops_nothing(storage: MeshStorage) -> None:
+    def handle(_: UnitOfWork, delivery: Delivery) -> None:
+        if delivery.message.id == "m-1":
+            raise SpeechlessError
+
+    send(storage, 1, 2)
+    consume_all(storage, handle, max_attempts=1)
+    assert dead(storage).reason == "SpeechlessError: no text"
 
 
 @pytest.mark.parametrize("how", ["its lease was over", "it was acknowledged or deleted"])
 def test_a_lost_delivery_has_no_effect_and_is_logged(
-    storage: MeshStorage, raw: psycopg.Connection[Any], caplog: pytest.LogCaptureFixture, how: str
+    storage: MeshStorage, raw: Raw, caplog: pytest.LogCaptureFixture, how: str
 ) -> None:
     effects = ["effect 2"] if how == "its lease was over" else []
 
@@ -360,14 +417,13 @@ def test_a_lost_delivery_has_no_effect_and_is_logged(
 
     send(storage, 1)
     consume_all(storage, handle, lease=timedelta(minutes=1))
-    with storage.begin(read_only=True) as uow:
-        assert [entry.key for entry in uow.state.stream()] == effects
-    (record,) = records(caplog)
+    assert stored(storage) == effects
+    (record,) = logged(caplog, "consume")
     assert (record["message_id"], record["attempts"]) == ("m-1", 1)
     assert f"lost, so its effects were rolled back: {how} before the end" in record["message"]
 
 
-def test_what_others_have_meanwhile_is_not_handled(storage: MeshStorage, raw: psycopg.Connection[Any]) -> None:
+def test_what_others_have_meanwhile_is_not_handled(storage: MeshStorage, raw: Raw) -> None:
     def handle(_: UnitOfWork, delivery: Delivery) -> None:
         handled.append(delivery.message.id)
         if delivery.message.id == "m-4":
@@ -396,9 +452,7 @@ def test_one_of_a_batch_that_is_gone_keeps_none_of_the_others_from_being_given_b
     assert (backlog(storage).due, backlog(storage).leased) == (3, 0)
 
 
-def test_one_of_a_batch_that_is_lost_keeps_no_other_from_being_extended(
-    storage: MeshStorage, raw: psycopg.Connection[Any]
-) -> None:
+def test_one_of_a_batch_that_is_lost_keeps_no_other_from_being_extended(storage: MeshStorage, raw: Raw) -> None:
     def end_of(number: int) -> Any:
         return raw.execute("SELECT available_at FROM mesh_deliveries WHERE message_id = %s", [f"m-{number}"]).fetchone()
 
@@ -423,10 +477,9 @@ def test_a_conflict_of_the_effects_is_no_lost_lease(storage: MeshStorage, caplog
         with storage.begin() as other:
             other.state.put("stock", b"of somebody else")
 
-    with storage.begin() as uow:
-        uow.state.put("stock", b"")
+    put(storage, "stock")
     send(storage, 1)
     consume_all(storage, handle, max_attempts=1)
     assert str(dead(storage).reason).startswith("ConflictError: ")
-    (record,) = records(caplog)
+    (record,) = logged(caplog, "consume")
     assert (record["error"], record["dead"]) == ("ConflictError", True)

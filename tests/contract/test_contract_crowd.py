@@ -4,15 +4,14 @@ from __future__ import annotations
 
 import threading
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
 from typing import Any
 
-import psycopg
-import pytest
 from sqlalchemy import text
 
-from mesh_storage import Delivery, InvalidInputError, MeshStorage, NodeState, UnitOfWork
+from mesh_storage import Delivery, MeshStorage, NodeState, UnavailableError, UnitOfWork
 from tests.contract.conftest import Open
-from tests.contract.deliveries import EMPTY, backlog, claim, consume_all, send
+from tests.given import EMPTY, Raw, backlog, claim, consume_all, send
 from tests.processes import eventually
 
 
@@ -76,7 +75,7 @@ def test_those_of_a_key_come_one_after_the_other_and_no_more_than_asked_for_at_o
 
 
 def test_those_whose_workers_died_again_and_again_go_one_by_one_and_pay_nothing_while_they_wait(
-    storage: MeshStorage, raw: psycopg.Connection[Any]
+    storage: MeshStorage, raw: Raw
 ) -> None:
     attempts: list[list[int]] = []
 
@@ -92,7 +91,7 @@ def test_those_whose_workers_died_again_and_again_go_one_by_one_and_pay_nothing_
 
 
 def test_it_stops_after_those_in_hand_whose_leases_it_extends_and_a_removed_receiver_has_no_effects(
-    storage: MeshStorage, raw: psycopg.Connection[Any]
+    storage: MeshStorage, raw: Raw
 ) -> None:
     begun, go_on, stop = threading.Barrier(3), threading.Event(), threading.Event()
 
@@ -117,7 +116,24 @@ def test_it_stops_after_those_in_hand_whose_leases_it_extends_and_a_removed_rece
     assert (storage.run(lambda uow: [each.key for each in uow.state.stream()]), backlog(storage).due) == (["m-1"], 1)
 
 
-@pytest.mark.parametrize("concurrency", [0, 10_001, 1.5, True])
-def test_a_wrong_concurrency_is_refused(storage: MeshStorage, concurrency: Any) -> None:
-    with pytest.raises(InvalidInputError, match="concurrency"):
-        storage.consume("b", lambda *_: None, concurrency=concurrency)
+def test_a_handler_that_got_no_connection_is_not_acknowledged(
+    storage: MeshStorage, open_storage: Open, mesh_storage_url: str
+) -> None:
+    has_it, was_refused, stop = threading.Event(), threading.Event(), threading.Event()
+
+    def handle(uow: Any, delivery: Delivery) -> None:
+        if delivery.message.id == "m-1":
+            uow.state.put("m-1", b"")
+            has_it.set()
+            was_refused.wait(10)
+            return
+        has_it.wait(10)
+        with suppress(UnavailableError):
+            uow.state.put("m-2", b"")
+        stop.set()
+        was_refused.set()
+
+    send(storage, 1, 2)
+    with open_storage(mesh_storage_url, pool_size=1, pool_timeout=0.3) as small:
+        small.consume("b", handle, concurrency=2, stop=stop)
+    assert [each.message.id for each in storage.run(lambda uow: uow.messages.deliveries()).items] == ["m-2"]

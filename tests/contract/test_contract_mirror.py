@@ -13,22 +13,17 @@ from multiprocessing import get_context
 from operator import setitem
 from typing import Any
 
-import psycopg
 import pytest
 
-from mesh_storage import ClosedError, InvalidInputError, MeshStorage, MeshStorageError, Node, Route, RoutingEntry
-from tests.contract.changes import POLL
-from tests.contract.conftest import Open
+from mesh_storage import ClosedError, MeshStorage, Node, Route, RoutingEntry
+from tests.contract.conftest import Open, without_pooler
+from tests.given import END_OTHER_SESSIONS, POLL, Raw, refused
 from tests.processes import eventually
 
 MANY = 1500
 """More than a batch holds that is read as a whole."""
 COMPACT = "UPDATE mesh_changes_epoch SET epoch = gen_random_uuid()"
 TRUNCATE = "TRUNCATE mesh_runtime_config"
-DISCONNECT = (
-    "SELECT pg_terminate_backend(pid) FROM pg_stat_activity"
-    " WHERE datname = current_database() AND pid <> pg_backend_pid()"
-)
 
 
 def put(storage: MeshStorage, **routes: Any) -> None:
@@ -74,6 +69,8 @@ def test_it_follows_though_every_connection_of_the_pool_is_in_use(open_storage: 
                 assert [change.key for change in next(watched).changes] == [f"b{number}"]
 
 
+@pytest.mark.slow
+@without_pooler
 def test_what_it_shows_can_be_given_to_another_process_and_not_be_changed(storage: MeshStorage) -> None:
     put(storage, a={"via": "b"})
     with storage.begin() as uow:
@@ -96,9 +93,7 @@ def test_what_it_shows_can_be_given_to_another_process_and_not_be_changed(storag
                 change()
 
 
-def test_it_holds_what_the_repository_returns_and_follows_each_change(
-    storage: MeshStorage, raw: psycopg.Connection[Any]
-) -> None:
+def test_it_holds_what_the_repository_returns_and_follows_each_change(storage: MeshStorage, raw: Raw) -> None:
     put(storage, a={"via": "b"}, b={"via": "b"})
     with storage.mirror("routing_table", poll=POLL) as mirror:
         with storage.begin(read_only=True) as uow:
@@ -167,10 +162,10 @@ def test_readers_see_one_moment_however_large_the_changes(storage: MeshStorage) 
 
 
 @pytest.mark.one_server
-@pytest.mark.parametrize("loss", [COMPACT, TRUNCATE, DISCONNECT], ids=["compacted", "truncated", "disconnected"])
-def test_nobody_sees_when_it_begins_anew_or_connects_again(
-    storage: MeshStorage, raw: psycopg.Connection[Any], loss: str
-) -> None:
+@pytest.mark.parametrize(
+    "loss", [COMPACT, TRUNCATE, END_OTHER_SESSIONS], ids=["compacted", "truncated", "disconnected"]
+)
+def test_nobody_sees_when_it_begins_anew_or_connects_again(storage: MeshStorage, raw: Raw, loss: str) -> None:
     raw.execute(
         "INSERT INTO mesh_routing_table (destination, route) SELECT n, 'true' FROM generate_series(1, %s) n", [MANY]
     )
@@ -190,13 +185,11 @@ def test_nobody_sees_when_it_begins_anew_or_connects_again(
                 assert "2" not in table
 
 
-def test_it_goes_on_when_what_was_wrong_is_put_right(storage: MeshStorage, raw: psycopg.Connection[Any]) -> None:
+def test_it_goes_on_when_what_was_wrong_is_put_right(storage: MeshStorage, raw: Raw) -> None:
     with storage.mirror("routing_table", poll=POLL) as mirror:
         raw.execute("ALTER TABLE mesh_changes RENAME TO elsewhere")
-        try:
-            assert eventually(lambda: mirror.age > 10 * POLL)
-        finally:
-            raw.execute("ALTER TABLE elsewhere RENAME TO mesh_changes")
+        assert eventually(lambda: mirror.age > 10 * POLL)
+        raw.execute("ALTER TABLE elsewhere RENAME TO mesh_changes")
         put(storage, a=1)
         assert mirror.wait(30)
         assert list(mirror) == ["a"]
@@ -215,9 +208,8 @@ def test_a_wait_misses_no_change_and_ends_in_time(storage: MeshStorage) -> None:
         begun = time.monotonic()
         assert not mirror.wait(0.2)
         assert time.monotonic() - begun >= 0.2
-        with pytest.raises(InvalidInputError) as error:
+        with refused("timeout"):
             mirror.wait(-1)
-        assert error.value.field == "timeout"
 
 
 def test_all_who_wait_learn_of_a_change(storage: MeshStorage) -> None:
@@ -228,29 +220,6 @@ def test_all_who_wait_learn_of_a_change(storage: MeshStorage) -> None:
 
 
 # Beginning and end
-
-
-def test_arguments_are_checked_by_the_call_itself(storage: MeshStorage) -> None:
-    given: list[tuple[list[Any], dict[str, Any], str]] = [
-        ([], {}, "aggregates"),
-        (["messages"], {}, "aggregates"),
-        ([["state"]], {}, "aggregates"),
-        (["state"], {"prefix": None}, "prefix"),
-        (["state"], {"poll": 0}, "poll"),
-    ]
-    for aggregates, options, field in given:
-        with pytest.raises(InvalidInputError) as error:
-            storage.mirror(*aggregates, **options)
-        assert error.value.field == field
-
-
-def test_what_is_wrong_at_the_beginning_is_raised(storage: MeshStorage, raw: psycopg.Connection[Any]) -> None:
-    raw.execute("ALTER TABLE mesh_changes_epoch RENAME TO elsewhere")
-    try:
-        with pytest.raises(MeshStorageError, match="mesh-storage upgrade"), storage.mirror("state"):
-            pass
-    finally:
-        raw.execute("ALTER TABLE elsewhere RENAME TO mesh_changes_epoch")
 
 
 def test_after_its_block_it_stays_as_it_is(storage: MeshStorage) -> None:

@@ -19,10 +19,8 @@ from mesh_storage import (
     RoutingEntry,
     StateEntry,
 )
-
-
-def node(name: str = "a", **values: Any) -> Node:
-    return Node(name=name, ip_address="10.0.0.1", **values)
+from tests.contract.conftest import unwrapped, without_pooler
+from tests.given import node, undone
 
 
 @pytest.fixture
@@ -88,14 +86,15 @@ def test_an_object_of_the_session_is_as_before_once_a_savepoint_undoes_what_a_re
     with storage.begin() as uow:
         held = uow.session.get(NodeState, key)
         assert held is not None
-        with suppress(ZeroDivisionError), uow.savepoint():
+        with undone(uow):
             getattr(uow.node_states, write)(*given)
-            raise ZeroDivisionError
         assert held.state == {"load": 1, "status": "up"}
         held.state["load"] = 2
     assert storage.run(lambda uow: uow.node_states.get(key).state) == {"load": 2, "status": "up"}
 
 
+@pytest.mark.slow
+@without_pooler
 def test_a_repository_writes_beside_more_objects_than_a_statement_takes_parameters(storage: MeshStorage) -> None:
     entries = {str(number): b"1" for number in range(2**16)}
     with storage.begin() as uow:
@@ -140,7 +139,7 @@ def test_autoflush_may_be_switched_off_as_in_sqlalchemy(storage: MeshStorage, ke
     with storage.begin() as uow:
         found = uow.session.get(Node, key)
         assert found is not None
-        with getattr(uow.session, "_wrapped", uow.session).no_autoflush:
+        with unwrapped(uow.session).no_autoflush:
             found.port = 9000
             assert uow.nodes.get(key).port == 8443
         assert uow.nodes.get(key).port == 9000
@@ -190,7 +189,8 @@ def test_a_session_may_join_at_any_place_among_savepoints(
     assert [place for place, entry in entries.items() if not inspect(entry).transient] == of_session
 
 
-@pytest.mark.parametrize("number", [3, 2500])
+@without_pooler
+@pytest.mark.parametrize("number", [3, pytest.param(2500, marks=pytest.mark.slow)])
 def test_json_that_is_changed_in_place_is_stored_though_nobody_keeps_its_object(
     storage: MeshStorage, number: int
 ) -> None:

@@ -18,8 +18,8 @@ from mesh_storage import (
     NotFoundError,
     Snapshot,
 )
+from tests.given import LAST, Raw
 
-LAST = 2**63 - 1
 NOTHING = HardState(0, None, 0, 0, 0, 0, 0, 0)
 
 
@@ -56,8 +56,9 @@ def test_a_vote_is_given_once_in_a_term(group: Any) -> None:
     for term, candidate in ((3, "b"), (2, "a"), (2, "b"), (0, "a")):
         with pytest.raises(ConflictError):
             group.vote(term, candidate)
-    group.vote(4, "b")
-    assert (group.hard_state().term, group.hard_state().vote) == (4, "b")
+    for term in (4, LAST):
+        group.vote(term, "b")
+        assert (group.hard_state().term, group.hard_state().vote) == (term, "b")
 
 
 def test_a_message_of_a_later_term_ends_the_term_of_the_vote(group: Any) -> None:
@@ -66,37 +67,6 @@ def test_a_message_of_a_later_term_ends_the_term_of_the_vote(group: Any) -> None
     state = group.append_entries(4, 0, 0, [])
     assert (state.term, state.vote) == (4, None)
     group.vote(4, "b")
-
-
-@pytest.mark.parametrize(
-    ("call", "field"),
-    [
-        (lambda group: group.vote(-1, "a"), "term"),
-        (lambda group: group.vote(1, ""), "candidate"),
-        (lambda group: group.vote(1, "a" * 256), "candidate"),
-        (lambda group: group.vote(1, None), "candidate"),
-        (lambda group: group.group("g" * 256), "group"),
-        (lambda group: group.group(None), "group"),
-        (lambda group: group.append_entries("1", 0, 0, []), "term"),
-        (lambda group: group.append_entries(1, -1, 0, []), "previous_index"),
-        (lambda group: group.append_entries(1, 0, 1.0, []), "previous_term"),
-        (lambda group: group.append_entries(1, 0, 0, [], 2**63), "commit_index"),
-        (lambda group: group.append_entries(1, 0, 0, [(1, 1)]), "entries"),
-        (lambda group: group.append_entries(1, 0, 0, [(1, 1, {1})]), "LogEntry.entry"),
-        (lambda group: group.advance_commit(True), "index"),
-        (lambda group: group.term(None), "index"),
-        (lambda group: group.range(1, 2, max_bytes=-1), "max_bytes"),
-        (lambda group: group.compact("1"), "index"),
-        (lambda group: group.install_snapshot(0, 0, b""), "index"),
-        (lambda group: group.install_snapshot(1, -1, b""), "term"),
-        (lambda group: group.install_snapshot(1, 1, "text"), "data"),
-    ],
-)
-def test_what_is_no_argument_is_refused_by_name(group: Any, call: Any, field: str) -> None:
-    with pytest.raises(InvalidInputError) as error:
-        call(group)
-    assert error.value.field == field
-    assert group.hard_state() == NOTHING
 
 
 @pytest.mark.parametrize(("entry", "given"), [([1, "x"], "a list of 2"), ((1, "x"), "a tuple of 2"), ("abc", "str")])
@@ -193,7 +163,7 @@ def test_a_range_is_limited_by_bytes(group: Any) -> None:
     assert read(3, 10, 350) == [3, 4, 5]
     assert read(3, 4, LAST) == [3, 4]
     assert read(-5, LAST, LAST) == list(range(1, 11))
-    assert read(11, 12, 100) == read(4, 3, 100) == []
+    assert read(11, 12, 100) == read(4, 3, 100) == group.range(5, 4) == []
 
 
 def test_the_term_of_an_index_is_known_up_to_the_boundary(group: Any) -> None:
@@ -227,8 +197,9 @@ def test_a_compacted_log_remembers_where_it_begins(group: Any) -> None:
     group.compact(2)
     assert group.hard_state() == HardState(2, None, 3, 2, 1, 3, 4, 2)
     assert ([entry.index for entry in group.range(1, LAST)], group.count(), group.find(2)) == ([3, 4], 2, None)
-    group.compact(1)
-    assert group.hard_state().snapshot_index == 2
+    for index in (2, 1):
+        group.compact(index)
+        assert group.hard_state() == HardState(2, None, 3, 2, 1, 3, 4, 2)
     assert (group.first_index(), group.last_index(), group.verify()) == (3, 4, [])
 
 
@@ -263,14 +234,14 @@ def test_a_snapshot_takes_the_place_of_a_shorter_log(group: Any) -> None:
     assert (group.snapshot(), group.verify()) == (Snapshot(20, 4, b""), [])
 
 
-@pytest.mark.parametrize(("term", "left"), [(1, [2, 2]), (2, [])])
-def test_a_snapshot_over_a_longer_log_keeps_what_follows_it(group: Any, term: int, left: list[int]) -> None:
+@pytest.mark.parametrize(("index", "term", "left"), [(2, 1, [2, 2]), (2, 2, []), (4, 2, [])])
+def test_a_snapshot_over_a_longer_log_keeps_what_follows_it(group: Any, index: int, term: int, left: list[int]) -> None:
     group.append_entries(2, 0, 0, log(1, 1, 2, 2), 1)
-    group.install_snapshot(2, term, b"two")
-    assert terms(group) == left
+    group.install_snapshot(index, term, b"data")
+    assert (group.snapshot(), terms(group)) == (Snapshot(index, term, b"data"), left)
     state = group.hard_state()
-    assert (state.commit_index, state.snapshot_index, state.last_index) == (2, 2, 2 + len(left))
-    assert group.append(3, 3 + len(left), "next").term == 3
+    assert (state.commit_index, state.snapshot_index, state.last_index) == (index, index, index + len(left))
+    assert group.append(3, index + len(left) + 1, "next").term == 3
     assert group.verify() == []
 
 
@@ -337,9 +308,7 @@ def test_groups_do_not_see_each_other(uow: Any) -> None:
     assert uow.consensus_log.group("a").count() == 2
 
 
-def test_the_go_service_reads_and_writes_the_group_without_a_name(
-    storage: MeshStorage, raw: psycopg.Connection[Any]
-) -> None:
+def test_the_go_service_reads_and_writes_the_group_without_a_name(storage: MeshStorage, raw: Raw) -> None:
     insert = "INSERT INTO mesh_consensus_log (term, index, entry) VALUES (%s, %s, %s)"
     raw.execute(insert, (1, 1, '{"go": 1}'))
     with storage.begin() as uow:
@@ -362,7 +331,7 @@ def test_the_go_service_reads_and_writes_the_group_without_a_name(
 # What is broken
 
 
-def test_each_broken_invariant_is_told_by_name_and_index(storage: MeshStorage, raw: psycopg.Connection[Any]) -> None:
+def test_each_broken_invariant_is_told_by_name_and_index(storage: MeshStorage, raw: Raw) -> None:
     storage.run(lambda uow: uow.consensus_log.append_entries(2, 0, 0, log(1, 1, 2, 2, 2, 2), 4))
     storage.run(lambda uow: uow.consensus_log.install_snapshot(1, 1, b""))
 
@@ -384,7 +353,7 @@ def test_each_broken_invariant_is_told_by_name_and_index(storage: MeshStorage, r
 
 
 @pytest.mark.parametrize("name", ["", "group"])
-def test_who_has_lost_the_vote_gives_no_other(storage: MeshStorage, raw: psycopg.Connection[Any], name: str) -> None:
+def test_who_has_lost_the_vote_gives_no_other(storage: MeshStorage, raw: Raw, name: str) -> None:
     storage.run(lambda uow: uow.consensus_log.group(name).vote(1, "a"))
     raw.execute("DELETE FROM mesh_consensus_state")
     with pytest.raises(MeshStorageError, match=f"the term and vote of group '{name}' are lost"):
@@ -403,9 +372,7 @@ def test_who_has_lost_the_vote_gives_no_other(storage: MeshStorage, raw: psycopg
         "last_index = commit_index - 1",
     ],
 )
-def test_the_database_refuses_a_state_that_cannot_be(
-    storage: MeshStorage, raw: psycopg.Connection[Any], wrong: str
-) -> None:
+def test_the_database_refuses_a_state_that_cannot_be(storage: MeshStorage, raw: Raw, wrong: str) -> None:
     storage.run(lambda uow: uow.consensus_log.append_entries(2, 0, 0, log(1, 1, 2), 2))
     with pytest.raises(psycopg.errors.CheckViolation):
         raw.execute(f"UPDATE mesh_consensus_state SET {wrong}".encode())

@@ -4,16 +4,14 @@ from __future__ import annotations
 
 import secrets
 from collections.abc import Callable
-from typing import Any
 
-import psycopg
 import pytest
 from sqlalchemy import select, text
 from sqlalchemy.exc import IntegrityError
 
 from mesh_storage import AlreadyExistsError, MeshStorage, MeshStorageError, SerializationError, StateEntry, UnitOfWork
-from tests.contract.changes import Undo, stored
-from tests.contract.conftest import Open
+from tests.contract.conftest import Open, without_pooler
+from tests.given import Raw, Undo, end_session, stored, undone
 
 
 def test_the_session_is_in_the_same_transaction(storage: MeshStorage) -> None:
@@ -83,9 +81,7 @@ def is_rolled_back(storage: MeshStorage, entry: StateEntry) -> None:
 def loses_its_connection(storage: MeshStorage, entry: StateEntry) -> None:
     with storage.unit_of_work() as uow:
         add_and_flush(uow, entry)
-        pid = uow.session.execute(text("SELECT pg_backend_pid()")).scalar_one()
-        with storage.begin() as other:
-            other.session.execute(text(f"SELECT pg_terminate_backend({pid}, 10000)"))
+        end_session(storage, uow)
         with pytest.raises(MeshStorageError):
             uow.state.count()
         uow.rollback()
@@ -107,9 +103,8 @@ def is_refused(storage: MeshStorage, entry: StateEntry) -> None:
 
 def is_in_a_savepoint(storage: MeshStorage, entry: StateEntry) -> None:
     with storage.begin() as uow:
-        with pytest.raises(Undo), uow.savepoint():
+        with undone(uow):
             add_and_flush(uow, entry)
-            raise Undo
         uow.session.add(entry)
 
 
@@ -174,9 +169,8 @@ def test_a_savepoint_that_failed_leaves_the_objects_from_outside_of_it_in_the_se
         uow.state.put("k", b"old")
     with storage.begin() as uow:
         entry = uow.session.scalars(select(StateEntry)).one()
-        with pytest.raises(Undo), uow.savepoint():
+        with undone(uow):
             uow.state.put("undone", b"")
-            raise Undo
         entry.value = b"new"
     with storage.begin() as uow:
         assert uow.state.get("k").value == b"new"
@@ -202,11 +196,8 @@ def test_a_savepoint_of_the_session_that_is_left_open_is_committed(storage: Mesh
     assert stored(storage) == ["k"]
 
 
-def test_a_role_that_is_preset_stays_after_a_session(
-    open_storage: Open, mesh_storage_url: str, raw: psycopg.Connection[Any], request: pytest.FixtureRequest
-) -> None:
-    if "PgBouncer" in request.node.name:
-        pytest.skip("a pooler has sessions of its own role")
+@without_pooler
+def test_a_role_that_is_preset_stays_after_a_session(open_storage: Open, mesh_storage_url: str, raw: Raw) -> None:
     login, owner = (f"{name}_{secrets.token_hex(4)}" for name in ("login", "owner"))
     raw.execute(f"CREATE ROLE {login} LOGIN SUPERUSER")
     raw.execute(f"CREATE ROLE {owner} SUPERUSER")

@@ -8,61 +8,27 @@ import threading
 from concurrent.futures import ThreadPoolExecutor
 from typing import Any
 
-import psycopg
 import pytest
 from sqlalchemy import text
 
 from mesh_storage import (
     AlreadyExistsError,
     ClosedError,
-    InvalidInputError,
     Mesh,
     MeshStorage,
     MeshStorageError,
     Message,
-    NotFoundError,
     SerializationError,
     StorageTimeoutError,
     UnavailableError,
     UnitOfWork,
 )
-from tests.contract.changes import Undo, stored
 from tests.contract.conftest import Open
+from tests.given import Raw, Undo, put, refused, stored, undone
 
 
 def setting(uow: UnitOfWork, name: str) -> str:
     return str(uow.session.execute(text(f"SHOW {name}")).scalar_one())
-
-
-# One statement each, since Citus takes no several.
-WAITING = (
-    """
-    CREATE FUNCTION wait() RETURNS trigger LANGUAGE plpgsql
-        AS 'BEGIN PERFORM pg_advisory_xact_lock(1); RETURN NULL; END'
-    """,
-    """
-    CREATE CONSTRAINT TRIGGER wait AFTER INSERT ON mesh_state DEFERRABLE INITIALLY DEFERRED
-        FOR EACH ROW EXECUTE FUNCTION wait()
-    """,
-    "SELECT pg_advisory_lock(1)",
-)
-
-
-def terminate_within_commit(raw: psycopg.Connection[Any]) -> threading.Thread:
-    """Let the next commit of something in the shared state wait, and end its session in a thread."""
-    for statement in WAITING:
-        raw.execute(statement)
-
-    def terminate() -> None:
-        while not raw.execute(
-            "SELECT pg_terminate_backend(pid) FROM pg_locks WHERE locktype = 'advisory' AND NOT granted "
-            "AND database = (SELECT oid FROM pg_database WHERE datname = current_database())"
-        ).fetchall():
-            pass
-
-    thread = threading.Thread(target=terminate)
-    thread.start()
-    return thread
 
 
 def test_a_unit_of_work_spans_all_repositories_and_is_all_or_nothing(storage: MeshStorage) -> None:
@@ -95,9 +61,8 @@ def test_a_savepoint_undoes_its_own_block_alone(storage: MeshStorage) -> None:
             with pytest.raises(AlreadyExistsError), uow.savepoint():
                 uow.state.put("undone", b"")
                 uow.meshes.add(Mesh(name="taken"))
-        with pytest.raises(Undo), uow.savepoint():
+        with undone(uow):
             uow.state.put("undone too", b"")
-            raise Undo
         uow.state.put("last", b"")
     assert stored(storage) == ["kept", "last"]
 
@@ -123,8 +88,7 @@ def test_nothing_is_committed_after_an_error_that_was_caught(storage: MeshStorag
 
 @pytest.mark.parametrize("isolation", [None, "repeatable read", "serializable"])
 def test_a_read_only_unit_of_work_reads_and_refuses_to_write(storage: MeshStorage, isolation: Any) -> None:
-    with storage.begin() as uow:
-        uow.state.put("a", b"")
+    put(storage, "a")
     with storage.begin(read_only=True, isolation=isolation) as uow:
         assert uow.state.count() == 1
         writes = (
@@ -135,15 +99,14 @@ def test_a_read_only_unit_of_work_reads_and_refuses_to_write(storage: MeshStorag
             lambda: uow.routing_table.replace_all({}),
         )
         for write in writes:
-            with pytest.raises(InvalidInputError) as error:
+            with refused("read_only"):
                 write()
-            assert error.value.field == "read_only"
         assert setting(uow, "transaction_read_only") == "on"
     assert stored(storage) == ["a"]
 
 
 def test_durability_and_isolation_are_what_was_asked_for_and_do_not_stay_with_the_connection(
-    open_storage: Open, mesh_storage_url: str, raw: psycopg.Connection[Any]
+    open_storage: Open, mesh_storage_url: str, raw: Raw
 ) -> None:
     raw.execute(f"ALTER DATABASE {raw.info.dbname} SET synchronous_commit = on")
     with open_storage(mesh_storage_url, pool_size=1) as storage:
@@ -164,28 +127,9 @@ def test_durability_and_isolation_are_what_was_asked_for_and_do_not_stay_with_th
             assert setting(uow, "synchronous_commit") == "on"
 
 
-@pytest.mark.parametrize(
-    ("name", "value"),
-    [
-        ("isolation", "chaos"),
-        ("durability", "eternal"),
-        *(("timeout", value) for value in (0, -1.0, True, "5", float("nan"), float("inf"), 10**400)),
-    ],
-)
-def test_what_no_transaction_can_be_is_refused(storage: MeshStorage, name: str, value: Any) -> None:
-    given: dict[str, Any] = {name: value}
-    calls = (storage.unit_of_work, storage.begin)
-    for call in calls:
-        with pytest.raises(InvalidInputError) as error, call(**given):
-            pass
-        assert error.value.field == name
-    with pytest.raises(InvalidInputError):
-        storage.run(lambda uow: uow.state.count(), **given)
-
-
 @pytest.mark.parametrize(("name", "sqlstate"), [("lock_timeout", "55P03"), ("statement_timeout", "57014")])
 def test_the_timeouts_of_the_settings_are_kept(
-    open_storage: Open, mesh_storage_url: str, raw: psycopg.Connection[Any], name: str, sqlstate: str
+    open_storage: Open, mesh_storage_url: str, raw: Raw, name: str, sqlstate: str
 ) -> None:
     with open_storage(mesh_storage_url, **{name: 0.1}) as storage, raw.transaction():
         raw.execute("LOCK TABLE mesh_state")
@@ -194,11 +138,8 @@ def test_the_timeouts_of_the_settings_are_kept(
         assert error.value.sqlstate == sqlstate
 
 
-def test_the_timeout_ends_a_statement_a_wait_for_a_lock_and_the_whole(
-    storage: MeshStorage, raw: psycopg.Connection[Any]
-) -> None:
-    with storage.begin() as uow:
-        uow.state.put("a", b"")
+def test_the_timeout_ends_a_statement_a_wait_for_a_lock_and_the_whole(storage: MeshStorage, raw: Raw) -> None:
+    put(storage, "a")
     with raw.transaction():
         raw.execute("UPDATE mesh_state SET value = 'locked'")
         with pytest.raises(StorageTimeoutError) as error, storage.begin(timeout=0.2) as uow:
@@ -215,6 +156,15 @@ def test_the_timeout_ends_a_statement_a_wait_for_a_lock_and_the_whole(
     assert stored(storage) == ["a", "b"]
 
 
+def test_an_empty_or_committed_unit_of_work_may_have_a_timeout(storage: MeshStorage) -> None:
+    with storage.begin(timeout=5):
+        pass
+    with storage.begin(timeout=5) as uow:
+        uow.state.put("k", b"")
+        uow.commit()
+    assert stored(storage) == ["k"]
+
+
 def test_a_full_pool_is_unavailable_and_free_again_afterwards(open_storage: Open, mesh_storage_url: str) -> None:
     with open_storage(mesh_storage_url, pool_size=2, pool_timeout=0.1) as storage:
         with storage.begin() as one, storage.begin() as two:
@@ -229,20 +179,6 @@ def test_a_full_pool_is_unavailable_and_free_again_afterwards(open_storage: Open
             two.state.put("b", b"")
         assert stored(storage) == ["a", "b"]
         assert storage.health().pool_in_use == 0
-
-
-def test_a_lost_connection_is_unavailable_and_replaced(storage: MeshStorage, raw: psycopg.Connection[Any]) -> None:
-    with pytest.raises(UnavailableError) as error, storage.begin() as uow:
-        uow.state.put("a", b"")
-        raw.execute(
-            "SELECT pg_terminate_backend(%s::int)", [uow.session.execute(text("SELECT pg_backend_pid()")).scalar()]
-        )
-        uow.state.put("b", b"")
-    assert error.value.retryable
-    assert stored(storage) == []
-    with storage.begin() as uow:
-        uow.state.put("c", b"")
-    assert stored(storage) == ["c"]
 
 
 def test_run_begins_anew_after_a_retryable_error(storage: MeshStorage, caplog: pytest.LogCaptureFixture) -> None:
@@ -279,9 +215,6 @@ def test_run_gives_up_after_its_attempts_and_at_once_on_other_errors(storage: Me
         with pytest.raises(error):
             storage.run(fail(error))
     assert tried == [SerializationError, SerializationError, StorageTimeoutError, Undo]
-    with pytest.raises(InvalidInputError) as refused:
-        storage.run(fail(Undo), attempts=0)
-    assert refused.value.field == "attempts"
 
 
 def test_write_skew_is_a_serialization_error_at_commit(storage: MeshStorage) -> None:
@@ -337,30 +270,3 @@ def test_after_close_every_call_is_a_closed_error(open_storage: Open, mesh_stora
                 pass
     with open_storage(mesh_storage_url) as storage:
         assert stored(storage) == ["b", "c"]
-
-
-def test_a_commit_whose_session_is_ended_has_an_unknown_outcome(
-    storage: MeshStorage, raw: psycopg.Connection[Any]
-) -> None:
-    thread = terminate_within_commit(raw)
-    with pytest.raises(UnavailableError) as error, storage.begin() as uow:
-        uow.state.put("k", b"v")
-    thread.join()
-    assert (error.value.committed, error.value.retryable) == ("unknown", True)
-
-
-def test_run_does_not_forget_that_an_earlier_attempt_has_an_unknown_outcome(
-    storage: MeshStorage, raw: psycopg.Connection[Any]
-) -> None:
-    thread = terminate_within_commit(raw)
-    attempts = itertools.count(1)
-
-    def work(uow: UnitOfWork) -> None:
-        if next(attempts) == 2:
-            uow.state.get("not there")
-        uow.state.put("k", b"v")
-
-    with pytest.raises(NotFoundError) as error:
-        storage.run(work)
-    thread.join()
-    assert (next(attempts), error.value.committed) == (3, "unknown")

@@ -8,23 +8,12 @@ import threading
 from datetime import timedelta
 from typing import Any
 
-import psycopg
 import pytest
 from sqlalchemy import text
 
-from mesh_storage import (
-    Batch,
-    ClosedError,
-    InvalidInputError,
-    Mesh,
-    MeshStorage,
-    Node,
-    Route,
-    StateEntry,
-    UnitOfWork,
-)
-from tests.contract.changes import EVERYTHING, POLL, cursor, keys, put, since, values
+from mesh_storage import Batch, ClosedError, InvalidInputError, Mesh, MeshStorage, Node, Route, StateEntry, UnitOfWork
 from tests.contract.conftest import Open
+from tests.given import EVERYTHING, POLL, Raw, cursor, keys, put, since, undone, values
 
 # What a batch is
 
@@ -130,7 +119,7 @@ def by_key(batch: Batch) -> dict[tuple[str, str], bool]:
 
 
 @pytest.mark.one_server
-def test_other_writers(storage: MeshStorage, raw: psycopg.Connection[Any]) -> None:
+def test_other_writers(storage: MeshStorage, raw: Raw) -> None:
     start = cursor(storage)
     raw.execute("INSERT INTO mesh_state (key, value) VALUES ('sql', 'x'), ('old name', 'x')")
     raw.execute("UPDATE mesh_state SET key = 'new name' WHERE key = 'old name'")
@@ -163,24 +152,21 @@ def test_what_goes_with_a_deleted_node(storage: MeshStorage) -> None:
     assert by_key(since(storage, start)) == {("nodes", here.id): False, ("routes", route.id): False}
 
 
-def test_what_is_undone_or_changes_nothing_is_no_change(storage: MeshStorage, raw: psycopg.Connection[Any]) -> None:
+def test_what_is_undone_or_changes_nothing_is_no_change(storage: MeshStorage, raw: Raw) -> None:
     put(storage, "there")
     start = cursor(storage)
     with storage.unit_of_work() as uow:
         uow.state.put("rolled back", b"")
     with storage.begin() as uow:
-        with pytest.raises(ZeroDivisionError), uow.savepoint():
+        with undone(uow):
             uow.state.put("in a savepoint", b"")
-            raise ZeroDivisionError
         uow.state.put("after it", b"")
     raw.execute("INSERT INTO mesh_state (key, value) VALUES ('there', 'x') ON CONFLICT DO NOTHING")
     raw.execute("UPDATE mesh_state SET value = 'x' WHERE key = 'nowhere'")
     assert keys(since(storage, start)) == [("state", "after it")]
 
 
-def test_an_entry_that_expired_is_none_and_its_removal_a_change(
-    storage: MeshStorage, raw: psycopg.Connection[Any]
-) -> None:
+def test_an_entry_that_expired_is_none_and_its_removal_a_change(storage: MeshStorage, raw: Raw) -> None:
     start = cursor(storage)
     with storage.begin() as uow:
         uow.state.put("short", b"", ttl=timedelta(milliseconds=1))
@@ -228,8 +214,7 @@ def test_a_cursor_within_a_unit_of_work_comes_before_its_changes(storage: MeshSt
 def test_a_cursor_and_a_listing_of_one_snapshot(storage: MeshStorage, isolation: Any) -> None:
     with storage.begin(read_only=True, isolation=isolation) as uow:
         start = uow.changes.cursor()
-        with storage.begin() as other:
-            other.state.put("a", b"")
+        put(storage, "a")
         assert uow.state.count() == 0
         assert uow.changes.since(start, ["state"]).changes == []
     assert keys(since(storage, start)) == [("state", "a")]
@@ -249,7 +234,7 @@ def test_what_is_read_is_committed_with_what_comes_of_it(storage: MeshStorage) -
 # Large batches
 
 
-def test_a_large_batch_comes_in_parts_of_one_moment(storage: MeshStorage, raw: psycopg.Connection[Any]) -> None:
+def test_a_large_batch_comes_in_parts_of_one_moment(storage: MeshStorage, raw: Raw) -> None:
     watch = storage.watch("state", "runtime_config", poll=POLL)
     start = next(watch).cursor
     with raw.transaction():
@@ -277,37 +262,8 @@ def test_a_large_batch_comes_in_parts_of_one_moment(storage: MeshStorage, raw: p
 # Arguments, and the end
 
 
-@pytest.mark.parametrize(
-    ("aggregates", "options", "field"),
-    [
-        ([], {}, "aggregates"),
-        (["messages"], {}, "aggregates"),
-        (["state", 7], {}, "aggregates"),
-        (["state"], {"prefix": None}, "prefix"),
-        (["state"], {"prefix": "\0"}, "prefix"),
-        (["state"], {"poll": 0}, "poll"),
-        (["state"], {"poll": 61}, "poll"),
-        (["state"], {"poll": float("nan")}, "poll"),
-        (["state"], {"poll": "1"}, "poll"),
-        (["state"], {"poll": True}, "poll"),
-    ],
-)
-def test_arguments_are_checked_by_the_call_itself(
-    storage: MeshStorage, aggregates: list[Any], options: dict[str, Any], field: str
-) -> None:
-    with pytest.raises(InvalidInputError) as error:
-        storage.watch(*aggregates, **options)
-    assert error.value.field == field
-    if "poll" not in options:
-        with storage.begin(read_only=True) as uow, pytest.raises(InvalidInputError) as error:
-            uow.changes.since(None, aggregates, **options)
-        assert error.value.field == field
-
-
-def test_since_takes_any_iterable_but_no_single_string(uow: UnitOfWork) -> None:
+def test_since_takes_any_iterable(uow: UnitOfWork) -> None:
     assert uow.changes.since(None, iter(("state", "state", "nodes"))).changes == []
-    with pytest.raises(InvalidInputError):
-        uow.changes.since(None, "state")
 
 
 def test_it_ends_when_the_storage_is_closed(open_storage: Open, mesh_storage_url: str) -> None:

@@ -13,11 +13,11 @@ from typing import Any
 
 import pytest
 from pydantic import SecretStr
-from sqlalchemy import event, insert, text
-from sqlalchemy.engine import Engine
+from sqlalchemy import insert, text
 
 from mesh_storage import ConfigurationError, InvalidInputError, MeshStorage, Settings, StateEntry, StorageTimeoutError
 from mesh_storage.postgres import clock
+from tests.given import executed
 from tests.processes import eventually
 from tests.replicas.conftest import Open, pause, port_of, ports, put, read, read_from, reasons, resume
 from tests.servers import PASSWORD, Replication, execute
@@ -200,14 +200,8 @@ def test_pools_and_fallbacks_are_measured(servers: Replication, opens: Open) -> 
 
 
 def test_a_write_is_refused_before_anything_is_sent(replicated: MeshStorage) -> None:
-    sent: list[str] = []
-
-    def note(_connection: object, _cursor: object, statement: str, *_: object) -> None:
-        sent.append(statement)
-
     read(replicated)
-    event.listen(Engine, "before_cursor_execute", note)
-    try:
+    with executed() as sent:
         for write in (
             lambda uow: uow.state.put("k", b"v"),
             lambda uow: uow.state.delete("k"),
@@ -217,34 +211,9 @@ def test_a_write_is_refused_before_anything_is_sent(replicated: MeshStorage) -> 
         ):
             with pytest.raises(InvalidInputError, match="read-only"), replicated.begin(**READING) as uow:
                 write(uow)
-    finally:
-        event.remove(Engine, "before_cursor_execute", note)
     assert [each for each in sent if "mesh_state" in each] == []
     with pytest.raises(InvalidInputError, match="read-only"), replicated.begin(**READING) as uow:
         uow.session.execute(text("DELETE FROM mesh_state"))  # which only the server understands
-
-
-@pytest.mark.parametrize(
-    ("given", "field"),
-    [
-        ({"replica": True}, "replica"),
-        ({"replica": "yes", "read_only": True}, "replica"),
-        ({"after": "1/1/1", "read_only": True}, "after"),
-        ({"max_lag": timedelta(seconds=1), "read_only": True}, "max_lag"),
-        ({**READING, "after": "1/01/1"}, "after"),
-        ({**READING, "after": 1}, "after"),
-        ({**READING, "max_lag": timedelta(0)}, "max_lag"),
-        ({**READING, "max_lag": "1 s"}, "max_lag"),
-        ({**READING, "isolation": "serializable"}, "isolation"),
-        ({**READING, "position": True}, "position"),
-        ({"position": 1}, "position"),
-    ],
-    ids=str,
-)
-def test_a_wrong_argument_is_named(storage: MeshStorage, given: dict[str, Any], field: str) -> None:
-    with pytest.raises(InvalidInputError) as error, storage.begin(**given):
-        pass
-    assert error.value.field == field
 
 
 def test_without_replicas_the_primary_answers(storage: MeshStorage, caplog: pytest.LogCaptureFixture) -> None:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from contextlib import ExitStack, suppress
+from contextlib import ExitStack
 from dataclasses import dataclass, field
 from typing import Any
 
@@ -13,12 +13,11 @@ from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, invariant, rule, run_state_machine_as_test
 
 from mesh_storage import ConflictError, MeshStorage, NotFoundError, Snapshot
-from tests.repositories.test_log_model import Undo
+from tests.given import LAST, undone
 
 pytestmark = pytest.mark.slow
 
 RUNS = settings(max_examples=20, stateful_step_count=40, deadline=None, suppress_health_check=list(HealthCheck))
-LAST = 2**63 - 1
 near = st.integers(-3, 3)
 
 
@@ -105,11 +104,10 @@ class Store(RuleBasedStateMachine):
 
     @rule()
     def undo_a_savepoint(self) -> None:
-        with suppress(Undo), self.uow.savepoint():
+        with undone(self.uow):
             self.group.append_entries(
                 self.model.term + 1, self.model.last, self.model.term_at(self.model.last) or 0, []
             )
-            raise Undo
 
     @rule(
         later=st.integers(-1, 2), back=st.integers(-1, 5), other=st.booleans(),

@@ -143,7 +143,7 @@ def test_it_is_documented_how_many_shards_a_call_touches(keyed_url: str, monkeyp
     sent: list[str] = []
     run = Transaction.fetch_all
 
-    def recorded(self: Transaction, statement: Statement, parameters: Any) -> Any:
+    def recorded(self: Transaction, statement: Statement, parameters: Any = None) -> Any:
         sent.append(plain(statement))
         return run(self, statement, parameters)
 

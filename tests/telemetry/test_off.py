@@ -2,24 +2,17 @@
 
 from __future__ import annotations
 
-import subprocess
 import sys
 from typing import Any
 
 import pytest
 from opentelemetry.sdk.trace import TracerProvider
 
-from mesh_storage import ConfigurationError, InvalidInputError, MeshStorage, Telemetry
+from mesh_storage import ConfigurationError, MeshStorage, Telemetry
+from tests.given import refused
+from tests.processes import python
 
 pytestmark = pytest.mark.slow
-
-
-def python(code: str, *arguments: str) -> list[str]:
-    """Return the lines that a program prints."""
-    command = [sys.executable, "-c", code, *arguments]
-    ran = subprocess.run(command, capture_output=True, text=True, check=False, timeout=120)
-    assert ran.returncode == 0, ran.stderr
-    return ran.stdout.splitlines()
 
 
 @pytest.mark.parametrize(
@@ -43,7 +36,7 @@ with MeshStorage.open(sys.argv[1], telemetry={telemetry}) as storage, storage.be
     assert (uow.state.get("k").value, len(list(uow.state.stream()))) == (b"v", 1)
 print({then})
 """
-    assert python(code, mesh_storage_url) == [printed]
+    assert python(code, mesh_storage_url, measured=True) == printed
 
 
 def test_without_the_extra_telemetry_names_it(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -70,19 +63,17 @@ with MeshStorage.open(sys.argv[1], telemetry=Telemetry()) as before:
         print(list(recorder.by("db.client.operation.duration", "db.operation.name").values()))
         print(list(recorder.by("db.client.connection.count", "db.client.connection.state").values()))
 """
-    assert python(code, mesh_storage_url) == ["2", "[2]", "[2, 0]"]
+    assert python(code, mesh_storage_url, measured=True).splitlines() == ["2", "[2]", "[2, 0]"]
 
 
 @pytest.mark.parametrize("given", [True, {}, Telemetry, TracerProvider()])
 def test_what_is_no_telemetry_is_refused_before_anything_is_opened(given: Any) -> None:
-    with pytest.raises(InvalidInputError, match="telemetry") as error:
+    with refused("telemetry", match="telemetry"):
         MeshStorage.open("postgresql://nowhere.invalid/none", telemetry=given)
-    assert error.value.field == "telemetry"
 
 
 @pytest.mark.parametrize("name", ["meter_provider", "tracer_provider"])
 def test_a_wrong_provider_is_refused_by_name(name: str) -> None:
     wrong: Any = {name: object()}
-    with pytest.raises(InvalidInputError, match=name) as error:
+    with refused(name, match=name):
         Telemetry(**wrong)
-    assert error.value.field == name

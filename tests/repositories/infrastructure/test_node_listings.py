@@ -13,9 +13,10 @@ from hypothesis import HealthCheck, example, given, settings
 from hypothesis import strategies as st
 from sqlalchemy import text
 
-from mesh_storage import InvalidInputError, MeshStorage, Node, UnitOfWork
+from mesh_storage import MeshStorage, Node, UnitOfWork
 from mesh_storage.models.base import new_id
 from mesh_storage.testing import Databases, NodeFactory
+from tests.given import ids, listed, refused
 from tests.repositories.test_cursors import encoded
 
 ORDERS = ("id", "name", "created", "last_seen")
@@ -50,15 +51,14 @@ def fill(uow: UnitOfWork, count: int = 12) -> dict[str, list[Node]]:
     }
 
 
-def ids(nodes: Any) -> list[str]:
-    return [node.id for node in nodes]
-
-
 FILTERS: list[tuple[dict[str, Any], Callable[[Node], bool]]] = [
     ({}, lambda _: True),
     ({"status": "STATUS_A"}, lambda node: node.status == "STATUS_A"),
     ({"status": ["STATUS_C", "STATUS_A", "STATUS_A"]}, lambda node: node.status in ("STATUS_A", "STATUS_C")),
     ({"status": []}, lambda _: False),
+    ({"status": "STATUS_NONE"}, lambda _: False),
+    ({"status": "STATUS_A", "region_id": REGION}, lambda node: (node.status, node.region_id) == ("STATUS_A", REGION)),
+    ({"status": None, "region_id": new_id("region")}, lambda _: False),
     ({"region_id": REGION}, lambda node: node.region_id == REGION),
     ({"name_contains": "X-"}, lambda node: "x-" in node.name.lower()),
     ({"name_contains": ""}, lambda _: True),
@@ -69,22 +69,13 @@ FILTERS: list[tuple[dict[str, Any], Callable[[Node], bool]]] = [
 ]
 
 
-def pages(uow: UnitOfWork, **arguments: Any) -> Iterator[list[str]]:
-    """Yield the ids of the nodes on each page."""
-    page = uow.nodes.page(**arguments)
-    yield ids(page.items)
-    while page.next is not None:
-        page = uow.nodes.page(**arguments, after=page.next)
-        yield ids(page.items)
-
-
 @pytest.mark.parametrize("order_by", ORDERS)
 def test_each_order_lists_all_that_match_once(uow: UnitOfWork, order_by: str) -> None:
     nodes = fill(uow)[order_by]
     for matches, predicate in FILTERS:
         arguments: dict[str, Any] = {**matches, "order_by": order_by}
         expected = ids(filter(predicate, nodes))
-        assert list(itertools.chain(*pages(uow, **arguments, limit=2))) == expected
+        assert ids(listed(uow.nodes.page, **arguments, limit=2)) == expected
         assert ids(uow.nodes.stream(**arguments, batch_size=5)) == expected
         assert uow.nodes.count(**arguments) == len(expected)
 
@@ -100,7 +91,7 @@ def test_times_that_python_has_not_are_listed_once_and_none_comes_last(uow: Unit
             "UPDATE mesh_node_state SET updated_at = CAST(:time AS timestamptz) WHERE node_id = :id",
         ):
             uow.session.execute(text(update), {"time": time, "id": node.id})
-    found = list(itertools.chain(*pages(uow, order_by=order_by, limit=1)))
+    found = ids(listed(uow.nodes.page, order_by=order_by, limit=1))
     assert sorted(found) == sorted(ids(nodes))
     place = {node.id: number % len(times) for number, node in enumerate(nodes)}
     assert [place[each] > 3 for each in found] == [False] * 16 + [True] * 8
@@ -118,9 +109,8 @@ def test_a_cursor_is_for_one_order_and_the_same_filters(uow: UnitOfWork) -> None
     for one, other in itertools.permutations(listings, 2):
         cursor = uow.nodes.page(**one, limit=1).next
         assert cursor is not None
-        with pytest.raises(InvalidInputError, match="after") as error:
+        with refused("after", match="after"):
             uow.nodes.page(**other, after=cursor)
-        assert error.value.field == "after"
     cursor = uow.nodes.page(status=["STATUS_B", "STATUS_A"], limit=1).next
     assert uow.nodes.page(status=iter(["STATUS_A", "STATUS_B", "STATUS_A"]), after=cursor, limit=9).items
 
@@ -141,25 +131,6 @@ def test_a_cursor_of_the_release_of_revision_0022_goes_on(uow: UnitOfWork, order
     assert ids(page.items) == ids(nodes[3:])
     if order_by == "id":  # that release takes ours too
         assert uow.nodes.page(status=statuses, name_contains="-", limit=3).next == cursor
-
-
-@pytest.mark.parametrize(
-    ("arguments", "field"),
-    [
-        ({"order_by": "age"}, "order_by"),
-        ({"order_by": 3}, "order_by"),
-        ({"order_by": ["id"]}, "order_by"),
-        ({"status": 3}, "status"),
-        ({"status": ["STATUS_A", None]}, "status"),
-        ({"name_contains": "a\0"}, "name_contains"),
-        ({"name_contains": b"a"}, "name_contains"),
-    ],
-)
-def test_wrong_arguments_are_refused_by_their_names(uow: UnitOfWork, arguments: dict[str, Any], field: str) -> None:
-    for call in (uow.nodes.page, uow.nodes.stream, uow.nodes.count):
-        with pytest.raises(InvalidInputError) as error:
-            call(**arguments)
-        assert error.value.field == field
 
 
 @pytest.fixture(scope="module")

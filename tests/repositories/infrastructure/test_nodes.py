@@ -1,10 +1,8 @@
-"""Nodes: many are added at once, filtered by status and region, and read beside their state."""
+"""Nodes: many are added at once, and read beside their state."""
 
 from __future__ import annotations
 
-import itertools
 from datetime import datetime, timedelta, timezone
-from typing import Any
 
 import pytest
 from hypothesis import HealthCheck, example, given, settings
@@ -14,13 +12,9 @@ from sqlalchemy import func, select
 from mesh_storage import InvalidInputError, MeshStorage, Node, Route, UnitOfWork
 from mesh_storage.models.base import new_id
 from mesh_storage.testing import NodeFactory
-from tests.repositories.kinds import check_listing
+from tests.given import ids, refused
 
-NORTH, SOUTH = new_id("region"), new_id("region")
-
-
-def ids(nodes: Any) -> list[str]:
-    return [node.id for node in nodes]
+NORTH = new_id("region")
 
 
 def test_add_many_gives_them_back_in_the_order_given(uow: UnitOfWork) -> None:
@@ -83,19 +77,6 @@ def test_update_stores_the_default_for_none_where_there_is_one(storage: MeshStor
     assert {name: getattr(found, name) for name in defaults} == defaults
 
 
-def test_listings_are_filtered_by_status_and_region(uow: UnitOfWork) -> None:
-    statuses, regions = ("STATUS_PENDING", "STATUS_CONNECTED"), (NORTH, SOUTH, None)
-    nodes = [
-        NodeFactory.create(uow=uow, status=status, region_id=region)
-        for status, region, _ in itertools.product(statuses, regions, range(3))
-    ]
-    for status, region in itertools.product((*statuses, "STATUS_NONE", None), (NORTH, SOUTH, new_id("region"), None)):
-        expected = [
-            node.id for node in nodes if status in (None, node.status) and (region is None or region == node.region_id)
-        ]
-        check_listing(uow.nodes, expected, status=status, region_id=region)
-
-
 def test_with_state_gives_each_node_beside_its_state_or_none(uow: UnitOfWork) -> None:
     nodes = NodeFactory.create_batch(5, uow=uow)
     states = {nodes[1].id: {"status": "active"}, nodes[3].id: None}
@@ -105,14 +86,11 @@ def test_with_state_gives_each_node_beside_its_state_or_none(uow: UnitOfWork) ->
         assert ids(node for node, _ in pairs) == ids(nodes)
         assert {node.id: state.state for node, state in pairs if state is not None} == states
         assert all(state is None or state.node_id == node.id for node, state in pairs)
-    with pytest.raises(InvalidInputError):
-        list(uow.nodes.with_state(batch_size=0))
 
 
 def test_related_objects_are_refused_and_not_lost(uow: UnitOfWork) -> None:
     other = uow.nodes.add(Node(name="other", ip_address="10.0.0.2"))
     with_route = Node(name="node", ip_address="10.0.0.1", routes_out=[Route(target_node_id=other.id)])
     for call in (lambda: uow.nodes.add(with_route), lambda: uow.nodes.add_many([with_route])):
-        with pytest.raises(InvalidInputError, match=r"uow\.session") as error:
+        with refused("Node.routes_out", match=r"uow\.session"):
             call()
-        assert error.value.field == "Node.routes_out"

@@ -1,15 +1,14 @@
-"""The ends of the consensus log, and what is no entry or another one; the rest is in test_log_model.py."""
+"""The ends of the consensus log, what is another entry, and what a call costs; the rest is in test_log_model.py."""
 
 from __future__ import annotations
 
-import itertools
+from collections.abc import Callable
 from typing import Any
 
 import pytest
 
 from mesh_storage import ConflictError, InvalidInputError, LogEntry, MeshStorage, NotFoundError, UnitOfWork
-
-LAST = 2**63 - 1
+from tests.given import LAST
 
 
 def test_append_gives_the_stored_entry_and_the_same_again(storage: MeshStorage) -> None:
@@ -59,17 +58,6 @@ def test_another_entry_at_a_taken_index_is_a_conflict(uow: UnitOfWork, there: An
     assert [repr(entry.entry) for entry in uow.consensus_log.range(1, 3)] == [repr(there), "'last'"]
 
 
-@pytest.mark.parametrize(
-    ("given", "field"),
-    [((1, 2), "entries"), ({"term": 1}, "entries"), (LogEntry(term=1, index=2, entry={1: 2}), "LogEntry.entry")],
-)
-def test_append_many_refuses_what_is_no_entry(uow: UnitOfWork, given: Any, field: str) -> None:
-    with pytest.raises(InvalidInputError) as error:
-        uow.consensus_log.append_many([(1, 1, {}), given])
-    assert error.value.field == field
-    assert uow.consensus_log.count() == 0
-
-
 def test_an_unknown_index_is_not_found(uow: UnitOfWork) -> None:
     uow.consensus_log.append(1, 3, {})
     for index in (2, 4, LAST, 0, -1):
@@ -79,13 +67,31 @@ def test_an_unknown_index_is_not_found(uow: UnitOfWork) -> None:
         assert (error.value.entity, error.value.key) == ("LogEntry", index)
 
 
-@pytest.mark.parametrize("index", [2**63, -(2**63) - 1, 1.0, "1", None, True])
-def test_what_is_no_index_is_refused_by_name(uow: UnitOfWork, index: Any) -> None:
-    for call in (uow.consensus_log.get, uow.consensus_log.find):
-        with pytest.raises(InvalidInputError) as error:
-            call(index)
-        assert error.value.field == "LogEntry.index"
-    for call, field in itertools.product((uow.consensus_log.range, uow.consensus_log.delete_range), ("start", "end")):
-        with pytest.raises(InvalidInputError) as error:
-            call(**({"start": 1, "end": 1} | {field: index}))
-        assert error.value.field == field
+@pytest.mark.parametrize("name", ["", "group"])
+def test_a_call_reads_a_few_rows_however_long_the_log_is(storage: MeshStorage, name: str) -> None:
+    """PostgreSQL knows nothing of the tables yet, and a long transaction keeps what was there before."""
+    calls: list[Callable[[Any], object]] = [
+        lambda group: group.hard_state(),
+        lambda group: group.last_index(),
+        lambda group: group.term(500),
+        lambda group: group.append(1, 2001, "x"),
+        lambda group: group.append_entries(2, 2001, 1, [(2, 2002, "x")], 2000),
+        lambda group: group.append_entries(3, 2001, 1, [(3, 2002, "y")], 2001),
+        lambda group: group.vote(4, "a"),
+    ]
+    read = """
+        SELECT coalesce(sum(seq_tup_read + coalesce(idx_tup_fetch, 0)), 0) FROM pg_stat_xact_user_tables
+        WHERE relname ~ '^mesh_consensus'
+    """
+    with storage.unit_of_work(isolation="repeatable read") as old:
+        old.state.count()
+        for start in range(1, 2001, 100):
+            storage.run(lambda uow, start=start: uow.consensus_log.group(name).append_many(
+                (1, index, "x") for index in range(start, start + 100)
+            ))  # fmt: skip
+        for call in calls:
+            with storage.begin() as uow:
+                connection = uow.session.connection()
+                before = connection.exec_driver_sql(read).scalar_one()
+                call(uow.consensus_log.group(name))
+                assert connection.exec_driver_sql(read).scalar_one() - before < 30
