@@ -25,6 +25,7 @@ import socket
 import subprocess
 import sys
 import time
+from collections.abc import Callable
 from contextlib import suppress
 from pathlib import Path
 from typing import Any
@@ -61,7 +62,8 @@ _TEMPORARY_PARAMETERS = [
 class Users:
     """The connections to the control socket."""
 
-    def __init__(self) -> None:
+    def __init__(self, is_running: Callable[[], bool]) -> None:
+        self._is_running = is_running
         self._selector = selectors.DefaultSelector()
         self._listener: socket.socket | None = None
         self._connected: set[socket.socket] = set()
@@ -80,7 +82,7 @@ class Users:
 
     def tell(self, answer: str) -> None:
         """Give all users an answer, and those that come; after an empty one, these wait for the next."""
-        self._answer = answer
+        self._answer = " ".join(answer.splitlines())
         self._first_due = time.monotonic() + _FIRST_USER_TIMEOUT_S
         for user in self._connected:
             self._send_answer(user)
@@ -111,7 +113,7 @@ class Users:
             self._listener.close()
 
     def _send_answer(self, user: socket.socket) -> None:
-        if self._answer:
+        if self._answer and (self._answer != READY or self._is_running()):  # it may have died a moment ago
             with suppress(OSError):
                 user.sendall(f"{self._answer}\n".encode())
 
@@ -124,7 +126,7 @@ class Supervisor:
         self._data = self._home / "data"
         self._account = account
         self._temporary = temporary
-        self._users = Users()
+        self._users = Users(self._is_running)
         self._server: subprocess.Popen[bytes] | None = None
         self._complaint = ""
         self._listen()
@@ -201,7 +203,7 @@ class Supervisor:
     def _start(self) -> None:
         """Start the server in place of an earlier one, and tell the users when it is ready.
 
-        It goes on if they leave meanwhile: a server that is ended while it recovers begins anew the next time.
+        A lasting one goes on if they leave meanwhile: ended while it recovers, it would begin anew the next time.
         """
         self._users.tell("")
         for attempt in range(1, _STARTS_IN_A_ROW + 1):
@@ -211,7 +213,8 @@ class Supervisor:
                 self._users.serve(0.02)
             self._server = self._launch_server()
             while self._is_running() and not self._is_ready(self._server.pid):
-                self._users.serve(0.02)
+                if not self._users.serve(0.02) and self._temporary:
+                    return
             if not self._was_cut_off() and self._is_running():
                 self._users.tell(READY)
                 return

@@ -161,9 +161,10 @@ def attribute_of(table: str, column: str) -> str | None:
     """Return the attribute that a column is mapped to, such as `Node.name`, or None if it is not mapped."""
     for mapper in Base.registry.mappers:
         model: type[Base] = mapper.class_
-        columns = [each.name for each in columns_of(model)]
-        if mapper.inherits is None and table_of(model).name == table and column in columns:
-            return f"{model.__name__}.{attribute_names(model)[columns.index(column)]}"
+        if mapper.inherits is None and getattr(mapper.local_table, "name", None) == table:  # a join has none
+            for each, name in zip(columns_of(model), attribute_names(model), strict=True):
+                if each.name == column:
+                    return f"{model.__name__}.{name}"
     return None
 
 

@@ -33,6 +33,7 @@ def quick_constructor(model: Any) -> Callable[..., None]:
                 return
         instrumented(self, **values)
 
+    __init__.__qualname__ = f"{model.__qualname__}.__init__"
     return __init__
 
 

@@ -11,7 +11,6 @@ from typing import Any, NamedTuple
 from psycopg.adapt import PyFormat
 
 from mesh_storage.models.base import Base
-from mesh_storage.models.mapping import table_of
 
 Row = tuple[Any, ...]
 Parameters = Mapping[str, Any]
@@ -81,8 +80,8 @@ class Statement:
     @cached_property
     def written(self) -> frozenset[str]:
         """Those of them that it writes, without the tables of deliveries, of which there are no objects."""
-        mapped = {table_of(mapper.class_).name for mapper in Base.registry.mappers}
-        return frozenset(mapped).intersection(_WRITTEN.findall(self._text))
+        mapped = {getattr(mapper.local_table, "name", None) for mapper in Base.registry.mappers}  # a join has none
+        return frozenset(filter(mapped.__contains__, _WRITTEN.findall(self._text)))
 
     @cached_property
     def changes_versions(self) -> bool:

@@ -176,7 +176,7 @@ MESSAGES_OF = statement(
     SELECT key.by_receiver, {MESSAGE_COLUMNS} FROM mesh_messages AS m CROSS JOIN key WHERE m.id = ANY(:id)
     """,
 )
-"""Messages by id, which a row of `CLAIM` or `DEAD` lacks if its receiver is not the message's `to_node`, or if the
+"""Messages by id, which a row of `CLAIM` or of a list lacks if its receiver is not the message's `to_node`, or if the
 message was stored anew since the snapshot. Each says whether it is its `to_node`'s alone."""
 
 

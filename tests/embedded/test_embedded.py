@@ -10,7 +10,7 @@ import tempfile
 import threading
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import ExitStack
+from contextlib import ExitStack, closing, suppress
 from pathlib import Path
 from typing import Any
 
@@ -89,6 +89,30 @@ def test_a_server_whose_supervisor_was_killed_is_taken_over(home: Path) -> None:
             assert uow.state.get("k").value == b"v"
             assert postmaster(home) != pid
     assert eventually(lambda: postmaster(home) is None)
+
+
+def test_who_opens_right_after_a_crash_waits_for_the_restart(home: Path) -> None:
+    with MeshStorage.open(f"embedded:{home}"):
+        for _ in range(3):
+            process = postmaster(home)
+            os.kill(process, signal.SIGKILL)
+            status = Path(f"/proc/{process}/status")
+            with suppress(OSError):  # it is gone, unless its supervisor has yet to notice
+                while "zombie" not in status.read_text():
+                    pass
+            with closing(EmbeddedServer.open(home)):
+                assert postmaster(home) != process
+
+
+def test_all_that_a_failing_initdb_says_is_in_the_error(home: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    with tempfile.TemporaryDirectory() as programs:
+        initdb = Path(programs, "initdb")
+        initdb.write_text("#!/bin/sh\necho a warning >&2; echo the cause >&2; exit 1\n")
+        for path in (initdb.parent, initdb):
+            path.chmod(0o755)
+        monkeypatch.setattr(server, "programs", lambda *_: initdb.parent)
+        with pytest.raises(UnavailableError, match="a warning the cause"):
+            MeshStorage.open(f"embedded:{home}")
 
 
 def test_openers_and_closers_in_a_crowd_get_a_server_each_time(home: Path) -> None:

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import copy
 import pickle
+import subprocess
+import sys
 import threading
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
@@ -318,3 +320,28 @@ class Stranger(Elsewhere):
 def test_what_is_no_model_of_our_base_has_no_repository(uow: UnitOfWork, model: Any, reason: str) -> None:
     with pytest.raises(InvalidInputError, match=reason):
         uow.repository(model)
+
+
+def test_a_class_that_is_mapped_to_a_join_is_in_the_way_of_no_write_and_no_error(mesh_storage_url: str) -> None:
+    program = """if True:
+        import sys
+        import sqlalchemy as sa
+        from mesh_storage import AlreadyExistsError, Mesh, MeshStorage
+        from mesh_storage.models import Base
+
+        sites = sa.Table("sites", Base.metadata, sa.Column("site", sa.Text, primary_key=True))
+        racks = sa.Table("racks", Base.metadata, sa.Column("rack", sa.ForeignKey(sites.c.site), primary_key=True))
+
+        class Rack(Base):
+            __table__ = sites.join(racks)
+
+        with MeshStorage.open(sys.argv[1]) as storage:
+            print(storage.run(lambda uow: uow.state.put("k", b"v")).key)
+            try:
+                storage.run(lambda uow: uow.meshes.add_many([Mesh(name="twice"), Mesh(name="twice")]))
+            except AlreadyExistsError as error:
+                print(error)
+    """
+    said = subprocess.check_output([sys.executable, "-c", program, mesh_storage_url], text=True)
+    assert said.startswith("k\n")
+    assert "twice" in said

@@ -168,6 +168,7 @@ OBSTACLES = {
         "mesh_messages has the policy p with a subquery, which Citus does not take: drop it"
     ),
     "CREATE TABLE child () INHERITS (mesh_messages)": "child inherits from mesh_messages, which cannot be distributed",
+    "ALTER TABLE mesh_messages DROP CONSTRAINT mesh_messages_pkey": "mesh_messages has no primary key: add it again",
     "ALTER TABLE mesh_messages REPLICA IDENTITY NOTHING": '"public"."mesh_messages" needs its primary key to be copied',
 }
 

@@ -99,7 +99,9 @@ class AsyncExecution:
             return await self.fetch_all(statement, parameters)
         self.has_answered = True
         if self.session is not None and statement.writes:
+            affected = self.connection.affected  # a listener of the session may call a repository
             await call_sqlalchemy(self.session.read_again, statement, parameters or {})
+            self.connection.affected = affected
         return rows
 
     async def fetch_one(self, statement: Statement, parameters: Parameters | None = None) -> Row | None:

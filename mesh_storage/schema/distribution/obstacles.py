@@ -63,6 +63,10 @@ _ADDED_BY_OTHERS = {
         WHERE (indisunique OR indisexclusion) AND NOT attnum = ANY ((indkey::int2[])[0:indnkeyatts - 1])
         AND NOT (indisprimary AND indrelid = {messages}::oid) ORDER BY 1, 2
     """,
+    "{} has no primary key: add it again": """
+        SELECT {messages}::oid::regclass::text
+        WHERE NOT EXISTS (SELECT FROM pg_index WHERE indrelid = {messages}::oid AND indisprimary)
+    """,
     "{} has the policy {} with a subquery, which Citus does not take: drop it": """
         SELECT polrelid::regclass::text, polname FROM pg_policy
         JOIN pg_attribute ON attrelid = polrelid AND (attrelid, attname) IN ({columns_left})

@@ -72,7 +72,7 @@ class Columns:
         self.json_nulls = named(lambda each: each.type.should_evaluate_none)
         """Those in which None is a value, and not NULL."""
         self.required = self.ours & self.writable - named(lambda each: each.nullable) - self.defaults.in_python.keys()
-        self.generated = {
+        self.overwritten = {
             *fixed,
             *self.renewed.in_sql,
             *self.renewed.in_python,

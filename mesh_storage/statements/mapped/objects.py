@@ -36,7 +36,7 @@ class Objects(Generic[M]):
         self.sql = Writing(model, self.columns)
         self._send = {name: each.send for name, each in model.values.items()}
         self._nulls = {name for name, each in model.columns.items() if each.nullable} - self.columns.json_nulls
-        self._replaced = model.columns.keys() - self.columns.kept - self.columns.generated
+        self._replaced = model.columns.keys() - self.columns.kept - self.columns.overwritten
         self._made = {
             name: each for name, each in self.columns.defaults.in_python.items() if name not in self.columns.constants
         }
@@ -128,7 +128,7 @@ class Objects(Generic[M]):
             field = f"{model.name}.{min(moved)}"
             raise InvalidInputError(f"{field} was changed, by which update finds the row; use uow.session", field=field)
         # Who knows nothing of meshes takes no node out of its own.
-        left = model.unlisted | columns.generated | {"mesh_id"} - held.keys()
+        left = model.unlisted | columns.overwritten | {"mesh_id"} - held.keys()
         ours = {name: getattr(entity, name) for name in columns.ours - left}
         sent = self._sent(self._as_stored(held | ours, [*ours, *(changed - columns.ours) & columns.writable]))
         sent = {name: value for name, value in sent.items() if name not in columns.kept}
@@ -148,20 +148,20 @@ class Objects(Generic[M]):
     def take(self, entity: M, row: Sequence[Any], writes: Writes, *, is_added: bool) -> None:
         """Give an object what it lacks of its stored row, and what the database has set; a rollback undoes that."""
         held, model, columns = vars(entity), self._model, self.columns
-        generated = columns.generated if is_added else columns.generated | columns.kept
+        from_row = columns.overwritten if is_added else columns.overwritten | columns.kept
         gained, before = dict(zip(model.columns, row, strict=True)), dict[str, Any]()
         lacked = set(columns.generated if is_added else gained)
         for name, value in held.items():
             if value is not None and name in gained:
                 lacked.discard(name)
-                if name in generated:
+                if name in from_row:
                     before[name] = value
                 else:
                     del gained[name]
         state = held.get(_STATE)
         if state is not None and (state.has_identity or not is_added):
             writes.note_change(entity)
-            before = {name: value for name, value in before.items() if name not in columns.generated}
+            before = {name: value for name, value in before.items() if name not in columns.overwritten}
             if any(gained.get(name, held.get(name)) != held.get(name) for name in model.keys):
                 make_transient(entity)  # it is another row's from now on
             for name in state.committed_state.keys() & model.columns.keys():

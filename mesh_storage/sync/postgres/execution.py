@@ -101,7 +101,9 @@ class Execution:
             return self.fetch_all(statement, parameters)
         self.has_answered = True
         if self.session is not None and statement.writes:
+            affected = self.connection.affected  # a listener of the session may call a repository
             call_sqlalchemy(self.session.read_again, statement, parameters or {})
+            self.connection.affected = affected
         return rows
 
     def fetch_one(self, statement: Statement, parameters: Parameters | None = None) -> Row | None:

@@ -99,6 +99,18 @@ def test_behind_an_old_snapshot_a_look_begins_where_the_last_one_did(
             assert entries_read(uow, "mesh_deliveries") - before < 250
 
 
+def test_what_was_committed_late_comes_first_if_a_claim_looks_again(
+    storage: MeshStorage, mesh_storage_url: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(low_water_marks, "_FROM_THE_BEGINNING_S", 60.0)
+    monkeypatch.setattr(low_water_marks, "LONG_S", 60.0)
+    with MeshStorage.open(mesh_storage_url) as other, other.begin() as slow:
+        slow.messages.send(message(0))
+        storage.run(lambda uow: uow.messages.send_many([message(1), message(2)]))
+        assert take(storage, 1) == ["m-1"]
+    assert take(storage, 10) == ["m-0", "m-2"]
+
+
 def test_behind_an_old_snapshot_an_empty_queue_is_not_read_again_and_again(
     storage: MeshStorage, mesh_storage_url: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -103,7 +103,7 @@ class AsyncClaiming(AsyncDeliveryRepository):
                 sweeps += 1
             elif len(rows) < asked and (floor == BEGINNING or not marks.begin_anew(queue)):
                 break
-        return [*claimed.values()]
+        return sorted(claimed.values(), key=attrgetter("due_at"))  # a second look may have found earlier ones
 
     async def _leased(self, locked: list[Claimed]) -> list[Claimed]:
         """Return what was claimed, without what was set aside; remove what has expired or lost its message."""
