@@ -184,7 +184,7 @@ class Pgmq(Queue):
 
     name = "pgmq"
     modules = ("pgmq",)
-    targets = MappingProxyType({50: 1.5, 1: 1.3})
+    targets = MappingProxyType({50: 1.2, 1: 1.0})
 
     def install(self, connection: psycopg.Connection[Any]) -> None:
         if connection.execute("SELECT to_regnamespace('pgmq')").fetchone() == (None,):

@@ -60,8 +60,12 @@ def test_what_is_no_cursor_is_refused(shared: MeshStorage, page: Callable[[UnitO
 
 def edited(cursor: str) -> st.SearchStrategy[str]:
     """Return a strategy of cursors that differ from one in a few characters."""
-    place, length, text = st.integers(0, len(cursor)), st.integers(0, 9), st.text(max_size=3)
-    return st.builds(lambda start, cut, new: cursor[:start] + new + cursor[start + cut :], place, length, text)
+
+    def edit(place: int, cut: int, new: str) -> str:
+        start = place % (len(cursor) + 1)  # what is drawn must not depend on its length, which varies with the time
+        return cursor[:start] + new + cursor[start + cut :]
+
+    return st.builds(edit, st.integers(0, 500), st.integers(0, 9), st.text(max_size=3))
 
 
 @quick

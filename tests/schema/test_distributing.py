@@ -168,7 +168,6 @@ OBSTACLES = {
         "mesh_messages has the policy p with a subquery, which Citus does not take: drop it"
     ),
     "CREATE TABLE child () INHERITS (mesh_messages)": "child inherits from mesh_messages, which cannot be distributed",
-    "ALTER TABLE mesh_messages DROP CONSTRAINT mesh_messages_pkey": "mesh_messages has no primary key: add it again",
     "ALTER TABLE mesh_messages REPLICA IDENTITY NOTHING": '"public"."mesh_messages" needs its primary key to be copied',
 }
 
@@ -181,6 +180,13 @@ def test_what_others_have_added_is_named_before_anything_is_changed(mesh_storage
     with pytest.raises(ConfigurationError, match="view v depends on"):
         schema.distribute(mesh_storage_url)
     assert not citus.done
+
+
+@pytest.mark.usefixtures("citus")
+def test_messages_without_their_primary_key_are_not_distributed(mesh_storage_url: str) -> None:
+    execute(mesh_storage_url, "ALTER TABLE mesh_messages DROP CONSTRAINT mesh_messages_pkey")
+    with pytest.raises(ConfigurationError, match="mesh_messages has no primary key"):
+        schema.distribute(mesh_storage_url)
 
 
 def test_what_goes_with_the_tables_is_in_the_way_of_nothing(mesh_storage_url: str, citus: Citus) -> None:
