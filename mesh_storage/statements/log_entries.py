@@ -11,7 +11,7 @@ from mesh_storage.errors import ConflictError, InvalidInputError
 from mesh_storage.models import JSON, LogEntry
 from mesh_storage.postgres import jsonb
 from mesh_storage.statements import checks
-from mesh_storage.statements.aggregates import attributes_of, values_of, written
+from mesh_storage.statements.aggregates import values_of, written
 
 CHECK_TERM, CHECK_INDEX = checks.integer_check("LogEntry.term", 0), checks.integer_check("LogEntry.index", 1)
 
@@ -99,7 +99,7 @@ def _values(values: list[Any], indexes: Sequence[int] = ()) -> tuple[list[str], 
 def _columns(entries: list[Any]) -> Iterable[list[Any]]:
     """Return the terms, indexes and values of entries; by functions in C if all are objects that have an `entry`."""
     if set(map(type, entries)) == {LogEntry}:
-        attributes = attributes_of(LogEntry, "entries", entries)
+        attributes: list[Any] = list(map(vars, entries))
         if NoneType not in map(type, values := values_of("entry", attributes)):
             return values_of("term", attributes), values_of("index", attributes), values
     return map(list, zip(*map(_parts, entries), strict=True))
