@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import gc
 import os
 import signal
 import tempfile
@@ -47,6 +48,12 @@ def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
         for item in items:
             if item.get_closest_marker("one_server"):
                 item.add_marker(pytest.mark.skip(reason="refused by a distributed database: docs/scaling.md"))
+
+
+def pytest_collection_finish() -> None:
+    """Hide what has been imported from the garbage collector, whose passes over it stop all threads for a second."""
+    gc.collect()
+    gc.freeze()
 
 
 @pytest.fixture(autouse=True)

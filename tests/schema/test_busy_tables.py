@@ -9,6 +9,7 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
 from functools import partial
 from itertools import count, pairwise
+from queue import SimpleQueue
 
 import psycopg
 import pytest
@@ -32,6 +33,7 @@ INSERTS = (
     "INSERT INTO mesh (mesh_id, mesh_name) VALUES ('mesh_' || lpad({number}, 26, '0'), {number})",
 )
 """What the earlier Go service writes, which every revision allows."""
+TIMED = "RETURNING clock_timestamp() - statement_timestamp()"
 
 
 class Writers:
@@ -39,8 +41,8 @@ class Writers:
 
     def __init__(self, url: str) -> None:
         self._url, self._numbers, self._over = url, count(), threading.Event()
-        self.waits: list[float] = []
-        """For how many seconds longer than its pauses each transaction took."""
+        self._waits: SimpleQueue[tuple[int, float]] = SimpleQueue()
+        """How many seconds each transaction's statements took on the server, which no pause of this process adds to."""
 
     def write(self, turn: int) -> int:
         """Write until it is over, and return how many transactions there were."""
@@ -48,14 +50,25 @@ class Writers:
             for written in count():
                 if self._over.is_set():
                     return written
-                began, number = time.monotonic(), f"'{next(self._numbers)}'"
+                waited, number = 0.0, f"'{next(self._numbers)}'"
                 for insert in (*INSERTS[turn % 6 :], *INSERTS[: turn % 6]):
-                    connection.execute(insert.format(number=number).encode())
+                    [(took,)] = connection.execute(f"{insert.format(number=number)} {TIMED}".encode())
+                    waited += took.total_seconds()
                     time.sleep(HOLD_S / 6)
                 connection.commit()
-                self.waits.append(time.monotonic() - began - HOLD_S)
+                self._waits.put((turn, waited))
                 time.sleep(HOLD_S / 4)
         raise AssertionError("it is never over by itself")
+
+    def longest_wait(self) -> float:
+        """Return the longest wait since the last call, once each writer has finished the transaction that it is in."""
+        waits = [self._waits.get()[1] for _ in range(self._waits.qsize())]
+        unfinished = set(range(WRITERS))
+        while unfinished:
+            turn, waited = self._waits.get(timeout=WITHIN_S)
+            unfinished.discard(turn)
+            waits.append(waited)
+        return max(waits)
 
     @contextmanager
     def running(self) -> Iterator[None]:
@@ -79,10 +92,8 @@ def test_every_revision_gets_through_and_holds_nobody_up_for_long(url: str) -> N
         for steps in (up, down):
             began = time.monotonic()
             for former, revision, migrate in steps:
-                writers.waits = []
                 migrate(revision)
-                time.sleep(HOLD_S)  # until whoever was held up has finished
-                longest = max(writers.waits)
+                longest = writers.longest_wait()
                 print(
                     f"from {former} to {revision}: longest wait {longest:.2f} s, after {time.monotonic() - began:.1f} s"
                 )
