@@ -265,5 +265,5 @@ WORKLOADS = [
     Workload("async: put one state", put_state, calls=300, quick_calls=10),
     Workload("async: append one log entry", append_entry, calls=300, quick_calls=10),
     Workload("async: get one message", get_message, calls=1000, quick_calls=20),
-    Workload("async: store one message, 8 tasks", store_message_in_tasks, calls=1600, quick_calls=80),
+    Workload("async: store one message, 8 tasks", store_message_in_tasks, calls=1600, quick_calls=80, turns=1),
 ]

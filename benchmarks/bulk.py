@@ -173,8 +173,13 @@ WORKLOADS = [
     Workload("put 1,000 node states", put_node_states, calls=10, quick_calls=1, items=NODES_A_CALL),
     # A call adds a hundredth of it, so that the quick run uses a small topology.
     Workload(
-        "add 10,000 nodes and 50,000 routes", add_topology, calls=100, quick_calls=1, items=(NODES + ROUTES) // 100
+        "add 10,000 nodes and 50,000 routes",
+        add_topology,
+        calls=100,
+        quick_calls=1,
+        items=(NODES + ROUTES) // 100,
+        turns=1,
     ),
-    Workload("stream 200,000 messages", stream_messages, calls=STREAMED, quick_calls=1000),
+    Workload("stream 200,000 messages", stream_messages, calls=STREAMED, quick_calls=1000, turns=1),
     Workload("read 1,000 log entries", read_log, calls=50, quick_calls=2, items=1000),
 ]

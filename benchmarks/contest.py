@@ -7,6 +7,7 @@ import time
 from collections.abc import Callable
 from contextlib import AbstractContextManager
 from dataclasses import dataclass
+from operator import itemgetter
 from statistics import median
 from typing import NamedTuple
 
@@ -75,6 +76,9 @@ class Workload:
     quick_calls: int
     items: int = 1
     """Number of items per call."""
+    turns: int = 10
+    """How often each side has its turn within a round, so that all meet the same speed of the machine; 1 if a turn has
+    costs of its own, such as threads to start or a queue to fill."""
 
 
 @dataclass(frozen=True)
@@ -102,20 +106,15 @@ class Comparison:
 
 def compare(workload: Workload, database: Database, rounds: int, *, quick: bool = False) -> list[Comparison]:
     """Run all contestants in turn, in varying order, and compare the library with each rival."""
-    calls = workload.quick_calls if quick else workload.calls
+    calls, turns = (workload.quick_calls, 1) if quick else (workload.calls // workload.turns, workload.turns)
     with workload.open(database) as contest:
         sides = [contest.ours, *(rival.round for rival in contest.rivals)]
-        samples: list[list[Sample]] = [[] for _ in sides]
         for side in () if quick else sides:  # warm-up: statements are prepared, caches filled
             side(min(calls, WARM_UP_CALLS))
             contest.tidy()
-        for number in range(rounds):
-            turns = range(len(sides)) if number % 2 == 0 else reversed(range(len(sides)))
-            for turn in turns:
-                samples[turn].append(_measure(sides[turn], calls))
-                contest.tidy()
-    per_item = 1e6 / (calls * workload.items)
-    ours = samples[0]
+        measured = [_round(contest, sides, calls, range(number, number + turns)) for number in range(rounds)]
+    ours, *others = zip(*measured, strict=True)
+    per_item = 1e6 / (calls * turns * workload.items)
     return [
         Comparison(
             workload.name,
@@ -128,13 +127,24 @@ def compare(workload: Workload, database: Database, rounds: int, *, quick: bool 
             cpu_ratio=median(one.cpu / other.cpu for one, other in zip(ours, theirs, strict=True)),
             throughput_ratio=median(other.wall / one.wall for one, other in zip(ours, theirs, strict=True)),
         )
-        for rival, theirs in zip(contest.rivals, samples[1:], strict=True)
+        for rival, theirs in zip(contest.rivals, others, strict=True)
     ]
 
 
+def _round(contest: Contest, sides: list[Round], calls: int, turns: range) -> list[Sample]:
+    """Let all sides do so many calls in each turn, in reverse order in every other one; return the sum of each."""
+    sums = [Sample(0.0, 0.0)] * len(sides)
+    for turn in turns:
+        for place, side in sorted(enumerate(sides), key=itemgetter(0), reverse=turn % 2 == 1):
+            # Start without the garbage of the others; the collector stays on, so that each pays for its own.
+            gc.collect(2 if turn == turns[0] else 1)
+            cost = _measure(side, calls)
+            sums[place] = Sample(sums[place].cpu + cost.cpu, sums[place].wall + cost.wall)
+            contest.tidy()
+    return sums
+
+
 def _measure(work: Round, calls: int) -> Sample:
-    # Start without the garbage of the others; the collector stays on, so that each pays for its own.
-    gc.collect()
     wall, cpu = time.perf_counter(), time.process_time()
     measured = work(calls)
     sample = Sample(time.process_time() - cpu, time.perf_counter() - wall)

@@ -98,6 +98,7 @@ WORKLOADS = [
         partial(_contest, batch, target),
         _MESSAGES,
         _QUICK_MESSAGES,
+        turns=1,
     )
     for batch, target in ((50, 0.8), (1, 0.75))
 ]

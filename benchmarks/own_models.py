@@ -174,6 +174,7 @@ WORKLOADS = [
         _workload(lambda side: side.repository.add_many([_new(side.model) for _ in range(MANY)]), Target(cpu=2)),
         calls=3,
         quick_calls=1,
+        turns=3,
         items=MANY,
     ),
 ]

@@ -55,5 +55,5 @@ def store_by_psycopg(cursor: psycopg.Cursor[Any], calls: int) -> None:
 
 
 WORKLOADS = [
-    Workload("store one message, 8 threads", store_message_in_threads, calls=1600, quick_calls=80),
+    Workload("store one message, 8 threads", store_message_in_threads, calls=1600, quick_calls=80, turns=1),
 ]

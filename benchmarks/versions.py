@@ -81,6 +81,6 @@ def put_beside_triggers(database: Database) -> Generator[Contest]:
 
 
 WORKLOADS = [
-    Workload("compare and set one state, 8 threads", count_in_threads, calls=800, quick_calls=40),
-    Workload("put one state with triggers, 8 threads", put_beside_triggers, calls=1600, quick_calls=80),
+    Workload("compare and set one state, 8 threads", count_in_threads, calls=800, quick_calls=40, turns=1),
+    Workload("put one state with triggers, 8 threads", put_beside_triggers, calls=1600, quick_calls=80, turns=1),
 ]

@@ -4,7 +4,8 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
 from functools import cached_property
-from operator import attrgetter, itemgetter
+from itertools import repeat
+from operator import attrgetter
 from typing import Any, Generic
 
 from sqlalchemy.dialects.postgresql import JSONB
@@ -117,10 +118,7 @@ def attributes_of(model: type[M], field: str, entities: list[M]) -> list[dict[st
 
 def values_of(name: str, attributes: list[dict[str, Any]]) -> list[Any]:
     """Return one attribute of many aggregates, None where it is missing."""
-    try:
-        return list(map(itemgetter(name), attributes))
-    except KeyError:
-        return [each.get(name) for each in attributes]
+    return list(map(dict.get, attributes, repeat(name)))
 
 
 def written(values: list[Any], field: str, owners: Sequence[object]) -> jsonb.Written:
