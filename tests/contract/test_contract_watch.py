@@ -5,6 +5,7 @@ from __future__ import annotations
 import itertools
 import pickle
 import threading
+import time
 from datetime import timedelta
 from typing import Any
 
@@ -270,9 +271,10 @@ def test_it_ends_when_the_storage_is_closed(open_storage: Open, mesh_storage_url
     with open_storage(mesh_storage_url) as storage:
         watch = storage.watch("state", poll=60)
         next(watch)
-        waiting = threading.Timer(0.1, storage.close)
+        waiting, began = threading.Timer(0.1, storage.close), time.monotonic()
         waiting.start()
         assert list(watch) == []
+        assert time.monotonic() - began < 30, "it does not wait for its next look"
         waiting.join()
         with pytest.raises(ClosedError):
             storage.watch("state")

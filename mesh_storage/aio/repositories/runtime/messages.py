@@ -301,4 +301,5 @@ class AsyncMessageRepository(AsyncClaiming):
             await self._advance(list(zip(*heads, strict=True)))
 
     async def _is_distributed(self) -> bool:
+        """Ask anew: what the connection remembers may be from before a distribution, and would refuse a message."""
         return bool(await self._fetch_value(queueing.IS_DISTRIBUTED))

@@ -301,4 +301,5 @@ class MessageRepository(Claiming):
             self._advance(list(zip(*heads, strict=True)))
 
     def _is_distributed(self) -> bool:
+        """Ask anew: what the connection remembers may be from before a distribution, and would refuse a message."""
         return bool(self._fetch_value(queueing.IS_DISTRIBUTED))
