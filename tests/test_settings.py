@@ -141,6 +141,7 @@ REFUSED: dict[str, list[dict[str, Any]]] = {
     "'database': it contains NUL": [{"host": "/nowhere", "password": CANARY, "database": "mesh\0"}],
     "'application_name': it contains NUL": [{"host": "/nowhere", "password": CANARY, "application_name": "a\0"}],
     "'host': it contains part of a URL": [{"host": f"postgresql://me:{CANARY}@db/mesh"}],
+    "'database': it contains part of a URL": [{"host": "/nowhere", "database": f"postgresql://me:{CANARY}@db/mesh"}],
     "'secret': no such setting": [{"secret": CANARY}],
     "'pool_sise': no such setting; did you mean 'pool_size'?": [{"pool_sise": 1}],
     "'connect_timeout': it must be a whole": [{"url": f"postgresql://me:{CANARY}@{SERVER}?connect_timeout=soon"}],

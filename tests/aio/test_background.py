@@ -12,7 +12,7 @@ from typing import Any
 
 import pytest
 
-from mesh_storage.aio import AsyncLease, AsyncMeshStorage
+from mesh_storage.aio import AsyncLease, AsyncMeshStorage, AsyncMirror
 from tests.aio.conftest import RunAtRest, Watch, eventually, put
 from tests.given import HOUR
 
@@ -29,9 +29,9 @@ def leader(storage: AsyncMeshStorage) -> Any:
 
 
 async def hold(block: Any, entered: asyncio.Event) -> None:
-    async with block:
+    async with block as held:
         entered.set()
-        await asyncio.Event().wait()
+        await (held if isinstance(held, AsyncMirror) else asyncio.Event()).wait()
 
 
 @pytest.mark.parametrize("block", [leader, lambda storage: storage.mirror("state", poll=POLL)], ids=["lease", "mirror"])

@@ -132,15 +132,18 @@ def unwrapped(adapted: Any) -> Any:
 
 @contextmanager
 def loop_in_a_thread(factory: Callable[[], asyncio.AbstractEventLoop] | None) -> Generator[asyncio.AbstractEventLoop]:
-    """Run an event loop for a block."""
+    """Run an event loop for a block; nothing may be left for it to report."""
+    complaints: list[dict[str, Any]] = []
     with asyncio.Runner(loop_factory=factory) as runner, ThreadPoolExecutor(1) as thread:
         loop, ended = runner.get_loop(), asyncio.Event()
+        loop.set_exception_handler(lambda _, complaint: complaints.append(complaint))
         running = thread.submit(runner.run, ended.wait())
         try:
             yield loop
         finally:
             loop.call_soon_threadsafe(ended.set)
             running.result()
+    assert complaints == []
 
 
 @pytest.fixture

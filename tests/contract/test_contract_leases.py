@@ -80,9 +80,8 @@ def test_it_is_not_held_beyond_its_time_however_long_a_renewal_takes(
     with storage.lease("leader", b"a", ttl=TTL) as lease:
         with raw.transaction():
             raw.execute("SELECT FROM mesh_state FOR UPDATE")
-            locked = time.monotonic()
-            assert eventually(lambda: not lease.held)
-            assert time.monotonic() - locked <= TTL.total_seconds() + 0.1
+            time.sleep(TTL.total_seconds())
+            assert not lease.held
             assert eventually(lambda: "lease lost" in caplog.text)
             leaving = time.monotonic()
         time.sleep(TTL.total_seconds())
@@ -168,9 +167,10 @@ def test_what_became_of_it_is_logged_and_a_renewal_is_one_statement_without_a_re
     storage: MeshStorage, caplog: pytest.LogCaptureFixture
 ) -> None:
     caplog.set_level(logging.INFO, "mesh_storage")
+    began = time.monotonic()
     with storage.lease("leader", b"secret holder", ttl=TTL) as lease, executed() as statements:
-        time.sleep(2 * TTL.total_seconds())
-    assert 3 <= len(statements) <= 6
+        assert eventually(lambda: len(statements) >= 4)
+    assert len(statements) <= 3 * (time.monotonic() - began) / TTL.total_seconds() + 1
     assert all("UPDATE mesh_state SET expires_at" in each for each in statements)
     assert events(caplog) == ["lease acquired", "lease released"]
     assert {(record["lease"], record["token"]) for record in logged(caplog, "lease")} == {("leader", lease.token)}

@@ -189,7 +189,6 @@ def test_a_session_may_join_at_any_place_among_savepoints(
     assert [place for place, entry in entries.items() if not inspect(entry).transient] == of_session
 
 
-@without_pooler
 @pytest.mark.parametrize("number", [3, pytest.param(2500, marks=pytest.mark.slow)])
 def test_json_that_is_changed_in_place_is_stored_though_nobody_keeps_its_object(
     storage: MeshStorage, number: int

@@ -70,6 +70,7 @@ def test_a_finalizer_may_open_and_end_units_of_work(storage: MeshStorage) -> Non
 
     ended: list[int] = []
     thresholds = gc.get_threshold()
+    gc.collect()
     gc.freeze()  # what is there already need not be looked through each time
     gc.set_threshold(20)  # so that the collector runs inside of the pool as well
     try:
@@ -81,7 +82,6 @@ def test_a_finalizer_may_open_and_end_units_of_work(storage: MeshStorage) -> Non
                 gc.collect()  # those that the collector has left for later have a connection each
     finally:
         gc.set_threshold(*thresholds)
-        gc.unfreeze()
     gc.collect()
     assert len(ended) == 300
     assert storage.health().pool_in_use == 0

@@ -293,14 +293,33 @@ def steps(plan: dict[str, Any]) -> Iterator[dict[str, Any]]:
         yield from steps(inner)
 
 
+def inside(sql: str, opening: str) -> Iterator[str]:
+    """Yield what stands between the parentheses behind each `opening`."""
+    for found in re.finditer(rf"{opening}\s*\(", sql, re.IGNORECASE):
+        depth, end = 1, found.end()
+        while depth:
+            depth += {"(": 1, ")": -1}.get(sql[end], 0)
+            end += 1
+        yield sql[found.end() : end - 1]
+
+
+def check_clocks(sql: str) -> None:
+    """Check that no update uses a clock where Citus refuses it."""
+    for update in re.findall(r"(?s)\bUPDATE\b.*", sql):
+        assert not re.search(r"(?<!SELECT )clock_timestamp\(\)", update), sql
+        assert not any("clock_timestamp()" in each for each in inside(update, "coalesce")), sql
+        assert not re.search(r"RETURNING [^()]*\b(now|clock_timestamp)\(\)", update), sql
+
+
 @pytest.mark.parametrize("name", BY_INDEX)
 def test_it_goes_by_an_index_and_sorts_nothing_large(url: str, executed: Executed, name: str) -> None:
     statements = dict(each for each in execute(url, executed, BY_INDEX[name]) if not each[0].startswith(b"LOCK"))
     for (sql, parameters), mode in itertools.product(statements.items(), ("custom", "generic")):
+        check_clocks(sql.decode())
         with psycopg.connect(url) as connection:
             plan = plan_of(connection, mode, sql, parameters)
+        described = f"{sql.decode()}\n{json.dumps(plan, indent=1)}"
         for step in steps(plan):
-            described = f"{sql.decode()}\n{json.dumps(plan, indent=1)}"
             assert step["Node Type"] != "Seq Scan" or step["Relation Name"] == "pg_index", described
             if (
                 "Index" in step["Node Type"] and "Index Cond" not in step
@@ -536,23 +555,3 @@ def test_a_look_at_the_log_reads_only_what_is_new(url: str) -> None:
         assert uow.changes.since(cursor, NAMES).changes == []
         read = "SELECT seq_tup_read + idx_tup_fetch FROM pg_stat_xact_user_tables WHERE relname = 'mesh_changes'"
         assert uow.session.execute(text(read)).scalar_one() < 10
-
-
-def inside(sql: str, opening: str) -> Iterator[str]:
-    """Yield what stands between the parentheses behind each `opening`."""
-    for found in re.finditer(rf"{opening}\s*\(", sql, re.IGNORECASE):
-        depth, end = 1, found.end()
-        while depth:
-            depth += {"(": 1, ")": -1}.get(sql[end], 0)
-            end += 1
-        yield sql[found.end() : end - 1]
-
-
-@pytest.mark.parametrize("name", BY_INDEX)
-def test_no_update_uses_a_clock_as_citus_refuses_it(url: str, executed: Executed, name: str) -> None:
-    for statement, _ in execute(url, executed, BY_INDEX[name]):
-        sql = statement.decode()
-        for update in re.findall(r"(?s)\bUPDATE\b.*", sql):
-            assert not re.search(r"(?<!SELECT )clock_timestamp\(\)", update), sql
-            assert not any("clock_timestamp()" in each for each in inside(update, "coalesce")), sql
-            assert not re.search(r"RETURNING [^()]*\b(now|clock_timestamp)\(\)", update), sql

@@ -253,6 +253,7 @@ def test_what_the_library_does_by_itself_costs_this_much(opened: Opener, wire: W
         assert wire.cost_of(storage.maintain) == (Cost(8, 8) if opened.pooled else Cost(6, 6))
 
 
+@pytest.mark.slow
 @pytest.mark.one_server
 @pytest.mark.parametrize("is_busy", [False, True])
 def test_a_fleet_that_has_nothing_costs_at_most_five_statements_a_second(

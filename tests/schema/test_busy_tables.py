@@ -33,7 +33,8 @@ INSERTS = (
     "INSERT INTO mesh (mesh_id, mesh_name) VALUES ('mesh_' || lpad({number}, 26, '0'), {number})",
 )
 """What the earlier Go service writes, which every revision allows."""
-TIMED = "RETURNING clock_timestamp() - statement_timestamp()"
+TIMED = "SELECT clock_timestamp() - statement_timestamp()"
+"""Sent with a statement, how long that took with its triggers: the timestamp is that of the arrival of both."""
 
 
 class Writers:
@@ -52,7 +53,7 @@ class Writers:
                     return written
                 waited, number = 0.0, f"'{next(self._numbers)}'"
                 for insert in (*INSERTS[turn % 6 :], *INSERTS[: turn % 6]):
-                    [(took,)] = connection.execute(f"{insert.format(number=number)} {TIMED}".encode())
+                    [(took,)] = connection.execute(f"{insert.format(number=number)}; {TIMED}".encode()).set_result(1)
                     waited += took.total_seconds()
                     time.sleep(HOLD_S / 6)
                 connection.commit()

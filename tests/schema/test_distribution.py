@@ -58,7 +58,10 @@ def plain(statement: Statement) -> str:
 
 def statements() -> list[str]:
     """Return the text of every statement of the library that names a distributed table."""
+    gc.unfreeze()  # what was imported is hidden
     found = {plain(each) for each in gc.get_objects() if isinstance(each, Statement)}
+    gc.collect()
+    gc.freeze()
     return sorted(each for each in found if re.search(rf"\b(?:{TABLES})\b", each))
 
 

@@ -98,9 +98,12 @@ def test_a_stored_message_that_changes_while_it_is_sent_is_sent_once(
     given = message(1)
     storage.run(lambda uow: uow.messages.store(given))
 
+    changed: list[int] = []
+
     def work() -> None:
         with storage.begin() as other:
-            assert other.messages.delete_many(["m-1"]) if meanwhile == "deleted" else other.messages.enqueue(since=0)
+            messages = other.messages
+            changed.append(messages.delete_many(["m-1"]) if meanwhile == "deleted" else messages.enqueue(since=0))
 
     in_between(monkeypatch, 3, work)
     with storage.begin() as uow:
@@ -108,6 +111,7 @@ def test_a_stored_message_that_changes_while_it_is_sent_is_sent_once(
             assert uow.messages.send_many([given]) == (1 if meanwhile == "deleted" else 0)
         else:
             uow.messages.send(given)
+    assert changed == [1]
     assert take(storage, 10) == ["m-1"]
 
 
