@@ -7,7 +7,6 @@ import time
 from collections.abc import Callable
 from contextlib import AbstractContextManager
 from dataclasses import dataclass
-from operator import itemgetter
 from statistics import median
 from typing import NamedTuple
 
@@ -110,7 +109,7 @@ def compare(workload: Workload, database: Database, rounds: int, *, quick: bool 
     with workload.open(database) as contest:
         sides = [contest.ours, *(rival.round for rival in contest.rivals)]
         for side in () if quick else sides:  # warm-up: statements are prepared, caches filled
-            side(min(calls, WARM_UP_CALLS))
+            side(min(calls * turns, WARM_UP_CALLS))
             contest.tidy()
         measured = [_round(contest, sides, calls, range(number, number + turns)) for number in range(rounds)]
     ours, *others = zip(*measured, strict=True)
@@ -132,13 +131,16 @@ def compare(workload: Workload, database: Database, rounds: int, *, quick: bool 
 
 
 def _round(contest: Contest, sides: list[Round], calls: int, turns: range) -> list[Sample]:
-    """Let all sides do so many calls in each turn, in reverse order in every other one; return the sum of each."""
+    """Let all sides do so many calls in each turn, and return the sum of each.
+
+    The library and its first rival change places each time, so that both follow the others equally often.
+    """
     sums = [Sample(0.0, 0.0)] * len(sides)
     for turn in turns:
-        for place, side in sorted(enumerate(sides), key=itemgetter(0), reverse=turn % 2 == 1):
-            # Start without the garbage of the others; the collector stays on, so that each pays for its own.
+        for place in (turn % 2, 1 - turn % 2, *range(2, len(sides))):
+            # Start without the young garbage of the others; the collector stays on, so that each pays for its own.
             gc.collect(2 if turn == turns[0] else 1)
-            cost = _measure(side, calls)
+            cost = _measure(sides[place], calls)
             sums[place] = Sample(sums[place].cpu + cost.cpu, sums[place].wall + cost.wall)
             contest.tidy()
     return sums

@@ -102,7 +102,7 @@ class Settings(_Checked):
     statement_timeout: Seconds = 30.0
     """Maximum duration of a statement in seconds; 0 for no limit."""
     lock_timeout: Seconds = 10.0
-    """Seconds a statement waits for a lock; 0 for no limit."""
+    """Seconds a statement waits for a lock; 0 for no limit. Migrations have limits of their own."""
     idle_in_transaction_timeout: Seconds = 60.0
     """Seconds a session may be idle in a transaction before the server terminates it and releases its locks; 0 for no
     limit."""

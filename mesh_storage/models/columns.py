@@ -28,7 +28,7 @@ ExpiresAt = Annotated[datetime | None, mapped_column(DateTime(timezone=True))]
 ULID = {"ulid": True}
 """Marks a column of prefixed ULIDs."""
 NOT_EMPTY = {"not_empty": True}
-"""Marks a column of non-empty strings; its table has the check constraint `not_empty`."""
+"""Marks a column of non-empty strings; the library refuses others, and so does the table if it has `not_empty`."""
 NOT_REFLECTED = {"not_reflected": True}
 """Marks an index whose collation SQLAlchemy does not reflect, so that `alembic check` cannot compare it."""
 

@@ -1,4 +1,7 @@
-"""How long a connection of the pool and an answer of the server are waited for, and the errors after that."""
+"""How long a connection of the pool and an answer of the server are waited for, and the errors after that.
+
+The server's own limits, such as `lock_timeout`, are set in arguments.py; those of migrations in schema/migrator.py.
+"""
 
 from __future__ import annotations
 

@@ -27,7 +27,7 @@ from mesh_storage.schema.migrator import HOLD_UP_MS, OLD_TRANSACTION_S, InUseErr
 from mesh_storage.schema.queries import column, execute, oid_of, rows
 
 logger = logging.getLogger("mesh_storage")
-LOCK_TIMEOUT_S = 5
+HARMLESS_WAIT_S = 5
 """Seconds that a migration waits for a lock that blocks no one else while it waits.
 
 More than `deadlock_timeout`, after which the server cancels an autovacuum that holds a conflicting lock.
@@ -163,9 +163,7 @@ def _lock(tables: tuple[str, ...], limit_ms: int) -> None:
         if not isinstance(error.orig, migrator.IN_USE):
             raise
         migrator.refuse_prepared_transactions(op.get_bind(), oids)
-        raise InUseError(
-            f"transactions that use {table} did not end within {migrator.LOCK_PATIENCE_S:.0f} s: {_holders(table)}"
-        ) from error
+        raise InUseError(f"transactions that use {table} did not end in time: {_holders(table)}") from error
     op.execute(f"SET LOCAL lock_timeout TO '{HOLD_UP_MS}ms'")
 
 
@@ -199,7 +197,7 @@ def hold_nobody_up() -> None:
 
 def wait_longer() -> None:
     """Allow the statements of a revision a longer wait for locks that block no one: at most SHARE UPDATE EXCLUSIVE."""
-    op.execute(f"SET LOCAL lock_timeout TO '{LOCK_TIMEOUT_S}s'")
+    op.execute(f"SET LOCAL lock_timeout TO '{HARMLESS_WAIT_S}s'")
     op.execute("SET LOCAL statement_timeout TO 0")
 
 
@@ -210,7 +208,7 @@ def beside_traffic() -> Generator[None]:
         yield
         return
     with op.get_context().autocommit_block():
-        op.execute(f"SET lock_timeout TO '{LOCK_TIMEOUT_S}s'")
+        op.execute(f"SET lock_timeout TO '{HARMLESS_WAIT_S}s'")
         op.execute("SET statement_timeout TO 0")
         yield
         op.execute("RESET statement_timeout")

@@ -80,7 +80,7 @@ class Writers:
                 yield
             finally:
                 self._over.set()
-            self.written = sum(each.result() for each in running)
+                self.written = sum(each.result() for each in running)
 
 
 def test_every_revision_gets_through_and_holds_nobody_up_for_long(url: str) -> None:

@@ -314,7 +314,7 @@ def test_one_id_for_two_receivers_is_no_obstacle(mesh_storage_url: str, citus: C
 def test_a_lock_that_is_not_free_is_tried_again(
     mesh_storage_url: str, citus: Citus, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
-    monkeypatch.setattr(distribution, "LOCK_TIMEOUT_S", 0.01)
+    monkeypatch.setattr(distribution, "HOLD_UP_S", 0.01)
     with psycopg.connect(mesh_storage_url) as holder:
         holder.execute("LOCK TABLE mesh_deliveries IN ACCESS SHARE MODE")
         monkeypatch.setattr(migrator, "LOCK_PATIENCE_S", 0.0)

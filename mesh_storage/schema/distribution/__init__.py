@@ -33,7 +33,7 @@ CHANGES = (
 )
 """What is different afterwards; see Citus in docs/scaling.md."""
 
-LOCK_TIMEOUT_S = 3
+HOLD_UP_S = 3
 """Seconds for which others may be held up by a step that waits for its locks."""
 # "mesh_dis" as a number. It is tried, since a session that waits for it would hold up CREATE INDEX CONCURRENTLY.
 _LOCK = f"SELECT pg_try_advisory_lock({int.from_bytes(b'mesh_dis')})"
@@ -129,7 +129,7 @@ def _carry_out(connection: Driver, step: tuple[str, ...], catalog: Catalog) -> N
 
     def attempt() -> None:
         nonlocal statement
-        lock_timeout = 0 if plan.holds_up_nobody(step) else LOCK_TIMEOUT_S
+        lock_timeout = 0 if plan.holds_up_nobody(step) else HOLD_UP_S
         execute(connection, f"SET lock_timeout = '{lock_timeout}s'")
         with connection.transaction() if len(step) > 1 else nullcontext():
             for statement in step:

@@ -18,8 +18,8 @@ from mesh_storage.statements.deliveries import LEASE, MOST_ATTEMPTS, Delivery, c
 from mesh_storage.statements.pages import MAX_ROWS
 from mesh_storage.sync.repositories.runtime.deliveries import DeliveryRepository
 
-_SWEPT, _MOST_SWEEPS = 1_000, 11
-"""A claim removes so many expired deliveries at a time, ten times at most: what it has done is kept for the next."""
+_MOST_SWEEPS, _SWEPT = 11, 1_000
+"""A claim that meets expired deliveries looks again so often, and from the second time on removes so many more."""
 
 
 class Claiming(DeliveryRepository):
@@ -48,7 +48,7 @@ class Claiming(DeliveryRepository):
     def _claim_for(
         self, receivers: list[str], limit: int, lease: Duration, max_attempts: int, counted: tuple[int, int]
     ) -> list[Claimed]:
-        """Claim, which counts as so many attempts: of most, and of those whose lease has lapsed."""
+        """Claim; `counted` is what is added to the attempts of a queued delivery, and of one whose lease has lapsed."""
         parameters = {
             "lease": check_lease(lease),
             "max_attempts": checks.integer("max_attempts", max_attempts, 1, MOST_ATTEMPTS),
