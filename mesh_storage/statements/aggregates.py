@@ -118,7 +118,7 @@ def attributes_of(model: type[M], field: str, entities: list[M]) -> list[dict[st
 
 def values_of(name: str, attributes: list[dict[str, Any]]) -> list[Any]:
     """Return one attribute of many aggregates, None where it is missing."""
-    return list(map(dict.get, attributes, repeat(name)))
+    return list(map(dict[str, Any].get, attributes, repeat(name)))
 
 
 def written(values: list[Any], field: str, owners: Sequence[object]) -> jsonb.Written:
