@@ -76,8 +76,8 @@ class Workload:
     items: int = 1
     """Number of items per call."""
     turns: int = 10
-    """How often each side has its turn within a round, so that all meet the same speed of the machine; 1 if a turn has
-    costs of its own, such as threads to start or a queue to fill."""
+    """How often the library and its first rival take turns within a round, so that both meet the same speed of the
+    machine; 1 if a turn has costs of its own, such as threads to start or a queue to fill."""
 
 
 @dataclass(frozen=True)
@@ -131,18 +131,18 @@ def compare(workload: Workload, database: Database, rounds: int, *, quick: bool 
 
 
 def _round(contest: Contest, sides: list[Round], calls: int, turns: range) -> list[Sample]:
-    """Let all sides do so many calls in each turn, and return the sum of each.
+    """Let the library and its first rival do so many calls in each turn, and the others all theirs; return the sums.
 
-    The library and its first rival change places each time, so that both follow the others equally often.
+    The others come last: what an ORM leaves for the collector would otherwise cost the library three times its work.
     """
     sums = [Sample(0.0, 0.0)] * len(sides)
-    for turn in turns:
-        for place in (turn % 2, 1 - turn % 2, *range(2, len(sides))):
-            # Start without the young garbage of the others; the collector stays on, so that each pays for its own.
-            gc.collect(2 if turn == turns[0] else 1)
-            cost = _measure(sides[place], calls)
-            sums[place] = Sample(sums[place].cpu + cost.cpu, sums[place].wall + cost.wall)
-            contest.tidy()
+    order = [(place, calls) for turn in turns for place in (turn % 2, 1 - turn % 2)]
+    for place, number in order + [(place, calls * len(turns)) for place in range(2, len(sides))]:
+        # Start without the garbage of the others; the collector stays on, so that each pays for its own.
+        gc.collect(1 if sums[place].wall else 2)
+        cost = _measure(sides[place], number)
+        sums[place] = Sample(sums[place].cpu + cost.cpu, sums[place].wall + cost.wall)
+        contest.tidy()
     return sums
 
 

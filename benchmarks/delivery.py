@@ -181,9 +181,9 @@ def waiting(database: Database) -> Fact:
         with storage.lease("leader", b"next", ttl=10):
             pass
 
-    def used() -> float:
+    def used() -> dict[int, float]:
         backends = connection.execute("SELECT pid FROM pg_stat_activity WHERE backend_type = 'client backend'")
-        return sum(int(Path(f"/proc/{pid}/schedstat").read_text().split()[0]) for (pid,) in backends) / 1e9
+        return {pid: int(Path(f"/proc/{pid}/schedstat").read_text().split()[0]) / 1e9 for (pid,) in backends}
 
     mirror = storage.mirror("meshes", "nodes", "routes", "runtime_config", "routing_table", prefix="none")
     with database.connection(autocommit=True) as connection, ThreadPoolExecutor(4) as threads, mirror:
@@ -197,7 +197,8 @@ def waiting(database: Database) -> Fact:
             stop.set()
         for each in others:
             each.result()
-    return Fact("queue: CPU of the server for a process that waits", 100 * (after - before) / seconds, "%", limit=0.4)
+    spent = sum(after[pid] - before.get(pid, 0) for pid in after)  # by backend: the pool replaces old connections
+    return Fact("queue: CPU of the server for a process that waits", 100 * spent / seconds, "%", limit=0.4)
 
 
 def fleet(database: Database) -> Fact:

@@ -16,6 +16,7 @@ from pydantic import SecretStr
 from sqlalchemy import insert, text
 
 from mesh_storage import ConfigurationError, InvalidInputError, MeshStorage, Settings, StateEntry, StorageTimeoutError
+from mesh_storage.health import Health
 from mesh_storage.postgres import clock
 from tests.given import executed
 from tests.processes import eventually
@@ -161,10 +162,21 @@ def test_lag_of_idle_primary(replicated: MeshStorage, servers: Replication, capl
     assert reasons(caplog) == []
 
 
+def caught_up(storage: MeshStorage, *numbers: int) -> Health:
+    """Return the health at a moment when these replicas lack nothing: a primary also writes to its log by itself."""
+    seen: list[Health] = []
+
+    def has_caught_up() -> bool:
+        seen.append(storage.health())
+        return all(seen[-1].replicas[number].lag_bytes == 0 for number in numbers)
+
+    assert eventually(has_caught_up, 10), seen[-1]
+    return seen[-1]
+
+
 def test_health_tells_the_lag_of_each_replica(replicated: MeshStorage, servers: Replication) -> None:
     put(replicated, b"healthy")
-    servers.await_replay()
-    health = replicated.health()
+    health = caught_up(replicated, 0, 1)
     assert health.ok
     assert [(each.address, each.connected, each.lag_bytes, each.lag, each.error) for each in health.replicas] == [
         (f"127.0.0.1:{standby.port}/postgres", True, 0, timedelta(0), None) for standby in servers.standbys
@@ -172,11 +184,9 @@ def test_health_tells_the_lag_of_each_replica(replicated: MeshStorage, servers: 
     pause(servers.standbys[0])
     put(replicated, os.urandom(10_000))
     time.sleep(0.1)
-    servers.await_replay(servers.standbys[1])
-    lagging, other = replicated.health().replicas
+    lagging, _ = caught_up(replicated, 1).replicas
     assert lagging.lag_bytes > 10_000
     assert lagging.lag >= timedelta(seconds=0.1)
-    assert other.lag_bytes == 0
 
 
 def test_pools_and_fallbacks_are_measured(servers: Replication, opens: Open) -> None:
@@ -243,7 +253,7 @@ def test_role_that_may_only_select_reads_from_replicas(servers: Replication, ope
         with opens(servers, url=url, replica_url=without_login(servers)) as storage:
             for asked in ({"after": storage.position()}, {"max_lag": timedelta(seconds=5)}):
                 assert read_from(servers.standbys, storage, **asked) == b"for all"
-            assert [each.lag_bytes for each in storage.health().replicas] == [0, 0]
+            assert caught_up(storage, 0, 1).ok
     finally:
         execute(servers.primary, "DROP OWNED BY reader")
         execute(servers.primary, "DROP ROLE reader")
