@@ -169,8 +169,8 @@ def test_what_became_of_it_is_logged_and_a_renewal_is_one_statement_without_a_re
     caplog.set_level(logging.INFO, "mesh_storage")
     began = time.monotonic()
     with storage.lease("leader", b"secret holder", ttl=TTL) as lease, executed() as statements:
-        assert eventually(lambda: len(statements) >= 4)
-    assert len(statements) <= 3 * (time.monotonic() - began) / TTL.total_seconds() + 1
+        time.sleep(2 * TTL.total_seconds())
+    assert 3 <= len(statements) <= 3 * (time.monotonic() - began) / TTL.total_seconds()
     assert all("UPDATE mesh_state SET expires_at" in each for each in statements)
     assert events(caplog) == ["lease acquired", "lease released"]
     assert {(record["lease"], record["token"]) for record in logged(caplog, "lease")} == {("leader", lease.token)}

@@ -314,8 +314,9 @@ def check_clocks(sql: str) -> None:
 @pytest.mark.parametrize("name", BY_INDEX)
 def test_it_goes_by_an_index_and_sorts_nothing_large(url: str, executed: Executed, name: str) -> None:
     statements = dict(each for each in execute(url, executed, BY_INDEX[name]) if not each[0].startswith(b"LOCK"))
-    for (sql, parameters), mode in itertools.product(statements.items(), ("custom", "generic")):
+    for sql in statements:
         check_clocks(sql.decode())
+    for (sql, parameters), mode in itertools.product(statements.items(), ("custom", "generic")):
         with psycopg.connect(url) as connection:
             plan = plan_of(connection, mode, sql, parameters)
         described = f"{sql.decode()}\n{json.dumps(plan, indent=1)}"

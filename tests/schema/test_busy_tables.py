@@ -10,6 +10,7 @@ from contextlib import contextmanager
 from functools import partial
 from itertools import count, pairwise
 from queue import SimpleQueue
+from typing import Any
 
 import psycopg
 import pytest
@@ -33,8 +34,13 @@ INSERTS = (
     "INSERT INTO mesh (mesh_id, mesh_name) VALUES ('mesh_' || lpad({number}, 26, '0'), {number})",
 )
 """What the earlier Go service writes, which every revision allows."""
-TIMED = "SELECT clock_timestamp() - statement_timestamp()"
-"""Sent with a statement, how long that took with its triggers: the timestamp is that of the arrival of both."""
+
+
+def timed(connection: psycopg.Connection[Any], sql: str) -> float:
+    """Execute a statement, and return its seconds on the server, with its triggers."""
+    # Both are one message, and the timestamp is that of its arrival.
+    [(took,)] = connection.execute(f"{sql}; SELECT clock_timestamp() - statement_timestamp()".encode()).set_result(1)
+    return took.total_seconds()
 
 
 class Writers:
@@ -53,11 +59,9 @@ class Writers:
                     return written
                 waited, number = 0.0, f"'{next(self._numbers)}'"
                 for insert in (*INSERTS[turn % 6 :], *INSERTS[: turn % 6]):
-                    [(took,)] = connection.execute(f"{insert.format(number=number)}; {TIMED}".encode()).set_result(1)
-                    waited += took.total_seconds()
+                    waited += timed(connection, insert.format(number=number))
                     time.sleep(HOLD_S / 6)
-                connection.commit()
-                self._waits.put((turn, waited))
+                self._waits.put((turn, waited + timed(connection, "COMMIT")))
                 time.sleep(HOLD_S / 4)
         raise AssertionError("it is never over by itself")
 
