@@ -116,8 +116,14 @@ REFUSED: dict[str, list[dict[str, Any]]] = {
             f"me:x@1/{CANARY}@{SERVER}",
             f"@{CANARY}@{SERVER}",
             f"me:{CANARY}@{SERVER}?application_name=a%00b",
-            f"me:{CANARY}@{SERVER}?nonsense=1",
         )
+    ],
+    "'url': not a valid PostgreSQL URL; libpq has no parameter": [
+        {"url": f"postgresql://me:{CANARY}@{SERVER}?{query}"}
+        for query in ("nonsense=1", "pgbouncer=true", "sslmode=require&schema=public", "statement-cache=0")
+    ],
+    "'url': not a valid PostgreSQL URL; libpq does not know one of its parameters": [
+        {"url": f"postgresql://{SERVER}?password=a&{CANARY}=b"}
     ],
     "'url': not a valid PostgreSQL URL; is password meant": [{"url": f"postgresql://{SERVER}?passwort={CANARY}"}],
     "'url': not a valid PostgreSQL URL": [{"url": "postgresql:db"}],

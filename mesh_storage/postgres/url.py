@@ -27,6 +27,18 @@ _QUERY = re.compile(r"\?\w*=")
 _SPACE = re.compile(r"[\s\x00-\x1f\x7f]")
 _NO_HOST = re.compile(r"[\s'\"]")
 _SERVER_SCHEMES = ("postgresql", "postgres", "postgresql+psycopg")
+_PARAMETER_NAME = re.compile(r"[\w.-]{1,40}")
+_ENCODE = "percent-encode spaces, and special characters in user and password"
+_SET_SEARCH_PATH = "remove it, and use options=-c%20search_path%3DNAME for a schema other than public"
+_OTHER_DRIVERS = {
+    "pgbouncer": "remove it, and use the setting transaction_pooling",
+    "schema": _SET_SEARCH_PATH,
+    "currentSchema": _SET_SEARCH_PATH,
+    "search_path": _SET_SEARCH_PATH,
+    "connection_limit": "remove it, and use the setting pool_size",
+    "pool_max_conns": "remove it, and use the setting pool_size",
+}
+"""URL parameters of other drivers, each with its replacement."""
 SECRETS = ("password", "sslpassword")
 SESSION_PARAMETERS = ("application_name", "client_encoding", "connect_timeout", "options")
 """Those that the URL of a bundled server leaves to the settings and the environment."""
@@ -94,16 +106,23 @@ def as_url(parameters: Mapping[str, Any]) -> str:
 
 
 def _advice(rest: str) -> str:
-    """Return what is probably wrong with a URL, in words that contain nothing of it."""
-    parameters = {option.keyword.decode() for option in pq.Conninfo.get_defaults()}
-    named: list[str] = re.findall(r"[?&](\w+)=", rest)
-    for name in named:
-        if name in Settings.model_fields.keys() - parameters:
+    """Return what is probably wrong with a URL, without quoting anything that may be part of a password."""
+    known = {option.keyword.decode() for option in pq.Conninfo.get_defaults()}
+    query = rest.partition("?")[2]
+    names = [each.partition("=")[0] for each in query.split("&") if each]
+    unknown = [name for name in names if name not in known and (name, "ssl=true" in query) != ("ssl", True)]
+    for name in unknown:
+        if name in Settings.model_fields:
             return f"{name} is a setting of its own, and no part of it"
-        close = difflib.get_close_matches(name, parameters, n=1)
-        if name not in parameters and close:
+        if name in _OTHER_DRIVERS:
+            return f"libpq has no parameter {name}; {_OTHER_DRIVERS[name]}"
+        if close := difflib.get_close_matches(name, known, n=1):
             return f"is {close[0]} meant by one of its parameters?"
-    return "percent-encode spaces, and special characters in user and password"
+    if not unknown or not _is_plain(rest):
+        return _ENCODE
+    if "@" in query or not set(names).isdisjoint(SECRETS) or not _PARAMETER_NAME.fullmatch(unknown[0]):
+        return f"libpq does not know one of its parameters; remove that parameter, or {_ENCODE}"  # may be a password
+    return f"libpq has no parameter {unknown[0]}; remove it from the URL"
 
 
 def _is_plain(rest: str) -> bool:
