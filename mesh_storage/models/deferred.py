@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Any
 
-from sqlalchemy import inspect
+from sqlalchemy import event, inspect
 from sqlalchemy.orm import InstrumentedAttribute
 
 from mesh_storage.models.base import Base, Entity
@@ -12,12 +12,25 @@ from mesh_storage.models.mapping import deferred_names, public_name, renewed_nam
 
 
 def hide_deferred(model: type[Entity]) -> None:
-    """Let the deferred attributes of a model be read from where a repository puts them."""
-    for name in deferred_names(model):
-        attribute = getattr(model, name)
-        type.__setattr__(model, public_name(name), Unlisted(attribute))
-        if public_name(name) != name:
-            type.__setattr__(model, name, Withheld(attribute))
+    """Let the deferred attributes of a model and its subclasses be read from where a repository puts them."""
+    names = deferred_names(model)
+
+    def uncover(_: object, subclass: type[Entity]) -> None:
+        # SQLAlchemy does not inherit an attribute that a descriptor covers, and would map its column as not deferred.
+        for name in names:
+            type.__setattr__(subclass, name, getattr(model, name))
+
+    def cover(_: object, mapped: type[Entity]) -> None:
+        for name in names:
+            attribute = getattr(mapped, name)
+            type.__setattr__(mapped, public_name(name), Unlisted(attribute))
+            if public_name(name) != name:
+                type.__setattr__(mapped, name, Withheld(attribute))
+
+    if names:
+        cover(None, model)
+        event.listen(model, "instrument_class", uncover, propagate=True)
+        event.listen(model, "after_mapper_constructed", cover, propagate=True)
 
 
 class Unlisted:
