@@ -19,6 +19,8 @@ import sqlalchemy.orm.exc
 from mesh_storage.sanitizing import printable
 
 _ID = re.compile(r"[a-z]+_[0-9A-Z]{26}")
+QUOTED = re.compile(r'["«»„“].*["«»“”]', re.DOTALL)
+"""Matches the value that a server message quotes, with the quotation marks of any language."""
 
 Committed = Literal["no", "unknown", "locally"]
 
@@ -341,7 +343,7 @@ def _translate_psycopg(error: psycopg.Error) -> MeshStorageError:
     advice = _LOG_MISSING if is_of_log else _ADVICE.get(sqlstate) or inspect.getdoc(kind)
     if (sqlstate, error.diag.source_function) in _WRAPAROUND:
         kind, advice = UnavailableError, f"The server refuses writes, to protect itself from wraparound: {FREEZE}."
-    message = f"{advice} PostgreSQL reports {error.diag.message_primary!r} (SQLSTATE {sqlstate}"
+    message = f"{advice} PostgreSQL reports {_reported(error)!r} (SQLSTATE {sqlstate}"
     message += (f", constraint {constraint})" if constraint else ")") + waited_for(error)
     if sqlstate in _PREPARED_ELSEWHERE:
         message += "; if a pooler in transaction mode is in use, set transaction_pooling"
@@ -353,17 +355,30 @@ def _translate_psycopg(error: psycopg.Error) -> MeshStorageError:
     return kind(message, sqlstate=sqlstate, constraint=constraint)
 
 
+def _reported(error: psycopg.Error) -> str | None:
+    """Return the server's message. A data exception quotes the rejected value, which may be a secret."""
+    message = error.diag.message_primary
+    return QUOTED.sub('"..."', message) if message and (error.sqlstate or "").startswith("22") else message
+
+
 def _which(error: psycopg.Error) -> str | None:
-    """Return the key that is taken or missing, or that of a refused row; the server says it, in whatever language."""
+    """Return the attributes of a duplicate or missing key, or the key of a rejected row, from the error's detail.
+
+    Only the value of a library column is quoted. The value of an application column may be a secret.
+    """
     from mesh_storage.models.base import attribute_of, is_ours
 
     table, detail = _named(error)[0], error.diag.message_detail or ""
-    if table is None or not is_ours(table):  # a key of others may be a secret
+    if table is None:
         return None
-    if error.sqlstate in _OF_ROWS and (row := re.search(r"\(([^,]+),", detail)):  # its first column is the key
+    if (
+        error.sqlstate in _OF_ROWS and is_ours(table) and (row := re.search(r"\(([^,]+),", detail))
+    ):  # its first column is the key
         return repr(row[1])
-    if error.sqlstate in _OF_KEYS and (key := re.search(r"\((\w+)\)=\((.*)\)", detail, re.DOTALL)):
-        return f"{attribute_of(table, key[1]) or key[1]} {key[2]!r}"
+    if error.sqlstate in _OF_KEYS and (key := re.match(r"[^(]*\(([^()]+)\)=\((.*)\)", detail, re.DOTALL)):
+        columns = [column.strip('"') for column in key[1].split(", ")]
+        names = ", ".join(attribute_of(table, column) or column for column in columns)
+        return f"{names} {key[2]!r}" if len(columns) == 1 and is_ours(table, columns[0]) else names
     return None
 
 

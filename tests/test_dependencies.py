@@ -43,6 +43,7 @@ USED = {
     "psycopg.pq:PGconn.error_message": "connecting.py: why a server refuses",
     "psycopg.pq:PGconn.info": "connecting.py, engine.py: what a service file and the environment say",
     "psycopg.pq:PGconn.nonblocking": "connecting.py: as psycopg's connections expect",
+    "psycopg.waiting:Ready.NONE": "tls.py, large_sends.py: a generator that is woken without input waits again",
     "psycopg.pq:PGconn.socket": "connecting.py: which of several hosts has answered",
     "psycopg.types.array:ListBinaryDumper.upgrade": "arrays.py: it knows how elements are written, by its `sub_dumper`",
     "psycopg.types.string:BytesBinaryDumper": "arrays.py: elements that it writes are joined in C",
@@ -61,6 +62,9 @@ USED = {
     "sqlalchemy:ClauseElement._generate_cache_key": "queries.py: criteria that differ in values are one statement",
     "sqlalchemy.dialects.postgresql.psycopg:dialect._backslash_escapes": "values.py: the ESCAPE of a LIKE",
     "sqlalchemy.dialects.postgresql.psycopg:dialect._has_native_hstore": "values.py: hstore is sent as text",
+    "sqlalchemy.orm:Session._autoflush": "session.py: a flush before a query does not compare the JSON of all objects",
+    "sqlalchemy:Select._with_options": "held.py: loader criteria may depend on JSON that was changed in place",
+    "sqlalchemy.orm:QueryContext.default_load_options._populate_existing": "held.py: such a query overwrites JSON",
     "sqlalchemy.util:await_only": "concurrency.py: a session of asyncio joins the unit of work",
     "sqlalchemy.util:greenlet_spawn": "concurrency.py: SQLAlchemy's blocking functions run in asyncio",
 }

@@ -25,7 +25,7 @@ from sqlalchemy.sql.schema import CallableColumnDefault, DefaultClause, ScalarEl
 
 from mesh_storage.models import Base, columns, infrastructure, runtime
 from mesh_storage.models.mapping import attribute_names, public_name, table_of
-from mesh_storage.postgres.jsonb import MAX_DEPTH
+from mesh_storage.postgres.sizes import MAX_DEPTH
 from mesh_storage.statements import checks
 
 ROOT = Path(__file__).parent.parent
@@ -128,7 +128,7 @@ def limits(column: Column[Any]) -> str:
     if isinstance(column.type, LargeBinary):
         found.append(f"at most {checks._CONTENT_BYTES >> 20} MiB")
     elif isinstance(column.type, JSONB):
-        found.append(f"at most 256 MiB of text, nested at most {MAX_DEPTH} levels deep")
+        found.append(f"at most 256 MiB, nested at most {MAX_DEPTH} levels deep")
     elif isinstance(column.type, Numeric):
         found.append(f"at most {checks._NUMERIC_DIGITS:,} digits before the point, {checks._NUMERIC_SCALE:,} after it")
     return "; ".join(found)

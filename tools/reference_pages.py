@@ -136,6 +136,7 @@ def signature(name: str, function: Any, model: str) -> str:
     text = f"{name}({', '.join(parts)}) -> {returned}"
     if len(text) > WIDTH:
         text = "\n".join([f"{name}(", *(f"    {part}," for part in parts), f") -> {returned}"])
+    text = re.sub(r"\b(Mesh|Node|Route)T\b", r"\1", text)
     return re.sub(r"\bM\b", model, text).replace("Abstract", "")
 
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from contextlib import AbstractAsyncContextManager
-from typing import TYPE_CHECKING, Any, Generic, TypeVar
+from typing import TYPE_CHECKING, Any, Generic, TypeVar, overload
 
 from sqlalchemy.ext.asyncio import AsyncSession
 
@@ -28,6 +28,8 @@ from mesh_storage.aio.repositories import (
 )
 from mesh_storage.aio.repositories.maintenance import AsyncMaintenance
 from mesh_storage.errors import InvalidInputError, MeshStorageError
+from mesh_storage.models import Mesh, Node, Route
+from mesh_storage.models.type_variables import MeshT, NodeT, RouteT
 from mesh_storage.statements.loading import M
 from mesh_storage.statements.mapped.model import model_of
 
@@ -35,6 +37,8 @@ if TYPE_CHECKING:  # OpenTelemetry is an extra
     from mesh_storage.telemetry.unit import UnitOfWorkSpan
 
 T = TypeVar("T")
+
+_REPOSITORIES: dict[type, Any] = {Mesh: AsyncMeshRepository, Node: AsyncNodeRepository, Route: AsyncRouteRepository}
 
 
 class _OnFirstUse(Generic[T]):
@@ -64,11 +68,11 @@ class AsyncUnitOfWork:
     `update()`.
     """
 
-    meshes = _OnFirstUse(AsyncMeshRepository)
+    meshes: _OnFirstUse[AsyncMeshRepository[Mesh]] = _OnFirstUse(AsyncMeshRepository)
     """The repository of meshes."""
-    nodes = _OnFirstUse(AsyncNodeRepository)
+    nodes: _OnFirstUse[AsyncNodeRepository[Node]] = _OnFirstUse(AsyncNodeRepository)
     """The repository of nodes."""
-    routes = _OnFirstUse(AsyncRouteRepository)
+    routes: _OnFirstUse[AsyncRouteRepository[Route]] = _OnFirstUse(AsyncRouteRepository)
     """The repository of configured routes between nodes."""
     messages = _OnFirstUse(AsyncMessageRepository)
     """The repository of messages."""
@@ -92,14 +96,26 @@ class AsyncUnitOfWork:
         self._transaction = transaction
         self._telemetry = telemetry
 
+    @overload
+    def repository(self, model: type[MeshT]) -> AsyncMeshRepository[MeshT]: ...
+    @overload
+    def repository(self, model: type[NodeT]) -> AsyncNodeRepository[NodeT]: ...
+    @overload
+    def repository(self, model: type[RouteT]) -> AsyncRouteRepository[RouteT]: ...
+    @overload
+    def repository(self, model: type[M]) -> AsyncModelRepository[M]: ...
     def repository(self, model: type[M]) -> AsyncModelRepository[M]:
         """Return the repository of any class that is mapped on `mesh_storage.models.Base`.
 
+        For `Mesh`, `Node`, `Route` and their subclasses, it has the methods of `meshes`, `nodes` or `routes`.
+
         Raises:
-            InvalidInputError: It is not, or it has no table with a primary key, or more than one.
+            InvalidInputError: `model` is not a subclass of `Base`, or is not mapped to exactly one table with a
+                primary key.
         """
         known = model_of(model)
-        repository: Any = AsyncModelRepository(self._transaction, known)
+        kind = _REPOSITORIES.get(known.mapper.base_mapper.class_, AsyncModelRepository)
+        repository: Any = kind(self._transaction, known)
         if self._telemetry is not None:
             repository = AsyncMeasured(repository, known.table.name, self._telemetry)
         return repository  # type: ignore[no-any-return]

@@ -159,15 +159,16 @@ def new_id(prefix: str) -> str:
 
 def attribute_of(table: str, column: str) -> str | None:
     """Return the attribute that a column is mapped to, such as `Node.name`, or None if it is not mapped."""
-    for mapper in Base.registry.mappers:
+    for mapper in sorted(Base.registry.mappers, key=lambda each: len(each.class_.__mro__)):  # base classes first
         model: type[Base] = mapper.class_
-        if mapper.inherits is None and getattr(mapper.local_table, "name", None) == table:  # a join has none
+        if getattr(mapper.local_table, "name", None) == table:  # a join has none
             for each, name in zip(columns_of(model), attribute_names(model), strict=True):
                 if each.name == column:
                     return f"{model.__name__}.{name}"
     return None
 
 
-def is_ours(table: str) -> bool:
-    """Return whether a table is that of one of this library's models."""
-    return table in Base.metadata.tables and Base.metadata.tables[table].c[0] in OURS
+def is_ours(table: str, column: str | None = None) -> bool:
+    """Return whether a table, or one column of it, belongs to one of this library's models."""
+    columns = Base.metadata.tables[table].columns if table in Base.metadata.tables else ()
+    return any(each in OURS for each in columns if column in (None, each.name))

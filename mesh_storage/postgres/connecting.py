@@ -81,9 +81,10 @@ def abandon(future: Future[PGconn]) -> None:
         future.result().finish()
 
 
-def in_thread(work: Callable[[], T]) -> Future[T]:
+def in_thread(work: Callable[[], T], name: str = "mesh_storage connect") -> Future[T]:
     """Call a function in a thread of its own, with the caller's context variables; it goes on if nobody waits."""
     future = Future[T]()
+    future.set_running_or_notify_cancel()  # a waiter that is cancelled must not mark the future as done
 
     def call() -> None:
         try:
@@ -91,7 +92,7 @@ def in_thread(work: Callable[[], T]) -> Future[T]:
         except BaseException as error:  # noqa: BLE001 - whoever waits raises it
             future.set_exception(error)
 
-    threading.Thread(target=copy_context().run, args=[call], name="mesh_storage connect", daemon=True).start()
+    threading.Thread(target=copy_context().run, args=[call], name=name, daemon=True).start()
     return future
 
 

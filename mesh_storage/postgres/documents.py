@@ -14,6 +14,9 @@ from sqlalchemy import ARRAY, JSON
 from sqlalchemy.dialects.postgresql import HSTORE
 from sqlalchemy.types import TypeEngine
 
+from mesh_storage.errors import InvalidInputError
+from mesh_storage.postgres.sizes import check_nested_size
+
 _STORED: dict[int, tuple[ref[Any], Mapping[str, bytes]]] = {}
 """By the `id` of each object that was read or written, and as long as it lives: the forms of its values then."""
 
@@ -35,7 +38,16 @@ def changed(entity: object, names: Sequence[str]) -> list[str]:
     """Return those of the attributes that may have been changed in place: of a copy, all that are not None."""
     held, known = vars(entity), _STORED.get(id(entity))
     stored: Mapping[str, bytes] = known[1] if known else {}
-    return [name for name in names if held.get(name) is not None and form(held[name]) != stored.get(name)]
+    return [name for name in names if held.get(name) is not None and differs(held[name], stored.get(name))]
+
+
+def differs(value: Any, stored: bytes | None) -> bool:
+    """Return whether a value differs from its stored `form`. An oversized value differs, and is not expanded."""
+    try:
+        check_nested_size([value], "value")
+    except InvalidInputError:
+        return True
+    return form(value) != stored
 
 
 def form(value: Any) -> bytes:

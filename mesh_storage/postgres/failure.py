@@ -23,10 +23,20 @@ DRIVER_ERRORS = (sqlalchemy.exc.StatementError, sqlalchemy.orm.exc.StaleDataErro
 _READ_ONLY_SQL_TRANSACTION = "25006"
 _OF_TYPES = ("42883", "42804", "42803")  # no such operator or function, another type, an aggregate
 _QUERY_CANCELED = "57014"
+_TYPE_MISMATCH = ("42883", "42804", "42846")  # undefined_function, datatype_mismatch, cannot_coerce
+_TYPE_LOOKUPS = ("getTypeInputInfo", "getTypeBinaryInputInfo")
+"""The server functions that raise an internal error if the type of a parameter has been dropped."""
 
 
 def judge(
-    error: Exception, statement: object, *, read_only: bool, connected: bool, silent: bool, timed_out: bool
+    error: Exception,
+    statement: object,
+    *,
+    read_only: bool,
+    connected: bool,
+    silent: bool,
+    timed_out: bool,
+    was_prepared: bool,
 ) -> tuple[MeshStorageError, bool]:
     """Translate an error raised in a unit of work, and return it with whether the connection is lost.
 
@@ -37,7 +47,12 @@ def judge(
         connected: Whether psycopg still considers the connection open.
         silent: Whether the connection was closed because the server did not respond.
         timed_out: Whether the timeout of the unit of work has expired.
+        was_prepared: Whether the connection had prepared the statement successfully in an earlier call.
     """
+    if was_prepared and isinstance(error, psycopg.Error) and _has_outdated_parameter_types(error):
+        # The other connections of the pool have prepared the same statement, so all of them are replaced.
+        message = "a type was replaced after this connection prepared its statements; retry on a new connection"
+        return UnavailableError(message, sqlstate=error.sqlstate), True
     translated = translate(error)
     if translated.sqlstate == _READ_ONLY_SQL_TRANSACTION:
         if not read_only:
@@ -61,6 +76,16 @@ def judge(
     if not isinstance(translated, (UnavailableError, StorageTimeoutError)):
         translated = UnavailableError(sqlstate=translated.sqlstate)
     return translated, True
+
+
+def _has_outdated_parameter_types(error: psycopg.Error) -> bool:
+    """Return whether a prepared statement failed because the server keeps the parameter types that it first inferred.
+
+    A type mismatch counts only if it has a position in the statement. Otherwise it occurred at run time.
+    """
+    if error.sqlstate in _TYPE_MISMATCH:
+        return error.diag.statement_position is not None
+    return error.sqlstate == INTERNAL_ERROR and error.diag.source_function in _TYPE_LOOKUPS
 
 
 def failed_before(failure: MeshStorageError) -> MeshStorageError:

@@ -3,18 +3,19 @@
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Collection, Iterable, Iterator
+from collections.abc import Collection, Iterable, Iterator, Sequence
 from functools import cache
 from typing import Any
 from weakref import WeakKeyDictionary
 
-from sqlalchemy import JSON, inspect, select, tuple_
-from sqlalchemy.orm import Mapper, Session
+from sqlalchemy import JSON, Column, ColumnClause, TextClause, inspect, select, tuple_
+from sqlalchemy.orm import LoaderCriteriaOption, Mapper, ORMExecuteState, Session
 from sqlalchemy.orm.attributes import set_committed_value
+from sqlalchemy.sql import visitors
 
 from mesh_storage.models.base import Base
-from mesh_storage.postgres.documents import form, note
-from mesh_storage.postgres.statement import Parameters, Statement
+from mesh_storage.postgres.documents import differs, form, note
+from mesh_storage.postgres.statement import IDENTITIES, Identity, Parameters, Row, Statement
 
 _FEW = 1000
 """So many objects with JSON are kept before those are let go that nobody has any more."""
@@ -30,6 +31,8 @@ class Held:
         self._kept: list[object] = []
         """The same objects: SQLAlchemy forgets one that it takes for unchanged as soon as the caller does."""
         self._most = _FEW
+        self._volatile_columns: set[str] = set()
+        """The names of the columns whose values may change when the JSON of these objects is flushed."""
 
     def note(self, entity: object) -> None:
         """Note the JSON of an object, which is as it is stored."""
@@ -41,6 +44,7 @@ class Held:
             forms = {name: form(value) for name, value in documents.items()}
             self._documents[entity] = {name: (value, forms[name]) for name, value in documents.items()}
             note(entity, forms)  # for a repository that is given it
+            self._volatile_columns |= _volatile_columns(inspect(entity).mapper)
             self._kept.append(entity)
             if len(self._kept) > self._most:
                 self.sweep()
@@ -58,25 +62,43 @@ class Held:
         for entity in list(self._documents) if entities is None else entities:
             values = vars(entity)
             for name, (value, stored) in self._documents.get(entity, {}).items():
-                if values.get(name) is value and form(value) != stored:
+                # If the attribute was then set to an equal value, SQLAlchemy sees no change either.
+                is_current = values.get(name) is value or name in inspect(entity).committed_state
+                if is_current and name in values and differs(value, stored):
                     yield entity, name
 
-    def changed_ahead_of(self, statement: Statement, parameters: Parameters) -> bool:
-        """Return whether JSON was changed in place that a statement of a repository may read or write."""
-        return bool(self._documents) and any(self.changed_in_place(self.concerned(statement, parameters)))
+    def changed_ahead_of(self, statement: Statement, parameters: Parameters) -> list[tuple[object, str]]:
+        """Return the JSON changed in place that a statement of a repository may read or write."""
+        return list(self.changed_in_place(self.concerned(statement, parameters))) if self._documents else []
+
+    def changed_ahead_of_query(self, query: ORMExecuteState) -> list[tuple[object, str]]:
+        """Return the JSON changed in place that a statement of the session may depend on.
+
+        Comparing all objects before every query would make a loop of single reads quadratic.
+        """
+        return self.sweep() if self._documents and _may_read(query, self._volatile_columns) else []
+
+    def written(self, statement: Statement, parameters: Parameters, rows: Sequence[Row]) -> list[Any]:
+        """Return the objects whose rows a statement of a repository may have written, given the rows it returned."""
+        if not self._session.identity_map:
+            return []
+        if statement.returned_identities is None:
+            return self.concerned(statement, parameters)
+        return self._with_identities(statement, statement.returned_identities(rows))
 
     def concerned(self, statement: Statement, parameters: Parameters) -> list[Any]:
         """Return the objects whose rows a statement of a repository may read or write."""
-        keys = parameters.get("id", parameters.get("key"))  # with an id, the key is that of deliveries
-        if keys is None or "limit" in parameters:
-            held: list[Any] = list(self._session.identity_map.values())
-            return [each for each in held if inspect(each).mapper.local_table.name in statement.tables]
-        keys = [keys] if isinstance(keys, (str, int)) else keys
-        entities = (
-            self._session.identity_map.get(mapper.identity_key_from_primary_key((key,)))
-            for mapper in _mappers(statement.tables)
-            for key in keys
-        )
+        identities = _identities(parameters)
+        if identities is not None:
+            return self._with_identities(statement, identities)
+        classes, may_write = _identity_classes(statement.tables), statement.may_write
+        stored = self._session.identity_map.keys()
+        keys = (key[1] for key in stored if key[0] in classes and (not may_write or may_write(parameters, key[1])))
+        return self._with_identities(statement, list(keys))
+
+    def _with_identities(self, statement: Statement, identities: Sequence[Identity]) -> list[Any]:
+        classes = _identity_classes(statement.tables) if identities else ()
+        entities = (self._session.identity_map.get((model, each, None)) for model in classes for each in identities)
         return [each for each in entities if each is not None]
 
     def read_again(self, entities: Collection[Any]) -> None:
@@ -88,7 +110,8 @@ class Held:
         for mapper, held in by_mapper.items():
             key, names = mapper.primary_key, [each.key for each in mapper.column_attrs if not each.deferred]
             columns = [getattr(mapper.class_, name) for name in names]
-            for row in self._session.execute(select(*key, *columns).where(tuple_(*key).in_(held))).all():
+            query = select(*key, *columns).where(tuple_(*key).in_(held)).execution_options(autoflush=False)
+            for row in self._session.execute(query).all():
                 values: tuple[Any, ...] = tuple(row)
                 entity = held.pop(values[: len(key)])
                 for name, value in zip(names, values[len(key) :], strict=True):
@@ -104,7 +127,53 @@ def _json_attributes(mapper: Mapper[Any]) -> tuple[str, ...]:
     return tuple(each.key for each in mapper.column_attrs if isinstance(each.columns[0].type, JSON))
 
 
-def _mappers(tables: frozenset[str]) -> list[Mapper[Any]]:
-    """Return the mappers of tables with a single column as their key, those of a service's subclasses too."""
-    mappers = [each for each in Base.registry.mappers if len(each.primary_key) == 1]
-    return [each for each in mappers if getattr(each.local_table, "name", None) in tables]
+@cache
+def _volatile_columns(mapper: Mapper[Any]) -> frozenset[str]:
+    """Return the names of the JSON columns of a model, and of the columns that any update sets."""
+    return frozenset(
+        column.name
+        for column in mapper.columns
+        if isinstance(column, Column)
+        and (
+            isinstance(column.type, JSON)
+            or column.onupdate
+            or column.server_onupdate
+            or column is mapper.version_id_col
+        )
+    )
+
+
+def _may_read(query: ORMExecuteState, columns: Collection[str]) -> bool:
+    """Return whether the result of a statement may depend on columns with these names.
+
+    Loading an object does not count, because a query leaves the attributes of an object in the session as they are.
+    """
+    statement: Any = query.statement
+    if not (query.is_select and query.is_orm_statement):
+        return True
+    load_options: Any = query.load_options
+    if query.execution_options.get("populate_existing") or load_options._populate_existing:  # noqa: SLF001
+        return True
+    if any(isinstance(option, LoaderCriteriaOption) for option in statement._with_options):  # noqa: SLF001
+        return True
+    return any(
+        isinstance(each, TextClause) or (isinstance(each, ColumnClause) and (each.is_literal or each.name in columns))
+        for each in visitors.iterate(statement)
+    )
+
+
+def _identities(parameters: Parameters) -> Sequence[Identity] | None:
+    """Return the identities of the rows that a statement of a repository is about, or None if they are unknown."""
+    if IDENTITIES in parameters:
+        identities: Sequence[Identity] | None = parameters[IDENTITIES]
+        return identities
+    keys = parameters.get("id", parameters.get("key"))  # with an id, the key is the ordering key of a delivery
+    if keys is None or "limit" in parameters:
+        return None
+    return [(keys,)] if isinstance(keys, (str, int)) else [(key,) for key in keys]
+
+
+def _identity_classes(tables: frozenset[str]) -> set[type]:
+    """Return the classes under which an identity map has the objects of these tables."""
+    mappers = (each for each in Base.registry.mappers if getattr(each.local_table, "name", None) in tables)
+    return {each.identity_key_from_primary_key(())[0] for each in mappers}

@@ -23,12 +23,7 @@ from pydantic_core import from_json, to_json
 
 from mesh_storage.errors import InvalidInputError, MeshStorageError
 from mesh_storage.models.base import JSON
-
-MAX_DEPTH = 200
-"""Maximum nesting depth of lists and dicts: the limit of pydantic-core's fast parser."""
-
-MAX_TEXT = 2**28 - 1
-"""Maximum bytes of all strings in a value, its keys included: what jsonb has room for (manual, 8.14)."""
+from mesh_storage.postgres.sizes import MAX_DEPTH, check_nested_size
 
 _READ_AT_ONCE = 2**18
 """Maximum characters of text decoded in one batch."""
@@ -55,32 +50,37 @@ def dumps(value: JSON, field: str = "value") -> str:
     Raises:
         InvalidInputError: The value, or one inside it, cannot be represented in JSON or jsonb: NaN, an infinity, a key
             that is not a str, a tuple, a set, a string with NUL or a lone surrogate, an integer of over 4,300 digits,
-            nesting deeper than `MAX_DEPTH`, or more text than `MAX_TEXT`.
+            nesting deeper than `MAX_DEPTH`, or a size above `sizes.MAX_VALUE_BYTES`.
     """
     return write([value], field).texts[0]
 
 
 def write(values: list[JSON], field: str = "value") -> Written:
     """Encode many JSON values, each as a separate text, and decode them again; raises as `dumps`."""
-    written = _write_plain(values, field)
+    written = _write_plain(values) if _check_size(values, field) else None
     if written is not None:
         return written
     texts = list(map(_spell_out if _check(values, field, MAX_DEPTH) else _encode, values))
     return Written(texts, loads_all(texts))
 
 
-def _write_plain(values: list[JSON], field: str) -> Written | None:
+def _check_size(values: list[JSON], field: str) -> bool:
+    """Reject oversized values before they are encoded, and return whether all values consist of built-in types."""
+    if check_nested_size(values, field):
+        return True
+    try:
+        marshal.dumps(values)  # rejects all but built-in types
+    except ValueError:
+        return False
+    return True
+
+
+def _write_plain(values: list[JSON]) -> Written | None:
     """Encode values that decode to equal ones, which proves them valid at less cost than checking each.
 
-    Returns None if a check is needed: a value is not equal, is of a subclass, or may be changed by jsonb.
+    Returns None if a check is needed: a value is not equal, or may be changed by jsonb. The values must consist of
+    built-in types, so that no code of the application runs.
     """
-    try:
-        size = len(marshal.dumps(values))  # rejects all but built-in types, so that no code of the caller runs
-    except ValueError:
-        return None
-    if size > MAX_TEXT:
-        for value in values:
-            _check_size(value, field)
     try:
         texts = list(map(bytes.decode, map(to_json, values)))
         together = f"[{','.join(texts)}]"
@@ -90,20 +90,6 @@ def _write_plain(values: list[JSON], field: str) -> Written | None:
     if decoded != values or _may_be_changed(together):
         return None
     return Written(texts, decoded)
-
-
-def _check_size(value: JSON, field: str) -> None:
-    """Reject a value with more text than jsonb has room for, before it is encoded."""
-    left, todo = MAX_TEXT, [value]
-    while todo:
-        part = todo.pop()
-        if isinstance(part, str):
-            left -= len(part) if part.isascii() else len(part.encode(errors="surrogatepass"))
-        elif isinstance(part, (dict, list)):
-            todo += part
-            todo += part.values() if isinstance(part, dict) else ()
-        if left < 0:
-            raise InvalidInputError(f"{field} has more than {MAX_TEXT} bytes of text", field=field)
 
 
 def same(one: JSON, other: JSON) -> bool:
@@ -173,7 +159,6 @@ def _check(values: Iterable[JSON], field: str, depth: int) -> bool:
     for value in values:
         kind = _kind(value)
         if kind is str:
-            _check_size(value, field)
             check_text(value, field)
         elif kind is int:
             if not -_INTEGER_LIMIT < value < _INTEGER_LIMIT:

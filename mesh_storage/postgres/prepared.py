@@ -34,6 +34,8 @@ class Prepared:
     def __init__(self, statement: Statement, context: AdaptContext) -> None:
         self.sql, self.values, self.formats = statement.numbered
         self.format = int(statement.binary)
+        self.is_reused = True
+        """Whether the server keeps the statement under a name, for later executions."""
         self.transformer = Transformer(context)
         self.names: dict[tuple[int, ...] | None, bytes] = {}
         """The names by which the server knows it, by the types of the parameters."""

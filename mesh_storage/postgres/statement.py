@@ -10,10 +10,22 @@ from typing import Any, NamedTuple
 
 from psycopg.adapt import PyFormat
 
+from mesh_storage.errors import InvalidInputError
 from mesh_storage.models.base import Base
 
 Row = tuple[Any, ...]
 Parameters = Mapping[str, Any]
+Identity = tuple[Any, ...]
+"""The values of a primary key, as a session's identity map has them."""
+IdentitiesOf = Callable[[Sequence[Row]], Sequence[Identity]]
+KeyFilter = Callable[[Parameters, Identity], bool]
+
+IDENTITIES = "mesh_storage__identities"
+"""An entry in the parameters that is not sent: the identities of the rows that a statement may read or write, or None
+if those are unknown."""
+
+MAX_PARAMETERS = 65_535
+"""The number of parameters that the PostgreSQL protocol allows in one statement."""
 
 _NAME = re.compile(r"(?<![:\w\\]):(\w+)")
 _PLACEHOLDER = re.compile(rb"%(?:\(([^)]+)\)(s|b)|%)")
@@ -39,6 +51,12 @@ class Statement:
     """Whether its rows come in the binary format, in which psycopg knows fewer types than in text."""
     is_callers = False
     """Whether it may hold a caller's expressions."""
+    returned_identities: IdentitiesOf | None = None
+    """Returns the identities of the rows that the statement has written, given the rows that it returned."""
+    may_write: KeyFilter | None = None
+    """For a statement on a range of keys, tells from the parameters whether it may write the row with a given key."""
+    is_reused = True
+    """Whether the statement is likely to be executed again, so that a connection keeps it prepared."""
 
     def __init__(self, sql: str, /, *, planned_by_length: bool = False, **types: str) -> None:
         r"""Initialize with its text, in which `\:` is a colon, and the types of the parameters that need one.
@@ -55,17 +73,20 @@ class Statement:
     @cached_property
     def numbered(self) -> Numbered:
         """The same for libpq itself, which knows no names."""
-        formats: dict[bytes, PyFormat] = {}
+        numbers: dict[bytes, int] = {}
+        formats: list[PyFormat] = []
 
         def number(placeholder: re.Match[bytes]) -> bytes:
             name, form = placeholder.groups()
             if name is None:
                 return b"%"
-            formats.setdefault(name, PyFormat.BINARY if form == b"b" else PyFormat.AUTO)
-            return b"$%d" % (list(formats).index(name) + 1)
+            if name not in numbers:
+                formats.append(PyFormat.BINARY if form == b"b" else PyFormat.AUTO)
+                numbers[name] = len(formats)
+            return b"$%d" % numbers[name]
 
         sql = _PLACEHOLDER.sub(number, self.sql)
-        return Numbered(sql, _values_of(*map(bytes.decode, formats)), list(formats.values()))
+        return Numbered(sql, _values_of(*map(bytes.decode, numbers)), formats)
 
     @cached_property
     def writes(self) -> bool:
@@ -95,6 +116,16 @@ class Statement:
         if kind.endswith("[]"):
             return array_parameter(name, kind, is_planned=self._planned_by_length)
         return f"%({name})s::{kind}"
+
+
+def check_parameter_count(count: int) -> None:
+    """Reject a statement with too many parameters, which libpq would report as a connection failure."""
+    if count > MAX_PARAMETERS:
+        raise InvalidInputError(
+            f"the statement has {count} parameters, and PostgreSQL allows {MAX_PARAMETERS}; split the in_() list, or "
+            "pass the values as one array with `column == any_(values)`",
+            field="criteria",
+        )
 
 
 def array_parameter(name: str, kind: str, *, is_planned: bool = False) -> str:

@@ -14,6 +14,7 @@ from mesh_storage.errors import InvalidInputError
 from mesh_storage.models import JSON
 from mesh_storage.models.mapping import attribute_names, columns_of, table_of
 from mesh_storage.postgres import jsonb
+from mesh_storage.postgres.sizes import CallTooLargeError
 from mesh_storage.postgres.statement import Row, Statement
 from mesh_storage.statements import checks
 from mesh_storage.statements.loading import Loader, M
@@ -125,6 +126,8 @@ def written(values: list[Any], field: str, owners: Sequence[object]) -> jsonb.Wr
     """Return many JSON values as they are sent and as they will be read; an error says whose value it is."""
     try:
         return jsonb.write(values, field)
+    except CallTooLargeError:
+        raise
     except InvalidInputError:
         checks.raise_first(lambda value: jsonb.write([value], field), values, owners)
         raise

@@ -7,6 +7,7 @@ from collections.abc import Callable, Iterable, Sequence
 from datetime import UTC, datetime
 from decimal import Decimal
 from inspect import isgenerator
+from operator import length_hint
 from types import NoneType
 from typing import Any, TypeVar
 
@@ -15,6 +16,7 @@ from sqlalchemy import BigInteger, Boolean, Column, DateTime, Integer, LargeBina
 from mesh_storage.errors import InvalidInputError
 from mesh_storage.models.deferred import StandIn
 from mesh_storage.postgres.jsonb import check_text
+from mesh_storage.postgres.sizes import MAX_STATEMENT_BYTES, check_statement_size
 
 T = TypeVar("T")
 
@@ -25,6 +27,8 @@ _INT32_MAX = 2**31 - 1
 # Maximum digits of numeric before and after the decimal point (PostgreSQL manual, 8.1).
 _NUMERIC_DIGITS = 131_072
 _NUMERIC_SCALE = 16_383
+_NUMERIC_BITS = 435_412
+"""An int with more bits has more than `_NUMERIC_DIGITS` digits."""
 
 _CONTENT_BYTES = 2**28
 _ID_LENGTH = 255
@@ -41,7 +45,8 @@ def text(field: str, value: object, limit: int | None = None, *, empty: bool = F
         raise InvalidInputError(f"{field} must be a str, not {type(value).__name__}", field=field)
     if not value and not empty:
         raise InvalidInputError(f"{field} must not be empty", field=field)
-    if limit is not None and len(value) > limit:
+    limit = MAX_STATEMENT_BYTES if limit is None else limit
+    if len(value) > limit:
         raise InvalidInputError(f"{field} has {len(value)} characters; {limit} is the limit", field=field)
     if "\0" in value or not value.isascii():  # a call less for each of most
         check_text(value, field)
@@ -77,13 +82,23 @@ def number(field: str, value: object) -> Decimal:
     """Check a non-negative number; a float keeps its exact decimal value."""
     if isinstance(value, bool) or not isinstance(value, (int, float, Decimal)):
         raise InvalidInputError(f"{field} must be a Decimal, int or float, not {type(value).__name__}", field=field)
+    numeric_size(field, value)
     decimal = Decimal(value)
     if not decimal.is_finite() or decimal < 0:
         raise InvalidInputError(f"{field} must be a finite number, 0 or more", field=field)
-    _, digits, exponent = decimal.as_tuple()
-    if len(digits) + int(exponent) > _NUMERIC_DIGITS or -int(exponent) > _NUMERIC_SCALE:
-        raise InvalidInputError(f"{field} has more digits than PostgreSQL's numeric type can store", field=field)
     return decimal
+
+
+def numeric_size(field: str, value: object) -> None:
+    """Reject an int or a Decimal that no numeric type can store. Converting such a number can take minutes."""
+    if isinstance(value, Decimal) and value.is_finite():
+        fits = (
+            -_NUMERIC_SCALE <= value.adjusted() < _NUMERIC_DIGITS and -int(value.as_tuple().exponent) <= _NUMERIC_SCALE
+        )
+    else:
+        fits = not isinstance(value, int) or value.bit_length() <= _NUMERIC_BITS
+    if not fits:
+        raise InvalidInputError(f"{field} has more digits than PostgreSQL's numeric type can store", field=field)
 
 
 def time(field: str, value: object) -> datetime:
@@ -146,17 +161,33 @@ def raise_first(check: Callable[[Any], object], values: Sequence[Any], owners: S
             raise InvalidInputError(f"{error} ({whose})", field=error.field) from None
 
 
+def check_total_size(field: str, values: Iterable[Any]) -> None:
+    """Reject strings or bytes that together do not fit into one statement, before any of them is copied or scanned."""
+    check_statement_size(field, sum(map(length_hint, values)))
+
+
 class Check:
     """The check of a column: of a single value, or of the values of many rows."""
 
-    def __init__(self, one: Callable[[Any], Any], plain: Callable[[list[Any]], bool] | None = None) -> None:
-        """Initialize with the check of one value, and a fast test of whether many values can be sent unchanged."""
+    def __init__(
+        self,
+        one: Callable[[Any], Any],
+        plain: Callable[[list[Any]], bool] | None = None,
+        large_field: str | None = None,
+    ) -> None:
+        """Initialize with the check of one value, and a fast test of whether many values can be sent unchanged.
+
+        `large_field` names the field if its values can be so large that a batch exceeds the size of a statement.
+        """
+        self._large_field = large_field
         self.one = one
         """Returns a value as it is sent; raises `InvalidInputError`, which names the field, if it cannot be stored."""
         self._plain = plain
 
     def column(self, values: list[Any], owners: Sequence[object] = ()) -> list[Any]:
         """Return many values as they are sent; raises as for a single value, and says whose it is, of the `owners`."""
+        if self._large_field is not None:
+            check_total_size(self._large_field, values)
         if self._plain is not None and values and self._plain(values):
             return values
         try:
@@ -173,7 +204,7 @@ class Check:
             missing = values.count(None)
             return missing == len(values) or (not missing and plain is not None and plain(values))
 
-        return Check(lambda value: None if value is None else one(value), plain_or_none)
+        return Check(lambda value: None if value is None else one(value), plain_or_none, self._large_field)
 
 
 def integer_check(field: str, low: int, high: int = INT64_MAX) -> Check:
@@ -186,7 +217,7 @@ def integer_check(field: str, low: int, high: int = INT64_MAX) -> Check:
 
 def text_check(field: str, limit: int | None, *, empty: bool) -> Check:
     """Return the check of texts of 1 (0 if `empty`) to `limit` characters; those in ASCII pass by functions in C."""
-    shortest, longest = int(not empty), INT64_MAX if limit is None else limit
+    shortest, longest = int(not empty), MAX_STATEMENT_BYTES if limit is None else limit
 
     def one(value: object) -> str:
         if type(value) is str and shortest <= len(value) <= longest and value.isascii() and "\0" not in value:
@@ -199,7 +230,7 @@ def text_check(field: str, limit: int | None, *, empty: bool) -> Check:
         together = "".join(values)
         return together.isascii() and "\0" not in together
 
-    return Check(one, plain)
+    return Check(one, plain, field if limit is None else None)
 
 
 def pattern_check(field: str, form: re.Pattern[str], meaning: str) -> Check:
@@ -220,6 +251,7 @@ def of_column(field: str, column: Column[Any]) -> Check:
         return Check(
             lambda value: content(field, value),
             lambda values: _all_are(bytes, values) and max(map(len, values)) <= _CONTENT_BYTES,
+            field,
         )
     if isinstance(kind, DateTime):
         return Check(lambda value: time(field, value))

@@ -12,7 +12,7 @@ from __future__ import annotations
 
 import re
 
-from mesh_storage.postgres.statement import Statement
+from mesh_storage.postgres.statement import Identity, Parameters, Statement
 from mesh_storage.statements import checks
 from mesh_storage.statements.aggregates import MOMENT
 from mesh_storage.statements.hard_state import StoredState
@@ -40,7 +40,17 @@ _UPDATE = "UPDATE mesh_consensus_state AS state SET version = state.version + 1,
 
 def _statement(sql: str) -> Statement:
     """Return a statement whose parameters are numbers, except for those in `_TYPES`."""
-    return Statement(sql, planned_by_length=False, **dict.fromkeys(re.findall(r"(?<!:):(\w+)", sql), "bigint") | _TYPES)
+    types = dict.fromkeys(re.findall(r"(?<!:):(\w+)", sql), "bigint") | _TYPES
+    statement = Statement(sql, planned_by_length=False, **types)
+    statement.may_write = _may_write
+    return statement
+
+
+def _may_write(parameters: Parameters, identity: Identity) -> bool:
+    """Return whether a statement with these parameters may write a log entry."""
+    _, index = identity
+    first = parameters.get("start", parameters.get("index", parameters.get("previous_index", -1) + 1))
+    return bool(first <= index <= parameters.get("end", index))
 
 
 LOCK = _statement(f"SELECT version {_NEWEST} FOR UPDATE")

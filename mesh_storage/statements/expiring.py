@@ -44,6 +44,7 @@ class ExpiringEntries(Entries[M]):
         self.delete = statement(f"DELETE FROM {table} WHERE {_FOUND}")
         self.delete_expected = statement(f"DELETE FROM {table} WHERE {_EXPECTED}")
         self.delete_range = statement(f"DELETE FROM {table} WHERE {_IN_RANGE}")
+        self.delete_range.may_write = lambda bounds, key: bounds["start"] <= key[0] < bounds["stop"]
 
         insert = f"INSERT INTO {table} AS entry (key, value, created_at, updated_at, expires_at)"
         # No subqueries: Citus accepts none among VALUES.

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 from datetime import timedelta
+from functools import cache
 from hashlib import blake2s
 from typing import Any, Literal, TypeAlias
 
@@ -15,8 +16,10 @@ from mesh_storage.models.columns import in_python
 from mesh_storage.models.mapping import table_of
 from mesh_storage.postgres.timestamps import FIRST, LAST
 from mesh_storage.statements import checks, pages
+from mesh_storage.statements.loading import M
 from mesh_storage.statements.mapped.listing import LIMIT, Listing, Place
-from mesh_storage.statements.mapped.model import model_of
+from mesh_storage.statements.mapped.model import Model, model_of
+from mesh_storage.statements.mapped.names import internal
 from mesh_storage.statements.mapped.queries import Rows
 
 NODES = model_of(Node)
@@ -25,10 +28,18 @@ NodeOrder: TypeAlias = Literal["id", "name", "created", "last_seen"]
 """By id, by name, the oldest first, or the longest silent first."""
 
 _STATES = [table_of(NodeState).alias(name) for name in ("by_id", "by_name")]
-_BY_ID = NODES.selected.outerjoin(_STATES[0], _STATES[0].c.node_id == NODES.columns["id"])
-_JOINED = _BY_ID.outerjoin(_STATES[1], _STATES[1].c.node_id == NODES.columns["name"])
-WITH_STATES = _JOINED.add_columns(*_STATES[0].c, *_STATES[1].c)
-"""Each node with the state under its id, and that under its name."""
+
+
+@cache
+def _joined(model: Model[Any]) -> Rows:
+    by_id = model.selected.outerjoin(_STATES[0], _STATES[0].c.node_id == NODES.columns["id"])
+    return by_id.outerjoin(_STATES[1], _STATES[1].c.node_id == NODES.columns["name"])
+
+
+@cache
+def with_states(model: Model[Any]) -> Rows:
+    """Select each node with the state stored under its id and the state stored under its name."""
+    return _joined(model).add_columns(*_STATES[0].c, *_STATES[1].c)
 
 
 def _time(sql: str) -> sa.Column[Any]:
@@ -46,11 +57,12 @@ _LOOKED_AT = sa.literal_column("10000", sa.Integer)
 _MICROSECOND = timedelta(microseconds=1)
 
 
-class NodeListing(Listing[Node]):
+class NodeListing(Listing[M]):
     """The nodes that match all that is given."""
 
     def __init__(
         self,
+        model: Model[M],
         criteria: Iterable[Any],
         order_by: Any,
         *,
@@ -75,8 +87,9 @@ class NodeListing(Listing[Node]):
         self._named = order_by if isinstance(order_by, str) else "id" if order_by is None else None
         if self._named is not None and self._named not in _ORDERS:
             raise InvalidInputError(f"order_by must be one of {', '.join(_ORDERS)}, or attributes", field="order_by")
-        joined = _JOINED if self._named == "last_seen" else None
-        super().__init__(NODES, self.criteria, _ORDERS.get(self._named or "", order_by), joined)
+        joined = _joined(model) if self._named == "last_seen" else None
+        super().__init__(model, self.criteria, _ORDERS.get(self._named or "", order_by), joined)
+        self._unfiltered_order = None if filters else self._order
         self._order = repr((self._named or self._order, filters))
         indexed = {"id": {"status", "region_id", "mesh_id"}, "name": {"mesh_id"}, "created": set[str]()}
         self._may_walk_far = not indexed.get(self._named or "", set(filters)).issuperset(filters)
@@ -97,6 +110,10 @@ class NodeListing(Listing[Node]):
             return time.isoformat(), position[2]
         return super().after(cursor)
 
+    def _accepted_marks(self, place: Place) -> list[str]:
+        """Also accept the cursors that `uow.repository` of a node class returned in earlier releases."""
+        return [self._mark(place), self._mark(place, self._unfiltered_order)]
+
     def _is_plain(self) -> bool:
         return False
 
@@ -111,8 +128,8 @@ class NodeListing(Listing[Node]):
         if not self._may_walk_far:
             return super()._part(rows, conditions, order)
         matches = sa.and_(*conditions)
-        ahead = rows.add_columns(matches.label("matches")).order_by(*order).limit(_LOOKED_AT).subquery()
-        near = sa.select(*list(ahead.c)[:-1]).where(ahead.c.matches).limit(LIMIT).cte()
+        ahead = rows.add_columns(matches.label(internal("matches"))).order_by(*order).limit(_LOOKED_AT).subquery()
+        near = sa.select(*list(ahead.c)[:-1]).where(ahead.c[internal("matches")]).limit(LIMIT).cte()
         enough = sa.select(sa.func.count() == LIMIT).select_from(near).scalar_subquery()
         far = rows.where(matches, ~enough).order_by(matches, *order).limit(LIMIT)
         return sa.union_all(near.select().where(enough), far)

@@ -6,11 +6,13 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from contextlib import AbstractContextManager
-from typing import TYPE_CHECKING, Any, Generic, TypeVar
+from typing import TYPE_CHECKING, Any, Generic, TypeVar, overload
 
 from sqlalchemy.orm import Session
 
 from mesh_storage.errors import InvalidInputError, MeshStorageError
+from mesh_storage.models import Mesh, Node, Route
+from mesh_storage.models.type_variables import MeshT, NodeT, RouteT
 from mesh_storage.statements.loading import M
 from mesh_storage.statements.mapped.model import model_of
 from mesh_storage.sync.measured import Measured
@@ -37,6 +39,8 @@ if TYPE_CHECKING:  # OpenTelemetry is an extra
     from mesh_storage.telemetry.unit import UnitOfWorkSpan
 
 T = TypeVar("T")
+
+_REPOSITORIES: dict[type, Any] = {Mesh: MeshRepository, Node: NodeRepository, Route: RouteRepository}
 
 
 class _OnFirstUse(Generic[T]):
@@ -66,11 +70,11 @@ class UnitOfWork:
     `update()`.
     """
 
-    meshes = _OnFirstUse(MeshRepository)
+    meshes: _OnFirstUse[MeshRepository[Mesh]] = _OnFirstUse(MeshRepository)
     """The repository of meshes."""
-    nodes = _OnFirstUse(NodeRepository)
+    nodes: _OnFirstUse[NodeRepository[Node]] = _OnFirstUse(NodeRepository)
     """The repository of nodes."""
-    routes = _OnFirstUse(RouteRepository)
+    routes: _OnFirstUse[RouteRepository[Route]] = _OnFirstUse(RouteRepository)
     """The repository of configured routes between nodes."""
     messages = _OnFirstUse(MessageRepository)
     """The repository of messages."""
@@ -94,14 +98,26 @@ class UnitOfWork:
         self._transaction = transaction
         self._telemetry = telemetry
 
+    @overload
+    def repository(self, model: type[MeshT]) -> MeshRepository[MeshT]: ...
+    @overload
+    def repository(self, model: type[NodeT]) -> NodeRepository[NodeT]: ...
+    @overload
+    def repository(self, model: type[RouteT]) -> RouteRepository[RouteT]: ...
+    @overload
+    def repository(self, model: type[M]) -> ModelRepository[M]: ...
     def repository(self, model: type[M]) -> ModelRepository[M]:
         """Return the repository of any class that is mapped on `mesh_storage.models.Base`.
 
+        For `Mesh`, `Node`, `Route` and their subclasses, it has the methods of `meshes`, `nodes` or `routes`.
+
         Raises:
-            InvalidInputError: It is not, or it has no table with a primary key, or more than one.
+            InvalidInputError: `model` is not a subclass of `Base`, or is not mapped to exactly one table with a
+                primary key.
         """
         known = model_of(model)
-        repository: Any = ModelRepository(self._transaction, known)
+        kind = _REPOSITORIES.get(known.mapper.base_mapper.class_, ModelRepository)
+        repository: Any = kind(self._transaction, known)
         if self._telemetry is not None:
             repository = Measured(repository, known.table.name, self._telemetry)
         return repository  # type: ignore[no-any-return]

@@ -1,4 +1,4 @@
-"""The tests of devices.py, in a process of their own."""
+"""Run the tests of subclasses in separate processes, because a subclass adds its columns to the shared metadata."""
 
 from __future__ import annotations
 
@@ -12,8 +12,9 @@ from tests.processes import ROOT
 
 
 @pytest.mark.slow
-def test_a_subclass_of_node_with_columns_of_its_own(tmp_path: Path) -> None:
-    tests = Path(__file__).with_name("devices.py")
+@pytest.mark.parametrize("module", ["devices.py", "tenants.py"])
+def test_subclasses_of_library_models(tmp_path: Path, module: str) -> None:
+    tests = Path(__file__).with_name(module)
     command = [sys.executable, "-m", "pytest", "-q", f"--basetemp={tmp_path / 'tests'}", str(tests)]
     done = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, check=False)
     assert done.returncode == 0, done.stdout

@@ -71,7 +71,7 @@ def test_criteria_find_the_only_match(uow: UnitOfWork) -> None:
     people.add_many([Person(email="a", age=3), Person(email="b", age=3)])
     assert people.get(Person.email == "b").email == "b"
     assert people.find(Person.email == "c") is None
-    with pytest.raises(NotFoundError, match=r"people\.email") as error:
+    with pytest.raises(NotFoundError, match=r"Person\.email") as error:
         people.get(Person.email == "a secret")
     assert "secret" not in str(error.value)
     for call in (people.get, people.find):

@@ -26,7 +26,8 @@ def read(fileno: int, number: int) -> Generator[Wait, Ready, bytes]:
     """Read so many bytes one after the other."""
     found = b""
     while len(found) < number:
-        yield WAIT_R
+        while not (yield WAIT_R):  # as in psycopg, a periodic wake-up sends no event
+            continue
         found += os.read(fileno, 1)
     return found
 

@@ -489,7 +489,10 @@ def test_nodes_are_picked_from_the_next_ones_by_an_index_unless_too_few_match(
         with psycopg.connect(url) as connection:
             plan = plan_of(connection, mode, sql, parameters)
         described = f"{sql.decode()}\n{json.dumps(plan, indent=1)}"
-        scans, is_behind = [step for step in unconditional(plan) if "Relation Name" in step], "place_0" in parameters
+        scans, is_behind = (
+            [step for step in unconditional(plan) if "Relation Name" in step],
+            "mesh_storage__place_0" in parameters,
+        )
         assert [(step["Node Type"], "Index Cond" in step) for step in scans] == [("Index Scan", is_behind)], described
         for step in unconditional(plan):
             assert "Sort" not in step["Node Type"] or step["Plans"][0]["Node Type"] != "Limit", described

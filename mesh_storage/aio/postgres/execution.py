@@ -100,7 +100,7 @@ class AsyncExecution:
         self.has_answered = True
         if self.session is not None and statement.writes:
             affected = self.connection.affected  # a listener of the session may call a repository
-            await call_sqlalchemy(self.session.read_again, statement, parameters or {})
+            await call_sqlalchemy(self.session.read_again, statement, parameters or {}, rows)
             self.connection.affected = affected
         return rows
 
@@ -197,7 +197,9 @@ class AsyncExecution:
             connected=connection.pgconn.transaction_status != LOST,
             silent=connection.silent,
             timed_out=connection.is_overdue,
+            was_prepared=connection.failed_on_reuse is error,
         )
+        connection.failed_on_reuse = None
         if failure.sqlstate == IN_FAILED_TRANSACTION and connection.aborted_by is not None:
             # The caller has caught an error of the session, which alone says whether to try again.
             failure = failed_before(connection.aborted_by)

@@ -64,7 +64,7 @@ class AsyncReadiness:
             return result
         loop = self._register(fileno) if self._loop is None else self._loop
         self._due = math.inf if timeout is None else now + timeout
-        if self._due < self._rings:
+        if self._alarm is None or self._due < self._rings:
             self._set_alarm(loop)
         self._generator, self._waiter = gen, loop.create_future()
         try:
@@ -125,8 +125,9 @@ class AsyncReadiness:
     def _set_alarm(self, loop: asyncio.AbstractEventLoop) -> None:
         if self._alarm is not None:
             self._alarm.cancel()
-        self._rings = self._due
-        self._alarm = loop.call_later(self._due - clock.now(), self._ring, loop)
+        now = clock.now()
+        self._rings = min(self._due, now + POLL_S)
+        self._alarm = loop.call_later(self._rings - now, self._ring, loop)
 
     def _ring(self, loop: asyncio.AbstractEventLoop) -> None:
         self._alarm, self._rings = None, math.inf
@@ -136,3 +137,4 @@ class AsyncReadiness:
             self._give_up("the server did not respond in time")
         else:
             self._set_alarm(loop)
+            self._go_on(Ready.NONE)  # the periodic wake-up that psycopg's wait functions provide; see postgres/tls.py

@@ -60,9 +60,7 @@ class AsyncModelReader(Generic[M]):
         entity = await self.find(key, *more, load=load)
         if entity is not None:
             return entity
-        if isinstance(key, EXPRESSIONS):  # without their values, which may be secrets
-            raise NotFoundError(self._model.name, " AND ".join(map(str, (key, *more))), by_name=True)
-        raise NotFoundError(self._model.name, (key, *more) if more else key)
+        raise (self._model.no_match if isinstance(key, EXPRESSIONS) else self._model.not_found)((key, *more))
 
     async def page(
         self,

@@ -13,12 +13,14 @@ from typing import Any, Generic, NamedTuple, TypeAlias
 import sqlalchemy as sa
 from sqlalchemy.dialects.postgresql import HSTORE, JSONB
 from sqlalchemy.sql import operators, visitors
+from sqlalchemy.sql.expression import Grouping
 
 from mesh_storage.errors import InvalidInputError
-from mesh_storage.postgres.statement import Row
+from mesh_storage.postgres.statement import IDENTITIES, Row
 from mesh_storage.statements import pages
 from mesh_storage.statements.loading import M
 from mesh_storage.statements.mapped.model import Model
+from mesh_storage.statements.mapped.names import internal
 from mesh_storage.statements.mapped.queries import Bound, Expressions, Query, Rows, form_of, with_arrays
 from mesh_storage.statements.mapped.values import stored_type
 
@@ -26,7 +28,7 @@ OrderBy: TypeAlias = sa.ColumnExpressionArgument[Any] | Sequence[sa.ColumnExpres
 """An attribute or an expression, such as `Node.created.desc()`, or several."""
 Place: TypeAlias = Sequence[Any]
 
-LIMIT = sa.bindparam("rows_of_page", type_=sa.Integer)
+LIMIT = sa.bindparam(internal("limit"), type_=sa.Integer)
 _CHANGING = re.compile(
     r"random|gen_random_uuid|uuid_generate_v[14]|uuidv\d|now|(clock_|current_|local|statement_|transaction_)timestamp"
     r"|timeofday|current_(date|time)|localtime|nextval"
@@ -55,7 +57,9 @@ class _Key(NamedTuple):
 
     def compared(self, operator: Any, value: Any) -> Any:
         """Return a comparison as the server means it, whatever operators SQLAlchemy's type has."""
-        return sa.BinaryExpression(self.element, value, operator, sa.Boolean())
+        # SQLAlchemy omits the parentheses around some expressions, so that `NOT flag > $1` would negate the comparison.
+        is_term = isinstance(self.element, (sa.Column, sa.Tuple))
+        return sa.BinaryExpression(self.element if is_term else Grouping(self.element), value, operator, sa.Boolean())
 
     def null(self, operator: Any = operators.is_) -> Any:
         """Return whether it is NULL, or is not."""
@@ -83,11 +87,12 @@ def _key(element: Any) -> _Key:
             for each in parts
             if not isinstance(each, sa.Column)
         )
+        or isinstance(element, sa.Tuple)
         or (isinstance(kind, (sa.JSON, HSTORE)) and not isinstance(kind, JSONB))
     ):
         raise InvalidInputError(
-            f"a page cannot go on in the order of '{element}': order_by takes attributes, and expressions of them "
-            "that can be compared and give the same each time",
+            "order_by has a term that a later page cannot continue from; pass attributes, or expressions of attributes "
+            "that can be compared and have the same value in every statement",
             field="order_by",
         )
     return _Key(element, operators.desc_op in modifiers, operators.nulls_first_op in modifiers)
@@ -106,7 +111,7 @@ def _ranges(keys: Sequence[_Key], place: Place | None) -> Iterator[tuple[list[An
             halves = [first.null(operators.is_not), first.null()]
             yield from (([half], 1) for half in (halves[::-1] if first.nulls_first else halves))
         return
-    values = [None if value is None else sa.text(f":place_{number}") for number, value in enumerate(place)]
+    values = [None if value is None else sa.text(f":{internal('place', number)}") for number, value in enumerate(place)]
     if all(key.descending == first.descending and not key.nullable for key in keys):
         row = _Key(sa.tuple_(*(key.element for key in keys)), first.descending, nulls_first=True)
         yield row.behind(sa.tuple_(*values)), 0
@@ -141,8 +146,8 @@ class Listing(Generic[M]):
         query = self._pages.get(kind) or self._pages.setdefault(
             kind, self._model.query(self._page(place), self._expressions.form)
         )
-        places = {f"place_{number}": value for number, value in enumerate(place or ())}
-        return query.bound({**places, LIMIT.key: limit}, self._expressions.form)
+        places = {internal("place", number): value for number, value in enumerate(place or ())}
+        return query.bound({**places, LIMIT.key: limit, IDENTITIES: None}, self._expressions.form)
 
     def place(self, row: Row) -> Place:
         return row[-self._width :]
@@ -156,7 +161,11 @@ class Listing(Generic[M]):
         if self._is_plain() and [*map(type, position)] == [str]:
             return position
         mark, *place = position
-        if len(place) != self._width or mark != self._mark(place) or any(isinstance(each, int) for each in place):
+        if (
+            len(place) != self._width
+            or mark not in self._accepted_marks(place)
+            or any(isinstance(each, int) for each in place)
+        ):
             raise InvalidInputError(
                 "after is the cursor of another listing: pass the same order and filters again",
                 field="after",
@@ -166,9 +175,12 @@ class Listing(Generic[M]):
     def _is_plain(self) -> bool:
         return self._is_by_text and self._model.is_binary
 
-    def _mark(self, place: Place) -> str:
+    def _accepted_marks(self, place: Place) -> list[str]:
+        return [self._mark(place)]
+
+    def _mark(self, place: Place, order: str | None = None) -> str:
         """Return what stands for the order; and for the place, unless the server takes any text for it."""
-        marked = self._order + ("" if self._is_by_text and place[0] is not None else repr([*place]))
+        marked = (order or self._order) + ("" if self._is_by_text and place[0] is not None else repr([*place]))
         return blake2s(marked.encode(errors="surrogatepass"), digest_size=6).hexdigest()
 
     def _purpose(self) -> object:
@@ -188,7 +200,7 @@ class Listing(Generic[M]):
 
     def _page(self, place: Place | None) -> Any:
         keys, conditions = self._keys(), self._expressions.conditions(self._selected)
-        places = [sa.cast(key.element, sa.Text).label(f"place_{number}") for number, key in enumerate(keys)]
+        places = [sa.cast(key.element, sa.Text).label(internal("place", number)) for number, key in enumerate(keys)]
         parts = [
             self._part(
                 self._selected.add_columns(*places).where(*within),

@@ -5,20 +5,26 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator, Sequence
 from functools import cache, cached_property
 from typing import Any, Generic
+from uuid import UUID
 
 import sqlalchemy as sa
+from sqlalchemy.dialects.postgresql import CITEXT
 from sqlalchemy.orm import Mapper
+from sqlalchemy.sql import visitors
 
-from mesh_storage.errors import InvalidInputError
+from mesh_storage.errors import InvalidInputError, NotFoundError
 from mesh_storage.models.base import Base
 from mesh_storage.models.mapping import OURS, deferred_names, public_name, table_of
 from mesh_storage.models.writes import Writes
 from mesh_storage.postgres import documents
-from mesh_storage.postgres.statement import Row
+from mesh_storage.postgres.statement import IDENTITIES, IdentitiesOf, Identity, Row
 from mesh_storage.statements import checks
 from mesh_storage.statements.loading import Loader, M
+from mesh_storage.statements.mapped.names import internal
 from mesh_storage.statements.mapped.queries import Bound, Expressions, Query, Rows, kept
 from mesh_storage.statements.mapped.values import Values, reader, stored_type
+
+_FIRST_KEY = internal("key", 0)
 
 
 class Model(Generic[M]):
@@ -53,9 +59,28 @@ class Model(Generic[M]):
         if self.mapper.polymorphic_on is not None:
             self.selected = self.selected.where(self.mapper.polymorphic_on == self.mapper.polymorphic_identity)
 
-    def query(self, element: Any, form: Any = None, *, writes: bool = False, of_arrays: bool = False) -> Query:
-        """Return a statement about its table, compiled."""
-        return Query(element, self.table.name, form, binary=self.is_binary, writes=writes, of_arrays=of_arrays)
+    def query(
+        self,
+        element: Any,
+        form: Any = None,
+        *,
+        writes: bool = False,
+        of_arrays: bool = False,
+        returned: IdentitiesOf | None = None,
+    ) -> Query:
+        """Compile a statement on the model's table; `returned` finds the identities in the rows of a write."""
+        return Query(
+            element, self.table.name, form, binary=self.is_binary, writes=writes, of_arrays=of_arrays, returned=returned
+        )
+
+    def identities(self, rows: Sequence[Row]) -> list[Identity]:
+        """Return the identities of rows that begin with the `columns`."""
+        positions = [list(self.columns).index(name) for name in self.keys]
+        return self._identities_of_keys([tuple(row[position] for position in positions) for row in rows])
+
+    def _identities_of_keys(self, keys: Sequence[Row]) -> list[Identity]:
+        readers = [None if self.is_binary else reader(column.type) for column in self.ties]
+        return [tuple(read(value) if read else value for read, value in zip(readers, key, strict=True)) for key in keys]
 
     def key(self, key: Sequence[Any]) -> dict[str, Any]:
         """Return the parameters for a primary key.
@@ -65,20 +90,43 @@ class Model(Generic[M]):
         """
         if len(key) != len(self.keys):
             raise InvalidInputError(f"the key of {self.name} is ({', '.join(self.keys)})", field="key")
-        if len(key) == 1:  # `id` tells a session which of its objects is concerned
-            return {"key_0": self._keys[0].send(key[0]), "id": key if self._has_plain_key else None}
-        return {"id": None, **{f"key_{number}": each.send(key[number]) for number, each in enumerate(self._keys)}}
+        if self._has_plain_key:
+            return {_FIRST_KEY: self._keys[0].send(key[0]), IDENTITIES: ((key[0],),)}
+        sent = {internal("key", number): each.send(key[number]) for number, each in enumerate(self._keys)}
+        identity = tuple(map(_as_in_identity_map, (column.type for column in self.ties), sent.values()))
+        return sent | {IDENTITIES: None if None in identity else (identity,)}
+
+    def describe_key(self, key: Sequence[Any]) -> str:
+        """Return a primary key for an error message. A key of an application table may be a secret, such as a token."""
+        if self._may_show(key):
+            return repr(key[0] if len(key) == 1 else tuple(key))
+        return f"with this {' and '.join(self.keys)}"
+
+    def not_found(self, key: Sequence[Any]) -> NotFoundError:
+        message = None if self._may_show(key) else f"there is no {self.name} {self.describe_key(key)}"
+        return NotFoundError(self.name, key[0] if len(key) == 1 else tuple(key), message=message)
+
+    def no_match(self, criteria: Sequence[Any]) -> NotFoundError:
+        """Return the error for criteria that match no row. It names their attributes, without SQL or values."""
+        used = {each for criterion in Expressions(criteria).criteria for each in visitors.iterate(criterion)}
+        names = ", ".join(f"{self.name}.{public_name(name)}" for name, each in self._read.items() if each in used)
+        return NotFoundError(
+            self.name, names, message=f"no {self.name} matches the criteria{f' on {names}' if names else ''}"
+        )
+
+    def _may_show(self, key: Sequence[Any]) -> bool:
+        return OURS.issuperset(self.ties) or all(isinstance(each, int) for each in key)
 
     @cached_property
     def _has_plain_key(self) -> bool:
-        """Whether a key has one spelling only, by which a session knows its object; a UUID may be given as text."""
-        kind = self.mapper.primary_key[0].type
-        return isinstance(kind, (sa.Integer, sa.String)) and not isinstance(kind, sa.Enum)
+        return len(self.ties) == 1 and _has_one_spelling(self.ties[0].type)
 
     @cached_property
     def has_key(self) -> sa.ColumnElement[bool]:
         """Whether a row is that of the parameters of `key`."""
-        sent = [each.received(sa.bindparam(f"key_{n}", type_=each.sent_as)) for n, each in enumerate(self._keys)]
+        sent = [
+            each.received(sa.bindparam(internal("key", n), type_=each.sent_as)) for n, each in enumerate(self._keys)
+        ]
         return sa.and_(*(self.columns[name] == value for name, value in zip(self.keys, sent, strict=True)))
 
     @cached_property
@@ -89,20 +137,20 @@ class Model(Generic[M]):
     @cached_property
     def delete(self) -> Query:
         """Deletes the row of a key."""
-        return self.query(self._deleting(self.selected.where(self.has_key)), writes=True)
+        return self._deleting(self.selected.where(self.has_key), returns_keys=not self._has_plain_key)
 
     def matching(self, purpose: str, criteria: Sequence[Any]) -> Bound:
-        """Return the statement that does `find`, `count` or `delete` of the rows that match."""
+        """Return the statement that does `find`, `count`, `delete` or `delete_returning` of the rows that match."""
         expressions = Expressions(criteria)
 
         def make() -> Query:
             rows = self.selected.where(*expressions.conditions(self.selected))
-            if purpose == "delete":
-                return self.query(self._deleting(rows), expressions.form, writes=True)
+            if purpose.startswith("delete"):
+                return self._deleting(rows, expressions.form, returns_keys=purpose == "delete_returning")
             two = rows.limit(sa.literal_column("2"))
             return self.query(rows.with_only_columns(sa.func.count()) if purpose == "count" else two, expressions.form)
 
-        return expressions.kept((self, purpose), make).bound({}, expressions.form)
+        return expressions.kept((self, purpose), make).bound({IDENTITIES: None}, expressions.form)
 
     def named(self, name: str, **others: str) -> Bound:
         """Return the statement that finds rows by their name, and by the values of other attributes."""
@@ -167,9 +215,25 @@ class Model(Generic[M]):
     def _loader(self, width: int) -> Loader[M]:
         return Loader(self.model, tuple(self._read)[:width])
 
-    def _deleting(self, rows: Rows) -> sa.Delete:
+    def _deleting(self, rows: Rows, form: Any = None, *, returns_keys: bool) -> Query:
         assert rows.whereclause is not None, "there is a key or a criterion"
-        return sa.delete(self.table).where(rows.whereclause)
+        delete = sa.delete(self.table).where(rows.whereclause)
+        if returns_keys:
+            return self.query(delete.returning(*self.ties), form, writes=True, returned=self._identities_of_keys)
+        return self.query(delete, form, writes=True)
+
+
+def _has_one_spelling(kind: sa.types.TypeEngine[Any]) -> bool:
+    """Return whether two values of a type are equal in Python exactly if they are equal on the server."""
+    is_text = isinstance(kind, sa.String) and not isinstance(kind, (sa.Enum, sa.CHAR, CITEXT)) and not kind.collation
+    return is_text or isinstance(kind, sa.Integer)
+
+
+def _as_in_identity_map(kind: sa.types.TypeEngine[Any], sent: Any) -> Any:
+    """Return a sent key value as a session would have read it, or None if only the server can tell."""
+    if isinstance(kind, sa.Uuid):
+        return UUID(sent) if kind.as_uuid else str(UUID(sent))
+    return sent if _has_one_spelling(kind) else None
 
 
 def _values(field: str, column: sa.Column[Any], *, is_key: bool = False) -> Values:

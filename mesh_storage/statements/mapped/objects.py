@@ -17,8 +17,9 @@ from mesh_storage.errors import InvalidInputError
 from mesh_storage.models.mapping import unlisted
 from mesh_storage.models.writes import Writes, mark_written
 from mesh_storage.postgres import documents
+from mesh_storage.postgres.sizes import check_nested_size
 from mesh_storage.statements import checks
-from mesh_storage.statements.aggregates import attributes_of
+from mesh_storage.statements.aggregates import attributes_of, values_of
 from mesh_storage.statements.loading import M
 from mesh_storage.statements.mapped.columns import Columns, Context, Names
 from mesh_storage.statements.mapped.model import Model
@@ -36,6 +37,11 @@ class Objects(Generic[M]):
         self.sql = Writing(model, self.columns)
         self._send = {name: each.send for name, each in model.values.items()}
         self._nulls = {name for name, each in model.columns.items() if each.nullable} - self.columns.json_nulls
+        self._unbounded = [
+            name
+            for name, each in model.columns.items()
+            if isinstance(each.type, (sa.LargeBinary, sa.String)) and not each.type.length and "ulid" not in each.info
+        ]
         self._replaced = model.columns.keys() - self.columns.kept - self.columns.overwritten
         self._made = {
             name: each for name, each in self.columns.defaults.in_python.items() if name not in self.columns.constants
@@ -51,6 +57,11 @@ class Objects(Generic[M]):
         held = attributes_of(model.model, model.name, entities)
         if len(set(map(id, entities))) < len(entities):  # it would be stored twice, under two ids
             raise InvalidInputError(f"entities must not contain the same {model.name} twice", field="entities")
+        if len(held) > 1:
+            for name in self._unbounded:
+                checks.check_total_size(model.values[name].field, values_of(name, held))
+            for name in model.documents:
+                check_nested_size(values_of(name, held), model.values[name].field)
         for name in set[str]().union(*held).intersection(model.mapper.relationships.keys()):
             if any(each.get(name) if are_new else self._is_moved(each, name) for each in held):
                 raise InvalidInputError(
@@ -109,10 +120,20 @@ class Objects(Generic[M]):
             )
 
         rows = self._each(send, held)
-        named = [tuple(row[name] for name in keys) for row in rows if row]
+        named = [self.canonical_key(row, keys) for row in rows if row]
         if len(set(named)) < len(named):
-            raise InvalidInputError(f"entities must not contain two with the same {', '.join(keys)}", field="entities")
+            raise self.duplicate_key(keys)
         return keys, rows
+
+    def canonical_key(self, row: Sent, keys: Names) -> tuple[Any, ...]:
+        """Return the values of a unique key, in one spelling for values that are known to be equal."""
+        return tuple(self._model.values[name].canonical(row[name]) for name in keys)
+
+    def duplicate_key(self, keys: Names) -> InvalidInputError:
+        return InvalidInputError(
+            f"entities must not contain two with the same {', '.join(keys)}; keep one {self._model.name} for each key",
+            field="entities",
+        )
 
     def changes(self, entity: M) -> tuple[list[Any], Sent, object]:
         """Return the key of an object, what is sent to update it, and the version that it was read in.

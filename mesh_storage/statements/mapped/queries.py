@@ -7,7 +7,8 @@ from __future__ import annotations
 
 import re
 from collections.abc import Callable, Hashable, Iterable
-from functools import cached_property, lru_cache, partial
+from functools import cached_property, lru_cache
+from types import NoneType
 from typing import Any, TypeAlias, TypeVar
 
 import sqlalchemy as sa
@@ -15,7 +16,8 @@ from sqlalchemy.sql import operators, visitors
 from sqlalchemy.sql.expression import ClauseList, Grouping
 
 from mesh_storage.errors import InvalidInputError
-from mesh_storage.postgres.statement import Parameters, Statement, array_parameter
+from mesh_storage.postgres.sizes import check_nested_size
+from mesh_storage.postgres.statement import IdentitiesOf, Parameters, Statement, array_parameter, check_parameter_count
 from mesh_storage.statements import checks
 from mesh_storage.statements.mapped.values import dialect, sendable, stored_type
 
@@ -29,6 +31,8 @@ Bound: TypeAlias = tuple[Statement, Parameters]
 _EXACT = (sa.String, sa.Integer, sa.Uuid, sa.Date, sa.LargeBinary)
 _MOST = 1000
 """The number of statements that the process keeps."""
+_MOST_REUSED_PARAMETERS = 1000
+"""A statement with more parameters is neither cached nor kept prepared: the next list rarely has the same length."""
 _KEPT: dict[Hashable, Any] = {}
 _ARRAY = re.compile(r"%\((\w+)\)s::((?:(?! AS )[^,)%])*?\[\])")
 
@@ -36,8 +40,11 @@ _ARRAY = re.compile(r"%\((\w+)\)s::((?:(?! AS )[^,)%])*?\[\])")
 class _Compiled(Statement):
     """What SQLAlchemy has compiled about a table; `of_arrays` if its rows are given as arrays."""
 
-    def __init__(self, sql: str, *, table: str, binary: bool, writes: bool, of_arrays: bool) -> None:
+    def __init__(
+        self, sql: str, *, table: str, binary: bool, writes: bool, of_arrays: bool, returned: IdentitiesOf | None
+    ) -> None:
         super().__init__(sql)
+        self.returned_identities = returned
         self.sql = (_ARRAY.sub(lambda array: array_parameter(*array.groups()), sql) if of_arrays else sql).encode()
         self.tables |= {table}
         self.written = frozenset({table} if writes else ())
@@ -60,12 +67,12 @@ def kept(key: Hashable, make: Callable[[], T]) -> T:
 class Query:
     """A compiled statement about a table, with the values that it holds."""
 
-    def __init__(self, element: Any, table: str, form: Any = None, **kind: bool) -> None:
+    def __init__(self, element: Any, table: str, form: Any = None, **kind: Any) -> None:
         """Compile it; `form` is the cache key of the caller's expressions in it, `kind` as for `_Compiled`."""
         self._compiled = compiled = element.compile(dialect=dialect(), cache_key=form)
-        self._of_sql = partial(_statement, table=table, **kind)
+        self._kind: dict[str, Any] = {"table": table, **kind}
         self._expands = bool(compiled.post_compile_params or compiled.literal_execute_params)
-        self.statement = self._of_sql(str(compiled))
+        self.statement = _statement(str(compiled), **self._kind)
         self._processors = {
             compiled.escaped_bind_names.get(name, name): _processor(each.type)
             for each, name in compiled.bind_names.items()
@@ -88,10 +95,16 @@ class Query:
         values = self._compiled.construct_params(parameters, form and form.bindparams, not self._expands)
         if self._expands:  # as a list of tuples does
             expanded = self._compiled.construct_expanded_state(values)
-            statement, values = self._of_sql(expanded.statement), expanded.parameters
+            values = expanded.parameters
+            check_parameter_count(len(values))
+            is_reused = len(values) <= _MOST_REUSED_PARAMETERS
+            statement = (_statement if is_reused else _Compiled)(expanded.statement, **self._kind)
+            statement.is_reused = is_reused
             processors = {**expanded.processors, **processors}
         for name in values.keys() - parameters.keys():
             process = processors.get(name)
+            if isinstance(values[name], (list, tuple, dict)):
+                check_nested_size([values[name]], "criteria")
             values[name] = sendable("criteria", values[name] if process is None else process(values[name]))
         return statement, values | parameters
 
@@ -111,12 +124,15 @@ class Expressions:
             order_by if issubclass(order_by.__class__, (tuple, list)) else () if order_by is None else (order_by,)
         )
         self.order = [_element("order_by", each, "Node.name.desc()") for each in order]
-        self._criteria = [_element("criteria", each, "Node.port == 8443") for each in criteria]
-        self.form = form_of([*self.order, *self._criteria])
+        self.criteria = [_element("criteria", each, "Node.port == 8443") for each in criteria]
+        self.form = form_of([*self.order, *self.criteria])
 
     def kept(self, purpose: Hashable, make: Callable[[], T]) -> T:
         """Return what was made for expressions of this form; anew if they have none, as with types of no `cache_ok`."""
-        return make() if self.form is None else kept((purpose, len(self.order), self.form.key), make)
+        if self.form is None:
+            return make()
+        arrays = tuple(_is_uniform(each) for each in self.form.bindparams if each.expanding)
+        return kept((purpose, len(self.order), self.form.key, arrays), make)
 
     def conditions(self, selected: sa.Select[Any]) -> list[Any]:
         """Return the criteria, for a statement about these rows.
@@ -124,20 +140,22 @@ class Expressions:
         Raises:
             InvalidInputError: One is no condition, or an expression is about another table.
         """
-        for each in self._criteria:
+        for each in self.criteria:
             is_empty = isinstance(each, sa.BooleanClauseList) and not len(each)
             if is_empty or not isinstance(stored_type(each.type), (sa.Boolean, sa.types.NullType)):
                 raise InvalidInputError(
-                    f"criteria must be conditions such as Node.port == 8443, and '{each}' is none", field="criteria"
+                    "criteria must be conditions such as Node.port == 8443, but one of them is empty or not boolean",
+                    field="criteria",
                 )
-        for field, expressions in (("criteria", self._criteria), ("order_by", self.order)):
+        for field, expressions in (("criteria", self.criteria), ("order_by", self.order)):
             if len(selected.where(*expressions).get_final_froms()) > 1:
                 raise InvalidInputError(
                     f"{field} must be about the attributes of this model; reach another by any() or has() of a "
                     "relationship, or by a scalar subquery",
                     field=field,
                 )
-        return [Grouping(each) if isinstance(each, sa.TextClause) else with_arrays(each) for each in self._criteria]
+        # SQLAlchemy cannot see an OR in literal SQL, which would otherwise absorb the neighboring conditions.
+        return [Grouping(with_arrays(each)) for each in self.criteria]
 
 
 def with_arrays(expression: Any) -> Any:
@@ -162,6 +180,11 @@ def _element(field: str, argument: Any, example: str) -> Any:
     return element  # pyright: ignore[reportUnknownVariableType]
 
 
+def _is_uniform(listed: sa.BindParameter[Any]) -> bool:
+    """Return whether the values of an `in_()` have one Python type, as psycopg requires of an array."""
+    return len(set(map(type, listed.effective_value or ())) - {NoneType}) <= 1
+
+
 def _list_as_array(element: Any) -> Any:
     if getattr(element, "operator", None) not in (operators.in_op, operators.not_in_op):
         return None
@@ -173,7 +196,7 @@ def _list_as_array(element: Any) -> Any:
     # A cast to others may cut, round or pad a value, which would then match another row.
     if not isinstance(kind, _EXACT) or isinstance(kind, (sa.CHAR, sa.NCHAR)) or listed.literal_execute:
         return None
-    if isinstance(kind, sa.Enum) and not kind.native_enum:
+    if (isinstance(kind, sa.Enum) and not kind.native_enum) or not _is_uniform(listed):
         return None
     is_text = isinstance(kind, sa.String) and not isinstance(kind, sa.Enum) and kind.length
     array = listed._clone(maintain_key=True)  # noqa: SLF001 # pyright: ignore[reportPrivateUsage]

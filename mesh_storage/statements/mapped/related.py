@@ -15,8 +15,9 @@ from mesh_storage.errors import InvalidInputError
 from mesh_storage.postgres.statement import Row
 from mesh_storage.statements import checks
 from mesh_storage.statements.mapped.model import Model, model_of
+from mesh_storage.statements.mapped.names import internal
 from mesh_storage.statements.mapped.queries import Bound, Query, kept
-from mesh_storage.statements.mapped.values import numbered_rows
+from mesh_storage.statements.mapped.values import NUMBER, numbered_rows
 
 
 class Related:
@@ -41,10 +42,10 @@ class Related:
         """Return the statement of the related rows, each with the number of the object whose it is."""
         model = self._model
         keys = {
-            f"key_{n}": [model.values[name].send(vars(each)[name]) for each in entities]
+            internal("key", n): [model.values[name].send(vars(each)[name]) for each in entities]
             for n, name in enumerate(model.keys)
         }
-        return kept((model, self._relationship), self._query).bound({"number": list(range(len(entities))), **keys})
+        return kept((model, self._relationship), self._query).bound({NUMBER: list(range(len(entities))), **keys})
 
     def give(self, entities: Sequence[Any], rows: Sequence[Row]) -> None:
         """Give each object its related ones; what several refer to is one object."""
@@ -59,12 +60,12 @@ class Related:
 
     def _query(self) -> Query:
         model, parent = self._model, aliased(self._model.model)
-        values = {f"key_{number}": model.values[name] for number, name in enumerate(model.keys)}
+        values = {internal("key", number): model.values[name] for number, name in enumerate(model.keys)}
         parents = numbered_rows({key: each.sent_as for key, each in values.items()})
         same = [
             getattr(parent, name) == each.received(parents.c[key])
             for name, (key, each) in zip(model.keys, values.items(), strict=True)
         ]
-        rows = sa.select(*self._target.selected.selected_columns, parents.c.number).select_from(parent)
+        rows = sa.select(*self._target.selected.selected_columns, parents.c[NUMBER]).select_from(parent)
         rows = rows.join(parents, sa.and_(*same)).join(getattr(parent, self._relationship.key))
         return self._target.query(rows.order_by(*self._relationship.order_by or self._target.ties), of_arrays=True)

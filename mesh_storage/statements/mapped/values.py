@@ -6,9 +6,11 @@ rows are one array for each column, also if their values are arrays, ranges, or 
 
 from __future__ import annotations
 
+import re
 from collections.abc import Callable, Mapping
+from contextlib import suppress
 from datetime import date, datetime, time, timedelta
-from decimal import Decimal
+from decimal import MAX_EMAX, MAX_PREC, MIN_EMIN, Context, Decimal
 from functools import cache
 from typing import Any
 from uuid import UUID
@@ -22,7 +24,9 @@ from sqlalchemy.types import TypeEngine
 
 from mesh_storage.errors import InvalidInputError
 from mesh_storage.postgres import jsonb
+from mesh_storage.postgres.sizes import check_nested_size
 from mesh_storage.statements import checks
+from mesh_storage.statements.mapped.names import internal
 
 _AS_THEY_ARE: dict[type[TypeEngine[Any]], TypeEngine[Any]] = {
     sa.String: sa.Text(),
@@ -42,6 +46,21 @@ _CLASSES: dict[type[TypeEngine[Any]], tuple[type, ...]] = {
     pg.INTERVAL: (timedelta,),
 }
 """What values of other types may be: the server would make something of many more."""
+_EXACT = Context(prec=MAX_PREC, Emax=MAX_EMAX, Emin=MIN_EMIN)
+_SERVER_WORDS = {
+    "varchar": "character",
+    "char": "character",
+    "float": "double",
+    "inet": "network",
+    "cidr": "network",
+    "macaddr": "mac",
+    "money": "cash",
+    "bit": "varbit",
+    "tsvector": "tsvector_parser",
+}
+"""The words that stand for a type in the server's messages, or in the names of the source files that raise them."""
+NUMBER = internal("number")
+"""The column of `numbered_rows` that has the position of each row."""
 
 
 class Values:
@@ -49,11 +68,17 @@ class Values:
 
     def __init__(self, field: str, kind: TypeEngine[Any], ours: checks.Check | None = None) -> None:
         """Initialize with the name that errors use; one of our columns brings its check, with its limits."""
-        self._field, self._kind, self._stored = field, kind.dialect_impl(dialect()), stored_type(kind)
+        self.field, self._kind, self._stored = field, kind.dialect_impl(dialect()), stored_type(kind)
         plain = None if isinstance(self._stored, (sa.Enum, pg.CITEXT)) else _of(self._stored, _AS_THEY_ARE)
         self.sent_as: TypeEngine[Any] = plain or sa.Text()
         self._cast = None if plain else _without_length(kind)
+        self.is_cast = not plain
+        """Whether values are sent as text, which the server may reject when it casts them."""
+        self._is_collection = isinstance(self._stored, (sa.ARRAY, pg.HSTORE))
         self._check = self._check_of_type() if ours is None else ours.one
+        if isinstance(kind, (sa.CHAR, sa.NCHAR)):  # the server removes the column's padding when it compares with text
+            check = self._check
+            self._check = lambda value: check(value).rstrip(" ")
         self._process = self._kind.bind_processor(dialect()) if ours is None else None
         self._classes = _of(self._kind, _CLASSES) if self._check == self._check_other else None
         self._transformer = Transformer()
@@ -65,8 +90,34 @@ class Values:
         wrapped = self._kind.bind_expression(sent)  # type: ignore[arg-type]
         return wrapped if wrapped is not None else sent if self._cast is None else sa.cast(sent, self._cast)
 
+    def canonical(self, sent: Any) -> Any:
+        """Return the same spelling for sent values that are equal as keys, such as `1.5` and `1.50`."""
+        kind = self._stored
+        if not isinstance(sent, str):
+            return sent
+        if isinstance(kind, (sa.Numeric, sa.Float)):
+            with suppress(ArithmeticError):  # the server rejects text that is not a number
+                return str(Decimal(sent).normalize(_EXACT) or 0)
+        if isinstance(kind, pg.CITEXT) and sent.isascii():  # the case of other letters depends on the server's locale
+            return sent.lower()
+        return sent
+
+    @property
+    def type_name(self) -> str:
+        """The type of the column in SQL."""
+        return self._kind.compile(dialect())
+
+    @property
+    def type_words(self) -> set[str]:
+        """The words by which the server's errors refer to the type of the column."""
+        words = set(re.findall(r"[a-z_]\w*", self.type_name.lower()))
+        ranges = {"rangetypes", "multirangetypes"} if any(word.endswith("range") for word in words) else set[str]()
+        return words | ranges | {_SERVER_WORDS[word] for word in words & _SERVER_WORDS.keys()}
+
     def _send(self, attribute: Any) -> Any:
         try:
+            if self._is_collection:
+                check_nested_size([attribute], self.field)
             if not isinstance(attribute, self._classes or object):
                 raise TypeError  # noqa: TRY301 - as what SQLAlchemy or psycopg make of it
             value = attribute if self._process is None else self._process(attribute)
@@ -79,13 +130,11 @@ class Values:
         except InvalidInputError:
             raise
         except (TypeError, ValueError, LookupError, ArithmeticError, AttributeError, psycopg.Error) as error:
-            refusal = (
-                f"{self._field} cannot store this {type(attribute).__name__}: it is {self._kind.compile(dialect())}"
-            )
-            raise InvalidInputError(refusal, field=self._field) from error
+            refusal = f"{self.field} cannot store this {type(attribute).__name__}: it is {self.type_name}"
+            raise InvalidInputError(refusal, field=self.field) from error
 
     def _check_of_type(self) -> Callable[[Any], Any]:
-        field, kind = self._field, self._stored
+        field, kind = self.field, self._stored
         if isinstance(kind, sa.Integer):
             bits = 63 if isinstance(kind, sa.BigInteger) else 15 if isinstance(kind, sa.SmallInteger) else 31
             return checks.integer_check(field, -(2**bits), 2**bits - 1).one
@@ -97,7 +146,8 @@ class Values:
         """Refuse what the server would cut or round, and what could not be read again."""
         kind, scale = self._stored, getattr(self._stored, "scale", None)
         if isinstance(value, (Json, Jsonb)):
-            return jsonb.dumps(value.obj, self._field)
+            return jsonb.dumps(value.obj, self.field)
+        checks.numeric_size(self.field, value)
         if isinstance(kind, sa.Uuid):
             return str(UUID(str(value)))
         if isinstance(kind, sa.Enum) and value not in kind.enums:
@@ -108,11 +158,24 @@ class Values:
             reason = f"must have {'no' if value.tzinfo else 'a'} time zone"
         elif isinstance(value, (float, Decimal)) and Decimal(value).is_nan():
             reason = "must not be NaN"
-        elif scale is not None and 10**scale % Decimal(str(value)).as_integer_ratio()[1]:
-            reason = f"must have at most {scale} decimal places"
+        elif scale is not None and (
+            excess := _excess_digits(Decimal(str(value)), getattr(kind, "precision", None), scale)
+        ):
+            reason = excess
         else:
-            return sendable(self._field, value)
-        raise InvalidInputError(f"{self._field} {reason}", field=self._field)
+            return sendable(self.field, value)
+        raise InvalidInputError(f"{self.field} {reason}", field=self.field)
+
+
+def _excess_digits(number: Decimal, precision: int | None, scale: int) -> str | None:
+    """Return why `NUMERIC(precision, scale)` cannot store a number exactly, or None if it can."""
+    if not number.is_finite():
+        return "must be finite"
+    if number and -int(number.normalize(_EXACT).as_tuple().exponent) > scale:
+        return f"must have at most {scale} decimal places"
+    if number and precision is not None and number.adjusted() >= precision - scale:
+        return f"must have at most {precision - scale} digits before the decimal point"
+    return None
 
 
 def sendable(field: str, value: Any) -> Any:
@@ -121,6 +184,7 @@ def sendable(field: str, value: Any) -> Any:
         return checks.text(field, value, empty=True)
     if isinstance(value, list):
         return [sendable(field, each) for each in checks.many(field, value)]  # pyright: ignore[reportUnknownArgumentType, reportUnknownVariableType]
+    checks.numeric_size(field, value)
     return int(value) if isinstance(value, int) and not isinstance(value, bool) else value
 
 
@@ -162,7 +226,7 @@ def dialect() -> sa.Dialect:
 
 
 def numbered_rows(kinds: Mapping[str, TypeEngine[Any]]) -> sa.TableValuedAlias:
-    """Return rows with a `number` that are sent as one array for each column: the SQL is the same for any number."""
-    columns = [sa.Column(name, kind) for name, kind in {"number": sa.Integer(), **kinds}.items()]
+    """Return rows with a `NUMBER` that are sent as one array for each column: the SQL is the same for any number."""
+    columns = [sa.Column(name, kind) for name, kind in {NUMBER: sa.Integer(), **kinds}.items()]
     arrays = (sa.bindparam(column.name, type_=sa.ARRAY(column.type)) for column in columns)
-    return sa.func.unnest(*arrays).table_valued(*columns, name="input").render_derived()
+    return sa.func.unnest(*arrays).table_valued(*columns, name=internal("input")).render_derived()

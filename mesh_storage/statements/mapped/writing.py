@@ -4,18 +4,31 @@ from __future__ import annotations
 
 from collections.abc import Collection, Mapping, Sequence
 from typing import Any, TypeAlias
+from zlib import crc32
 
 import sqlalchemy as sa
 from sqlalchemy.dialects.postgresql import insert
 
 from mesh_storage.models.mapping import OURS
+from mesh_storage.postgres.statement import IDENTITIES, Row, Statement
 from mesh_storage.statements.mapped.columns import Columns, Names
 from mesh_storage.statements.mapped.model import Model
+from mesh_storage.statements.mapped.names import internal
 from mesh_storage.statements.mapped.queries import Bound, Query, kept
-from mesh_storage.statements.mapped.values import numbered_rows
+from mesh_storage.statements.mapped.values import NUMBER, dialect, numbered_rows
 
 Sent: TypeAlias = dict[str, Any]
 """The values of an object as they are sent, by the names of its attributes."""
+
+DEFERRABLE = -1
+"""The number of an extra row that `compare` returns if the table has a deferrable unique or exclusion constraint."""
+_EXPECTED = internal("expected")
+_INDEXES = sa.table("pg_index", sa.column("indrelid"), sa.column("indimmediate"), schema="pg_catalog")
+_KEY_LOCKS = 256
+"""The number of advisory locks that the keys of a table are spread over, so that a batch cannot fill the lock table."""
+_LOCK_KEYS = Statement(
+    "SELECT pg_advisory_xact_lock(:table, bucket) FROM unnest(:buckets) AS bucket", table="integer", buckets="integer[]"
+)
 
 
 class Writing:
@@ -23,12 +36,12 @@ class Writing:
 
     def __init__(self, model: Model[Any], columns: Columns) -> None:
         self._model, self._set_by = model, columns
-        self._numbers = {name: f"value_{number}" for number, name in enumerate(model.columns)}
+        self._numbers = {name: internal("value", number) for number, name in enumerate(model.columns)}
         # On the table itself, SQLAlchemy would also write the defaults of columns that a subclass has added.
         self._columns = {name: sa.column(each.name, each.type) for name, each in model.columns.items()}
         self._table = sa.table(model.table.name, *self._columns.values(), schema=model.table.schema)
 
-    def insert(self, rows: Sequence[Sent], *, unless_there: Names = ()) -> Bound:
+    def insert(self, rows: Sequence[Sent], *, skip_existing: bool = False) -> Bound:
         """Insert rows, in their order; all or none of them have what only the server knows the default of."""
         many = len(rows) > 1
         everywhere = set(rows[0]).intersection(*rows)
@@ -38,9 +51,7 @@ class Writing:
         def make() -> Query:
             source, values = self._input(names, many=many, flags=partly)
             values |= {
-                name: sa.case(
-                    (source.c[f"has_{self._numbers[name]}"], values[name]), else_=self._set_by.fallbacks[name]
-                )
+                name: sa.case((source.c[self._flag(name)], values[name]), else_=self._set_by.fallbacks[name])
                 for name in partly
             }
             values = self._set_by.defaults.in_sql | self._set_by.constants | values
@@ -57,15 +68,12 @@ class Writing:
                 else self._columns[name]
                 for name, each in self._model.columns.items()
             ]
-            if unless_there:  # without a key it is about all of them, which the server refuses if one is deferrable
-                is_deferrable = any(each.deferrable for each in self._model.table.constraints)
-                added = added.on_conflict_do_nothing(
-                    None, [self._columns[name] for name in unless_there] if is_deferrable else None
-                )
+            if skip_existing:
+                added = added.on_conflict_do_nothing()
             return self._model.query(added.returning(*returned), writes=True, of_arrays=many)
 
-        query = kept((self, "insert", names, partly, many, unless_there), make)
-        flags = {f"has_{self._numbers[name]}": [name in row for row in rows] for name in partly}
+        query = kept((self, "insert", names, partly, many, skip_existing), make)
+        flags = {self._flag(name): [name in row for row in rows] for name in partly}
         return query.bound(self._parameters(names, rows, many=many) | flags)
 
     def update(self, key: Sequence[Any], values: Sent, expected: object) -> Bound:
@@ -75,31 +83,41 @@ class Writing:
         def make() -> Query:
             condition = self._as_own(model.selected.where(model.has_key).whereclause)
             if version is not None:
-                sent = model.values[version].received(sa.bindparam("expected", type_=model.values[version].sent_as))
+                sent = model.values[version].received(sa.bindparam(_EXPECTED, type_=model.values[version].sent_as))
                 condition &= ~_differs(self._columns[version], sent)
             if not names:
-                return model.query(sa.select(*self._columns.values()).where(condition), writes=True)
+                return model.query(
+                    sa.select(*self._columns.values()).where(condition), writes=True, returned=model.identities
+                )
             return self._query(self._setting(self._input(names, many=False)[1]).where(condition), many=False)
 
         parameters = self._parameters(names, [values], many=False) | model.key(key)
         if version is not None:
-            parameters["expected"] = model.values[version].send(expected)
+            parameters[_EXPECTED] = model.values[version].send(expected)
         return kept((self, "update", names, version), make).bound(parameters)
 
     def compare(self, rows: Sequence[Sent], by: Names) -> Bound:
-        """Select the stored rows by some attributes, each with its number and whether it differs in others."""
+        """Select the stored rows by some attributes, each with its number and whether it differs in others.
+
+        The result also has a row with the number `DEFERRABLE` if the table does not support `ON CONFLICT`.
+        """
         known, names = self._split(rows[0], by)
 
         def make() -> Query:
             stored, values = self._matching(by, known, names)
             differs = sa.or_(sa.false(), *(_differs(self._model.columns[name], values[name]) for name in names))
             selected = stored.with_only_columns(*self._model.columns.values(), differs, *stored.selected_columns)
-            return self._model.query(selected, writes=True, of_arrays=True)
+            return self._model.query(self._with_deferrable_check(selected), writes=True, of_arrays=True)
 
         return kept((self, "compare", by, known, names), make).bound(self._parameters(known + names, rows, many=True))
 
-    def replace(self, rows: Sequence[Sent], by: Names) -> Bound:
-        """Set attributes of the stored rows, and return each with its number; they are locked in the order of keys."""
+    def lock_keys(self, keys: Collection[object]) -> Bound:
+        """Wait for other transactions that put rows with these keys, in a table that does not support `ON CONFLICT`."""
+        buckets = sorted({crc32(repr(key).encode()) % _KEY_LOCKS for key in keys})
+        return _LOCK_KEYS, {"table": crc32(self._model.table.fullname.encode()) >> 1, "buckets": buckets}
+
+    def replace(self, rows: Sequence[Sent], by: Names, compared: Sequence[Row]) -> Bound:
+        """Set attributes of the `compared` rows, and return each with its number; rows are locked in key order."""
         (known, names), model = self._split(rows[0], by), self._model
 
         def make() -> Query:
@@ -107,13 +125,27 @@ class Writing:
             keys = [model.columns[name] for name in model.keys]
             columns = [*(values[name].label(self._numbers[name]) for name in names), *(key.label(None) for key in keys)]
             locking = stored.add_columns(*columns).order_by(*keys).with_for_update(of=model.table, key_share=True)
-            number, *locked = locking.subquery("locked").c
+            number, *locked = locking.subquery(internal("locked")).c
             same = [self._columns[name] == key for name, key in zip(model.keys, locked[len(names) :], strict=True)]
             replaced = self._setting(dict(zip(names, locked, strict=False))).where(*same)
             return self._query(replaced, number, many=True)
 
-        parameters = self._parameters(known + names, rows, many=True) | {"id": None}  # any may be concerned
+        parameters = self._parameters(known + names, rows, many=True) | {IDENTITIES: model.identities(compared)}
         return kept((self, "replace", by, known, names), make).bound(parameters)
+
+    def _with_deferrable_check(self, selected: sa.Select[Any]) -> Any:
+        """Add the `DEFERRABLE` row. The catalog decides, because a model need not declare all of its constraints."""
+        table = self._model.table
+        if OURS.issuperset([*table.columns, *table.constraints]):
+            return selected
+        name = sa.literal(dialect().identifier_preparer.format_table(table).replace("%%", "%"), sa.Text)
+        is_deferrable = sa.exists().where(_INDEXES.c.indrelid == sa.func.to_regclass(name), ~_INDEXES.c.indimmediate)
+        nulls = [sa.null().label(None) for _ in selected.selected_columns[1:]]
+        return sa.union_all(selected, sa.select(*nulls, sa.literal_column(str(DEFERRABLE))).where(is_deferrable))
+
+    def _flag(self, name: str) -> str:
+        """Return the name of the input column that says which rows have a value for an attribute."""
+        return f"{self._numbers[name]}_given"
 
     def _split(self, row: Sent, by: Names) -> tuple[Names, Names]:
         """Return the attributes of the key that are not None, and those outside of it."""
@@ -123,7 +155,7 @@ class Writing:
         """Return the numbers of the rows given that are stored, and their values."""
         source, values = self._input(known + names, many=True)
         same = [self._model.columns[name] == values.get(name) for name in by]  # with None, that is IS NULL
-        numbers = self._model.selected.with_only_columns(source.c.number)
+        numbers = self._model.selected.with_only_columns(source.c[NUMBER])
         return numbers.join_from(self._model.table, source, sa.and_(*same)), values
 
     def _setting(self, values: Mapping[str, Any]) -> sa.Update:
@@ -142,22 +174,27 @@ class Writing:
         """Return the rows given as a table, if they are many, and the value of each attribute."""
         values = self._model.values
         kinds = {self._numbers[name]: values[name].sent_as for name in names}
-        has = {f"has_{self._numbers[name]}": sa.Boolean() for name in flags}
+        has = {self._flag(name): sa.Boolean() for name in flags}
         source = numbered_rows({**kinds, **has})
         sent: Any = source.c if many else {name: sa.bindparam(name, type_=kind) for name, kind in kinds.items()}
         return source, {name: values[name].received(sent[self._numbers[name]]) for name in names}
 
     def _parameters(self, names: Names, rows: Sequence[Sent], *, many: bool) -> dict[str, Any]:
-        """Return the parameters for `_input`; `id` tells a session that none of its objects is concerned."""
+        """Return the parameters for `_input`, without identities: the caller adds those of existing rows."""
         if not many:
-            return {"id": (), **{self._numbers[name]: rows[0][name] for name in names}}
+            return {IDENTITIES: (), **{self._numbers[name]: rows[0][name] for name in names}}
         columns = {self._numbers[name]: [row.get(name) for row in rows] for name in names}
         # psycopg cannot tell the type of an array of NULLs, and `unnest` fills them in.
         arrays = {name: [] if each.count(None) == len(each) else each for name, each in columns.items()}
-        return {"id": (), "number": list(range(len(rows))), **arrays}
+        return {IDENTITIES: (), NUMBER: list(range(len(rows))), **arrays}
 
     def _query(self, written: Any, *others: Any, many: bool) -> Query:
-        return self._model.query(written.returning(*self._columns.values(), *others), writes=True, of_arrays=many)
+        return self._model.query(
+            written.returning(*self._columns.values(), *others),
+            writes=True,
+            of_arrays=many,
+            returned=self._model.identities,
+        )
 
     def _in_order(self, names: Collection[str]) -> Names:
         return tuple(filter(names.__contains__, self._numbers))

@@ -16,6 +16,7 @@ from contextlib import closing
 from itertools import count
 from secrets import token_hex
 from typing import Any, cast
+from weakref import WeakSet
 
 import psycopg
 import sqlalchemy
@@ -69,7 +70,11 @@ class ServerConnection(TimedConnection):
         """Where the server stood when it was asked last; only units of work that read from replicas ask."""
         self.limits: Row | None = None
         """The session's own limits on transactions; None until a unit of work has a timeout."""
+        self.failed_on_reuse: psycopg.Error | None = None
+        """The latest error of a statement that had been prepared successfully in an earlier call."""
         self._statements: dict[Statement, Prepared] = {}
+        self._run_by_cursor = WeakSet[Statement]()
+        """The statements that have succeeded on a cursor, which psycopg may have prepared."""
         self._outdated: list[bytes] = []
         """The names of prepared statements that are to be closed on the server."""
         self._named = 0
@@ -99,7 +104,11 @@ class ServerConnection(TimedConnection):
         """
         born = self.born
         return (
-            born > lost_at and self.pgconn.status != _BAD and not self._poll.poll(0) and now() - born < _LONGEST_LIFE_S
+            born > lost_at
+            and self.pgconn.status != _BAD
+            and not self._poll.poll(0)
+            and now() - born < _LONGEST_LIFE_S
+            and (CAN_CLOSE or self._named < MOST_PREPARED)  # before libpq 17, only a new connection frees the names
         )
 
     def run(self, statement: Statement, parameters: Parameters | None, before: Sequence[bytes]) -> list[Row]:
@@ -113,11 +122,11 @@ class ServerConnection(TimedConnection):
         if (engine._has_events or engine.dialect._has_events) and events.are_listened(engine):  # noqa: SLF001
             if before:
                 self.command(b"; ".join(before))
-            return self.run_by_cursor(statement.sql, parameters, binary=statement.binary)
+            return self._run_with_events(statement, parameters)
         if self.is_shared or self._is_pooled:  # a caller may change them, and a pooler the session
             self._follow_conventions()
         prepared, begun = self._statements.get(statement), now()
-        if prepared is None or begun >= prepared.outdated_at:
+        if prepared is None or begun >= prepared.outdated_at or self.search_path_changed:
             prepared = self._anew(statement)
         transformer = prepared.transformer
         values = transformer.dump_sequence(prepared.values(parameters), prepared.formats)
@@ -137,9 +146,26 @@ class ServerConnection(TimedConnection):
         if result.status == _DONE:
             self.affected = result.command_tuples or 0
             return []
+        raise self._failure(statement, result, was_prepared=name is not None)
+
+    def _failure(self, statement: Statement, result: PGresult, *, was_prepared: bool) -> psycopg.Error:
         error = errors.error_from_result(result)
         self.note(error)
-        raise error
+        if was_prepared:
+            self.failed_on_reuse = error
+            if statement.is_callers:  # the parameter types that the server inferred may be outdated
+                self._forget(statement)
+        return error
+
+    def _run_with_events(self, statement: Statement, parameters: Parameters | None) -> list[Row]:
+        try:
+            rows = self.run_by_cursor(statement.sql, parameters, binary=statement.binary)
+        except psycopg.Error as error:
+            if statement in self._run_by_cursor and not self._is_pooled:
+                self.failed_on_reuse = error
+            raise
+        self._run_by_cursor.add(statement)
+        return rows
 
     def run_by_cursor(self, sql: bytes, parameters: Parameters | None = None, *, binary: bool = True) -> list[Row]:
         """Do as `run` does by a cursor, which is what listeners to engine events are told of."""
@@ -176,7 +202,7 @@ class ServerConnection(TimedConnection):
 
     def unshare(self, *, is_changed: bool) -> None:
         """Have it to ourselves again, without what a caller may have set; discard it if that cannot be undone."""
-        self.begin, self.is_shared = b"", False
+        self.begin, self.is_shared, self.search_path_changed = b"", False, False
         if is_changed and not self._is_pooled:
             try:
                 self.command(_RESET)
@@ -204,11 +230,18 @@ class ServerConnection(TimedConnection):
 
     def _anew(self, statement: Statement) -> Prepared:
         """Keep a statement that is yet to be prepared; if there are too many, in place of all others."""
-        if statement in self._statements:
-            self._outdated += self._statements.pop(statement).names.values()
+        prepared = Prepared(statement, self._cursor)
+        if self.search_path_changed or not statement.is_reused:
+            prepared.is_reused = False
+            return prepared
+        self._forget(statement)
         if len(self._statements) >= MOST_PREPARED:
             self.forget_prepared()
-        return self._statements.setdefault(statement, Prepared(statement, self._cursor))
+        return self._statements.setdefault(statement, prepared)
+
+    def _forget(self, statement: Statement) -> None:
+        if statement in self._statements:
+            self._outdated += self._statements.pop(statement).names.values()
 
     def _follow_conventions(self) -> None:
         conventions = self.pgconn.parameter_status(b"client_encoding"), self.pgconn.parameter_status(b"TimeZone")
@@ -222,31 +255,42 @@ class ServerConnection(TimedConnection):
         """Execute a statement with all that must come first, and return its result or the first error."""
         pgconn, types, formats = self.pgconn, prepared.transformer.types, prepared.transformer.formats
         name = prepared.names.get(types)
+        is_new, is_last = name is None, None
         pgconn.enter_pipeline_mode()
         try:
+            if is_new:
+                self._close_outdated()  # first, because the server skips everything after an error
             for sql in before:
                 pgconn.send_query_params(sql, None)
             if name is None:
                 name = self._prepare(prepared, types)
             pgconn.send_query_prepared(name, values, formats, prepared.format)
             pgconn.pipeline_sync()
-            result, is_last = self.wait(pipeline_result(pgconn))
+            wait = self.wait if pgconn.flush() else self.wait_for_response
+            result, is_last = wait(pipeline_result(pgconn))
         finally:
+            if is_new and name:
+                if is_last:  # everything before the execution succeeded
+                    prepared.names[types] = name
+                elif is_last is None:  # after an interrupt, the server may or may not have the statement
+                    self._outdated.append(name)
+                else:
+                    self._named -= 1
             try:
                 pgconn.exit_pipeline_mode()
             except psycopg.Error:  # lost, or interrupted twice
                 self.close()
-        if name and is_last:  # what came before it succeeded
-            prepared.names[types] = name
         return result
 
-    def _prepare(self, prepared: Prepared, types: tuple[int, ...] | None) -> bytes:
-        """Send what prepares a statement, and return its name: none behind a pooler, nor if there are too many."""
+    def _close_outdated(self) -> None:
         while CAN_CLOSE and self._outdated:
             self.pgconn.send_close_prepared(self._outdated.pop())  # no error if it is gone
             self._named -= 1
         self._outdated.clear()
-        is_kept = not self._is_pooled and self._named < MOST_PREPARED
+
+    def _prepare(self, prepared: Prepared, types: tuple[int, ...] | None) -> bytes:
+        """Send the request to prepare a statement, and return its name, which is empty if the statement is not kept."""
+        is_kept = prepared.is_reused and not self._is_pooled and self._named < MOST_PREPARED
         name = b"%s_%d_%d" % (_NAME, os.getpid(), next(_numbers)) if is_kept else b""
         self._named += is_kept
         prepared.has_loaders = False  # its columns may have other types by now

@@ -8,10 +8,11 @@ Its methods block, also on asyncio, where they run in SQLAlchemy's greenlet: see
 from __future__ import annotations
 
 import logging
-from collections.abc import Sequence
+from collections.abc import Generator, Iterable, Sequence
+from contextlib import contextmanager
 from functools import partial
 from itertools import chain
-from typing import Any
+from typing import Any, cast
 from weakref import WeakSet
 
 import sqlalchemy
@@ -24,14 +25,14 @@ from mesh_storage.errors import InvalidInputError, MeshStorageError, StaleVersio
 from mesh_storage.models.writes import Writes
 from mesh_storage.postgres.failure import DRIVER_ERRORS
 from mesh_storage.postgres.held import Held
-from mesh_storage.postgres.statement import Parameters, Statement
+from mesh_storage.postgres.statement import Parameters, Row, Statement
 from mesh_storage.sync.postgres.concurrency import call_back
 from mesh_storage.sync.postgres.transaction import Transaction
 
 logger = logging.getLogger("mesh_storage")
 
-_AT_ONCE = 10_000
-"""The number of objects that are read by one statement, which takes 65,535 parameters at most."""
+_AT_ONCE = 2000
+"""The number of objects that one statement reloads. Even with 32 key columns, it has fewer than 65,535 parameters."""
 
 
 def session_of(transaction: Transaction) -> JoinedSession:
@@ -57,6 +58,9 @@ class JoinedSession(Session):
     """Whether its `commit()` was called, and that of the unit of work was not since."""
     is_exposed = False
     """Whether the caller has it, who may set something for the session of the server."""
+    next_query: ORMExecuteState | None = None
+    """The statement that is about to be executed, and that the next autoflush precedes."""
+    _compares_all_json = True
 
     def __init__(self, transaction: Transaction) -> None:
         super().__init__(expire_on_commit=False, join_transaction_mode="rollback_only")
@@ -90,15 +94,34 @@ class JoinedSession(Session):
     def flush_ahead_of(self, statement: Statement, parameters: Parameters) -> None:
         """Flush what is not stored yet ahead of a repository's statement, as before the session's own queries."""
         if self.autoflush and not self._joined.options.read_only:
-            has_changes = self.new or self.deleted or self.dirty
-            if has_changes or self._held.changed_ahead_of(statement, parameters):
-                self.flush()
+            changed_json = self._held.changed_ahead_of(statement, parameters)
+            if changed_json or self.new or self.deleted or self.dirty:
+                with self._flushing_only(changed_json):
+                    self.flush()
 
-    def read_again(self, statement: Statement, parameters: Parameters) -> None:
+    def _autoflush(self) -> None:
+        """Flush before a query, comparing JSON only if the query may depend on it."""
+        query, self.next_query = self.next_query, None
+        if self.autoflush:
+            with self._flushing_only(() if query is None else self._held.changed_ahead_of_query(query)):
+                super()._autoflush()
+
+    @contextmanager
+    def _flushing_only(self, changed_json: Iterable[tuple[object, str]]) -> Generator[None]:
+        """Let a flush in the block store these changes to JSON, without searching all objects for others."""
+        for entity, name in changed_json:
+            flag_modified(entity, name)
+        compared_all, self._compares_all_json = self._compares_all_json, False
+        try:
+            yield
+        finally:
+            self._compares_all_json = compared_all
+
+    def read_again(self, statement: Statement, parameters: Parameters, rows: Sequence[Row]) -> None:
         """Read again what it holds of the rows that a repository has written; a rollback undoes that too."""
         if not self.autoflush or not statement.written:
             return
-        written, writes = self._held.concerned(statement, parameters), self._joined.writes
+        written, writes = self._held.written(statement, parameters, rows), self._joined.writes
         for each in written:
             writes.before.append(partial(self._held.note, each))  # the last step, of what is undone in reverse
             writes.note_change(each)
@@ -111,7 +134,8 @@ class JoinedSession(Session):
         """Flush; after a failure SQLAlchemy has rolled back, so only a rollback may follow."""
         if self._joined.options.read_only and (self.new or self.deleted or any(map(self.is_modified, self.dirty))):
             self._joined.options.check_writable()
-        for entity, name in self._held.sweep():
+        # A flush notes the JSON of each dirty object as stored, so those objects are always compared.
+        for entity, name in self._held.sweep() if self._compares_all_json else self._held.changed_in_place(self.dirty):
             flag_modified(entity, name)
         self._written.update(chain(self.new, self.deleted))
         changed = list(filter(self.is_modified, self.dirty))
@@ -218,6 +242,11 @@ event.listen(JoinedSession, "after_rollback", JoinedSession.note_rollback)
 event.listen(JoinedSession, "after_transaction_end", JoinedSession.note_end)
 for _becomes_stored in ("loaded_as_persistent", "pending_to_persistent", "detached_to_persistent"):
     event.listen(JoinedSession, _becomes_stored, JoinedSession.note_stored)
+
+
+@event.listens_for(JoinedSession, "do_orm_execute")
+def _note_query(executed: ORMExecuteState) -> None:
+    cast("JoinedSession", executed.session).next_query = executed
 
 
 @event.listens_for(JoinedSession, "do_orm_execute")

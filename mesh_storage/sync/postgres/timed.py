@@ -9,10 +9,12 @@ what is used of `wait`.
 
 from __future__ import annotations
 
+import re
 import select
 import threading
 from collections.abc import Generator, Mapping
 from contextlib import contextmanager, suppress
+from functools import partial
 from typing import Any, Self, TypeVar
 
 import psycopg
@@ -26,8 +28,10 @@ from psycopg.types.json import set_json_dumps, set_json_loads
 from mesh_storage.errors import IN_FAILED_TRANSACTION, MeshStorageError, translate
 from mesh_storage.postgres import clock, connecting, jsonb
 from mesh_storage.postgres.engine import time_to_connect
+from mesh_storage.postgres.large_sends import Send, sending_in_thread, until_large_send
 from mesh_storage.postgres.limits import GRACE_S, POLL_S
-from mesh_storage.postgres.statement import Row
+from mesh_storage.postgres.statement import Row, check_parameter_count
+from mesh_storage.postgres.tls import reading_buffered_data
 from mesh_storage.sync.postgres.concurrency import result_within
 from mesh_storage.sync.postgres.readiness import MAY_BLOCK_MS, Readiness
 
@@ -38,6 +42,9 @@ IDLE, ACTIVE = TransactionStatus.IDLE.value, TransactionStatus.ACTIVE.value
 ABORTED, LOST = TransactionStatus.INERROR.value, TransactionStatus.UNKNOWN.value
 _ERROR = ExecStatus.FATAL_ERROR.value
 _OUTDATING = ("ALTER", "DEALLOCATE", "DISCARD", "DROP")
+_SETS_SEARCH_PATH = re.compile(
+    r"\s*(?:SET\s+(?:\w+\s+)?(?:search_path|SCHEMA)|SELECT\s+set_config\('search_path)", re.IGNORECASE
+)
 _PREPARED_AFTER = 5
 """How often a cursor executes a statement before the server prepares it, where a session is ours alone."""
 
@@ -57,6 +64,8 @@ class TimedConnection(psycopg.Connection[Row]):
     """What begins a transaction before a cursor executes a statement: none if empty, and what psycopg sends if None."""
     silent = False
     """Whether the server did not respond even to a cancel request, so that the connection was closed."""
+    search_path_changed = False
+    """Whether the session has set `search_path`, under which prepared statements may have the wrong parameter types."""
     _cleaning_up = False
     """Whether a deadline that passes closes the connection at once, since there is no statement worth cancelling."""
 
@@ -66,6 +75,7 @@ class TimedConnection(psycopg.Connection[Row]):
         self._readiness = Readiness()
         self._poll = select.poll()
         self._poll.register(self.fileno(), select.POLLIN)
+        self._uses_tls = self.pgconn.ssl_in_use
 
     @classmethod
     def open(cls, parameters: Mapping[str, Any]) -> Self:
@@ -130,13 +140,25 @@ class TimedConnection(psycopg.Connection[Row]):
                 raise
             self._cancel_and_wait(generators.execute(pgconn), POLL_S, interrupt)
         try:
-            results += self.wait(generators.execute(pgconn))
+            wait = self.wait if pgconn.flush() else self.wait_for_response
+            results += wait(generators.execute(pgconn))
         except psycopg.OperationalError:
             if not results or results[-1].status != _ERROR:  # that would say why the connection is lost
                 raise
         return results[-1]
 
     def wait(self, gen: PQGen[T], interval: float = POLL_S, timeout: float | None = None) -> T:
+        """Run a psycopg generator that may send a statement of any size; raises as `wait_for_response`."""
+        resume = False
+        while True:
+            steps = until_large_send(gen, lambda: not self.cancelled and self.pgconn.flush(), resume=resume)
+            result = self.wait_for_response(steps, interval, timeout)
+            if result is not Send.LARGE:
+                return result
+            self._finish_large_send()
+            resume = True
+
+    def wait_for_response(self, gen: PQGen[T], interval: float = POLL_S, timeout: float | None = None) -> T:
         """Wait for the server; once the deadline has passed or the wait is interrupted, cancel the statement.
 
         Raises:
@@ -146,6 +168,8 @@ class TimedConnection(psycopg.Connection[Row]):
         begun = clock.now()
         limit = self.response_timeout if self.deadline is timeout is None else self._limit(begun, timeout)
         interrupt: BaseException | None = None
+        if self._uses_tls:
+            gen = reading_buffered_data(gen, partial(self._poll.poll, 0))
         try:
             return self._readiness.wait(gen, self.pgconn.socket, interval, limit)
         except psycopg.OperationalError as error:
@@ -180,7 +204,7 @@ class TimedConnection(psycopg.Connection[Row]):
     def command(self, sql: bytes) -> None:
         """Execute statements without parameters or results, in one round trip."""
         with self.lock:
-            self.wait(self._execute(sql))
+            self.wait_for_response(self._execute(sql))
 
     def forget_prepared(self) -> None:
         """Note that prepared statements are gone or outdated; those of cursors are psycopg's to look after."""
@@ -206,6 +230,17 @@ class TimedConnection(psycopg.Connection[Row]):
         """Remember an error, if it has aborted the transaction."""
         if self.pgconn.transaction_status == ABORTED and error.sqlstate != IN_FAILED_TRANSACTION:
             self.aborted_by = translate(error)
+
+    def _finish_large_send(self) -> None:
+        """Send the rest of a large statement. A partly sent statement cannot be cancelled, so a timeout closes."""
+        try:
+            with sending_in_thread(self.pgconn) as sent:
+                result_within(sent, self._limit(clock.now(), None))
+        except TimeoutError as error:
+            raise self._give_up() from error
+        except BaseException:
+            self.close()
+            raise
 
     def _give_up(self) -> psycopg.OperationalError:
         self.close()
@@ -254,7 +289,12 @@ class SessionCursor(psycopg.Cursor[Row]):
     def execute(
         self, query: Any, params: Params | None = None, *, prepare: bool | None = None, binary: bool | None = None
     ) -> Self:
+        connection: Any = self.connection
+        check_parameter_count(len(params or ()))
+        prepare = False if connection.search_path_changed else prepare
         super().execute(query, params, prepare=prepare, binary=binary)
         if (self.statusmessage or "").startswith(_OUTDATING):
-            self.connection.forget_prepared()  # type: ignore[attr-defined]
+            connection.forget_prepared()
+        if isinstance(query, str) and _SETS_SEARCH_PATH.match(query):
+            connection.search_path_changed = True
         return self

@@ -5,13 +5,14 @@
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Sequence
+from functools import partial
 from itertools import groupby
 from typing import Any, TypeVar
 
 from sqlalchemy.orm import QueryableAttribute
 
-from mesh_storage.errors import ConflictError, InvalidInputError, MeshStorageError, NotFoundError
+from mesh_storage.errors import ConflictError, InvalidInputError, MeshStorageError
 from mesh_storage.models.base import UNDONE
 from mesh_storage.models.deferred import differ_unlisted
 from mesh_storage.postgres.statement import Row
@@ -20,7 +21,8 @@ from mesh_storage.statements.loading import M
 from mesh_storage.statements.mapped.columns import Names
 from mesh_storage.statements.mapped.objects import objects_of
 from mesh_storage.statements.mapped.queries import Bound, Criterion
-from mesh_storage.statements.mapped.writing import Sent
+from mesh_storage.statements.mapped.rejections import with_field
+from mesh_storage.statements.mapped.writing import DEFERRABLE, Sent
 from mesh_storage.sync.repositories.reading import ModelReader
 
 _ROUNDS = 5
@@ -104,7 +106,7 @@ class ModelRepository(ModelReader[M]):
         objects.checked([entity], are_new=False)
         key, values, expected = objects.changes(entity)
         with self._transaction.apart([entity]):
-            while not (rows := self._transaction.fetch_all(*objects.sql.update(key, values, expected))):
+            while not (rows := self._write(objects.sql.update(key, values, expected), [values])):
                 expected = self._own_version(entity, self.get(*key), key, expected)
         return self._take([entity], rows)[0]
 
@@ -116,15 +118,27 @@ class ModelRepository(ModelReader[M]):
             MissingReferenceError: A row refers to it whose foreign key does not cascade.
         """
         if not self._transaction.execute(*self._model.delete.bound(self._model.key((key, *more)))):
-            raise NotFoundError(self._model.name, (key, *more) if more else key)
+            raise self._model.not_found((key, *more))
 
     def delete_many(self, *criteria: Criterion) -> int:
         """Delete the objects that match all criteria, of which there must be one, and return how many."""
         if not criteria:
             raise InvalidInputError("delete_many takes at least one criterion; for all, true()", field="criteria")
-        return self._transaction.execute(*self._model.matching("delete", criteria))
+        session = self._transaction.session  # it needs the keys of the deleted rows if it has objects
+        purpose = "delete_returning" if session is not None and session.identity_map else "delete"
+        return self._transaction.execute(*self._model.matching(purpose, criteria))
 
-    def _insert(self, rows: list[Sent], *, unless_there: Names = ()) -> list[Row]:
+    def _write(self, statement: Bound, rows: Sequence[Sent]) -> list[Row]:
+        """Execute a statement that sends these rows; if the server rejects a value, name its attribute."""
+        try:
+            return self._transaction.fetch_all(*statement)
+        except InvalidInputError as error:
+            named = with_field(error, self._model.values, rows)
+            if named is None:
+                raise
+            raise self._transaction.fail(named) from error.__cause__
+
+    def _insert(self, rows: list[Sent], *, skip_existing: bool = False) -> list[Row]:
         """Insert rows by one statement; by another from where they begin or cease to bring a key that is counted."""
         objects = objects_of(self._model)
         stored: list[Row] = []
@@ -133,8 +147,8 @@ class ModelRepository(ModelReader[M]):
         if len(runs) > 1:
             self._transaction.keep_together()
         for run in runs:
-            stored += self._transaction.fetch_all(*objects.sql.insert(run, unless_there=unless_there))
-        if len(stored) < len(rows) and not unless_there:
+            stored += self._write(objects.sql.insert(run, skip_existing=skip_existing), run)
+        if len(stored) < len(rows) and not skip_existing:
             raise self._transaction.fail(MeshStorageError(f"a trigger or a rule has left out a {self._model.name}"))
         return stored
 
@@ -151,36 +165,60 @@ class ModelRepository(ModelReader[M]):
         added = self._insert(objects.new([held[number] for number in keyless], as_held=True))
         stored = dict(zip(keyless, added, strict=True))
         groups = [numbers for _, numbers in sorted(alike.items(), key=repr)]
+        keys = {number: objects.canonical_key(row, by) for number, row in enumerate(rows) if row}
+        is_locked = False
         for left in reversed(range(_ROUNDS)):
-            differing: dict[int, Row] = {}
-            for numbers in groups:
-                missing = {n: rows[n] for n in numbers if n not in stored}
-                for number, compared in self._numbered(objects.sql.compare, missing, by):
-                    (differing if compared[-1] else stored)[number] = compared[:-1]
+            differing, is_deferrable = self._compare(rows, groups, by, stored)
             # Nothing is locked before all are there, and all add in one order: so no two wait for each other.
-            new = sorted(
-                {*range(len(rows))} - {*stored, *differing}, key=lambda n: repr([rows[n][name] for name in by])
-            )
+            new = sorted(keys.keys() - {*stored, *differing}, key=lambda number: repr(keys[number]))
+            if new and is_deferrable and not is_locked:  # without ON CONFLICT, locks must exclude concurrent inserts
+                self._transaction.fetch_all(*objects.sql.lock_keys([keys[number] for number in new]))
+                is_locked = True
+                continue
             sent = objects.new([held[number] for number in new], as_held=True)
             sent = [row | {name: rows[number][name] for name in by} for row, number in zip(sent, new, strict=True)]
-            added = self._insert(sent, unless_there=by if left else ())  # at last, the server says what is taken
+            # In the last round, the server reports which constraint is violated.
+            added = self._insert(sent, skip_existing=left > 0 and not is_deferrable)
             if len(added) == len(new):
                 stored |= zip(new, added, strict=True)
                 for numbers in groups:
                     changes = {n: objects.renewed(held[n], differing[n]) | rows[n] for n in numbers if n in differing}
-                    stored |= self._numbered(objects.sql.replace, changes, by)
+                    replace = partial(objects.sql.replace, compared=[differing[number] for number in changes])
+                    stored |= self._numbered(replace, changes, by)
             if len(stored) == len(rows):
                 return stored
         raise self._transaction.fail(
             ConflictError(f"a {self._model.name} is deleted as often as it is put", retryable=True)
         )
 
+    def _compare(
+        self, rows: list[Sent], groups: list[list[int]], by: Names, stored: dict[int, Row]
+    ) -> tuple[dict[int, Row], bool]:
+        """Add the rows that are stored unchanged to `stored`.
+
+        Returns the stored rows that differ, and whether the table has a deferrable constraint.
+
+        Raises:
+            InvalidInputError: The server finds two of the keys equal, as it may under a collation that ignores case.
+        """
+        objects = objects_of(self._model)
+        differing: dict[int, Row] = {}
+        for numbers in groups:
+            missing = {number: rows[number] for number in numbers if number not in stored}
+            for number, compared in self._numbered(objects.sql.compare, missing, by):
+                (differing if compared[-1] or number == DEFERRABLE else stored)[number] = compared[:-1]
+        is_deferrable = differing.pop(DEFERRABLE, None) is not None
+        found = [*stored.values(), *differing.values()]
+        if len(found) > 1 and len(set(map(repr, self._model.identities(found)))) < len(found):
+            raise self._transaction.fail(objects.duplicate_key(by))
+        return differing, is_deferrable
+
     def _numbered(
         self, statement: Callable[[list[Sent], Names], Bound], rows: dict[int, Sent], by: Names
     ) -> list[tuple[int, Row]]:
         """Execute a statement about some alike rows, and return what it has of each with the number of that."""
-        numbers = list(rows)
-        answered = self._transaction.fetch_all(*statement([*rows.values()], by)) if rows else []
+        numbers, sent = [*rows, DEFERRABLE], [*rows.values()]
+        answered = self._write(statement(sent, by), sent) if rows else []
         return [(numbers[int(row[-1])], row[:-1]) for row in answered]
 
     def _take(self, entities: list[M], rows: list[Row], *, is_added: bool = False) -> list[M]:
@@ -195,19 +233,15 @@ class ModelRepository(ModelReader[M]):
         Raises:
             ConflictError: Somebody has changed what it holds.
         """
-        name, version, named = (
-            self._model.name,
-            objects_of(self._model).columns.version,
-            key[0] if len(key) == 1 else (*key,),
-        )
+        name, version = self._model.name, objects_of(self._model).columns.version
+        described = f"the {name} {self._model.describe_key(key)}"
         actual: Any = version and getattr(stored, version)
         if expected is None or actual == expected:
-            raise ConflictError(f"the {name} {named!r} was added anew meanwhile, or a policy keeps it as it is")
+            raise ConflictError(f"{described} was added anew meanwhile, or a policy keeps it as it is")
         if actual == getattr(entity, UNDONE, None) or differ_unlisted(stored, entity):
             return actual
         raise ConflictError(
-            f"the {name} {named!r} was read in version {expected}, but has version {actual}; read it and "
-            "change it again",
+            f"{described} was read in version {expected}, but has version {actual}; read it and change it again",
             actual=actual,
-            compared=(name, named, expected),
+            compared=(name, key[0] if len(key) == 1 else (*key,), expected),
         )

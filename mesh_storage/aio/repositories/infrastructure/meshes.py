@@ -5,15 +5,17 @@ from __future__ import annotations
 import hashlib
 import hmac
 import secrets
+from typing import Any
 
 from mesh_storage.aio.postgres.concurrency import call_blocking
 from mesh_storage.aio.repositories.models import AsyncModelRepository
 from mesh_storage.aio.repositories.reading import Load
 from mesh_storage.errors import NotFoundError
 from mesh_storage.models import Mesh
+from mesh_storage.models.type_variables import MeshT
 from mesh_storage.postgres.statement import Statement
 from mesh_storage.statements import checks
-from mesh_storage.statements.mapped.model import model_of
+from mesh_storage.statements.mapped.model import Model, model_of
 
 _MESHES = model_of(Mesh)
 _ADMISSION = Statement("SELECT allow_join, mesh_join_key_hash FROM mesh WHERE mesh_id = :id")
@@ -24,12 +26,12 @@ _SET_JOIN_KEY_HASH = Statement("UPDATE mesh SET mesh_join_key_hash = :hash, upda
 _COST, _BLOCK_SIZE, _PARALLELIZATION = 2**14, 8, 1
 
 
-class AsyncMeshRepository(AsyncModelRepository[Mesh]):
+class AsyncMeshRepository(AsyncModelRepository[MeshT]):
     """The repository of meshes."""
 
-    _model = _MESHES
+    _model: Model[Any] = _MESHES
 
-    async def get_by_name(self, name: str, *, load: Load = ()) -> Mesh:
+    async def get_by_name(self, name: str, *, load: Load = ()) -> MeshT:
         """Return the mesh with this name, and with the relationships of `load`.
 
         Raises:

@@ -7,25 +7,32 @@ from typing import Any
 
 from sqlalchemy.orm import QueryableAttribute
 
+from mesh_storage.aio.postgres.transaction import AsyncTransaction
 from mesh_storage.aio.repositories.models import AsyncModelRepository
 from mesh_storage.aio.repositories.reading import Load
 from mesh_storage.models import Node, NodeState
+from mesh_storage.models.type_variables import NodeT
 from mesh_storage.postgres.statement import Row
 from mesh_storage.postgres.timestamps import FIRST
 from mesh_storage.statements import checks
 from mesh_storage.statements.changes import AGGREGATES
 from mesh_storage.statements.mapped.listing import Listing, OrderBy
+from mesh_storage.statements.mapped.model import Model
 from mesh_storage.statements.mapped.queries import Criterion
-from mesh_storage.statements.node_listings import NODES, WITH_STATES, NodeListing, NodeOrder
+from mesh_storage.statements.node_listings import NODES, NodeListing, NodeOrder, with_states
 from mesh_storage.statements.pages import MAX_ROWS, Page
 
 
-class AsyncNodeRepository(AsyncModelRepository[Node]):
+class AsyncNodeRepository(AsyncModelRepository[NodeT]):
     """The repository of nodes."""
 
-    _model = NODES
+    _model: Model[Any] = NODES
 
-    async def get_by_name(self, name: str, mesh_id: str | None = None, *, load: Load = ()) -> Node:
+    def __init__(self, transaction: AsyncTransaction, model: Model[NodeT] | None = None) -> None:
+        super().__init__(transaction, model)
+        self._prefers_id = model is not None
+
+    async def get_by_name(self, name: str, mesh_id: str | None = None, *, load: Load = ()) -> NodeT:
         """Return the node with this name; no two nodes have the same, whatever their meshes.
 
         Args:
@@ -39,10 +46,16 @@ class AsyncNodeRepository(AsyncModelRepository[Node]):
         return await self._named(name, load, **{} if mesh_id is None else {"mesh_id": checks.text("mesh_id", mesh_id)})
 
     async def put_many(
-        self, entities: Iterable[Node], *, by: Iterable[QueryableAttribute[Any]] | None = None
-    ) -> list[Node]:
-        """Register nodes, as `put` does with one: by their mesh and name, so that one that is known keeps its id."""
-        return await super().put_many(entities, by=(Node.mesh_id, Node.name) if by is None else by)
+        self, entities: Iterable[NodeT], *, by: Iterable[QueryableAttribute[Any]] | None = None
+    ) -> list[NodeT]:
+        """Register nodes, as `put` does with one: by their mesh and name, so that one that is known keeps its id.
+
+        `uow.repository` of a node class finds the nodes by their ids instead if any of the objects has an id.
+        """
+        listed = checks.many("entities", entities)
+        if by is None and not (self._prefers_id and any(map(_has_id, listed))):
+            by = (Node.mesh_id, Node.name)
+        return await super().put_many(listed, by=by)
 
     async def page(
         self,
@@ -55,7 +68,7 @@ class AsyncNodeRepository(AsyncModelRepository[Node]):
         load: Load = (),
         after: str | None = None,
         limit: int = 100,
-    ) -> Page[Node]:
+    ) -> Page[NodeT]:
         """Return up to `limit` (at most 10,000) nodes in an order, starting after the cursor `after`.
 
         Args:
@@ -75,7 +88,13 @@ class AsyncNodeRepository(AsyncModelRepository[Node]):
             InvalidInputError: An argument is invalid; names it.
         """
         listing = NodeListing(
-            criteria, order_by, mesh_id=mesh_id, status=status, region_id=region_id, name_contains=name_contains
+            self._model,
+            criteria,
+            order_by,
+            mesh_id=mesh_id,
+            status=status,
+            region_id=region_id,
+            name_contains=name_contains,
         )
         return await self._page(listing, load, after, limit)
 
@@ -89,10 +108,16 @@ class AsyncNodeRepository(AsyncModelRepository[Node]):
         order_by: NodeOrder | OrderBy = "id",
         load: Load = (),
         batch_size: int = 1000,
-    ) -> AsyncGenerator[Node, None]:
+    ) -> AsyncGenerator[NodeT, None]:
         """Yield all nodes that `page` lists, with at most `batch_size` in memory."""
         listing = NodeListing(
-            criteria, order_by, mesh_id=mesh_id, status=status, region_id=region_id, name_contains=name_contains
+            self._model,
+            criteria,
+            order_by,
+            mesh_id=mesh_id,
+            status=status,
+            region_id=region_id,
+            name_contains=name_contains,
         )
         return self._stream(listing, load, batch_size)
 
@@ -108,29 +133,40 @@ class AsyncNodeRepository(AsyncModelRepository[Node]):
         """Return the exact number of nodes that `page` lists, which takes a full scan, in whatever order."""
         return await super().count(
             *NodeListing(
-                criteria, order_by, mesh_id=mesh_id, status=status, region_id=region_id, name_contains=name_contains
+                self._model,
+                criteria,
+                order_by,
+                mesh_id=mesh_id,
+                status=status,
+                region_id=region_id,
+                name_contains=name_contains,
             ).criteria
         )
 
     def with_state(
         self, *criteria: Criterion, mesh_id: str | None = None, batch_size: int = 1000
-    ) -> AsyncGenerator[tuple[Node, NodeState | None], None]:
+    ) -> AsyncGenerator[tuple[NodeT, NodeState | None], None]:
         """Yield each node that matches with its runtime state (None if it has none), in id order.
 
         That is the state under the id or the name of the node, whichever was stored last.
         """
         of_mesh = [] if mesh_id is None else [Node.mesh_id == checks.text("mesh_id", mesh_id)]
-        listing = Listing(NODES, [*criteria, *of_mesh], None, WITH_STATES)
+        listing = Listing(self._model, [*criteria, *of_mesh], None, with_states(self._model))
         batches = self._batches(listing, checks.integer("batch_size", batch_size, 1, MAX_ROWS))
-        return (both async for rows in batches for both in _load_both(rows))
+        return (both async for rows in batches for both in _load_both(self._model, rows))
 
 
-def _load_both(rows: list[Row]) -> list[tuple[Node, NodeState | None]]:
+def _has_id(node: object) -> bool:
+    return isinstance(node, Node) and vars(node).get("id") is not None
+
+
+def _load_both(model: Model[NodeT], rows: list[Row]) -> list[tuple[NodeT, NodeState | None]]:
     of_states = AGGREGATES["node_states"]
-    start, width = len(NODES.columns), len(of_states.names)
+    start, width = len(model.selected.selected_columns), len(of_states.names)
     state_rows = [row[begin : begin + width] for begin in (start, start + width) for row in rows if row[begin]]
-    states = {state.node_id: state for state in of_states.load.many(state_rows)}
-    return [(node, _latest(states.get(node.id), states.get(node.name))) for node in NODES.load(rows)]
+    load = of_states.load.many if model.is_binary else of_states.load.many_of_values  # psycopg decodes textual JSON
+    states = {state.node_id: state for state in load(state_rows)}
+    return [(node, _latest(states.get(node.id), states.get(node.name))) for node in model.load(rows)]
 
 
 def _latest(by_id: NodeState | None, by_name: NodeState | None) -> NodeState | None:

@@ -7,12 +7,14 @@ from __future__ import annotations
 import hashlib
 import hmac
 import secrets
+from typing import Any
 
 from mesh_storage.errors import NotFoundError
 from mesh_storage.models import Mesh
+from mesh_storage.models.type_variables import MeshT
 from mesh_storage.postgres.statement import Statement
 from mesh_storage.statements import checks
-from mesh_storage.statements.mapped.model import model_of
+from mesh_storage.statements.mapped.model import Model, model_of
 from mesh_storage.sync.postgres.concurrency import call_blocking
 from mesh_storage.sync.repositories.models import ModelRepository
 from mesh_storage.sync.repositories.reading import Load
@@ -26,12 +28,12 @@ _SET_JOIN_KEY_HASH = Statement("UPDATE mesh SET mesh_join_key_hash = :hash, upda
 _COST, _BLOCK_SIZE, _PARALLELIZATION = 2**14, 8, 1
 
 
-class MeshRepository(ModelRepository[Mesh]):
+class MeshRepository(ModelRepository[MeshT]):
     """The repository of meshes."""
 
-    _model = _MESHES
+    _model: Model[Any] = _MESHES
 
-    def get_by_name(self, name: str, *, load: Load = ()) -> Mesh:
+    def get_by_name(self, name: str, *, load: Load = ()) -> MeshT:
         """Return the mesh with this name, and with the relationships of `load`.
 
         Raises:

@@ -1,0 +1,101 @@
+"""Send a large statement in time proportional to its size.
+
+On a non-blocking socket, libpq moves all unsent data to the front of its buffer after each partial write. A Unix-domain
+socket accepts about 200 KiB per write, so libpq copies 160 GiB to send 256 MiB. The rest of a large statement is
+therefore written to a blocking socket, by a separate thread that the caller can stop at any time.
+"""
+
+from __future__ import annotations
+
+import ctypes
+import os
+import socket
+import struct
+import sys
+from collections.abc import Callable, Generator
+from concurrent.futures import Future, wait
+from contextlib import contextmanager, suppress
+from enum import Enum
+from functools import cache, partial
+from typing import Any, Literal, TypeVar, cast
+
+from psycopg import pq
+from psycopg.abc import PQGen
+from psycopg.pq.abc import PGconn
+from psycopg.waiting import WAIT_W, Ready
+
+from mesh_storage.postgres.connecting import in_thread
+
+T = TypeVar("T")
+
+_PARTIAL_WRITES = 4
+"""The number of waits for buffer space after which a statement counts as large."""
+_WRITE_TIMEOUT = struct.pack("@ll", 0, 250_000)
+"""After 250 ms a blocked write returns, so that libpq can read: the server may itself be blocked on a write."""
+_READ_TIMEOUT = struct.pack("@ll", 0, 1)
+"""The shortest possible timeout, because libpq expects that a read does not block."""
+
+
+class Send(Enum):
+    """The result of `until_large_send` if the generator has not finished."""
+
+    LARGE = "large"
+
+
+def until_large_send(
+    gen: PQGen[T], has_unsent_data: Callable[[], object], *, resume: bool
+) -> PQGen[T | Literal[Send.LARGE]]:
+    """Run a psycopg generator until it finishes, or until it turns out to be sending a large statement."""
+    writes = 0
+    try:
+        state = gen.send(Ready.NONE) if resume else next(gen)
+        while True:
+            writes = writes + 1 if state & WAIT_W else 0
+            if writes > _PARTIAL_WRITES and has_unsent_data():
+                return Send.LARGE
+            state = gen.send((yield state) or Ready.NONE)
+    except StopIteration as end:
+        result: T = end.value
+        return result
+
+
+@contextmanager
+def sending_in_thread(pgconn: PGconn) -> Generator[Future[None]]:
+    """Send the contents of libpq's output buffer in a thread, and yield the future to wait for.
+
+    The block must not use the connection. If the block ends before the future, the socket is shut down.
+    """
+    flush = _flush_without_gil(pgconn)
+
+    def send() -> None:
+        while flush() == 1:  # libpq reports an error when the response is read
+            pass
+
+    with socket.socket(fileno=os.dup(pgconn.socket)) as duplicate:
+        duplicate.setsockopt(socket.SOL_SOCKET, socket.SO_SNDTIMEO, _WRITE_TIMEOUT)
+        duplicate.setsockopt(socket.SOL_SOCKET, socket.SO_RCVTIMEO, _READ_TIMEOUT)
+        duplicate.setblocking(True)
+        try:
+            sent = in_thread(send, name="mesh_storage send")
+            try:
+                yield sent
+            finally:
+                if not sent.done():
+                    with suppress(OSError):  # the server has closed the connection already
+                        duplicate.shutdown(socket.SHUT_RDWR)
+                    wait([sent])
+        finally:
+            duplicate.setblocking(False)
+
+
+def _flush_without_gil(pgconn: PGconn) -> Callable[[], int]:
+    """Return a function that calls `PQflush`. psycopg's C implementation would hold the GIL while the call blocks."""
+    if pq.__impl__ == "python":
+        return pgconn.flush
+    return partial(_libpq().PQflush, ctypes.c_void_p(cast("Any", pgconn).pgconn_ptr))
+
+
+@cache
+def _libpq() -> ctypes.CDLL:
+    """Return a handle on psycopg's extension module, which resolves the symbols of the libpq that it is linked to."""
+    return ctypes.CDLL(sys.modules[pq.PGconn.__module__].__file__)

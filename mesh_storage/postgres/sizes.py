@@ -1,0 +1,139 @@
+"""Measure a nested value without expanding it.
+
+A list or dict may contain the same object many times, so a value that takes a few hundred bytes of memory can take
+terabytes as JSON or as an array. Every serializer would write all of that before it fails.
+"""
+
+from __future__ import annotations
+
+import pickle
+from collections.abc import Collection, Iterable
+from itertools import chain
+from typing import Any, NoReturn
+
+from mesh_storage.errors import InvalidInputError
+
+MAX_DEPTH = 200
+"""Maximum nesting depth of lists and dicts: the limit of pydantic-core's fast parser."""
+MAX_VALUE_BYTES = 2**28 - 1
+"""Maximum size of a nested value: the capacity of jsonb (PostgreSQL manual, 8.14)."""
+MAX_STATEMENT_BYTES = 2**30 - 2**20
+"""Maximum size of one parameter. The server closes the connection if a message exceeds 1 GiB."""
+
+_SMALL_BYTES = 2**23
+_MEMBER_BYTES = 4
+"""The overhead in jsonb of each key, value and container."""
+_NUMBER_BYTES = 6
+"""The smallest size of a number in jsonb."""
+_CONTAINERS = (dict, list, tuple, set, frozenset)
+
+
+class CallTooLargeError(InvalidInputError):
+    """The values of one call are too large together, so that no single value is at fault."""
+
+
+class _BuiltinPickler(pickle.Pickler):
+    """A pickler that rejects all but built-in types, so that it runs no code of the application."""
+
+    def reducer_override(self, _: object, /) -> NoReturn:
+        raise ValueError
+
+
+class _Counter:
+    """A file that discards its data, and raises `ValueError` after `_SMALL_BYTES`."""
+
+    size = 0
+
+    def write(self, data: Any, /) -> None:
+        self.size += len(data)
+        if self.size > _SMALL_BYTES:
+            raise ValueError
+
+
+def _is_small_builtin(value: object) -> bool:
+    """Return whether a value consists of built-in types and expands to at most 8 MiB.
+
+    This test runs in C, and spares ordinary values the much slower `_check_expanded_size`.
+    """
+    pickler = _BuiltinPickler(_Counter(), 4)
+    pickler.fast = True  # no memo: a repeated object is written each time
+    try:
+        pickler.dump(value)
+    except (ValueError, RecursionError, MemoryError):
+        return False
+    return True
+
+
+def check_nested_size(values: list[Any], field: str) -> bool:
+    """Reject oversized values, and return whether the values are small and consist of built-in types.
+
+    Raises:
+        InvalidInputError: A value is larger than `MAX_VALUE_BYTES` or nested deeper than `MAX_DEPTH`, or the values
+            together are larger than `MAX_STATEMENT_BYTES`.
+    """
+    if _is_small_builtin(values):
+        return True
+    _check_expanded_size(values, field)
+    return False
+
+
+def _check_expanded_size(values: Iterable[object], field: str) -> None:
+    """Check the size of nested values, in time proportional to the memory that they occupy."""
+    known: dict[int, int] = {}
+
+    def measure(part: Any, depth: int) -> int:
+        if not isinstance(part, (str, *_CONTAINERS)):
+            return _scalar_size(part)
+        item: Any = part
+        size = len(item) if isinstance(item, str) and item.isascii() else known.get(id(item))
+        if size is None:
+            size = known[id(item)] = _utf8_size(item) if isinstance(item, str) else measure_members(item, depth)
+        return size
+
+    def measure_members(container: Any, depth: int) -> int:
+        if depth == 0:
+            raise InvalidInputError(f"{field} is nested deeper than {MAX_DEPTH} levels", field=field)
+        values: Collection[Any] = container.values() if issubclass(container.__class__, dict) else ()
+        size = _MEMBER_BYTES * (1 + len(container) + len(values))
+        for member in chain(container, values):
+            size += measure(member, depth - 1)
+            if size > MAX_VALUE_BYTES:
+                break
+        return size
+
+    total = 0
+    for value in values:
+        value_size = measure(value, MAX_DEPTH)
+        if value_size > MAX_VALUE_BYTES:
+            raise InvalidInputError(
+                f"{field} has more than {MAX_VALUE_BYTES} bytes of text and members, counting each repetition of a "
+                "member; split the value",
+                field=field,
+            )
+        total += value_size
+        check_statement_size(field, total)
+
+
+def check_statement_size(field: str, size: int) -> None:
+    """Reject values that together do not fit into one statement."""
+    if size > MAX_STATEMENT_BYTES:
+        raise CallTooLargeError(
+            f"{field} exceeds the limit of {MAX_STATEMENT_BYTES} bytes for one call; pass fewer or smaller values",
+            field=field,
+        )
+
+
+def _scalar_size(value: object) -> int:
+    if isinstance(value, (bytes, bytearray)):
+        return len(value)
+    if isinstance(value, bool) or not isinstance(value, (int, float)):
+        return 0
+    return _NUMBER_BYTES + (value.bit_length() // 8 if isinstance(value, int) else 0)
+
+
+def _utf8_size(text: str) -> int:
+    """Return the size of a string in UTF-8, or a lower bound above the limit, without copying all of the string."""
+    if len(text) > MAX_VALUE_BYTES:
+        return len(text)
+    step = 2**20
+    return sum(len(text[start : start + step].encode(errors="surrogatepass")) for start in range(0, len(text), step))

@@ -1,0 +1,32 @@
+"""Read data that the TLS library has decrypted but libpq has not fetched.
+
+libpq reads only as much of a TLS record as fits into its buffer. The TLS library keeps the rest, which does not make
+the socket readable. If a response ends in that rest, a wait on the socket would last until its timeout.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import TypeVar
+
+from psycopg.abc import PQGen
+from psycopg.waiting import READY_R, WAIT_R, Ready
+
+T = TypeVar("T")
+
+
+def reading_buffered_data(gen: PQGen[T], is_readable: Callable[[], object]) -> PQGen[T]:
+    """Run a psycopg generator, and let it read once more before each wait on an empty socket.
+
+    One read is enough: a record has at most 16 KiB, and libpq offers at least 8 KiB to each read. If a new record
+    arrives between the check and the read, the periodic wake-up of the wait repeats both.
+    """
+    try:
+        state = next(gen)
+        while True:
+            if state == WAIT_R and not is_readable():
+                state = gen.send(READY_R)
+            state = gen.send((yield state) or Ready.NONE)
+    except StopIteration as end:
+        result: T = end.value
+        return result

@@ -1,0 +1,53 @@
+"""Find the attribute whose value the server rejected.
+
+Values of types such as INET are sent as text and cast by the server. The error of a failed cast names no column, but it
+quotes the text or names the type.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Mapping, Sequence
+from typing import Any
+
+import psycopg
+
+from mesh_storage.errors import QUOTED, InvalidInputError
+from mesh_storage.statements.mapped.values import Values
+
+_DATA_EXCEPTION = "22"
+
+
+def with_field(
+    error: InvalidInputError, columns: Mapping[str, Values], rows: Sequence[Mapping[str, Any]]
+) -> InvalidInputError | None:
+    """Return an error that names the rejected attribute of the written rows, or None if that cannot be determined."""
+    cause = error.__cause__
+    if error.field is not None or not isinstance(cause, psycopg.Error) or cause.diag.context:  # such as a trigger
+        return None
+    diag = cause.diag
+    if not (diag.datatype_name or (cause.sqlstate or "").startswith(_DATA_EXCEPTION)):
+        return None
+    sent = {name: [row[name] for row in rows if isinstance(row.get(name), str)] for name in columns}
+    quoted = QUOTED.search(diag.message_primary or "")
+    unquoted = QUOTED.sub("", diag.message_primary or "")
+    words = {diag.datatype_name, *re.findall(r"\w+", unquoted), (diag.source_file or "").removesuffix(".c")}
+
+    def evidence(name: str) -> tuple[bool, bool, bool]:
+        text = quoted[0][1:-1] if quoted else None
+        contains_text = text is not None and any(text in value for value in sent[name])
+        return contains_text, not words.isdisjoint(columns[name].type_words), text in sent[name]
+
+    ranked = sorted(((evidence(name), name) for name in columns if sent[name] and columns[name].is_cast), reverse=True)
+    if not ranked or not any(ranked[0][0]):
+        return None
+    best, name = ranked[0]
+    if not best[0] and len(ranked) > 1 and ranked[1][0] == best:  # several columns have this type
+        return None
+    values = columns[name]
+    return InvalidInputError(
+        f"{values.field} has a value that is not a valid {values.type_name}: {error}",
+        field=values.field,
+        sqlstate=error.sqlstate,
+        constraint=error.constraint,
+    )

@@ -1,0 +1,73 @@
+"""Subclasses of `Mesh` and `Route` with application columns. test_devices.py runs these tests."""
+
+from __future__ import annotations
+
+import copy
+import pickle
+
+import pytest
+from sqlalchemy import select, text
+from sqlalchemy.orm import Mapped, mapped_column, undefer
+
+from mesh_storage import ConflictError, InvalidInputError, Mesh, Route
+from tests.given import node
+
+
+class Tenant(Mesh):
+    plan: Mapped[str | None] = mapped_column(default=None)
+
+
+class Reseller(Tenant):
+    margin: Mapped[int | None] = mapped_column(default=None)
+
+
+class Tunnel(Route):
+    cipher: Mapped[str | None] = mapped_column(default=None)
+
+
+@pytest.fixture
+def uow(storage):
+    """Yield a unit of work that has added the columns. Its rollback removes them."""
+    with storage.unit_of_work() as uow:
+        uow.session.execute(text("ALTER TABLE mesh ADD plan varchar, ADD margin int"))
+        uow.session.execute(text("ALTER TABLE routes ADD cipher varchar"))
+        yield uow
+
+
+@pytest.mark.parametrize("model", [Mesh, Tenant, Reseller])
+def test_join_key_hash_is_absent_from_vars_and_pickles(uow, model):
+    repository = uow.repository(model)
+    key = repository.add(model(name="acme")).id
+    repository.set_join_key(key, "s3cret")
+    stored = uow.session.scalar(text("SELECT mesh_join_key_hash FROM mesh"))
+    read = [repository.get(key), repository.get_by_name("acme"), *repository.page().items, *repository.stream()]
+    read += [repository.put(model(id=key, name="acme")), copy.copy(read[0])]
+    assert {each.join_key_hash for each in read} == {stored}
+    for each in [*read, uow.session.get(model, key)]:
+        assert stored not in repr(vars(each))
+        assert stored.encode() not in pickle.dumps(each)
+    uow.session.expunge_all()
+    assert uow.session.scalars(select(model).options(undefer(model.join_key_hash))).one().join_key_hash == stored
+
+
+@pytest.mark.parametrize("model", [Mesh, Tenant, Reseller])
+def test_update_neither_conflicts_with_nor_overwrites_a_new_join_key(uow, model):
+    repository = uow.repository(model)
+    mesh = repository.get(repository.add(model(name="acme", allow_join=True)).id)
+    stale = repository.get(mesh.id)
+    repository.set_join_key(mesh.id, "s3cret")
+    mesh.description = "changed"
+    repository.update(mesh)
+    assert (repository.admits(mesh.id, "s3cret"), repository.admits(mesh.id, "wrong")) == (True, False)
+    with pytest.raises(ConflictError):
+        repository.update(stale)
+    with pytest.raises(InvalidInputError, match="set_join_key"):
+        repository.add(model(name="other", join_key_hash="plain text"))
+
+
+def test_repository_of_a_route_subclass_has_the_route_methods(uow):
+    a, b = uow.nodes.add_many([node("a"), node("b")])
+    tunnels = uow.repository(Tunnel)
+    tunnels.add(Tunnel(source_node_id=a.id, target_node_id=b.id, bidirectional=True, cipher="aes"))
+    assert [each.cipher for each in [*tunnels.between(b.id, a.id), *tunnels.for_node(a.id)]] == ["aes", "aes"]
+    assert [type(each) for each in uow.routes.for_node(b.id)] == [Route]

@@ -1,0 +1,115 @@
+"""The work that `uow.session` does for a call depends on the rows of that call, not on the size of the session."""
+
+from __future__ import annotations
+
+from contextlib import contextmanager
+
+import pytest
+import sqlalchemy as sa
+from sqlalchemy.orm import with_loader_criteria
+
+from mesh_storage import LogEntry, StateEntry
+from mesh_storage.postgres import held
+from tests.own_models.models import Person, Run, Team
+
+ROWS = 40
+
+
+@contextmanager
+def fetched_rows():
+    """Yield a list that receives the row count of each SELECT."""
+    counts = []
+
+    def note(_connection, cursor, statement, *_):
+        if statement.startswith("SELECT"):
+            counts.append(cursor.rowcount)
+
+    sa.event.listen(sa.Engine, "after_cursor_execute", note)
+    try:
+        yield counts
+    finally:
+        sa.event.remove(sa.Engine, "after_cursor_execute", note)
+
+
+@pytest.fixture
+def comparisons(monkeypatch):
+    """Return a list that receives each JSON value that the session compares with its stored form."""
+    compared, differs = [], held.differs
+    monkeypatch.setattr(held, "differs", lambda value, stored: compared.append(value) or differs(value, stored))
+    return compared
+
+
+@pytest.fixture
+def teams(uow):
+    uow.repository(Team).add_many(Team(name=f"t{n:02}", labels={"n": n}) for n in range(ROWS))
+    return uow.session.scalars(sa.select(Team).order_by(Team.name)).all()
+
+
+WRITES = {
+    "put": lambda runs: runs.put(Run(command="c", number=3, status="done")),
+    "update": lambda runs: runs.update(Run(command="c", number=3, status="done")),
+    "delete": lambda runs: runs.delete("c", 3),
+    "delete_many": lambda runs: runs.delete_many(sa.text('"limit" = :id').bindparams(id=3)),
+}
+
+
+@pytest.mark.parametrize("write", WRITES)
+def test_session_reloads_only_the_written_rows(uow, write):
+    runs = uow.repository(Run)
+    runs.add_many(Run(command="c", number=n) for n in range(ROWS))
+    loaded = uow.session.scalars(sa.select(Run).order_by(Run.number)).all()
+    with fetched_rows() as counts:
+        WRITES[write](runs)
+    assert sum(counts) <= 2
+    assert sa.inspect(loaded[3]).detached if write.startswith("delete") else loaded[3].status == "done"
+    assert sa.inspect(loaded[4]).persistent
+
+
+def test_session_reloads_only_the_written_range_of_runtime_rows(uow):
+    uow.state.put_many({f"{n:02}": b"v" for n in range(ROWS)})
+    for index in range(1, ROWS + 1):
+        uow.consensus_log.append(1, index, {})
+    states = uow.session.scalars(sa.select(StateEntry).order_by(StateEntry.key)).all()
+    entries = uow.session.scalars(sa.select(LogEntry).order_by(LogEntry.index)).all()
+    with fetched_rows() as counts:
+        uow.consensus_log.append(1, ROWS + 1, {})
+        uow.state.delete_prefix("1")
+    assert sum(counts) <= 2
+    assert [sa.inspect(each).persistent for each in states] == [not 10 <= n < 20 for n in range(ROWS)]
+    assert all(sa.inspect(each).persistent for each in entries)
+
+
+def test_single_reads_and_writes_do_not_compare_the_json_of_other_objects(uow, teams, comparisons):
+    for team in teams:
+        assert uow.session.get(Person, 1) is None
+        assert uow.session.scalars(sa.select(Team).where(Team.name == team.name)).one() is team
+        uow.repository(Team).put(Team(name=team.name, floor=1))
+        team.motto = "changed"
+    assert len(comparisons) <= 3 * ROWS
+
+
+QUERIES = {
+    "criterion": lambda session: session.scalars(sa.select(Team).where(Team.labels.contains({"new": 1}))).all(),
+    "column": lambda session: [each for each in session.scalars(sa.select(Team.labels)) if "new" in each],
+    "text": lambda session: session.scalars(sa.select(Team).where(sa.text("labels ->> 'new' = '1'"))).all(),
+    "loader criteria": lambda session: session.scalars(
+        sa.select(Team).options(with_loader_criteria(Team, Team.labels.contains({"new": 1})))
+    ).all(),
+    "populate_existing": lambda session: "new" in session.get(Team, "t00", populate_existing=True).labels,
+}
+
+
+@pytest.mark.parametrize("query", QUERIES)
+def test_query_that_depends_on_json_sees_a_change_in_place(uow, teams, query):
+    teams[0].labels["new"] = 1
+    assert QUERIES[query](uow.session)
+
+
+def test_change_in_place_survives_flushes_that_do_not_compare_everything(storage, uow, teams):
+    for team in teams[:3]:
+        team.labels["new"] = 1
+    teams[1].motto = "changed"
+    teams[2].labels = dict(teams[2].labels)
+    assert uow.session.get(Person, 1) is None
+    uow.commit()
+    assert storage.run(lambda other: other.repository(Team).count(Team.labels.contains({"new": 1}))) == 3

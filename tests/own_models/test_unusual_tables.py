@@ -1,0 +1,266 @@
+"""Repositories on tables with deferrable constraints, loosely compared keys, and names that the library also uses."""
+
+from __future__ import annotations
+
+import enum
+import math
+import uuid
+from contextlib import nullcontext
+from datetime import UTC, datetime, timedelta
+from decimal import Decimal
+
+import pytest
+import sqlalchemy as sa
+from sqlalchemy.dialects import postgresql as pg
+from sqlalchemy.orm import Mapped, mapped_column
+
+from mesh_storage import AlreadyExistsError, InvalidInputError, MeshStorage, NotFoundError
+from mesh_storage.models import Base
+from mesh_storage.postgres.prepared import MOST_PREPARED
+from tests.contract.conftest import opener
+from tests.given import at_once, executed, listed, refused
+from tests.own_tables import migrate
+
+
+class Unusual(Base):
+    __abstract__ = True
+    metadata = sa.MetaData()
+
+
+class Seat(Unusual):
+    __tablename__ = "50% of seats"
+    id: Mapped[int] = mapped_column(primary_key=True)
+    rank: Mapped[int]
+    owner: Mapped[str] = mapped_column(default="")
+    __table_args__ = (sa.UniqueConstraint("rank", name="seat_rank"),)
+
+
+class Channel(Unusual):
+    __tablename__ = "channels"
+    id: Mapped[int] = mapped_column(primary_key=True)
+    mhz: Mapped[Decimal | None] = mapped_column(sa.Numeric(10, 2), unique=True)
+    address: Mapped[str | None] = mapped_column(pg.INET, unique=True)
+    code: Mapped[str | None] = mapped_column(sa.CHAR(4), unique=True)
+    gateway: Mapped[str | None] = mapped_column(pg.INET)
+    network: Mapped[str | None] = mapped_column(pg.CIDR)
+    mac: Mapped[str | None] = mapped_column(pg.MACADDR)
+    peers: Mapped[list[str] | None] = mapped_column(pg.ARRAY(pg.INET))
+    band: Mapped[pg.Range[int] | None] = mapped_column(pg.INT4RANGE)
+    note: Mapped[str] = mapped_column(default="")
+
+
+class Input(Unusual):
+    __tablename__ = "input"
+    id: Mapped[int] = mapped_column(primary_key=True)
+    place: Mapped[str] = mapped_column(default="hall")
+    key: Mapped[int] = mapped_column(default=0)
+    number: Mapped[int] = mapped_column(default=0)
+    value_1: Mapped[int] = mapped_column(default=0)
+    value: Mapped[int] = mapped_column(default=0, onupdate=sa.column("value") + 1)
+
+
+class Token(Unusual):
+    __tablename__ = "tokens"
+    id: Mapped[uuid.UUID] = mapped_column(primary_key=True, default=uuid.uuid4)
+    floor: Mapped[int] = mapped_column(default=0)
+    seen: Mapped[datetime | None]
+
+
+class Phase(enum.Enum):
+    new = 1
+    old = 2
+
+
+class Rollout(Unusual):
+    __tablename__ = "rollouts"
+    id: Mapped[int] = mapped_column(primary_key=True)
+    phase: Mapped[Phase] = mapped_column(sa.Enum(Phase, name="phase"))
+
+
+@pytest.fixture(scope="module")
+def url(mesh_storage_databases):
+    with mesh_storage_databases.fresh() as made:
+        migrate(made, lambda op: Unusual.metadata.create_all(op.get_bind()))
+        yield made
+
+
+@pytest.fixture(params=["sync", "asyncio"])
+def storage(request, url, raw, monkeypatch):
+    monkeypatch.setattr("mesh_storage.postgres.prepared.PLAN_LIFE_S", math.inf)
+    for table in Unusual.metadata.tables:
+        raw.execute(f'DELETE FROM "{table}"')
+    with opener(request.param) as opens, opens(url) as opened:
+        yield opened
+
+
+@pytest.fixture(params=["DEFERRABLE", "INITIALLY DEFERRED"])
+def deferrable(request, storage, raw):  # noqa: ARG001 - the storage empties the table first
+    """Make the unique constraint deferrable in the database only: the model does not declare that."""
+    raw.execute(
+        f'ALTER TABLE "50% of seats" DROP CONSTRAINT seat_rank, ADD CONSTRAINT seat_rank UNIQUE (rank) {request.param}'
+    )
+
+
+@pytest.mark.usefixtures("deferrable")
+def test_put_works_with_a_deferrable_constraint(storage):
+    with storage.begin() as uow:
+        seats = uow.repository(Seat)
+        first = seats.put(Seat(rank=1, owner="a"), by=[Seat.rank])
+        again, new = seats.put_many([Seat(rank=1, owner="b"), Seat(rank=2)], by=[Seat.rank])
+        assert (again.id, seats.get(first.id).owner) == (first.id, "b")
+        seats.put_many([Seat(id=first.id, rank=2), Seat(id=new.id, rank=1), Seat(id=-1, rank=3)])
+        assert [each.id for each in seats.stream(order_by=Seat.rank)] == [new.id, first.id, -1]
+    with pytest.raises(AlreadyExistsError):
+        storage.run(lambda uow: uow.repository(Seat).put(Seat(id=-2, rank=3)))
+
+
+@pytest.mark.usefixtures("deferrable")
+def test_concurrent_puts_by_a_deferrable_key_return_the_same_rows(storage):
+    def put():
+        with storage.begin() as uow:
+            return [each.id for each in uow.repository(Seat).put_many([Seat(rank=n) for n in ranks], by=[Seat.rank])]
+
+    for start in range(0, 50, 5):
+        ranks = range(start, start + 5)
+        assert len(set(map(tuple, at_once(4, put)))) == 1
+
+
+@pytest.mark.parametrize("exists", [False, True])
+@pytest.mark.parametrize(
+    ("name", "spellings"),
+    [
+        ("mhz", (Decimal("868.1"), Decimal("868.10"))),
+        ("mhz", (868, 868.0)),
+        ("mhz", (Decimal("-0"), 0)),
+        ("address", ("10.0.0.1", "10.0.0.1/32")),
+        ("code", ("ab", "ab ")),
+    ],
+)
+def test_put_many_rejects_keys_that_the_server_finds_equal(storage, name, spellings, exists):
+    if exists:
+        storage.run(lambda uow: uow.repository(Channel).add(Channel(**{name: spellings[0]})))
+    twins = [Channel(**{name: key}, note=note) for key, note in zip(spellings, "ab", strict=True)]
+    with refused("entities"), storage.begin() as uow:
+        uow.repository(Channel).put_many(twins, by=[getattr(Channel, name)])
+    assert storage.run(lambda uow: [each.note for each in uow.repository(Channel).stream()]) == [""] * exists
+
+
+@pytest.mark.parametrize("call", ["add", "add_many", "put", "update"])
+@pytest.mark.parametrize(
+    ("name", "value"),
+    [
+        ("address", "s3cret"),
+        ("gateway", "10.0.0.1/99"),
+        ("network", "10.0.0.1/8"),
+        ("mac", "s3cret"),
+        ("peers", ["10.0.0.1", "s3cret"]),
+        ("band", pg.Range(5, 1)),
+        ("mhz", 10**8),
+    ],
+)
+def test_value_that_the_server_rejects_is_named_but_not_quoted(uow, call, name, value):
+    channels = uow.repository(Channel)
+    valid = {"address": "10.0.0.1", "gateway": "10.0.0.1", "mac": "08:00:2b:01:02:03", "mhz": 1, "note": "s3cret"}
+    channel = channels.add(Channel(**valid)) if call in ("put", "update") else Channel(**valid)
+    setattr(channel, name, value)
+    with refused(f"Channel.{name}") as error:
+        getattr(channels, call)([Channel(gateway="::1"), channel] if call == "add_many" else channel)
+    assert "s3cret" not in str(error.value)
+
+
+def test_errors_name_attributes_without_sql_or_values(uow):
+    tokens, channels, secret = uow.repository(Token), uow.repository(Channel), uuid.uuid4()
+    with pytest.raises(NotFoundError, match=r"^no Token matches the criteria on Token\.id, Token\.floor$"):
+        tokens.get(Token.floor > 7, sa.cast(Token.id, sa.Text) == str(secret))
+    for call in (tokens.get, tokens.delete):
+        with pytest.raises(NotFoundError, match=r"^there is no Token with this id$") as error:
+            call(secret)
+        assert error.value.key == secret
+    channels.add(Channel(code="s3cr"))
+    with pytest.raises(AlreadyExistsError, match=r"^Channel\.code: ") as duplicate:
+        channels.add(Channel(code="s3cr"))
+    assert "s3cr" not in str(duplicate.value)
+
+
+def test_names_of_columns_and_tables_do_not_collide_with_internal_names(uow):
+    rows = uow.repository(Input)
+    added = rows.add_many([Input(id=n, number=n, value_1=-n) for n in range(1, 6)])
+    criteria = Input.place == "hall", Input.key == 0, sa.text("id < :id").bindparams(id=9)
+    assert [each.id for each in listed(rows.page, *criteria, order_by=Input.number, limit=2)] == [1, 2, 3, 4, 5]
+    added[0].place = "yard"
+    assert rows.update(added[0]).value == 1
+    put = rows.put_many([Input(id=n, place="roof", number=7) for n in (1, 2)])
+    assert [(each.place, each.number, each.value_1, each.value) for each in put] == [
+        ("roof", 7, -1, 2),
+        ("roof", 7, -2, 1),
+    ]
+
+
+def test_in_list_of_mixed_types_matches_as_in_a_session(uow):
+    tokens, one, two = uow.repository(Token), uuid.UUID(int=1), uuid.UUID(int=2)
+    tokens.add_many([Token(id=one, floor=0), Token(id=two, floor=1)])
+    for criterion in (
+        *(Token.id.in_([one, two]), Token.id.in_([one, str(two)]), Token.id.not_in([one, str(one)])),
+        *(Token.floor.in_([0, 1]), Token.floor.in_([0, 1.0, None]), Token.floor.in_([0, Decimal(1)])),
+    ):
+        assert tokens.count(criterion) == uow.session.scalar(sa.select(sa.func.count()).where(criterion)) > 0
+
+
+def test_long_in_list_is_not_kept_prepared_and_a_too_long_list_is_invalid_input(uow):
+    tokens, times = (
+        uow.repository(Token),
+        [datetime(2030, 1, 1, tzinfo=UTC) + timedelta(seconds=n) for n in range(2000)],
+    )
+    tokens.add(Token(seen=times[-1]))
+    assert tokens.count(Token.seen.in_(times)) == 1
+    assert (
+        uow.session.scalar(sa.text("SELECT count(*) FROM pg_prepared_statements WHERE statement ~ 'count.*seen'")) == 0
+    )
+    with refused("criteria", "66000 parameters"):
+        tokens.count(Token.seen.in_(times * 33))
+    with pytest.raises(InvalidInputError, match="66000 parameters"):
+        uow.session.execute(sa.select(Token.id).where(Token.seen.in_(times * 33)))
+
+
+@pytest.mark.parametrize("with_listener", [False, True])
+@pytest.mark.parametrize("cleanup", ["DROP TYPE phase_before", "SELECT"], ids=["dropped", "renamed"])
+def test_replacing_an_enum_type_costs_one_attempt(storage, raw, cleanup, with_listener):
+    def work(uow):
+        rollouts = uow.repository(Rollout)
+        return rollouts.count(Rollout.phase == Phase.new), rollouts.count(Rollout.phase.in_([Phase.new]))
+
+    storage.run(lambda uow: uow.repository(Rollout).add(Rollout(phase=Phase.new)))
+    raw.execute("DROP TYPE IF EXISTS phase_before")
+    with executed() if with_listener else nullcontext():
+        for _ in range(8):  # psycopg prepares a statement at its sixth execution
+            assert storage.run(work) == (1, 1)
+        raw.execute(
+            "ALTER TYPE phase RENAME TO phase_before; CREATE TYPE phase AS ENUM ('new', 'paused', 'old');"
+            f"ALTER TABLE rollouts ALTER phase TYPE phase USING phase::text::phase; {cleanup}"
+        )
+        assert storage.run(work, attempts=2) == (1, 1)
+
+
+def test_prepared_statements_follow_the_search_path(storage, raw):
+    raw.execute(
+        "CREATE SCHEMA north; CREATE TYPE north.phase AS ENUM ('new', 'old');"
+        "CREATE TABLE north.rollouts AS SELECT n AS id, 'new'::north.phase AS phase FROM generate_series(1, 2) n"
+    )
+    try:
+        for schema in ("public", "north", "public", "north"):
+            with storage.begin() as uow:
+                if schema == "north":
+                    uow.session.execute(sa.text("SET LOCAL search_path = north, public"))
+                assert len(uow.repository(Rollout).page(Rollout.phase == Phase.new).items) == 2 * (schema == "north")
+    finally:
+        raw.execute("DROP SCHEMA north CASCADE")
+
+
+def test_failed_prepares_do_not_count_toward_the_limit(url):
+    with MeshStorage.open(url) as storage:
+        for _ in range(MOST_PREPARED + 10):
+            with refused("criteria"), storage.begin(read_only=True) as uow:
+                uow.repository(Input).count(Input.place > 5)
+        with storage.begin() as uow:
+            uow.repository(Input).count(Input.key > 5)
+            assert uow.session.scalar(sa.text("SELECT count(*) FROM pg_prepared_statements")) == 1

@@ -1,0 +1,81 @@
+"""Values up to the documented size are stored, and larger input is rejected before it is expanded."""
+
+from __future__ import annotations
+
+import hashlib
+import subprocess
+import sys
+from contextlib import ExitStack
+
+import pytest
+import sqlalchemy as sa
+
+from mesh_storage import StorageTimeoutError
+from mesh_storage.postgres import large_sends
+from tests.conftest import frozen
+from tests.contract.conftest import opener
+from tests.processes import ROOT
+
+MIB = 2**20
+
+
+@pytest.fixture(params=["sync", "asyncio"])
+def storage(request, mesh_storage_url):
+    with opener(request.param) as opens, opens(mesh_storage_url) as opened:
+        yield opened
+
+
+@pytest.fixture
+def flushes(monkeypatch):
+    """Return a list that receives an entry for each write of a sending thread."""
+    calls, original = [], large_sends._flush_without_gil
+
+    def counted(pgconn):
+        flush = original(pgconn)
+        return lambda: calls.append(None) or flush()
+
+    monkeypatch.setattr(large_sends, "_flush_without_gil", counted)
+    return calls
+
+
+@pytest.mark.slow
+def test_value_of_the_maximum_size_is_stored_and_read_back(storage):
+    value = hashlib.sha256().digest() * (256 * MIB // 32)
+    storage.run(lambda uow: uow.state.put("large", value))
+    assert storage.run(lambda uow: uow.state.get("large").value == value)
+
+
+@pytest.mark.parametrize("path", ["first", "prepared", "session", "executemany"])
+def test_large_statement_is_sent_in_a_few_writes(storage, flushes, path):
+    value = bytes(24 * MIB)
+    with storage.begin() as uow:
+        if path != "first":
+            uow.state.put_many({"a": b"", "b": b""})
+            uow.state.put("a", b"small")
+        if path in ("first", "prepared"):
+            uow.state.put("a", value)
+        else:
+            rows = [{"name": key, "new": value} for key in ("a" if path == "session" else "ab")]
+            uow.session.execute(sa.text("UPDATE mesh_state SET value = :new WHERE key = :name"), rows)
+        assert uow.state.get("a").value == value
+    assert 1 <= len(flushes) < 30  # a non-blocking socket takes more than 100 writes for one such value
+
+
+def test_timeout_ends_a_large_send_to_a_server_that_stops_reading(storage, monkeypatch):
+    original, stopped = large_sends._flush_without_gil, ExitStack()
+
+    def freeze_server(pgconn):
+        stopped.enter_context(frozen(pgconn.backend_pid))
+        return original(pgconn)
+
+    monkeypatch.setattr(large_sends, "_flush_without_gil", freeze_server)
+    with stopped, pytest.raises(StorageTimeoutError, match="did not respond"), storage.begin(timeout=1) as uow:
+        uow.state.put("large", bytes(64 * MIB))
+    assert storage.run(lambda uow: uow.state.find("large")) is None
+
+
+def test_oversized_input_is_rejected_under_a_memory_and_cpu_limit(mesh_storage_url):
+    command = [sys.executable, "-m", "tests.postgres.oversized", mesh_storage_url]
+    done = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, check=False)
+    assert done.returncode == 0, done.stdout + done.stderr
+    assert done.stdout.count("rejected") == 17
