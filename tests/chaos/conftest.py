@@ -8,7 +8,14 @@ from pathlib import Path
 import pytest
 
 from mesh_storage import schema
+from tests.chaos import failures
 from tests.servers import Cluster, new_cluster
+
+
+def pytest_runtest_makereport(item: pytest.Item, call: pytest.CallInfo[None]) -> None:
+    """Log a failure of a test body, or of the setup or teardown of its fixtures."""
+    if call.excinfo is not None and not call.excinfo.errisinstance(pytest.skip.Exception):
+        failures.write(f"{call.when} of {item.nodeid}", call.excinfo.value)
 
 
 @pytest.fixture

@@ -7,10 +7,13 @@ import signal
 import time
 from collections.abc import Callable
 from contextlib import suppress
+from pathlib import Path
 
 import psycopg
 
+from tests.chaos import failures
 from tests.chaos.record import Record
+from tests.processes import eventually
 from tests.servers import Cluster, send
 
 APPLICATION = "chaos"
@@ -40,12 +43,22 @@ class Disturber:
         """Go on for so many seconds; promote the standby in the second half."""
         end = time.monotonic() + seconds
         promotion = end - seconds * self._random.uniform(0.2, 0.5)
+        history: list[str] = []
         while time.monotonic() < end:
             time.sleep(self._random.uniform(0.1, 1.5))
             if self._cluster.standby is not None and time.monotonic() > promotion:
-                self._promote()
+                disturbance: Callable[[], object] = self._promote
             else:
-                self._random.choices(list(self._kinds), list(self._kinds.values()))[0]()
+                disturbance = self._random.choices(list(self._kinds), list(self._kinds.values()))[0]
+            history.append(disturbance.__name__)
+            try:
+                disturbance()
+            except BaseException as error:
+                error.add_note(
+                    f"Latest disturbances: {history[-5:]}\nLog of the primary:\n{self._cluster.primary.log()}"
+                )
+                failures.write("disturber", error)
+                raise
 
     def _note(self, kind: str) -> None:
         self._record.disturbances[kind] += 1
@@ -80,6 +93,8 @@ class Disturber:
         if pid := self._victim():
             send(pid, signal.SIGKILL)
             self._note("session killed")
+            # The postmaster accepts connections until it has reaped the backend, and only then starts crash recovery.
+            assert eventually(lambda: not Path(f"/proc/{pid}").exists()), f"the killed backend {pid} did not exit"
             self._await_primary()
 
     def _await_primary(self) -> None:

@@ -12,6 +12,8 @@ from typing import Any
 
 import psycopg
 
+from tests.chaos import failures
+
 TOLERANCE_S = 1.0
 """What a call may take beyond its limit."""
 
@@ -86,11 +88,16 @@ class Record:
                 over -= self.starvation[side].since(begun + seconds)
             self.slowest[kind] = max(over, self.slowest.get(kind, over))
             if over > TOLERANCE_S:
-                self.faults.append(f"{side}: {kind} took {over:.2f} s more than its limit of {seconds:.2f} s")
+                self.fault(f"{side}: {kind} took {over:.2f} s more than its limit of {seconds:.2f} s")
+
+    def fault(self, description: str) -> None:
+        """Record a violated guarantee, which fails the test at its end, and log it immediately."""
+        self.faults.append(description)
+        failures.write("fault", description)
 
     def expect_none(self, kind: str, found: list[Any]) -> None:
         if found:
-            self.faults.append(f"{kind}: {found}")
+            self.fault(f"{kind}: {found}")
 
     def judge(self, connection: psycopg.Connection[Any]) -> None:
         """Compare what is in the database with what the callers were told."""

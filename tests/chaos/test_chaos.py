@@ -7,7 +7,6 @@ from __future__ import annotations
 
 import asyncio
 import os
-import random
 import threading
 import time
 from collections.abc import Awaitable, Callable
@@ -18,7 +17,9 @@ from pydantic import SecretStr
 
 from mesh_storage import MeshStorage, Settings
 from mesh_storage.aio import AsyncMeshStorage
+from tests.chaos import failures
 from tests.chaos.disturber import APPLICATION, Disturber
+from tests.chaos.failures import SEED
 from tests.chaos.record import TOLERANCE_S, Record, Starvation
 from tests.chaos.sides import InThread, finish, sleep_in_thread
 from tests.chaos.worker import CONNECT_TIMEOUT_S, LOCK_TIMEOUT_S, POOL_TIMEOUT_S, STATEMENT_TIMEOUT_S, Worker
@@ -28,7 +29,6 @@ from tests.servers import Cluster
 pytestmark = pytest.mark.slow
 
 SECONDS = float(os.environ.get("CHAOS_SECONDS") or 60)
-SEED = os.environ.get("CHAOS_SEED") or str(random.randrange(10**6))
 THREADS, THREADS_POOL = 6, 4
 TASKS, TASKS_POOL = 15, 6
 SESSIONS = THREADS_POOL + TASKS_POOL
@@ -68,17 +68,18 @@ class Load:
         with MeshStorage.open(settings=settings(self._cluster, THREADS_POOL)) as storage:
             workers = [self._worker(InThread(storage), "thread", number, sleep_in_thread) for number in range(THREADS)]
             threads = [threading.Thread(target=self._guarded, args=[self._thread, each]) for each in workers]
-            watching = threading.Thread(target=self._watch_threads)
+            watching = threading.Thread(target=self._guarded, args=[self._watch_threads])
             for thread in (watching, tasks, *threads):
                 thread.start()
             try:
                 disturb()
             finally:
                 self._stopped.set()
-                for thread in threads:
-                    thread.join()
                 try:
-                    check()
+                    with failures.logged("final check"):
+                        for thread in threads:
+                            thread.join()
+                        check()
                 finally:
                     self.in_use["threads"] = storage.health().pool_in_use
                     self._checked.set()
@@ -93,6 +94,11 @@ class Load:
             work(*args)
         except BaseException as error:  # noqa: BLE001 - none is expected
             self.complaints.append(repr(error))
+            failures.write("worker", error)
+
+    def _on_loop_error(self, _loop: asyncio.AbstractEventLoop, context: dict[str, Any]) -> None:
+        self.complaints.append(str(context))
+        failures.write(f"event loop: {context['message']}", context.get("exception") or str(context))
 
     def _thread(self, worker: Worker) -> None:
         while not self._stopped.is_set():
@@ -115,10 +121,10 @@ class Load:
             tasks.woken()
             blocked = time.monotonic() - begun - threads.since(begun)
             if blocked > TOLERANCE_S:
-                self._record.faults.append(f"the event loop was blocked for {blocked:.2f} s")
+                self._record.fault(f"the event loop was blocked for {blocked:.2f} s")
 
     async def _tasks(self) -> None:
-        asyncio.get_running_loop().set_exception_handler(lambda _, context: self.complaints.append(str(context)))
+        asyncio.get_running_loop().set_exception_handler(self._on_loop_error)
         async with AsyncMeshStorage.open(settings=settings(self._cluster, TASKS_POOL)) as storage:
             workers = [self._worker(storage, "task", number, asyncio.sleep) for number in range(TASKS)]
             watching = asyncio.create_task(self._watch_loop())
@@ -137,7 +143,8 @@ class Load:
                 with self._record.limit("task", f"cancelled {worker.doing}", 0):
                     await asyncio.wait([step])
             if not step.cancelled():
-                step.result()
+                with failures.logged("task"):
+                    step.result()
             await asyncio.sleep(worker.pause())
 
 
@@ -166,7 +173,7 @@ def test_what_is_acknowledged_is_kept_whatever_happens_to_the_servers(cluster: C
     load.run(lambda: Disturber(cluster, record, SEED).disturb(SECONDS), check)
     record.expect_none("after close", remaining(cluster, "", 0))
     if not eventually(lambda: sockets() <= before, seconds=10):  # attempts to connect that nobody waits for end
-        record.faults.append(f"{sockets() - before} sockets are still open")
+        record.fault(f"{sockets() - before} sockets are still open")
     with cluster.session() as session:
         record.judge(session)
     figures = record.figures(SECONDS)

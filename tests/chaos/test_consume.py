@@ -6,7 +6,6 @@ How many messages there are is set by the variable CONSUME_MESSAGES, how long th
 from __future__ import annotations
 
 import os
-import random
 import signal
 import subprocess
 import sys
@@ -19,8 +18,10 @@ from typing import Self
 import pytest
 
 from mesh_storage import Backlog, MeshStorage, MeshStorageError, Message
+from tests.chaos import failures
 from tests.chaos.consumer import settings
 from tests.chaos.disturber import Disturber
+from tests.chaos.failures import SEED
 from tests.chaos.record import Record
 from tests.processes import ROOT, eventually
 from tests.servers import Cluster
@@ -29,7 +30,6 @@ pytestmark = pytest.mark.slow
 
 MESSAGES = int(os.environ.get("CONSUME_MESSAGES") or 4_000)
 SECONDS = float(os.environ.get("CHAOS_SECONDS") or 30)
-SEED = os.environ.get("CHAOS_SEED") or str(random.randrange(10**6))
 WORKERS = 4
 LEASE_S = 2.0
 KEYS = 8
@@ -61,6 +61,7 @@ class Workers:
         for thread in self._threads:
             thread.join()
 
+    @failures.logged("consumer supervisor")
     def _keep(self) -> None:
         while not self._stopped.is_set():
             with self._log.open("ab") as log:
@@ -75,6 +76,7 @@ class Workers:
             self.ends[process.returncode] += 1
             if process.returncode not in ENDS:
                 self.last_words.append(self._log.read_text()[-5000:])
+                failures.write(f"consumer exited with status {process.returncode}", self.last_words[-1])
 
     @staticmethod
     def _stands_still(pid: int) -> bool:

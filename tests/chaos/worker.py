@@ -95,7 +95,7 @@ class Worker:
         kind = type(error)
         self._record.errors[f"{kind.__name__} {error.committed}"] += 1
         if kind not in (UnavailableError, StorageTimeoutError, SerializationError, MeshStorageError):
-            self._record.faults.append(f"{kind.__name__}: {error}")
+            self._record.fault(f"{kind.__name__}: {error}")
 
     @asynccontextmanager
     async def _begun(self) -> AsyncGenerator[Any]:
@@ -215,7 +215,7 @@ class Worker:
                 async with self._storage.begin(read_only=True, timeout=timeout) as uow:
                     await uow.messages.get(f"{token}/{part}")
         except NotFoundError:
-            self._record.faults.append(f"{token} was acknowledged and is not there")
+            self._record.fault(f"{token} was acknowledged and is not there")
         except MeshStorageError as error:
             self._note(error)
 
