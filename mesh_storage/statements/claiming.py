@@ -29,12 +29,40 @@ _MESSAGE_ID, _STATE = DELIVERY.index("message_id"), DELIVERY.index("state")
 _BEGIN, _END = len(DELIVERY), len(DELIVERY) + len(MESSAGES.names)
 """Where the message is in the row of a delivery."""
 DELIVERY_COLUMNS = ", ".join(f"d.{name}" for name in DELIVERY)
+_CLAIMED_MESSAGE = MESSAGE_COLUMNS.replace(
+    "m.content", "CASE WHEN d.state = 'leased' AND d.has_expired IS NOT TRUE THEN m.content END"
+)
+"""The message columns of a claim. The content is NULL unless the claim returns the delivery to its caller."""
+
+
+def message_exists(delivery: str, *, several: bool) -> str:
+    """Return the condition that the message of a delivery exists; `several` is False in a distributed database."""
+    in_shard = "" if several else "m.to_node = :receiver AND "
+    # OFFSET 0 makes the server look up each message instead of reading all messages.
+    return f"EXISTS (SELECT FROM mesh_messages AS m WHERE {in_shard}m.id = {delivery}.message_id OFFSET 0)"
+
+
+def first_of_each(condition: str, order: str, *, several: bool) -> str:
+    """Return the SQL that selects the first deliveries of each receiver, up to `:limit` rows in total."""
+    first = f"""
+        SELECT * FROM mesh_deliveries WHERE receiver = {"name" if several else ":receiver"} AND {condition}
+        ORDER BY {order} LIMIT :limit
+    """
+    if several:
+        return f"SELECT first.* FROM unnest(:receiver) AS name CROSS JOIN LATERAL ({first}) AS first LIMIT :limit"
+    return first
+
+
+def _is_deliverable(*, several: bool) -> str:
+    """Return the condition that a row of `mesh_deliveries` has not expired and still has its message."""
+    return f"(expires_at <= statement_timestamp()) IS NOT TRUE AND {message_exists('mesh_deliveries', several=several)}"
 
 
 # A token is the time in microseconds, but larger than the one before it, so it only grows for a delivery, also across a
 # restore or a failover. What was claimed too often is set aside instead. All times come from the SELECT: Citus accepts
 # only immutable functions within CASE and greatest() of an UPDATE. The message is joined by its receiver, so that all
-# is in one shard; `MESSAGES_OF` has those that were sent to others than their `to_node`.
+# is in one shard; `MESSAGES_OF` has those that were sent to others than their `to_node`. An expired delivery keeps its
+# `available_at`, so it gets no lease and any transaction can remove it.
 def _claim(due: str, *, several: bool) -> Statement:
     """Return the statement that claims what the CTE `due` has locked, with the messages."""
     claimed_by, to_node = ("due.receiver", "d.receiver") if several else (":receiver", "CAST(:receiver AS text)")
@@ -47,13 +75,13 @@ def _claim(due: str, *, several: bool) -> Statement:
                     WHEN attempts >= :max_attempts THEN 0 WHEN due.has_lapsed THEN :counted_again ELSE :counted
                 END,
                 token = greatest(token + 1, due.number),
-                available_at = due.leased_until,
-                reason = CASE WHEN {_IS_SPENT} THEN 'not acknowledged in ' || CAST(attempts AS text) || ' claims' END,
+                available_at = CASE WHEN expires_at <= due.moment THEN available_at ELSE due.leased_until END,
+                reason = CASE WHEN {_IS_SPENT} THEN {_SPENT_REASON} END,
                 dead_at = CASE WHEN {_IS_SPENT} THEN due.moment END
             FROM due WHERE d.receiver = {claimed_by} AND d.message_id = due.message_id
             RETURNING {DELIVERY_COLUMNS}, d.expires_at <= due.moment AS has_expired, due.has_lapsed, due.due_at
         )
-        SELECT {DELIVERY_COLUMNS}, {MESSAGE_COLUMNS}, d.has_expired, d.has_lapsed, d.due_at
+        SELECT {DELIVERY_COLUMNS}, {_CLAIMED_MESSAGE}, d.has_expired, d.has_lapsed, d.due_at
         FROM claimed AS d LEFT JOIN mesh_messages AS m ON m.to_node = {unindexed(to_node)} AND m.id = d.message_id
         ORDER BY d.due_at, d.seq
         """,
@@ -62,6 +90,7 @@ def _claim(due: str, *, several: bool) -> Statement:
 
 
 _IS_SPENT = "attempts >= :max_attempts AND (expires_at <= due.moment) IS NOT TRUE"
+_SPENT_REASON = "'not acknowledged in ' || CAST(attempts AS text) || ' claims'"
 _COLUMNS = "message_id, available_at AS due_at, state = 'leased' AS has_lapsed"
 _CLAIMABLE = "state IN ('queued', 'leased')"
 _CLAIMABLE_OF_ALL = f"{STATE_OF_LISTS} IN ('queued', 'leased')"
@@ -69,74 +98,122 @@ _CLAIMABLE_OF_ALL = f"{STATE_OF_LISTS} IN ('queued', 'leased')"
 _NEW_LEASE = f"""
     {MOMENT} AS moment, {MOMENT} + :lease AS leased_until, (extract(epoch FROM {MOMENT}) * 1000000)::bigint AS number
 """
+
+
 # The longest due first. What another has claimed since the snapshot is checked again once its row is locked, and is no
 # longer due. The inner limit is what the planner sees, which would plan each claim anew for its own: that took longer
 # than a claim. The outer one ends the locking.
-CLAIM = _claim(
-    f"""
-    due AS MATERIALIZED (
-        SELECT *, {_NEW_LEASE} FROM (
-            SELECT {_COLUMNS} FROM mesh_deliveries
-            WHERE receiver = :receiver AND {_CLAIMABLE}
-            AND available_at >= :floor AND available_at <= {MOMENT}
-            ORDER BY available_at, seq LIMIT {MAX_ROWS} FOR UPDATE SKIP LOCKED
-        ) AS free LIMIT (SELECT :limit)
+def _claim_of_one(also: str = "") -> Statement:
+    return _claim(
+        f"""
+        due AS MATERIALIZED (
+            SELECT *, {_NEW_LEASE} FROM (
+                SELECT {_COLUMNS} FROM mesh_deliveries
+                WHERE receiver = :receiver AND {_CLAIMABLE}
+                AND available_at >= :floor AND available_at <= {MOMENT} {also}
+                ORDER BY available_at, seq LIMIT {MAX_ROWS} FOR UPDATE SKIP LOCKED
+            ) AS free LIMIT (SELECT :limit)
+        )
+        """,
+        several=False,
     )
-    """,
-    several=False,
-)
+
+
+CLAIM = _claim_of_one()
 AHEAD = 1000
 """How many more than asked for are looked at, whoever they are for, before each receiver is looked up."""
 _IS_DUE = "available_at <= (SELECT now FROM clock)"
 _DUE = f"{_CLAIMABLE} AND {_IS_DUE}"
 _DUE_OF_ALL = f"{_CLAIMABLE_OF_ALL} AND {_IS_DUE}"
+
+
 # First come those that have been due for longest, whoever they are for. If too few of them are for these receivers, and
 # others are due behind them, the first ones of each receiver say up to when to look, and all that are due up to then
 # are candidates. In the first step no receiver is looked up by an index, and the row comparison keeps the server
 # from reading what is due as a whole.
-CLAIM_OF_SEVERAL = _claim(
-    f"""
-    clock AS MATERIALIZED (SELECT clock_timestamp() AS now),
-    ahead AS MATERIALIZED (
-        SELECT count(*) < :limit + {AHEAD} AS is_all, max(available_at) AS until FROM (
-            SELECT available_at FROM mesh_deliveries WHERE {_DUE_OF_ALL} AND (available_at, seq) >= (:floor, 0)
-            ORDER BY available_at, seq LIMIT :limit + {AHEAD}
-        ) AS first
-    ), near AS MATERIALIZED (
-        SELECT receiver, {_COLUMNS} FROM mesh_deliveries
-        WHERE {_CLAIMABLE_OF_ALL} AND available_at <= (SELECT until FROM ahead) AND (available_at, seq) >= (:floor, 0)
-        AND {not_by_index("receiver = ANY (SELECT unnest(:receiver))")}
-        ORDER BY available_at, seq LIMIT :limit FOR UPDATE SKIP LOCKED
-    ), heads AS MATERIALIZED (
-        SELECT name, head.available_at FROM unnest(:receiver) AS name CROSS JOIN LATERAL (
-            SELECT available_at FROM mesh_deliveries WHERE receiver = name AND {_DUE} AND available_at >= :floor
-            ORDER BY available_at, seq LIMIT 1
-        ) AS head
-        WHERE NOT (SELECT is_all FROM ahead) AND (SELECT count(*) FROM near) < :limit
-        ORDER BY head.available_at LIMIT :limit + {AHEAD}
-    ), candidates AS MATERIALIZED (
-        SELECT each.* FROM heads CROSS JOIN LATERAL (
-            SELECT receiver, message_id, available_at, seq FROM mesh_deliveries
-            WHERE receiver = heads.name AND {_DUE} AND available_at >= :floor AND available_at <= (
-                SELECT CASE WHEN count(*) < :limit + {AHEAD} THEN 'infinity' ELSE max(available_at) END FROM heads
-            )
-            ORDER BY available_at, seq LIMIT :limit + {AHEAD}
-        ) AS each ORDER BY available_at, seq
-    ), far AS MATERIALIZED (
-        SELECT locked.* FROM candidates CROSS JOIN LATERAL (
-            SELECT receiver, {_COLUMNS} FROM mesh_deliveries AS d
-            WHERE d.message_id = candidates.message_id AND d.receiver = candidates.receiver AND {not_by_index(_DUE)}
-            FOR UPDATE SKIP LOCKED
-        ) AS locked LIMIT :limit
-    ), due AS MATERIALIZED (
-        SELECT *, {_NEW_LEASE} FROM (
-            SELECT * FROM near WHERE NOT EXISTS (SELECT FROM heads) UNION ALL SELECT * FROM far
-        ) AS either
+def _claim_of_several(also: str = "") -> Statement:
+    return _claim(
+        f"""
+        clock AS MATERIALIZED (SELECT clock_timestamp() AS now),
+        ahead AS MATERIALIZED (
+            SELECT count(*) < :limit + {AHEAD} AS is_all, max(available_at) AS until FROM (
+                SELECT available_at FROM mesh_deliveries
+                WHERE {_DUE_OF_ALL} AND (available_at, seq) >= (:floor, 0)
+                ORDER BY available_at, seq LIMIT :limit + {AHEAD}
+            ) AS first
+        ), near AS MATERIALIZED (
+            SELECT receiver, {_COLUMNS} FROM mesh_deliveries
+            WHERE {_CLAIMABLE_OF_ALL} AND available_at <= (SELECT until FROM ahead)
+            AND (available_at, seq) >= (:floor, 0)
+            AND {not_by_index("receiver = ANY (SELECT unnest(:receiver))")} {also}
+            ORDER BY available_at, seq LIMIT :limit FOR UPDATE SKIP LOCKED
+        ), heads AS MATERIALIZED (
+            SELECT name, head.available_at FROM unnest(:receiver) AS name CROSS JOIN LATERAL (
+                SELECT available_at FROM mesh_deliveries
+                WHERE receiver = name AND {_DUE} AND available_at >= :floor {also}
+                ORDER BY available_at, seq LIMIT 1
+            ) AS head
+            WHERE NOT (SELECT is_all FROM ahead) AND (SELECT count(*) FROM near) < :limit
+            ORDER BY head.available_at LIMIT :limit + {AHEAD}
+        ), candidates AS MATERIALIZED (
+            SELECT each.* FROM heads CROSS JOIN LATERAL (
+                SELECT receiver, message_id, available_at, seq FROM mesh_deliveries
+                WHERE receiver = heads.name AND {_DUE} {also} AND available_at >= :floor AND available_at <= (
+                    SELECT CASE WHEN count(*) < :limit + {AHEAD} THEN 'infinity' ELSE max(available_at) END FROM heads
+                )
+                ORDER BY available_at, seq LIMIT :limit + {AHEAD}
+            ) AS each ORDER BY available_at, seq
+        ), far AS MATERIALIZED (
+            SELECT locked.* FROM candidates CROSS JOIN LATERAL (
+                SELECT receiver, {_COLUMNS} FROM mesh_deliveries AS d
+                WHERE d.message_id = candidates.message_id AND d.receiver = candidates.receiver
+                AND {not_by_index(_DUE)}
+                FOR UPDATE SKIP LOCKED
+            ) AS locked LIMIT :limit
+        ), due AS MATERIALIZED (
+            SELECT *, {_NEW_LEASE} FROM (
+                SELECT * FROM near WHERE NOT EXISTS (SELECT FROM heads) UNION ALL SELECT * FROM far
+            ) AS either
+        )
+        """,
+        several=True,
     )
-    """,
-    several=True,
-)
+
+
+CLAIM_OF_SEVERAL = _claim_of_several()
 """The same for several receivers, which a distributed database refuses."""
+CLAIM_DELIVERABLE = {
+    False: _claim_of_one(f"AND {_is_deliverable(several=False)}"),
+    True: _claim_of_several(f"AND {_is_deliverable(several=True)}"),
+}
+"""Claims like `CLAIM`, but skips expired and orphaned deliveries. The key is False in a distributed database."""
+
+
+def _bury_exhausted(*, several: bool) -> Statement:
+    is_due = f"{_CLAIMABLE} AND available_at <= statement_timestamp()"
+    receiver = "{}.receiver" if several else ":receiver"
+    return statement(
+        f"""
+        WITH ranked AS MATERIALIZED (
+            SELECT receiver, message_id, attempts,
+                count(*) FILTER (WHERE attempts < :max_attempts) OVER (ORDER BY available_at, seq) AS claimable_before
+            FROM ({first_of_each(is_due, "available_at, seq", several=several)}) AS due
+        ), spent AS MATERIALIZED (
+            SELECT locked.*, {MOMENT} AS moment FROM ranked CROSS JOIN LATERAL (
+                SELECT receiver, message_id FROM mesh_deliveries
+                WHERE receiver = {receiver.format("ranked")} AND message_id = ranked.message_id
+                AND {not_by_index(f"{is_due} AND attempts >= :max_attempts")} AND {_is_deliverable(several=several)}
+                FOR UPDATE SKIP LOCKED
+            ) AS locked WHERE ranked.attempts >= :max_attempts AND ranked.claimable_before < :wanted
+        )
+        UPDATE mesh_deliveries AS d SET state = 'dead', reason = {_SPENT_REASON}, dead_at = spent.moment
+        FROM spent WHERE d.receiver = {receiver.format("spent")} AND d.message_id = spent.message_id
+        """,
+    )
+
+
+BURY_EXHAUSTED = {several: _bury_exhausted(several=several) for several in (False, True)}
+"""Dead-letters the deliveries without attempts left that a claim of `wanted` deliveries would meet one by one."""
 NEXT_DUE = statement(
     f"""
     WITH clock AS MATERIALIZED (SELECT clock_timestamp() AS now),
@@ -192,9 +269,14 @@ class Claimed(NamedTuple):
 
 
 def read_claimed(row: Row) -> Claimed:
-    has_expired, has_lapsed, due_at = row[_END:]
-    outcome = "gone" if row[_BEGIN] is None else "expired" if has_expired else row[_STATE]
+    _, has_lapsed, due_at = row[_END:]
+    outcome = "expired" if has_expired(row) else "gone" if row[_BEGIN] is None else row[_STATE]
     return Claimed(read_delivery(row), due_at, outcome, has_lapsed)
+
+
+def has_expired(row: Row) -> bool:
+    """Return whether a row of `CLAIM` is an expired delivery."""
+    return bool(row[_END])
 
 
 def read_delivery(row: Row, state: State | None = None) -> Delivery:

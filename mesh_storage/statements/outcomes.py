@@ -44,6 +44,14 @@ KEEP = statement(
         token = excluded.token, state = excluded.state, result = excluded.result, settled_at = excluded.settled_at
     """,
 )
+_OF_GIVEN = "SELECT FROM mesh_outcomes WHERE message_id = given.message_id AND receiver = given.receiver"
+WRITABLE = statement(
+    f"""
+    SELECT given.* FROM {_GIVEN}
+    WHERE NOT EXISTS ({_OF_GIVEN} OFFSET 0) OR EXISTS ({_OF_GIVEN} FOR UPDATE SKIP LOCKED)
+    """,
+)
+"""Selects the given deliveries for which `KEEP` will not wait, and locks the earlier outcomes that it will replace."""
 ANSWERED = statement(
     f"""
     SELECT given.receiver, given.message_id, o.result = :result FROM {_GIVEN} CROSS JOIN LATERAL (

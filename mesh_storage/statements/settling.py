@@ -11,7 +11,6 @@ from typing import TypeAlias
 
 from mesh_storage.postgres.statement import Row, Statement
 from mesh_storage.statements.aggregates import MOMENT
-from mesh_storage.statements.claiming import HAS_EXPIRED
 from mesh_storage.statements.deliveries import Delivery
 from mesh_storage.statements.queue_sql import LANES_ARE_LOCKED, expecting_one, not_by_index, statement
 
@@ -34,11 +33,12 @@ def _rows(alias: str, *names: str) -> str:
     return f"unnest({', '.join(f':{name}' for name in names)}) AS {alias} ({', '.join(names)})"
 
 
-def _leases(*more: str, several: bool = False) -> str:
+def lease_rows(*more: str, several: bool = False) -> str:
+    """Return the SQL of the rows `lease`, which identify claims by array parameters."""
     return _rows("lease", *(["receiver"] if several else []), "message_id", "token", *more)
 
 
-def _is_of_lease(*, several: bool = False) -> str:
+def is_of_lease(*, several: bool = False) -> str:
     """Return the condition that a delivery `d` is that of a `lease`, whether or not this is over."""
     return f"""
         d.receiver = {"lease.receiver" if several else ":receiver"} AND d.message_id = lease.message_id
@@ -50,7 +50,7 @@ def _settle(sql: str, *more: str, returning: str = "d.receiver, d.message_id") -
     """Return a statement about `{leases}`, each with what `more` there is of it, that are `{held}`."""
 
     def form(*, several: bool) -> Statement:
-        leases, held = _leases(*more, several=several), f"{_is_of_lease(several=several)} AND {_IS_HELD}"
+        leases, held = lease_rows(*more, several=several), f"{is_of_lease(several=several)} AND {_IS_HELD}"
         return statement(f"{sql.format(leases=leases, held=held)} RETURNING {returning}")
 
     return {several: form(several=several) for several in (False, True)}
@@ -125,13 +125,13 @@ IS_OPEN = statement("SELECT state FROM mesh_deliveries WHERE receiver = :receive
 
 # Keys, whose next delivery follows the one that is removed. They are read from the rows, never taken from the caller.
 
-_REMOVED = "d.receiver, d.message_id, CASE WHEN d.state <> 'waiting' THEN d.key END, d.seq, d.token, d.expires_at"
+REMOVED = "d.receiver, d.message_id, CASE WHEN d.state <> 'waiting' THEN d.key END, d.seq, d.token, d.expires_at"
 
 
-def _remove(also: str = "", *, several: bool = False) -> Statement:
-    """Return the statement that removes the deliveries of leases, if something `also` holds of them."""
+def _ack_any(*, several: bool) -> Statement:
+    """Return the statement that removes leased deliveries, with or without an ordering key."""
     # The lanes are locked before: whoever was sending to one has committed by the time of the next statement.
-    leases, condition = _leases(several=several), f"{_is_of_lease(several=several)} {also}"
+    leases, condition = lease_rows(several=several), f"{is_of_lease(several=several)} AND {_IS_HELD}"
     lanes = f"""
         SELECT key FROM mesh_delivery_lanes WHERE receiver = :receiver
         AND key = ANY(ARRAY(SELECT d.key FROM mesh_deliveries AS d, {leases} WHERE {condition}))
@@ -151,49 +151,13 @@ def _remove(also: str = "", *, several: bool = False) -> Statement:
         f"""
         WITH lanes AS MATERIALIZED ({lanes})
         DELETE FROM mesh_deliveries AS d USING {leases} WHERE {LANES_ARE_LOCKED} AND {condition}
-        RETURNING {_REMOVED}
+        RETURNING {REMOVED}
         """,
     )
 
 
-DROP = _remove()
-"""Removes what was just claimed although its message is gone or it has expired, also if that was once too often."""
-EXPIRE = statement(
-    f"""
-    WITH lanes AS MATERIALIZED (
-        SELECT key FROM mesh_delivery_lanes WHERE receiver = :receiver
-        AND key = ANY(ARRAY(SELECT d.key FROM mesh_deliveries AS d, {_leases()} WHERE {_is_of_lease()}))
-        FOR UPDATE SKIP LOCKED
-    ), free AS MATERIALIZED (
-        SELECT lease.* FROM mesh_deliveries AS d, {_leases()}
-        WHERE {_is_of_lease()} AND {HAS_EXPIRED} IS TRUE AND (d.key IS NULL OR d.key IN (SELECT key FROM lanes))
-        FOR UPDATE OF d SKIP LOCKED
-    )
-    DELETE FROM mesh_deliveries AS d USING free AS lease WHERE {_is_of_lease()} RETURNING {_REMOVED}
-    """,
-)
-"""Waits for nobody: a claim locks a delivery before its lane, so the two would wait for each other."""
-DROP_DEAD = _remove("AND d.state = 'dead'")
-ACK_ANY = {several: _remove(f"AND {_IS_HELD}", several=several) for several in (False, True)}
+ACK_ANY = {several: _ack_any(several=several) for several in (False, True)}
 """Removes those with a key as well."""
-
-
-def _abandoned(condition: str) -> Statement:
-    return statement(
-        f"""
-        SELECT d.receiver, d.message_id, d.token FROM mesh_deliveries AS d
-        WHERE d.state = 'dead' AND d.key IS NOT NULL AND NOT EXISTS (SELECT FROM mesh_messages AS m WHERE {condition})
-        LIMIT :limit
-        """,
-    )
-
-
-ABANDONED = {
-    False: _abandoned("m.id = d.message_id OFFSET 0"),  # or all messages might be read to find those of a few
-    True: _abandoned("m.to_node = d.receiver AND m.id = d.message_id"),
-}
-"""Selects dead deliveries that hold their key although their message is gone, on one server and in a distributed
-database."""
 
 
 # Starts behind the removed first delivery of a key, since dead index entries lie before it. The next one is updated
@@ -245,6 +209,11 @@ def leases(deliveries: Sequence[Delivery]) -> dict[str, object]:
 
 def lease(delivery: Delivery) -> dict[str, object]:
     return {"receiver": delivery.receiver, "message_id": delivery.message.id, "token": delivery.token}
+
+
+def claim_arrays(claims: Sequence[Row]) -> dict[str, object]:
+    """Return the array parameters for rows of a receiver, a message id, a token and, optionally, a time."""
+    return dict(zip(("receiver", "message_id", "token", "at"), map(list, zip(*claims, strict=True)), strict=False))
 
 
 def heads(removed: Sequence[Row]) -> list[tuple[str, str, int]]:

@@ -25,7 +25,7 @@ from mesh_storage.models.base import Base
 from mesh_storage.postgres.statement import Statement
 from mesh_storage.schema import changes, distribution
 from mesh_storage.schema.distribution import COLUMNS, LOCAL
-from mesh_storage.statements import claiming, deleting, node_states, queueing, removal, settling
+from mesh_storage.statements import claiming, deleting, discarding, node_states, queueing, removal, settling
 from mesh_storage.statements.pages import Page
 from mesh_storage.sync.postgres.transaction import Transaction
 from tests.repositories.calls import METHODS, REPOSITORIES, fill, message
@@ -48,6 +48,8 @@ REFUSED = ("messages.send to others", "messages.delete of a key of many receiver
 ONE_SERVER = (
     *(queueing.ENQUEUE[False], deleting.PURGE[False], removal.MESSAGES[False], node_states.MARK_LOST[False]),
     *(claiming.CLAIM_OF_SEVERAL, settling.ACK_ANY[True], settling.EXTEND_UNLOCKED[True]),
+    *(claiming.CLAIM_DELIVERABLE[True], claiming.BURY_EXHAUSTED[True], discarding.RELEASE[True]),
+    *(discarding.DISCARD_EXPIRED[True], discarding.DISCARD_ORPHANED[True]),
 )
 DELIVERIES = """'"public"."mesh_deliveries"'"""
 

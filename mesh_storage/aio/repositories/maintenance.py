@@ -7,7 +7,7 @@ from datetime import timedelta
 from mesh_storage.aio.repositories.runtime.deliveries import AsyncDeliveryRepository
 from mesh_storage.postgres.low_water_marks import FIRST, Place
 from mesh_storage.postgres.statement import Statement
-from mesh_storage.statements import consensus, outcomes, removal, settling
+from mesh_storage.statements import consensus, discarding, outcomes, removal
 from mesh_storage.statements.removal import Maintained
 
 
@@ -22,9 +22,10 @@ class AsyncMaintenance(AsyncDeliveryRepository):
         parameters = {"limit": removal.STEP, "older_than": changes_older_than}
         ((expired, changes, distributed),) = await self._transaction.fetch_all(removal.OUTDATED, parameters)
         self._transaction.connection.is_distributed = distributed  # so that the next statement need not ask
-        abandoned = await self._transaction.fetch_all(settling.ABANDONED[distributed], {"limit": removal.STEP})
-        await self._drop(settling.DROP_DEAD, abandoned)
-        expired += await self._expire(outcomes.EXPIRED, {"limit": removal.STEP})
+        step = {"limit": removal.STEP}
+        abandoned = await self._transaction.fetch_all(discarding.FIND_ABANDONED[not distributed], step)
+        await self._discard(discarding.DISCARD_ORPHANED, abandoned)
+        expired += await self._discard_expired(await self._transaction.fetch_all(outcomes.EXPIRED, step))
         await self._forget_outcomes()
         messages = 0
         if messages_older_than is not None:

@@ -8,7 +8,7 @@ from datetime import timedelta
 
 from mesh_storage.postgres.low_water_marks import FIRST, Place
 from mesh_storage.postgres.statement import Statement
-from mesh_storage.statements import consensus, outcomes, removal, settling
+from mesh_storage.statements import consensus, discarding, outcomes, removal
 from mesh_storage.statements.removal import Maintained
 from mesh_storage.sync.repositories.runtime.deliveries import DeliveryRepository
 
@@ -24,9 +24,10 @@ class Maintenance(DeliveryRepository):
         parameters = {"limit": removal.STEP, "older_than": changes_older_than}
         ((expired, changes, distributed),) = self._transaction.fetch_all(removal.OUTDATED, parameters)
         self._transaction.connection.is_distributed = distributed  # so that the next statement need not ask
-        abandoned = self._transaction.fetch_all(settling.ABANDONED[distributed], {"limit": removal.STEP})
-        self._drop(settling.DROP_DEAD, abandoned)
-        expired += self._expire(outcomes.EXPIRED, {"limit": removal.STEP})
+        step = {"limit": removal.STEP}
+        abandoned = self._transaction.fetch_all(discarding.FIND_ABANDONED[not distributed], step)
+        self._discard(discarding.DISCARD_ORPHANED, abandoned)
+        expired += self._discard_expired(self._transaction.fetch_all(outcomes.EXPIRED, step))
         self._forget_outcomes()
         messages = 0
         if messages_older_than is not None:

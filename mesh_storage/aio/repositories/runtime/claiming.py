@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterable
+from itertools import filterfalse
 from operator import attrgetter
 from typing import Any
 
@@ -10,14 +11,14 @@ from mesh_storage.aio.repositories.runtime.deliveries import AsyncDeliveryReposi
 from mesh_storage.postgres import clock, low_water_marks
 from mesh_storage.postgres.durations import Duration
 from mesh_storage.postgres.low_water_marks import BEGINNING, queue_of
-from mesh_storage.statements import checks, claiming, outcomes
-from mesh_storage.statements import settling as sql
+from mesh_storage.postgres.statement import Row, Statement
+from mesh_storage.statements import checks, claiming, discarding, outcomes
 from mesh_storage.statements.claiming import Claimed
 from mesh_storage.statements.deliveries import LEASE, MOST_ATTEMPTS, Delivery, check_lease, check_receivers
 from mesh_storage.statements.pages import MAX_ROWS
 
-_MOST_SWEEPS, _SWEPT = 11, 1_000
-"""A claim that meets expired deliveries looks again so often, and from the second time on removes so many more."""
+_SWEPT = 10_000
+"""The maximum number of deliveries that one sweep for expired, orphaned or exhausted deliveries examines."""
 
 
 class AsyncClaiming(AsyncDeliveryRepository):
@@ -35,7 +36,8 @@ class AsyncClaiming(AsyncDeliveryRepository):
 
         From the commit on, nobody else gets them until the lease is over. One that was claimed `max_attempts` times and
         never acknowledged is set aside as dead instead. `receiver` may be up to 10,000 names, which cost one statement
-        as well; in a distributed database, one for each of them that gets something.
+        as well; in a distributed database, one for each of them that gets something. A claim never waits for a row
+        lock: it skips the deliveries and ordering keys that other transactions have locked.
 
         Raises:
             InvalidInputError: An argument is invalid; names it.
@@ -76,40 +78,85 @@ class AsyncClaiming(AsyncDeliveryRepository):
         return sorted(claimed, key=attrgetter("due_at"))
 
     async def _claim(self, receivers: list[str], limit: int, parameters: dict[str, Any]) -> list[Claimed]:
-        """Claim by one statement for all receivers, beginning where the last look of this connection did."""
+        """Claim with one statement for all receivers, starting at the low-water mark of this connection.
+
+        A scan that meets undeliverable deliveries removes them and is repeated. If the next scan meets more, or if
+        another transaction blocks their removal, one sweep removes all that it can, and later scans skip the rest.
+        """
         queue, several = queue_of(receivers), len(receivers) > 1
         statement = claiming.CLAIM_OF_SEVERAL if several else claiming.CLAIM
         parameters["receiver"] = receivers if several else receivers[0]
-        marks, left, sweeps = self._transaction.connection.low_water_marks, limit, 0
+        marks, left = self._transaction.connection.low_water_marks, limit
+        has_discarded = has_buried = has_swept = False
         claimed: dict[tuple[str, str], Claimed] = {}  # one whose lease lapses meanwhile is claimed again
         while left:
             floor, begun, asked = marks.of(queue), clock.now(), left
-            rows = await self._with_messages(statement, {**parameters, "limit": left, "floor": floor})
+            locked = await self._scan(statement, {**parameters, "limit": left, "floor": floor})
             seconds = clock.now() - begun
-            locked = [claiming.read_claimed(row) for row in rows]
             if locked:
                 marks.note(queue, locked[0].due_at, floor, len(locked), seconds)
             elif floor == BEGINNING and seconds > low_water_marks.LONG_S:
                 before = await self._fetch_value(claiming.BEFORE, seconds=clock.now() - begun)
                 marks.note(queue, before, floor, 0, seconds)
-            leased = await self._leased(locked)
+            leased = [each for each in locked if each.outcome == "leased"]
             claimed |= {(each.delivery.receiver, each.delivery.message.id): each for each in leased}
             left = limit - len(claimed)
-            if any(each.outcome == "expired" for each in locked):  # the next of its key may be due now
-                if sweeps == _MOST_SWEEPS:
-                    break
-                if sweeps:  # there may be many, as for a device that was away
-                    await self._expire(outcomes.EXPIRED_OF, {"receiver": receivers, "limit": _SWEPT})
-                sweeps += 1
-            elif len(rows) < asked and (floor == BEGINNING or not marks.begin_anew(queue)):
+            if any(each.outcome == "dead" for each in locked):
+                if has_buried:
+                    await self._bury_exhausted(receivers, left, parameters["max_attempts"])
+                has_buried = True
+            if undeliverable := [each for each in locked if each.outcome in ("expired", "gone")]:
+                is_blocked = await self._discard_claimed(undeliverable) < len(undeliverable)
+                if (has_discarded or is_blocked) and not has_swept:
+                    if await self._sweep(receivers, undeliverable) == _SWEPT:
+                        break  # The next claim continues, which limits the duration of this one.
+                    several, parameters["receiver"] = await self._receiver_parameter(receivers)
+                    statement, has_swept = claiming.CLAIM_DELIVERABLE[several], True
+                has_discarded = True
+            elif len(locked) < asked and (floor == BEGINNING or not marks.begin_anew(queue)):
                 break
         return sorted(claimed.values(), key=attrgetter("due_at"))  # a second look may have found earlier ones
 
-    async def _leased(self, locked: list[Claimed]) -> list[Claimed]:
-        """Return what was claimed, without what was set aside; remove what has expired or lost its message."""
-        if gone := [each.delivery for each in locked if each.outcome == "gone"]:
-            await self._drop(sql.DROP, [(each.receiver, each.message.id, each.token) for each in gone])
-        if expired := [each.delivery for each in locked if each.outcome == "expired"]:
-            leases = [(each.receiver, each.message.id, each.token) for each in expired]
-            await self._keep_expired(await self._drop(sql.DROP, leases))
-        return [each for each in locked if each.outcome == "leased"]
+    async def _scan(self, statement: Statement, parameters: dict[str, Any]) -> list[Claimed]:
+        """Run a claim statement, and fetch the messages that it could not join, except those of expired deliveries."""
+        rows = await self._transaction.fetch_all(statement, parameters)
+        if lacking := claiming.lacking_message_ids(filterfalse(claiming.has_expired, rows)):
+            rows = await self._add_messages(rows, lacking)
+        return [claiming.read_claimed(row) for row in rows]
+
+    async def _discard_claimed(self, undeliverable: list[Claimed]) -> int:
+        """Remove the expired and orphaned deliveries that a scan has met, and return the number removed."""
+        expired = [_identity(each) for each in undeliverable if each.outcome == "expired"]
+        orphaned = {_identity(each): each.due_at for each in undeliverable if each.outcome == "gone"}
+        removed = await self._discard(discarding.DISCARD_ORPHANED, [*orphaned])
+        if len(removed) < len(orphaned):
+            await self._for_claims(discarding.RELEASE, [(*claim, due_at) for claim, due_at in orphaned.items()])
+        return len(removed) + await self._discard_expired(expired)
+
+    async def _sweep(self, receivers: list[str], met: list[Claimed]) -> int:
+        """Remove undeliverable deliveries of `receivers` in bulk, and return the number of expired ones removed.
+
+        No index finds orphaned deliveries, so the sweep searches for them only if the last scan has `met` one.
+        """
+        if any(each.outcome == "gone" for each in met):
+            several, receiver = await self._receiver_parameter(receivers)
+            parameters = {"receiver": receiver, "limit": _SWEPT}
+            orphaned = await self._transaction.fetch_all(discarding.FIND_ORPHANED[several], parameters)
+            await self._discard(discarding.DISCARD_ORPHANED, orphaned)
+        expired = await self._transaction.fetch_all(outcomes.EXPIRED_OF, {"receiver": receivers, "limit": _SWEPT})
+        return await self._discard_expired(expired)
+
+    async def _bury_exhausted(self, receivers: list[str], wanted: int, max_attempts: int) -> None:
+        """Dead-letter the deliveries without attempts left that precede the next `wanted` claimable deliveries."""
+        several, receiver = await self._receiver_parameter(receivers)
+        parameters = {"receiver": receiver, "limit": _SWEPT, "wanted": wanted, "max_attempts": max_attempts}
+        await self._transaction.execute(claiming.BURY_EXHAUSTED[several], parameters)
+
+    async def _receiver_parameter(self, receivers: list[str]) -> tuple[bool, list[str] | str]:
+        """Return the form of a statement and its `receiver`; in a distributed database, `receivers` has one name."""
+        several = await self._takes_several()
+        return several, receivers if several else receivers[0]
+
+
+def _identity(claimed: Claimed) -> Row:
+    return claimed.delivery.receiver, claimed.delivery.message.id, claimed.delivery.token

@@ -6,14 +6,13 @@ from dataclasses import replace
 from functools import partial
 from itertools import chain, groupby
 from operator import itemgetter
-from typing import Any
 
 from mesh_storage.aio.repositories.runtime.open_deliveries import AsyncOpenDeliveries
 from mesh_storage.errors import ConflictError
 from mesh_storage.postgres.backoff import with_jitter
 from mesh_storage.postgres.durations import Duration
-from mesh_storage.postgres.statement import Row, Statement
-from mesh_storage.statements import checks, claiming, outcomes
+from mesh_storage.postgres.statement import Row
+from mesh_storage.statements import checks, claiming, discarding, outcomes
 from mesh_storage.statements import settling as sql
 from mesh_storage.statements.deliveries import (
     Claims,
@@ -141,25 +140,36 @@ class AsyncDeliveryRepository(AsyncOpenDeliveries):
             raise self._transaction.fail(error)
         return before
 
-    async def _drop(self, statement: Statement, rows: list[Row]) -> list[Row]:
-        """Remove deliveries by their receivers, ids and tokens, and let the next ones of their keys follow."""
-        removed: list[Row] = []
-        for receiver, group in groupby(sorted(rows), itemgetter(0)):
-            self._transaction.keep_together()  # the lanes stay locked until the next ones follow
-            _, ids, tokens = map(list, zip(*group, strict=True))
-            removed += await self._transaction.fetch_all(
-                statement, {"receiver": receiver, "message_id": ids, "token": tokens}
-            )
+    async def _discard(self, forms: sql.ByReceivers, claims: list[Row]) -> list[Row]:
+        """Remove deliveries with a statement of `discarding`, advance their keys, and return the removed rows.
+
+        Each of `claims` is a receiver, a message id and a token. This method never waits for a lock.
+        """
+        if not claims:
+            return []
+        self._transaction.keep_together()  # The lanes must stay locked until their keys have advanced.
+        removed = await self._for_claims(forms, claims)
         await self._advance(sql.heads(removed))
         return removed
 
-    async def _expire(self, expired: Statement, parameters: dict[str, Any]) -> int:
-        """Remove the deliveries that a statement finds to have expired, and return how many."""
-        rows = await self._transaction.fetch_all(expired, parameters)
-        return await self._keep_expired(await self._drop(sql.EXPIRE, rows))
-
-    async def _keep_expired(self, removed: list[Row]) -> int:
+    async def _discard_expired(self, claims: list[Row]) -> int:
+        """Remove expired deliveries like `_discard`, record their outcomes, and return the number removed."""
+        if not claims:
+            return 0
+        self._transaction.keep_together()  # Earlier outcomes must stay locked until they are replaced.
+        writable = await self._transaction.fetch_all(outcomes.WRITABLE, sql.claim_arrays(claims))
+        removed = await self._discard(discarding.DISCARD_EXPIRED, writable)
         return await self._transaction.execute(outcomes.KEEP, outcomes.of_removed(removed)) if removed else 0
+
+    async def _for_claims(self, forms: sql.ByReceivers, claims: list[Row]) -> list[Row]:
+        """Run a statement once for all `claims`, or once per receiver in a distributed database."""
+        claims = sorted(claims)
+        if await self._takes_several():
+            return await self._transaction.fetch_all(forms[True], sql.claim_arrays(claims))
+        rows: list[Row] = []
+        for receiver, group in groupby(claims, itemgetter(0)):
+            rows += await self._transaction.fetch_all(forms[False], sql.claim_arrays([*group]) | {"receiver": receiver})
+        return rows
 
     async def _whole(self, group: list[Delivery]) -> list[Delivery]:
         """Return deliveries with their messages, which those of receipts lack."""

@@ -108,7 +108,11 @@ class OpenDeliveries(MessageHistory):
     def _with_messages(self, statement: Statement, parameters: Parameters) -> list[Row]:
         """Return deliveries with their messages, those that lack theirs by a second statement."""
         rows = self._transaction.fetch_all(statement, parameters)
-        if lacking := claiming.lacking_message_ids(rows):
+        return self._add_messages(rows, claiming.lacking_message_ids(rows))
+
+    def _add_messages(self, rows: list[Row], lacking: list[str]) -> list[Row]:
+        """Fetch the messages with the ids `lacking`, and add them to the rows of their deliveries."""
+        if lacking:
             messages = self._transaction.fetch_all(claiming.MESSAGES_OF, {"id": lacking})
             return claiming.with_messages(rows, messages)
         return rows

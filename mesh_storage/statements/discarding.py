@@ -1,0 +1,123 @@
+"""Statements that remove undeliverable deliveries without ever waiting for a lock.
+
+A delivery is undeliverable if it has expired, or if it is *orphaned*: another service has deleted its message.
+
+Other transactions lock the lane of an ordering key first and its deliveries second. A claim already holds delivery
+locks when it finds an undeliverable delivery, so waiting for a lane could deadlock. These statements therefore take
+every lock with SKIP LOCKED, and leave a blocked delivery to a later claim or to `maintain`.
+
+Each dictionary is keyed by `several`: True is the form for a single server, which takes an array of receivers, and
+False is the form for a distributed database, which takes one receiver.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+
+from mesh_storage.models.deliveries import STATE_OF_LISTS
+from mesh_storage.postgres.statement import Statement
+from mesh_storage.statements.claiming import HAS_EXPIRED, first_of_each, message_exists
+from mesh_storage.statements.queue_sql import not_by_index, statement
+from mesh_storage.statements.settling import REMOVED, is_of_lease, lease_rows
+
+
+def _both_forms(build: Callable[..., str]) -> dict[bool, Statement]:
+    return {several: statement(build(several=several)) for several in (False, True)}
+
+
+def _discard(condition: str, *, several: bool) -> str:
+    """Return the SQL that deletes the given deliveries if they meet `condition` and all their locks are free.
+
+    The statement locks the lane, the delivery, and the next delivery of the key, which `settling.ADVANCE` updates
+    afterwards. Comparing `available_at` detects a delivery that was extended or sent again since the snapshot.
+    """
+
+    def receiver(alias: str) -> str:
+        return f"{alias}.receiver" if several else ":receiver"
+
+    lane = f"SELECT FROM mesh_delivery_lanes WHERE receiver = {receiver('found')} AND key = found.key"
+    return f"""
+        WITH found AS MATERIALIZED (
+            SELECT d.receiver, d.message_id, d.token, d.key, d.available_at
+            FROM mesh_deliveries AS d, {lease_rows(several=several)}
+            WHERE {is_of_lease(several=several)} AND {not_by_index(condition)}
+        ), permitted AS MATERIALIZED (
+            SELECT * FROM found
+            WHERE key IS NULL OR EXISTS ({lane} FOR UPDATE SKIP LOCKED) OR NOT EXISTS ({lane} OFFSET 0)
+        ), free AS MATERIALIZED (
+            SELECT locked.* FROM permitted CROSS JOIN LATERAL (
+                SELECT d.receiver, d.message_id, d.token, d.key, d.seq FROM mesh_deliveries AS d
+                WHERE d.receiver = {receiver("permitted")} AND d.message_id = permitted.message_id
+                AND {not_by_index("d.token = permitted.token AND d.available_at = permitted.available_at")}
+                FOR UPDATE SKIP LOCKED
+            ) AS locked
+        ), blocked AS MATERIALIZED (
+            SELECT free.receiver, free.key FROM free CROSS JOIN LATERAL (
+                SELECT d.message_id FROM mesh_deliveries AS d
+                WHERE d.receiver = {receiver("free")} AND d.key = free.key AND d.seq > free.seq ORDER BY d.seq LIMIT 1
+            ) AS successor
+            WHERE NOT EXISTS (
+                SELECT FROM mesh_deliveries AS d
+                WHERE d.receiver = {receiver("free")} AND d.message_id = successor.message_id FOR UPDATE SKIP LOCKED
+            )
+        )
+        DELETE FROM mesh_deliveries AS d USING free AS lease WHERE {is_of_lease(several=several)}
+        AND (lease.key IS NULL OR (lease.receiver, lease.key) NOT IN (SELECT receiver, key FROM blocked))
+        RETURNING {REMOVED}
+    """
+
+
+def _discard_expired(*, several: bool) -> str:
+    return _discard(HAS_EXPIRED, several=several)
+
+
+def _discard_orphaned(*, several: bool) -> str:
+    return _discard(f"NOT {message_exists('d', several=several)}", several=several)
+
+
+def _release(*, several: bool) -> str:
+    return f"""
+        WITH lease AS MATERIALIZED (
+            SELECT lease.* FROM {lease_rows("at", several=several)} CROSS JOIN LATERAL (
+                SELECT d.seq FROM mesh_deliveries AS d
+                WHERE {is_of_lease(several=several)} AND {not_by_index("d.state IN ('leased', 'dead')")}
+                FOR UPDATE SKIP LOCKED
+            ) AS locked
+        )
+        UPDATE mesh_deliveries AS d SET state = 'queued', available_at = lease.at, reason = NULL, dead_at = NULL
+        FROM lease WHERE {is_of_lease(several=several)} RETURNING d.message_id
+    """
+
+
+def _find_orphaned(*, several: bool) -> str:
+    is_unclaimed = f"{STATE_OF_LISTS} IN ('queued', 'leased', 'waiting') AND available_at <= statement_timestamp()"
+    return f"""
+        SELECT d.receiver, d.message_id, d.token
+        FROM ({first_of_each(is_unclaimed, f"{STATE_OF_LISTS}, seq", several=several)}) AS d
+        WHERE NOT {message_exists("d", several=several)}
+    """
+
+
+DISCARD_EXPIRED = _both_forms(_discard_expired)
+DISCARD_ORPHANED = _both_forms(_discard_orphaned)
+RELEASE = _both_forms(_release)
+"""Makes orphaned deliveries due again that a claim has leased but could not remove, so that the next claim retries."""
+FIND_ORPHANED = _both_forms(_find_orphaned)
+"""Selects the orphaned deliveries among the first `limit` due or waiting deliveries of some receivers."""
+
+
+def _find_abandoned(condition: str) -> Statement:
+    return statement(
+        f"""
+        SELECT d.receiver, d.message_id, d.token FROM mesh_deliveries AS d
+        WHERE d.state = 'dead' AND d.key IS NOT NULL AND NOT EXISTS (SELECT FROM mesh_messages AS m WHERE {condition})
+        LIMIT :limit
+        """,
+    )
+
+
+FIND_ABANDONED = {
+    True: _find_abandoned("m.id = d.message_id OFFSET 0"),  # OFFSET 0 prevents a scan of all messages.
+    False: _find_abandoned("m.to_node = d.receiver AND m.id = d.message_id"),
+}
+"""Selects orphaned dead deliveries that block their ordering key."""
