@@ -116,7 +116,7 @@ def messages(uow: UnitOfWork) -> None:
     deliveries = uow.messages.claim("gw-2", limit=3, lease=60)
     deliveries = uow.messages.extend(deliveries, lease=120)
     uow.messages.ack(deliveries[0].receipt, receiver="gw-2", result=b"done")
-    uow.messages.nack(deliveries[1], delay=10)
+    uow.messages.nack(deliveries[1].receipt, receiver="gw-2", delay=10)
     uow.messages.bury(deliveries[2], "unreadable")
     print({each.receiver: each.state for each in uow.messages.results("reboot-7").items})
     print(uow.messages.deliveries("gw-2", state="due").items)

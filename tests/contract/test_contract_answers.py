@@ -88,6 +88,20 @@ def test_the_receipt_of_another_receiver_takes_nothing_with_it(storage: MeshStor
     assert storage.run(lambda uow: (uow.state.count(), uow.messages.ack(delivery.receipt, receiver="b"))) == (0, True)
 
 
+@pytest.mark.parametrize(("how", "arguments"), [("ack", ()), ("nack", ()), ("extend", (60,)), ("bury", ("why",))])
+def test_receiver_argument_rejects_receipts_of_other_receivers(
+    storage: MeshStorage, how: str, arguments: tuple[Any, ...]
+) -> None:
+    storage.run(lambda uow: uow.messages.send_many([message(1, "b"), message(2, "c")]))
+    own, foreign = claim(storage, ["b", "c"])
+    rejected: list[Any] = [foreign.receipt, foreign, [own.receipt, foreign.receipt]]
+    for claims in rejected:
+        with pytest.raises(ConflictError, match="another receiver's"):
+            settle(storage, how, claims, *arguments, receiver="b")
+    assert backlog(storage, None).leased == 2
+    settle(storage, how, [own], *arguments, receiver="b")
+
+
 def test_an_answer_is_kept_and_may_come_again_but_not_as_another(storage: MeshStorage) -> None:
     send(storage, 1, 2, key="k")
     first = claim(storage)

@@ -131,7 +131,7 @@ OF_REPOSITORIES = [
     Refusal("messages", "claim extend", "lease", [timedelta(0), "30 s", CENTURY]),
     Refusal("messages", "ack", "deliveries", [[message(1)], 7], words="(?i)deliver"),
     Refusal("messages", "bury", "reason", ["", "x" * 10_001]),
-    Refusal("messages", "cancel", "receiver", [""]),
+    Refusal("messages", "cancel ack nack extend bury", "receiver", [""]),
     Refusal("messages", "redrive cancel delete_many", "ids", ["m-1"]),
     Refusal("messages", "purge", "before", [datetime(2026, 1, 1, tzinfo=UTC)]),
     # The Raft store

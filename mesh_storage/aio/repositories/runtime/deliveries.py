@@ -35,7 +35,7 @@ class AsyncDeliveryRepository(AsyncOpenDeliveries):
 
         Args:
             deliveries: One or several, or their receipts.
-            receiver: Whose they must be, since whoever has a receipt can send it.
+            receiver: The receiver that the deliveries must belong to. Pass it with receipts, which can be forged.
             result: The answer, up to 256 MiB, which `results` lists. With it, the same call again succeeds.
 
         Raises:
@@ -44,9 +44,7 @@ class AsyncDeliveryRepository(AsyncOpenDeliveries):
             InvalidInputError: An argument is invalid; names it.
         """
         answer = None if result is None else checks.content("result", result)
-        groups, has_changed = await self._together(deliveries), False
-        if receiver is not None and {each.receiver for each in chain(*groups)} - {check_receiver("receiver", receiver)}:
-            raise self._transaction.fail(ConflictError(f"a delivery is another receiver's than {receiver!r}"))
+        groups, has_changed = await self._together(deliveries, receiver), False
         if answer is not None:
             self._transaction.keep_together()
         for group in groups:
@@ -55,32 +53,42 @@ class AsyncDeliveryRepository(AsyncOpenDeliveries):
             self._settled(held if answer is None else await self._answered(held, group, answer), group)
         return has_changed
 
-    async def nack(self, deliveries: Claims, *, delay: Duration | None = None) -> None:
+    async def nack(self, deliveries: Claims, *, delay: Duration | None = None, receiver: str | None = None) -> None:
         """Give deliveries back, to be delivered again after a delay.
 
         Without one, they wait for 1 s after the first attempt, twice as long after each further one and at most 5
         minutes, minus up to half of that at random.
 
+        Args:
+            deliveries: One or several deliveries, or their receipts.
+            delay: The time until the deliveries are due again.
+            receiver: The receiver that the deliveries must belong to. Pass it with receipts, which can be forged.
+
         Raises:
-            ConflictError: A lease was lost, as for `ack`.
+            ConflictError: A lease was lost, as for `ack`, or a delivery does not belong to `receiver`.
             InvalidInputError: An argument is invalid; names it.
         """
         fixed = None if delay is None else check_delay(delay)
-        for group in await self._together(deliveries):
+        for group in await self._together(deliveries, receiver):
             if fixed is None:
                 await self._settle(sql.RETRY, group, share=[with_jitter(1.0) for _ in group])
             else:
                 await self._settle(sql.NACK, group, delay=fixed)
 
-    async def extend(self, deliveries: Claims, lease: Duration) -> list[Delivery]:
+    async def extend(self, deliveries: Claims, lease: Duration, *, receiver: str | None = None) -> list[Delivery]:
         """Let the leases of deliveries last for `lease` from now, and return the deliveries with their new end.
 
+        Args:
+            deliveries: One or several deliveries, or their receipts.
+            lease: The new duration of the leases, counted from now.
+            receiver: The receiver that the deliveries must belong to. Pass it with receipts, which can be forged.
+
         Raises:
-            ConflictError: A lease was lost, as for `ack`.
+            ConflictError: A lease was lost, as for `ack`, or a delivery does not belong to `receiver`.
             InvalidInputError: An argument is invalid; names it.
         """
         extended: list[Delivery] = []
-        for group in await self._together(deliveries):
+        for group in await self._together(deliveries, receiver):
             rows = await self._on_leases(sql.EXTEND, group, lease=check_lease(lease))
             self._check_held(rows, group)
             stored = {row[:3]: row[3:] for row in rows}
@@ -89,19 +97,32 @@ class AsyncDeliveryRepository(AsyncOpenDeliveries):
                 extended.append(replace(each, attempts=attempts, leased_until=end, key=key, state="leased"))
         return extended
 
-    async def bury(self, deliveries: Claims, reason: str) -> None:
+    async def bury(self, deliveries: Claims, reason: str, *, receiver: str | None = None) -> None:
         """Set deliveries aside as dead, for a reason of up to 10,000 characters; a key stays held by one.
 
+        Args:
+            deliveries: One or several deliveries, or their receipts.
+            reason: The explanation that `dead` and `results` return.
+            receiver: The receiver that the deliveries must belong to. Pass it with receipts, which can be forged.
+
         Raises:
-            ConflictError: A lease was lost, as for `ack`.
+            ConflictError: A lease was lost, as for `ack`, or a delivery does not belong to `receiver`.
             InvalidInputError: An argument is invalid; names it.
         """
-        for group in await self._together(deliveries):
+        for group in await self._together(deliveries, receiver):
             await self._settle(sql.BURY, group, reason=check_reason(reason))
 
-    async def _together(self, deliveries: Claims) -> list[list[Delivery]]:
-        """Return deliveries in the groups that one statement settles: all, or in a distributed database by receiver."""
-        groups = [*by_receiver(deliveries).values()]
+    async def _together(self, deliveries: Claims, receiver: str | None = None) -> list[list[Delivery]]:
+        """Return deliveries in the groups that one statement settles: all, or in a distributed database by receiver.
+
+        Raises:
+            ConflictError: `receiver` is given, and a delivery does not belong to it.
+        """
+        grouped = by_receiver(deliveries)
+        if receiver is not None and grouped.keys() - {check_receiver("receiver", receiver)}:
+            problem = f"receiver {receiver!r} cannot settle another receiver's delivery"
+            raise self._transaction.fail(ConflictError(f"{problem}; pass only receipts from its own claims"))
+        groups = [*grouped.values()]
         if len(groups) > 1 and await self._takes_several():
             return [[*chain.from_iterable(groups)]]
         return groups

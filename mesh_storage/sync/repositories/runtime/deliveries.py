@@ -37,7 +37,7 @@ class DeliveryRepository(OpenDeliveries):
 
         Args:
             deliveries: One or several, or their receipts.
-            receiver: Whose they must be, since whoever has a receipt can send it.
+            receiver: The receiver that the deliveries must belong to. Pass it with receipts, which can be forged.
             result: The answer, up to 256 MiB, which `results` lists. With it, the same call again succeeds.
 
         Raises:
@@ -46,9 +46,7 @@ class DeliveryRepository(OpenDeliveries):
             InvalidInputError: An argument is invalid; names it.
         """
         answer = None if result is None else checks.content("result", result)
-        groups, has_changed = self._together(deliveries), False
-        if receiver is not None and {each.receiver for each in chain(*groups)} - {check_receiver("receiver", receiver)}:
-            raise self._transaction.fail(ConflictError(f"a delivery is another receiver's than {receiver!r}"))
+        groups, has_changed = self._together(deliveries, receiver), False
         if answer is not None:
             self._transaction.keep_together()
         for group in groups:
@@ -57,32 +55,42 @@ class DeliveryRepository(OpenDeliveries):
             self._settled(held if answer is None else self._answered(held, group, answer), group)
         return has_changed
 
-    def nack(self, deliveries: Claims, *, delay: Duration | None = None) -> None:
+    def nack(self, deliveries: Claims, *, delay: Duration | None = None, receiver: str | None = None) -> None:
         """Give deliveries back, to be delivered again after a delay.
 
         Without one, they wait for 1 s after the first attempt, twice as long after each further one and at most 5
         minutes, minus up to half of that at random.
 
+        Args:
+            deliveries: One or several deliveries, or their receipts.
+            delay: The time until the deliveries are due again.
+            receiver: The receiver that the deliveries must belong to. Pass it with receipts, which can be forged.
+
         Raises:
-            ConflictError: A lease was lost, as for `ack`.
+            ConflictError: A lease was lost, as for `ack`, or a delivery does not belong to `receiver`.
             InvalidInputError: An argument is invalid; names it.
         """
         fixed = None if delay is None else check_delay(delay)
-        for group in self._together(deliveries):
+        for group in self._together(deliveries, receiver):
             if fixed is None:
                 self._settle(sql.RETRY, group, share=[with_jitter(1.0) for _ in group])
             else:
                 self._settle(sql.NACK, group, delay=fixed)
 
-    def extend(self, deliveries: Claims, lease: Duration) -> list[Delivery]:
+    def extend(self, deliveries: Claims, lease: Duration, *, receiver: str | None = None) -> list[Delivery]:
         """Let the leases of deliveries last for `lease` from now, and return the deliveries with their new end.
 
+        Args:
+            deliveries: One or several deliveries, or their receipts.
+            lease: The new duration of the leases, counted from now.
+            receiver: The receiver that the deliveries must belong to. Pass it with receipts, which can be forged.
+
         Raises:
-            ConflictError: A lease was lost, as for `ack`.
+            ConflictError: A lease was lost, as for `ack`, or a delivery does not belong to `receiver`.
             InvalidInputError: An argument is invalid; names it.
         """
         extended: list[Delivery] = []
-        for group in self._together(deliveries):
+        for group in self._together(deliveries, receiver):
             rows = self._on_leases(sql.EXTEND, group, lease=check_lease(lease))
             self._check_held(rows, group)
             stored = {row[:3]: row[3:] for row in rows}
@@ -91,19 +99,32 @@ class DeliveryRepository(OpenDeliveries):
                 extended.append(replace(each, attempts=attempts, leased_until=end, key=key, state="leased"))
         return extended
 
-    def bury(self, deliveries: Claims, reason: str) -> None:
+    def bury(self, deliveries: Claims, reason: str, *, receiver: str | None = None) -> None:
         """Set deliveries aside as dead, for a reason of up to 10,000 characters; a key stays held by one.
 
+        Args:
+            deliveries: One or several deliveries, or their receipts.
+            reason: The explanation that `dead` and `results` return.
+            receiver: The receiver that the deliveries must belong to. Pass it with receipts, which can be forged.
+
         Raises:
-            ConflictError: A lease was lost, as for `ack`.
+            ConflictError: A lease was lost, as for `ack`, or a delivery does not belong to `receiver`.
             InvalidInputError: An argument is invalid; names it.
         """
-        for group in self._together(deliveries):
+        for group in self._together(deliveries, receiver):
             self._settle(sql.BURY, group, reason=check_reason(reason))
 
-    def _together(self, deliveries: Claims) -> list[list[Delivery]]:
-        """Return deliveries in the groups that one statement settles: all, or in a distributed database by receiver."""
-        groups = [*by_receiver(deliveries).values()]
+    def _together(self, deliveries: Claims, receiver: str | None = None) -> list[list[Delivery]]:
+        """Return deliveries in the groups that one statement settles: all, or in a distributed database by receiver.
+
+        Raises:
+            ConflictError: `receiver` is given, and a delivery does not belong to it.
+        """
+        grouped = by_receiver(deliveries)
+        if receiver is not None and grouped.keys() - {check_receiver("receiver", receiver)}:
+            problem = f"receiver {receiver!r} cannot settle another receiver's delivery"
+            raise self._transaction.fail(ConflictError(f"{problem}; pass only receipts from its own claims"))
+        groups = [*grouped.values()]
         if len(groups) > 1 and self._takes_several():
             return [[*chain.from_iterable(groups)]]
         return groups
