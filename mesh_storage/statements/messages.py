@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterable
+from hashlib import sha256
 from operator import itemgetter, lt
 from typing import Any
 
@@ -51,9 +52,15 @@ STORE_MANY = Statement(
 )
 """Returns how many are new: of an INSERT ... SELECT, Citus reports the number selected."""
 _SELECT = f"SELECT {MESSAGE_COLUMNS} FROM mesh_messages AS m"
+# A comparison with a stored message needs only a digest of its content, which may have 256 MiB.
+_SELECT_DIGEST = _SELECT.replace("m.content", "sha256(m.content)")
 # By receiver as well, since in a distributed database others may have messages of the same id.
-SELECT_STORED = Statement(f'{_SELECT} WHERE to_node = :to_node COLLATE "POSIX" AND id = :id', to_node="text")
-SELECT_MANY = Statement(f"{_SELECT} WHERE id IN {GIVEN_IDS}", id="text[]")
+SELECT_STORED = Statement(f'{_SELECT_DIGEST} WHERE to_node = :to_node COLLATE "POSIX" AND id = :id', to_node="text")
+SELECT_MANY = Statement(f"{_SELECT_DIGEST} WHERE id IN {GIVEN_IDS}", id="text[]")
+CREATED_AT = Statement("SELECT created_at FROM mesh_messages WHERE id = :id LIMIT 1")
+"""Returns one row if a message has this id."""
+IDS = MAPPED.selected.with_only_columns(_TABLE.c.id)
+"""Selects only the ids of messages, for a `Listing`."""
 
 START = ("time", "id", "receiver")
 """The place that a listing starts behind. If the receiver is NULL, that is behind all messages of this id."""
@@ -126,7 +133,8 @@ def arrays(columns: dict[str, list[Any]]) -> dict[str, list[Any]]:
 
 
 def is_same(stored: Message, values: dict[str, Any]) -> bool:
-    """Return whether a stored message is the one given, which may lack a timestamp."""
+    """Return whether a message of `SELECT_STORED` or `SELECT_MANY` has these values; the timestamp may be None."""
+    values = values | {"content": sha256(values["content"]).digest()}
     return all(
         getattr(stored, name) == value for name, value in values.items() if value is not None or name != "timestamp"
     )

@@ -11,6 +11,7 @@ from mesh_storage.postgres.statement import Parameters, Row, Statement
 from mesh_storage.statements import checks, claiming, outcomes
 from mesh_storage.statements import open_deliveries as sql
 from mesh_storage.statements.deliveries import Backlog, Delivery, State, check_receiver
+from mesh_storage.statements.messages import CREATED_AT
 from mesh_storage.statements.outcomes import Result
 from mesh_storage.statements.pages import Page, Position
 
@@ -52,15 +53,16 @@ class AsyncOpenDeliveries(AsyncMessageHistory):
 
         Not listed are those who acknowledged it without a result, and cancelled deliveries; nobody if it is deleted.
         """
-        message = await self.find(message_id)
+        message_id = self._aggregate.check_key.one(message_id)
+        stored = await self._transaction.fetch_one(CREATED_AT, {"id": message_id})
 
         async def fetch(position: Position | None, number: int) -> list[Row]:
-            if message is None:
+            if stored is None:
                 return []
-            parameters = {"message_id": message.id, "after": position[0] if position else "", "limit": number}
+            parameters = {"message_id": message_id, "after": position[0] if position else "", "limit": number}
             # In this order, one that is settled between the two is in both.
             rows = await self._transaction.fetch_all(outcomes.OPEN, parameters)
-            rows += await self._transaction.fetch_all(outcomes.SETTLED, {**parameters, "stored_at": message.created_at})
+            rows += await self._transaction.fetch_all(outcomes.SETTLED, {**parameters, "stored_at": stored[0]})
             return [row for _, row in sorted({row[0]: row for row in rows}.items())][:number]
 
         return await AsyncListing(fetch, lambda rows: starmap(Result, rows)).page(after, limit)

@@ -22,6 +22,7 @@ from mesh_storage.statements import checks, deleting, queueing
 from mesh_storage.statements import messages as sql
 from mesh_storage.statements.claiming import MESSAGES
 from mesh_storage.statements.deliveries import check_receiver, check_times
+from mesh_storage.statements.mapped.listing import Listing, Place
 from mesh_storage.statements.mapped.queries import Criterion
 from mesh_storage.statements.pages import MAX_ROWS
 from mesh_storage.sync.repositories.maintenance import Maintenance
@@ -222,7 +223,8 @@ class MessageRepository(Claiming):
             if row is None:
                 stored_row = self._transaction.fetch_one(sql.SELECT_STORED, key)
                 if stored_row is None:
-                    if self.find(message.id) is not None and not self._is_distributed():
+                    is_taken = self._transaction.fetch_one(sql.CREATED_AT, {"id": values["id"]}) is not None
+                    if is_taken and not self._is_distributed():
                         raise AlreadyExistsError(f"a different message with id {message.id!r} exists")
                     continue
                 stored = MESSAGES.load.of_values(stored_row)
@@ -281,12 +283,15 @@ class MessageRepository(Claiming):
         return 1
 
     def _delete_matching(self, *criteria: Any) -> int:
-        page = self.page(*criteria, limit=1000)
-        deleted = self.delete_many([each.id for each in page.items])
-        while page.next is not None:
-            page = self.page(*criteria, after=page.next, limit=1000)
-            deleted += self.delete_many([each.id for each in page.items])
-        return deleted
+        """Delete the messages that match `criteria` in batches, fetching only their ids."""
+        listing, deleted = Listing(sql.MAPPED, criteria, Message.timestamp, sql.IDS), 0
+        place: Place | None = None
+        while True:
+            rows = self._transaction.fetch_all(*listing.page(place, MAX_ROWS))
+            deleted += self.delete_many([row[0] for row in rows])
+            if len(rows) < MAX_ROWS:
+                return deleted
+            place = listing.place(rows[-1])
 
     def _delete(self, ids: list[str]) -> int:
         row = self._transaction.fetch_one(deleting.DELETE[not self._takes_several()], {"id": ids})
