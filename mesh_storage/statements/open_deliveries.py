@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import get_args
+from typing import TypeAlias, get_args
 
 from mesh_storage.errors import InvalidInputError
 from mesh_storage.models.deliveries import STATE_OF_LISTS
@@ -16,11 +16,16 @@ from mesh_storage.statements.claiming import (
     HAS_EXPIRED,
     MESSAGE_COLUMNS,
     MESSAGES,
+    message_exists,
     read_delivery,
 )
 from mesh_storage.statements.deliveries import Backlog, Delivery, State
 from mesh_storage.statements.queue_sql import GIVEN_IDS, not_by_index, statement, unindexed
 
+Listed: TypeAlias = dict[bool, Statement]
+"""A listing, keyed by whether it skips deliveries whose message was deleted; only a single server supports that."""
+
+_WITH_MESSAGE = {False: "", True: f"AND {message_exists('d', several=True)}"}
 _JOINED = f"LEFT JOIN mesh_messages AS m ON m.to_node = {unindexed('d.receiver')} AND m.id = d.message_id"
 _IS_DUE = "d.available_at <= statement_timestamp()"
 _QUEUED, _LEASED, _WAITING, _DEAD = (
@@ -40,12 +45,12 @@ _STORED: dict[State | None, tuple[str, ...]] = {
 # Each part is in the order of an index, or few by the planner's statistics: these know the time of the statement, but
 # not that of the clock. Those of all receivers come without their messages, since a distributed database has no join of
 # a part with a whole.
-def _open(stored: tuple[str, ...], *, of_one: bool, newest_first: bool) -> Statement:
+def _open(stored: tuple[str, ...], also: str, *, of_one: bool, newest_first: bool) -> Statement:
     receiver, behind, order = "d.receiver = :receiver AND " if of_one else "", *_ORDER[newest_first]
     parts = " UNION ALL ".join(
         f"""(
             SELECT d.* FROM mesh_deliveries AS d WHERE {receiver}d.{condition} AND d.seq {behind} :seq
-            AND {HAS_EXPIRED} IS NOT TRUE
+            AND {HAS_EXPIRED} IS NOT TRUE {also}
             ORDER BY d.seq {order} LIMIT :limit
         )"""
         for condition in stored
@@ -59,14 +64,16 @@ def _open(stored: tuple[str, ...], *, of_one: bool, newest_first: bool) -> State
 
 _ORDER = {False: (">", "ASC"), True: ("<", "DESC")}
 _OPEN = {
-    (state, of_one, newest_first): _open(stored, of_one=of_one, newest_first=newest_first)
+    (state, of_one, newest_first): {
+        skips: _open(stored, also, of_one=of_one, newest_first=newest_first) for skips, also in _WITH_MESSAGE.items()
+    }
     for state, stored in _STORED.items()
     for of_one in (False, True)
     for newest_first in (False, True)
 }
 
 
-def listing(state: State | None, *, of_one: bool, newest_first: bool) -> tuple[int, Statement]:
+def listing(state: State | None, *, of_one: bool, newest_first: bool) -> tuple[int, Listed]:
     """Return the number behind which a listing of open deliveries begins, and its statement."""
     if state is not None and state not in get_args(State):
         raise InvalidInputError(f"state must be None or one of {', '.join(get_args(State))}", field="state")
@@ -84,10 +91,14 @@ _SELECT_DEAD = f"""
     SELECT {DELIVERY_COLUMNS}, {MESSAGE_COLUMNS} FROM mesh_deliveries AS d
     {_JOINED} WHERE d.state = 'dead'
 """
-DEAD = statement(f"{_SELECT_DEAD} AND d.receiver = :receiver AND d.seq > :seq ORDER BY d.seq LIMIT :limit")
-DEAD_OF_ALL = statement(
-    f"{_SELECT_DEAD} AND (d.receiver, d.seq) > (:receiver, :seq) ORDER BY d.receiver, d.seq LIMIT :limit"
-)
+
+
+def _dead(rest: str) -> Listed:
+    return {skips: statement(f"{_SELECT_DEAD} {also} AND {rest} LIMIT :limit") for skips, also in _WITH_MESSAGE.items()}
+
+
+DEAD = _dead("d.receiver = :receiver AND d.seq > :seq ORDER BY d.seq")
+DEAD_OF_ALL = _dead("(d.receiver, d.seq) > (:receiver, :seq) ORDER BY d.receiver, d.seq")
 
 
 def _backlog(whose: str) -> Statement:

@@ -42,13 +42,13 @@ class OpenDeliveries(MessageHistory):
         Raises:
             InvalidInputError: An argument is invalid; names it.
         """
-        begin, statement = sql.listing(state, of_one=receiver is not None, newest_first=newest_first)
-        return self._in_order(statement, receiver, begin, sql.read_open).page(after, limit)
+        begin, forms = sql.listing(state, of_one=receiver is not None, newest_first=newest_first)
+        return self._in_order(forms, receiver, begin, sql.read_open).page(after, limit)
 
     def dead(self, receiver: str | None = None, *, after: str | None = None, limit: int = 100) -> Page[Delivery]:
         """Return up to `limit` (at most 10,000) dead deliveries, by receiver and in the order of sending."""
-        statement = sql.DEAD_OF_ALL if receiver is None else sql.DEAD
-        return self._in_order(statement, receiver, 0, claiming.read_delivery).page(after, limit)
+        forms = sql.DEAD_OF_ALL if receiver is None else sql.DEAD
+        return self._in_order(forms, receiver, 0, claiming.read_delivery).page(after, limit)
 
     def results(self, message_id: str, *, after: str | None = None, limit: int = 100) -> Page[Result]:
         """Return what became of a message for up to `limit` (at most 10,000) receivers, by their names.
@@ -87,7 +87,7 @@ class OpenDeliveries(MessageHistory):
         return sql.read_backlog(row)
 
     def _in_order(
-        self, statement: Statement, receiver: str | None, begin: int, read: Callable[[Row], Delivery]
+        self, forms: sql.Listed, receiver: str | None, begin: int, read: Callable[[Row], Delivery]
     ) -> Listing[Delivery]:
         """Return a listing that begins behind a number, without those whose messages somebody has deleted."""
         if receiver is not None:
@@ -96,6 +96,7 @@ class OpenDeliveries(MessageHistory):
         def fetch(position: Position | None, number: int) -> list[Row]:
             name, seq = ("", begin) if position is None else position
             listed: list[Row] = []
+            statement = forms[False]
             while (left := number - len(listed)) > 0:
                 parameters = {"receiver": receiver or name, "seq": seq, "limit": left}
                 rows = self._with_messages(statement, parameters)
@@ -103,6 +104,8 @@ class OpenDeliveries(MessageHistory):
                 if len(rows) < left:
                     break
                 name, seq = sql.place(rows[-1])
+                if len(listed) < number:  # Many more messages may have been deleted, so let the server skip them.
+                    statement = forms[self._takes_several()]
             return listed
 
         return Listing(fetch, lambda rows: map(read, rows), sql.place, (str, int))
