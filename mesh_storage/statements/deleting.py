@@ -6,7 +6,7 @@ from mesh_storage.models.deliveries import STATE_OF_LISTS
 from mesh_storage.postgres.statement import Statement
 from mesh_storage.statements.aggregates import MOMENT
 from mesh_storage.statements.claiming import HAS_EXPIRED
-from mesh_storage.statements.queue_sql import GIVEN_IDS, LANES_ARE_LOCKED, not_by_index, statement
+from mesh_storage.statements.queue_sql import GIVEN_IDS, LANES_ARE_LOCKED, LOCK_IN_ORDER, not_by_index, statement
 
 # Upserting the lanes locks them until the commit. One that is created here belonged to a delivery that is gone, and is
 # deleted again with the empty ones.
@@ -31,21 +31,36 @@ _DELETED = """
 _FORGOTTEN = "forgotten AS (DELETE FROM mesh_outcomes WHERE message_id = ANY(ARRAY(SELECT id FROM deleted)))"
 
 
-def _deleting(sql: str) -> dict[bool, Statement]:
-    """Return a statement with the outcomes on one server; in a distributed database, `maintain` removes these."""
+_ARE_LOCKED = "(SELECT count(*) FROM locks) >= 0"
+"""A condition that always holds, and makes the server take the locks of `_deleting` first."""
+
+
+def _deleting(sql: str, condition: str = "true") -> dict[bool, Statement]:
+    """Return the statements that run the CTEs and the query `sql`, on one server and in a distributed database.
+
+    Both forms lock the lanes of the given messages first. On one server, the statement then locks their deliveries
+    that meet `condition`, and also deletes their outcomes. In a distributed database, no statement can lock rows of
+    several shards, and `maintain` removes the outcomes.
+    """
+    deliveries = f"""
+        SELECT FROM mesh_deliveries WHERE {LANES_ARE_LOCKED} AND message_id IN {GIVEN_IDS} AND {condition}
+        {LOCK_IN_ORDER}
+    """
     with_outcomes = sql.replace(_DELETED, f"{_DELETED}, {_FORGOTTEN}")
-    return {False: statement(with_outcomes), True: statement(sql)}
+    return {
+        False: statement(f"WITH lanes AS ({_LANES}), locks AS MATERIALIZED ({deliveries}), {with_outcomes}"),
+        True: statement(f"WITH lanes AS ({_LANES}), {sql.replace(_ARE_LOCKED, LANES_ARE_LOCKED)}"),
+    }
 
 
 _HEADS = "array_agg(receiver), array_agg(key), array_agg(seq) FROM heads"
 DELETE = _deleting(
     f"""
-    WITH lanes AS ({_LANES}),
-    old AS MATERIALIZED (SELECT id, queued FROM mesh_messages WHERE id IN {GIVEN_IDS}),
+    old AS MATERIALIZED (SELECT id, queued FROM mesh_messages WHERE {_ARE_LOCKED} AND id IN {GIVEN_IDS}),
     {_DELETED},
     cancelled AS (
         DELETE FROM mesh_deliveries
-        WHERE {LANES_ARE_LOCKED} AND message_id IN (SELECT id FROM deleted)
+        WHERE {_ARE_LOCKED} AND message_id IN (SELECT id FROM deleted)
         RETURNING receiver, key, seq, state
     ),
     heads AS (
@@ -62,7 +77,7 @@ def _cancel(condition: str, *, held: bool) -> Statement:
     # Whoever has locked a delivery is claiming or settling it, so somebody holds it.
     free = f"AND (state <> 'leased' OR available_at <= {MOMENT}) AND {HAS_EXPIRED} IS NOT TRUE FOR UPDATE SKIP LOCKED"
     if held:
-        free = 'ORDER BY message_id COLLATE "C" FOR UPDATE'  # as others lock them
+        free = LOCK_IN_ORDER
     return statement(
         f"""
         WITH lanes AS MATERIALIZED (
@@ -99,28 +114,38 @@ _IS_OVER = f"state = 'dead' OR {HAS_EXPIRED}"
 # Updating a dead delivery locks it: one that was driven back since the snapshot is no longer dead then.
 DELETE_UNDELIVERED = _deleting(
     f"""
-    WITH lanes AS ({_LANES}),
     dead AS (
         UPDATE mesh_deliveries SET state = state
-        WHERE {LANES_ARE_LOCKED} AND message_id IN {GIVEN_IDS}
+        WHERE {_ARE_LOCKED} AND message_id IN {GIVEN_IDS}
         AND {not_by_index(_IS_OVER)}
         RETURNING message_id, receiver
     ),
-    seen AS MATERIALIZED (SELECT message_id, receiver FROM mesh_deliveries WHERE message_id IN {GIVEN_IDS}),
-    found AS MATERIALIZED (SELECT id, queued FROM mesh_messages WHERE id IN {GIVEN_IDS}),
+    seen AS MATERIALIZED (
+        SELECT message_id, receiver, {not_by_index(_IS_OVER)} AS is_over FROM mesh_deliveries
+        WHERE message_id IN {GIVEN_IDS}
+    ),
+    found AS MATERIALIZED (SELECT id, queued FROM mesh_messages WHERE {_ARE_LOCKED} AND id IN {GIVEN_IDS}),
     old AS MATERIALIZED (
         SELECT found.* FROM found LEFT JOIN seen ON seen.message_id = found.id WHERE seen.message_id IS NULL
     ),
     {_DELETED},
     settled AS (
-        SELECT seen.message_id FROM seen LEFT JOIN dead USING (message_id, receiver)
-        GROUP BY seen.message_id HAVING count(*) = count(dead.receiver)
+        SELECT message_id, count(*) FILTER (WHERE is_locked) * 2 = count(*) AS is_unchanged FROM (
+            SELECT message_id, is_over, false AS is_locked FROM seen UNION ALL SELECT message_id, true, true FROM dead
+        ) AS either GROUP BY message_id HAVING bool_and(is_over)
     ),
     heads AS (SELECT receiver, key, 0 AS seq FROM lanes WHERE is_new)
-    SELECT (SELECT count(*) FROM deleted), ARRAY(SELECT message_id FROM settled ORDER BY message_id), {_HEADS}
+    SELECT (SELECT count(*) FROM deleted),
+        ARRAY(SELECT message_id FROM settled WHERE is_unchanged ORDER BY message_id),
+        ARRAY(SELECT message_id FROM settled WHERE NOT is_unchanged ORDER BY message_id), {_HEADS}
     """,
+    not_by_index(_IS_OVER),
 )
-"""Deletes messages without a delivery; returns how many, and the ids of those with only dead or expired ones."""
+"""Deletes the messages that have no delivery, and returns their number and two arrays of ids.
+
+The first array has the messages with only dead or expired deliveries, which are now locked. The second has such
+messages of which a concurrent transaction removed or redrove a delivery, so that they must be examined again.
+"""
 
 
 def purge(condition: str) -> dict[bool, Statement]:

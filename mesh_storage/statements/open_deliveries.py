@@ -20,7 +20,7 @@ from mesh_storage.statements.claiming import (
     read_delivery,
 )
 from mesh_storage.statements.deliveries import Backlog, Delivery, State
-from mesh_storage.statements.queue_sql import GIVEN_IDS, not_by_index, statement, unindexed
+from mesh_storage.statements.queue_sql import GIVEN_IDS, LOCK_IN_ORDER, not_by_index, statement, unindexed
 
 Listed: TypeAlias = dict[bool, Statement]
 """A listing, keyed by whether it skips deliveries whose message was deleted; only a single server supports that."""
@@ -81,12 +81,21 @@ def listing(state: State | None, *, of_one: bool, newest_first: bool) -> tuple[i
     return INT64_MAX if newest_first else INT64_MIN, _OPEN[state, of_one, newest_first]
 
 
-_REDRIVE = f"""
-    UPDATE mesh_deliveries SET state = 'queued', attempts = 0, available_at = {MOMENT}, reason = NULL, dead_at = NULL
-    WHERE receiver = :receiver
-"""
-REDRIVE_ALL = statement(f"{_REDRIVE} AND state = 'dead'")
-REDRIVE = statement(f"""{_REDRIVE} AND {not_by_index("state = 'dead'")} AND message_id IN {GIVEN_IDS}""")
+def _redrive(condition: str) -> Statement:
+    return statement(
+        f"""
+        WITH dead AS MATERIALIZED (
+            SELECT message_id FROM mesh_deliveries WHERE receiver = :receiver AND {condition} {LOCK_IN_ORDER}
+        )
+        UPDATE mesh_deliveries
+        SET state = 'queued', attempts = 0, available_at = {MOMENT}, reason = NULL, dead_at = NULL
+        WHERE receiver = :receiver AND message_id = ANY(ARRAY(SELECT message_id FROM dead))
+        """
+    )
+
+
+REDRIVE_ALL = _redrive("state = 'dead'")
+REDRIVE = _redrive(f"""{not_by_index("state = 'dead'")} AND message_id IN {GIVEN_IDS}""")
 _SELECT_DEAD = f"""
     SELECT {DELIVERY_COLUMNS}, {MESSAGE_COLUMNS} FROM mesh_deliveries AS d
     {_JOINED} WHERE d.state = 'dead'

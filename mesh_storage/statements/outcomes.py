@@ -14,7 +14,7 @@ from mesh_storage.postgres.statement import Row
 from mesh_storage.statements.aggregates import MOMENT
 from mesh_storage.statements.claiming import HAS_EXPIRED
 from mesh_storage.statements.deliveries import Delivery, State
-from mesh_storage.statements.queue_sql import statement
+from mesh_storage.statements.queue_sql import not_by_index, statement
 
 
 @dataclass(frozen=True, slots=True)
@@ -83,7 +83,12 @@ _EXPIRED = f"""
     SELECT receiver, message_id, token FROM mesh_deliveries WHERE {HAS_EXPIRED} {{}} ORDER BY expires_at LIMIT :limit
 """
 EXPIRED = statement(_EXPIRED.format(""))
-EXPIRED_OF = statement(_EXPIRED.format("AND receiver = ANY(:receiver)"))
+EXPIRED_OF = {
+    False: statement(_EXPIRED.format("AND receiver = :receiver")),
+    # The server hashes the subquery. It would compare each row with every element of a plain array.
+    True: statement(_EXPIRED.format(f"AND {not_by_index('receiver = ANY (SELECT unnest(:receiver))')}")),
+}
+"""Selects the expired deliveries of one receiver (False) or of several receivers (True)."""
 SOME = statement(
     """
     SELECT DISTINCT message_id FROM mesh_outcomes

@@ -52,3 +52,8 @@ GIVEN_IDS = f"""(
 )"""
 LANES_ARE_LOCKED = "(SELECT count(*) FROM lanes) >= 0"
 """A condition that always holds, and makes the server run all of the CTE `lanes` first."""
+LOCK_IN_ORDER = 'ORDER BY receiver COLLATE "C", message_id COLLATE "C" FOR UPDATE'
+"""Locks deliveries in the order of `deliveries.by_receiver`.
+
+Every call that waits for locks takes lanes first, then deliveries in this order, then messages, and outcomes last.
+"""

@@ -104,12 +104,13 @@ def _of_one(which: str = "", *, receiver: str = ":receiver") -> str:
     return f"d.receiver = {receiver} AND d.message_id = :{which}message_id AND d.token = :{which}token AND {_IS_HELD}"
 
 
-def _ack_and_attempt(next_receiver: str) -> Statement:
-    following = _of_one("next_", receiver=next_receiver)
+def _ack_and_attempt(*, several: bool, next_first: bool) -> Statement:
+    following = _of_one("next_", receiver=":next_receiver" if several else ":receiver")
+    counts = ["(SELECT count(*) FROM acknowledged)", "(SELECT count(*) FROM next)"]
     return statement(
         f"""
         WITH next AS ({_ATTEMPT} {following} RETURNING 1), acknowledged AS ({_ACK} {_of_one()} RETURNING 1)
-        SELECT (SELECT count(*) FROM acknowledged), (SELECT count(*) FROM next)
+        SELECT {", ".join(reversed(counts) if next_first else counts)}
         """,
     )
 
@@ -118,8 +119,15 @@ _ACK = "DELETE FROM mesh_deliveries AS d WHERE d.key IS NULL AND"
 _ATTEMPT = "UPDATE mesh_deliveries AS d SET attempts = :attempts WHERE"
 ACK_ONE = statement(f"{_ACK} {_of_one()}")
 ATTEMPT = statement(f"{_ATTEMPT} {_of_one()}")
-ACK_AND_ATTEMPT = {False: _ack_and_attempt(":receiver"), True: _ack_and_attempt(":next_receiver")}
-"""Acknowledges a delivery, and counts an attempt at the following one; returns how many were held of each."""
+ACK_AND_ATTEMPT = {
+    (several, next_first): _ack_and_attempt(several=several, next_first=next_first)
+    for several in (False, True)
+    for next_first in (False, True)
+}
+"""Acknowledges a delivery, and counts an attempt at the following one; returns how many were held of each.
+
+The server locks the two rows in the order of the returned counts. With `next_first`, the following delivery is first.
+"""
 IS_OPEN = statement("SELECT state FROM mesh_deliveries WHERE receiver = :receiver AND message_id = :message_id")
 
 
@@ -164,17 +172,17 @@ ACK_ANY = {several: _ack_any(several=several) for several in (False, True)}
 # even if it does not wait, so that a transaction with an older snapshot gets a serialization failure, and does not keep
 # the lane of an empty key.
 def _advance(*, several: bool) -> Statement:
-    names, lane, following = ["key", "seq"], ":receiver", ":receiver"
-    if several:
-        names, lane, following = ["receiver", *names], "lane.receiver", "following.receiver"
+    names = ["receiver", "key", "seq"] if several else ["key", "seq"]
+    lane, following = ("lane.receiver", "following.receiver") if several else (":receiver", ":receiver")
+    # `following` has a row for every lane, with a NULL `message_id` if the lane is empty. Joining two CTEs to find the
+    # empty lanes would take quadratic time, because the planner expects only a few rows in each.
     return statement(
         f"""
-        WITH lane AS MATERIALIZED (SELECT * FROM {_rows("input", *names)}),
-        following AS MATERIALIZED (
-            SELECT head.receiver, head.key, head.message_id, {MOMENT} AS moment FROM lane CROSS JOIN LATERAL (
-                SELECT d.receiver, d.key, d.message_id FROM mesh_deliveries AS d
+        WITH following AS MATERIALIZED (
+            SELECT lane.*, head.message_id, {MOMENT} AS moment FROM {_rows("lane", *names)} LEFT JOIN LATERAL (
+                SELECT d.message_id FROM mesh_deliveries AS d
                 WHERE d.receiver = {lane} AND d.key = lane.key AND d.seq > lane.seq ORDER BY d.seq LIMIT 1
-            ) AS head
+            ) AS head ON true WHERE {expecting_one("lane.seq", 0)}
         ), promoted AS (
             UPDATE mesh_deliveries AS d SET
                 state = CASE WHEN d.state = 'waiting' THEN 'queued' ELSE d.state END,
@@ -182,10 +190,8 @@ def _advance(*, several: bool) -> Statement:
                     ELSE d.available_at END
             FROM following WHERE d.receiver = {following} AND d.message_id = following.message_id
         )
-        DELETE FROM mesh_delivery_lanes AS emptied USING lane
-        WHERE emptied.receiver = {lane} AND emptied.key = lane.key AND NOT EXISTS (
-            SELECT FROM following WHERE following.receiver = emptied.receiver AND following.key = emptied.key
-        )
+        DELETE FROM mesh_delivery_lanes AS emptied USING following
+        WHERE emptied.receiver = {following} AND emptied.key = following.key AND following.message_id IS NULL
         """,
     )
 

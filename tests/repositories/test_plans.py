@@ -332,6 +332,46 @@ def test_it_goes_by_an_index_and_sorts_nothing_large(url: str, executed: Execute
                 assert max(inner["Plan Rows"] for inner in step["Plans"]) < ROWS / 2, described
 
 
+UNDELIVERABLE = {
+    "expired": "UPDATE mesh_deliveries SET expires_at = now() WHERE message_id LIKE 'early-%'",
+    "orphaned": "DELETE FROM mesh_messages WHERE id LIKE 'early-%'",
+    "exhausted": "UPDATE mesh_deliveries SET attempts = 10 WHERE message_id LIKE 'early-%'",
+}
+
+
+@pytest.mark.parametrize("receivers", [FLEET[:1], FLEET], ids=["one", "fleet"])
+@pytest.mark.parametrize("kind", UNDELIVERABLE)
+def test_claim_removes_undeliverable_deliveries_by_index(
+    url: str, executed: Executed, kind: str, receivers: list[str]
+) -> None:
+    def claim_behind_undeliverable(uow: UnitOfWork) -> None:
+        for name in ("early-1", "early-2", "early-3"):
+            uow.messages.send(Message(id=name, from_node="a", to_node="b", content=b""), key=name, receivers=FLEET)
+        backdate = "UPDATE mesh_deliveries SET available_at = now() - interval '2 days' WHERE message_id LIKE 'early-%'"
+        uow.session.execute(text(backdate))
+        uow.session.execute(text(UNDELIVERABLE[kind]))
+        executed.clear()
+        uow.messages.claim(receivers)
+
+    statements = dict(execute(url, executed, claim_behind_undeliverable))
+    assert len(statements) > 2
+    for (sql, parameters), mode in itertools.product(statements.items(), ("custom", "generic")):
+        check_clocks(sql.decode())
+        with psycopg.connect(url) as connection:
+            plan = plan_of(connection, mode, sql, parameters)
+        scanned = {step["Relation Name"] for step in steps(plan) if step["Node Type"] == "Seq Scan"}
+        assert scanned <= {"pg_index"}, f"{sql.decode()}\n{json.dumps(plan, indent=1)}"
+
+
+def test_advancing_keys_joins_no_two_lists_of_keys(url: str, executed: Executed) -> None:
+    """The planner expects few keys, so such a join is a nested loop, which takes quadratic time for a fleet."""
+    sql, parameters = execute(url, executed, lambda uow: uow.messages.ack(fleet_leases()))[-1]
+    with psycopg.connect(url) as connection:
+        plan = plan_of(connection, "generic", sql, parameters)
+    for join in (step for step in steps(plan) if step["Node Type"] == "Nested Loop"):
+        assert any("Index Cond" in step for step in steps(join["Plans"][-1])), json.dumps(plan, indent=1)
+
+
 @pytest.fixture(scope="module", params=[(10_001, 30_000), (17_001, 18_999)], ids=["many", "few"])
 def unknown(request: pytest.FixtureRequest, mesh_storage_databases: Databases) -> Iterator[str]:
     """Yield the URL of a database that has filled up since PostgreSQL looked at its tables."""

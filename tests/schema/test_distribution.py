@@ -50,6 +50,7 @@ ONE_SERVER = (
     *(claiming.CLAIM_OF_SEVERAL, settling.ACK_ANY[True], settling.EXTEND_UNLOCKED[True]),
     *(claiming.CLAIM_DELIVERABLE[True], claiming.BURY_EXHAUSTED[True], discarding.RELEASE[True]),
     *(discarding.DISCARD_EXPIRED[True], discarding.DISCARD_ORPHANED[True]),
+    *(deleting.DELETE[False], deleting.DELETE_UNDELIVERED[False]),
 )
 DELIVERIES = """'"public"."mesh_deliveries"'"""
 
@@ -322,6 +323,26 @@ def test_a_fleet_is_served_one_receiver_after_the_other(keyed: MeshStorage) -> N
         assert [each.state for each in uow.messages.deliveries().items] == ["due"] * 3
     keyed.consume(["b", "c", "d"], handle, batch=3, poll=0.01, stop=stop)
     assert sorted(handled) == ["b", "c", "d"]
+
+
+def test_distributed_claim_skips_locked_key_and_removes_other_undeliverable_deliveries(
+    keyed: MeshStorage, keyed_url: str
+) -> None:
+    with keyed.begin() as uow:
+        for number, key in enumerate(["locked", "locked too", "free", "free", "x", "y", "free"]):
+            uow.messages.send(message(number), key=key)
+    execute(
+        keyed_url,
+        "UPDATE mesh_deliveries SET expires_at = now() WHERE message_id IN ('msg-0', 'msg-2')",
+        "DELETE FROM mesh_messages WHERE id IN ('msg-1', 'msg-3')",
+        "UPDATE mesh_deliveries SET attempts = 10 WHERE key IN ('x', 'y')",
+    )
+    with keyed.begin() as sender:
+        sender.messages.send(message(7), key="locked")
+        sender.messages.send(message(8), key="locked too")
+        claimed = keyed.run(lambda uow: uow.messages.claim(["b", "c"], limit=10))
+        assert [each.message.id for each in claimed] == ["msg-6"]
+    assert {each.message.id for each in keyed.run(lambda uow: uow.messages.claim("b", limit=10))} == {"msg-7", "msg-8"}
 
 
 def test_a_connection_from_before_a_distribution_is_refused_once(storage: MeshStorage, mesh_storage_url: str) -> None:

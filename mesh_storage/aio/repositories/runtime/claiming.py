@@ -143,8 +143,9 @@ class AsyncClaiming(AsyncDeliveryRepository):
             parameters = {"receiver": receiver, "limit": _SWEPT}
             orphaned = await self._transaction.fetch_all(discarding.FIND_ORPHANED[several], parameters)
             await self._discard(discarding.DISCARD_ORPHANED, orphaned)
-        expired = await self._transaction.fetch_all(outcomes.EXPIRED_OF, {"receiver": receivers, "limit": _SWEPT})
-        return await self._discard_expired(expired)
+        several = len(receivers) > 1
+        parameters = {"receiver": receivers if several else receivers[0], "limit": _SWEPT}
+        return await self._discard_expired(await self._transaction.fetch_all(outcomes.EXPIRED_OF[several], parameters))
 
     async def _bury_exhausted(self, receivers: list[str], wanted: int, max_attempts: int) -> None:
         """Dead-letter the deliveries without attempts left that precede the next `wanted` claimable deliveries."""

@@ -130,13 +130,14 @@ class AsyncDeliveryRepository(AsyncOpenDeliveries):
     async def _acknowledge(self, group: list[Delivery]) -> list[Row]:
         """Remove deliveries whose leases are held, and return their receivers and message ids.
 
-        Those that seem to have no key go by a cheaper statement, which leaves what has one after all.
+        Those that seem to have no key go by a cheaper statement, which leaves what has one after all. A receipt does not
+        carry its key, so several receipts never take that statement: it would lock deliveries before the lanes.
         """
         held: list[Row] = []
         if len(group) == 1 and group[0].key is None:
             if await self._transaction.execute(sql.ACK_ONE, sql.lease(group[0])):
                 return [(group[0].receiver, group[0].message.id)]
-        elif all(each.key is None for each in group):
+        elif all(each.key is None and each.message.to_node for each in group):
             held = await self._on_leases(sql.ACK, group)
         if len(held) < len(group):
             self._transaction.keep_together()  # the lanes stay locked until the next ones follow

@@ -194,13 +194,12 @@ class AsyncMessageRepository(AsyncClaiming):
         if isinstance(ids, EXPRESSIONS) or criteria:
             return await self._delete_matching(ids, *criteria)
         checked = sorted(set(self._aggregate.check_key.column(checks.many("ids", cast("Iterable[str]", ids)))))
-        row = await self._transaction.fetch_one(
-            deleting.DELETE_UNDELIVERED[not await self._takes_several()], {"id": checked}
-        )
-        assert row is not None, "the statement always returns one row"
-        deleted, settled, *heads = row
-        await self._follow(heads)
-        return int(deleted) + (await self._delete(settled) if settled else 0)
+        statement, deleted = deleting.DELETE_UNDELIVERED[not await self._takes_several()], 0
+        while checked:
+            ((undelivered, settled, checked, *heads),) = await self._transaction.fetch_all(statement, {"id": checked})
+            await self._follow(heads)
+            deleted += int(undelivered) + (await self._delete(settled) if settled else 0)
+        return deleted
 
     async def purge(self, before: int, *, limit: int = 10_000) -> int:
         """Delete up to `limit` messages from before a Unix time in seconds, the oldest first, and return their number.

@@ -55,7 +55,10 @@ class AsyncWorkerDeliveries(AsyncClaiming):
             "next_token": following.token,
             "attempts": following.attempts,
         }
-        ((held, attempted),) = await self._transaction.fetch_all(sql.ACK_AND_ATTEMPT[several], parameters)
+        # Lock the two deliveries in the same order as `cancel` and `delete`, which prevents a deadlock with them.
+        next_first = (following.receiver, following.message.id) < (delivery.receiver, delivery.message.id)
+        (counts,) = await self._transaction.fetch_all(sql.ACK_AND_ATTEMPT[several, next_first], parameters)
+        held, attempted = reversed(counts) if next_first else counts
         if not held:
             self._check_held([], [delivery])
         return bool(attempted)

@@ -143,8 +143,9 @@ class Claiming(DeliveryRepository):
             parameters = {"receiver": receiver, "limit": _SWEPT}
             orphaned = self._transaction.fetch_all(discarding.FIND_ORPHANED[several], parameters)
             self._discard(discarding.DISCARD_ORPHANED, orphaned)
-        expired = self._transaction.fetch_all(outcomes.EXPIRED_OF, {"receiver": receivers, "limit": _SWEPT})
-        return self._discard_expired(expired)
+        several = len(receivers) > 1
+        parameters = {"receiver": receivers if several else receivers[0], "limit": _SWEPT}
+        return self._discard_expired(self._transaction.fetch_all(outcomes.EXPIRED_OF[several], parameters))
 
     def _bury_exhausted(self, receivers: list[str], wanted: int, max_attempts: int) -> None:
         """Dead-letter the deliveries without attempts left that precede the next `wanted` claimable deliveries."""

@@ -1,0 +1,161 @@
+"""Claims remove expired, orphaned and exhausted deliveries without waiting, in bulk, and without their contents."""
+
+from __future__ import annotations
+
+import threading
+import tracemalloc
+from collections.abc import Callable, Iterator
+from typing import Any
+
+import pytest
+
+from mesh_storage import Delivery, MeshStorage, Message, UnitOfWork
+from tests.contract.conftest import Open
+from tests.given import Raw, backlog, claim, executed, ids, in_order, message, send
+
+SPOIL = {
+    "expired": "UPDATE mesh_deliveries SET expires_at = now() WHERE message_id LIKE 'm-1%'",
+    "expired and exhausted": "UPDATE mesh_deliveries SET expires_at = now(), attempts = 10 WHERE message_id LIKE 'm-1%'",
+    "orphaned": "DELETE FROM mesh_messages WHERE id LIKE 'm-1%'",
+    "orphaned and exhausted": """
+        WITH deleted AS (DELETE FROM mesh_messages WHERE id LIKE 'm-1%')
+        UPDATE mesh_deliveries SET attempts = 10 WHERE message_id LIKE 'm-1%'
+    """,
+}
+"""Statements that make the deliveries undeliverable whose message ids begin with `m-1`."""
+EXHAUST = "UPDATE mesh_deliveries SET attempts = 10 WHERE message_id LIKE 'm-1%'"
+FLEET = [f"gw-{number}" for number in range(300)]
+MIB = 2**20
+
+
+@pytest.fixture
+def storage(open_storage: Open, mesh_storage_url: str) -> Iterator[MeshStorage]:
+    with open_storage(mesh_storage_url, lock_timeout=2) as made:
+        yield made
+
+
+def outcomes(raw: Raw) -> list[tuple[str, str]]:
+    return raw.execute("SELECT message_id, state FROM mesh_outcomes ORDER BY 1").fetchall()
+
+
+@pytest.mark.parametrize("receivers", ["b", ["b", "c"]], ids=["one", "several"])
+@pytest.mark.parametrize("kind", SPOIL)
+def test_open_sender_blocks_only_its_own_key(storage: MeshStorage, raw: Raw, kind: str, receivers: Any) -> None:
+    send(storage, 10, key="locked")
+    send(storage, 11, 2, key="free")
+    raw.execute(SPOIL[kind].encode())
+    with storage.begin() as sender:
+        sender.messages.send(message(3), key="locked")
+        assert in_order(storage, 1, receiver=receivers) == [["m-2"]]
+        assert (backlog(storage).leased, backlog(storage).dead, storage.maintain().expired) == (0, 0, 0)
+    assert in_order(storage, 1, receiver=receivers) == [["m-3"]]
+    assert outcomes(raw) == ([("m-10", "expired"), ("m-11", "expired")] if "expired" in kind else [])
+
+
+@pytest.mark.parametrize("locked", ["mesh_outcomes", "mesh_deliveries WHERE message_id = 'm-2'"])
+def test_claim_waits_for_neither_an_earlier_outcome_nor_the_successor(
+    storage: MeshStorage, raw: Raw, locked: str
+) -> None:
+    send(storage, 1, 2, key="k")
+    send(storage, 3)
+    raw.execute(SPOIL["expired"].encode())
+    raw.execute("INSERT INTO mesh_outcomes VALUES ('m-1', 'b', 'done', 1, now(), '')")
+    with raw.transaction():
+        raw.execute(f"SELECT FROM {locked} FOR UPDATE".encode())
+        assert in_order(storage, 1) == [["m-3"]]
+    assert (in_order(storage), outcomes(raw)) == ([["m-2"]], [("m-1", "expired")])
+
+
+@pytest.mark.parametrize("options", [{}, {"batch": 10}, {"concurrency": 4}], ids=str)
+def test_worker_handles_its_batch_while_an_expired_key_is_locked(
+    storage: MeshStorage, raw: Raw, options: dict[str, Any]
+) -> None:
+    send(storage, 1, key="k")
+    send(storage, 2, 3)
+    raw.execute(SPOIL["expired"].encode())
+    handled, stop = list[tuple[str, int]](), threading.Event()
+
+    def handle(_uow: UnitOfWork, delivery: Delivery) -> None:
+        handled.append((delivery.message.id, delivery.attempts))
+        if len(handled) == 2:
+            stop.set()
+
+    deadline = threading.Timer(20, stop.set)
+    deadline.start()
+    with storage.begin() as sender:
+        sender.messages.send(message(4), key="k")
+        storage.consume("b", handle, poll=0.02, stop=stop, **options)
+    deadline.cancel()
+    assert (sorted(handled), in_order(storage)) == ([("m-2", 1), ("m-3", 1)], [["m-4"]])
+
+
+def test_maintain_skips_orphaned_dead_delivery_of_a_locked_key(storage: MeshStorage, raw: Raw) -> None:
+    send(storage, 1, key="k")
+    storage.run(lambda uow: uow.messages.bury(uow.messages.claim("b"), "why"))
+    raw.execute(SPOIL["orphaned"].encode())
+    with storage.begin() as sender:
+        sender.messages.send(message(2), key="k")
+        storage.maintain()
+    storage.maintain()
+    assert in_order(storage) == [["m-2"]]
+
+
+@pytest.mark.one_server
+@pytest.mark.parametrize("limit", [1, 300])
+@pytest.mark.parametrize("spoil", [SPOIL["expired"], SPOIL["orphaned"], EXHAUST], ids=["expired", "orphaned", "spent"])
+def test_claim_for_a_fleet_takes_few_statements(storage: MeshStorage, raw: Raw, spoil: str, limit: int) -> None:
+    send(storage, 1, key="k", receivers=FLEET)
+    send(storage, 2, receivers=FLEET[-1:])
+    raw.execute(spoil.encode())
+    with executed() as statements:
+        assert ids(claim(storage, FLEET, limit)) == ["m-2"]
+    assert len(statements) < 25
+    assert backlog(storage, None).dead == (len(FLEET) if spoil == EXHAUST else 0)
+
+
+def test_claim_buries_only_exhausted_deliveries_that_it_reaches(storage: MeshStorage, raw: Raw) -> None:
+    send(storage, 10, 11, 12, 13, 2, 14)
+    raw.execute(EXHAUST)
+    assert ids(claim(storage, limit=1)) == ["m-2"]
+    assert ids(storage.run(lambda uow: uow.messages.dead("b")).items) == ["m-10", "m-11", "m-12", "m-13"]
+
+
+@pytest.mark.one_server
+def test_maintain_and_listings_for_a_fleet_take_few_statements(storage: MeshStorage, raw: Raw) -> None:
+    send(storage, 1, key="k", receivers=FLEET)
+    storage.run(lambda uow: uow.messages.bury(uow.messages.claim(FLEET, limit=len(FLEET)), "why"))
+    send(storage, 2, key="l", receivers=FLEET)
+    raw.execute(SPOIL["orphaned"].encode())
+    raw.execute("UPDATE mesh_deliveries SET expires_at = now() WHERE key = 'l'")
+    with executed() as statements:
+        with storage.begin() as uow:
+            assert uow.messages.dead(limit=1).items == uow.messages.deliveries(limit=1).items == []
+        assert storage.maintain().expired == len(FLEET)
+    assert len(statements) < 40
+    assert raw.execute("SELECT FROM mesh_deliveries").fetchall() == []
+
+
+@pytest.mark.parametrize("how", ["claim", "delete_many", "results", "send", "send_many"])
+def test_calls_do_not_fetch_contents_that_they_do_not_return(storage: MeshStorage, raw: Raw, how: str) -> None:
+    large = message(1, content=bytes(8 * MIB))
+    storage.run(lambda uow: uow.messages.send(large))
+    raw.execute(SPOIL["expired"].encode())
+    calls: dict[str, tuple[Callable[[UnitOfWork], Any], Any]] = {
+        "claim": (lambda uow: uow.messages.claim("b"), []),
+        "delete_many": (lambda uow: uow.messages.delete_many(Message.to_node == "b"), 1),
+        "results": (lambda uow: len(uow.messages.results("m-1").items), 1),
+        "send": (lambda uow: uow.messages.send(large).id, "m-1"),
+        "send_many": (lambda uow: uow.messages.send_many([large]), 0),
+    }
+    work, expected = calls[how]
+    with executed() as statements:
+        tracemalloc.start()
+        try:
+            assert storage.run(work) == expected
+            peak = tracemalloc.get_traced_memory()[1]
+        finally:
+            tracemalloc.stop()
+    if how.startswith("send"):  # The call copies the content to send it, so its memory use proves nothing.
+        assert not [each for each in statements if " m.content" in each]
+    else:
+        assert peak < 4 * MIB
