@@ -15,7 +15,9 @@ from tests.given import Raw, backlog, claim, executed, ids, in_order, message, s
 
 SPOIL = {
     "expired": "UPDATE mesh_deliveries SET expires_at = now() WHERE message_id LIKE 'm-1%'",
-    "expired and exhausted": "UPDATE mesh_deliveries SET expires_at = now(), attempts = 10 WHERE message_id LIKE 'm-1%'",
+    "expired and exhausted": """
+        UPDATE mesh_deliveries SET expires_at = now(), attempts = 10 WHERE message_id LIKE 'm-1%'
+    """,
     "orphaned": "DELETE FROM mesh_messages WHERE id LIKE 'm-1%'",
     "orphaned and exhausted": """
         WITH deleted AS (DELETE FROM mesh_messages WHERE id LIKE 'm-1%')

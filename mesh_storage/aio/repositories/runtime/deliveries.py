@@ -130,8 +130,8 @@ class AsyncDeliveryRepository(AsyncOpenDeliveries):
     async def _acknowledge(self, group: list[Delivery]) -> list[Row]:
         """Remove deliveries whose leases are held, and return their receivers and message ids.
 
-        Those that seem to have no key go by a cheaper statement, which leaves what has one after all. A receipt does not
-        carry its key, so several receipts never take that statement: it would lock deliveries before the lanes.
+        Deliveries that appear to have no key use a cheaper statement, which skips any that has one. A receipt does
+        not carry its key, so several receipts never use that statement: it would lock deliveries before the lanes.
         """
         held: list[Row] = []
         if len(group) == 1 and group[0].key is None:

@@ -195,10 +195,12 @@ class AsyncMessageRepository(AsyncClaiming):
             return await self._delete_matching(ids, *criteria)
         checked = sorted(set(self._aggregate.check_key.column(checks.many("ids", cast("Iterable[str]", ids)))))
         statement, deleted = deleting.DELETE_UNDELIVERED[not await self._takes_several()], 0
-        while checked:
+        for _ in range(3):  # A concurrent transaction may change a delivery before this call has locked it.
             ((undelivered, settled, checked, *heads),) = await self._transaction.fetch_all(statement, {"id": checked})
             await self._follow(heads)
             deleted += int(undelivered) + (await self._delete(settled) if settled else 0)
+            if not checked:
+                break
         return deleted
 
     async def purge(self, before: int, *, limit: int = 10_000) -> int:

@@ -197,10 +197,12 @@ class MessageRepository(Claiming):
             return self._delete_matching(ids, *criteria)
         checked = sorted(set(self._aggregate.check_key.column(checks.many("ids", cast("Iterable[str]", ids)))))
         statement, deleted = deleting.DELETE_UNDELIVERED[not self._takes_several()], 0
-        while checked:
+        for _ in range(3):  # A concurrent transaction may change a delivery before this call has locked it.
             ((undelivered, settled, checked, *heads),) = self._transaction.fetch_all(statement, {"id": checked})
             self._follow(heads)
             deleted += int(undelivered) + (self._delete(settled) if settled else 0)
+            if not checked:
+                break
         return deleted
 
     def purge(self, before: int, *, limit: int = 10_000) -> int:
