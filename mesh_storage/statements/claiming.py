@@ -13,7 +13,7 @@ from mesh_storage.postgres.statement import Row, Statement
 from mesh_storage.statements.aggregates import MOMENT, Aggregate
 from mesh_storage.statements.deliveries import Delivery, State
 from mesh_storage.statements.pages import MAX_ROWS
-from mesh_storage.statements.queue_sql import not_by_index, statement, unindexed
+from mesh_storage.statements.queue_sql import expecting_one, not_by_index, statement, unindexed
 
 HAS_EXPIRED = """(
     expires_at <= statement_timestamp() AND state <> 'dead'
@@ -200,7 +200,7 @@ def _bury_exhausted(*, several: bool) -> Statement:
             FROM ({first_of_each(is_due, "available_at, seq", several=several)}) AS due
         ), spent AS MATERIALIZED (
             SELECT locked.*, {MOMENT} AS moment FROM ranked CROSS JOIN LATERAL (
-                SELECT receiver, message_id FROM mesh_deliveries
+                SELECT receiver, message_id, seq FROM mesh_deliveries
                 WHERE receiver = {receiver.format("ranked")} AND message_id = ranked.message_id
                 AND {not_by_index(f"{is_due} AND attempts >= :max_attempts")} AND {_is_deliverable(several=several)}
                 FOR UPDATE SKIP LOCKED
@@ -208,6 +208,7 @@ def _bury_exhausted(*, several: bool) -> Statement:
         )
         UPDATE mesh_deliveries AS d SET state = 'dead', reason = {_SPENT_REASON}, dead_at = spent.moment
         FROM spent WHERE d.receiver = {receiver.format("spent")} AND d.message_id = spent.message_id
+        AND {expecting_one("spent.seq", 0)}
         """,
     )
 
