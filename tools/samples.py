@@ -22,6 +22,8 @@ from contextlib import closing
 from io import BytesIO
 from pathlib import Path
 
+from archives import extract
+
 from mesh_storage.embedded.server import EmbeddedServer, programs
 
 ROOT = Path(__file__).parent.parent
@@ -37,7 +39,7 @@ def make(revision: str) -> Path:
         release, made = Path(temporary, "release"), Path(temporary, "made")
         made.mkdir()
         with tarfile.open(fileobj=BytesIO(archived)) as archive:
-            archive.extractall(release, filter="data")
+            extract(archive, release)
         connect = server.connect_arguments
         url = f"postgresql://{connect['user']}@/postgres?host={connect['host']}"
         environment = {

@@ -14,6 +14,7 @@ import pytest
 
 from mesh_storage.testing import Databases
 from tests.processes import ROOT
+from tools.archives import extract
 
 COMMIT, HEAD = "846cb47", "0022"
 """The newest release and the revision of its schema: the one place to change when another one is out."""
@@ -61,7 +62,7 @@ def taken(commit: str, path: Path) -> Release:
     if taken.returncode:
         pytest.skip(f"the release of {commit} is not in the history of this checkout: {taken.stderr.strip()}")
     with tarfile.open(archive) as files:
-        files.extractall(path, filter="data")
+        extract(files, path)
     return Release(path)
 
 

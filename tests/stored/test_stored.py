@@ -17,6 +17,7 @@ from mesh_storage.backup import client_tools
 from mesh_storage.sync.server import open_server
 from mesh_storage.testing import Databases
 from tests.stored import contents
+from tools.archives import extract
 
 pytestmark = pytest.mark.slow
 
@@ -81,7 +82,7 @@ def test_a_database_is_upgraded(sample: Path, url: str) -> None:
 def test_a_backup_is_restored(sample: Path, url: str, tmp_path: Path) -> None:
     expected = expected_of(sample)
     with tarfile.open(sample / "backup.tar.gz") as archive:
-        archive.extractall(tmp_path, filter="data")
+        extract(archive, tmp_path)
     made = backup.verify(tmp_path / "backup")
     backup.restore(open_server(Settings(url=url)), tmp_path / "backup")
     with MeshStorage.open(url) as storage:
