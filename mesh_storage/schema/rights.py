@@ -104,7 +104,7 @@ class Role:
             beyond = ["everything, as a superuser"]
         else:
             wanted = [f"{privilege} {table}" for table in needed for privilege in needed[table]]
-            beyond = clauses(by_table(rows(connection, _MAY, self._ours, role, wanted)))
+            beyond = clauses(by_table(rows(connection, _MAY, tables=self._ours, role=role, wanted=wanted)))
             beyond += ["CREATE ON the schema"] if creates else []
         if beyond:
             logger.warning(
@@ -154,23 +154,32 @@ _GRANTED = """
     SELECT DISTINCT name, privilege_type, is_grantable FROM given JOIN pg_roles ON pg_roles.oid = grantee
     WHERE rolname = %s ORDER BY 1, 2
 """
+# The roles that a role can act as: with SET ROLE, or after it grants itself the membership that SET ROLE needs. The
+# ADMIN option allows that grant. Before PostgreSQL 16, CREATEROLE allows it for every role that is not a superuser.
+_ASSUMABLE = f"""
+    WITH RECURSIVE assumable (oid, creates_roles) AS (
+        SELECT oid, rolcreaterole FROM pg_roles WHERE rolname = %(role)s
+        UNION
+        SELECT other.oid, other.rolcreaterole FROM assumable JOIN pg_roles AS other
+        ON pg_has_role(assumable.oid, other.oid, {BECOME})
+        OR pg_has_role(assumable.oid, other.oid, 'MEMBER WITH ADMIN OPTION')
+        OR creates_roles AND NOT other.rolsuper AND current_setting('server_version_num')::int < 160000
+    )
+"""
 _MAY = f"""
-    SELECT name, privilege FROM unnest(%s::text[]) AS name, unnest(
+    {_ASSUMABLE}
+    SELECT name, privilege FROM unnest(%(tables)s::text[]) AS name, unnest(
         '{{SELECT, INSERT, UPDATE, DELETE, TRUNCATE, REFERENCES, TRIGGER}}'::text[]
         || CASE WHEN current_setting('server_version_num')::int < 170000 THEN '{{}}' ELSE '{{MAINTAIN}}' END::text[]
     ) AS privilege
-    WHERE EXISTS (
-        SELECT FROM pg_roles
-        WHERE pg_has_role(%s, oid, {BECOME}) AND has_table_privilege(oid, name::regclass, privilege)
-    )
-    AND concat(privilege, ' ', name) <> ALL(%s) ORDER BY name
+    WHERE EXISTS (SELECT FROM assumable WHERE has_table_privilege(oid, name::regclass, privilege))
+    AND concat(privilege, ' ', name) <> ALL(%(wanted)s) ORDER BY name
 """
 _OWNERS = "SELECT pg_get_userbyid(relowner) FROM pg_class WHERE oid = ANY(%s::text[]::regclass[]::oid[])"
 _ENTERS = f"""
-    SELECT has_database_privilege(%(role)s, current_database(), 'CONNECT'), EXISTS (
-        SELECT FROM pg_roles WHERE pg_has_role(%(role)s, oid, {BECOME})
-        AND has_schema_privilege(oid, relnamespace, 'CREATE')
-    )
+    {_ASSUMABLE}
+    SELECT has_database_privilege(%(role)s, current_database(), 'CONNECT'),
+        EXISTS (SELECT FROM assumable WHERE has_schema_privilege(assumable.oid, relnamespace, 'CREATE'))
     FROM pg_class WHERE oid = %(table)s::regclass
 """
 _OIDS = "SELECT name, name::regclass::oid::bigint FROM unnest(%s::text[]) AS name"

@@ -117,6 +117,43 @@ def test_what_a_role_may_become_is_told(admin: Connection, log_in: As, caplog: p
     assert vars(record)["privileges"] == [f"TRUNCATE{maintain} ON public.nodes", "CREATE ON the schema"]
 
 
+@pytest.mark.parametrize(
+    ("options", "is_reported"),
+    [
+        (["ADMIN TRUE, INHERIT FALSE, SET FALSE"], True),
+        (["ADMIN TRUE, INHERIT FALSE, SET FALSE", "INHERIT FALSE, SET TRUE"], True),
+        (["INHERIT FALSE, SET TRUE", "ADMIN TRUE, INHERIT FALSE, SET FALSE"], True),
+        (["ADMIN FALSE, INHERIT FALSE, SET FALSE"], False),
+    ],
+    ids=["admin", "admin then set", "set then admin", "no option"],
+)
+def test_roles_warns_about_memberships_that_a_role_can_grant_itself(
+    admin: Connection, url: str, log_in: As, caplog: pytest.LogCaptureFixture, options: list[str], *, is_reported: bool
+) -> None:
+    if admin.info.server_version < 160000:
+        pytest.skip("membership options need PostgreSQL 16")
+    with (
+        new_role(url, "GRANT TRUNCATE ON nodes TO", "GRANT CREATE ON SCHEMA public TO") as privileged,
+        new_role(url, name=f"{privileged}_group") as group,
+    ):
+        chain = [SERVICE, group, privileged] if len(options) > 1 else [SERVICE, privileged]
+        for member, role, option in zip(chain, chain[1:], options, strict=False):
+            admin.execute(f"GRANT {role} TO {member} WITH {option}".encode())
+        caplog.clear()
+        grant(log_in)
+    expected = [["TRUNCATE ON public.nodes", "CREATE ON the schema"]] if is_reported else []
+    assert [vars(record)["privileges"] for record in caplog.records] == expected
+
+
+def test_roles_warns_about_createrole_before_postgresql_16(
+    admin: Connection, log_in: As, caplog: pytest.LogCaptureFixture
+) -> None:
+    admin.execute(f"ALTER ROLE {SERVICE} CREATEROLE".encode())
+    caplog.clear()
+    grant(log_in)
+    assert ("may do more than it needs" in caplog.text) == (admin.info.server_version < 160000)
+
+
 def test_tables_of_others_are_left_alone_and_what_an_earlier_version_gave_on_them_is_told(
     admin: Connection, log_in: As, caplog: pytest.LogCaptureFixture
 ) -> None:
