@@ -25,7 +25,8 @@ from mesh_storage.sync.watch import Watch
 class Mirror(Mirrored):
     """Aggregates by key or, of several kinds, such a mapping by the name of each; see `MeshStorage.mirror`.
 
-    Any thread or task may read it.
+    Any thread or task may read it. Copy a mirror with `dict(mirror.items())`, which reads one snapshot. Given the
+    mirror itself, `dict()` looks up each key separately and can mix two snapshots.
     """
 
     def __init__(self, watch: Watch, aggregates: Iterable[Watchable]) -> None:
