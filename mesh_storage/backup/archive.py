@@ -37,6 +37,7 @@ _COMPRESSION = re.compile(rb"ALTER TABLE ONLY .* ALTER COLUMN .* SET COMPRESSION
 _CREATED = re.compile(rb'^CREATE (?:UNLOGGED )?(?:TABLE|SEQUENCE) ((?:"(?:[^"]|"")*"|[^\s("])+)', re.MULTILINE)
 _COPY = re.compile(rb'COPY ((?:"(?:[^"]|"")*"|[^\s"])+) \((.*)\) FROM stdin;$')
 _NAME = re.compile(rb'"(?:[^"]|"")*"|[^\s,"]+')
+_PART_OF_NAME = re.compile(rb'"(?:[^"]|"")*"|[^."]+')
 _CONSTRAINT = re.compile(rb'ADD CONSTRAINT ("(?:[^"]|"")*"|\S+) FOREIGN KEY')
 # Errors meaning that the server lacks something a definition needs: an object, function, table, schema, extension
 # file, build option, setting or encoding.
@@ -72,18 +73,25 @@ class Selection:
     """How many rows the archive has."""
 
 
-def load(connection: Driver, program: Path, dump: Path, selection: Selection, report: Report) -> Callable[[], None]:
-    """Run the SQL of the selected entries.
+@dataclass(frozen=True, slots=True)
+class Loaded:
+    """The result of loading an archive."""
 
-    Return what adds the foreign keys of the created tables, as soon as all tables have their indexes.
-    """
+    columns: Mapping[Name, Collection[str]]
+    """The columns of each table in the archive."""
+    add_foreign_keys: Callable[[], None]
+    """Adds the foreign keys of the created tables. Call it when all tables have their indexes."""
+
+
+def load(connection: Driver, program: Path, dump: Path, selection: Selection, report: Report) -> Loaded:
+    """Run the SQL of the selected entries."""
     entries = [*_entries(program, dump, selection)]
     script = _Script(connection, selection, report, indexes=sum(bool(_INDEX.match(line)) for line in entries))
     with client_tools.file_with(entries) as chosen:
         options = [f"--use-list={chosen}", "--no-owner", "--no-privileges", "--no-tablespaces", "--file=-"]
         with client_tools.output([program, *options, dump], path=dump) as output:
             script.run(output)
-    return script.add_foreign_keys
+    return Loaded(script.columns, script.add_foreign_keys)
 
 
 def _entries(program: Path, dump: Path, selection: Selection) -> Iterator[str]:
@@ -134,6 +142,7 @@ class _Script:
         self._name = self._kind = b""
         """What the header of the entry says; the top of the script has none."""
         self._foreign_keys: list[bytes] = []
+        self.columns: dict[Name, list[str]] = {}
         self._settings = {*column(connection, "SELECT name FROM pg_settings")}
         query = "SELECT 'lz4' = ANY(enumvals) FROM pg_settings WHERE name = 'default_toast_compression'"
         self._lz4 = value(connection, query)
@@ -229,10 +238,12 @@ class _Script:
         if header is None:
             raise InvalidInputError("the format of the rows in the backup is unknown", field="path")
         table = header[1]
+        namespace, name = map(_unquoted, _PART_OF_NAME.findall(table))
+        columns = self.columns[namespace, name] = [_unquoted(each) for each in _NAME.findall(header[2])]
         blocks = _blocks_of_rows(script)
         if table in self._to_refill:
             here = self._to_refill[table]
-            refill.check_columns(self._connection, here, [_unquoted(name) for name in _NAME.findall(header[2])])
+            refill.check_columns(self._connection, here, columns)
             statement = b"COPY %s (%s) FROM stdin;" % (here.encode(), header[2])
         elif self._to_create is not None and table not in self._to_create:
             for _ in blocks:

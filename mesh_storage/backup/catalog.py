@@ -93,7 +93,7 @@ def describe(connection: Driver, location: Location, names: Mapping[str, Name], 
     revision, ours = location.revision, [*location.tables.values()]
     if revision is None or revision not in deploy.revisions():
         deploy.check(revision, location.oldest_release)
-        revision = deploy.head()  # up to which this release knows all tables
+        revision = deploy.head()  # This release can restore the backup; see later_tables.py.
     if location.missing:
         raise SchemaMismatchError(
             f"the database is at revision {revision}, but lacks the tables {', '.join(location.missing)} in schema "

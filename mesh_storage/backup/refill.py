@@ -39,7 +39,7 @@ class Existing:
     location: Location
     """Ours."""
     of_service: Mapping[Name, int]
-    """Those of the service's own, with their OIDs."""
+    """The application tables, and the library tables that this release does not know, with their OIDs."""
 
     @property
     def oids(self) -> list[int]:

@@ -10,7 +10,7 @@ from pathlib import Path
 import sqlalchemy
 
 from mesh_storage import schema
-from mesh_storage.backup import archive, catalog, client_tools, needs, refill, revisions, service_tables
+from mesh_storage.backup import archive, catalog, client_tools, later_tables, needs, refill, revisions, service_tables
 from mesh_storage.backup.arguments import JOBS, Progress, Report, check_flag, check_jobs, checked_path, checked_report
 from mesh_storage.backup.catalog import Name
 from mesh_storage.backup.manifest import Manifest
@@ -124,17 +124,17 @@ def restore_checked(
         selection = _select(existing, manifest)
         rows(connection, _PARALLEL, jobs=jobs)
         with refill.filling(existing, foreign_keys, report):
-            add_foreign_keys = archive.load(
-                connection, tools.directory / "pg_restore", source / DUMP, selection, report
-            )
-        add_foreign_keys()
+            loaded = archive.load(connection, tools.directory / "pg_restore", source / DUMP, selection, report)
+        loaded.add_foreign_keys()
         _complete(session, existing, manifest)
+    later_tables.warn_of_mismatch(manifest, loaded.columns)
     if not location.tables and (manifest.revision, _version_table(manifest)) != (schema.head(), tables.VERSION_TABLE):
         schema.upgrade_server(server)
 
 
 def _existing(connection: Driver, manifest: Manifest) -> refill.Existing:
-    return refill.Existing(connection, catalog.locate(connection), service_tables.existing(connection, manifest))
+    others = service_tables.existing(connection, manifest) | later_tables.existing(connection, manifest)
+    return refill.Existing(connection, catalog.locate(connection), others)
 
 
 def _version_table(manifest: Manifest) -> str:

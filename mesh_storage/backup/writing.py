@@ -11,7 +11,7 @@ from collections.abc import Callable, Iterable, Sequence
 from pathlib import Path
 
 from mesh_storage import schema
-from mesh_storage.backup import catalog, client_tools, needs, service_tables, verifying
+from mesh_storage.backup import catalog, client_tools, later_tables, needs, service_tables, verifying
 from mesh_storage.backup.arguments import (
     JOBS,
     Progress,
@@ -57,7 +57,8 @@ def backup(
 ) -> Manifest:
     """Write a consistent backup to a path, which must not exist, without blocking writers.
 
-    It is written to a temporary directory next to the path and renamed when complete. The schema may be an older one.
+    It is written to a temporary directory next to the path and renamed when complete. The schema may be an older one,
+    or a newer one that this release can use. The backup includes the library tables that a newer schema has added.
 
     With `verify`, what is at the path afterwards has been verified. A backup that could not be verified here stays next
     to it, as `PATH.unverified` (or `PATH.unverified-2`, ...); the error says so, and why.
@@ -79,7 +80,8 @@ def backup(
         ConfigurationError: The database is distributed; pg_dump is missing or too old, or no available one produces
             a backup that restores on other servers; or this user may not read the tables, or `transaction_pooling` is
             set.
-        SchemaMismatchError: The database has no schema of mesh_storage, or a newer one.
+        SchemaMismatchError: The database has no schema of mesh_storage, or a newer one that this release cannot use or
+            cannot back up completely.
         StorageTimeoutError: A table was locked for longer than `lock_timeout`.
         UnavailableError: The disk is full, or the database cannot be reached.
     """
@@ -127,17 +129,13 @@ def _dump(connection: Driver, directory: Path, named: Sequence[str], jobs: int, 
     major, version = client_tools.server_major(connection), client_tools.server_version(connection)
     suitable = client_tools.suitable(major, server=version, tls=bool(connection.pgconn.ssl_in_use))
     environment, public = client_tools.same_server(connection)
-    location = catalog.locate(connection)
-    if location.version_table is None:
-        schema.check(None)
-    service = service_tables.find(connection, location, named)
+    location, service = _find_tables(connection, named)
     with connection.transaction():
         connection.execute("SET TRANSACTION ISOLATION LEVEL REPEATABLE READ, READ ONLY")
         # Lock before the next statement takes the snapshot, so that no table is altered between snapshot and dump.
         listed = ", ".join(quoted(*name) for name in _names(location, service).values())
         execute(connection, f"LOCK TABLE {listed} IN ACCESS SHARE MODE")
-        location = catalog.locate(connection)
-        service = service_tables.find(connection, location, named)
+        location, service = _find_tables(connection, named)
         oids = {**location.tables, **service.oids}
         snapshot, lock_timeout = (
             value(connection, "SELECT pg_export_snapshot()"),
@@ -169,6 +167,15 @@ def _dump(connection: Driver, directory: Path, named: Sequence[str], jobs: int, 
         )
     report(Progress("dump", total, total))
     return manifest
+
+
+def _find_tables(connection: Driver, named: Sequence[str]) -> tuple[Location, ServiceTables]:
+    """Return all library tables, including those of later revisions, and the named application tables."""
+    location = catalog.locate(connection)
+    if location.version_table is None:
+        schema.check(None)
+    service = service_tables.find(connection, location, named)
+    return later_tables.include(connection, location, service.oids.values()), service
 
 
 def _selecting(connection: Driver, location: Location, service: ServiceTables) -> list[str]:

@@ -77,6 +77,43 @@ def test_a_backup_of_a_later_schema_is_of_what_this_release_knows(
             assert uow.state.get("key").value == b"value"
 
 
+def test_backup_of_a_later_schema_includes_its_new_tables(
+    later_url: str, mesh_storage_databases: Databases, tmp_path: Path, caplog: pytest.LogCaptureFixture
+) -> None:
+    execute(
+        later_url,
+        "CREATE TABLE mesh_later (id bigint GENERATED ALWAYS AS IDENTITY PRIMARY KEY, node_id text REFERENCES nodes)",
+        "INSERT INTO mesh_later DEFAULT VALUES",
+        "CREATE TABLE meshes_of_others (id int)",
+    )
+    manifest = backup.backup(server(later_url), tmp_path / "backup")
+    assert manifest.rows.keys() - {*schema.tables.TABLES} == {"mesh_later"}
+    with mesh_storage_databases.fresh(with_schema=False) as url:
+        for overwrite in (False, True):
+            backup.restore(server(url), tmp_path / "backup", overwrite=overwrite)
+            execute(url, "INSERT INTO mesh_later DEFAULT VALUES")
+            assert rows(url, "SELECT min(id), count(*) FROM mesh_later") == [(1, 2)]
+        with MeshStorage.open(url) as storage:
+            assert storage.health().ok
+    assert "does not know: mesh_later" in caplog.text
+
+
+@pytest.mark.parametrize(
+    "statements",
+    [
+        "CREATE TYPE phase AS ENUM ('new'); CREATE TABLE mesh_later (phase phase)",
+        "CREATE SEQUENCE numbers; CREATE TABLE mesh_later (id bigint DEFAULT nextval('numbers'))",
+        "CREATE TABLE mesh_later (id int) PARTITION BY HASH (id)",
+    ],
+    ids=["type", "sequence", "partitioned"],
+)
+def test_backup_fails_if_it_cannot_include_a_later_table(later_url: str, tmp_path: Path, statements: str) -> None:
+    execute(later_url, statements)
+    with pytest.raises(SchemaMismatchError, match=r"type phase|sequence numbers|mesh_later \(partitioned"):
+        backup.backup(server(later_url), tmp_path / "backup")
+    assert list(tmp_path.iterdir()) == []
+
+
 def test_who_may_read_the_one_version_may_read_the_other_after_a_written_script(url: str) -> None:
     schema.upgrade(url, BEFORE)
     execute(url, "DROP TABLE mesh_revision", "GRANT SELECT ON mesh_alembic_version TO PUBLIC")
