@@ -129,7 +129,7 @@ async def set_link(link: Link, storage: Storage) -> None:
 @router.get("/paths/{source}/{target}")
 async def path(source: str, target: str, table: RoutingTable) -> list[str]:
     """Return the nodes along the best route between two nodes."""
-    found = follow(table, source, target)
+    found = follow(table.snapshot(), source, target)
     if not found:
         raise HTTPException(status.HTTP_404_NOT_FOUND, "no route leads there")
     return found
