@@ -16,8 +16,10 @@ from sqlalchemy.dialects.postgresql import DOMAIN
 from mesh_storage import environments, schema
 from mesh_storage.errors import MeshStorageError
 from mesh_storage.models import Base
-from mesh_storage.schema import adoption, keeping, migrator, releases, tables
-from mesh_storage.schema.environment import OFFLINE, connection_of
+from mesh_storage.schema import adoption, deploy, keeping, migrator, releases, tables
+from mesh_storage.schema.caller_connection import connection_of
+from mesh_storage.schema.environment import OFFLINE, configured_url
+from mesh_storage.schema.queries import is_permission_denied
 from mesh_storage.sync.server import opened, require_session
 
 config = context.config
@@ -103,6 +105,12 @@ def begin(revision: str | None) -> None:
         context.execute(statement)
 
 
+def commit(connection: sqlalchemy.Connection) -> None:
+    """Commit, unless the transaction belongs to the caller."""
+    if not context.get_context().opts.get("in_callers_transaction"):
+        connection.commit()
+
+
 def check_before_upgrade(connection: sqlalchemy.Connection) -> None:
     """Find everything that would make an upgrade fail halfway, before it changes anything."""
     if not upgrades():
@@ -120,7 +128,7 @@ def check_before_upgrade(connection: sqlalchemy.Connection) -> None:
             shape=not current,
             times=current < TIMES,
         )
-    connection.rollback()
+    commit(connection)
 
 
 def begin_online(connection: sqlalchemy.Connection, location: tables.Location) -> None:
@@ -131,13 +139,13 @@ def begin_online(connection: sqlalchemy.Connection, location: tables.Location) -
         begin(revision)
         for statement in (*releases.write_oldest_release(revision), releases.REVERTED):
             context.execute(statement)
-        connection.commit()
+        commit(connection)
     check_before_upgrade(connection)
     releases.rename_version_table(connection, location)
     begin(revision)
     if not upgrades():
         context.execute(releases.REVERTING)
-    connection.commit()
+    commit(connection)
 
 
 def run_offline() -> None:
@@ -183,6 +191,20 @@ def migrate(connection: sqlalchemy.Connection, check_lock: Callable[[], object])
         releases.restore_former_name(connection)
 
 
+def upgrade_locked(connection: sqlalchemy.Connection, after_revision: Callable[[], object]) -> None:
+    """Upgrade for an application's environment, which holds the migration lock and retries after a lock timeout."""
+    if not connection.in_transaction():
+        migrate(connection, after_revision)
+        return
+    callbacks = (keep_releases, lambda **_: after_revision(), lambda **_: keep())
+    context.configure(
+        in_callers_transaction=True, **OPTIONS | {"connection": connection, "on_version_apply": callbacks}
+    )
+    begin_online(connection, migrator.enter_schema(connection, is_local=True))
+    keep = keeping.on_our_tables(connection)
+    context.run_migrations()
+
+
 def run_in(bind: sqlalchemy.Engine | sqlalchemy.Connection) -> None:
     """Run on the connection of a test, possibly in its transaction; the test ensures that no one else migrates."""
     with connection_of(bind) as connection:
@@ -202,12 +224,18 @@ if context.is_offline_mode():
     run_offline()
 elif (connect_arguments := config.attributes.get("connect")) is not None:
     run_online(connect_arguments)
+elif (locked := config.attributes.get("locked_connection")) is not None:
+    upgrade_locked(locked, config.attributes["after_revision"])
 elif (callers := config.attributes.get("connection")) is not None:
     run_in(callers)
 else:
     try:
-        with opened(None) as server:
+        with opened(configured_url(config)) as server:
             require_session(server)
             run_online(server.connect)
     except MeshStorageError as error:  # an operator needs no traceback
         raise CommandError(str(error)) from error
+    except sqlalchemy.exc.DBAPIError as error:
+        if not is_permission_denied(error):
+            raise
+        raise CommandError(str(deploy.migration_error(error))) from error

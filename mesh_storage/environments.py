@@ -8,8 +8,8 @@ from __future__ import annotations
 
 import sys
 import threading
-from collections.abc import Callable
-from contextlib import suppress
+from collections.abc import Callable, Generator
+from contextlib import contextmanager, suppress
 from functools import cache
 from typing import Any
 
@@ -18,6 +18,7 @@ from sqlalchemy.pool import Pool
 
 OURS = "compares_mesh_storage"
 """The option of `context.configure` by which our own environment compares our tables."""
+_ENVIRONMENT_LOCK = threading.RLock()
 # What is in a schema with our tables and has such a name, with the triggers that call it; and all of extensions.
 _ALONE = """
     WITH home AS (SELECT relnamespace AS id FROM pg_class WHERE relname = 'mesh_consensus_log' AND relkind = 'r'),
@@ -67,9 +68,23 @@ def register() -> None:
     alembic.comparators.dispatch_for("schema", qualifier="postgresql")(leave_alone)
 
 
+@contextmanager
+def nested_in(environment: Any) -> Generator[None]:
+    """Let the block run another Alembic command, and then make `environment` the process's environment again.
+
+    No other thread enters an environment in between. Such a thread could wait for a migration lock that this one holds.
+    """
+    with _ENVIRONMENT_LOCK:
+        try:
+            yield
+        finally:
+            environment.__enter__()
+            _ENVIRONMENT_LOCK.release()  # The call above has acquired the lock once more.
+
+
 def _take_turns(alembic: Any) -> None:
     """Let one thread at a time be in an environment; another one of its own is nothing to wait for."""
-    environment, lock = alembic.EnvironmentContext, threading.RLock()
+    environment, lock = alembic.EnvironmentContext, _ENVIRONMENT_LOCK
     enter, leave = environment.__enter__, environment.__exit__
 
     def wait_and_enter(context: Any) -> Any:

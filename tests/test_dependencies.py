@@ -95,3 +95,24 @@ def test_whatever_is_imported_is_declared() -> None:
     owners = packages_distributions()
     used = {name: {canonicalize_name(owner) for owner in owners.get(name, [])} for name in imported}
     assert {name for name, by in used.items() if by and not by & declared} == {"typing_extensions"}  # for types alone
+
+
+def test_alembic_names_the_command_in_the_context_options(tmp_path: Path) -> None:
+    """schema/environment.py deploys the library's schema only for `upgrade`, which it recognizes by these options."""
+    from alembic import command
+    from alembic.config import Config
+
+    (tmp_path / "versions").mkdir()
+    (tmp_path / "env.py").write_text(
+        "from alembic import context\n"
+        "context.configure(dialect_name='postgresql')\n"
+        "options = context.get_context().environment_context.context_opts\n"
+        "context.config.attributes['seen'].append((options['fn'].__name__, options['destination_rev']))\n"
+    )
+    config = Config(attributes={"seen": []})
+    config.set_main_option("script_location", str(tmp_path))
+    for run in (command.upgrade, command.downgrade, command.stamp):
+        run(config, "head")
+    upgrade, *others = config.attributes["seen"]
+    assert upgrade == ("upgrade", "head")
+    assert "upgrade" not in dict(others)

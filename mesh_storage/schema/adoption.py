@@ -198,7 +198,10 @@ def _event_triggers(connection: sqlalchemy.Connection) -> Iterator[str]:
     """Run the kinds of statements used by the migrations on a scratch table, as event triggers may reject them."""
     query = "SELECT evtname FROM pg_event_trigger WHERE evtenabled IN ('O', 'A') AND evtevent <> 'login' ORDER BY 1"
     triggers = ", ".join(column(connection, query))
-    for tag, statement in _TRIALS.items() if triggers else ():
+    if not triggers:
+        return
+    trials = connection.begin_nested()
+    for tag, statement in _TRIALS.items():
         try:
             with connection.begin_nested():
                 execute(connection, statement)
@@ -207,7 +210,7 @@ def _event_triggers(connection: sqlalchemy.Connection) -> Iterator[str]:
             yield f"{tag} is rejected ({reason}); event triggers: {triggers}"
             if tag == "CREATE TABLE":
                 break
-    connection.rollback()
+    trials.rollback()
 
 
 def _columns(connection: sqlalchemy.Connection, table: str) -> dict[str, _Column]:

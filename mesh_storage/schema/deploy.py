@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING, Literal
 
 import psycopg
 import sqlalchemy
+import sqlalchemy.exc
 
 from mesh_storage import environments
 from mesh_storage.errors import ConfigurationError, MeshStorageError, SchemaMismatchError, UnavailableError, translate
@@ -17,7 +18,7 @@ from mesh_storage.postgres.server import Server
 from mesh_storage.postgres.transaction_options import BEGIN
 from mesh_storage.sanitizing import hidden
 from mesh_storage.schema import privileges, tables
-from mesh_storage.schema.queries import Connection
+from mesh_storage.schema.queries import Connection, is_permission_denied
 from mesh_storage.sync.postgres import engine
 from mesh_storage.sync.server import check_session, opened, require_session
 
@@ -26,7 +27,10 @@ if TYPE_CHECKING:
 
 logger = logging.getLogger("mesh_storage")
 
-_UPGRADE = "run: mesh-storage upgrade (or alembic upgrade head)"
+_UPGRADE = (
+    "run: mesh-storage upgrade (or alembic upgrade head). The alembic command needs an env.py that calls "
+    "mesh_storage.schema.run_migrations, or script_location = mesh_storage:alembic"
+)
 
 
 @functools.cache
@@ -85,7 +89,7 @@ def check(revision: str | None, oldest_release: str | None = None) -> None:
     if fits(revision, oldest_release):
         return
     if revision is None:
-        raise SchemaMismatchError(f"the database has no mesh_storage schema; {_UPGRADE} (to {head()})")
+        raise SchemaMismatchError(f"the database has no mesh_storage schema; to deploy revision {head()}, {_UPGRADE}")
     if revision in revisions():
         raise SchemaMismatchError(
             f"the schema is out of date: the database is at revision {revision}, this mesh_storage requires {head()}; "
@@ -156,7 +160,7 @@ def alembic_config(connect: dict[str, object] | None = None) -> Config:
 
 
 def upgrade(url: str | None = None, revision: str = "head") -> None:
-    """Upgrade the schema of a database, like `alembic upgrade head`, from Python.
+    """Upgrade the library's schema, like `mesh-storage upgrade`, from Python.
 
     Without a URL, the settings come from the environment. Safe to call from many processes and threads at once: one
     migrates, and the others wait for it.
@@ -193,7 +197,19 @@ def run(name: Literal["upgrade", "downgrade"], server: Server, revision: str) ->
     except MeshStorageError:
         raise
     except Exception as error:
-        raise translate(error) from error
+        raise migration_error(error) from error
+
+
+def migration_error(error: Exception) -> MeshStorageError:
+    """Translate an error of the library's migrations. They need the table owner, not the grants of an application."""
+    translated = translate(error)
+    if not isinstance(error, sqlalchemy.exc.DBAPIError) or not is_permission_denied(error):
+        return translated
+    return ConfigurationError(
+        f"this role lacks a privilege to migrate the mesh_storage schema ({str(error.orig).splitlines()[0]}); run "
+        "mesh-storage upgrade or downgrade as the role that owns the tables of mesh_storage",
+        sqlstate=translated.sqlstate,
+    )
 
 
 def migrate(connection: sqlalchemy.Connection, revision: str) -> None:

@@ -1,12 +1,13 @@
-"""The Alembic environment of a service that has tables of its own in the same database."""
+"""The Alembic environment of an application that has tables in the same database as the library."""
 
 from __future__ import annotations
 
 import functools
 import logging.config
+import re
 from collections.abc import Callable, Generator, Mapping, Sequence
 from configparser import InterpolationError
-from contextlib import AbstractContextManager, contextmanager, nullcontext, suppress
+from contextlib import AbstractContextManager, contextmanager, suppress
 from types import ModuleType
 from typing import Any, TypeAlias
 
@@ -14,11 +15,10 @@ import sqlalchemy
 import sqlalchemy.exc
 
 from mesh_storage import environments
-from mesh_storage.errors import InvalidInputError, MeshStorageError, StorageTimeoutError, translate
+from mesh_storage.errors import ConfigurationError, InvalidInputError, MeshStorageError, StorageTimeoutError, translate
 from mesh_storage.sanitizing import hidden
-from mesh_storage.schema import deploy, keeping, migrator, service_tables
-from mesh_storage.schema.partly import PartlyCommitted
-from mesh_storage.schema.queries import rows
+from mesh_storage.schema import caller_connection, deploy, keeping, library_upgrade, migrator, partly, service_tables
+from mesh_storage.schema.queries import is_permission_denied, rows
 from mesh_storage.sync.server import opened, require_session
 
 IncludeObject: TypeAlias = Callable[[Any, str | None, str, bool, Any], bool]
@@ -27,6 +27,11 @@ IncludeObject: TypeAlias = Callable[[Any, str | None, str, bool, Any], bool]
 OFFLINE: dict[str, Any] = {"dialect_name": "postgresql", "literal_binds": True, "dialect_opts": {"paramstyle": "named"}}
 _PLACEHOLDER = "driver://"
 """How the URL begins that `alembic init` writes into alembic.ini."""
+_OFFLINE_NOTICE = (
+    "-- This script contains only the application's revisions. Before you run it, upgrade the schema of mesh_storage\n"
+    "-- to revision {} or a compatible later one: mesh-storage upgrade"
+)
+_RELATIVE_REVISION = re.compile(r"[+-]\d+$")
 _PARTITIONS = """
     SELECT nullif(nspname, current_schema()), relname FROM pg_class
     JOIN pg_namespace ON pg_namespace.oid = relnamespace WHERE relispartition
@@ -39,16 +44,22 @@ def run_migrations(
     *,
     include_object: IncludeObject | None = None,
 ) -> None:
-    """Do what Alembic was called for with a service's own tables: this call is the whole of its `env.py`.
+    """Run an Alembic command for an application's tables. This call is the application's whole `env.py`.
 
-    The database is that of `sqlalchemy.url` in Alembic's configuration, if there is one, or else that of the settings
-    of mesh_storage. From Python, `Config("alembic.ini", attributes={"url": url})` names another one, and a
-    `"connection"` there is used as it is, with its transaction and limits. On the bundled server, the tables of
-    mesh_storage are deployed first.
+    `alembic upgrade` first upgrades the schema of mesh_storage if that schema is missing or too old for this release,
+    and then applies the application's revisions. A compatible schema is not changed. Other commands do not deploy the
+    schema of mesh_storage, except on the bundled server, where it is always deployed first. With `--sql`, the script
+    contains only the application's revisions.
 
-    One process migrates at a time, and the others wait. Each revision is a transaction of its own. One that has to wait
-    for a lock for 0.5 s is rolled back and tried again, for up to 5 minutes. Roles get on new tables what they have on
-    those before.
+    The database is `sqlalchemy.url` in Alembic's configuration or, without that option, the one in the settings of
+    mesh_storage. From Python, `Config("alembic.ini", attributes={"url": url})` selects another database. The attribute
+    `"connection"` supplies an engine or a connection instead. If that connection is in a transaction, all revisions
+    run in that transaction.
+
+    One process migrates at a time, and other processes wait for it. Each revision runs in a separate transaction. A
+    revision that waits 0.5 s for a lock is rolled back and retried, for up to 5 minutes. A `lock_timeout` on a supplied
+    connection replaces this rule for the application's revisions. Roles get the same privileges on new tables as on the
+    application's existing tables.
 
     Args:
         context: The module `alembic.context`.
@@ -57,7 +68,10 @@ def run_migrations(
 
     Raises:
         InvalidInputError: `metadata` is something else.
-        ConfigurationError: The URL or another setting is invalid, including `transaction_pooling`.
+        ConfigurationError: The URL or another setting is invalid, including `transaction_pooling`; or this role may
+            not upgrade the schema of mesh_storage.
+        ConflictError: The database contains rows or objects that the schema of mesh_storage does not allow.
+        SchemaMismatchError: The schema of mesh_storage is too new for this release.
         UnavailableError: The database cannot be reached.
         StorageTimeoutError: A lock could not be acquired, or another process takes too long to migrate.
         alembic.util.CommandError: One of these, on the command line.
@@ -67,25 +81,40 @@ def run_migrations(
     on_command_line = config.cmd_opts is not None
     if on_command_line and config.config_file_name and config.file_config.has_section("loggers"):
         logging.config.fileConfig(config.config_file_name, disable_existing_loggers=False)
-    try:
+    with short_errors(config):
         environment = _Environment(context, metadata, include_object)
         if context.is_offline_mode():
-            environment.run(**OFFLINE)
+            environment.run_offline()
         elif (callers := config.attributes.get("connection")) is not None:
             environment.run_for_caller(callers)
         else:
             environment.run_on_server()
+
+
+@contextmanager
+def short_errors(config: Any) -> Generator[None]:
+    """On Alembic's command line, report the errors that an operator can fix without a traceback."""
+    from alembic.util import CommandError
+
+    try:
+        yield
     except MeshStorageError as error:
-        if not on_command_line:
+        if config.cmd_opts is None:
             raise
-        from alembic.util import CommandError
+        raise CommandError(str(error)) from error
+    except sqlalchemy.exc.DBAPIError as error:
+        if config.cmd_opts is None or not is_permission_denied(error):
+            raise
+        raise CommandError(
+            f"this role lacks a privilege that the migration needs ({str(error.orig).splitlines()[0]}); grant the "
+            "privilege, or run the command as the role that owns the tables"
+        ) from error
 
-        raise CommandError(str(error)) from error  # an operator needs no traceback
 
-
-def connection_of(bind: sqlalchemy.Engine | sqlalchemy.Connection) -> AbstractContextManager[sqlalchemy.Connection]:
-    """Return for a block the connection of a caller, which stays open, or a new one of a caller's engine."""
-    return nullcontext(bind) if isinstance(bind, sqlalchemy.Connection) else bind.connect()
+def configured_url(config: Any) -> str | None:
+    """Return the database URL in Alembic's configuration, or None if the settings of mesh_storage select it."""
+    url = hidden(config.attributes.get("url")) or _written_url(config)
+    return None if not url or url.startswith(_PLACEHOLDER) else url
 
 
 class _Environment:
@@ -109,35 +138,93 @@ class _Environment:
             "transaction_per_migration": True,
         }
 
-    def run(self, **options: Any) -> None:
-        self._context.configure(**options, **self._options)
+    def run_offline(self) -> None:
+        is_upgrade = self._is_upgrade()
+        self._context.configure(**OFFLINE, **self._options)
+        if is_upgrade:
+            self._context.static_output(_OFFLINE_NOTICE.format(deploy.head()))
         with self._context.begin_transaction():
             self._context.run_migrations()
 
     def run_for_caller(self, bind: sqlalchemy.Engine | sqlalchemy.Connection) -> None:
-        """Run on the connection of a caller; in its transaction, if it has one, after those of others that migrate."""
-        with connection_of(bind) as connection:
-            if connection.in_transaction():
-                migrator.lock_for_transaction(connection)
-            self._run_on(connection)
+        """Run on the caller's connection, and in its transaction if it has one."""
+        with caller_connection.connection_of(bind) as connection:
+            if not caller_connection.in_transaction_block(connection) and not caller_connection.has_session(connection):
+                self._run_through_pooler(connection)
+                return
+            with caller_connection.migration_lock(connection):
+                self._upgrade_library(connection)
+                is_limited = caller_connection.query_value(connection, "SHOW lock_timeout") != "0"
+                if is_limited or connection.dialect.driver != "psycopg":  # Retries depend on psycopg's errors.
+                    self._run_on(connection)
+                else:
+                    with _translated_timeouts():
+                        migrator.retry_while_locked(lambda: self._run_with_lock_timeout(connection))
 
     def run_on_server(self) -> None:
-        """Run with the care of our own migrations, on the database of Alembic's configuration or of the settings."""
-        url = hidden(self._context.config.attributes.get("url")) or _written_url(self._context.config)
-        with opened(None if not url or url.startswith(_PLACEHOLDER) else url) as server:
+        """Run on new connections to the database of Alembic's configuration or of the settings."""
+        with opened(configured_url(self._context.config)) as server:
             require_session(server)
             if server.embedded is not None:
-                with _set_aside(self._context):
+                with self._nested_command():
                     deploy.ensure(server)
-            engine = migrator.create_engine(server.connect)
-            partly = PartlyCommitted(engine)
-            with migrator.migration_lock(server.connect) as check_lock:
-                try:
-                    migrator.run(engine, lambda connection: self._run_on(connection, check_lock, partly.note_applied))
-                except sqlalchemy.exc.DBAPIError as error:
-                    if isinstance(translated := translate(error), StorageTimeoutError):
-                        raise translated from error
-                    raise  # whoever wrote the migration needs to see its statement
+            with migrator.migration_lock(server.connect) as check_lock, _translated_timeouts():
+
+                def run(connection: sqlalchemy.Connection) -> None:
+                    with partly.replaying(connection) as replay:
+                        self._run_on(connection, check_lock, replay.note_applied)
+
+                engine = migrator.create_engine(server.connect)
+                migrator.run(engine, lambda connection: self._upgrade_library(connection, check_lock))
+                migrator.run(engine, run)
+
+    def _run_through_pooler(self, connection: sqlalchemy.Connection) -> None:
+        """Run without session-level locks and settings, which the pooler could pass on to its other clients."""
+        if self._needs_library_upgrade(connection):
+            raise ConfigurationError(
+                "the mesh_storage schema must be upgraded, but the supplied connection goes through a pooler and is "
+                "not in a transaction; connect to the server directly, or run mesh-storage upgrade first"
+            )
+        self._run_on(connection)
+
+    def _run_with_lock_timeout(self, connection: sqlalchemy.Connection) -> None:
+        """Make one attempt on a caller's connection that has no lock timeout. A failed attempt releases its locks."""
+        limit = {"lock_timeout": f"{migrator.HOLD_UP_MS}ms"}
+        with caller_connection.restoring_settings(connection, *limit):
+            if caller_connection.in_transaction_block(connection):
+                with caller_connection.atomic(connection):
+                    caller_connection.apply_settings(connection, limit, is_local=True)
+                    self._run_on(connection)
+            else:
+                caller_connection.apply_settings(connection, limit, is_local=False)
+                with partly.replaying(connection) as replay:
+                    self._run_on(connection, replay.note_applied)
+
+    def _upgrade_library(self, connection: sqlalchemy.Connection, *check_lock: Callable[[], object]) -> None:
+        if self._needs_library_upgrade(connection):
+            with self._nested_command():
+                library_upgrade.run(connection, *check_lock)
+
+    def _needs_library_upgrade(self, connection: sqlalchemy.Connection) -> bool:
+        if not self._is_upgrade():
+            return False
+        target = self._environment.context_opts.get("destination_rev")
+        if isinstance(target, str) and not _RELATIVE_REVISION.search(target):
+            self._context.script.get_revisions(target)  # An unknown target fails here, before anything is deployed.
+        return library_upgrade.is_needed(connection)
+
+    def _is_upgrade(self) -> bool:
+        """Return whether the command is `upgrade`. Alembic has no public API for this; see test_dependencies.py."""
+        return getattr(self._environment.context_opts.get("fn"), "__name__", None) == "upgrade"
+
+    def _nested_command(self) -> AbstractContextManager[None]:
+        return environments.nested_in(self._environment)
+
+    @functools.cached_property
+    def _environment(self) -> Any:
+        """The `EnvironmentContext` for which the module `alembic.context` is a proxy."""
+        self._context.configure(dialect_name="postgresql")
+        return self._context.get_context().environment_context
 
     def _run_on(self, connection: sqlalchemy.Connection, *after_each: Callable[..., object]) -> None:
         """Run on a connection, and after each revision let roles keep what they need."""
@@ -150,7 +237,9 @@ class _Environment:
             for call in (*after_each, keep):
                 call()
 
-        self.run(connection=connection, on_version_apply=applied)
+        self._context.configure(connection=connection, on_version_apply=applied, **self._options)
+        with self._context.begin_transaction():
+            self._context.run_migrations()
 
     def _includes_name(self, name: str | None, kind: str, parents: Mapping[str, str | None]) -> bool:
         """Leave out the schemas of others, and partitions, which belong to their table."""
@@ -171,12 +260,11 @@ def _written_url(config: Any) -> str | None:
 
 
 @contextmanager
-def _set_aside(context: ModuleType) -> Generator[None]:
-    """Leave the service's environment for a block in which ours runs, since Alembic has only one in each process."""
-    context.configure(dialect_name="postgresql")
-    environment = context.get_context().environment_context
-    environment.__exit__()
+def _translated_timeouts() -> Generator[None]:
+    """Translate only timeouts. For any other database error, the revision's author needs to see the statement."""
     try:
         yield
-    finally:
-        environment.__enter__()
+    except sqlalchemy.exc.DBAPIError as error:
+        if isinstance(translated := translate(error), StorageTimeoutError):
+            raise translated from error
+        raise

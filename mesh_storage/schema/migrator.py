@@ -34,9 +34,11 @@ LOCK_PATIENCE_S = 300.0
 """Seconds for which a migration that could not acquire its locks is retried."""
 TURN_TIMEOUT_S = 900.0
 """Seconds to wait for another process that is migrating the same database."""
+POLL_INTERVAL_S = 0.2
+"""Seconds between two attempts to acquire the migration lock."""
 OLD_TRANSACTION_S = 5
 # "mesh_sto" as a number: the advisory lock of all migrators of a database.
-_ADVISORY_LOCK = int.from_bytes(b"mesh_sto")
+ADVISORY_LOCK = int.from_bytes(b"mesh_sto")
 # The server detects within half a minute that the migrator's machine is gone, however idle the connection is, and
 # within a second that its process is, however busy the connection is; no other limit ends either session.
 _OPTIONS = (
@@ -84,12 +86,13 @@ def _with_options(arguments: Mapping[str, Any]) -> dict[str, Any]:
     return {**arguments, "options": f"{_STORED} {arguments.get('options', '')} {_OPTIONS}"}
 
 
-def enter_schema(connection: sqlalchemy.Connection) -> Location:
-    """Locate the tables, and put their schema first in the `search_path` for the rest of the session."""
+def enter_schema(connection: sqlalchemy.Connection, *, is_local: bool = False) -> Location:
+    """Locate the tables, and put their schema first in the `search_path` of the session, or only of the transaction."""
     location = tables.locate(connection)
     path = dict.fromkeys([location.namespace, *value(connection, "SELECT current_schemas(false)")])
-    execute(connection, f"SET search_path TO {', '.join(map(quoted, path))}")
-    connection.commit()
+    execute(connection, f"SET {'LOCAL' if is_local else 'SESSION'} search_path TO {', '.join(map(quoted, path))}")
+    if not is_local:
+        connection.commit()
     return location
 
 
@@ -103,13 +106,22 @@ def migration_lock(arguments: dict[str, Any]) -> Generator[Callable[[], object]]
     """
     with connect(arguments) as connection:
         deadline = time.monotonic() + TURN_TIMEOUT_S
-        while not value(connection, "SELECT pg_try_advisory_lock(%s)", _ADVISORY_LOCK):
+        while not value(connection, "SELECT pg_try_advisory_lock(%s)", ADVISORY_LOCK):
             if time.monotonic() > deadline:
-                raise StorageTimeoutError(
-                    f"another process has been migrating this database for over {TURN_TIMEOUT_S:.0f} s"
-                )
-            time.sleep(0.2)
+                raise turn_timed_out(TURN_TIMEOUT_S)
+            time.sleep(POLL_INTERVAL_S)
         yield lambda: connection.execute("SELECT")
+
+
+def turn_timed_out(seconds: float) -> StorageTimeoutError:
+    return StorageTimeoutError(
+        f"another process has been migrating this database for over {seconds:.0f} s; retry when it has finished"
+    )
+
+
+def non_blocking_timeout_ms() -> int:
+    """Return the lock timeout for a statement whose wait blocks no reader or writer, such as a concurrent build."""
+    return max(HOLD_UP_MS, round(LOCK_PATIENCE_S * 1000))
 
 
 def run(migrating: sqlalchemy.Engine, work: Callable[[sqlalchemy.Connection], None]) -> None:
@@ -126,11 +138,6 @@ def run(migrating: sqlalchemy.Engine, work: Callable[[sqlalchemy.Connection], No
                 raise cause from error
 
     retry_while_locked(attempt)
-
-
-def lock_for_transaction(connection: sqlalchemy.Connection) -> None:
-    """Hold the migration lock to the end of the transaction of a connection, by whose limits it waits for others."""
-    connection.exec_driver_sql(f"SELECT pg_advisory_xact_lock({_ADVISORY_LOCK})")
 
 
 def retry_while_locked(work: Callable[[], None]) -> None:

@@ -1,76 +1,146 @@
-"""A revision that has committed a part of itself, by an `autocommit_block()`: nothing of that is done twice.
+"""Lock timeouts and retries for an application revision that commits part of its work with `autocommit_block()`.
 
-As long as nothing is committed, a revision that misses a lock begins anew. From then on, only the transaction in hand
-does, statement by statement, since the revision cannot be called from its middle.
+Until a revision commits, a lock timeout restarts the whole revision. After a commit, the revision cannot be resumed
+from its middle, so only the current transaction is replayed, statement by statement. In autocommit mode, that
+transaction is a single statement.
 """
 
 from __future__ import annotations
 
+from collections.abc import Generator
+from contextlib import contextmanager, suppress
 from functools import partial
 from typing import Any
 
 import psycopg
 import sqlalchemy
 import sqlalchemy.event
+from psycopg.pq import TransactionStatus
 
 from mesh_storage.errors import StorageTimeoutError
-from mesh_storage.schema import migrator
+from mesh_storage.schema import lock_waits, migrator
+from mesh_storage.schema.queries import is_autocommit
 
 
-class PartlyCommitted:
-    """Listens to the engine of a migration."""
+class StatementReplay:
+    """Executes the statements of one connection in SQLAlchemy's place, once the current revision has committed."""
 
-    def __init__(self, engine: sqlalchemy.Engine) -> None:
+    def __init__(self, connection: sqlalchemy.Connection) -> None:
+        self._connection = connection
         self._applied = False
-        self._committed = False
+        self._committed = is_autocommit(connection)
         self._done: list[tuple[str, Any, Any]] = []
-        """What the transaction in hand has executed, since something was committed: method, statement, parameters."""
+        """The cursor method, statement and parameters of each call in the current transaction."""
         self._has_read = False
-        sqlalchemy.event.listen(engine, "begin", self._begin)
-        for event, method in (("do_execute", "execute"), ("do_executemany", "executemany")):
-            sqlalchemy.event.listen(engine, event, partial(self._execute, method))
-        sqlalchemy.event.listen(engine, "do_execute_no_params", self._execute_as_it_is)
 
     def note_applied(self) -> None:
-        """Note that a revision is complete."""
+        """Record that a revision is complete."""
         self._applied = True
 
-    def _begin(self, connection: sqlalchemy.Connection) -> None:
-        # Outside a transaction, CREATE INDEX CONCURRENTLY and the like wait for others, and hold nobody up.
-        alone = bool(getattr(connection.connection.driver_connection, "autocommit", False))
-        self._committed = alone or (self._committed and not self._applied)
+    def begin(self, connection: sqlalchemy.Connection) -> None:
+        self._committed = is_autocommit(connection) or (self._committed and not self._applied)
         self._applied, self._done, self._has_read = False, [], False
-        connection.exec_driver_sql(f"SET lock_timeout TO '{0 if alone else migrator.HOLD_UP_MS}ms'")
+        connection.exec_driver_sql(f"SET lock_timeout TO '{migrator.HOLD_UP_MS}ms'")
 
-    def _execute_as_it_is(self, cursor: psycopg.Cursor[Any], statement: str, context: object) -> bool:
-        return self._execute("execute", cursor, statement, None, context)
-
-    def _execute(
-        self, method: str, cursor: psycopg.Cursor[Any], statement: str, parameters: Any, _context: object
-    ) -> bool:
-        """Execute a statement in SQLAlchemy's place, if something was committed."""
+    def execute(self, method: str, cursor: Any, statement: str, parameters: Any) -> bool:
+        """Execute a statement and return True, or return False to leave it to SQLAlchemy."""
         if not self._committed:
             return False
+        if self._is_idle() and (timeout_ms := lock_waits.single_attempt_timeout_ms(statement)) is not None:
+            with self._lock_timeout(timeout_ms):
+                self._execute_once(method, cursor, statement, parameters)
+            return True
         self._done.append((method, statement, parameters))
         try:
             getattr(cursor, method)(statement, parameters)
         except migrator.IN_USE as error:
-            cursor.connection.rollback()
-            if self._has_read or "CONCURRENTLY" in statement.upper():
+            self._rollback()
+            if self._has_read:
                 raise StorageTimeoutError(
-                    "a revision has committed a part of itself and then missed a lock, and cannot go on from there, "
-                    "since it has read rows meanwhile or left an invalid index; remove what it has made, and try again"
+                    "a revision hit the lock timeout after it had committed part of its work; its transaction cannot "
+                    "be retried because it has read rows. Undo the committed part, and run the migration again"
                 ) from error
-            migrator.retry_while_locked(partial(self._repeat, cursor))
+            migrator.retry_while_locked(partial(self._replay, cursor))
         self._has_read |= cursor.description is not None
-        if cursor.connection.autocommit:
-            self._done.clear()
+        if self._is_idle():
+            self._done, self._has_read = [], False
         return True
 
-    def _repeat(self, cursor: psycopg.Cursor[Any]) -> None:
+    def _execute_once(self, method: str, cursor: Any, statement: str, parameters: Any) -> None:
+        try:
+            getattr(cursor, method)(statement, parameters)
+        except migrator.IN_USE as error:
+            self._rollback()
+            raise StorageTimeoutError(
+                f"a statement in an autocommit block timed out waiting for a lock: {lock_waits.summary(statement)}. "
+                "It is not retried because it may have committed part of its work, such as an invalid index. End the "
+                "blocking transactions, undo the committed part of the revision, and run the migration again"
+            ) from error
+
+    @contextmanager
+    def _lock_timeout(self, milliseconds: int) -> Generator[None]:
+        """Raise `lock_timeout` for one statement, unless the revision has set its own value."""
+        cursor = self._connection.connection.cursor()
+        change = (
+            "SELECT set_config(name, '{1}', false) FROM pg_settings WHERE name = 'lock_timeout' AND setting = '{0}'"
+        )
+        cursor.execute(change.format(migrator.HOLD_UP_MS, milliseconds))
+        is_changed = bool(cursor.fetchall())
+        try:
+            yield
+        finally:
+            with suppress(psycopg.Error):  # If the connection was lost, the statement's error reports that.
+                if is_changed:
+                    cursor.execute(change.format(milliseconds, migrator.HOLD_UP_MS))
+                cursor.close()
+
+    def _replay(self, cursor: Any) -> None:
         try:
             for method, statement, parameters in self._done:
                 getattr(cursor, method)(statement, parameters)
         except psycopg.Error:
-            cursor.connection.rollback()  # lest others wait for this one while it pauses
+            self._rollback()  # This releases the transaction's locks for the delay before the next attempt.
             raise
+
+    def _is_idle(self) -> bool:
+        """Return whether the connection is in autocommit mode and outside a transaction block."""
+        driver: Any = self._connection.connection.driver_connection
+        return bool(driver.autocommit and driver.info.transaction_status == TransactionStatus.IDLE)
+
+    def _rollback(self) -> None:
+        self._connection.connection.rollback()
+
+
+_replays: dict[sqlalchemy.Connection, StatementReplay] = {}
+
+
+@contextmanager
+def replaying(connection: sqlalchemy.Connection) -> Generator[StatementReplay]:
+    """Limit the lock waits of a psycopg connection during the block, and replay statements after a lock timeout."""
+    # SQLAlchemy has these events only per engine. The listeners stay, because other threads may be calling them.
+    for event, listener in _LISTENERS.items():
+        if not sqlalchemy.event.contains(connection.engine, event, listener):
+            sqlalchemy.event.listen(connection.engine, event, listener)
+    replay = _replays[connection] = StatementReplay(connection)
+    sqlalchemy.event.listen(connection, "begin", replay.begin)
+    try:
+        yield replay
+    finally:
+        sqlalchemy.event.remove(connection, "begin", replay.begin)
+        del _replays[connection]
+
+
+def _execute(method: str, cursor: Any, statement: str, parameters: Any, context: Any) -> bool:
+    replay = None if context is None else _replays.get(context.root_connection)
+    return replay is not None and replay.execute(method, cursor, statement, parameters)
+
+
+def _execute_without_parameters(cursor: Any, statement: str, context: Any) -> bool:
+    return _execute("execute", cursor, statement, None, context)
+
+
+_LISTENERS: dict[str, Any] = {
+    "do_execute": partial(_execute, "execute"),
+    "do_executemany": partial(_execute, "executemany"),
+    "do_execute_no_params": _execute_without_parameters,
+}

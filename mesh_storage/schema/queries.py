@@ -44,6 +44,15 @@ def oid_of(connection: Connection, relation: str) -> int | None:
     return oid
 
 
+def is_autocommit(connection: sqlalchemy.Connection) -> bool:
+    return bool(getattr(connection.connection.dbapi_connection, "autocommit", False))
+
+
+def is_permission_denied(error: sqlalchemy.exc.DBAPIError) -> bool:
+    """Return whether an error of psycopg or psycopg2 reports a missing privilege."""
+    return getattr(getattr(error.orig, "diag", None), "sqlstate", None) == psycopg.errors.InsufficientPrivilege.sqlstate
+
+
 def quoted(*name: str) -> str:
     """Return a name as SQL; with its schema, if that comes first."""
     return sql.Identifier(*name).as_string()

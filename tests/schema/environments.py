@@ -7,7 +7,7 @@ from typing import Any
 
 from alembic import command
 from alembic.config import Config
-from sqlalchemy import MetaData
+from sqlalchemy import Engine, MetaData, NullPool, create_engine, make_url
 
 ENVIRONMENT = """
 from alembic import context
@@ -29,6 +29,11 @@ def upgrade():
 def downgrade():
     ${downgrades or "pass"}
 """
+
+
+def engine_of(url: str, **options: Any) -> Engine:
+    """Return an engine such as an application creates for itself."""
+    return create_engine(make_url(url).set(drivername="postgresql+psycopg"), poolclass=NullPool, **options)
 
 
 class Environment:

@@ -114,7 +114,7 @@ def service(mesh_storage_databases: Databases, tmp_path_factory: pytest.TempPath
     """Return the directory of a service of two revisions: a table by itself, and the document's that refers to ours."""
     assert EXAMPLE is not None
     made = tmp_path_factory.mktemp("service")
-    files, _, commands = EXAMPLE[1].partition("mesh-storage upgrade\n")
+    files, _, commands = EXAMPLE[1].partition("alembic upgrade head\n")
     assert commands.count("alembic") == 3
     with mesh_storage_databases.fresh() as url:
         run(made, url, files)
@@ -279,7 +279,7 @@ def test_who_could_read_the_revision_still_can(url: str, theirs: tuple[str, ...]
 
 
 def test_a_revision_of_the_services_that_is_called_like_one_of_ours_stays_the_services(url: str, service: Path) -> None:
-    run(service, url, "alembic upgrade 0001")
+    run(service, url, "alembic stamp 0001")
     with psycopg.connect(url) as connection:
         legacy.create(connection)
     assert "current none" in run(service, url, "mesh-storage schema || true")

@@ -129,7 +129,7 @@ def _carry_out(connection: Driver, step: tuple[str, ...], catalog: Catalog) -> N
 
     def attempt() -> None:
         nonlocal statement
-        lock_timeout = 0 if plan.holds_up_nobody(step) else HOLD_UP_S
+        lock_timeout = migrator.non_blocking_timeout_ms() / 1000 if plan.holds_up_nobody(step) else HOLD_UP_S
         execute(connection, f"SET lock_timeout = '{lock_timeout}s'")
         with connection.transaction() if len(step) > 1 else nullcontext():
             for statement in step:

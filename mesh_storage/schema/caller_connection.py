@@ -1,0 +1,141 @@
+"""Migrate on a connection that the caller owns: take the migration lock, and change settings only temporarily."""
+
+from __future__ import annotations
+
+import asyncio
+import itertools
+import time
+from collections.abc import Generator, Mapping
+from contextlib import AbstractContextManager, contextmanager, nullcontext
+from typing import Any
+
+import sqlalchemy
+import sqlalchemy.util
+
+from mesh_storage.errors import StorageTimeoutError
+from mesh_storage.schema import migrator
+from mesh_storage.schema.queries import execute, is_autocommit, literals, rows, value
+
+_POLLS_PER_DEADLOCK_CHECK = 10
+_TIMEOUT_MS = """
+    SELECT min(setting::int) FROM pg_settings WHERE name IN ('lock_timeout', 'statement_timeout') AND setting <> '0'
+"""
+# A concurrent index build waits for the virtual transaction IDs of older transactions.
+_BLOCKS_INDEX_BUILD = """
+    SELECT EXISTS (
+        SELECT FROM pg_locks WHERE locktype = 'virtualxid' AND NOT granted
+        AND pg_backend_pid() = ANY(pg_blocking_pids(pid))
+    )
+"""
+
+
+def connection_of(bind: sqlalchemy.Engine | sqlalchemy.Connection) -> AbstractContextManager[sqlalchemy.Connection]:
+    """Return a context manager for the caller's connection, which stays open, or for a new connection of its engine."""
+    return nullcontext(bind) if isinstance(bind, sqlalchemy.Connection) else bind.connect()
+
+
+def in_transaction_block(connection: sqlalchemy.Connection) -> bool:
+    """Return whether the caller has begun a transaction that also exists on the server."""
+    return connection.in_transaction() and not is_autocommit(connection)
+
+
+def query_value(connection: sqlalchemy.Connection, query: str) -> Any:
+    """Return the value of a query, without leaving open a transaction that the caller did not begin."""
+    with nullcontext() if connection.in_transaction() else connection.begin():
+        return value(connection, query)
+
+
+def has_session(connection: sqlalchemy.Connection) -> bool:
+    """Return whether session-level locks and settings are safe to use. A pooler reports a false backend process ID."""
+    reported = getattr(getattr(connection.connection.driver_connection, "info", None), "backend_pid", None)
+    return reported is None or reported == query_value(connection, "SELECT pg_backend_pid()")
+
+
+@contextmanager
+def atomic(connection: sqlalchemy.Connection) -> Generator[None]:
+    """Run the block in a savepoint of the caller's transaction, or in a new transaction if the caller has none."""
+    if not is_autocommit(connection):
+        with connection.begin_nested() if connection.in_transaction() else connection.begin():
+            yield
+        return
+    with nullcontext() if connection.in_transaction() else connection.begin():
+        execute(connection, "BEGIN")
+        try:
+            yield
+        except BaseException:
+            if not connection.invalidated:
+                execute(connection, "ROLLBACK")
+            raise
+        execute(connection, "COMMIT")
+
+
+def apply_settings(connection: sqlalchemy.Connection, settings: Mapping[str, str], *, is_local: bool) -> None:
+    calls = (f"set_config({literals(name, setting)}, {is_local})" for name, setting in settings.items())
+    query_value(connection, f"SELECT {', '.join(calls)}")
+
+
+@contextmanager
+def restoring_settings(connection: sqlalchemy.Connection, *names: str) -> Generator[None]:
+    """Restore settings after the block. In a transaction, the block must change them only inside `atomic`."""
+    was_in_transaction, is_local = connection.in_transaction(), in_transaction_block(connection)
+    before = dict(
+        rows(connection, f"SELECT name, current_setting(name) FROM unnest(ARRAY[{literals(*names)}]) AS name")
+    )
+    if not was_in_transaction:
+        connection.rollback()
+    try:
+        yield
+    finally:
+        if not connection.invalidated:
+            if not was_in_transaction:
+                connection.rollback()
+            apply_settings(connection, before, is_local=is_local)
+
+
+@contextmanager
+def migration_lock(connection: sqlalchemy.Connection) -> Generator[None]:
+    """Hold the migration lock until the caller's transaction ends, or until the block ends if there is no transaction.
+
+    Raises:
+        StorageTimeoutError: Another process held the lock for too long, or is waiting for the caller's transaction.
+    """
+    if in_transaction_block(connection):
+        _acquire(connection, "pg_try_advisory_xact_lock")
+        yield
+        return
+    was_in_transaction = connection.in_transaction()
+    _acquire(connection, "pg_try_advisory_lock")
+    try:
+        yield
+    finally:
+        if not connection.invalidated:
+            if not was_in_transaction:
+                connection.rollback()
+            query_value(connection, f"SELECT pg_advisory_unlock({migrator.ADVISORY_LOCK})")
+
+
+def _acquire(connection: sqlalchemy.Connection, function: str) -> None:
+    """Poll for the lock, within the connection's own timeouts.
+
+    A statement that waited for the lock would hold a snapshot, and the lock holder's concurrent index build would wait
+    for that snapshot. PostgreSQL does not detect this deadlock, because the holder uses two connections.
+    """
+    timeout_ms: int | None = query_value(connection, _TIMEOUT_MS)
+    timeout = min(migrator.TURN_TIMEOUT_S, timeout_ms / 1000) if timeout_ms else migrator.TURN_TIMEOUT_S
+    deadline = time.monotonic() + timeout
+    for poll in itertools.count(1):
+        # The comment keeps psycopg from preparing the query. A prepared query holds its snapshot until the next one.
+        comment = f"-- poll {poll}"
+        if query_value(connection, f"SELECT {function}({migrator.ADVISORY_LOCK}) {comment}"):
+            return
+        if poll % _POLLS_PER_DEADLOCK_CHECK == 0 and query_value(connection, _BLOCKS_INDEX_BUILD + comment):
+            raise StorageTimeoutError(
+                "another process is migrating this database, and its concurrent index build is waiting for this "
+                "connection's transaction; roll back the transaction, and run the migration again"
+            )
+        if time.monotonic() > deadline:
+            raise migrator.turn_timed_out(timeout)
+        if connection.dialect.is_async:
+            sqlalchemy.util.await_only(asyncio.sleep(migrator.POLL_INTERVAL_S))
+        else:
+            time.sleep(migrator.POLL_INTERVAL_S)

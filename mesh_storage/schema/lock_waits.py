@@ -1,0 +1,46 @@
+"""Choose how long a statement in an application's autocommit block may wait for a lock.
+
+Most statements get a short lock timeout and are retried, because readers and writers queue behind a waiting statement.
+This module recognizes the statements that get one longer attempt instead.
+"""
+
+from __future__ import annotations
+
+import re
+
+from mesh_storage.schema import migrator
+
+_COMMITTING_TIMEOUT_MS = 5000
+"""The lock timeout of a procedure or script that commits. It cannot be retried, but it may block other sessions."""
+_SUMMARY_LENGTH = 100
+_QUOTED_OR_COMMENT = re.compile(r"""(?P<quoted>"(?:[^"]|"")*"|'(?:[^']|'')*')|--[^\n]*|/\*.*?\*/""", re.DOTALL)
+# These statements wait for SHARE UPDATE EXCLUSIVE locks or for other transactions, which blocks no reader or writer.
+_NON_BLOCKING = re.compile(
+    r"""
+    (CREATE \s (UNIQUE \s)? | DROP \s) INDEX \s CONCURRENTLY \b
+    | REINDEX \b .* \b CONCURRENTLY \b (?! \s (FALSE | OFF | 0) \b)
+    | ALTER \s TABLE \b .* \b DETACH \s PARTITION \b .* \b CONCURRENTLY \b
+    | (VACUUM | ANALY[SZ]E) \b (?! .* (\b FULL \b | ; \s? \w))
+    """,
+    re.IGNORECASE | re.VERBOSE,
+)
+_COMMITTING = re.compile(r"CALL\b|(DO\b|[^;]*;).*(?<!ON )\bCOMMIT\b", re.IGNORECASE)
+
+
+def single_attempt_timeout_ms(statement: str) -> int | None:
+    """Return the lock timeout of a statement that is not to be retried, or None for any other statement."""
+    keywords = _keywords(statement)
+    if _NON_BLOCKING.match(keywords):
+        return migrator.non_blocking_timeout_ms()
+    return _COMMITTING_TIMEOUT_MS if _COMMITTING.match(keywords) else None
+
+
+def summary(statement: str) -> str:
+    """Return the start of a statement for an error message, without its comments and string literals."""
+    bare = _QUOTED_OR_COMMENT.sub(lambda match: match[0] if match[0].startswith('"') else " ", statement)
+    return " ".join(bare.split())[:_SUMMARY_LENGTH]
+
+
+def _keywords(statement: str) -> str:
+    """Return a statement on one line, without comments, and with `_` in place of each quoted name or string."""
+    return " ".join(_QUOTED_OR_COMMENT.sub(lambda match: " _ " if match["quoted"] else " ", statement).split())
