@@ -46,7 +46,7 @@ _OUTAGE = status.HTTP_503_SERVICE_UNAVAILABLE
 
 
 def migrate(connection: Connection) -> None:
-    """Bring the service's own tables up to date; the library's are migrated by `mesh-storage upgrade`."""
+    """Apply the application's revisions. On a new server, first run `alembic upgrade head` in this directory."""
     command.upgrade(Migrations(Path(__file__).with_name("alembic.ini"), attributes={"connection": connection}), "head")
 
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import re
 import subprocess
 import sys
 import sysconfig
@@ -10,26 +11,29 @@ import tarfile
 import venv
 import zipfile
 from collections.abc import Iterator
-from dataclasses import dataclass
+from concurrent.futures import ThreadPoolExecutor
+from dataclasses import dataclass, replace
 from pathlib import Path
 
 import psycopg
 import pytest
 
 from mesh_storage import schema
+from mesh_storage.backup import client_tools
 from mesh_storage.testing import Databases
+from tests.schema.migrating import acting_as, new_role, rows
 
 pytestmark = pytest.mark.slow
 
 ROOT = Path(__file__).parent.parent.parent
 
 
-def run(*command: str | Path, cwd: Path, **environment: str) -> str:
+def run(*command: str | Path, cwd: Path, fails: bool = False, **environment: str) -> str:
     """Run a program that knows nothing of the checkout but its arguments and its directory."""
     env = {"PATH": os.defpath, "HOME": str(cwd), **environment}
     done = subprocess.run(command, cwd=cwd, env=env, capture_output=True, text=True, check=False, timeout=170)
-    assert done.returncode == 0, done.stdout + done.stderr
-    return done.stdout
+    assert (done.returncode != 0) == fails, done.stdout + done.stderr
+    return done.stdout + done.stderr if fails else done.stdout
 
 
 @dataclass(frozen=True)
@@ -41,11 +45,15 @@ class Installed:
     programs: Path
     work: Path
 
-    def run(self, program: str, *arguments: str | Path, url: str = "") -> str:
+    def run(self, program: str, *arguments: str | Path, url: str = "", fails: bool = False) -> str:
         # What it depends on is in the environment of the tests. There, only a .pth file leads to the checkout, and
         # those are not read in a directory of PYTHONPATH.
         dependencies = sysconfig.get_path("purelib")
-        return run(self.programs / program, *arguments, cwd=self.work, MESH_STORAGE_URL=url, PYTHONPATH=dependencies)
+        environment = {"MESH_STORAGE_URL": url, "PYTHONPATH": dependencies}
+        return run(self.programs / program, *arguments, cwd=self.work, fails=fails, **environment)
+
+    def alembic(self, *arguments: str, url: str = "", fails: bool = False) -> str:
+        return self.run("python", "-m", "alembic", *arguments, url=url, fails=fails)
 
 
 @pytest.fixture(scope="module")
@@ -123,6 +131,92 @@ def test_alembic_finds_the_migrations_in_the_package(installed: Installed, url: 
     assert "No new upgrade operations" in installed.run(*alembic, "check", url=url)
     installed.run(*alembic, "downgrade", "0009", url=url)
     assert revision(url, "alembic_version") == "0009"  # where the first release looks for it
+
+
+def documented_file(name: str) -> str:
+    """Return the contents that docs/schema.md writes to a file."""
+    (contents,) = re.findall(
+        rf"cat > {name} <<'END'\n(.*?)^END", (ROOT / "docs/schema.md").read_text(), re.DOTALL | re.MULTILINE
+    )
+    return str(contents)
+
+
+def assert_opens(installed: Installed, url: str) -> None:
+    installed.run("python", "-c", "import mesh_storage; mesh_storage.MeshStorage.open().close()", url=url)
+
+
+@pytest.fixture
+def without_tables(installed: Installed, tmp_path: Path) -> Installed:
+    """Return an application that has only the documented two-line alembic.ini."""
+    assert len(documented_file("alembic.ini").splitlines()) == 2
+    (tmp_path / "alembic.ini").write_text(documented_file("alembic.ini"))
+    return replace(installed, work=tmp_path)
+
+
+@pytest.fixture(scope="module")
+def with_tables(
+    installed: Installed, mesh_storage_databases: Databases, tmp_path_factory: pytest.TempPathFactory
+) -> Installed:
+    """Return the documented application, whose table has a foreign key to a library table."""
+    application = replace(installed, work=tmp_path_factory.mktemp("application"))
+    application.alembic("init", "migrations")
+    for name in ("alerts.py", "migrations/env.py"):
+        (application.work / name).write_text(documented_file(name))
+    with mesh_storage_databases.fresh(with_schema=False) as url:
+        application.alembic("upgrade", "head", url=url)
+        assert revision(url) == schema.head()
+        application.alembic("revision", "--autogenerate", "--rev-id", "alerts", url=url)
+    return application
+
+
+def test_two_line_configuration_deploys_the_schema(without_tables: Installed, url: str) -> None:
+    without_tables.alembic("upgrade", "head", url=url)
+    assert_opens(without_tables, url)
+
+
+def test_library_configuration_uses_its_sqlalchemy_url(without_tables: Installed, url: str) -> None:
+    with (without_tables.work / "alembic.ini").open("a") as file:
+        file.write(f"sqlalchemy.url = {url}\n")
+    without_tables.alembic("upgrade", "head", url="nonsense")
+    assert revision(url) == schema.head()
+
+
+@pytest.mark.parametrize("library_revision", [None, "0022"])
+def test_concurrent_upgrades_deploy_the_library_and_the_application(
+    with_tables: Installed, url: str, library_revision: str | None
+) -> None:
+    if library_revision:
+        schema.upgrade(url, library_revision)
+    with ThreadPoolExecutor(2) as threads:
+        list(threads.map(lambda _: with_tables.alembic("upgrade", "head", url=url), range(2)))
+    assert (revision(url), revision(url, "alembic_version")) == (schema.head(), "alerts")
+    assert_opens(with_tables, url)
+
+
+def test_offline_scripts_deploy_the_library_and_the_application(
+    without_tables: Installed, with_tables: Installed, url: str
+) -> None:
+    psql = client_tools.find(15).directory / "psql"
+    for application in (without_tables, with_tables):
+        script = application.alembic("upgrade", "head", "--sql", url="nonsense")
+        subprocess.run([psql, "-X", "-q", "-v", "ON_ERROR_STOP=1", url], input=script, text=True, check=True)
+    assert rows(url, "SELECT FROM alerts") == []
+    assert_opens(with_tables, url)
+
+
+@pytest.mark.parametrize(
+    ("application", "library_revision"),
+    [("with_tables", None), ("with_tables", "0022"), ("with_tables", "head"), ("without_tables", "0022")],
+)
+def test_missing_privilege_is_reported_without_a_traceback(
+    request: pytest.FixtureRequest, url: str, application: str, library_revision: str | None
+) -> None:
+    if library_revision:
+        schema.upgrade(url, library_revision)
+    with new_role(url, "GRANT SELECT ON ALL TABLES IN SCHEMA public TO") as role:
+        output = request.getfixturevalue(application).alembic("upgrade", "head", url=acting_as(url, role), fails=True)
+    assert re.search("lacks a privilege|GRANT CREATE", output), output
+    assert "Traceback" not in output
 
 
 def test_type_checkers_find_its_types(installed: Installed) -> None:

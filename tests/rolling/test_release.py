@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import re
+import sys
 from pathlib import Path
 
 import psycopg
@@ -10,6 +12,7 @@ import pytest
 from mesh_storage import MeshStorage, backup, schema
 from mesh_storage.schema import tables
 from mesh_storage.testing import Databases
+from tests.docs.conftest import DOCS, run
 from tests.rolling.conftest import COMMIT, HEAD, PROGRAMS, Release, taken
 from tests.schema.migrating import execute, rows, server
 
@@ -80,6 +83,39 @@ def test_a_backup_that_it_takes_has_what_it_does_not_know(
             assert rows(url, "SELECT key, later FROM mesh_state") == [("key", "something")]
             with MeshStorage.open(url) as storage:
                 assert storage.health().ok
+
+
+def test_restore_warns_if_the_backup_lacks_tables_of_its_columns_revision(
+    mesh_storage_url: str, release: Release, url: str, tmp_path: Path, caplog: pytest.LogCaptureFixture
+) -> None:
+    """The release of revision 0022 omits the tables that it does not know."""
+    omitting = release if HEAD == "0022" else taken("846cb47", tmp_path / "release")
+    status, output = omitting.run(mesh_storage_url, "-m", "mesh_storage", "backup", tmp_path / "incomplete")
+    assert status == 0, output
+    for target in (url, mesh_storage_url):
+        caplog.clear()
+        backup.restore(server(target), tmp_path / "incomplete", overwrite=True)
+        (record,) = [record for record in caplog.records if "lacks" in record.getMessage()]
+        assert (record.levelname, vars(record)["left_out"]) == ("WARNING", ["mesh_outcomes"])
+    schema.downgrade("0022", mesh_storage_url)
+    assert omitting.run(mesh_storage_url, "-m", "mesh_storage", "backup", tmp_path / "complete")[0] == 0
+    caplog.clear()
+    backup.restore(server(url), tmp_path / "complete", overwrite=True)
+    assert "lacks" not in caplog.text
+
+
+def test_documented_downgrade_returns_to_the_head_of_the_previous_release(
+    mesh_storage_url: str, release: Release, tmp_path: Path
+) -> None:
+    (script,) = re.findall(r"```console\n(previous_python=.*?)```", (DOCS / "rolling.md").read_text(), re.DOTALL)
+    python = tmp_path / "previous-python"
+    python.write_text(f'#!/bin/sh\nPYTHONPATH="{release.path}" exec "{sys.executable}" "$@"\n')
+    python.chmod(0o755)
+    script = script.replace("previous_python=python", f"previous_python={python}")
+    status, output = run("bash", "-euc", script, cwd=tmp_path, MESH_STORAGE_URL=mesh_storage_url)
+    assert status == 0, output
+    assert rows(mesh_storage_url, "SELECT version_num FROM mesh_revision") == [(HEAD,)]
+    assert release.run(mesh_storage_url, "-m", "mesh_storage", "health")[0] == 0
 
 
 @pytest.mark.slow

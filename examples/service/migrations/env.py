@@ -1,4 +1,4 @@
-"""The service's Alembic environment, beside that of mesh_storage."""
+"""The application's Alembic environment. `alembic upgrade head` also deploys the schema of mesh_storage."""
 
 from alembic import context
 from service import alerts, arrivals  # noqa: F401 - imported for their tables
