@@ -148,8 +148,8 @@ def assert_opens(installed: Installed, url: str) -> None:
 @pytest.fixture
 def without_tables(installed: Installed, tmp_path: Path) -> Installed:
     """Return an application that has only the documented two-line alembic.ini."""
-    assert len(documented_file("alembic.ini").splitlines()) == 2
-    (tmp_path / "alembic.ini").write_text(documented_file("alembic.ini"))
+    (contents,) = re.findall(r"```text\n(\[alembic\]\n.*\n)```", (ROOT / "docs/schema.md").read_text())
+    (tmp_path / "alembic.ini").write_text(contents)
     return replace(installed, work=tmp_path)
 
 

@@ -17,6 +17,7 @@ from alembic.util import CommandError
 from sqlalchemy.ext.asyncio import create_async_engine
 
 from mesh_storage import ConfigurationError, ConflictError, MeshStorage, SchemaMismatchError, schema
+from tests.pgbouncer import pgbouncer
 from tests.schema.environments import Environment, engine_of
 from tests.schema.migrating import acting_as, check, execute, new_role, rows
 
@@ -115,6 +116,20 @@ def test_upgrade_in_a_transaction_checks_the_go_services_rows(legacy_url: str, e
     execute(legacy_url, "UPDATE nodes SET port = 0")
     with pytest.raises(ConflictError, match="nothing was changed"), connected(legacy_url, "transaction") as connection:
         command.upgrade(environment.config(connection=connection), "head")
+
+
+def test_pooled_connection_deploys_the_library_only_in_a_transaction(url: str, environment: Environment) -> None:
+    with pgbouncer(url, sessions=1) as pooled:
+        engine = engine_of(pooled, connect_args={"prepare_threshold": None})
+        with pytest.raises(ConfigurationError, match="goes through a pooler"):
+            command.upgrade(environment.config(connection=engine), "head")
+        with engine.begin() as connection:
+            command.upgrade(environment.config(connection=connection), "head")
+        command.upgrade(environment.config(connection=engine), "head")
+        with engine.connect() as connection:
+            assert connection.exec_driver_sql(ADVISORY_LOCKS).scalar() == 0
+            assert connection.exec_driver_sql("SHOW lock_timeout").scalar() == "0"
+    assert_deployed(url)
 
 
 def test_other_commands_deploy_nothing(url: str, tmp_path: Path) -> None:
