@@ -6,7 +6,7 @@ BIN := $(VENV)/bin
 unexport PYTHONPATH PYTHONHOME VIRTUAL_ENV
 
 .DEFAULT_GOAL := help
-.PHONY: help install demo service test test-slow coverage test-versions test-matrix chaos mutants lint format types schema docs sync bench check migrate revision lock clean
+.PHONY: help install demo service test test-slow test-all coverage test-versions test-matrix chaos mutants lint format types schema docs sync bench check migrate revision lock clean
 
 help: ## List the commands
 	@grep -hE '^[a-z-]+:.*## ' $(MAKEFILE_LIST) | awk -F ':.*## ' '{printf "  make %-13s %s\n", $$1, $$2}'
@@ -51,8 +51,13 @@ test: install ## Run the tests but the slow ones, or only some: make test T=test
 	$(BIN)/python -m pytest -n 2 --dist worksteal $(or $(T),-m 'not slow')
 
 test-slow: install ## Run the slow tests: servers and processes of their own, backups, migrations, crashes, PgBouncer, benchmarks
-	@echo "This takes about 25 minutes on two cores."
+	@echo "This takes about 20 minutes on two cores."
 	$(BIN)/python -m pytest -n 2 --dist worksteal -m slow
+
+test-all: install ## Run the tests that .ci/run leaves out: other dependency versions, PostgreSQL 16, the slow tests on 15
+	$(MAKE) test-versions
+	$(MAKE) test-matrix MATRIX='--require 16' QUICK=1
+	KILL_EVERY=12 $(MAKE) test-matrix MATRIX='--require 15'
 
 coverage: install ## Run all tests, and report the lines that none of them runs
 	$(BIN)/python -m pytest -n 2 --dist worksteal --cov --cov-report=term-missing:skip-covered

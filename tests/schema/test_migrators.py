@@ -9,7 +9,9 @@ import subprocess
 import sys
 import threading
 import time
+from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import contextmanager
 from typing import Any
 
 import psycopg
@@ -31,8 +33,8 @@ from tests.schema.migrating import acting_as, downgrade, execute, new_role, pres
 pytestmark = pytest.mark.slow
 
 FORK = multiprocessing.get_context("fork")
-EVERY = 12
-"""A run is killed at one of so many statements, at different ones for each way to be killed."""
+EVERY = int(os.environ.get("KILL_EVERY", "24"))
+"""The distance between the statements at which a migration is killed. `make test-all` uses 12."""
 INSERT = "INSERT INTO mesh_state (key, value) VALUES ('held', '')"
 # A revision, what holds locks that the next one needs, and the statement that waits for them.
 WAITS = {
@@ -170,10 +172,10 @@ def test_a_migrator_that_is_killed_at_any_point_leaves_what_the_next_one_complet
 def test_the_index_that_a_killed_migrator_leaves_half_built_is_repaired(legacy_url: str) -> None:
     before = legacy.rows(legacy_url)
     schema.upgrade(legacy_url, "0006")
-    with psycopg.connect(legacy_url) as holder:
+    with ready_to_upgrade(legacy_url) as killed, psycopg.connect(legacy_url) as holder:
         holder.isolation_level = psycopg.IsolationLevel.REPEATABLE_READ
         holder.execute("SELECT FROM regions")  # its snapshot keeps every concurrent index of the database from its end
-        killed = start_alembic(legacy_url, "upgrade", "head")
+        print(file=killed.stdin, flush=True)
         assert eventually(lambda: bool(rows(legacy_url, f"{INDEXING} AND phase = 'waiting for old snapshots'")))
         killed.kill()
         killed.communicate()
@@ -281,24 +283,29 @@ runpy.run_module("mesh_storage", run_name="__main__", alter_sys=True)
 """The command, with its imports done before: a transaction that was open for five seconds would not be waited for."""
 
 
+@contextmanager
+def ready_to_upgrade(url: str) -> Iterator[subprocess.Popen[str]]:
+    """Yield a process that starts the upgrade when it reads a line."""
+    run, pipe = [sys.executable, "-c", UPGRADE, "upgrade", "--url", url], subprocess.PIPE
+    with subprocess.Popen(run, stdin=pipe, stdout=pipe, stderr=subprocess.STDOUT, text=True) as command:
+        assert command.stdout is not None
+        assert command.stdout.readline() == "ready\n"
+        yield command
+
+
 @pytest.mark.usefixtures("unmeasured")
 @pytest.mark.parametrize("where", WAITS)
 @pytest.mark.parametrize(("number", "status"), [(signal.SIGTERM, 143), (signal.SIGINT, 130)])
 def test_a_command_that_was_ended_ends_as_others_do(legacy_url: str, where: str, number: int, status: int) -> None:
     revision, hold, statement = WAITS[where]
     schema.upgrade(legacy_url, revision)
-    run = [sys.executable, "-c", UPGRADE, "upgrade", "--url", legacy_url]
-    pipe = subprocess.PIPE
-    with subprocess.Popen(run, stdin=pipe, stdout=pipe, stderr=subprocess.STDOUT, text=True) as command:
-        assert command.stdout is not None
-        assert command.stdout.readline() == "ready\n"
-        with psycopg.connect(legacy_url) as holder:
-            holder.execute(hold.encode())
-            print(file=command.stdin, flush=True)
-            assert eventually(lambda: bool(rows(legacy_url, f"SELECT {WAITING.format(statement)}")))
-            command.send_signal(number)
-            said, _ = command.communicate(timeout=30)
-            holder.rollback()
+    with ready_to_upgrade(legacy_url) as command, psycopg.connect(legacy_url) as holder:
+        holder.execute(hold.encode())
+        print(file=command.stdin, flush=True)
+        assert eventually(lambda: bool(rows(legacy_url, f"SELECT {WAITING.format(statement)}")))
+        command.send_signal(number)
+        said, _ = command.communicate(timeout=30)
+        holder.rollback()
     assert command.returncode == status, said
     assert "see the cause" not in said
     schema.upgrade(legacy_url)
