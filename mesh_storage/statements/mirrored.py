@@ -33,7 +33,7 @@ class Snapshot(dict[str, Any]):
 
 
 def _refuse(_snapshot: Snapshot, *_: object, **__: object) -> NoReturn:
-    raise TypeError("what a mirror shows cannot be changed; change a copy, such as dict(mirror)")
+    raise TypeError("what a mirror shows cannot be changed; change a copy, such as dict(mirror.items())")
 
 
 for _name in ("__setitem__", "__delitem__", "__ior__", "clear", "pop", "popitem", "setdefault", "update"):
