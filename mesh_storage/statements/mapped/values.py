@@ -75,10 +75,8 @@ class Values:
         self.is_cast = not plain
         """Whether values are sent as text, which the server may reject when it casts them."""
         self._is_collection = isinstance(self._stored, (sa.ARRAY, pg.HSTORE))
-        self._check = self._check_of_type() if ours is None else ours.one
-        if isinstance(kind, (sa.CHAR, sa.NCHAR)):  # the server removes the column's padding when it compares with text
-            check = self._check
-            self._check = lambda value: check(value).rstrip(" ")
+        check = self._check_of_type() if ours is None else ours.one
+        self._check = _without_padding(check) if isinstance(kind, (sa.CHAR, sa.NCHAR)) else check
         self._process = self._kind.bind_processor(dialect()) if ours is None else None
         self._classes = _of(self._kind, _CLASSES) if self._check == self._check_other else None
         self._transformer = Transformer()
@@ -165,6 +163,11 @@ class Values:
         else:
             return sendable(self.field, value)
         raise InvalidInputError(f"{self.field} {reason}", field=self.field)
+
+
+def _without_padding(check: Callable[[Any], str]) -> Callable[[Any], Any]:
+    """Strip trailing spaces after a check, as the server does with a CHAR column when it compares it with text."""
+    return lambda value: check(value).rstrip(" ")
 
 
 def _excess_digits(number: Decimal, precision: int | None, scale: int) -> str | None:
