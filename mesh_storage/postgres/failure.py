@@ -59,9 +59,8 @@ def judge(
             return translated, True
         refused = InvalidInputError("this unit of work is read-only", field="read_only", sqlstate=translated.sqlstate)
         return refused, False
-    if translated.sqlstate in _OF_TYPES and isinstance(statement, Statement) and statement.is_callers:
-        reason = f"an expression does not fit the types of its columns: {str(translated).partition('. ')[2]}"
-        return InvalidInputError(reason, field="criteria", sqlstate=translated.sqlstate), False
+    if isinstance(statement, Statement) and statement.is_callers and (rejected := _of_criteria(translated, statement)):
+        return rejected, False
     if translated.sqlstate == _QUERY_CANCELED and timed_out:
         tables = statement.tables if isinstance(statement, Statement) else ()
         message = f"the unit of work exceeded its timeout{waited_for(error, tables)}"
@@ -76,6 +75,17 @@ def judge(
     if not isinstance(translated, (UnavailableError, StorageTimeoutError)):
         translated = UnavailableError(sqlstate=translated.sqlstate)
     return translated, True
+
+
+def _of_criteria(error: MeshStorageError, statement: Statement) -> InvalidInputError | None:
+    """Return an error that names the criteria, if the server rejected the caller's expressions or their values."""
+    if error.sqlstate in _OF_TYPES:
+        problem = "an expression does not fit the types of its columns"
+    elif (error.sqlstate or "").startswith("22") and not statement.writes:
+        problem = "an expression has a value that is invalid for its type"
+    else:
+        return None
+    return InvalidInputError(f"{problem}: {str(error).partition('. ')[2]}", field="criteria", sqlstate=error.sqlstate)
 
 
 def _has_outdated_parameter_types(error: psycopg.Error) -> bool:

@@ -156,10 +156,14 @@ def _may_read(query: ORMExecuteState, columns: Collection[str]) -> bool:
         return True
     if any(isinstance(option, LoaderCriteriaOption) for option in statement._with_options):  # noqa: SLF001
         return True
-    return any(
-        isinstance(each, TextClause) or (isinstance(each, ColumnClause) and (each.is_literal or each.name in columns))
-        for each in visitors.iterate(statement)
-    )
+    computed = (column for mapper in query.all_mappers for column in mapper.columns if not isinstance(column, Column))
+    return any(_mentions(each, columns) for part in (statement, *computed) for each in visitors.iterate(part))
+
+
+def _mentions(element: object, columns: Collection[str]) -> bool:
+    if isinstance(element, ColumnClause):
+        return element.name not in ("*", "1") if element.is_literal else element.name in columns
+    return isinstance(element, TextClause)
 
 
 def _identities(parameters: Parameters) -> Sequence[Identity] | None:

@@ -23,7 +23,7 @@ from pydantic_core import from_json, to_json
 
 from mesh_storage.errors import InvalidInputError, MeshStorageError
 from mesh_storage.models.base import JSON
-from mesh_storage.postgres.sizes import MAX_DEPTH, check_nested_size
+from mesh_storage.postgres.sizes import MAX_DEPTH, check_nested_size, check_statement_size
 
 _READ_AT_ONCE = 2**18
 """Maximum characters of text decoded in one batch."""
@@ -57,7 +57,7 @@ def dumps(value: JSON, field: str = "value") -> str:
 
 def write(values: list[JSON], field: str = "value") -> Written:
     """Encode many JSON values, each as a separate text, and decode them again; raises as `dumps`."""
-    written = _write_plain(values) if _check_size(values, field) else None
+    written = _write_plain(values, field) if _check_size(values, field) else None
     if written is not None:
         return written
     texts = list(map(_spell_out if _check(values, field, MAX_DEPTH) else _encode, values))
@@ -75,7 +75,7 @@ def _check_size(values: list[JSON], field: str) -> bool:
     return True
 
 
-def _write_plain(values: list[JSON]) -> Written | None:
+def _write_plain(values: list[JSON], field: str) -> Written | None:
     """Encode values that decode to equal ones, which proves them valid at less cost than checking each.
 
     Returns None if a check is needed: a value is not equal, or may be changed by jsonb. The values must consist of
@@ -83,8 +83,11 @@ def _write_plain(values: list[JSON]) -> Written | None:
     """
     try:
         texts = list(map(bytes.decode, map(to_json, values)))
+        check_statement_size(field, sum(map(len, texts)))  # escapes can make a string six times as long
         together = f"[{','.join(texts)}]"
         decoded: list[JSON] = from_json(together, allow_inf_nan=False)
+    except InvalidInputError:
+        raise
     except ValueError:
         return None
     if decoded != values or _may_be_changed(together):

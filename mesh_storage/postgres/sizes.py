@@ -6,9 +6,10 @@ terabytes as JSON or as an array. Every serializer would write all of that befor
 
 from __future__ import annotations
 
+import math
 import pickle
 from collections.abc import Collection, Iterable
-from itertools import chain
+from itertools import chain, islice, repeat
 from typing import Any, NoReturn
 
 from mesh_storage.errors import InvalidInputError
@@ -25,6 +26,9 @@ _MEMBER_BYTES = 4
 """The overhead in jsonb of each key, value and container."""
 _NUMBER_BYTES = 6
 """The smallest size of a number in jsonb."""
+_CHUNK = 4096
+_LARGE_NUMBER = 1e16
+"""From this value on, a number counts with its digits, because JSON for jsonb is written without an exponent."""
 _CONTAINERS = (dict, list, tuple, set, frozenset)
 
 
@@ -77,33 +81,41 @@ def check_nested_size(values: list[Any], field: str) -> bool:
     return False
 
 
-def _check_expanded_size(values: Iterable[object], field: str) -> None:
-    """Check the size of nested values, in time proportional to the memory that they occupy."""
-    known: dict[int, int] = {}
+class _Measurer:
+    """Computes expanded sizes, and remembers the size of each container so that a repeated one is walked once."""
 
-    def measure(part: Any, depth: int) -> int:
-        if not isinstance(part, (str, *_CONTAINERS)):
-            return _scalar_size(part)
-        item: Any = part
-        size = len(item) if isinstance(item, str) and item.isascii() else known.get(id(item))
+    def __init__(self, field: str) -> None:
+        self._field = field
+        self._known: dict[int, int] = {}
+
+    def size(self, item: Any, depth: int = MAX_DEPTH) -> int:
+        """Return the size of a value, or a lower bound if that exceeds `MAX_VALUE_BYTES`."""
+        if not issubclass(item.__class__, (str, *_CONTAINERS)):
+            return _scalar_size(item)
+        size = len(item) if isinstance(item, str) and item.isascii() else self._known.get(id(item))
         if size is None:
-            size = known[id(item)] = _utf8_size(item) if isinstance(item, str) else measure_members(item, depth)
+            size = self._known[id(item)] = _utf8_size(item) if isinstance(item, str) else self._members(item, depth)
         return size
 
-    def measure_members(container: Any, depth: int) -> int:
+    def _members(self, container: Any, depth: int) -> int:
         if depth == 0:
-            raise InvalidInputError(f"{field} is nested deeper than {MAX_DEPTH} levels", field=field)
+            raise InvalidInputError(f"{self._field} is nested deeper than {MAX_DEPTH} levels", field=self._field)
         values: Collection[Any] = container.values() if issubclass(container.__class__, dict) else ()
         size = _MEMBER_BYTES * (1 + len(container) + len(values))
-        for member in chain(container, values):
-            size += measure(member, depth - 1)
-            if size > MAX_VALUE_BYTES:
-                break
+        with_numbers = size + _NUMBER_BYTES * len(container)
+        if size <= MAX_VALUE_BYTES < with_numbers and set(map(type, container)) <= {int, float}:
+            return with_numbers
+        members = chain(container, values)
+        while size <= MAX_VALUE_BYTES and (chunk := list(islice(members, _CHUNK))):
+            size += _flat_size(chunk) or sum(map(self.size, chunk, repeat(depth - 1)))
         return size
 
-    total = 0
+
+def _check_expanded_size(values: Iterable[object], field: str) -> None:
+    """Check the size of nested values, in time proportional to the memory that they occupy."""
+    measurer, total = _Measurer(field), 0
     for value in values:
-        value_size = measure(value, MAX_DEPTH)
+        value_size = measurer.size(value)
         if value_size > MAX_VALUE_BYTES:
             raise InvalidInputError(
                 f"{field} has more than {MAX_VALUE_BYTES} bytes of text and members, counting each repetition of a "
@@ -123,12 +135,22 @@ def check_statement_size(field: str, size: int) -> None:
         )
 
 
+def _flat_size(members: list[Any]) -> int | None:
+    """Return the size of members that are all ASCII strings or all small numbers, computed in C; otherwise None."""
+    types = set(map(type, members))
+    if types == {str} and all(map(str.isascii, members)):
+        return sum(map(len, members))
+    if types <= {int, float} and -_LARGE_NUMBER < min(members) <= max(members) < _LARGE_NUMBER:
+        return _NUMBER_BYTES * len(members)
+    return None
+
+
 def _scalar_size(value: object) -> int:
     if isinstance(value, (bytes, bytearray)):
         return len(value)
     if isinstance(value, bool) or not isinstance(value, (int, float)):
         return 0
-    return _NUMBER_BYTES + (value.bit_length() // 8 if isinstance(value, int) else 0)
+    return int(math.log10(abs(value))) if _LARGE_NUMBER <= abs(value) < math.inf else _NUMBER_BYTES
 
 
 def _utf8_size(text: str) -> int:

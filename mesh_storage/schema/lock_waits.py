@@ -15,6 +15,7 @@ _COMMITTING_TIMEOUT_MS = 5000
 _SUMMARY_LENGTH = 100
 _QUOTED_OR_COMMENT = re.compile(r"""(?P<quoted>"(?:[^"]|"")*"|'(?:[^']|'')*')|--[^\n]*|/\*.*?\*/""", re.DOTALL)
 # These statements wait for SHARE UPDATE EXCLUSIVE locks or for other transactions, which blocks no reader or writer.
+# The exception is DETACH, whose last step locks the detached partition; an interrupted DETACH cannot simply be retried.
 _NON_BLOCKING = re.compile(
     r"""
     (CREATE \s (UNIQUE \s)? | DROP \s) INDEX \s CONCURRENTLY \b
@@ -24,7 +25,8 @@ _NON_BLOCKING = re.compile(
     """,
     re.IGNORECASE | re.VERBOSE,
 )
-_COMMITTING = re.compile(r"CALL\b|(DO\b|[^;]*;).*(?<!ON )\bCOMMIT\b", re.IGNORECASE)
+_COMMITTING_BLOCK = re.compile(r"\bCALL\b|(?<!ON )\bCOMMIT\b", re.IGNORECASE)
+_COMMITTING_SCRIPT = re.compile(r"(^|;) ?(CALL|COMMIT|END)\b", re.IGNORECASE)
 
 
 def single_attempt_timeout_ms(statement: str) -> int | None:
@@ -32,7 +34,11 @@ def single_attempt_timeout_ms(statement: str) -> int | None:
     keywords = _keywords(statement)
     if _NON_BLOCKING.match(keywords):
         return migrator.non_blocking_timeout_ms()
-    return _COMMITTING_TIMEOUT_MS if _COMMITTING.match(keywords) else None
+    if re.match(r"DO\b", keywords, re.IGNORECASE):
+        commits = _COMMITTING_BLOCK.search(keywords if "$" in keywords else statement)  # the body may be a string
+    else:
+        commits = _COMMITTING_SCRIPT.search(keywords)
+    return _COMMITTING_TIMEOUT_MS if commits else None
 
 
 def summary(statement: str) -> str:

@@ -123,7 +123,8 @@ def test_repository_of_a_node_subclass_has_the_node_methods(storage: MeshStorage
         }
         assert states == {"a": ({"k": 1}, None), "b": ({"k": 1}, {"up": True})}
         second.name = "renamed"
-        assert devices.put(second).id == devices.get_by_name("renamed").id
+        assert [each.id for each in devices.put_many([second, device("a", mesh_id=mesh.id)])] == [second.id, first.id]
+        assert devices.get_by_name("renamed").id == second.id
 
 
 def test_errors_do_not_quote_application_columns_of_nodes(storage: MeshStorage) -> None:

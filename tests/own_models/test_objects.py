@@ -214,7 +214,7 @@ def test_many_are_put_by_their_key(uow: UnitOfWork) -> None:
     expected.append(("part", 1, "m"))
     assert [(each.name, each.floor, each.motto) for each in teams.put_many(given)] == expected
     assert [(each.name, each.floor, each.motto) for each in teams.stream()] == sorted(expected)
-    with pytest.raises(InvalidInputError, match="two with the same name"):
+    with pytest.raises(InvalidInputError, match="two Team objects with the same name"):
         teams.put_many([Team(name="b"), Team(name="b")])
 
 

@@ -82,6 +82,7 @@ def test_session_reloads_only_the_written_range_of_runtime_rows(uow):
 def test_single_reads_and_writes_do_not_compare_the_json_of_other_objects(uow, teams, comparisons):
     for team in teams:
         assert uow.session.get(Person, 1) is None
+        assert uow.session.scalar(sa.select(sa.func.count()).select_from(Person)) == 0
         assert uow.session.scalars(sa.select(Team).where(Team.name == team.name)).one() is team
         uow.repository(Team).put(Team(name=team.name, floor=1))
         team.motto = "changed"

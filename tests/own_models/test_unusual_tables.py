@@ -125,6 +125,18 @@ def test_concurrent_puts_by_a_deferrable_key_return_the_same_rows(storage):
         assert len(set(map(tuple, at_once(4, put)))) == 1
 
 
+@pytest.mark.usefixtures("deferrable")
+@pytest.mark.parametrize("by", [None, [Seat.rank]], ids=["primary key", "deferrable key"])
+def test_puts_of_different_keys_do_not_wait_for_each_other(storage, by):
+    with storage.begin(timeout=20) as one, storage.begin(timeout=20) as other:
+        for uow, first in ((one, 0), (other, 100)):
+            uow.repository(Seat).put_many([Seat(id=n, rank=n) for n in range(first, first + 100)], by=by)
+    assert (
+        storage.run(lambda uow: len(uow.repository(Seat).put_many([Seat(id=n, rank=n) for n in range(600)], by=by)))
+        == 600
+    )
+
+
 @pytest.mark.parametrize("exists", [False, True])
 @pytest.mark.parametrize(
     ("name", "spellings"),
@@ -206,6 +218,12 @@ def test_in_list_of_mixed_types_matches_as_in_a_session(uow):
         assert tokens.count(criterion) == uow.session.scalar(sa.select(sa.func.count()).where(criterion)) > 0
 
 
+@pytest.mark.parametrize("criterion", [Token.floor.in_([True, 2]), Token.floor.in_([1, 2**40])])
+def test_value_of_a_criterion_that_its_type_rejects_is_invalid_input(uow, criterion):
+    with refused("criteria"):
+        uow.repository(Token).count(criterion)
+
+
 def test_long_in_list_is_not_kept_prepared_and_a_too_long_list_is_invalid_input(uow):
     tokens, times = (
         uow.repository(Token),
@@ -241,7 +259,15 @@ def test_replacing_an_enum_type_costs_one_attempt(storage, raw, cleanup, with_li
         assert storage.run(work, attempts=2) == (1, 1)
 
 
-def test_prepared_statements_follow_the_search_path(storage, raw):
+@pytest.mark.parametrize(
+    "setting",
+    [
+        sa.text("/* tenant */ SET LOCAL search_path = north"),
+        sa.select(sa.func.set_config("search_path", "north", True)),
+    ],
+    ids=["SET", "set_config"],
+)
+def test_prepared_statements_follow_the_search_path(storage, raw, setting):
     raw.execute(
         "CREATE SCHEMA north; CREATE TYPE north.phase AS ENUM ('new', 'old');"
         "CREATE TABLE north.rollouts AS SELECT n AS id, 'new'::north.phase AS phase FROM generate_series(1, 2) n"
@@ -250,7 +276,7 @@ def test_prepared_statements_follow_the_search_path(storage, raw):
         for schema in ("public", "north", "public", "north"):
             with storage.begin() as uow:
                 if schema == "north":
-                    uow.session.execute(sa.text("SET LOCAL search_path = north, public"))
+                    uow.session.execute(setting)
                 assert len(uow.repository(Rollout).page(Rollout.phase == Phase.new).items) == 2 * (schema == "north")
     finally:
         raw.execute("DROP SCHEMA north CASCADE")

@@ -50,6 +50,7 @@ CALLS = {
     "dict subclass": lambda uow: uow.node_states.merge("k", doubled(lambda each: OrderedDict(a=each, b=each))),
     "strings": lambda uow: uow.node_states.put("k", ["é" * MIB] * 100_000),
     "rows": lambda uow: uow.routing_table.put("k", [[0] * 10_000] * 1_000_000),
+    "large floats": lambda uow: uow.routing_table.put("k", [[1e308] * 1000] * 10_000),
     "JSON batch": lambda uow: uow.node_states.put_many(dict.fromkeys(map(str, range(5000)), "x" * MIB)),
     "bytes batch": lambda uow: uow.state.put_many(dict.fromkeys(map(str, range(5000)), bytes(MIB))),
     "message batch": lambda uow: uow.messages.store_many(

@@ -106,6 +106,9 @@ def test_statement_in_autocommit_block_times_out(
         ('REINDEX INDEX "concurrently"', None),
         ("REINDEX (CONCURRENTLY false) TABLE a", None),
         ("REFRESH MATERIALIZED VIEW CONCURRENTLY a", None),
+        ("DO $$ BEGIN CALL backfill(); END $$", 5000),
+        ("DO 'BEGIN UPDATE a SET n = n + 1; COMMIT; END'", 5000),
+        ("BEGIN; UPDATE a SET n = n + 1; END; ALTER TABLE a ADD m int", 5000),
         ("COMMENT ON TABLE a IS 'CREATE INDEX CONCURRENTLY; COMMIT'", None),
     ],
 )

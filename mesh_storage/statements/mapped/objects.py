@@ -131,7 +131,7 @@ class Objects(Generic[M]):
 
     def duplicate_key(self, keys: Names) -> InvalidInputError:
         return InvalidInputError(
-            f"entities must not contain two with the same {', '.join(keys)}; keep one {self._model.name} for each key",
+            f"entities has two {self._model.name} objects with the same {', '.join(keys)}; pass one for each key",
             field="entities",
         )
 

@@ -105,7 +105,14 @@ class Query:
             process = processors.get(name)
             if isinstance(values[name], (list, tuple, dict)):
                 check_nested_size([values[name]], "criteria")
-            values[name] = sendable("criteria", values[name] if process is None else process(values[name]))
+            try:
+                value = values[name] if process is None else process(values[name])
+            except InvalidInputError:
+                raise
+            except (TypeError, ValueError, LookupError) as error:
+                message = f"criteria have a {type(values[name]).__name__} that the type of its column rejects"
+                raise InvalidInputError(message, field="criteria") from error
+            values[name] = sendable("criteria", value)
         return statement, values | parameters
 
 

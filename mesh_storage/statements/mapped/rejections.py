@@ -46,7 +46,7 @@ def with_field(
         return None
     values = columns[name]
     return InvalidInputError(
-        f"{values.field} has a value that is not a valid {values.type_name}: {error}",
+        f"{values.field} must be a valid {values.type_name}; the server rejected it (SQLSTATE {error.sqlstate})",
         field=values.field,
         sqlstate=error.sqlstate,
         constraint=error.constraint,

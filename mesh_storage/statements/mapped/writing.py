@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Collection, Mapping, Sequence
+from enum import IntEnum
 from typing import Any, TypeAlias
 from zlib import crc32
 
@@ -20,15 +21,28 @@ from mesh_storage.statements.mapped.values import NUMBER, dialect, numbered_rows
 Sent: TypeAlias = dict[str, Any]
 """The values of an object as they are sent, by the names of its attributes."""
 
-DEFERRABLE = -1
-"""The number of an extra row that `compare` returns if the table has a deferrable unique or exclusion constraint."""
 _EXPECTED = internal("expected")
-_INDEXES = sa.table("pg_index", sa.column("indrelid"), sa.column("indimmediate"), schema="pg_catalog")
-_KEY_LOCKS = 256
-"""The number of advisory locks that the keys of a table are spread over, so that a batch cannot fill the lock table."""
+_INDEXES = sa.table("pg_index", *map(sa.column, ("indrelid", "indimmediate", "indkey")), schema="pg_catalog")
+_ATTRIBUTES = sa.table("pg_attribute", *map(sa.column, ("attrelid", "attname", "attnum")), schema="pg_catalog")
+_MOST_KEY_LOCKS = 256
+"""A larger batch takes one lock for the whole table, so that it cannot fill the server's lock table."""
+_LOCK_TABLE = Statement("SELECT pg_advisory_xact_lock(:table, 0)", table="integer")
 _LOCK_KEYS = Statement(
-    "SELECT pg_advisory_xact_lock(:table, bucket) FROM unnest(:buckets) AS bucket", table="integer", buckets="integer[]"
+    """
+    SELECT pg_advisory_xact_lock_shared(:table, 0), pg_advisory_xact_lock(:table, hash) FROM unnest(:hashes) AS hash
+    """,
+    table="integer",
+    hashes="integer[]",
 )
+
+
+class Deferrable(IntEnum):
+    """Which unique or exclusion constraints of a table are deferrable. `ON CONFLICT` cannot use such a constraint."""
+
+    NONE = 0
+    OTHER = -1
+    """Only constraints other than the key by which the rows are put."""
+    KEY = -2
 
 
 class Writing:
@@ -41,8 +55,11 @@ class Writing:
         self._columns = {name: sa.column(each.name, each.type) for name, each in model.columns.items()}
         self._table = sa.table(model.table.name, *self._columns.values(), schema=model.table.schema)
 
-    def insert(self, rows: Sequence[Sent], *, skip_existing: bool = False) -> Bound:
-        """Insert rows, in their order; all or none of them have what only the server knows the default of."""
+    def insert(self, rows: Sequence[Sent], *, skip_existing: bool = False, by: Names = ()) -> Bound:
+        """Insert rows, in their order; all or none of them have what only the server knows the default of.
+
+        `skip_existing` skips a row that violates any unique constraint, or only the constraint on `by` if given.
+        """
         many = len(rows) > 1
         everywhere = set(rows[0]).intersection(*rows)
         names = self._in_order(set(rows[0]).union(*rows) if many else everywhere)
@@ -69,10 +86,10 @@ class Writing:
                 for name, each in self._model.columns.items()
             ]
             if skip_existing:
-                added = added.on_conflict_do_nothing()
+                added = added.on_conflict_do_nothing(None, [self._columns[name] for name in by] or None)
             return self._model.query(added.returning(*returned), writes=True, of_arrays=many)
 
-        query = kept((self, "insert", names, partly, many, skip_existing), make)
+        query = kept((self, "insert", names, partly, many, skip_existing, by), make)
         flags = {self._flag(name): [name in row for row in rows] for name in partly}
         return query.bound(self._parameters(names, rows, many=many) | flags)
 
@@ -99,7 +116,7 @@ class Writing:
     def compare(self, rows: Sequence[Sent], by: Names) -> Bound:
         """Select the stored rows by some attributes, each with its number and whether it differs in others.
 
-        The result also has a row with the number `DEFERRABLE` if the table does not support `ON CONFLICT`.
+        The result also has a row for each deferrable constraint, whose number is a negative `Deferrable`.
         """
         known, names = self._split(rows[0], by)
 
@@ -107,14 +124,16 @@ class Writing:
             stored, values = self._matching(by, known, names)
             differs = sa.or_(sa.false(), *(_differs(self._model.columns[name], values[name]) for name in names))
             selected = stored.with_only_columns(*self._model.columns.values(), differs, *stored.selected_columns)
-            return self._model.query(self._with_deferrable_check(selected), writes=True, of_arrays=True)
+            return self._model.query(self._with_deferrable_check(selected, by), writes=True, of_arrays=True)
 
         return kept((self, "compare", by, known, names), make).bound(self._parameters(known + names, rows, many=True))
 
     def lock_keys(self, keys: Collection[object]) -> Bound:
-        """Wait for other transactions that put rows with these keys, in a table that does not support `ON CONFLICT`."""
-        buckets = sorted({crc32(repr(key).encode()) % _KEY_LOCKS for key in keys})
-        return _LOCK_KEYS, {"table": crc32(self._model.table.fullname.encode()) >> 1, "buckets": buckets}
+        """Wait for other transactions that put rows with these values of a deferrable key."""
+        table = {"table": crc32(self._model.table.fullname.encode()) >> 1}
+        if len(keys) > _MOST_KEY_LOCKS:
+            return _LOCK_TABLE, table
+        return _LOCK_KEYS, {**table, "hashes": sorted({crc32(repr(key).encode()) >> 1 or 1 for key in keys})}
 
     def replace(self, rows: Sequence[Sent], by: Names, compared: Sequence[Row]) -> Bound:
         """Set attributes of the `compared` rows, and return each with its number; rows are locked in key order."""
@@ -133,15 +152,22 @@ class Writing:
         parameters = self._parameters(known + names, rows, many=True) | {IDENTITIES: model.identities(compared)}
         return kept((self, "replace", by, known, names), make).bound(parameters)
 
-    def _with_deferrable_check(self, selected: sa.Select[Any]) -> Any:
-        """Add the `DEFERRABLE` row. The catalog decides, because a model need not declare all of its constraints."""
+    def _with_deferrable_check(self, selected: sa.Select[Any], by: Names) -> Any:
+        """Add the `Deferrable` rows. The catalog decides, because a model need not declare all of its constraints."""
         table = self._model.table
         if OURS.issuperset([*table.columns, *table.constraints]):
             return selected
         name = sa.literal(dialect().identifier_preparer.format_table(table).replace("%%", "%"), sa.Text)
-        is_deferrable = sa.exists().where(_INDEXES.c.indrelid == sa.func.to_regclass(name), ~_INDEXES.c.indimmediate)
+        is_of_table = _ATTRIBUTES.c.attrelid == _INDEXES.c.indrelid
+        is_other = _ATTRIBUTES.c.attname.not_in([sa.literal(self._model.columns[each].name) for each in by])
+        has_other_column = sa.exists().where(is_of_table, is_other, _ATTRIBUTES.c.attnum == sa.any_(_INDEXES.c.indkey))
+        kind = sa.case(
+            (has_other_column, sa.literal_column(str(Deferrable.OTHER.value), sa.Integer)),
+            else_=sa.literal_column(str(Deferrable.KEY.value), sa.Integer),
+        )
         nulls = [sa.null().label(None) for _ in selected.selected_columns[1:]]
-        return sa.union_all(selected, sa.select(*nulls, sa.literal_column(str(DEFERRABLE))).where(is_deferrable))
+        deferrable = _INDEXES.c.indrelid == sa.func.to_regclass(name), ~_INDEXES.c.indimmediate
+        return sa.union_all(selected, sa.select(*nulls, kind).select_from(_INDEXES).where(*deferrable))
 
     def _flag(self, name: str) -> str:
         """Return the name of the input column that says which rows have a value for an attribute."""

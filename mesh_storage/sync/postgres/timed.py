@@ -9,7 +9,6 @@ what is used of `wait`.
 
 from __future__ import annotations
 
-import re
 import select
 import threading
 from collections.abc import Generator, Mapping
@@ -42,9 +41,6 @@ IDLE, ACTIVE = TransactionStatus.IDLE.value, TransactionStatus.ACTIVE.value
 ABORTED, LOST = TransactionStatus.INERROR.value, TransactionStatus.UNKNOWN.value
 _ERROR = ExecStatus.FATAL_ERROR.value
 _OUTDATING = ("ALTER", "DEALLOCATE", "DISCARD", "DROP")
-_SETS_SEARCH_PATH = re.compile(
-    r"\s*(?:SET\s+(?:\w+\s+)?(?:search_path|SCHEMA)|SELECT\s+set_config\('search_path)", re.IGNORECASE
-)
 _PREPARED_AFTER = 5
 """How often a cursor executes a statement before the server prepares it, where a session is ours alone."""
 
@@ -295,6 +291,11 @@ class SessionCursor(psycopg.Cursor[Row]):
         super().execute(query, params, prepare=prepare, binary=binary)
         if (self.statusmessage or "").startswith(_OUTDATING):
             connection.forget_prepared()
-        if isinstance(query, str) and _SETS_SEARCH_PATH.match(query):
+        if isinstance(query, str) and _may_set_search_path(query.lower(), params):
             connection.search_path_changed = True
         return self
+
+
+def _may_set_search_path(query: str, parameters: Any) -> bool:
+    """Return whether a statement in lower case may set `search_path`. A false positive only disables preparing."""
+    return "search_path" in query or "schema '" in query or ("set_config" in query and "search_path" in str(parameters))

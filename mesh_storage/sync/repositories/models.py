@@ -6,7 +6,6 @@ from __future__ import annotations
 
 from collections import defaultdict
 from collections.abc import Callable, Iterable, Sequence
-from functools import partial
 from itertools import groupby
 from typing import Any, TypeVar
 
@@ -22,7 +21,7 @@ from mesh_storage.statements.mapped.columns import Names
 from mesh_storage.statements.mapped.objects import objects_of
 from mesh_storage.statements.mapped.queries import Bound, Criterion
 from mesh_storage.statements.mapped.rejections import with_field
-from mesh_storage.statements.mapped.writing import DEFERRABLE, Sent
+from mesh_storage.statements.mapped.writing import Deferrable, Sent
 from mesh_storage.sync.repositories.reading import ModelReader
 
 _ROUNDS = 5
@@ -138,7 +137,7 @@ class ModelRepository(ModelReader[M]):
                 raise
             raise self._transaction.fail(named) from error.__cause__
 
-    def _insert(self, rows: list[Sent], *, skip_existing: bool = False) -> list[Row]:
+    def _insert(self, rows: list[Sent], *, skip_existing: bool = False, by: Names = ()) -> list[Row]:
         """Insert rows by one statement; by another from where they begin or cease to bring a key that is counted."""
         objects = objects_of(self._model)
         stored: list[Row] = []
@@ -147,7 +146,7 @@ class ModelRepository(ModelReader[M]):
         if len(runs) > 1:
             self._transaction.keep_together()
         for run in runs:
-            stored += self._write(objects.sql.insert(run, skip_existing=skip_existing), run)
+            stored += self._write(objects.sql.insert(run, skip_existing=skip_existing, by=by), run)
         if len(stored) < len(rows) and not skip_existing:
             raise self._transaction.fail(MeshStorageError(f"a trigger or a rule has left out a {self._model.name}"))
         return stored
@@ -168,23 +167,26 @@ class ModelRepository(ModelReader[M]):
         keys = {number: objects.canonical_key(row, by) for number, row in enumerate(rows) if row}
         is_locked = False
         for left in reversed(range(_ROUNDS)):
-            differing, is_deferrable = self._compare(rows, groups, by, stored)
+            differing, deferrable = self._compare(rows, groups, by, stored)
             # Nothing is locked before all are there, and all add in one order: so no two wait for each other.
             new = sorted(keys.keys() - {*stored, *differing}, key=lambda number: repr(keys[number]))
-            if new and is_deferrable and not is_locked:  # without ON CONFLICT, locks must exclude concurrent inserts
+            if new and deferrable is Deferrable.KEY and not is_locked:  # locks take the place of ON CONFLICT
                 self._transaction.fetch_all(*objects.sql.lock_keys([keys[number] for number in new]))
                 is_locked = True
                 continue
             sent = objects.new([held[number] for number in new], as_held=True)
             sent = [row | {name: rows[number][name] for name in by} for row, number in zip(sent, new, strict=True)]
             # In the last round, the server reports which constraint is violated.
-            added = self._insert(sent, skip_existing=left > 0 and not is_deferrable)
+            skips = left > 0 and deferrable is not Deferrable.KEY
+            added = self._insert(sent, skip_existing=skips, by=by if deferrable else ())
             if len(added) == len(new):
                 stored |= zip(new, added, strict=True)
                 for numbers in groups:
                     changes = {n: objects.renewed(held[n], differing[n]) | rows[n] for n in numbers if n in differing}
-                    replace = partial(objects.sql.replace, compared=[differing[number] for number in changes])
-                    stored |= self._numbered(replace, changes, by)
+                    if changes:
+                        listed, sent = [*changes], [*changes.values()]
+                        replace = objects.sql.replace(sent, by, [differing[number] for number in changes])
+                        stored |= {listed[row[-1]]: row[:-1] for row in self._write(replace, sent)}
             if len(stored) == len(rows):
                 return stored
         raise self._transaction.fail(
@@ -193,33 +195,30 @@ class ModelRepository(ModelReader[M]):
 
     def _compare(
         self, rows: list[Sent], groups: list[list[int]], by: Names, stored: dict[int, Row]
-    ) -> tuple[dict[int, Row], bool]:
+    ) -> tuple[dict[int, Row], Deferrable]:
         """Add the rows that are stored unchanged to `stored`.
 
-        Returns the stored rows that differ, and whether the table has a deferrable constraint.
+        Returns the stored rows that differ, and which constraints of the table are deferrable.
 
         Raises:
             InvalidInputError: The server finds two of the keys equal, as it may under a collation that ignores case.
         """
         objects = objects_of(self._model)
         differing: dict[int, Row] = {}
+        deferrable = Deferrable.NONE
         for numbers in groups:
-            missing = {number: rows[number] for number in numbers if number not in stored}
-            for number, compared in self._numbered(objects.sql.compare, missing, by):
-                (differing if compared[-1] or number == DEFERRABLE else stored)[number] = compared[:-1]
-        is_deferrable = differing.pop(DEFERRABLE, None) is not None
+            missing = [number for number in numbers if number not in stored]
+            sent = [rows[number] for number in missing]
+            for row in self._write(objects.sql.compare(sent, by), sent) if sent else ():
+                differs, position = row[-2:]
+                if position < 0:
+                    deferrable = min(deferrable, Deferrable(position))
+                else:
+                    (differing if differs else stored)[missing[position]] = row[:-2]
         found = [*stored.values(), *differing.values()]
         if len(found) > 1 and len(set(map(repr, self._model.identities(found)))) < len(found):
             raise self._transaction.fail(objects.duplicate_key(by))
-        return differing, is_deferrable
-
-    def _numbered(
-        self, statement: Callable[[list[Sent], Names], Bound], rows: dict[int, Sent], by: Names
-    ) -> list[tuple[int, Row]]:
-        """Execute a statement about some alike rows, and return what it has of each with the number of that."""
-        numbers, sent = [*rows, DEFERRABLE], [*rows.values()]
-        answered = self._write(statement(sent, by), sent) if rows else []
-        return [(numbers[int(row[-1])], row[:-1]) for row in answered]
+        return differing, deferrable
 
     def _take(self, entities: list[M], rows: list[Row], *, is_added: bool = False) -> list[M]:
         objects, writes = objects_of(self._model), self._transaction.writes

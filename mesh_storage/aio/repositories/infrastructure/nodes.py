@@ -10,6 +10,7 @@ from sqlalchemy.orm import QueryableAttribute
 from mesh_storage.aio.postgres.transaction import AsyncTransaction
 from mesh_storage.aio.repositories.models import AsyncModelRepository
 from mesh_storage.aio.repositories.reading import Load
+from mesh_storage.errors import InvalidInputError
 from mesh_storage.models import Node, NodeState
 from mesh_storage.models.type_variables import NodeT
 from mesh_storage.postgres.statement import Row
@@ -50,12 +51,21 @@ class AsyncNodeRepository(AsyncModelRepository[NodeT]):
     ) -> list[NodeT]:
         """Register nodes, as `put` does with one: by their mesh and name, so that one that is known keeps its id.
 
-        `uow.repository` of a node class finds the nodes by their ids instead if any of the objects has an id.
+        `uow.repository` of a node class finds a node by its id instead if the object has an id.
         """
         listed = checks.many("entities", entities)
-        if by is None and not (self._prefers_id and any(map(_has_id, listed))):
-            by = (Node.mesh_id, Node.name)
-        return await super().put_many(listed, by=by)
+        by_id = list(filter(_has_id, listed)) if by is None and self._prefers_id else []
+        if len(by_id) == len(listed) or by is not None:
+            return await super().put_many(listed, by=by)
+        by_name = [each for each in listed if not _has_id(each)] if by_id else listed
+        await super().put_many(by_name, by=(Node.mesh_id, Node.name))
+        if by_id:
+            try:
+                await super().put_many(by_id)
+            except InvalidInputError as error:  # the other nodes are written already
+                self._transaction.fail(error)
+                raise
+        return listed
 
     async def page(
         self,

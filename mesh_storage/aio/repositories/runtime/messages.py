@@ -200,8 +200,10 @@ class AsyncMessageRepository(AsyncClaiming):
             await self._follow(heads)
             deleted += int(undelivered) + (await self._delete(settled) if settled else 0)
             if not checked:
-                break
-        return deleted
+                return deleted
+        raise self._transaction.fail(
+            ConflictError(f"the deliveries of message {checked[0]!r} keep changing; retry the deletion", retryable=True)
+        )
 
     async def purge(self, before: int, *, limit: int = 10_000) -> int:
         """Delete up to `limit` messages from before a Unix time in seconds, the oldest first, and return their number.
