@@ -98,7 +98,8 @@ class Held:
 
     def _with_identities(self, statement: Statement, identities: Sequence[Identity]) -> list[Any]:
         classes = _identity_classes(statement.tables) if identities else ()
-        entities = (self._session.identity_map.get((model, each, None)) for model in classes for each in identities)
+        stored: Any = self._session.identity_map
+        entities = (stored.get((model, each, None)) for model in classes for each in identities)
         return [each for each in entities if each is not None]
 
     def read_again(self, entities: Collection[Any]) -> None:
