@@ -86,7 +86,7 @@ def test_no_limit_of_a_service_ends_it_and_whoever_it_holds_up_waits_for_3_s(
     schema.distribute(mesh_storage_url)
     for statement, (of_statements, of_locks, of_transactions) in citus.limits.items():
         assert (of_statements, of_transactions) == ("0", "0"), statement
-        assert of_locks == ("0" if " INDEX CONCURRENTLY " in statement else "3s"), statement
+        assert of_locks == ("5min" if " INDEX CONCURRENTLY " in statement else "3s"), statement
 
 
 def test_it_goes_on_where_it_was(mesh_storage_url: str, citus: Citus) -> None:
