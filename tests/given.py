@@ -48,8 +48,10 @@ class Undo(Exception):  # noqa: N818 - nothing went wrong
     """Ends a block without a commit."""
 
 
-def opened(url: str, telemetry: Telemetry | None = None, **settings: Any) -> MeshStorage:
-    return MeshStorage.open(settings=Settings(url=SecretStr(url), **settings), telemetry=telemetry)
+def opened(url: str, telemetry: Telemetry | None = None, session_class: Any = None, **settings: Any) -> MeshStorage:
+    return MeshStorage.open(
+        settings=Settings(url=SecretStr(url), **settings), telemetry=telemetry, session_class=session_class
+    )
 
 
 def node(name: str = "a", **columns: Any) -> Node:

@@ -14,7 +14,7 @@ LAYERS = [
     "postgres",
     "embedded",
     "statements",
-    "cache",
+    "cache fallback",
     "aio.postgres",
     "sync.postgres sync.server",
     "schema telemetry",

@@ -87,6 +87,8 @@ ALIASES = (
     "OrderBy",
     "NodeOrder",
     "Load",
+    "ForUpdate",
+    "SessionClass",
     "Claims",
     "State",
     "Watchable",
@@ -137,7 +139,7 @@ def signature(name: str, function: Any, model: str) -> str:
     if len(text) > WIDTH:
         text = "\n".join([f"{name}(", *(f"    {part}," for part in parts), f") -> {returned}"])
     text = re.sub(r"\b(Mesh|Node|Route)T\b", r"\1", text)
-    return re.sub(r"\bM\b", model, text).replace("Abstract", "")
+    return re.sub(r"\bM\b", model, text).replace("Abstract", "").replace("builtins.", "")
 
 
 @cache

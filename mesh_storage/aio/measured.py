@@ -29,7 +29,7 @@ class AsyncMeasured:
 
     def __getattr__(self, name: str) -> Any:
         method = getattr(self._repository, name)
-        if name.startswith("_"):
+        if name.startswith("_") or not callable(method):
             return method
         if name == "group":  # it asks no server, and returns another repository
             return self._group

@@ -28,6 +28,7 @@ from mesh_storage.postgres.arguments import login
 from mesh_storage.postgres.durations import Duration
 from mesh_storage.postgres.limits import check_open
 from mesh_storage.postgres.server import Server
+from mesh_storage.postgres.session_class import SessionClass, SessionFactory
 from mesh_storage.postgres.url import as_url
 from mesh_storage.sanitizing import hidden
 from mesh_storage.settings import Settings, settings_of
@@ -51,7 +52,13 @@ class AsyncMeshStorage(AsyncTransactions):
     itself after a server restart and in a forked child.
     """
 
-    def __init__(self, settings: Settings, server: Server, telemetry: Telemetry | None = None) -> None:
+    def __init__(
+        self,
+        settings: Settings,
+        server: Server,
+        telemetry: Telemetry | None = None,
+        sessions: SessionFactory | None = None,
+    ) -> None:
         """Use `open` instead, which locates the server and checks its schema."""
         self._settings = settings
         self._server = server
@@ -60,7 +67,7 @@ class AsyncMeshStorage(AsyncTransactions):
             from mesh_storage.telemetry.observed import Observed
 
             observed = Observed(telemetry, server)
-        pool = AsyncPool(settings, server, observed)
+        pool = AsyncPool(settings, server, observed, sessions or SessionFactory())
         super().__init__(pool, AsyncReplicas(pool, settings, server))
         self._caches: list[AsyncCached] = []
         self._finalizer = weakref.finalize(self, server.close)
@@ -68,12 +75,20 @@ class AsyncMeshStorage(AsyncTransactions):
 
     @classmethod
     def open(
-        cls, url: str | None = None, *, settings: Settings | None = None, telemetry: Telemetry | None = None
+        cls,
+        url: str | None = None,
+        *,
+        settings: Settings | None = None,
+        telemetry: Telemetry | None = None,
+        session_class: SessionClass | None = None,
     ) -> AsyncOpening:
         """Open the storage at a URL, from settings, or from the environment and `.env`.
 
         With `embedded:` and `memory:` the schema is deployed; on a server it must already exist. With `telemetry`,
         OpenTelemetry gets spans and metrics of what the storage does. On asyncio, `await` this, or use `async with`.
+
+        `session_class` is the application's Session subclass or session maker. Its listeners and filters then apply in
+        `uow.session` and in the repositories of models. Its engine and transaction options are ignored.
 
         Raises:
             ConfigurationError: A setting is missing or invalid; the message names it.
@@ -84,7 +99,9 @@ class AsyncMeshStorage(AsyncTransactions):
         settings = settings_of(url, settings)
         if telemetry is not None and not isinstance(telemetry, Telemetry):
             raise InvalidInputError(f"telemetry must be Telemetry, not {type(telemetry).__name__}", field="telemetry")
-        return open_storage(settings, partial(cls, settings, telemetry=telemetry))
+        return open_storage(
+            settings, partial(cls, settings, telemetry=telemetry, sessions=SessionFactory(session_class))
+        )
 
     @property
     def url(self) -> str:

@@ -30,8 +30,7 @@ from mesh_storage.aio.repositories.maintenance import AsyncMaintenance
 from mesh_storage.errors import InvalidInputError, MeshStorageError
 from mesh_storage.models import Mesh, Node, Route
 from mesh_storage.models.type_variables import MeshT, NodeT, RouteT
-from mesh_storage.statements.loading import M
-from mesh_storage.statements.mapped.model import model_of
+from mesh_storage.statements.mapped.model import M, model_of
 
 if TYPE_CHECKING:  # OpenTelemetry is an extra
     from mesh_storage.telemetry.unit import UnitOfWorkSpan
@@ -105,13 +104,12 @@ class AsyncUnitOfWork:
     @overload
     def repository(self, model: type[M]) -> AsyncModelRepository[M]: ...
     def repository(self, model: type[M]) -> AsyncModelRepository[M]:
-        """Return the repository of any class that is mapped on `mesh_storage.models.Base`.
+        """Return the repository of any mapped class.
 
         For `Mesh`, `Node`, `Route` and their subclasses, it has the methods of `meshes`, `nodes` or `routes`.
 
         Raises:
-            InvalidInputError: `model` is not a subclass of `Base`, or is not mapped to exactly one table with a
-                primary key.
+            InvalidInputError: `model` is not a mapped class.
         """
         known = model_of(model)
         kind = _REPOSITORIES.get(known.mapper.base_mapper.class_, AsyncModelRepository)

@@ -9,7 +9,16 @@ from weakref import ref
 from sqlalchemy import DateTime, MetaData
 from sqlalchemy.orm import DeclarativeBase, InstanceState, declared_attr, mapped_column
 
-from mesh_storage.models.mapping import OURS, attribute_names, columns_of, deferred_names, key_names, table_of, unlisted
+from mesh_storage.models.mapping import (
+    OURS,
+    REGISTRIES,
+    attribute_names,
+    columns_of,
+    deferred_names,
+    key_names,
+    table_of,
+    unlisted,
+)
 
 JSON: TypeAlias = Any
 """A JSON value (RFC 8259): dict with str keys, list, str, int, float, bool or None, nested up to 200 levels deep."""
@@ -159,7 +168,8 @@ def new_id(prefix: str) -> str:
 
 def attribute_of(table: str, column: str) -> str | None:
     """Return the attribute that a column is mapped to, such as `Node.name`, or None if it is not mapped."""
-    for mapper in sorted(Base.registry.mappers, key=lambda each: len(each.class_.__mro__)):  # base classes first
+    mappers = [mapper for each in {Base.registry, *REGISTRIES} for mapper in each.mappers]
+    for mapper in sorted(mappers, key=lambda each: len(each.class_.__mro__)):  # base classes first
         model: type[Base] = mapper.class_
         if getattr(mapper.local_table, "name", None) == table:  # a join has none
             for each, name in zip(columns_of(model), attribute_names(model), strict=True):

@@ -7,7 +7,7 @@ from typing import Any
 from sqlalchemy import event, inspect
 from sqlalchemy.orm import InstrumentedAttribute
 
-from mesh_storage.models.base import Base, Entity
+from mesh_storage.models.base import Entity
 from mesh_storage.models.mapping import deferred_names, public_name, renewed_names, unlisted
 
 
@@ -85,10 +85,12 @@ class Withheld(Unlisted):
         """Leave it as it is."""
 
 
-def differ_unlisted(stored: Base, entity: Base) -> bool:
+def differ_unlisted(stored: Any, entity: Any) -> bool:
     """Return whether only deferred attributes have changed since an object was read, which an update leaves alone."""
     read, model = vars(entity) | inspect(entity).committed_state, type(stored)
     places = map(unlisted, deferred_names(model))
     return any(getattr(stored, place) != getattr(entity, place, None) for place in places) and all(
-        value == read.get(name) for name, value in vars(stored).items() if name not in renewed_names(model)
+        value == read.get(name)
+        for name, value in vars(stored).items()
+        if name not in (*renewed_names(model), "_sa_instance_state")
     )

@@ -4,19 +4,23 @@ from __future__ import annotations
 
 from functools import cache
 from typing import TYPE_CHECKING, Any, cast
+from weakref import WeakSet
 
 from sqlalchemy import Column, Table
+from sqlalchemy.orm import registry
 
 if TYPE_CHECKING:
     from mesh_storage.models.base import Base, Versioned
 
 OURS: set[Any] = set()
 """The columns, indexes and constraints of our models, to whose tables a service's subclasses may add others."""
+REGISTRIES = WeakSet[registry]()
+"""The registries of the classes that have had a repository. Errors look up the names of attributes there."""
 
 
 def table_of(model: type[Base]) -> Table[Any]:
     """Return the table of a model."""
-    return cast("Table[Any]", model.__table__)
+    return cast("Table[Any]", model.__table__ if hasattr(model, "__table__") else model.__mapper__.local_table)
 
 
 @cache

@@ -2,19 +2,18 @@
 
 from __future__ import annotations
 
-from collections import defaultdict
 from collections.abc import Collection, Iterable, Iterator, Sequence
 from functools import cache
 from typing import Any
 from weakref import WeakKeyDictionary
 
-from sqlalchemy import JSON, Column, ColumnClause, TextClause, inspect, select, tuple_
-from sqlalchemy.orm import LoaderCriteriaOption, Mapper, ORMExecuteState, Session
-from sqlalchemy.orm.attributes import set_committed_value
+from sqlalchemy import JSON, Column, ColumnClause, TextClause
+from sqlalchemy.orm import InstanceState, LoaderCriteriaOption, Mapper, ORMExecuteState, Session
+from sqlalchemy.orm.attributes import instance_state
 from sqlalchemy.sql import visitors
 
-from mesh_storage.models.base import Base
 from mesh_storage.postgres.documents import differs, form, note
+from mesh_storage.postgres.reloading import reload_columns
 from mesh_storage.postgres.statement import IDENTITIES, Identity, Parameters, Row, Statement
 
 _FEW = 1000
@@ -26,8 +25,9 @@ class Held:
 
     def __init__(self, session: Session) -> None:
         self._session = session
-        self._documents = WeakKeyDictionary[object, dict[str, tuple[Any, bytes]]]()
-        """The JSON of each object as it was stored last."""
+        self._documents = WeakKeyDictionary[InstanceState[Any], dict[str, tuple[Any, bytes]]]()
+        """The JSON of each object as it was stored last, by instance state: a dataclass may have no hash."""
+        self._mappers: set[Mapper[Any]] = set()
         self._kept: list[object] = []
         """The same objects: SQLAlchemy forgets one that it takes for unchanged as soon as the caller does."""
         self._most = _FEW
@@ -36,15 +36,14 @@ class Held:
 
     def note(self, entity: object) -> None:
         """Note the JSON of an object, which is as it is stored."""
-        values = vars(entity)
-        documents = {
-            name: values[name] for name in _json_attributes(inspect(entity).mapper) if values.get(name) is not None
-        }
+        values, state = vars(entity), instance_state(entity)
+        self._mappers.add(state.mapper)
+        documents = {name: values[name] for name in _json_attributes(state.mapper) if values.get(name) is not None}
         if documents:
             forms = {name: form(value) for name, value in documents.items()}
-            self._documents[entity] = {name: (value, forms[name]) for name, value in documents.items()}
+            self._documents[state] = {name: (value, forms[name]) for name, value in documents.items()}
             note(entity, forms)  # for a repository that is given it
-            self._volatile_columns |= _volatile_columns(inspect(entity).mapper)
+            self._volatile_columns |= _volatile_columns(state.mapper)
             self._kept.append(entity)
             if len(self._kept) > self._most:
                 self.sweep()
@@ -53,19 +52,22 @@ class Held:
         """Return all that `changed_in_place` yields, and let go of unchanged objects that nobody else has."""
         changed = list(self.changed_in_place())
         self._kept.clear()
-        self._kept += self._documents
+        self._kept += self._with_documents()
         self._most = max(_FEW, 2 * len(self._kept))
         return changed
 
     def changed_in_place(self, entities: Iterable[object] | None = None) -> Iterator[tuple[object, str]]:
         """Yield those of the objects, or of all, whose JSON was changed in place since, with its attribute's name."""
-        for entity in list(self._documents) if entities is None else entities:
+        for entity in self._with_documents() if entities is None else entities:
             values = vars(entity)
-            for name, (value, stored) in self._documents.get(entity, {}).items():
+            for name, (value, stored) in self._documents.get(instance_state(entity), {}).items():
                 # If the attribute was then set to an equal value, SQLAlchemy sees no change either.
-                is_current = values.get(name) is value or name in inspect(entity).committed_state
+                is_current = values.get(name) is value or name in instance_state(entity).committed_state
                 if is_current and name in values and differs(value, stored):
                     yield entity, name
+
+    def _with_documents(self) -> list[object]:
+        return [entity for state in list(self._documents) if (entity := state.obj()) is not None]
 
     def changed_ahead_of(self, statement: Statement, parameters: Parameters) -> list[tuple[object, str]]:
         """Return the JSON changed in place that a statement of a repository may read or write."""
@@ -91,36 +93,40 @@ class Held:
         identities = _identities(parameters)
         if identities is not None:
             return self._with_identities(statement, identities)
-        classes, may_write = _identity_classes(statement.tables), statement.may_write
+        classes, may_write = self._identity_classes(statement), statement.may_write
         stored = self._session.identity_map.keys()
         keys = (key[1] for key in stored if key[0] in classes and (not may_write or may_write(parameters, key[1])))
         return self._with_identities(statement, list(keys))
 
     def _with_identities(self, statement: Statement, identities: Sequence[Identity]) -> list[Any]:
-        classes = _identity_classes(statement.tables) if identities else ()
+        classes = self._identity_classes(statement) if identities else ()
         stored: Any = self._session.identity_map
         entities = (stored.get((model, each, None)) for model in classes for each in identities)
         return [each for each in entities if each is not None]
 
+    def _identity_classes(self, statement: Statement) -> set[type]:
+        """Return the classes under which the identity map has the objects of a statement's tables."""
+        mappers = (each for each in self._mappers if any(table.name in statement.tables for table in each.tables))
+        return {each.identity_key_from_primary_key(())[0] for each in mappers}
+
     def read_again(self, entities: Collection[Any]) -> None:
         """Read the columns of objects again, and let go what is deleted."""
-        by_mapper = defaultdict[Mapper[Any], dict[Any, Any]](dict)
-        for each in entities:
-            state = inspect(each)
-            by_mapper[state.mapper][state.identity] = each
-        for mapper, held in by_mapper.items():
-            key, names = mapper.primary_key, [each.key for each in mapper.column_attrs if not each.deferred]
-            columns = [getattr(mapper.class_, name) for name in names]
-            query = select(*key, *columns).where(tuple_(*key).in_(held)).execution_options(autoflush=False)
-            for row in self._session.execute(query).all():
-                values: tuple[Any, ...] = tuple(row)
-                entity = held.pop(values[: len(key)])
-                for name, value in zip(names, values[len(key) :], strict=True):
-                    if name not in inspect(entity).expired_attributes:  # an expired one is read when it is needed
-                        set_committed_value(entity, name, value)
-                self.note(entity)
-            for deleted in held.values():
+        for deleted in reload_columns(self._session, entities, _loaded_columns):
+            if deleted in self._session:
                 self._session.expunge(deleted)
+        for entity in entities:
+            if entity in self._session:
+                self.note(entity)
+
+
+def _loaded_columns(state: InstanceState[Any]) -> list[str]:
+    """Return the attributes to reload. An expired attribute is read when it is needed."""
+    attributes = state.mapper.column_attrs
+    return [
+        each.key
+        for each in attributes
+        if each.key not in state.expired_attributes and (each.key in state.dict or not each.deferred)
+    ]
 
 
 @cache
@@ -176,9 +182,3 @@ def _identities(parameters: Parameters) -> Sequence[Identity] | None:
     if keys is None or "limit" in parameters:
         return None
     return [(keys,)] if isinstance(keys, (str, int)) else [(key,) for key in keys]
-
-
-def _identity_classes(tables: frozenset[str]) -> set[type]:
-    """Return the classes under which an identity map has the objects of these tables."""
-    mappers = (each for each in Base.registry.mappers if getattr(each.local_table, "name", None) in tables)
-    return {each.identity_key_from_primary_key(())[0] for each in mappers}

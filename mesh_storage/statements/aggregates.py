@@ -99,7 +99,7 @@ class Entries(Aggregate[M]):
         return checked, checked
 
 
-def attributes_of(model: type[M], field: str, entities: list[M]) -> list[dict[str, Any]]:
+def attributes_of(model: type[Any], field: str, entities: list[Any]) -> list[dict[str, Any]]:
     """Return the `__dict__` of each object: there is nothing to load, and instrumented access is 5 times slower.
 
     Raises:
@@ -108,7 +108,11 @@ def attributes_of(model: type[M], field: str, entities: list[M]) -> list[dict[st
     for kind in set(map(type, entities)):
         if not issubclass(kind, model):
             raise InvalidInputError(f"a {model.__name__} is required, not {kind.__name__}", field=field)
-        if len(columns_of(kind)) > len(columns_of(model)):
+        if (
+            kind is not model
+            and model.__mapper__.polymorphic_on is None
+            and len(columns_of(kind)) > len(columns_of(model))
+        ):
             raise InvalidInputError(
                 f"a {kind.__name__} has columns of its own, which this repository does not store; give it to "
                 f"uow.repository({kind.__name__}) or uow.session instead",

@@ -6,13 +6,13 @@ from dataclasses import dataclass
 from typing import Any, NamedTuple, TypeAlias, cast
 
 from mesh_storage.errors import InvalidInputError
-from mesh_storage.models import Base, ConfigEntry, Mesh, Node, NodeState, Route, RoutingEntry, StateEntry
+from mesh_storage.models import ConfigEntry, Mesh, Node, NodeState, Route, RoutingEntry, StateEntry
 from mesh_storage.statements.aggregates import Aggregate
 from mesh_storage.statements.mapped.model import Model, model_of
 
 Entry: TypeAlias = Mesh | Node | NodeState | Route | StateEntry | ConfigEntry | RoutingEntry | dict[str, Any] | Any
 """One of ours, an object of a service's model, or a row of its table: its values by the names of the columns."""
-Watchable: TypeAlias = str | type[Base]
+Watchable: TypeAlias = str | type[Any]
 """The name of a repository or of a service's own table, or a model."""
 
 AGGREGATES: dict[str, Aggregate[Any]] = {
@@ -32,10 +32,15 @@ def name_of(aggregate: Any) -> Any:
     if not isinstance(aggregate, type):
         return aggregate
     model: Model[Any] = model_of(cast("Any", aggregate))
-    if model.mapper.polymorphic_on is not None or any(
-        each.type.column_expression(each) is not None for each in model.columns.values()
+    if (
+        model.mapper.polymorphic_on is not None
+        or model.mapper.persist_selectable is not model.table
+        or any(each.type.column_expression(each) is not None for each in model.columns.values())
     ):
-        refusal = f"{model.name} shares its table with other classes, or the server decodes a column: watch by the name"
+        refusal = (
+            f"{model.name} shares its table with other classes, has several tables, or has a column that the server "
+            "decodes; watch the table by its name"
+        )
         raise InvalidInputError(refusal, field="aggregates")
     return next((name for name, each in AGGREGATES.items() if each.table is model.table), model.table.fullname)
 

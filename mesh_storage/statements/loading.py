@@ -17,11 +17,12 @@ from typing import Any, Generic, TypeVar
 from sqlalchemy.dialects.postgresql import JSONB
 
 from mesh_storage.models.base import Base
-from mesh_storage.models.mapping import attribute_names, columns_of, deferred_names, unlisted
+from mesh_storage.models.mapping import attribute_names, columns_of, deferred_names, key_names, unlisted
 from mesh_storage.postgres import jsonb
 from mesh_storage.postgres.statement import Row
 
 M = TypeVar("M", bound=Base)
+T = TypeVar("T")
 
 # Generated code, as in dataclasses.
 _CODE = """
@@ -48,15 +49,15 @@ def many(rows, *documents):
 """
 
 
-class Loader(Generic[M]):
+class Loader(Generic[T]):
     """Creates aggregates from rows with all columns of their table, in order."""
 
-    of_values: Callable[[Row], M]
+    of_values: Callable[[Row], T]
     """Creates an aggregate from a row whose JSON is already decoded."""
-    one: Callable[[Row], M]
+    one: Callable[[Row], T]
     """Creates an aggregate from a row."""
 
-    def __init__(self, model: type[M], names: tuple[str, ...] = ()) -> None:
+    def __init__(self, model: type[Any], names: tuple[str, ...] = ()) -> None:
         """Initialize for the columns of the table, or for attributes with which rows begin, whose JSON is decoded."""
         columns, names = () if names else columns_of(model), names or attribute_names(model)
         values = [f"_{number}" for number in range(len(names))]
@@ -68,19 +69,28 @@ class Loader(Generic[M]):
         deferred, named = deferred_names(model), dict(zip(names, values, strict=True))
         listed = ", ".join(f"{name!r}: {value}" for name, value in named.items() if name not in deferred)
         aside = "".join(f"; entity.{unlisted(name)} = {named[name]}" for name in deferred & named.keys())
+        build = f"entity = new(model); entity.__dict__ = {{{listed}}}{aside}"
+        if not issubclass(model, Base):  # only the library's base class creates the instance state on demand
+            key = "".join(f"{named[name]}, " for name in key_names(model))
+            build = (
+                f"entity = new_instance(); held = entity.__dict__; held.update({{{listed}}}); "
+                f"held['_sa_instance_state'].key = (identity_class, ({key}), None)"
+            )
         code = _CODE.format(
             values=", ".join(values),
             others="" if columns else "*_",
             each=each,
             decode="; ".join(f"_{number} = loads(_{number}[1:])" for number in self._json),  # behind a version byte
-            build=f"entity = new(model); entity.__dict__ = {{{listed}}}{aside}",
+            build=build,
         )
         functions: dict[str, Any] = {"model": model, "new": model.__new__, "loads": jsonb.loads}
+        functions["new_instance"] = model.__mapper__.class_manager.new_instance
+        functions["identity_class"] = model.__mapper__.identity_key_from_primary_key(())[0]
         exec(code, functions)  # noqa: S102 - it contains only the names of attributes
-        self._many: Callable[..., Iterator[M]] = functions["many"]
+        self._many: Callable[..., Iterator[T]] = functions["many"]
         self.one, self.of_values = functions["one"], functions["of_values"]
-        self.many_of_values: Callable[[Iterable[Row]], Iterator[M]] = functions["many_of_values"]
+        self.many_of_values: Callable[[Iterable[Row]], Iterator[T]] = functions["many_of_values"]
 
-    def many(self, rows: Sequence[Row]) -> Iterator[M]:
+    def many(self, rows: Sequence[Row]) -> Iterator[T]:
         """Yield the aggregates of many rows lazily."""
         return self._many(rows, *(jsonb.read_all(map(itemgetter(number), rows)) for number in self._json))

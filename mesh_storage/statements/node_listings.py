@@ -16,9 +16,8 @@ from mesh_storage.models.columns import in_python
 from mesh_storage.models.mapping import table_of
 from mesh_storage.postgres.timestamps import FIRST, LAST
 from mesh_storage.statements import checks, pages
-from mesh_storage.statements.loading import M
 from mesh_storage.statements.mapped.listing import LIMIT, Listing, Place
-from mesh_storage.statements.mapped.model import Model, model_of
+from mesh_storage.statements.mapped.model import M, Model, model_of
 from mesh_storage.statements.mapped.names import internal
 from mesh_storage.statements.mapped.queries import Rows
 
@@ -31,15 +30,15 @@ _STATES = [table_of(NodeState).alias(name) for name in ("by_id", "by_name")]
 
 
 @cache
-def _joined(model: Model[Any]) -> Rows:
-    by_id = model.selected.outerjoin(_STATES[0], _STATES[0].c.node_id == NODES.columns["id"])
+def _joined(rows: Rows) -> Rows:
+    by_id = rows.outerjoin(_STATES[0], _STATES[0].c.node_id == NODES.columns["id"])
     return by_id.outerjoin(_STATES[1], _STATES[1].c.node_id == NODES.columns["name"])
 
 
 @cache
 def with_states(model: Model[Any]) -> Rows:
     """Select each node with the state stored under its id and the state stored under its name."""
-    return _joined(model).add_columns(*_STATES[0].c, *_STATES[1].c)
+    return _joined(model.selected).add_columns(*_STATES[0].c, *_STATES[1].c)
 
 
 def _time(sql: str) -> sa.Column[Any]:
@@ -70,6 +69,7 @@ class NodeListing(Listing[M]):
         status: str | Iterable[str] | None,
         region_id: str | None,
         name_contains: str | None,
+        is_paged: bool = True,
     ) -> None:
         self.criteria, filters = [*criteria], dict[str, Any]()
         if isinstance(status, str):
@@ -87,8 +87,8 @@ class NodeListing(Listing[M]):
         self._named = order_by if isinstance(order_by, str) else "id" if order_by is None else None
         if self._named is not None and self._named not in _ORDERS:
             raise InvalidInputError(f"order_by must be one of {', '.join(_ORDERS)}, or attributes", field="order_by")
-        joined = _joined(model) if self._named == "last_seen" else None
-        super().__init__(model, self.criteria, _ORDERS.get(self._named or "", order_by), joined)
+        joined = _joined(model.selected) if self._named == "last_seen" else None
+        super().__init__(model, self.criteria, _ORDERS.get(self._named or "", order_by), joined, is_paged=is_paged)
         self._unfiltered_order = None if filters else self._order
         self._order = repr((self._named or self._order, filters))
         indexed = {"id": {"status", "region_id", "mesh_id"}, "name": {"mesh_id"}, "created": set[str]()}
@@ -113,6 +113,9 @@ class NodeListing(Listing[M]):
     def _accepted_marks(self, place: Place) -> list[str]:
         """Also accept the cursors that `uow.repository` of a node class returned in earlier releases."""
         return [self._mark(place), self._mark(place, self._unfiltered_order)]
+
+    def _entities(self) -> Rows:
+        return _joined(self.model.entities) if self._named == "last_seen" else self.model.entities
 
     def _is_plain(self) -> bool:
         return False

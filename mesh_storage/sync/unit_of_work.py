@@ -13,8 +13,7 @@ from sqlalchemy.orm import Session
 from mesh_storage.errors import InvalidInputError, MeshStorageError
 from mesh_storage.models import Mesh, Node, Route
 from mesh_storage.models.type_variables import MeshT, NodeT, RouteT
-from mesh_storage.statements.loading import M
-from mesh_storage.statements.mapped.model import model_of
+from mesh_storage.statements.mapped.model import M, model_of
 from mesh_storage.sync.measured import Measured
 from mesh_storage.sync.postgres.concurrency import for_caller, uninterrupted
 from mesh_storage.sync.postgres.savepoint import savepoint
@@ -107,13 +106,12 @@ class UnitOfWork:
     @overload
     def repository(self, model: type[M]) -> ModelRepository[M]: ...
     def repository(self, model: type[M]) -> ModelRepository[M]:
-        """Return the repository of any class that is mapped on `mesh_storage.models.Base`.
+        """Return the repository of any mapped class.
 
         For `Mesh`, `Node`, `Route` and their subclasses, it has the methods of `meshes`, `nodes` or `routes`.
 
         Raises:
-            InvalidInputError: `model` is not a subclass of `Base`, or is not mapped to exactly one table with a
-                primary key.
+            InvalidInputError: `model` is not a mapped class.
         """
         known = model_of(model)
         kind = _REPOSITORIES.get(known.mapper.base_mapper.class_, ModelRepository)

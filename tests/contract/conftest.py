@@ -191,8 +191,10 @@ def opener(api: str) -> Generator[Open]:
         return
     with loop_in_a_thread(LOOPS[api]) as loop:
 
-        def open_async(url: str, telemetry: Telemetry | None = None, **settings: Any) -> Any:
-            opening = AsyncMeshStorage.open(settings=Settings(url=SecretStr(url), **settings), telemetry=telemetry)
+        def open_async(url: str, telemetry: Telemetry | None = None, session_class: Any = None, **settings: Any) -> Any:
+            opening = AsyncMeshStorage.open(
+                settings=Settings(url=SecretStr(url), **settings), telemetry=telemetry, session_class=session_class
+            )
             return Blocking(None, loop)._enter(opening)
 
         yield open_async

@@ -8,6 +8,8 @@ from typing import Any
 
 import psycopg
 import pytest
+from sqlalchemy import event
+from sqlalchemy.orm import sessionmaker
 
 from mesh_storage import MeshStorage, UnitOfWork, schema
 from mesh_storage.testing import Databases
@@ -15,6 +17,15 @@ from tests.contract.conftest import opener
 from tests.own_models.models import Own
 from tests.own_tables import migrate
 from tests.pgbouncer import pgbouncer
+
+SLOW_SIDES = [pytest.param(side, marks=pytest.mark.slow) for side in ("PgBouncer", "asyncio by Session")]
+
+
+def observed_sessions() -> sessionmaker[Any]:
+    """Return a session maker with a listener that changes nothing, but excludes the fast path."""
+    maker = sessionmaker()
+    event.listen(maker, "do_orm_execute", lambda _: None)
+    return maker
 
 
 @pytest.fixture(scope="module")
@@ -24,13 +35,17 @@ def url(mesh_storage_databases: Databases) -> Iterator[str]:
         yield made
 
 
-@pytest.fixture(scope="module", params=["sync", "asyncio", pytest.param("PgBouncer", marks=pytest.mark.slow)])
+@pytest.fixture(scope="module", params=["sync", "asyncio", "sync by Session", *SLOW_SIDES])
 def opened(request: pytest.FixtureRequest, url: str) -> Iterator[MeshStorage]:
-    is_pooled = request.param == "PgBouncer"
+    """Yield a storage; with "by Session", a listener sends all calls of its repositories through a Session."""
+    api, _, by_session = request.param.partition(" by ")
+    is_pooled = api == "PgBouncer"
     with ExitStack() as stack:
         address = stack.enter_context(pgbouncer(url, sessions=20)) if is_pooled else url
-        opens = stack.enter_context(opener("sync" if is_pooled else request.param))
-        yield stack.enter_context(opens(address, transaction_pooling=is_pooled))
+        opens = stack.enter_context(opener("sync" if is_pooled else api))
+        yield stack.enter_context(
+            opens(address, transaction_pooling=is_pooled, session_class=observed_sessions() if by_session else None)
+        )
 
 
 @pytest.fixture

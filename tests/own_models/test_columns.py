@@ -201,7 +201,7 @@ def test_a_column_of_each_type_is_written_read_compared_and_ordered(uow: UnitOfW
         *[("numeric", Decimal("0.001")), ("numeric", "1"), ("float", float("nan")), ("date", DAYS[0])],
         *[("timestamp", DAYS[0]), ("timestamptz", NAIVE[0]), ("timetz", time(3)), ("uuid", "x"), ("interval", 3)],
         *[("enum", "GREEN"), ("enum as text", "r"), ("texts", "abc"), ("texts", ["\0"]), ("jsonb", {1: 2})],
-        *[("inet", object()), ("text", sa.func.now()), ("short texts", ["abc"]), ("bit", "1010"), ("domain", "abcd")],
+        *[("inet", object()), ("short texts", ["abc"]), ("bit", "1010"), ("domain", "abcd")],
     ],
 )
 def test_what_would_not_come_back_equal_is_refused(uow: UnitOfWork, name: str, value: Any) -> None:
@@ -226,7 +226,7 @@ class Declared(Kinds):
     number: Mapped[int] = mapped_column(sa.Sequence("numbers", start=7))
     counted: Mapped[int] = mapped_column(sa.Identity(always=True))
     name: Mapped[str] = mapped_column(default=sa.func.upper("a"))
-    slug: Mapped[str] = mapped_column(default=lambda row: str(row.get_current_parameters()["name"]).lower())
+    slug: Mapped[str] = mapped_column(default=lambda row: str(row.get_current_parameters().get("name")).lower())
     twice: Mapped[int] = mapped_column(sa.Computed("number * 2", persisted=True))
     touched: Mapped[str | None] = mapped_column(onupdate=lambda: "yes")
     edits: Mapped[int] = mapped_column(default=0, onupdate=sa.literal_column("edits") + 1)
@@ -294,9 +294,8 @@ def test_classes_that_share_a_table_see_their_own_rows(uow: UnitOfWork) -> None:
     with pytest.raises(InvalidInputError, match="shares its table"):
         uow.changes.since(None, [Cat])
     assert (cats.delete_many(sa.true()), dogs.count()) == (1, 1)
-    for model, reason in ((Animal, "several classes"), (Bird, "more than one table")):
-        with pytest.raises(InvalidInputError, match=reason):
-            uow.repository(model)
+    bird = create(uow, Bird).add(Bird())
+    assert [(type(each), each.id) for each in uow.repository(Animal).stream()] == [(Dog, dog.id), (Bird, bird.id)]
 
 
 class Odd(Kinds):

@@ -70,7 +70,7 @@ def test_a_node_that_registers_again_keeps_its_id_and_wakes_nobody(storage: Mesh
 
     first = register(status="STATUS_UP")
     cursor = storage.run(lambda uow: uow.changes.cursor())
-    assert vars(register()) == vars(first)
+    assert vars(register()) | {"_sa_instance_state": None} == vars(first) | {"_sa_instance_state": None}
     assert storage.run(lambda uow: uow.changes.since(cursor, ["nodes"])).changes == []
     moved = register(ip_address="::2", id=new_id("node"))
     assert (moved.id, moved.created, moved.status, moved.ip_address) == (first.id, first.created, "STATUS_UP", "::2")

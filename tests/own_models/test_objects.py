@@ -13,7 +13,6 @@ from typing import Any
 
 import pytest
 from sqlalchemy import and_, true
-from sqlalchemy.orm import DeclarativeBase, Mapped, mapped_column
 
 from mesh_storage import (
     AlreadyExistsError,
@@ -93,8 +92,6 @@ def test_errors_are_ours(uow: UnitOfWork) -> None:
             with pytest.raises(InvalidInputError) as refused:
                 write(Person(**{"email": "b", name: value}))
             assert (refused.value.field, refused.value.sqlstate) == (f"Person.{name}", None)
-        with pytest.raises(InvalidInputError, match=r"Person\.team holds related"):
-            write(Person(email="b", team=Team(name="t")))
         with pytest.raises(InvalidInputError, match="a Person is required, not Team"):
             write(Team(name="t"))
     assert people.count() == 1
@@ -161,12 +158,11 @@ def test_an_update_knows_the_changes_of_copies_of_session_objects_and_after_a_ro
             teams.put(of_session)
 
 
-def test_an_update_refuses_what_it_would_lose(uow: UnitOfWork) -> None:
+def test_update_stores_a_new_related_object_and_rejects_a_changed_key(uow: UnitOfWork) -> None:
     teams = uow.repository(Team)
     first, second = teams.add_many([Team(name="a"), Team(name="b")])
     first.parent, second.name = Team(name="c"), "a"
-    with pytest.raises(InvalidInputError, match=r"Team\.parent"):
-        teams.update(first)
+    assert teams.get(teams.update(first).name, load=[Team.parent]).parent.name == "c"
     with pytest.raises(InvalidInputError, match=r"Team\.name was changed"):
         teams.update(second)
 
@@ -303,21 +299,11 @@ def test_a_model_is_watched_and_mirrored_as_its_objects(storage: MeshStorage) ->
     assert {type(change.entry) for change in next(storage.watch(Person)).changes} == {Person}
 
 
-class Elsewhere(DeclarativeBase):
-    pass
-
-
-class Stranger(Elsewhere):
-    __tablename__ = "strangers"
-
-    id: Mapped[int] = mapped_column(primary_key=True)
-
-
 @pytest.mark.parametrize(
     ("model", "reason"),
-    [(Stranger, "derives from"), (Own, "primary key"), ("people", "derives from"), ([], "derives from")],
+    [(dict, "not mapped"), (Own, "primary key"), ("people", "mapped class"), ([], "mapped class")],
 )
-def test_what_is_no_model_of_our_base_has_no_repository(uow: UnitOfWork, model: Any, reason: str) -> None:
+def test_repository_needs_a_mapped_class(uow: UnitOfWork, model: Any, reason: str) -> None:
     with pytest.raises(InvalidInputError, match=reason):
         uow.repository(model)
 

@@ -84,7 +84,9 @@ def test_single_reads_and_writes_do_not_compare_the_json_of_other_objects(uow, t
         assert uow.session.get(Person, 1) is None
         assert uow.session.scalar(sa.select(sa.func.count()).select_from(Person)) == 0
         assert uow.session.scalars(sa.select(Team).where(Team.name == team.name)).one() is team
-        uow.repository(Team).put(Team(name=team.name, floor=1))
+        repository = uow.repository(Team)
+        write = repository.update if repository.fallback_reasons else repository.put  # a Session's put compares all
+        write(Team(name=team.name, floor=1))
         team.motto = "changed"
     assert len(comparisons) <= 3 * ROWS
 

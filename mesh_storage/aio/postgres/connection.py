@@ -204,7 +204,7 @@ class AsyncServerConnection(AsyncTimedConnection):
 
     async def unshare(self, *, is_changed: bool) -> None:
         """Have it to ourselves again, without what a caller may have set; discard it if that cannot be undone."""
-        self.begin, self.is_shared, self.search_path_changed = b"", False, False
+        self.begin, self.is_shared, self.search_path_changed, self.has_session_state = b"", False, False, False
         if is_changed and not self._is_pooled:
             try:
                 await self.command(_RESET)

@@ -76,7 +76,7 @@ class AsyncReplicas:
         self._in_order = server.replicas_in_order
         settings, observed = replica_settings(settings), primary.observed
         self.all = [
-            AsyncReplica(AsyncPool(settings, each, observed and observed.of_replica(each)), each)
+            AsyncReplica(AsyncPool(settings, each, observed and observed.of_replica(each), primary.sessions), each)
             for each in server.replicas
         ]
         self._records = defaultdict[Reason, LogThrottle](LogThrottle)

@@ -6,16 +6,16 @@ Its methods block, also on asyncio, where they run in SQLAlchemy's greenlet: see
 from __future__ import annotations
 
 import logging
-from collections.abc import Generator, Iterable, Sequence
+from collections.abc import Generator, Iterable, Iterator, Sequence
 from contextlib import contextmanager
-from functools import partial
+from functools import cache, partial
 from itertools import chain
 from typing import Any, cast
 from weakref import WeakSet
 
 import sqlalchemy
 from sqlalchemy import event, inspect
-from sqlalchemy.orm import ORMExecuteState, Session, SessionTransaction
+from sqlalchemy.orm import InstanceState, ORMExecuteState, Session, SessionTransaction
 from sqlalchemy.orm.attributes import flag_modified
 from sqlalchemy.orm.exc import StaleDataError
 
@@ -25,18 +25,16 @@ from mesh_storage.errors import InvalidInputError, MeshStorageError, StaleVersio
 from mesh_storage.models.writes import Writes
 from mesh_storage.postgres.failure import DRIVER_ERRORS
 from mesh_storage.postgres.held import Held
+from mesh_storage.postgres.session_class import SESSION_EVENTS
 from mesh_storage.postgres.statement import Parameters, Row, Statement
 
 logger = logging.getLogger("mesh_storage")
-
-_AT_ONCE = 2000
-"""The number of objects that one statement reloads. Even with 32 key columns, it has fewer than 65,535 parameters."""
 
 
 def session_of(transaction: AsyncTransaction) -> AsyncJoinedSession:
     """Return the session of a transaction, which is made when it is first asked for."""
     if transaction.session is None:
-        transaction.session = AsyncJoinedSession(transaction)
+        transaction.session = transaction.pool.sessions.create(AsyncJoinedSession, transaction)
         if transaction.savepoints:
             transaction.session.enter_savepoint()
     return transaction.session
@@ -59,17 +57,33 @@ class AsyncJoinedSession(Session):
     next_query: ORMExecuteState | None = None
     """The statement that is about to be executed, and that the next autoflush precedes."""
     _compares_all_json = True
+    _is_prepared = False
 
-    def __init__(self, transaction: AsyncTransaction) -> None:
-        super().__init__(expire_on_commit=False, join_transaction_mode="rollback_only")
+    def __init__(self, transaction: AsyncTransaction, **options: Any) -> None:
+        super().__init__(**options)
         self._joined = transaction
-        self._written = WeakSet[Any]()
+        self._written = WeakSet[InstanceState[Any]]()
         self._followed: dict[int, SessionTransaction] = {}
         """Its own savepoint for each of the unit of work, by how deep that is."""
         self._splits: dict[SessionTransaction, tuple[Writes, Writes]] = {}
         """For each savepoint that the caller has made by it, the writes before it and since."""
         self._following_rollback = False
         self._held = Held(self)
+
+    def application_state(self) -> dict[str, Any]:
+        """Return the attributes that the application has set on the session, such as a tenant for its listeners."""
+        return {name: vars(self)[name] for name in vars(self).keys() - _own_attributes()}
+
+    def fallback_reasons(self, call: str) -> Iterator[str]:
+        """Yield the listeners and options of this session object that a repository's fast path would ignore."""
+        dispatch, connection = self.dispatch, self._joined.connection
+        for name, calls in SESSION_EVENTS.items():
+            if getattr(dispatch, name).listeners and call in calls:
+                yield f"{name} session listener"
+        if connection.is_shared and connection.sqlalchemy.get_execution_options().get("schema_translate_map"):
+            yield "schema_translate_map"
+        if getattr(self, "execution_options", None):
+            yield "session option execution_options"
 
     def begin(self, nested: bool = False) -> SessionTransaction:  # noqa: FBT001, FBT002 - SQLAlchemy's signature
         """Begin a block now, and not when the session first needs the database: repositories may write in it before."""
@@ -119,12 +133,20 @@ class AsyncJoinedSession(Session):
         """Read again what it holds of the rows that a repository has written; a rollback undoes that too."""
         if not self.autoflush or not statement.written:
             return
-        written, writes = self._held.written(statement, parameters, rows), self._joined.writes
+        self._read_again(self._held.written(statement, parameters, rows))
+
+    def read_keys_again(self, keys: Iterable[Any]) -> None:
+        """Read again the objects with these identity keys, whose rows a private session has written."""
+        if self.autoflush:
+            stored: Any = self.identity_map
+            self._read_again([each for each in map(stored.get, keys) if each is not None])
+
+    def _read_again(self, written: list[Any]) -> None:
+        writes = self._joined.writes
         for each in written:
             writes.before.append(partial(self._held.note, each))  # the last step, of what is undone in reverse
             writes.note_change(each)
-        for begin in range(0, len(written), _AT_ONCE):
-            self._held.read_again(written[begin : begin + _AT_ONCE])
+        self._held.read_again(written)
         if self.in_nested_transaction():
             writes.before.extend(partial(self.add, each) for each in written if each not in self)
 
@@ -135,7 +157,7 @@ class AsyncJoinedSession(Session):
         # A flush notes the JSON of each dirty object as stored, so those objects are always compared.
         for entity, name in self._held.sweep() if self._compares_all_json else self._held.changed_in_place(self.dirty):
             flag_modified(entity, name)
-        self._written.update(chain(self.new, self.deleted))
+        self._written.update(map(inspect, chain(self.new, self.deleted)))
         changed = list(filter(self.is_modified, self.dirty))
         for each in changed:
             self._joined.writes.note_change(each)
@@ -190,7 +212,7 @@ class AsyncJoinedSession(Session):
 
     def follow_rollback(self) -> None:
         """Follow a rollback: objects that were flushed become new again."""
-        self._following_rollback, self.awaits_commit = True, False
+        self._following_rollback, self.awaits_commit, self._is_prepared = True, False, False
         try:
             self._roll_back_objects()
         finally:
@@ -199,8 +221,7 @@ class AsyncJoinedSession(Session):
     def _roll_back_objects(self) -> None:
         self._written.clear()
         if not self.is_active:  # rolled back by SQLAlchemy, which would warn of later changes
-            for changed in set(chain(self.new, self.dirty, self.deleted)):
-                self.expunge(changed)
+            self._expunge_each([*self.new, *self.dirty, *self.deleted])
         try:
             super().rollback()
         except DRIVER_ERRORS as error:
@@ -212,10 +233,14 @@ class AsyncJoinedSession(Session):
         self.flush()
         while (nested := self.get_nested_transaction()) is not None and nested.is_active:
             nested.commit()
+        if self.dispatch.before_commit and not self._is_prepared:
+            # SQLAlchemy would call these listeners in `follow_commit`, when it is too late for them to write.
+            (self.get_transaction() or super().begin())._prepare_impl()  # noqa: SLF001 # pyright: ignore[reportPrivateUsage]
+            self._is_prepared = True
 
     def follow_commit(self) -> None:
         """Follow a commit: flushed objects are persistent."""
-        self.awaits_commit = False
+        self.awaits_commit = self._is_prepared = False
         self._written.clear()
         super().commit()
 
@@ -225,15 +250,26 @@ class AsyncJoinedSession(Session):
         New and deleted ones are left to it, and changed ones if nobody knows whether the changes are stored.
         """
         in_doubt = self._joined.failure is not None and self._joined.failure.committed != "no"
-        self._written.update(chain(self.dirty if in_doubt else (), self.deleted))
-        for read in set(self.identity_map.values()).difference(self._written):
-            self.expunge(read)
+        self._written.update(map(inspect, chain(self.dirty if in_doubt else (), self.deleted)))
+        self._expunge_each([each for each in self.identity_map.values() if inspect(each) not in self._written])
+
+    def _expunge_each(self, entities: list[Any]) -> None:
+        for entity in entities:
+            if inspect(entity).session is self:  # a cascade may have removed it
+                self.expunge(entity)
 
     def get_bind(self, *_arguments: Any, clause: Any = None, **_keywords: Any) -> sqlalchemy.Connection:
         """Return the connection of the unit of work; called by SQLAlchemy before each statement."""
         if clause is not None and clause.is_dml:
             self._joined.options.check_writable()
         return call_back(self._joined.perform(self._joined.share))
+
+
+@cache
+def _own_attributes() -> set[str]:
+    """Return the names of the attributes that SQLAlchemy and the library set on a session, except for its options."""
+    session = AsyncJoinedSession(cast("Any", None))
+    return {*vars(session), *dir(AsyncJoinedSession)} - {"execution_options"}
 
 
 event.listen(AsyncJoinedSession, "after_rollback", AsyncJoinedSession.note_rollback)

@@ -9,10 +9,10 @@ from __future__ import annotations
 
 import select
 import threading
-from collections.abc import Generator, Mapping
+from collections.abc import Generator, Iterable, Mapping
 from contextlib import contextmanager, suppress
 from functools import partial
-from typing import Any, Self, TypeVar
+from typing import Any, Self, TypeVar, cast
 
 import psycopg
 from psycopg import capabilities, errors, generators
@@ -39,6 +39,7 @@ IDLE, ACTIVE = TransactionStatus.IDLE.value, TransactionStatus.ACTIVE.value
 ABORTED, LOST = TransactionStatus.INERROR.value, TransactionStatus.UNKNOWN.value
 _ERROR = ExecStatus.FATAL_ERROR.value
 _OUTDATING = ("ALTER", "DEALLOCATE", "DISCARD", "DROP")
+_STATEFUL = ("CREATE", "DECLARE", "LISTEN", "PREPARE", "SET")
 _PREPARED_AFTER = 5
 """How often a cursor executes a statement before the server prepares it, where a session is ours alone."""
 
@@ -60,6 +61,10 @@ class AsyncTimedConnection(psycopg.AsyncConnection[Row]):
     """Whether the server did not respond even to a cancel request, so that the connection was closed."""
     search_path_changed = False
     """Whether the session has set `search_path`, under which prepared statements may have the wrong parameter types."""
+    has_session_state = False
+    """Whether a cursor may have created state that outlives the transaction, such as a setting."""
+    session_writes = 0
+    """The number of statements of cursors that have written a row."""
     _cleaning_up = False
     """Whether a deadline that passes closes the connection at once, since there is no statement worth cancelling."""
 
@@ -287,11 +292,17 @@ class AsyncSessionCursor(psycopg.AsyncCursor[Row]):
         check_parameter_count(len(params or ()))
         prepare = False if connection.search_path_changed else prepare
         await super().execute(query, params, prepare=prepare, binary=binary)
-        if (self.statusmessage or "").startswith(_OUTDATING):
+        status, lowered = self.statusmessage or "", query.lower() if isinstance(query, str) else ""
+        if status.startswith(_OUTDATING):
             connection.forget_prepared()
-        if isinstance(query, str) and _may_set_search_path(query.lower(), params):
-            connection.search_path_changed = True
+        connection.search_path_changed |= _may_set_search_path(lowered, params)
+        connection.has_session_state |= status.startswith(_STATEFUL) or "set_config" in lowered or "advisory" in lowered
+        connection.session_writes += self.rowcount > 0 and not status.startswith("SELECT")
         return self
+
+    async def executemany(self, query: Any, params_seq: Iterable[Params], *, returning: bool = False) -> None:
+        await super().executemany(query, params_seq, returning=returning)
+        cast("Any", self.connection).session_writes += self.rowcount > 0
 
 
 def _may_set_search_path(query: str, parameters: Any) -> bool:

@@ -92,6 +92,11 @@ class AsyncTransaction(AsyncExecution):
             await call_sqlalchemy(connection.sqlalchemy.begin)
         return connection.sqlalchemy
 
+    async def end_reading(self) -> None:
+        """End the transaction that `share` has begun for one read; an action for `perform`."""
+        self.connection.begin = b""
+        await call_sqlalchemy(self.connection.sqlalchemy.commit)
+
     def check_open(self) -> None:
         """Raise `ClosedError` if the unit of work has ended, or belongs to the parent process."""
         if self.closed or self.process.is_inherited:
@@ -262,5 +267,7 @@ class AsyncTransaction(AsyncExecution):
                 if session is not None:
                     await call_sqlalchemy(session.close)
             if is_ours and self.is_idle():
-                await connection.unshare(is_changed=session is not None and session.is_exposed)
+                await connection.unshare(
+                    is_changed=connection.has_session_state or (session is not None and session.is_exposed)
+                )
         return is_ours and self.is_idle()

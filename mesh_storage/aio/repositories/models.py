@@ -4,23 +4,37 @@ from __future__ import annotations
 
 import asyncio
 from collections import defaultdict
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from functools import partial
 from itertools import groupby
 from typing import Any, TypeVar
 
 from sqlalchemy.orm import QueryableAttribute
 
+from mesh_storage.aio.postgres.private_session import (
+    ALL_ROWS,
+    NO_ROWS,
+    AsyncPrivateSession,
+    StaleRowError,
+    change_in_session,
+    write_in_session,
+)
 from mesh_storage.aio.repositories.reading import AsyncModelReader
-from mesh_storage.errors import ConflictError, InvalidInputError, MeshStorageError
+from mesh_storage.errors import ConflictError, InvalidInputError, MeshStorageError, NotFoundError
+from mesh_storage.fallback import bulk
+from mesh_storage.fallback.writing import Writer
 from mesh_storage.models.base import UNDONE
 from mesh_storage.models.deferred import differ_unlisted
-from mesh_storage.postgres.statement import Row
+from mesh_storage.postgres.listeners import DELETES, READS, WRITES
+from mesh_storage.postgres.statement import Parameters, Row
 from mesh_storage.statements import checks
-from mesh_storage.statements.loading import M
+from mesh_storage.statements.mapped.allowlist import allowlist_of
 from mesh_storage.statements.mapped.columns import Names
-from mesh_storage.statements.mapped.objects import objects_of
+from mesh_storage.statements.mapped.model import M, model_of
+from mesh_storage.statements.mapped.objects import DefaultNeedsSessionError, Originals, objects_of
 from mesh_storage.statements.mapped.queries import Bound, Criterion
 from mesh_storage.statements.mapped.rejections import with_field
+from mesh_storage.statements.mapped.values import is_sql
 from mesh_storage.statements.mapped.writing import Deferrable, Sent
 
 _ROUNDS = 5
@@ -38,6 +52,11 @@ async def _by_turns(length: int, work: Callable[[slice], list[T]]) -> list[T]:
     return done
 
 
+def _require_criteria(call: str, criteria: Sequence[Criterion]) -> None:
+    if not criteria:
+        raise InvalidInputError(f"{call} takes at least one criterion; for all, true()", field="criteria")
+
+
 class AsyncModelRepository(AsyncModelReader[M]):
     """The repository of a mapped class, as `uow.repository(Device)` returns it."""
 
@@ -53,19 +72,14 @@ class AsyncModelRepository(AsyncModelReader[M]):
 
     async def add_many(self, entities: Iterable[M]) -> list[M]:
         """Add many objects by one statement, all or none, and return them as `add` does."""
-        objects, listed = objects_of(self._model), checks.many("entities", entities)
-        held = objects.checked(listed, are_new=True)
-        rows = await _by_turns(len(held), lambda part: objects.new(held[part]))
-        with self._transaction.apart(listed):
-            stored = await self._insert(rows)
-        if len(listed) <= _TURN:
-            return self._take(listed, stored, is_added=True)
-
-        def take(part: slice) -> list[M]:
-            return self._take(listed[part], stored[part], is_added=True)
-
-        # As a part of the statement: if it is cancelled half-way, the unit of work can only be rolled back.
-        return await self._transaction.perform(_by_turns, len(listed), take)
+        listed, held, is_fast = self._prepared(entities)
+        if is_fast:
+            try:
+                return await self._add_directly(listed, held)
+            except DefaultNeedsSessionError as error:
+                self._note_default(error)
+        await self._write_in_session(listed, lambda writer: writer.add(listed), rows=NO_ROWS)
+        return listed
 
     async def put(self, entity: M, *, by: Iterable[QueryableAttribute[Any]] | None = None) -> M:
         """Add an object, or replace the attributes that it holds in the stored one; return it as it is stored.
@@ -83,13 +97,15 @@ class AsyncModelRepository(AsyncModelReader[M]):
 
     async def put_many(self, entities: Iterable[M], *, by: Iterable[QueryableAttribute[Any]] | None = None) -> list[M]:
         """Put many objects, all or none, and return them as `put` does; no two may have the same key."""
-        objects, listed = objects_of(self._model), checks.many("entities", entities)
-        held = objects.checked(listed, are_new=False)
-        keys, rows = objects.identified(held, by)
-        self._transaction.keep_together()
-        with self._transaction.apart(listed):
-            stored = await self._put(held, rows, keys)
-        return self._take(listed, [stored[number] for number in range(len(listed))])
+        listed, held, is_fast = self._prepared(entities)
+        keys, nulls_count = objects_of(self._model).columns.unique(by) if listed else ((), False)
+        if is_fast and not self._needs_session(READS):
+            try:
+                return await self._put_directly(listed, held, keys, nulls_count=nulls_count)
+            except DefaultNeedsSessionError as error:
+                self._note_default(error)
+        await self._write_in_session(listed, lambda writer: writer.put(listed, keys, nulls_count=nulls_count))
+        return listed
 
     async def update(self, entity: M) -> M:
         """Store what was changed of an object, and return it with its new version and what else the database sets.
@@ -101,13 +117,55 @@ class AsyncModelRepository(AsyncModelReader[M]):
             ConflictError: It was changed since it was read, so it has another version; see `actual`.
             AlreadyExistsError, MissingReferenceError, InvalidInputError: As for `add`.
         """
-        objects = objects_of(self._model)
-        objects.checked([entity], are_new=False)
-        key, values, expected = objects.changes(entity)
-        with self._transaction.apart([entity]):
-            while not (rows := await self._write(objects.sql.update(key, values, expected), [values])):
-                expected = self._own_version(entity, await self.get(*key), key, expected)
-        return self._take([entity], rows)[0]
+        _, (held,), is_fast = self._prepared([entity])
+        objects = objects_of(self._model if is_fast else model_of(type(entity)))
+        key, expected = objects.key_and_version(entity)
+        if is_fast and allowlist_of(self._model).allows_update(held):
+            originals: Originals = {}
+            try:
+                values = objects.changes(entity, originals)
+            except DefaultNeedsSessionError as error:
+                self._note_default(error)
+            else:
+                with self._transaction.apart([entity]):
+                    while not (rows := await self._write(objects.sql.update(key, values, expected), [values])):
+                        expected = self._own_version(entity, await self.get(*key), key, expected)
+                return self._take([entity], rows, originals)[0]
+        await self._update_in_session(entity, key, expected)
+        return entity
+
+    async def update_many(self, *criteria: Criterion, values: Mapping[Any, Any]) -> int:
+        """Set attributes of the rows that match all criteria, of which there must be one, and return their number.
+
+        The version and the `onupdate` columns of each row are set too. Like a Session's bulk UPDATE, this calls no
+        `before_update` listener.
+
+        Args:
+            criteria: Conditions on the attributes of the model.
+            values: The new values or SQL expressions, by attribute or by attribute name.
+
+        Raises:
+            AlreadyExistsError, MissingReferenceError, InvalidInputError: As for `add`.
+        """
+        model, objects = self._model, objects_of(self._model)
+        _require_criteria("update_many", criteria)
+        assigned = objects.assignments(values)
+        expressions = {name: value for name, value in assigned.items() if is_sql(value.__class__)}
+        sent = objects.sent(
+            {name: assigned[name] for name in model.checked_columns & assigned.keys() - expressions.keys()}
+        )
+        if not self._needs_session(WRITES):
+            try:
+                sent = objects.renewed({}, assigned, {}) | sent
+            except DefaultNeedsSessionError as error:
+                self._note_default(error)
+            else:
+                update = objects.sql.update_matching(criteria, sent, expressions, returns_keys=self._needs_keys)
+                return len(await self._write(update, [sent])) or self._transaction.connection.affected
+        assigned |= {name: value for name, value in sent.items() if model.values[name].is_sent_unchanged}
+        return await self._change_in_session(
+            lambda session: bulk.update_many(session, model, criteria, assigned, self._written_keys(session)), [sent]
+        )
 
     async def delete(self, key: Any, *more: Any) -> None:
         """Delete the object with this primary key.
@@ -116,16 +174,112 @@ class AsyncModelRepository(AsyncModelReader[M]):
             NotFoundError: There is none.
             MissingReferenceError: A row refers to it whose foreign key does not cascade.
         """
-        if not await self._transaction.execute(*self._model.delete.bound(self._model.key((key, *more)))):
-            raise self._model.not_found((key, *more))
+        model, parameters = self._model, self._model.key((key, *more))
+        if self._needs_session(DELETES):
+            existed = await self._change_in_session(
+                lambda session: bulk.delete(session, model, (key, *more)), rows=parameters
+            )
+        else:
+            existed = bool(await self._transaction.execute(*model.delete.bound(parameters)))
+        if not existed:
+            raise model.not_found((key, *more))
 
     async def delete_many(self, *criteria: Criterion) -> int:
-        """Delete the objects that match all criteria, of which there must be one, and return how many."""
-        if not criteria:
-            raise InvalidInputError("delete_many takes at least one criterion; for all, true()", field="criteria")
-        session = self._transaction.session  # it needs the keys of the deleted rows if it has objects
-        purpose = "delete_returning" if session is not None and session.identity_map else "delete"
-        return await self._transaction.execute(*self._model.matching(purpose, criteria))
+        """Delete the objects that match all criteria, of which there must be one, and return how many.
+
+        Like a Session's bulk DELETE, this calls no `before_delete` listener.
+        """
+        model = self._model
+        _require_criteria("delete_many", criteria)
+        if self._needs_session(DELETES):
+            return await self._change_in_session(
+                lambda session: bulk.delete_many(session, model, criteria, self._written_keys(session))
+            )
+        purpose = "delete_returning" if self._needs_keys else "delete"
+        return await self._transaction.execute(*model.matching(purpose, criteria))
+
+    @property
+    def _needs_keys(self) -> bool:
+        """Whether `uow.session` has objects, so that it needs the keys of the rows that a bulk statement writes."""
+        return self._transaction.session is not None and bool(self._transaction.session.identity_map)
+
+    def _written_keys(self, session: AsyncPrivateSession) -> set[Any] | None:
+        return session.written_keys if self._needs_keys else None
+
+    def _prepared(self, entities: Iterable[M]) -> tuple[list[M], list[dict[str, Any]], bool]:
+        """Check the objects of a write; return them, their `__dict__`s, and whether the fast path can write them."""
+        objects, listed = objects_of(self._model), checks.many("entities", entities)
+        held = objects.checked(listed)
+        has_plain_values = allowlist_of(self._model).allows_values(held)
+        if not has_plain_values:
+            objects.reject_related(held)
+        return listed, held, has_plain_values and not self._needs_session(WRITES)
+
+    def _note_default(self, error: DefaultNeedsSessionError) -> None:
+        allowlist_of(self._model).add(f"default of {error} needs a conversion", (WRITES,))
+
+    # Through a Session
+
+    async def _change_in_session(
+        self, work: Callable[[AsyncPrivateSession], T], sent: Sequence[Sent] = (), rows: Parameters = ALL_ROWS
+    ) -> T:
+        try:
+            return await change_in_session(self._transaction, self._model, work, sent, rows=rows)
+        except StaleRowError as error:
+            raise self._lost_row() from error
+
+    async def _write_in_session(
+        self, entities: list[M], work: Callable[[Writer], None], *, rows: Parameters = ALL_ROWS
+    ) -> None:
+        try:
+            if entities:
+                await write_in_session(self._transaction, self._model, entities, work, rows=rows)
+        except StaleRowError as error:
+            raise self._lost_row() from error
+
+    async def _update_in_session(self, entity: M, key: list[Any], expected: object) -> None:
+        while True:
+            try:
+                update = partial(Writer.update, entity=entity, key=key, expected=expected)
+                return await write_in_session(
+                    self._transaction, self._model, [entity], update, rows=self._model.key(key)
+                )
+            except StaleRowError as stale:
+                try:
+                    expected = self._own_version(entity, await self.get(*key), key, expected)
+                except (ConflictError, NotFoundError) as error:
+                    raise self._transaction.fail(error) if stale.has_written else error from None
+
+    def _lost_row(self) -> MeshStorageError:
+        message = f"another transaction changed or deleted a row during this write of {self._model.name}; retry"
+        return self._transaction.fail(ConflictError(message, retryable=True))
+
+    # The fast path
+
+    async def _add_directly(self, entities: list[M], held: list[dict[str, Any]]) -> list[M]:
+        objects = objects_of(self._model)
+        originals: Originals = {}
+        rows = await _by_turns(len(held), lambda part: objects.new(held[part], originals))
+        with self._transaction.apart(entities):
+            stored = await self._insert(rows)
+        if len(entities) <= _TURN:
+            return self._take(entities, stored, originals, is_added=True)
+
+        def take(part: slice) -> list[M]:
+            return self._take(entities[part], stored[part], originals, is_added=True)
+
+        # As a part of the statement: if it is cancelled half-way, the unit of work can only be rolled back.
+        return await self._transaction.perform(_by_turns, len(entities), take)
+
+    async def _put_directly(
+        self, entities: list[M], held: list[dict[str, Any]], by: Names, *, nulls_count: bool
+    ) -> list[M]:
+        rows = objects_of(self._model).identified(held, by, nulls_count=nulls_count)
+        originals: Originals = {}
+        self._transaction.keep_together()
+        with self._transaction.apart(entities):
+            stored = await self._put(held, rows, by, originals)
+        return self._take(entities, [stored[number] for number in range(len(entities))], originals)
 
     async def _write(self, statement: Bound, rows: Sequence[Sent]) -> list[Row]:
         """Execute a statement that sends these rows; if the server rejects a value, name its attribute."""
@@ -151,7 +305,9 @@ class AsyncModelRepository(AsyncModelReader[M]):
             raise self._transaction.fail(MeshStorageError(f"a trigger or a rule has left out a {self._model.name}"))
         return stored
 
-    async def _put(self, held: list[dict[str, Any]], rows: list[Sent], by: Names) -> dict[int, Row]:
+    async def _put(
+        self, held: list[dict[str, Any]], rows: list[Sent], by: Names, originals: Originals
+    ) -> dict[int, Row]:
         """Replace the rows that are there and add the others; return all by their numbers.
 
         Not by ON CONFLICT DO UPDATE, which fails now and then if two add the same row and it has a second unique key.
@@ -161,8 +317,8 @@ class AsyncModelRepository(AsyncModelReader[M]):
         for number, row in enumerate(rows):
             alike[(*row, *(row[name] is None for name in by)) if row else None].append(number)
         keyless = alike.pop(None, [])
-        added = await self._insert(objects.new([held[number] for number in keyless], as_held=True))
-        stored = dict(zip(keyless, added, strict=True))
+        keyless_rows = objects.new([held[number] for number in keyless], originals, as_held=True)
+        stored: dict[int, Row] = {}
         groups = [numbers for _, numbers in sorted(alike.items(), key=repr)]
         keys = {number: objects.canonical_key(row, by) for number, row in enumerate(rows) if row}
         is_locked = False
@@ -174,15 +330,21 @@ class AsyncModelRepository(AsyncModelReader[M]):
                 await self._transaction.fetch_all(*objects.sql.lock_keys([keys[number] for number in new]))
                 is_locked = True
                 continue
-            sent = objects.new([held[number] for number in new], as_held=True)
-            sent = [row | {name: rows[number][name] for name in by} for row, number in zip(sent, new, strict=True)]
+            # All defaults are computed before the first write, because one of them may turn out to need a Session.
+            for number in keys:
+                originals.pop(id(held[number]), None)  # of an insert that a concurrent transaction has won
+            renewed = {number: objects.renewed(held[number], rows[number], originals) for number in differing}
+            sent = [objects.new_with_key(held[number], rows[number], by, originals) for number in new]
             # In the last round, the server reports which constraint is violated.
             skips = left > 0 and deferrable is not Deferrable.KEY
+            if keyless_rows:
+                stored |= zip(keyless, await self._insert(keyless_rows), strict=True)
+                keyless_rows = []
             added = await self._insert(sent, skip_existing=skips, by=by if deferrable else ())
             if len(added) == len(new):
                 stored |= zip(new, added, strict=True)
                 for numbers in groups:
-                    changes = {n: objects.renewed(held[n], differing[n]) | rows[n] for n in numbers if n in differing}
+                    changes = {n: renewed[n] | rows[n] for n in numbers if n in differing}
                     if changes:
                         listed, sent = [*changes], [*changes.values()]
                         replace = objects.sql.replace(sent, by, [differing[number] for number in changes])
@@ -220,10 +382,10 @@ class AsyncModelRepository(AsyncModelReader[M]):
             raise self._transaction.fail(objects.duplicate_key(by))
         return differing, deferrable
 
-    def _take(self, entities: list[M], rows: list[Row], *, is_added: bool = False) -> list[M]:
+    def _take(self, entities: list[M], rows: list[Row], originals: Originals, *, is_added: bool = False) -> list[M]:
         objects, writes = objects_of(self._model), self._transaction.writes
         for entity, row in zip(entities, self._model.read(rows), strict=True):
-            objects.take(entity, row, writes, is_added=is_added)
+            objects.take(entity, row, writes, originals, is_added=is_added)
         return entities
 
     def _own_version(self, entity: M, stored: M, key: list[Any], expected: object) -> Any:
@@ -232,7 +394,7 @@ class AsyncModelRepository(AsyncModelReader[M]):
         Raises:
             ConflictError: Somebody has changed what it holds.
         """
-        name, version = self._model.name, objects_of(self._model).columns.version
+        name, version = self._model.name, objects_of(model_of(type(stored))).columns.version
         described = f"the {name} {self._model.describe_key(key)}"
         actual: Any = version and getattr(stored, version)
         if expected is None or actual == expected:

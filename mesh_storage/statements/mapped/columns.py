@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Mapping
-from typing import Any, NamedTuple, TypeAlias, cast
+from functools import cached_property
+from typing import Any, TypeAlias, cast
 
 import sqlalchemy as sa
 
@@ -15,33 +16,21 @@ from mesh_storage.statements.mapped.model import Model
 Names: TypeAlias = tuple[str, ...]
 
 
-class Context(NamedTuple):
-    """What SQLAlchemy gives to a default that asks for the other values of its row."""
-
-    columns: Mapping[str, sa.Column[Any]]
-    values: Mapping[str, Any]
-
-    def get_current_parameters(self, *_: object, **__: object) -> dict[str, Any]:
-        """Return them by their columns."""
-        constants: dict[str, Any] = {
-            name: getattr(each.default, "arg", None) for name, each in self.columns.items() if _has_constant(each)
-        }
-        return {column.key: self.values.get(name, constants.get(name)) for name, column in self.columns.items()}
-
-    @property
-    def current_parameters(self) -> dict[str, Any]:
-        """The same."""
-        return self.get_current_parameters()
+def takes_context(default: Any) -> bool:
+    """Return whether a column's default needs the execution context. SQLAlchemy wraps a function without arguments."""
+    if default is None or not default.is_callable:
+        return False
+    return getattr(getattr(default.arg, "__code__", None), "co_filename", None) != sa.sql.schema.__file__
 
 
 class Setters:
     """SQLAlchemy's defaults of some attributes, for a new row or for an update."""
 
     def __init__(self, defaults: Mapping[str, Any]) -> None:
-        self.in_python: dict[str, Callable[[Context], Any]] = {}
+        self.in_python: dict[str, Callable[[None], Any]] = {}
         self.in_sql: dict[str, Any] = {}
         for name, default in defaults.items():
-            if default is None or (default.is_sequence and default.optional):
+            if default is None or takes_context(default) or (default.is_sequence and default.optional):
                 continue
             if default.is_sequence or default.is_clause_element:
                 self.in_sql[name] = default.next_value() if default.is_sequence else default.arg
@@ -65,9 +54,12 @@ class Columns:
         self.version = next(iter(named({mapper.version_id_col}.__contains__)), None)
         if self.version is not None and (mapper.version_id_generator or self.version in self.ours):
             fixed.add(self.version)
-            self._count(self.version, mapper.version_id_generator)
-        for name in named({mapper.polymorphic_on}.__contains__):
-            self.defaults.in_python[name] = _always(mapper.polymorphic_identity)
+            if model.counts_versions:  # the server counts, so that the version is new whichever is stored
+                self.defaults.in_python[self.version] = _always(1)
+                self.renewed.in_sql[self.version] = columns[self.version] + sa.literal_column("1")
+        self.fixed = fixed
+        """The attributes whose values the caller cannot choose."""
+        self.decorated = {name for name, values in model.values.items() if values.is_decorated}
         self.writable = columns.keys() - fixed
         self.json_nulls = named(lambda each: each.type.should_evaluate_none)
         """Those in which None is a value, and not NULL."""
@@ -84,20 +76,33 @@ class Columns:
         by_server = named(lambda each: each.server_default is not None or each is model.table.autoincrement_column)
         self.generated = {*fixed, *by_server, *self.defaults.in_sql} - self.defaults.in_python.keys()
         """What the database gives to a new row that lacks it."""
-        self.constants = {name: _constant(model, name) for name in self.writable & named(_has_constant)}
-        """The SQL of the defaults that are always the same, which are not sent for each row."""
-        self.fallbacks = (
-            self.defaults.in_sql
-            | self.constants
-            | {
-                name: sa.cast(_as_sql(each.server_default.arg), each.type)
-                for name, each in columns.items()
-                if isinstance(each.server_default, sa.DefaultClause) and each.default is None
-            }
+        self.constant_names = (self.writable & named(_has_constant)) - self.decorated
+        """The attributes whose default is always the same, and so is not sent for each row."""
+        self._server_defaults = {
+            name: sa.cast(_as_sql(each.server_default.arg), each.type)
+            for name, each in columns.items()
+            if name in self.ours and isinstance(each.server_default, sa.DefaultClause) and each.default is None
+        }
+        self.counted = self.generated - self._server_defaults.keys() - fixed
+        """The attributes whose default only the server knows. One statement has a value for all of its rows or none."""
+        self.null_if_missing = (self.writable - self.ours - self.json_nulls - {*model.keys}) & named(
+            lambda each: each.default is None and each.server_default is None
         )
-        """The SQL of all defaults that the model says, for a statement in which some rows have a value."""
-        self.counted = self.generated - self.fallbacks.keys() - fixed
-        """Those whose default the server alone knows, as with a key that it counts."""
+        """The attributes for which a Session sends None if a new object has no value."""
+
+    @cached_property
+    def constants(self) -> dict[str, Any]:
+        """The SQL of the defaults in `constant_names`.
+
+        Raises:
+            InvalidInputError: A default is not of its column's type.
+        """
+        return {name: _constant(self._model, name) for name in self.constant_names}
+
+    @cached_property
+    def fallbacks(self) -> dict[str, Any]:
+        """The SQL of the defaults that are known exactly, for a statement in which only some rows have a value."""
+        return self.constants | self._server_defaults
 
     def unique(self, by: Iterable[Any] | None) -> tuple[Names, bool]:
         """Return the attributes by which rows are told apart, and whether None counts as a value in them.
@@ -111,23 +116,16 @@ class Columns:
         attributes = checks.many("by", [by] if hasattr(by, "__clause_element__") else by)
         names = [each.key if issubclass(model.model, getattr(each, "class_", type)) else "" for each in attributes]
         columns = {model.columns.get(name) for name in names}
-        declared: list[Any] = [*model.table.constraints, *model.table.indexes]
-        keys = [each for each in declared if _is_unique(each) and columns.issuperset(each.columns)]
+        tables: list[Any] = [each for each in model.mapper.tables if isinstance(each, sa.Table)]
+        declared = [each for table in tables for each in (*table.constraints, *table.indexes)]
+        mapped = {column for name in names if name in model.columns for column in model.mapper.attrs[name].columns}
+        keys = [each for each in declared if _is_unique(each) and mapped.issuperset(each.columns)]
         if None in columns or not keys:
             raise InvalidInputError(
                 f"by must be attributes of {model.name} that its model declares to be unique together", field="by"
             )
         nulls_count = any(each.dialect_kwargs.get("postgresql_nulls_not_distinct") for each in keys)
         return tuple(dict.fromkeys(names)), nulls_count
-
-    def _count(self, version: str, generator: Any) -> None:
-        """Let each write give a new version; the server counts, so that it is new whichever is there."""
-        if generator:
-            self.defaults.in_python[version] = lambda _: generator(None)
-            if isinstance(self._model.columns[version].type, sa.Integer) and (generator(1), generator(9)) == (2, 10):
-                self.renewed.in_sql[version] = self._model.columns[version] + sa.literal_column("1")
-            else:
-                self.renewed.in_python[version] = lambda context: generator(context.values.get(version))
 
 
 def _as_sql(default: Any) -> Any:
@@ -143,7 +141,7 @@ def _constant(model: Model[Any], name: str) -> Any:
     return values.received(sa.literal(values.send(default.arg), values.sent_as))
 
 
-def _always(value: object) -> Callable[[Context], Any]:
+def _always(value: object) -> Callable[[None], Any]:
     return lambda _: value
 
 

@@ -18,8 +18,7 @@ from sqlalchemy.sql.expression import Grouping
 from mesh_storage.errors import InvalidInputError
 from mesh_storage.postgres.statement import IDENTITIES, Row
 from mesh_storage.statements import pages
-from mesh_storage.statements.loading import M
-from mesh_storage.statements.mapped.model import Model
+from mesh_storage.statements.mapped.model import ForUpdate, M, Model
 from mesh_storage.statements.mapped.names import internal
 from mesh_storage.statements.mapped.queries import Bound, Expressions, Query, Rows, form_of, with_arrays
 from mesh_storage.statements.mapped.values import stored_type
@@ -78,6 +77,11 @@ def _key(element: Any) -> _Key:
     while getattr(element, "modifier", None) in _MODIFIERS or issubclass(element.__class__, sa.Label):
         modifiers.append(getattr(element, "modifier", None))
         element = element.element
+    return _Key(element, operators.desc_op in modifiers, operators.nulls_first_op in modifiers)
+
+
+def _check_continuable(element: Any) -> None:
+    """Reject a term of an order that a later page could not continue from."""
     kind = stored_type(element.type)
     parts: list[Any] = list(visitors.iterate(element))
     if (
@@ -95,10 +99,26 @@ def _key(element: Any) -> _Key:
             "that can be compared and have the same value in every statement",
             field="order_by",
         )
-    return _Key(element, operators.desc_op in modifiers, operators.nulls_first_op in modifiers)
 
 
-def _ranges(keys: Sequence[_Key], place: Place | None) -> Iterator[tuple[list[Any], int]]:
+def _places(keys: Sequence[_Key]) -> list[Any]:
+    return [sa.cast(key.element, sa.Text).label(internal("place", number)) for number, key in enumerate(keys)]
+
+
+def _place_value(number: int, value: str, *, bound: bool) -> Any:
+    """Return a parameter without a type, which the server reads as the type of the term that it is compared with."""
+    name = internal("place", number)
+    parameter = sa.text(f":{name}")
+    return parameter.bindparams(sa.bindparam(name, value, type_=_Untyped())) if bound else parameter
+
+
+class _Untyped(sa.types.UserDefinedType[Any]):
+    """A type for which SQLAlchemy neither converts a value nor renders a cast."""
+
+    cache_ok = True
+
+
+def _ranges(keys: Sequence[_Key], place: Place | None, *, bound: bool = False) -> Iterator[tuple[list[Any], int]]:
     """Yield all that is behind a place in ranges that an index finds at once, which it would not if they were one OR.
 
     Each is its conditions, and the number of keys that are NULL in all of its rows or in none.
@@ -111,7 +131,7 @@ def _ranges(keys: Sequence[_Key], place: Place | None) -> Iterator[tuple[list[An
             halves = [first.null(operators.is_not), first.null()]
             yield from (([half], 1) for half in (halves[::-1] if first.nulls_first else halves))
         return
-    values = [None if value is None else sa.text(f":{internal('place', number)}") for number, value in enumerate(place)]
+    values = [None if value is None else _place_value(number, value, bound=bound) for number, value in enumerate(place)]
     if all(key.descending == first.descending and not key.nullable for key in keys):
         row = _Key(sa.tuple_(*(key.element for key in keys)), first.descending, nulls_first=True)
         yield row.behind(sa.tuple_(*values)), 0
@@ -127,15 +147,28 @@ def _ranges(keys: Sequence[_Key], place: Place | None) -> Iterator[tuple[list[An
 class Listing(Generic[M]):
     """The objects that match some criteria, in an order that ends with the primary key."""
 
-    def __init__(self, model: Model[M], criteria: Iterable[Any], order_by: Any, selected: Rows | None = None) -> None:
+    def __init__(
+        self,
+        model: Model[M],
+        criteria: Iterable[Any],
+        order_by: Any,
+        selected: Rows | None = None,
+        *,
+        is_paged: bool = True,
+    ) -> None:
         """Check what is given; `selected` are the rows, if they are joined with others.
+
+        If the listing is not `is_paged`, it is read in one statement, so its order need not be repeatable.
 
         Raises:
             InvalidInputError: Criteria are none, or the order cannot be continued.
         """
-        self._model, self._selected = model, model.selected if selected is None else selected
+        self.model, self._selected = model, model.selected if selected is None else selected
+        self._is_paged = is_paged
         self._expressions = expressions = Expressions(criteria, order_by)
-        self._width, self._order, values, self._pages = expressions.kept((model, self._selected), self._describe)
+        self._width, self._order, values, self._pages = expressions.kept(
+            (model, self._selected, is_paged), self._describe
+        )
         if values:  # to order by another member of a document is another order
             self._order += repr([each.effective_value for each in expressions.form.bindparams[:values]])
         self._is_by_text = self._width == 1 and not expressions.order and isinstance(model.ties[0].type, sa.Text)
@@ -144,10 +177,38 @@ class Listing(Generic[M]):
         """Return the statement of the rows behind a place, each of which ends with its own."""
         kind = self._purpose(), place and tuple(value is None for value in place)
         query = self._pages.get(kind) or self._pages.setdefault(
-            kind, self._model.query(self._page(place), self._expressions.form)
+            kind, self.model.query(self._page(place), self._expressions.form)
         )
         places = {internal("place", number): value for number, value in enumerate(place or ())}
         return query.bound({**places, LIMIT.key: limit, IDENTITIES: None}, self._expressions.form)
+
+    def rows(self, limit: int | None, for_update: ForUpdate, *, is_ordered: bool = True) -> Bound:
+        """Return the statement of the first `limit` rows, or of all rows."""
+        kind, form = ("rows", limit is None, for_update, is_ordered), self._expressions.form
+        if kind not in self._pages:
+            rows = self._selected.where(*self._expressions.conditions(self._selected))
+            rows = rows.order_by(*(key.ordered(has_nulls=True) for key in self._keys() if is_ordered))
+            self._pages[kind] = self.model.reading(rows if limit is None else rows.limit(LIMIT), form, for_update)
+        return self._pages[kind].bound({LIMIT.key: limit, IDENTITIES: None}, form)
+
+    def entities(self, *, is_ordered: bool = True) -> Rows:
+        """Return the query for a Session that selects all objects."""
+        keys = self._keys(self.model.key_attributes) if is_ordered else ()
+        return self._matching_entities().order_by(*(key.ordered(has_nulls=True) for key in keys))
+
+    def entity_ranges(self, place: Place | None) -> Iterator[Rows]:
+        """Yield the consecutive queries for a Session that select the objects after a place, each with its place."""
+        keys = self._keys(self.model.key_attributes)
+        rows = self._matching_entities().add_columns(*_places(keys))
+        for within, decided in _ranges(keys, place, bound=True):
+            order = [key.ordered(has_nulls=number >= decided) for number, key in enumerate(keys)]
+            yield rows.where(*within).order_by(*order)
+
+    def _matching_entities(self) -> Rows:
+        return self._entities().where(*self._expressions.for_session(self._entities()))
+
+    def _entities(self) -> Rows:
+        return self.model.entities
 
     def place(self, row: Row) -> Place:
         return row[-self._width :]
@@ -173,7 +234,7 @@ class Listing(Generic[M]):
         return place
 
     def _is_plain(self) -> bool:
-        return self._is_by_text and self._model.is_binary
+        return self._is_by_text and self.model.is_binary
 
     def _accepted_marks(self, place: Place) -> list[str]:
         return [self._mark(place)]
@@ -186,24 +247,25 @@ class Listing(Generic[M]):
     def _purpose(self) -> object:
         return "page"
 
-    def _keys(self) -> list[_Key]:
+    def _keys(self, ties: Sequence[Any] = ()) -> list[_Key]:
         keys = [_key(with_arrays(each)) for each in self._expressions.order]
         named, descending = {key.element for key in keys}, bool(keys) and keys[-1].descending
-        return keys + [_Key(column, descending) for column in self._model.ties if column not in named]
+        return keys + [_Key(column, descending) for column in ties or self.model.ties if column not in named]
 
     def _describe(self) -> tuple[int, str, int, dict[object, Query]]:
         """Return the number of keys, the order in words, the number of values in it, and room for its statements."""
         keys, form = self._keys(), self._expressions.form and form_of(self._expressions.order)
-        self._expressions.conditions(self._selected)
+        for key in keys[: len(self._expressions.order)] if self._is_paged else ():
+            _check_continuable(key.element)
+        self._expressions.conditions(self._selected if self.model.mapper.polymorphic_on is None else self._entities())
         words = repr([(str(key.element), key.descending, key.nulls_first) for key in keys])
         return len(keys), words, len(form.bindparams) if form else 0, {}
 
     def _page(self, place: Place | None) -> Any:
         keys, conditions = self._keys(), self._expressions.conditions(self._selected)
-        places = [sa.cast(key.element, sa.Text).label(internal("place", number)) for number, key in enumerate(keys)]
         parts = [
             self._part(
-                self._selected.add_columns(*places).where(*within),
+                self._selected.add_columns(*_places(keys)).where(*within),
                 conditions,
                 [key.ordered(has_nulls=number >= decided) for number, key in enumerate(keys)],
             )

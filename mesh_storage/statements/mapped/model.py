@@ -4,60 +4,108 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Sequence
 from functools import cache, cached_property
-from typing import Any, Generic
+from typing import Any, Generic, Literal, TypeAlias, TypeVar, cast
 from uuid import UUID
 
 import sqlalchemy as sa
 from sqlalchemy.dialects.postgresql import CITEXT
 from sqlalchemy.orm import Mapper
+from sqlalchemy.orm.attributes import instance_state
 from sqlalchemy.sql import visitors
 
 from mesh_storage.errors import InvalidInputError, NotFoundError
-from mesh_storage.models.base import Base
-from mesh_storage.models.mapping import OURS, deferred_names, public_name, table_of
+from mesh_storage.models.mapping import OURS, REGISTRIES, deferred_names, public_name, unlisted
 from mesh_storage.models.writes import Writes
 from mesh_storage.postgres import documents
-from mesh_storage.postgres.statement import IDENTITIES, IdentitiesOf, Identity, Row
+from mesh_storage.postgres.statement import IDENTITIES, IdentitiesOf, Identity, Row, Statement
 from mesh_storage.statements import checks
-from mesh_storage.statements.loading import Loader, M
+from mesh_storage.statements.loading import Loader
+from mesh_storage.statements.mapped.fast_types import has_fast_type
 from mesh_storage.statements.mapped.names import internal
 from mesh_storage.statements.mapped.queries import Bound, Expressions, Query, Rows, kept
 from mesh_storage.statements.mapped.values import Values, reader, stored_type
 
+M = TypeVar("M")
 _FIRST_KEY = internal("key", 0)
 
 
-class Model(Generic[M]):
-    """A class that is mapped to one table."""
+ForUpdate: TypeAlias = bool | Literal["skip_locked"]
+"""Whether a read locks its rows until the transaction ends; `"skip_locked"` leaves out the rows that are locked."""
 
-    def __init__(self, model: type[M]) -> None:
-        self.model, self.name = model, model.__name__
-        self.mapper: Mapper[Any] = model.__mapper__
-        self.mapper.registry.configure()
-        self.table = table_of(model)
-        mapped: dict[str, Any] = {each.key: each.columns[0] for each in self.mapper.column_attrs}
+
+class Model(Generic[M]):
+    """A mapped class. The statements are those of the fast path, which serves only classes with one table."""
+
+    def __init__(self, model: type[M], mapper: Mapper[Any]) -> None:
+        self.model, self.name, self.mapper = model, model.__name__, mapper
+        mapper.registry.configure(cascade=True)
+        REGISTRIES.add(mapper.registry)
+        self.table: Any = mapper.local_table if isinstance(mapper.local_table, sa.Table) else mapper.tables[0]
+        mapped: dict[str, Any] = {each.key: each.columns[0] for each in mapper.column_attrs}
         self.columns: dict[str, sa.Column[Any]] = {
-            name: column for name, column in mapped.items() if self.table.c.contains_column(column)
+            name: column
+            for name, column in mapped.items()
+            if any(table.c.contains_column(column) for table in (mapper.persist_selectable, *mapper.tables))
         }
-        """The columns of its table, by the names of their attributes."""
-        self._read = self.columns | mapped  # behind these, what `column_property` computes
-        self._computed = [name for name in mapped if name not in self.columns]
-        self.unlisted = deferred_names(model)
-        self.keys = tuple(self.mapper.get_property_by_column(column).key for column in self.mapper.primary_key)
+        """The columns of its tables, by the names of their attributes."""
+        self.computed = {name: each for name, each in mapped.items() if name not in self.columns}
+        """The expressions of its `column_property` attributes."""
+        self._read = self.columns | self.computed
+        self.unlisted = deferred_names(cast("Any", model))
+        self.keys = tuple(mapper.get_property_by_column(column).key for column in mapper.primary_key)
         self.ties: list[sa.Column[Any]] = [self.columns[name] for name in self.keys]
         """What tells rows apart that are equal in an order."""
         self.values = {name: _values(f"{self.name}.{public_name(name)}", each) for name, each in self.columns.items()}
+        self.checked_columns = {name for name, each in self.columns.items() if has_fast_type(each.type)}
+        """The attributes whose values the library can check."""
         self._keys = [_values(f"{self.name}.{name}", self.columns[name], is_key=True) for name in self.keys]
         self.documents = [name for name, each in self.columns.items() if documents.is_one(stored_type(each.type))]
         """The attributes whose values can be changed in place."""
+        self.python_defaults = {name for name, each in self.columns.items() if _has_python_default(each)}
+        generator = mapper.version_id_generator if mapper.version_id_col is not None else None
+        self.counts_versions = getattr(generator, "__module__", "").startswith("sqlalchemy.")
+        """Whether the model has a version column with SQLAlchemy's own counter."""
         # Of a service's columns, the server may have other types than the model, which psycopg reads as text alone.
         self.is_binary = not self.documents and OURS.issuperset(self._read.values())
-        readers = [] if self.is_binary else [reader(each.type) for each in self._read.values()]
-        self._readers = [(number, read) for number, read in enumerate(readers) if read is not None]
-        self.selected: Rows = sa.select(*self._read.values()).select_from(self.table)
+        self.selected: Rows = sa.select(*self._read.values()).select_from(mapper.persist_selectable)
         """All its rows."""
-        if self.mapper.polymorphic_on is not None:
-            self.selected = self.selected.where(self.mapper.polymorphic_on == self.mapper.polymorphic_identity)
+        self.entities: Rows = sa.select(cast("Any", model))
+        """All its objects, for a Session."""
+        tables = frozenset(table.name for each in mapper.self_and_descendants for table in each.tables)
+        self.read_footprint, self.write_footprint = (_footprint(tables, writes=each) for each in (False, True))
+        """Stand for the statements of a Session, where the tables or the kind of a statement matter."""
+
+    @cached_property
+    def _readers(self) -> list[tuple[int, Callable[[Any], Any]]]:
+        readers = [] if self.is_binary else [reader(each.type) for each in self._read.values()]
+        return [(number, read) for number, read in enumerate(readers) if read is not None]
+
+    @cached_property
+    def key_attributes(self) -> list[Any]:
+        """The primary key as ORM expressions, which a Session adapts to a polymorphic query."""
+        return [getattr(self.model, name).__clause_element__() for name in self.keys]
+
+    def lock(self, for_update: ForUpdate) -> dict[str, Any] | None:
+        """Return the arguments of `with_for_update`, or None if no lock is needed or possible."""
+        if not for_update or not isinstance(self.table, sa.Table):  # the rows of a union cannot be locked
+            return None
+        return {"of": self.mapper.primary_key[0], "skip_locked": for_update == "skip_locked"}
+
+    def locked(self, rows: Rows, for_update: ForUpdate) -> Rows:
+        lock = self.lock(for_update)
+        return rows if lock is None else rows.with_for_update(**lock)
+
+    def reading(self, rows: Rows, form: Any, for_update: ForUpdate) -> Query:
+        """Compile a query that may lock its rows."""
+        if not for_update:
+            return self.query(rows, form)
+        return self.query(self.locked(rows, for_update), form, writes=True, returned=_no_identities)
+
+    def writing(self, statement: sa.Update | sa.Delete, form: Any = None, *, returns_keys: bool) -> Query:
+        """Compile a statement that returns the keys of its rows if a session needs them."""
+        if returns_keys:
+            return self.query(statement.returning(*self.ties), form, writes=True, returned=self._identities_of_keys)
+        return self.query(statement, form, writes=True)
 
     def query(
         self,
@@ -92,6 +140,8 @@ class Model(Generic[M]):
             raise InvalidInputError(f"the key of {self.name} is ({', '.join(self.keys)})", field="key")
         if self._has_plain_key:
             return {_FIRST_KEY: self._keys[0].send(key[0]), IDENTITIES: ((key[0],),)}
+        if not self.checked_columns.issuperset(self.keys):  # only a Session can send it
+            return {}
         sent = {internal("key", number): each.send(key[number]) for number, each in enumerate(self._keys)}
         identity = tuple(map(_as_in_identity_map, (column.type for column in self.ties), sent.values()))
         return sent | {IDENTITIES: None if None in identity else (identity,)}
@@ -119,7 +169,7 @@ class Model(Generic[M]):
 
     @cached_property
     def _has_plain_key(self) -> bool:
-        return len(self.ties) == 1 and _has_one_spelling(self.ties[0].type)
+        return len(self.ties) == 1 and self.keys[0] in self.checked_columns and _has_one_spelling(self.ties[0].type)
 
     @cached_property
     def has_key(self) -> sa.ColumnElement[bool]:
@@ -134,23 +184,53 @@ class Model(Generic[M]):
         """Selects the row of a key."""
         return self.query(self.selected.where(self.has_key))
 
+    def find_locked(self, for_update: ForUpdate) -> Query:
+        """Return the statement that selects and locks the row of a key."""
+        return kept(
+            (self, "find", for_update), lambda: self.reading(self.selected.where(self.has_key), None, for_update)
+        )
+
     @cached_property
     def delete(self) -> Query:
         """Deletes the row of a key."""
-        return self._deleting(self.selected.where(self.has_key), returns_keys=not self._has_plain_key)
+        return self.writing(sa.delete(self.table).where(self.has_key), returns_keys=not self._has_plain_key)
 
     def matching(self, purpose: str, criteria: Sequence[Any]) -> Bound:
-        """Return the statement that does `find`, `count`, `delete` or `delete_returning` of the rows that match."""
+        """Return the statement that does `count`, `exists`, `delete` or `delete_returning` of the rows that match."""
         expressions = Expressions(criteria)
 
         def make() -> Query:
-            rows = self.selected.where(*expressions.conditions(self.selected))
+            conditions = expressions.conditions(self.selected)
             if purpose.startswith("delete"):
-                return self._deleting(rows, expressions.form, returns_keys=purpose == "delete_returning")
-            two = rows.limit(sa.literal_column("2"))
-            return self.query(rows.with_only_columns(sa.func.count()) if purpose == "count" else two, expressions.form)
+                delete = sa.delete(self.table).where(*conditions)
+                return self.writing(delete, expressions.form, returns_keys=purpose == "delete_returning")
+            rows = self.selected.where(*conditions)
+            if purpose == "exists":
+                return self.query(rows.with_only_columns(sa.true()).limit(sa.literal_column("1")), expressions.form)
+            return self.query(rows.with_only_columns(sa.func.count()), expressions.form)
 
         return expressions.kept((self, purpose), make).bound({IDENTITIES: None}, expressions.form)
+
+    def has_any_key(self, keys: Sequence[Sequence[Any]]) -> Any:
+        """Return the criterion for many primary keys, which are sent as one array for each column."""
+        attributes = self.key_attributes
+        if not self.checked_columns.issuperset(self.keys):
+            return sa.tuple_(*attributes).in_(keys)
+        columns = [
+            list(map(values.send, each)) for values, each in zip(self._keys, zip(*keys, strict=True), strict=True)
+        ]
+        if self._has_plain_key:
+            return attributes[0].in_(columns[0])
+        names = [internal("key", number) for number in range(len(columns))]
+        arrays = (values.array(name, sent) for values, name, sent in zip(self._keys, names, columns, strict=True))
+        given = sa.func.unnest(*arrays).table_valued(*names, name=internal("keys")).render_derived()
+        return sa.tuple_(*attributes).in_(sa.select(*map(Values.received, self._keys, given.c)))
+
+    def canonical_key(self, key: Sequence[Any]) -> Identity:
+        """Return a primary key in one spelling, so that a UUID equals its text."""
+        if self._has_plain_key or not self.checked_columns.issuperset(self.keys):
+            return tuple(key)
+        return tuple(values.canonical(values.send(value)) for values, value in zip(self._keys, key, strict=True))
 
     def named(self, name: str, **others: str) -> Bound:
         """Return the statement that finds rows by their name, and by the values of other attributes."""
@@ -176,24 +256,29 @@ class Model(Generic[M]):
         if not rows:
             return iter(())
         entities = self._loader(min(len(rows[0]), len(self._read))).many_of_values(self.read(rows))
-        return map(self._loaded, entities) if self.documents or self._computed or self._listens("load") else entities
+        return map(self._loaded, entities) if self.documents or self.computed or self._listens("load") else entities
 
     def one(self, row: Row) -> M:
         return self._loader(len(row)).of_values(row) if self.is_binary else next(self.load([row]))
 
     def note_stored(self, entity: M, writes: Writes) -> None:
-        """Note that an object is as it is stored; tell composites and mutable types, which wrap its values."""
-        if self._listens("refresh"):
-            self.mapper.class_manager.dispatch.refresh(sa.inspect(entity), None, None)
+        """Note that the fast path has written an object."""
         if self.documents:
             writes.before.append(self._note_documents(entity))
-        for name in self._computed:
+        for name in self.computed:
             vars(entity).pop(name, None)
         self._lacks_computed(entity)
 
+    def note_loaded(self, entity: M) -> Callable[[], Any] | None:
+        """Note that a Session has loaded or written an object, and return a function that undoes the note."""
+        held = vars(entity)
+        for name in self.unlisted & held.keys():
+            setattr(entity, unlisted(name), held.pop(name))
+        return self._note_documents(entity) if self.documents else None
+
     def _loaded(self, entity: M) -> M:
         if self._listens("load"):
-            self.mapper.class_manager.dispatch.load(sa.inspect(entity), None)
+            self.mapper.class_manager.dispatch.load(instance_state(entity), None)
         if self.documents:
             self._note_documents(entity)
         self._lacks_computed(entity)
@@ -204,23 +289,31 @@ class Model(Generic[M]):
 
     def _lacks_computed(self, entity: M) -> None:
         """Let what a `column_property` computes raise where it was not read: it would be None."""
-        if self._computed and self._computed[0] not in vars(entity):
-            sa.inspect(entity).expired_attributes.update(self._computed)
+        if self.computed and next(iter(self.computed)) not in vars(entity):
+            instance_state(entity).expired_attributes.update(self.computed)
 
     def _listens(self, event: str) -> bool:
-        """Return whether a service's model has listeners: only for them is the state of an object made at once."""
+        """Return whether a model has listeners. A repository then uses a Session, but a watch or a mirror does not."""
         return not self.is_binary and bool(getattr(self.mapper.class_manager.dispatch, event))
 
     @cache  # noqa: B019 - a model lives as long as the process
     def _loader(self, width: int) -> Loader[M]:
         return Loader(self.model, tuple(self._read)[:width])
 
-    def _deleting(self, rows: Rows, form: Any = None, *, returns_keys: bool) -> Query:
-        assert rows.whereclause is not None, "there is a key or a criterion"
-        delete = sa.delete(self.table).where(rows.whereclause)
-        if returns_keys:
-            return self.query(delete.returning(*self.ties), form, writes=True, returned=self._identities_of_keys)
-        return self.query(delete, form, writes=True)
+
+def _footprint(tables: frozenset[str], *, writes: bool) -> Statement:
+    statement = Statement("")
+    statement.tables, statement.writes, statement.is_callers = tables, writes, True
+    return statement
+
+
+def _no_identities(_: Sequence[Row]) -> list[Identity]:
+    return []
+
+
+def _has_python_default(column: Any) -> bool:
+    default = getattr(column, "default", None)
+    return default is not None and (default.is_scalar or default.is_callable)
 
 
 def _has_one_spelling(kind: sa.types.TypeEngine[Any]) -> bool:
@@ -239,7 +332,7 @@ def _as_in_identity_map(kind: sa.types.TypeEngine[Any], sent: Any) -> Any:
 def _values(field: str, column: sa.Column[Any], *, is_key: bool = False) -> Values:
     check = checks.of_key if is_key else checks.of_column
     is_json = isinstance(column.type, sa.JSON)
-    return Values(field, column.type, check(field, column) if column in OURS and not is_json else None)
+    return Values(field, column, check(field, column) if column in OURS and not is_json else None)
 
 
 _MODELS: dict[object, Model[Any]] = {}
@@ -249,21 +342,15 @@ def model_of(model: type[M]) -> Model[M]:
     """Return what is known of a class.
 
     Raises:
-        InvalidInputError: It is not mapped on `Base`, or not to one table with a key.
+        InvalidInputError: The argument is not a mapped class.
     """
     anything: Any = model
     known = _MODELS.get(model) if isinstance(anything, type) else None
     if known is not None:
         return known
-    name = anything.__name__ if isinstance(anything, type) else f"this {type(anything).__name__}"
-    if not isinstance(anything, type) or not issubclass(anything, Base):
-        reason = "is no class that derives from mesh_storage.models.Base"
-    elif "__mapper__" not in vars(model):
-        reason = "is not mapped: it needs a __tablename__ and a primary key"
-    elif not isinstance(model.__mapper__.persist_selectable, sa.Table):
-        reason = "is mapped to more than one table: let it refer to the other by a foreign key, or use uow.session"
-    elif model.__mapper__.polymorphic_on is not None and len(model.__mapper__.self_and_descendants) > 1:
-        reason = "stands for several classes: use the repository of each, or uow.session"
-    else:
-        return _MODELS.setdefault(model, Model(model))
-    raise InvalidInputError(f"{name} {reason}", field="model")
+    if not isinstance(anything, type):
+        raise InvalidInputError(f"model must be a mapped class, not a {type(anything).__name__}", field="model")
+    mapper: Any = sa.inspect(model, raiseerr=False)
+    if mapper is None or mapper.class_ is not model:
+        raise InvalidInputError(f"{model.__name__} is not mapped: it needs a table and a primary key", field="model")
+    return _MODELS.setdefault(model, Model(model, mapper))

@@ -1,32 +1,54 @@
 """The caller's objects in a write: which of their values are sent, and what they get back.
 
-They are written as a session would, except that None stands for the default in our own columns at an update too.
+The fast path and the Session fallback share these rules. In a library column, None always stands for the default.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from functools import cache
-from typing import Any, Generic, TypeVar
+from typing import Any, Generic, TypeAlias, TypeVar
 
 import sqlalchemy as sa
-from sqlalchemy.orm import make_transient
+from sqlalchemy.orm import InstanceState, make_transient
 from sqlalchemy.orm.attributes import set_committed_value
 
 from mesh_storage.errors import InvalidInputError
+from mesh_storage.models.base import Base
 from mesh_storage.models.mapping import unlisted
 from mesh_storage.models.writes import Writes, mark_written
 from mesh_storage.postgres import documents
 from mesh_storage.postgres.sizes import check_nested_size
 from mesh_storage.statements import checks
 from mesh_storage.statements.aggregates import attributes_of, values_of
-from mesh_storage.statements.loading import M
-from mesh_storage.statements.mapped.columns import Columns, Context, Names
-from mesh_storage.statements.mapped.model import Model
+from mesh_storage.statements.mapped.columns import Columns, Names
+from mesh_storage.statements.mapped.model import M, Model
+from mesh_storage.statements.mapped.values import is_sql
 from mesh_storage.statements.mapped.writing import Sent, Writing
 
 T = TypeVar("T")
 _STATE = "_sa_instance_state"
+Originals: TypeAlias = dict[int, dict[str, Any]]
+"""By the `id` of an object's `__dict__`, the values that were given to `TypeDecorator`s. The object keeps those."""
+
+
+class DefaultNeedsSessionError(Exception):
+    """A Python default of the model returned a value that only a Session converts to its column's type."""
+
+
+def changed_relationships(held: Mapping[str, Any]) -> list[str]:
+    """Return the relationships that the caller has set on an object, unless its session takes care of them."""
+    state = held.get(_STATE)
+    if state is None or (state.has_identity and state.session is not None):
+        return []
+    return [
+        each.key
+        for each in state.mapper.relationships
+        if each.key in held
+        and each.key in state.committed_state
+        and not each.viewonly
+        and (state.has_identity or (held[each.key] is not None and (not each.uselist or len(held[each.key]))))
+    ]
 
 
 class Objects(Generic[M]):
@@ -44,14 +66,20 @@ class Objects(Generic[M]):
         ]
         self._replaced = model.columns.keys() - self.columns.kept - self.columns.overwritten
         self._made = {
-            name: each for name, each in self.columns.defaults.in_python.items() if name not in self.columns.constants
+            name: each
+            for name, each in self.columns.defaults.in_python.items()
+            if name not in self.columns.constant_names
         }
+        self._decorated_nulls = dict.fromkeys(self.columns.decorated & self.columns.null_if_missing)
+        self.explicit_nulls = self._nulls - self.columns.ours
+        """The attributes in which `put` stores None as NULL, even if they have a default."""
+        self._sent_as_null = self._nulls - self.columns.decorated
 
-    def checked(self, entities: list[M], *, are_new: bool) -> list[dict[str, Any]]:
+    def checked(self, entities: list[M]) -> list[dict[str, Any]]:
         """Return what each object holds.
 
         Raises:
-            InvalidInputError: One is of another class, is there twice, or was given related objects.
+            InvalidInputError: One is of another class, is there twice, is too large, or is a shallow copy.
         """
         model = self._model
         held = attributes_of(model.model, model.name, entities)
@@ -62,68 +90,91 @@ class Objects(Generic[M]):
                 checks.check_total_size(model.values[name].field, values_of(name, held))
             for name in model.documents:
                 check_nested_size(values_of(name, held), model.values[name].field)
-        for name in set[str]().union(*held).intersection(model.mapper.relationships.keys()):
-            if any(each.get(name) if are_new else self._is_moved(each, name) for each in held):
-                raise InvalidInputError(
-                    f"{model.name}.{name} holds related objects, which repositories do not store: set the foreign "
-                    f"key, or add the {model.name} to uow.session instead",
-                    field=f"{model.name}.{name}",
-                )
+        if not issubclass(model.model, Base) and any(sa.inspect(each).obj() is not each for each in entities):
+            raise InvalidInputError(
+                f"this {model.name} is a shallow copy, which shares its state with the original; use copy.deepcopy",
+                field="entities",
+            )
         return held
 
-    def new(self, held: list[dict[str, Any]], *, as_held: bool = False) -> list[Sent]:
+    def reject_related(self, held: list[dict[str, Any]]) -> None:
+        """Reject a mesh, node or route whose relationship was set without its foreign key."""
+        for each in held if self.columns.ours else ():
+            state = each.get(_STATE)
+            for name in changed_relationships(each):
+                related = self._model.mapper.relationships[name]
+                changed = {self._model.columns.get(key) for key in state.committed_state}
+                if not state.has_identity or related.uselist or changed.isdisjoint(related.local_columns):
+                    field = f"{self._model.name}.{name}"
+                    raise InvalidInputError(
+                        f"{field} holds related objects, which this repository does not store: set the foreign key, or "
+                        f"add the {self._model.name} to uow.session instead",
+                        field=field,
+                    )
+
+    def new(self, held: list[dict[str, Any]], originals: Originals, *, as_held: bool = False) -> list[Sent]:
         """Return what is sent for new rows: with defaults for what they lack, and for None unless `as_held`."""
         columns = self.columns
-        nones = columns.json_nulls | (self._nulls - columns.ours) if as_held else columns.json_nulls
+        nones = columns.json_nulls | self.explicit_nulls if as_held else columns.json_nulls
+        # The check of a required attribute says what it must be. A TypeDecorator may turn None into a value.
+        initial, writable = dict.fromkeys(columns.required) | self._decorated_nulls, columns.writable
 
         def send(each: dict[str, Any]) -> Sent:
-            values = dict.fromkeys(columns.required)  # of which the check says what they must be
-            values |= {
-                name: each[name] for name in columns.writable & each.keys() if each[name] is not None or name in nones
+            values = initial | {
+                name: value for name, value in each.items() if name in writable and (value is not None or name in nones)
             }
-            context = Context(self._model.columns, values)
-            for name, default in self._made.items():
-                if name not in values:
-                    values[name] = default(context)
-            return self._sent(values)
+            defaults = {name: default(None) for name, default in self._made.items() if name not in values}
+            return self._sent_for(each, values, originals) | self._sent_defaults(each, defaults, originals)
 
         return self._each(send, held)
 
-    def identified(self, held: list[dict[str, Any]], by: Iterable[Any] | None) -> tuple[Names, list[Sent]]:
-        """Return the attributes of a unique key, and what is sent to replace each row: nothing if it has no such key.
+    def new_with_key(self, held: dict[str, Any], identified: Sent, by: Names, originals: Originals) -> Sent:
+        """Return what `put` sends for a new row, with the key by which it has looked for that row."""
+        (row,) = self.new([held], originals, as_held=True)
+        for name in self.columns.decorated.intersection(by):  # a default of the key has just been computed again
+            originals.get(id(held), {}).pop(name, None)
+        return row | {name: identified[name] for name in by}
+
+    def unique_key(self, held: Mapping[str, Any], names: Names) -> dict[str, Any]:
+        """Return the values by which `put` finds an object's row.
 
         Raises:
-            InvalidInputError: They are no unique key of the model, or two objects have the same.
+            InvalidInputError: One of the attributes is expired.
         """
-        keys, nulls_count = self.columns.unique(by)
+        state = held.get(_STATE)
+        if state is not None and not state.expired_attributes.isdisjoint(names):
+            raise InvalidInputError(f"this {self._model.name} is expired: let its session refresh it", field="entities")
+        return {name: self._or_default(held, name) for name in names}
+
+    def replaced_values(self, held: Mapping[str, Any]) -> dict[str, Any]:
+        """Return the values that `put` writes to an existing row."""
+        state, columns = held.get(_STATE), self.columns
+        # What is set at each write counts only where the caller has set it.
+        chosen = (columns.writable - columns.ours - columns.kept) & ({*state.committed_state} if state else set[str]())
+        names = [name for name in self._model.columns if name in held and (name in self._replaced or name in chosen)]
+        values, nones = self._as_stored(held, names), self._nulls | columns.json_nulls
+        return {name: value for name, value in values.items() if value is not None or name in nones}
+
+    def identified(self, held: list[dict[str, Any]], keys: Names, *, nulls_count: bool) -> list[Sent]:
+        """Return what is sent to replace the row of each object: nothing if the object lacks the unique key.
+
+        Raises:
+            InvalidInputError: Two objects have the same key.
+        """
 
         def send(each: dict[str, Any]) -> Sent:
-            state = each.get(_STATE)
-            if state is not None and not state.expired_attributes.isdisjoint(keys):
-                raise InvalidInputError(
-                    f"this {self._model.name} is expired: let its session refresh it", field="entities"
-                )
-            key = {name: self._or_default(each, name) for name in keys}
+            key = self.unique_key(each, keys)
             if not nulls_count and any(value is None for value in key.values()):
                 return {}
-            # What is set at each write counts only where the caller has set it.
-            chosen = (self.columns.writable - self.columns.ours - self.columns.kept) & (
-                {*state.committed_state} if state else set[str]()
-            )
-            values = self._as_stored(
-                each,
-                [name for name in self._model.columns if name in each and (name in self._replaced or name in chosen)],
-            )
-            nones = self._nulls | self.columns.json_nulls
-            return self._sent(
-                {name: value for name, value in values.items() if value is not None or name in nones} | key
-            )
+            defaults = {name: value for name, value in key.items() if each.get(name) is None}
+            given = self.replaced_values(each) | {name: key[name] for name in key.keys() - defaults.keys()}
+            return self.sent(given) | self._sent_defaults(each, defaults, {})
 
         rows = self._each(send, held)
         named = [self.canonical_key(row, keys) for row in rows if row]
         if len(set(named)) < len(named):
             raise self.duplicate_key(keys)
-        return keys, rows
+        return rows
 
     def canonical_key(self, row: Sent, keys: Names) -> tuple[Any, ...]:
         """Return the values of a unique key, in one spelling for values that are known to be equal."""
@@ -135,12 +186,12 @@ class Objects(Generic[M]):
             field="entities",
         )
 
-    def changes(self, entity: M) -> tuple[list[Any], Sent, object]:
-        """Return the key of an object, what is sent to update it, and the version that it was read in.
+    def changed_values(self, entity: M) -> dict[str, Any]:
+        """Return the values that `update` writes.
 
-        Of a service's columns that is what was changed, so that two who change different ones lose nothing.
+        Of an application's columns, only the changed ones are written, so that concurrent changes to others survive.
         """
-        model, columns, state, held = self._model, self.columns, sa.inspect(entity), vars(entity)
+        model, columns, state, held = self._model, self.columns, self._state(entity), vars(entity)
         changed = {
             name for name in state.committed_state.keys() - columns.ours if state.attrs[name].history.has_changes()
         }
@@ -150,27 +201,70 @@ class Objects(Generic[M]):
             raise InvalidInputError(f"{field} was changed, by which update finds the row; use uow.session", field=field)
         # Who knows nothing of meshes takes no node out of its own.
         left = model.unlisted | columns.overwritten | {"mesh_id"} - held.keys()
+        left |= state.expired_attributes if state.session is None else set[str]()
         ours = {name: getattr(entity, name) for name in columns.ours - left}
-        sent = self._sent(self._as_stored(held | ours, [*ours, *(changed - columns.ours) & columns.writable]))
-        sent = {name: value for name, value in sent.items() if name not in columns.kept}
-        expected = None if columns.version is None else getattr(entity, columns.version)
-        if columns.version in columns.writable and state.has_identity:  # the caller counts
-            expected = state.committed_state.get(columns.version, expected)
-        return [getattr(entity, name) for name in model.keys], sent and self.renewed(held) | sent, expected
+        values = self._as_stored(held | ours, [*ours, *(changed - columns.ours) & columns.writable])
+        self.sent({name: values[name] for name in columns.kept & ours.keys()})  # not written, but checked
+        return {name: value for name, value in values.items() if name not in columns.kept}
 
-    def renewed(self, held: dict[str, Any], stored: Sequence[Any] = ()) -> Sent:
-        """Return what is sent for the attributes that Python sets at each update; a version follows the stored one."""
-        version = {
-            name: each for name, each in zip(self._model.columns, stored, strict=False) if name == self.columns.version
-        }
-        context = Context(self._model.columns, held | version)
-        return self._sent({name: renew(context) for name, renew in self.columns.renewed.in_python.items()})
+    def key_and_version(self, entity: M) -> tuple[list[Any], object]:
+        """Return the primary key of an object, and the version in which it was read, if that is known."""
+        state, version = self._state(entity), self.columns.version
+        unloadable: Collection[str] = state.expired_attributes - state.dict.keys() if state.session is None else ()
+        key = [
+            state.identity[number] if name in unloadable and state.identity else getattr(entity, name)
+            for number, name in enumerate(self._model.keys)
+        ]
+        expected = None if version is None or version in unloadable else getattr(entity, version)
+        if version in self.columns.writable and state.has_identity:  # the caller counts
+            expected = state.committed_state.get(version, expected)
+        return key, expected
 
-    def take(self, entity: M, row: Sequence[Any], writes: Writes, *, is_added: bool) -> None:
+    def changes(self, entity: M, originals: Originals) -> Sent:
+        """Return what is sent to update an object."""
+        held = vars(entity)
+        sent = self._sent_for(held, self.changed_values(entity), originals)
+        return sent and self.renewed(held, sent, originals) | sent
+
+    def renewed(self, held: dict[str, Any], given: Collection[str], originals: Originals) -> Sent:
+        """Return what is sent for the attributes that Python sets at each update, unless they are `given`."""
+        values = {name: renew(None) for name, renew in self.columns.renewed.in_python.items() if name not in given}
+        return self._sent_defaults(held, values, originals)
+
+    def assignments(self, values: Mapping[Any, Any]) -> dict[str, Any]:
+        """Return the `values` of `update_many` by attribute name.
+
+        Raises:
+            InvalidInputError: There is no value, or a key is no attribute that `update_many` can set.
+        """
+        model, columns = self._model, self.columns
+        if not isinstance(values, Mapping) or not values:
+            raise InvalidInputError("values must map at least one attribute or name to its new value", field="values")
+        named = {self._name(attribute): value for attribute, value in values.items()}
+        if wrong := named.keys() - (columns.writable - columns.kept):
+            raise InvalidInputError(
+                f"values must be columns of {model.name}, except its primary key, its version and generated columns; "
+                f"remove {', '.join(sorted(wrong))}",
+                field="values",
+            )
+        return self._as_stored(named, named)
+
+    def _name(self, attribute: Any) -> str:
+        is_own = issubclass(self._model.model, getattr(attribute, "class_", type))
+        return str(attribute.key if is_own else attribute)
+
+    @staticmethod
+    def _state(entity: Any) -> InstanceState[Any]:
+        state: InstanceState[Any] = sa.inspect(entity)
+        return state
+
+    def take(self, entity: M, row: Sequence[Any], writes: Writes, originals: Originals, *, is_added: bool) -> None:
         """Give an object what it lacks of its stored row, and what the database has set; a rollback undoes that."""
         held, model, columns = vars(entity), self._model, self.columns
         from_row = columns.overwritten if is_added else columns.overwritten | columns.kept
         gained, before = dict(zip(model.columns, row, strict=True)), dict[str, Any]()
+        if originals:
+            gained |= originals.get(id(held), {})
         lacked = set(columns.generated if is_added else gained)
         for name, value in held.items():
             if value is not None and name in gained:
@@ -194,8 +288,24 @@ class Objects(Generic[M]):
         if not model.is_binary:
             model.note_stored(entity, writes)
 
-    def _sent(self, values: Mapping[str, Any]) -> Sent:
-        send, nulls = self._send, self._nulls
+    def _sent_for(self, held: dict[str, Any], values: Mapping[str, Any], originals: Originals) -> Sent:
+        if self.columns.decorated:
+            originals.setdefault(id(held), {}).update(
+                {name: values[name] for name in self.columns.decorated & values.keys()}
+            )
+        return self.sent(values)
+
+    def _sent_defaults(self, held: dict[str, Any], defaults: Mapping[str, Any], originals: Originals) -> Sent:
+        try:
+            if any(is_sql(value.__class__) for value in defaults.values()):
+                raise DefaultNeedsSessionError(self._model.name)
+            return self._sent_for(held, defaults, originals) if defaults else {}
+        except InvalidInputError as error:
+            raise DefaultNeedsSessionError(error.field) from error
+
+    def sent(self, values: Mapping[str, Any]) -> Sent:
+        """Check values, and return them as they are sent."""
+        send, nulls = self._send, self._sent_as_null
         sent = {name: None if value is None and name in nulls else send[name](value) for name, value in values.items()}
         if "source_node_id" in sent and sent["source_node_id"] == sent.get("target_node_id") and self.columns.ours:
             field = f"{self._model.name}.target_node_id"
@@ -209,7 +319,7 @@ class Objects(Generic[M]):
 
     def _or_default(self, held: Mapping[str, Any], name: str) -> Any:
         value, default = held.get(name), self.columns.defaults.in_python.get(name)
-        return default(Context(self._model.columns, held)) if value is None and default is not None else value
+        return default(None) if value is None and default is not None else value
 
     def _each(self, send: Callable[[dict[str, Any]], T], held: list[dict[str, Any]]) -> list[T]:
         try:
@@ -217,15 +327,6 @@ class Objects(Generic[M]):
         except InvalidInputError:  # a key of a service's may be a secret
             checks.raise_first(send, held, held if self.columns.ours and len(held) > 1 else ())
             raise
-
-    def _is_moved(self, held: Mapping[str, Any], name: str) -> bool:
-        """Return whether a relationship was changed, and neither its foreign key nor a session takes care of that."""
-        state = held.get(_STATE)
-        if state is None or state.session is not None or name not in state.committed_state or name not in held:
-            return False
-        changed = {self._model.columns.get(each) for each in state.committed_state}
-        related = self._model.mapper.relationships[name]
-        return changed.isdisjoint(related.local_columns) or bool(related.uselist and held[name])
 
 
 objects_of: Callable[[Model[Any]], Objects[Any]] = cache(Objects)

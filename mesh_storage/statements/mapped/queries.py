@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Callable, Hashable, Iterable
+from enum import Enum
 from functools import cached_property, lru_cache
 from types import NoneType
 from typing import Any, TypeAlias, TypeVar
@@ -126,11 +127,13 @@ def _processor(kind: sa.types.TypeEngine[Any]) -> Callable[[Any], Any] | None:
 class Expressions:
     """What a caller has given: an order, and criteria."""
 
-    def __init__(self, criteria: Iterable[Any], order_by: Any = None) -> None:
+    def __init__(self, criteria: Iterable[Any], order_by: Any = None, order_field: str = "order_by") -> None:
+        """Initialize; `order_field` names the argument if the expressions in `order_by` serve another purpose."""
+        self._order_field = order_field
         order: Any = (
             order_by if issubclass(order_by.__class__, (tuple, list)) else () if order_by is None else (order_by,)
         )
-        self.order = [_element("order_by", each, "Node.name.desc()") for each in order]
+        self.order = [_element(order_field, each, "Node.name.desc()") for each in order]
         self.criteria = [_element("criteria", each, "Node.port == 8443") for each in criteria]
         self.form = form_of([*self.order, *self.criteria])
 
@@ -154,7 +157,7 @@ class Expressions:
                     "criteria must be conditions such as Node.port == 8443, but one of them is empty or not boolean",
                     field="criteria",
                 )
-        for field, expressions in (("criteria", self.criteria), ("order_by", self.order)):
+        for field, expressions in (("criteria", self.criteria), (self._order_field, self.order)):
             if len(selected.where(*expressions).get_final_froms()) > 1:
                 raise InvalidInputError(
                     f"{field} must be about the attributes of this model; reach another by any() or has() of a "
@@ -163,6 +166,42 @@ class Expressions:
                 )
         # SQLAlchemy cannot see an OR in literal SQL, which would otherwise absorb the neighboring conditions.
         return [Grouping(with_arrays(each)) for each in self.criteria]
+
+    def for_session(self, entities: sa.Select[Any]) -> list[Any]:
+        """Return the criteria for a Session, after the checks that the fast path makes; raises as `conditions`."""
+        self.kept(("checked", entities), lambda: bool(self.conditions(entities)))
+        criteria, parameters = self.criteria, self.form.bindparams if self.form else ()
+        for each in parameters:
+            _check_parameter(each)
+        if any(each.expanding for each in parameters):
+            criteria = list(map(with_arrays, criteria))
+        if any(map(_has_enum_member, parameters)):
+            traverse: Any = visitors.replacement_traverse
+            criteria = [traverse(each, {}, _with_enum_values) for each in criteria]
+        return list(map(Grouping, criteria))
+
+
+def _check_parameter(parameter: sa.BindParameter[Any]) -> None:
+    value, kind = parameter.effective_value, parameter.type
+    if issubclass(value.__class__, (list, tuple, dict)):
+        check_nested_size([value], "criteria")
+    if isinstance(kind, sa.DateTime) and kind.timezone and hasattr(value, "tzinfo"):
+        checks.time("criteria", value)
+    if not isinstance(kind, sa.TypeDecorator):
+        sendable("criteria", value)
+
+
+def _has_enum_member(parameter: Any) -> bool:
+    """Return whether a parameter has a member of a `str` or `int` enum, of which psycopg would send the name."""
+    members = parameter.value if issubclass(parameter.value.__class__, list) else [parameter.value]
+    kind = getattr(parameter.type, "item_type", parameter.type)
+    return not isinstance(kind, (sa.TypeDecorator, sa.Enum)) and any(isinstance(each, Enum) for each in members)
+
+
+def _with_enum_values(element: Any) -> Any:
+    if not issubclass(element.__class__, sa.BindParameter) or not _has_enum_member(element):
+        return None
+    return sa.bindparam(None, sendable("criteria", element.value), type_=element.type, expanding=element.expanding)
 
 
 def with_arrays(expression: Any) -> Any:

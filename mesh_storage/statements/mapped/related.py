@@ -3,13 +3,14 @@
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Iterable, Sequence
+from collections.abc import Sequence
 from operator import attrgetter
 from typing import Any
 
 import sqlalchemy as sa
 from sqlalchemy.orm import RelationshipProperty, aliased
 from sqlalchemy.orm.attributes import set_committed_value
+from sqlalchemy.sql.base import ExecutableOption
 
 from mesh_storage.errors import InvalidInputError
 from mesh_storage.postgres.statement import Row
@@ -20,23 +21,32 @@ from mesh_storage.statements.mapped.queries import Bound, Query, kept
 from mesh_storage.statements.mapped.values import NUMBER, numbered_rows
 
 
+def checked_load(model: Model[Any], load: Any) -> list[Any]:
+    """Return the `RelationshipProperty` objects and the loader options of the argument `load`.
+
+    Raises:
+        InvalidInputError: An item is neither a loader option nor a relationship of the model that can be loaded.
+    """
+    given = checks.many("load", [load] if hasattr(load, "property") or isinstance(load, ExecutableOption) else load)
+    items: list[Any] = [
+        each if isinstance(each, ExecutableOption) else getattr(each, "property", each) for each in given
+    ]
+    loadable = [each for each in model.mapper.relationships if each.lazy not in ("dynamic", "write_only")]
+    if any(not isinstance(each, ExecutableOption) and each not in loadable for each in items):
+        choice = ", ".join(f"{model.name}.{each.key}" for each in loadable) or "it has none"
+        raise InvalidInputError(
+            f"load must be loader options, or loadable relationships of {model.name}: {choice}",
+            field="load",
+        )
+    return items
+
+
 class Related:
     """A relationship of a model."""
 
     def __init__(self, model: Model[Any], relationship: RelationshipProperty[Any]) -> None:
         self._model, self._relationship = model, relationship
         self._target: Model[Any] = model_of(relationship.mapper.class_)
-
-    @classmethod
-    def of(cls, model: Model[Any], load: Iterable[Any]) -> list[Related]:
-        named = checks.many("load", [load] if hasattr(load, "property") else load)
-        properties: list[Any] = [getattr(each, "property", None) for each in named]
-        if any(each not in model.mapper.relationships.values() for each in properties):
-            choice = ", ".join(f"{model.name}.{name}" for name in model.mapper.relationships.keys())  # noqa: SIM118 - it yields values
-            raise InvalidInputError(
-                f"load must be relationships of {model.name}: {choice or 'it has none'}", field="load"
-            )
-        return [cls(model, each) for each in properties]
 
     def select(self, entities: Sequence[Any]) -> Bound:
         """Return the statement of the related rows, each with the number of the object whose it is."""
@@ -51,17 +61,17 @@ class Related:
         """Give each object its related ones; what several refer to is one object."""
         relationship, key = self._relationship, attrgetter(*self._target.keys)
         known: dict[Any, Any] = {}
-        by_number = defaultdict[int, list[Any]](list)
+        by_number = defaultdict[int, dict[Any, Any]](dict)
         for row, related in zip(rows, self._target.load(rows), strict=True):
-            by_number[row[-1]].append(known.setdefault(key(related), related))
+            by_number[row[-1]].setdefault(key(related), known.setdefault(key(related), related))
         for number, entity in enumerate(entities):
-            its = by_number[number]
+            its = list(by_number[number].values())
             set_committed_value(entity, relationship.key, its if relationship.uselist else next(iter(its), None))
 
     def _query(self) -> Query:
         model, parent = self._model, aliased(self._model.model)
         values = {internal("key", number): model.values[name] for number, name in enumerate(model.keys)}
-        parents = numbered_rows({key: each.sent_as for key, each in values.items()})
+        parents = numbered_rows(values)
         same = [
             getattr(parent, name) == each.received(parents.c[key])
             for name, (key, each) in zip(model.keys, values.items(), strict=True)

@@ -7,11 +7,12 @@ rows are one array for each column, also if their values are arrays, ranges, or 
 from __future__ import annotations
 
 import re
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from contextlib import suppress
 from datetime import date, datetime, time, timedelta
 from decimal import MAX_EMAX, MAX_PREC, MIN_EMIN, Context, Decimal
 from functools import cache
+from itertools import starmap
 from typing import Any
 from uuid import UUID
 
@@ -66,12 +67,18 @@ NUMBER = internal("number")
 class Values:
     """The values of a column."""
 
-    def __init__(self, field: str, kind: TypeEngine[Any], ours: checks.Check | None = None) -> None:
+    def __init__(self, field: str, column: sa.Column[Any], ours: checks.Check | None = None) -> None:
         """Initialize with the name that errors use; one of our columns brings its check, with its limits."""
+        self._column, kind = column, column.type
         self.field, self._kind, self._stored = field, kind.dialect_impl(dialect()), stored_type(kind)
         plain = None if isinstance(self._stored, (sa.Enum, pg.CITEXT)) else _of(self._stored, _AS_THEY_ARE)
-        self.sent_as: TypeEngine[Any] = plain or sa.Text()
-        self._cast = None if plain else _without_length(kind)
+        # Like a Session, let the server infer the type of an enum: a migration may have created a varchar column.
+        self._is_inferred = isinstance(self._stored, sa.Enum) and self._stored.native_enum
+        self.sent_as: TypeEngine[Any] = plain or (sa.types.NullType() if self._is_inferred else sa.Text())
+        self._cast = None if plain or self._is_inferred else _without_length(kind)
+        self.is_sent_unchanged = plain is not None and self._kind is self._stored
+        """Whether a value is only checked, and not converted."""
+        self.is_decorated = isinstance(self._kind, sa.TypeDecorator)
         self.is_cast = not plain
         """Whether values are sent as text, which the server may reject when it casts them."""
         self._is_collection = isinstance(self._stored, (sa.ARRAY, pg.HSTORE))
@@ -80,13 +87,22 @@ class Values:
         self._process = self._kind.bind_processor(dialect()) if ours is None else None
         self._classes = _of(self._kind, _CLASSES) if self._check == self._check_other else None
         self._transformer = Transformer()
-        self.send: Callable[[Any], Any] = self._check if plain and self._kind is self._stored else self._send
+        self.send: Callable[[Any], Any] = self._check if self.is_sent_unchanged else self._send
         """Returns a value as it is sent; raises `InvalidInputError`, which names the field, if it cannot be stored."""
 
     def received(self, sent: sa.ColumnElement[Any]) -> sa.ColumnElement[Any]:
         """Return the SQL that makes a value of the column of what was sent."""
-        wrapped = self._kind.bind_expression(sent)  # type: ignore[arg-type]
-        return wrapped if wrapped is not None else sent if self._cast is None else sa.cast(sent, self._cast)
+        return sent if self._cast is None else sa.cast(sent, self._cast)
+
+    def array(self, name: str, *values: list[Any]) -> sa.ColumnElement[Any]:
+        """Return the SQL for a parameter that has the sent values of many rows."""
+        if not self._is_inferred:
+            return sa.bindparam(name, *values, type_=sa.ARRAY(self.sent_as))
+        column, table = sa.column(self._column.name), self._column.table
+        no_rows = sa.select(column).select_from(sa.table(table.name, schema=table.schema)).where(sa.false())
+        return sa.func.coalesce(
+            sa.bindparam(name, *values, type_=self.sent_as), sa.func.array(no_rows.scalar_subquery())
+        )
 
     def canonical(self, sent: Any) -> Any:
         """Return the same spelling for sent values that are equal as keys, such as `1.5` and `1.50`."""
@@ -181,6 +197,12 @@ def _excess_digits(number: Decimal, precision: int | None, scale: int) -> str | 
     return None
 
 
+@cache
+def is_sql(kind: type) -> bool:
+    """Return whether the objects of a class are SQL expressions."""
+    return issubclass(kind, sa.ClauseElement) or hasattr(kind, "__clause_element__")
+
+
 def sendable(field: str, value: Any) -> Any:
     """Return a value as psycopg takes it: of a member of an enumeration, it would send the name."""
     if isinstance(value, str):
@@ -228,8 +250,10 @@ def dialect() -> sa.Dialect:
     return postgres  # type: ignore[no-any-return]
 
 
-def numbered_rows(kinds: Mapping[str, TypeEngine[Any]]) -> sa.TableValuedAlias:
+def numbered_rows(columns: Mapping[str, Values], flags: Iterable[str] = ()) -> sa.TableValuedAlias:
     """Return rows with a `NUMBER` that are sent as one array for each column: the SQL is the same for any number."""
-    columns = [sa.Column(name, kind) for name, kind in {NUMBER: sa.Integer(), **kinds}.items()]
-    arrays = (sa.bindparam(column.name, type_=sa.ARRAY(column.type)) for column in columns)
-    return sa.func.unnest(*arrays).table_valued(*columns, name=internal("input")).render_derived()
+    plain: dict[str, TypeEngine[Any]] = {NUMBER: sa.Integer(), **dict.fromkeys(flags, sa.Boolean())}
+    arrays = [sa.bindparam(name, type_=sa.ARRAY(kind)) for name, kind in plain.items()]
+    kinds = plain | {name: values.sent_as for name, values in columns.items()}
+    rows = sa.func.unnest(*arrays, *(values.array(name) for name, values in columns.items()))
+    return rows.table_valued(*starmap(sa.Column, kinds.items()), name=internal("input")).render_derived()

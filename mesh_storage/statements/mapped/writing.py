@@ -15,7 +15,7 @@ from mesh_storage.postgres.statement import IDENTITIES, Row, Statement
 from mesh_storage.statements.mapped.columns import Columns, Names
 from mesh_storage.statements.mapped.model import Model
 from mesh_storage.statements.mapped.names import internal
-from mesh_storage.statements.mapped.queries import Bound, Query, kept
+from mesh_storage.statements.mapped.queries import Bound, Expressions, Query, kept, with_arrays
 from mesh_storage.statements.mapped.values import NUMBER, dialect, numbered_rows
 
 Sent: TypeAlias = dict[str, Any]
@@ -71,7 +71,9 @@ class Writing:
                 name: sa.case((source.c[self._flag(name)], values[name]), else_=self._set_by.fallbacks[name])
                 for name in partly
             }
-            values = self._set_by.defaults.in_sql | self._set_by.constants | values
+            # Like a Session, do not leave a column to a default that the model does not declare.
+            nulls = {name: sa.null() for name in self._set_by.null_if_missing if self._model.columns[name].nullable}
+            values = nulls | self._set_by.defaults.in_sql | self._set_by.constants | values
             columns = {self._columns[name]: value for name, value in values.items()}
             added = insert(self._table)
             if many:
@@ -112,6 +114,26 @@ class Writing:
         if version is not None:
             parameters[_EXPECTED] = model.values[version].send(expected)
         return kept((self, "update", names, version), make).bound(parameters)
+
+    def update_matching(
+        self, criteria: Sequence[Any], values: Sent, expressions: Mapping[str, Any], *, returns_keys: bool
+    ) -> Bound:
+        """Set attributes of the rows that match, to sent values and to SQL expressions."""
+        model, names = self._model, self._in_order(values)
+        given = Expressions(criteria, list(expressions.values()), order_field="values")
+
+        def make() -> Query:
+            conditions = given.conditions(model.selected)
+            assigned = self._set_by.renewed.in_sql | self._input(names, many=False)[1]
+            assigned |= dict(zip(expressions, map(with_arrays, given.order), strict=True))
+            columns = {model.columns[name]: value for name, value in assigned.items()}
+            # SQLAlchemy would apply the `onupdate` of the columns that a subclass has added to the table.
+            kept_as_is = {each: each for each in model.table.columns if each.onupdate is not None}
+            update = sa.update(model.table).where(*conditions).values(kept_as_is | columns)
+            return model.writing(update, given.form, returns_keys=returns_keys)
+
+        query = given.kept((self, "update_matching", names, tuple(expressions), returns_keys), make)
+        return query.bound(self._parameters(names, [values], many=False) | {IDENTITIES: None}, given.form)
 
     def compare(self, rows: Sequence[Sent], by: Names) -> Bound:
         """Select the stored rows by some attributes, each with its number and whether it differs in others.
@@ -199,10 +221,11 @@ class Writing:
     def _input(self, names: Names, *, many: bool, flags: Names = ()) -> tuple[Any, dict[str, Any]]:
         """Return the rows given as a table, if they are many, and the value of each attribute."""
         values = self._model.values
-        kinds = {self._numbers[name]: values[name].sent_as for name in names}
-        has = {self._flag(name): sa.Boolean() for name in flags}
-        source = numbered_rows({**kinds, **has})
-        sent: Any = source.c if many else {name: sa.bindparam(name, type_=kind) for name, kind in kinds.items()}
+        columns = {self._numbers[name]: values[name] for name in names}
+        source = numbered_rows(columns, map(self._flag, flags))
+        sent: Any = (
+            source.c if many else {name: sa.bindparam(name, type_=each.sent_as) for name, each in columns.items()}
+        )
         return source, {name: values[name].received(sent[self._numbers[name]]) for name in names}
 
     def _parameters(self, names: Names, rows: Sequence[Sent], *, many: bool) -> dict[str, Any]:

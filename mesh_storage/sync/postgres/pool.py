@@ -27,6 +27,7 @@ from mesh_storage.postgres.engine import connect_before
 from mesh_storage.postgres.forks import Process, keep_for_parent, renew_after_fork, renew_pools
 from mesh_storage.postgres.limits import check_open, exhausted, response_timeout, unreachable
 from mesh_storage.postgres.server import Server
+from mesh_storage.postgres.session_class import SessionFactory
 from mesh_storage.postgres.transaction_options import TransactionOptions
 from mesh_storage.settings import Settings
 from mesh_storage.sync.postgres.beginning import Pooler
@@ -44,7 +45,8 @@ if TYPE_CHECKING:  # OpenTelemetry is an extra
 class Pool:
     """The connections of one storage to one database, for all threads, or for all tasks of one event loop."""
 
-    def __init__(self, settings: Settings, server: Server, observed: Observed | None = None) -> None:
+    def __init__(self, settings: Settings, server: Server, observed: Observed | None, sessions: SessionFactory) -> None:
+        self.sessions = sessions
         self.size = settings.pool_size
         self.slow_s = settings.slow_unit_of_work
         self.closed = False

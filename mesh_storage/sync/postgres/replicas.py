@@ -78,7 +78,8 @@ class Replicas:
         self._in_order = server.replicas_in_order
         settings, observed = replica_settings(settings), primary.observed
         self.all = [
-            Replica(Pool(settings, each, observed and observed.of_replica(each)), each) for each in server.replicas
+            Replica(Pool(settings, each, observed and observed.of_replica(each), primary.sessions), each)
+            for each in server.replicas
         ]
         self._records = defaultdict[Reason, LogThrottle](LogThrottle)
         self._asking_until = 0.0

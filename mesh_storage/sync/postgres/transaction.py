@@ -94,6 +94,11 @@ class Transaction(Execution):
             call_sqlalchemy(connection.sqlalchemy.begin)
         return connection.sqlalchemy
 
+    def end_reading(self) -> None:
+        """End the transaction that `share` has begun for one read; an action for `perform`."""
+        self.connection.begin = b""
+        call_sqlalchemy(self.connection.sqlalchemy.commit)
+
     def check_open(self) -> None:
         """Raise `ClosedError` if the unit of work has ended, or belongs to the parent process."""
         if self.closed or self.process.is_inherited:
@@ -264,5 +269,7 @@ class Transaction(Execution):
                 if session is not None:
                     call_sqlalchemy(session.close)
             if is_ours and self.is_idle():
-                connection.unshare(is_changed=session is not None and session.is_exposed)
+                connection.unshare(
+                    is_changed=connection.has_session_state or (session is not None and session.is_exposed)
+                )
         return is_ours and self.is_idle()

@@ -6,7 +6,7 @@ from collections.abc import AsyncGenerator
 from operator import itemgetter
 
 from mesh_storage.aio.repositories.base import AsyncKeyedRepository, AsyncListing
-from mesh_storage.aio.repositories.reading import AsyncModelReader, Load
+from mesh_storage.aio.repositories.reading import AsyncRuntimeReader, Load
 from mesh_storage.errors import NotFoundError
 from mesh_storage.models import Message
 from mesh_storage.postgres.statement import Row
@@ -104,8 +104,8 @@ class AsyncMessageHistory(AsyncKeyedRepository[Message]):
         return int(await self._fetch_value(traffic.count, **parameters))
 
     @property
-    def _by_criteria(self) -> AsyncModelReader[Message]:
-        return AsyncModelReader(self._transaction, sql.MAPPED)
+    def _by_criteria(self) -> AsyncRuntimeReader[Message]:
+        return AsyncRuntimeReader(self._transaction, sql.MAPPED)
 
     def _by_time(
         self, to_node: str | None, from_node: str | None, since: int | None, until: int | None, *, newest_first: bool

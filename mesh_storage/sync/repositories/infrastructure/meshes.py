@@ -10,8 +10,10 @@ import secrets
 from typing import Any
 
 from mesh_storage.errors import NotFoundError
+from mesh_storage.fallback import bulk
 from mesh_storage.models import Mesh
 from mesh_storage.models.type_variables import MeshT
+from mesh_storage.postgres.listeners import WRITES
 from mesh_storage.postgres.statement import Statement
 from mesh_storage.statements import checks
 from mesh_storage.statements.mapped.model import Model, model_of
@@ -20,7 +22,6 @@ from mesh_storage.sync.repositories.models import ModelRepository
 from mesh_storage.sync.repositories.reading import Load
 
 _MESHES = model_of(Mesh)
-_ADMISSION = Statement("SELECT allow_join, mesh_join_key_hash FROM mesh WHERE mesh_id = :id")
 _SET_JOIN_KEY_HASH = Statement("UPDATE mesh SET mesh_join_key_hash = :hash, updated = now() WHERE mesh_id = :id")
 
 # scrypt's cost parameters for interactive use (RFC 7914, section 2): 16 MiB and about 40 ms. They are stored with each
@@ -49,7 +50,13 @@ class MeshRepository(ModelRepository[MeshT]):
         """
         hashed = None if key is None else call_blocking(_hash, checks.text("key", key), secrets.token_bytes(16))
         parameters = {"id": checks.text("Mesh.id", mesh_id, 255), "hash": hashed}
-        if not self._transaction.execute(_SET_JOIN_KEY_HASH, parameters):
+        if self._needs_session(WRITES):
+            exists = self._change_in_session(
+                lambda session: bulk.set_column(session, self._model, (mesh_id,), "withheld_join_key_hash", hashed)
+            )
+        else:
+            exists = bool(self._transaction.execute(_SET_JOIN_KEY_HASH, parameters))
+        if not exists:
             raise NotFoundError(Mesh.__name__, mesh_id)
 
     def admits(self, mesh_id: str, key: str | None = None) -> bool:
@@ -60,10 +67,8 @@ class MeshRepository(ModelRepository[MeshT]):
         """
         if key is not None:
             checks.text("key", key, empty=True)
-        row = self._transaction.fetch_one(_ADMISSION, {"id": checks.text("Mesh.id", mesh_id, 255)})
-        if row is None:
-            raise NotFoundError(Mesh.__name__, mesh_id)
-        allow_join, hashed = row
+        mesh = self.get(checks.text("Mesh.id", mesh_id, 255))
+        allow_join, hashed = mesh.allow_join, mesh.join_key_hash
         if not allow_join or hashed is None:
             return bool(allow_join)
         return key is not None and call_blocking(_matches, key, hashed)

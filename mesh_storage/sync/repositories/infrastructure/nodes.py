@@ -4,7 +4,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Generator, Iterable
+import builtins
+from collections.abc import Generator, Iterable, Sequence
 from typing import Any
 
 from sqlalchemy.orm import QueryableAttribute
@@ -17,13 +18,13 @@ from mesh_storage.postgres.timestamps import FIRST
 from mesh_storage.statements import checks
 from mesh_storage.statements.changes import AGGREGATES
 from mesh_storage.statements.mapped.listing import Listing, OrderBy
-from mesh_storage.statements.mapped.model import Model
+from mesh_storage.statements.mapped.model import ForUpdate, Model, model_of
 from mesh_storage.statements.mapped.queries import Criterion
 from mesh_storage.statements.node_listings import NODES, NodeListing, NodeOrder, with_states
 from mesh_storage.statements.pages import MAX_ROWS, Page
 from mesh_storage.sync.postgres.transaction import Transaction
 from mesh_storage.sync.repositories.models import ModelRepository
-from mesh_storage.sync.repositories.reading import Load
+from mesh_storage.sync.repositories.reading import Load, RuntimeReader
 
 
 class NodeRepository(ModelRepository[NodeT]):
@@ -50,13 +51,13 @@ class NodeRepository(ModelRepository[NodeT]):
 
     def put_many(
         self, entities: Iterable[NodeT], *, by: Iterable[QueryableAttribute[Any]] | None = None
-    ) -> list[NodeT]:
+    ) -> builtins.list[NodeT]:
         """Register nodes, as `put` does with one: by their mesh and name, so that one that is known keeps its id.
 
         `uow.repository` of a node class finds a node by its id instead if the object has an id.
         """
         listed = checks.many("entities", entities)
-        by_id = list(filter(_has_id, listed)) if by is None and self._prefers_id else []
+        by_id = [*filter(_has_id, listed)] if by is None and self._prefers_id else []
         if len(by_id) == len(listed) or by is not None:
             return super().put_many(listed, by=by)
         by_name = [each for each in listed if not _has_id(each)] if by_id else listed
@@ -68,6 +69,55 @@ class NodeRepository(ModelRepository[NodeT]):
                 self._transaction.fail(error)
                 raise
         return listed
+
+    def list(
+        self,
+        *criteria: Criterion,
+        mesh_id: str | None = None,
+        status: str | Iterable[str] | None = None,
+        region_id: str | None = None,
+        name_contains: str | None = None,
+        order_by: NodeOrder | OrderBy = "id",
+        load: Load = (),
+        limit: int | None = None,
+        for_update: ForUpdate = False,
+    ) -> builtins.list[NodeT]:
+        """Return up to `limit` nodes that `page` lists, with one statement. `for_update` locks their rows."""
+        listing = NodeListing(
+            self._model,
+            criteria,
+            order_by,
+            mesh_id=mesh_id,
+            status=status,
+            region_id=region_id,
+            name_contains=name_contains,
+            is_paged=False,
+        )
+        return self._list(listing, load, limit, for_update)
+
+    def first(
+        self,
+        *criteria: Criterion,
+        mesh_id: str | None = None,
+        status: str | Iterable[str] | None = None,
+        region_id: str | None = None,
+        name_contains: str | None = None,
+        order_by: NodeOrder | OrderBy = "id",
+        load: Load = (),
+        for_update: ForUpdate = False,
+    ) -> NodeT | None:
+        """Return the first node that `list` returns, or None."""
+        listing = NodeListing(
+            self._model,
+            criteria,
+            order_by,
+            mesh_id=mesh_id,
+            status=status,
+            region_id=region_id,
+            name_contains=name_contains,
+            is_paged=False,
+        )
+        return next(iter(self._list(listing, load, 1, for_update)), None)
 
     def page(
         self,
@@ -164,21 +214,30 @@ class NodeRepository(ModelRepository[NodeT]):
         """
         of_mesh = [] if mesh_id is None else [Node.mesh_id == checks.text("mesh_id", mesh_id)]
         listing = Listing(self._model, [*criteria, *of_mesh], None, with_states(self._model))
-        batches = self._batches(listing, checks.integer("batch_size", batch_size, 1, MAX_ROWS))
-        return (both for rows in batches for both in _load_both(self._model, rows))
+        return self._with_states(listing, checks.integer("batch_size", batch_size, 1, MAX_ROWS))
+
+    def _with_states(self, listing: Listing[NodeT], size: int) -> Generator[tuple[NodeT, NodeState | None], None, None]:
+        for rows, loaded in self._batches(listing, (), size):
+            nodes = [*loaded]
+            if rows and rows[0][0] is nodes[0]:  # a Session has read the nodes, without their states
+                keys = [key for node in nodes for key in (node.id, node.name)]
+                states = RuntimeReader(self._transaction, model_of(NodeState)).get_many(keys)
+            else:
+                states = _joined_states(self._model, rows)
+            for node in nodes:
+                yield node, _latest(states.get(node.id), states.get(node.name))
 
 
 def _has_id(node: object) -> bool:
     return isinstance(node, Node) and vars(node).get("id") is not None
 
 
-def _load_both(model: Model[NodeT], rows: list[Row]) -> list[tuple[NodeT, NodeState | None]]:
+def _joined_states(model: Model[Any], rows: Sequence[Row]) -> dict[str, NodeState]:
     of_states = AGGREGATES["node_states"]
     start, width = len(model.selected.selected_columns), len(of_states.names)
     state_rows = [row[begin : begin + width] for begin in (start, start + width) for row in rows if row[begin]]
     load = of_states.load.many if model.is_binary else of_states.load.many_of_values  # psycopg decodes textual JSON
-    states = {state.node_id: state for state in load(state_rows)}
-    return [(node, _latest(states.get(node.id), states.get(node.name))) for node in model.load(rows)]
+    return {state.node_id: state for state in load(state_rows)}
 
 
 def _latest(by_id: NodeState | None, by_name: NodeState | None) -> NodeState | None:

@@ -17,7 +17,7 @@ from mesh_storage.statements.mapped.listing import OrderBy
 from mesh_storage.statements.mapped.queries import Criterion
 from mesh_storage.statements.pages import Page, Position
 from mesh_storage.sync.repositories.base import KeyedRepository, Listing
-from mesh_storage.sync.repositories.reading import Load, ModelReader
+from mesh_storage.sync.repositories.reading import Load, RuntimeReader
 
 
 class MessageHistory(KeyedRepository[Message]):
@@ -104,8 +104,8 @@ class MessageHistory(KeyedRepository[Message]):
         return int(self._fetch_value(traffic.count, **parameters))
 
     @property
-    def _by_criteria(self) -> ModelReader[Message]:
-        return ModelReader(self._transaction, sql.MAPPED)
+    def _by_criteria(self) -> RuntimeReader[Message]:
+        return RuntimeReader(self._transaction, sql.MAPPED)
 
     def _by_time(
         self, to_node: str | None, from_node: str | None, since: int | None, until: int | None, *, newest_first: bool

@@ -1,0 +1,250 @@
+"""Run one call of a repository in a private Session, on the connection of its unit of work.
+
+The session is private because the call returns detached objects, which must not be the caller's objects in
+`uow.session`. It has the class, the `info` and the listeners of `uow.session`.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from itertools import chain
+from typing import Any, TypeVar, TypeVarTuple
+
+import psycopg
+import sqlalchemy
+from sqlalchemy import event, inspect
+from sqlalchemy.orm import Session
+from sqlalchemy.orm.exc import ObjectDeletedError, StaleDataError
+
+from mesh_storage.aio.postgres.concurrency import call_back, call_sqlalchemy
+from mesh_storage.aio.postgres.session import session_of
+from mesh_storage.aio.postgres.transaction import AsyncTransaction
+from mesh_storage.errors import InvalidInputError, MeshStorageError
+from mesh_storage.fallback.objects import LentObjects
+from mesh_storage.fallback.writing import Writer
+from mesh_storage.postgres.listeners import WRITES
+from mesh_storage.postgres.session_class import SESSION_EVENTS
+from mesh_storage.postgres.statement import IDENTITIES, Parameters, Statement
+from mesh_storage.statements.mapped.model import Model
+from mesh_storage.statements.mapped.rejections import with_field
+from mesh_storage.statements.mapped.writing import Sent
+
+Ts = TypeVarTuple("Ts")
+T = TypeVar("T")
+
+_END_EVENTS = ("before_commit", "after_commit", "after_rollback", "after_soft_rollback")
+"""A private session never commits, so the listeners that a call registers for these events move to `uow.session`."""
+ALL_ROWS: Parameters = {IDENTITIES: None}
+"""The default of `rows`, which says whose JSON in `uow.session` must be compared and flushed before a call."""
+NO_ROWS: Parameters = {IDENTITIES: ()}
+
+
+class StaleRowError(Exception):
+    """A row that a session was to write has another version, or does not exist."""
+
+    def __init__(self, *, has_written: bool) -> None:
+        super().__init__()
+        self.has_written = has_written
+        """Whether the call had already written something else, such as a listener's audit row."""
+
+
+class _NoTransaction:
+    """Takes the place of the connection's transaction in a private session."""
+
+    is_active = True
+
+    def rollback(self) -> None:
+        """Do nothing: the unit of work decides whether to roll back, and to which savepoint."""
+
+    close = commit = rollback
+
+
+class AsyncPrivateSession(Session):
+    """A session for one call, which never ends the transaction."""
+
+    def __init__(self, transaction: AsyncTransaction, **options: Any) -> None:
+        super().__init__(**options)
+        self._joined = transaction
+        self.written_keys: set[Any] = set()
+        """The identity keys of the stored objects that the session has changed or deleted."""
+        shared = transaction.session
+        if shared is not None:
+            vars(self).update(shared.application_state(), info=shared.info)
+            _copy_listeners(shared, self, tuple(SESSION_EVENTS), replace=True)
+
+    def get_bind(self, *_arguments: Any, **_keywords: Any) -> sqlalchemy.Connection:
+        return call_back(self._joined.perform(self._joined.share))
+
+    def flush(self, objects: Any = None) -> None:
+        """Flush. SQLAlchemy has no option that keeps a failed flush from rolling back the whole transaction."""
+        connection, begun = self.connection(), self.get_transaction()
+        assert begun is not None, "the session has a connection"
+        joined: Any = begun._connections  # noqa: SLF001 # pyright: ignore[reportPrivateUsage]
+        joined.update(dict.fromkeys(joined, (connection, _NoTransaction(), False, False)))
+        super().flush(objects)
+
+    def note_flush(self, _context: object) -> None:
+        self.written_keys.update(inspect(each).key for each in chain(self.dirty, self.deleted))
+
+
+event.listen(AsyncPrivateSession, "after_flush", AsyncPrivateSession.note_flush)
+
+
+async def read_in_session(
+    transaction: AsyncTransaction,
+    model: Model[Any],
+    work: Callable[[Session, *Ts], T],
+    *args: *Ts,
+    rows: Parameters = ALL_ROWS,
+) -> T:
+    """Call a function that reads a model's rows with a private session."""
+    await _flush_shared_session(transaction, model.read_footprint, rows)
+    # Like the fast path, leave no transaction open between the calls of a read-only unit of work.
+    ends = not transaction.needs_begin and transaction.session is None and transaction.is_idle()
+    try:
+        result = await _run(transaction, model.read_footprint, lambda session: work(session, *args))
+    except MeshStorageError as error:
+        if transaction.fall_back is None or not await transaction.fall_back(error):
+            raise
+        return await read_in_session(transaction, model, work, *args, rows=rows)
+    transaction.has_answered = True
+    if ends:
+        await transaction.perform(transaction.end_reading)
+    return result
+
+
+async def change_in_session(
+    transaction: AsyncTransaction,
+    model: Model[Any],
+    work: Callable[[AsyncPrivateSession], T],
+    sent: Sequence[Sent],
+    *,
+    rows: Parameters | None = ALL_ROWS,
+) -> T:
+    """Call a function that changes a model's rows with a private session, and update the copies in `uow.session`.
+
+    If the server rejects a value, the error names its attribute among the `sent` values. With `rows=None`,
+    `uow.session` is not flushed first.
+    """
+    transaction.options.check_writable()
+    transaction.keep_together()
+    if any(transaction.pool.sessions.by_call[WRITES]):
+        session_of(transaction)  # its commit calls the listeners that process what a flush has left in `info`
+    if rows is not None:
+        await _flush_shared_session(transaction, model.write_footprint, rows)
+
+    def change(session: AsyncPrivateSession) -> tuple[T, set[Any]]:
+        result = work(session)
+        if any(getattr(session.dispatch, name).listeners for name in _END_EVENTS):
+            _copy_listeners(session, session_of(transaction), _END_EVENTS, replace=False)
+        return result, session.written_keys
+
+    try:
+        result, written_keys = await _run(transaction, model.write_footprint, change)
+    except InvalidInputError as error:
+        if (named := with_field(error, model.values, sent)) is None:
+            raise
+        raise transaction.fail(named) from error.__cause__
+    if transaction.session is not None and written_keys:
+        await transaction.in_session(transaction.session.read_keys_again, written_keys)
+    return result
+
+
+async def write_in_session(
+    transaction: AsyncTransaction,
+    model: Model[Any],
+    entities: list[Any],
+    work: Callable[[Writer], None],
+    *,
+    rows: Parameters = ALL_ROWS,
+) -> None:
+    """Call a function that writes the caller's objects; a failure or a later rollback restores the objects.
+
+    With `rows=NO_ROWS` the objects are new, and keep their Python defaults at a rollback.
+
+    Raises:
+        StaleRowError: An object's row has another version, or does not exist.
+    """
+    lent = LentObjects(entities, transaction.session)
+    sent: list[dict[str, Any]] = []
+
+    def command(sql: bytes) -> None:
+        call_back(transaction.perform(transaction.share))
+        call_back(transaction.perform(transaction.connection.command, sql))
+
+    def write(private: AsyncPrivateSession) -> None:
+        if not lent.needs_shared_session:
+            work(Writer(private, private, lent, command, sent))
+            return
+        shared = session_of(transaction)
+        try:
+            with shared.no_autoflush:
+                work(Writer(shared, private, lent, command, sent))
+        finally:
+            lent.take_back(shared)
+
+    try:
+        await change_in_session(transaction, model, write, sent, rows=None if lent.needs_shared_session else rows)
+    except BaseException:
+        lent.restore()
+        raise
+    lent.note_written(transaction.writes, keep_defaults=rows is NO_ROWS)
+
+
+async def _flush_shared_session(transaction: AsyncTransaction, footprint: Statement, rows: Parameters) -> None:
+    if transaction.session is not None:
+        await transaction.in_session(transaction.session.flush_ahead_of, footprint, rows)
+
+
+async def _run(transaction: AsyncTransaction, footprint: Statement, work: Callable[[AsyncPrivateSession], T]) -> T:
+    """Call a function with a new private session, and translate the errors of SQLAlchemy and the driver."""
+
+    def call() -> T:
+        session = transaction.pool.sessions.create(AsyncPrivateSession, transaction, autoflush=False)
+        try:
+            return work(session)
+        finally:
+            session.close()
+
+    await transaction.perform(transaction.share)
+    writes_before = transaction.connection.session_writes
+    try:
+        return await call_sqlalchemy(call)
+    except (sqlalchemy.exc.StatementError, psycopg.Error) as error:
+        cause = error.orig if isinstance(error, sqlalchemy.exc.DBAPIError) and error.orig else error
+        raise await transaction.note_failure(cause, footprint) from cause
+    except Exception as error:
+        has_written = transaction.connection.session_writes != writes_before
+        translated = _translate(transaction, footprint, error, has_written=has_written)
+        if translated is error:
+            raise
+        raise translated from error
+    except BaseException as interrupt:
+        await transaction.note_failure(interrupt)
+        raise
+
+
+def _translate(
+    transaction: AsyncTransaction, footprint: Statement, error: Exception, *, has_written: bool
+) -> Exception:
+    """Return the error to raise for a call that the server has not rejected. A listener's own error stays as it is."""
+    if isinstance(error, (StaleDataError, ObjectDeletedError)):
+        return transaction.failure or StaleRowError(has_written=has_written)
+    if isinstance(error, sqlalchemy.exc.SQLAlchemyError):
+        error = InvalidInputError(
+            f"SQLAlchemy rejected the call: {error}", field="entities" if footprint.writes else "load"
+        )
+    if has_written and transaction.failure is None:  # half of the call must not be committed
+        message = f"a listener raised {type(error).__name__} after the call had written a row; roll back"
+        transaction.fail(error if isinstance(error, MeshStorageError) else MeshStorageError(message))
+    return error
+
+
+def _copy_listeners(source: Session, target: Session, events: tuple[str, ...], *, replace: bool) -> None:
+    """Copy the listeners that are registered on one session object to another."""
+    for name in events:
+        if listeners := getattr(source.dispatch, name).listeners:
+            existing = getattr(target.dispatch, name).for_modify(target.dispatch).listeners
+            if replace:  # the constructor of the application's class has registered its listeners on both
+                existing.clear()
+            existing.extend([each for each in listeners if each not in existing])

@@ -1,0 +1,99 @@
+"""Delete rows, and update rows by criteria, through a Session."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from typing import Any
+
+import sqlalchemy as sa
+from sqlalchemy.orm import MANYTOONE, Session
+from sqlalchemy.orm.attributes import set_committed_value
+
+from mesh_storage.fallback import reading
+from mesh_storage.statements.mapped.model import Model
+from mesh_storage.statements.mapped.objects import objects_of
+from mesh_storage.statements.mapped.queries import Expressions
+
+IdentityKeys = set[Any]
+
+
+def delete(session: Session, model: Model[Any], key: Sequence[Any]) -> bool:
+    """Delete the object with a primary key, and return whether it existed."""
+    entity = session.get(model.model, tuple(key), options=reading.options(model), with_for_update=model.lock(True))
+    if entity is not None:
+        _delete_objects(session, [entity])
+    return entity is not None
+
+
+def delete_many(session: Session, model: Model[Any], criteria: Sequence[Any], written: IdentityKeys | None) -> int:
+    """Delete the rows that match, and return their number. `written` receives their identity keys."""
+    conditions = Expressions(criteria).for_session(model.entities)
+    if _has_one_table(model):
+        return _execute(session, model, sa.delete(model.model).where(*conditions), written)
+    entities = _locked(session, model, conditions)
+    _delete_objects(session, entities)
+    return len(entities)
+
+
+def update_many(
+    session: Session,
+    model: Model[Any],
+    criteria: Sequence[Any],
+    values: Mapping[str, Any],
+    written: IdentityKeys | None,
+) -> int:
+    """Set attributes of the rows that match, and return their number. `written` receives their identity keys."""
+    conditions = Expressions(criteria).for_session(model.entities)
+    has_generator = model.mapper.version_id_col is not None and model.mapper.version_id_generator
+    if _has_one_table(model) and (model.counts_versions or not has_generator):
+        version = objects_of(model).columns.version
+        counted = {version: model.columns[version] + 1} if version and model.counts_versions else {}
+        assignments = {model.columns[name]: value for name, value in {**counted, **values}.items()}
+        return _execute(session, model, sa.update(model.model).where(*conditions).values(assignments), written)
+    entities = _locked(session, model, conditions)
+    for entity in entities:
+        for name, value in values.items():
+            setattr(entity, name, value)
+    session.flush()
+    return len(entities)
+
+
+def set_column(session: Session, model: Model[Any], key: Sequence[Any], name: str, value: object) -> bool:
+    """Set one column of the object with a primary key, bypassing its descriptor, and return whether it exists."""
+    entity = session.get(model.model, tuple(key), options=reading.options(model), with_for_update=model.lock(True))
+    if entity is not None:
+        getattr(model.model, name).__set__(entity, value)
+        session.flush()
+    return entity is not None
+
+
+def _has_one_table(model: Model[Any]) -> bool:
+    return all(each.persist_selectable is model.table for each in model.mapper.self_and_descendants)
+
+
+def _execute(session: Session, model: Model[Any], statement: Any, written: IdentityKeys | None) -> int:
+    options = {"synchronize_session": False}
+    if written is None:
+        result: Any = session.execute(statement, execution_options=options)
+        return int(result.rowcount)
+    keys = session.execute(statement.returning(*model.ties), execution_options=options).all()
+    written.update(model.mapper.identity_key_from_primary_key(tuple(key)) for key in keys)
+    return len(keys)
+
+
+def _locked(session: Session, model: Model[Any], conditions: Sequence[Any]) -> list[Any]:
+    rows = model.locked(model.entities.where(*conditions).order_by(*model.key_attributes), True)
+    return list(session.scalars(rows.options(*reading.options(model))).unique(id))
+
+
+def _delete_objects(session: Session, entities: Sequence[Any]) -> None:
+    """Delete objects. The ORM's cascades run only if the model has delete listeners; otherwise foreign keys decide."""
+    for entity in entities:
+        mapper = sa.inspect(entity).mapper
+        if not (mapper.dispatch.before_delete or mapper.dispatch.after_delete):
+            for each in mapper.relationships:
+                cascades = each.direction is not MANYTOONE or each.cascade.delete
+                if cascades and not each.viewonly and each.lazy not in ("dynamic", "write_only"):
+                    set_committed_value(entity, each.key, [] if each.uselist else None)
+        session.delete(entity)
+    session.flush()

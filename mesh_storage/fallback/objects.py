@@ -1,0 +1,199 @@
+"""Lend the caller's objects to a Session for one call, and restore them if the call fails or is rolled back."""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Generator, Iterable
+from contextlib import contextmanager
+from typing import Any
+from weakref import ref
+
+from sqlalchemy import inspect
+from sqlalchemy.orm import InstanceState, Session, make_transient
+
+from mesh_storage.errors import InvalidInputError
+from mesh_storage.models.base import UNDONE, Versioned
+from mesh_storage.models.mapping import version_name
+from mesh_storage.models.writes import Writes
+from mesh_storage.statements.mapped.model import model_of
+from mesh_storage.statements.mapped.objects import changed_relationships
+
+_ABSENT = object()
+
+
+class LentObjects:
+    """The objects given to a call, and the related objects that their changed relationships refer to."""
+
+    def __init__(self, given: list[Any], shared_session: Session | None) -> None:
+        """Take a snapshot of each object that is not in `shared_session`, the session of the unit of work.
+
+        Raises:
+            InvalidInputError: An object belongs to another session.
+        """
+        self._given = set(map(id, given))
+        self._guests: list[Any] = []
+        self.needs_shared_session = False
+        """Whether an object is in the session of the unit of work, which alone can then flush it."""
+        for entity in _with_related(given):
+            owner = inspect(entity).session
+            if owner is None:
+                self._guests.append(entity)
+            elif owner is shared_session:
+                self.needs_shared_session = True
+            else:
+                raise InvalidInputError(
+                    f"this {type(entity).__name__} belongs to another Session; expunge it from that Session first",
+                    field="entities",
+                )
+        self._snapshots = list(map(_Snapshot, self._guests))
+
+    def flush(self, session: Session, entities: Collection[Any]) -> None:
+        """Add some of the given objects to a session and flush it, without the changes of other stored objects."""
+        with self._only_requested_changes():
+            with self._unchanged_relationships_hidden():
+                session.add_all(entities)
+            session.flush()
+
+    def take_back(self, session: Session) -> None:
+        """Remove the objects from a session that outlives the call."""
+        for entity in self._guests:
+            with _hidden([entity], lambda state: state.mapper.relationships.keys()):  # from the expunge cascade
+                if entity in session:
+                    session.expunge(entity)
+
+    def restore(self) -> None:
+        """Restore the objects as they were before the call. A failed flush has expired them."""
+        for snapshot in self._snapshots:
+            snapshot.restore()
+
+    def note_written(self, writes: Writes, *, keep_defaults: bool) -> None:
+        """Let a rollback undo what the call has done to the objects, except for Python defaults if `keep_defaults`."""
+        for entity, snapshot in zip(self._guests, self._snapshots, strict=True):
+            is_written = id(entity) in self._given or snapshot.was_new
+            if is_written and (undo := model_of(entity.__class__).note_loaded(entity)) is not None:
+                writes.before.append(undo)
+            snapshot.note_result(keep_defaults=keep_defaults)
+            writes.before.append(snapshot.undo)
+
+    def _unchanged_relationships_hidden(self) -> Any:
+        """Keep the save-update cascade away from objects that were merely loaded along."""
+        return _hidden(self._guests, lambda state: state.mapper.relationships.keys() - state.committed_state.keys())
+
+    @contextmanager
+    def _only_requested_changes(self) -> Generator[None]:
+        """Hide the changed columns of related objects, and a new object's relationships that are None.
+
+        A Session would clear the foreign key of such a relationship, although a dataclass sets None by default.
+        """
+        set_aside: list[tuple[InstanceState[Any], dict[str, Any], list[str]]] = []
+        for entity in self._guests:
+            state = inspect(entity)
+            if state.has_identity and id(entity) not in self._given:
+                names = state.committed_state.keys() & state.mapper.column_attrs.keys()
+                set_aside.append((state, {name: state.committed_state.pop(name) for name in names}, []))
+        for snapshot in self._snapshots:
+            if snapshot.empty_relationships:
+                state = snapshot.state
+                for name in snapshot.empty_relationships:
+                    state.committed_state.pop(name, None)
+                    state.dict.pop(name, None)
+                set_aside.append((state, {}, snapshot.empty_relationships))
+        try:
+            yield
+        finally:
+            for state, changes, empty in set_aside:
+                state.committed_state.update(changes)
+                state.modified = state.modified or bool(changes)
+                state.dict.update(dict.fromkeys(empty))
+
+
+class _Snapshot:
+    """The attributes and the instance state of an object before a call."""
+
+    def __init__(self, entity: Any) -> None:
+        state: InstanceState[Any] = inspect(entity)
+        self._entity, self._key = ref(entity), state.key
+        self._before, self._changes = dict(state.dict), dict(state.committed_state)
+        self._expired = set(state.expired_attributes)
+        self._after: dict[str, Any] = {}
+        self.was_new = state.key is None
+        relationships = state.mapper.relationships.keys() if self.was_new else ()
+        self.empty_relationships = [name for name in relationships if state.dict.get(name, _ABSENT) is None]
+
+    @property
+    def state(self) -> InstanceState[Any]:
+        state: InstanceState[Any] = inspect(self._entity())
+        return state
+
+    def restore(self) -> None:
+        state = self.state
+        held = state.dict
+        for name in held.keys() - self._before.keys():
+            del held[name]
+        held.update(self._before)
+        state.committed_state.clear()
+        self._restore_state(state)
+
+    def note_result(self, *, keep_defaults: bool) -> None:
+        """Record which attributes the call has set. The caller's later changes survive a rollback."""
+        state, before = self.state, self._before
+        held, kept = state.dict, model_of(state.class_).python_defaults if keep_defaults else ()
+        self._after = {
+            name: value
+            for name in held.keys() | before.keys()
+            if (value := held.get(name, _ABSENT)) is not before.get(name, _ABSENT)
+            and not (name in kept and before.get(name) is None)
+        }
+        self._before = {name: before[name] for name in self._after.keys() & before.keys()}
+
+    def undo(self) -> None:
+        entity: Any = self._entity()
+        if entity is None:
+            return
+        state, held = self.state, vars(entity)
+        if issubclass(entity.__class__, Versioned):
+            setattr(entity, UNDONE, held.get(version_name(entity.__class__)))
+        if self.was_new:
+            make_transient(entity)
+        for name, value in self._after.items():
+            if held.get(name, _ABSENT) is value:
+                held.pop(name, None)
+                held.update({name: self._before[name]} if name in self._before else {})
+        if state.session is None:
+            self._restore_state(state)
+        else:  # the caller has since added it to a session, which forgets all changes at a rollback
+            state.session.expire(entity)
+
+    def _restore_state(self, state: InstanceState[Any]) -> None:
+        state.committed_state.update(self._changes)
+        state.key, state.modified, state.expired = self._key, bool(state.committed_state), False
+        state.expired_attributes.clear()
+        state.expired_attributes.update(self._expired - state.dict.keys())
+
+
+def _with_related(given: list[Any]) -> list[Any]:
+    """Return the given objects and all objects that their changed relationships lead to."""
+    found = {id(each): each for each in given}
+    pending = list(given)
+    while pending:
+        state = inspect(pending.pop())
+        for name in changed_relationships(state.dict):
+            for related in state.attrs[name].history.sum():
+                if related is not None and id(related) not in found:
+                    found[id(related)] = related
+                    pending.append(related)
+    return list(found.values())
+
+
+@contextmanager
+def _hidden(entities: Iterable[Any], names_of: Any) -> Generator[None]:
+    """Remove some attributes from each object for the duration of a block."""
+    removed: list[tuple[dict[str, Any], dict[str, Any]]] = []
+    for state in map(inspect, entities):
+        if state.mapper.relationships:
+            held = state.dict
+            removed.append((held, {name: held.pop(name) for name in held.keys() & names_of(state)}))
+    try:
+        yield
+    finally:
+        for held, values in removed:
+            held.update(values)

@@ -1,0 +1,107 @@
+"""Read objects through a Session, and leave them as complete as the fast path returns them."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from functools import cache
+from typing import Any
+
+import sqlalchemy as sa
+from sqlalchemy import orm
+
+from mesh_storage.statements.mapped.listing import Listing, Place
+from mesh_storage.statements.mapped.model import ForUpdate, M, Model, model_of
+from mesh_storage.statements.mapped.queries import Expressions
+
+_EAGER = ("joined", "selectin", "subquery", "immediate", False)
+
+
+def by_key(session: orm.Session, model: Model[M], key: Sequence[Any], load: Sequence[Any], lock: ForUpdate) -> M | None:
+    """Return the object with a primary key, or None."""
+    entity = session.get(model.model, tuple(key), options=options(model, load), with_for_update=model.lock(lock))
+    prepare_for_detaching(session)
+    return entity
+
+
+def listed(session: orm.Session, model: Model[M], statement: Any, load: Sequence[Any]) -> list[M]:
+    """Return the objects that a query selects."""
+    return [row[0] for row in _rows(session, statement.options(*options(model, load)))]
+
+
+def page(
+    session: orm.Session, listing: Listing[Any], load: Sequence[Any], place: Place | None, limit: int
+) -> list[Any]:
+    """Return up to `limit` rows after a position. Each row has an object and then its position."""
+    rows: list[Any] = []
+    for statement in listing.entity_ranges(place):
+        if len(rows) < limit:
+            rows += _rows(session, statement.options(*options(listing.model, load)).limit(limit - len(rows)))
+    return rows
+
+
+def count(session: orm.Session, model: Model[Any], criteria: Sequence[Any]) -> int:
+    """Return the number of rows that match."""
+    return int(session.execute(_matching(model, criteria, sa.func.count())).scalar_one())
+
+
+def exists(session: orm.Session, model: Model[Any], criteria: Sequence[Any]) -> bool:
+    """Return whether a row matches."""
+    return session.execute(_matching(model, criteria, sa.true()).limit(1)).first() is not None
+
+
+def options(model: Model[Any], load: Sequence[Any] = ()) -> list[Any]:
+    """Return the loader options for `load=`: all columns, and only the requested relationships."""
+    relationships: list[orm.RelationshipProperty[Any]] = [
+        each for each in load if issubclass(type(each), orm.RelationshipProperty)
+    ]
+    given = [each for each in load if not issubclass(type(each), orm.RelationshipProperty)]
+    mapper, chosen = model.mapper, [*given, *map(_loader, relationships), *_subclass_columns(model)]
+    if given:  # a wildcard or a second strategy for one relationship would conflict with the caller's options
+        return [*chosen, *(orm.undefer(each.class_attribute) for each in mapper.column_attrs if each.deferred)]
+    return [*chosen, *_defaults(model, *relationships)]
+
+
+def prepare_for_detaching(session: orm.Session) -> None:
+    """Do for the objects of a session what the fast path does for each object that it returns."""
+    entities: list[Any] = list(session.identity_map.values())
+    for entity in entities:
+        model_of(entity.__class__).note_loaded(entity)
+
+
+def _rows(session: orm.Session, statement: Any) -> list[Any]:
+    result = session.execute(statement).unique(lambda row: id(row[0]))  # a joined collection repeats the object
+    rows = list(map(tuple, result))
+    prepare_for_detaching(session)
+    return rows
+
+
+def _matching(model: Model[Any], criteria: Sequence[Any], column: Any) -> Any:
+    return sa.select(column).select_from(model.model).where(*Expressions(criteria).for_session(model.entities))
+
+
+@cache
+def _loader(relationship: orm.RelationshipProperty[Any]) -> Any:
+    # For a scalar relationship, `selectinload` leaves out the parent table, which its `order_by` may refer to.
+    loader = orm.immediateload if relationship.order_by and not relationship.uselist else orm.selectinload
+    if relationship.entity.is_aliased_class:
+        return loader(relationship.class_attribute).undefer("*")
+    target = model_of(relationship.mapper.class_)
+    return loader(relationship.class_attribute).options(*_defaults(target), *_subclass_columns(target))
+
+
+@cache
+def _defaults(model: Model[Any], *requested: orm.RelationshipProperty[Any]) -> list[Any]:
+    """Return the options that load deferred columns, and that turn off eager loading unless it was requested."""
+    mapper = model.mapper
+    eager = [each for each in mapper.relationships if each.lazy in _EAGER and each not in requested]
+    has_deferred = any(each.deferred for related in mapper.self_and_descendants for each in related.column_attrs)
+    return [*(orm.lazyload(each.class_attribute) for each in eager), *([orm.undefer("*")] if has_deferred else [])]
+
+
+def _subclass_columns(model: Model[Any]) -> list[Any]:
+    """Return the option that loads the columns of subclasses, which a detached object could not load later."""
+    mapper = model.mapper
+    if mapper.polymorphic_on is None:
+        return []
+    subclasses = [each.class_ for each in mapper.self_and_descendants if each is not mapper and not each.concrete]
+    return [orm.selectin_polymorphic(model.model, subclasses)] if subclasses else []

@@ -1,0 +1,301 @@
+"""Add, update and put the caller's objects through a Session, with the results that the fast path gives."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Collection, Mapping, Sequence
+from dataclasses import dataclass
+from decimal import Decimal
+from enum import Enum
+from typing import Any
+
+import sqlalchemy as sa
+from sqlalchemy.ext.mutable import MutableBase
+from sqlalchemy.orm import InstanceState, Session, make_transient
+from sqlalchemy.orm.attributes import flag_modified, set_committed_value
+from sqlalchemy.orm.exc import StaleDataError
+
+from mesh_storage.errors import ConflictError, InvalidInputError
+from mesh_storage.fallback import reading
+from mesh_storage.fallback.objects import LentObjects
+from mesh_storage.models.deferred import StandIn
+from mesh_storage.postgres import jsonb
+from mesh_storage.postgres.reloading import reload_columns
+from mesh_storage.statements.mapped.columns import Names
+from mesh_storage.statements.mapped.model import Model, model_of
+from mesh_storage.statements.mapped.objects import Objects, objects_of
+from mesh_storage.statements.mapped.values import is_sql, stored_type
+
+_PUT_ROUNDS = 10
+_UNIQUE_VIOLATION = "23505"
+
+
+@dataclass
+class Writer:
+    """One call that writes objects."""
+
+    session: Session
+    """Flushes the objects: a private session, or the session of the unit of work if one of the objects is in it."""
+    reader: Session
+    """The private session, which reads the stored rows."""
+    lent: LentObjects
+    command: Callable[[bytes], None]
+    """Executes SQL that the sessions do not see."""
+    sent: list[dict[str, Any]]
+    """The checked values, from which the attribute of a value that the server rejects is found."""
+
+    def add(self, entities: Sequence[Any]) -> None:
+        """Insert objects."""
+        for entity in entities:
+            self._prepare_new(entity)
+        self._flush(entities, are_new=True)
+
+    def update(self, entity: Any, key: Sequence[Any], expected: object) -> None:
+        """Write the changes of an object to the row with a key, if that row has the `expected` version.
+
+        Raises:
+            StaleDataError: The row has another version, or does not exist.
+        """
+        model, objects = _described(entity)
+        state, version, values = sa.inspect(entity), objects.columns.version, objects.changed_values(entity)
+        model.key(key)
+        self._check(entity, values, objects.columns.ours)
+        if state.identity == tuple(key) and (expected is not None or version not in state.dict):
+            self._mark_changes(entity, values, expected)
+            is_modified = state.modified and self.reader.is_modified(entity, include_collections=False)
+            if not is_modified and not objects.columns.ours:  # no UPDATE will notice a conflict
+                self._stored(model, key, expected, lock=False)
+        else:
+            stored = self._stored(model, key, expected, lock=True)
+            self._adopt(entity, stored, values)
+            is_modified = bool(values)
+        if objects.columns.ours and (not is_modified or not self.reader.is_modified(entity)):
+            entity.updated = sa.func.now()  # each update of a library model writes a new version
+        self._flush([entity], are_new=False)
+
+    def put(self, entities: Sequence[Any], by: Names, *, nulls_count: bool) -> None:
+        """Insert the objects whose unique key has no row, and then update the rows that differ."""
+        for rounds_left in reversed(range(_PUT_ROUNDS)):
+            found = self._find_by_key(entities, by, nulls_count=nulls_count)
+            new = [entity for entity, stored in found if stored is None]
+            if self._insert_missing(new, may_retry=rounds_left > 0 and self.session is self.reader):
+                self._replace([(entity, stored) for entity, stored in found if stored is not None])
+                return
+
+    def _find_by_key(self, entities: Sequence[Any], by: Names, *, nulls_count: bool) -> list[tuple[Any, Any]]:
+        """Return each object with its stored row or None, in key order so that concurrent calls cannot deadlock."""
+        keyed: list[tuple[str, Any, Any]] = []
+        for entity in entities:
+            model, objects = _described(entity)
+            key = objects.unique_key(vars(entity), by)
+            self._check(entity, objects.replaced_values(vars(entity)) | key)
+            if not nulls_count and any(value is None for value in key.values()):
+                keyed.append(("", entity, None))
+                continue
+            vars(entity).update({name: value for name, value in key.items() if vars(entity).get(name) is None})
+            spelling = repr([_canonical(model, name, value) for name, value in key.items()])
+            has_key = (getattr(model.model, name) == vars(entity)[name] for name in by)
+            keyed.append((spelling, entity, self._read(model, model.entities.where(*has_key))))
+        keys = [key for key, _, _ in keyed if key]
+        rows = [sa.inspect(stored).key for _, _, stored in keyed if stored is not None]
+        if len(set(keys)) < len(keys) or len(set(rows)) < len(rows):
+            raise _described(entities[0])[1].duplicate_key(by)
+        return [(entity, stored) for _, entity, stored in sorted(keyed, key=lambda each: each[0])]
+
+    def _insert_missing(self, entities: Sequence[Any], *, may_retry: bool) -> bool:
+        """Insert objects, and return False if a concurrent transaction has inserted one of their keys first."""
+        if not entities:
+            return True
+        for entity in entities:
+            self._prepare_new(entity)
+            _make_none_explicit(entity)
+        if not may_retry:
+            self._flush(entities, are_new=True)
+            return True
+        self.command(b"SAVEPOINT mesh_storage_put")
+        try:
+            self._flush(entities, are_new=True)
+        except sa.exc.IntegrityError as error:
+            if getattr(error.orig, "sqlstate", None) != _UNIQUE_VIOLATION:
+                raise
+            self.command(b"ROLLBACK TO mesh_storage_put; RELEASE mesh_storage_put")
+            self.session.close()
+            self.lent.restore()
+            return False
+        self.command(b"RELEASE mesh_storage_put")
+        return True
+
+    def _replace(self, found: list[tuple[Any, Any]]) -> None:
+        """Write the attributes that differ from the stored rows, whatever the versions of those rows."""
+        for entity, seen in sorted(found, key=lambda each: repr(sa.inspect(each[1]).identity)):
+            model, objects = _described(entity)
+            values, stored = objects.replaced_values(vars(entity)), seen
+            if objects.columns.version is not None and _differing(model, values, stored):
+                stored = self._read_by_key(model, sa.inspect(seen).identity, lock=True)  # its version must stay
+                if stored is None:
+                    raise ConflictError(f"a {model.name} was deleted while it was put; retry the call", retryable=True)
+            self._adopt(entity, stored, _differing(model, values, stored))
+        if found:
+            self._flush([entity for entity, _ in found], are_new=False)
+
+    def _prepare_new(self, entity: Any) -> None:
+        model, objects = _described(entity)
+        state, columns = sa.inspect(entity), objects.columns
+        if state.has_identity and state.session is None:  # a Session would write nothing
+            make_transient(entity)
+        held = state.dict
+        for name in columns.fixed & held.keys():
+            del held[name]
+        values = {name: value for name, value in held.items() if name in columns.writable and value is not None}
+        if columns.required and not (model.mapper.dispatch.before_insert or self.session.dispatch.before_flush):
+            values = dict.fromkeys(columns.required) | values  # no listener can supply a missing value
+        self._check(entity, values, required=columns.required)
+
+    def _check(self, entity: Any, values: dict[str, Any], required: Collection[str] = ()) -> None:
+        """Check the caller's values as the fast path does, and convert those that psycopg would send differently."""
+        model, objects = _described(entity)
+        sent = objects.sent(
+            {
+                name: value
+                for name, value in values.items()
+                if name in model.checked_columns
+                and not is_sql(value.__class__)
+                and (value is not None or name in required)
+            }
+        )
+        self.sent.append(sent)
+        for name, checked in sent.items():
+            value = values[name]
+            if isinstance(value, (Enum, StandIn)) and model.values[name].is_sent_unchanged:
+                values[name] = vars(entity)[name] = checked
+            elif isinstance(value, float) and name in objects.columns.ours:
+                values[name] = vars(entity)[name] = Decimal(value)
+
+    def _mark_changes(self, entity: Any, values: Mapping[str, Any], expected: object) -> None:
+        """Make the pending changes of a stored object exactly those in `values`."""
+        model, objects = _described(entity)
+        state, version = sa.inspect(entity), objects.columns.version
+        held = state.dict
+        for name in (state.committed_state.keys() & model.columns.keys()) - values.keys():
+            original = state.committed_state.pop(name)
+            if name in objects.columns.overwritten | objects.columns.kept and name != version:
+                held.pop(name, None)
+                state.expired_attributes.add(name)
+            elif name in objects.columns.writable:  # it has no net change, but a Session still calls its listeners
+                state.committed_state[name] = original
+        for name, value in values.items():
+            if (
+                name in model.documents or held.get(name, ...) is not value
+            ):  # changed in place, or None replaced by a default
+                held[name] = value
+                flag_modified(entity, name)
+        if version in objects.columns.fixed and expected is not None:
+            set_committed_value(entity, version, expected)
+
+    def _adopt(self, entity: Any, stored: Any, values: Mapping[str, Any]) -> None:
+        """Make the caller's object represent a stored row with `values` as changes, so that listeners receive it."""
+        model, objects = _described(entity)
+        state, row = sa.inspect(entity), vars(stored)
+        if state.key != sa.inspect(stored).key:
+            make_transient(entity)
+        held, from_row = state.dict, objects.columns.overwritten | objects.columns.kept
+        for name in model.columns:
+            if name in values:
+                held[name] = values[name]
+                flag_modified(entity, name)
+                if not is_sql(values[name].__class__) and not _is_equal(model, name, values[name], row.get(name)):
+                    state.committed_state[name] = row.get(name)  # for the attribute history
+            elif name in from_row or held.get(name) is None:
+                _set_loaded(entity, name, row.get(name))
+            else:
+                set_committed_value(entity, name, held[name])
+        state.key = sa.inspect(stored).key
+        state.modified = bool(state.committed_state)
+
+    def _stored(self, model: Model[Any], key: Sequence[Any], expected: object, *, lock: bool) -> Any:
+        stored, version = self._read_by_key(model, key, lock=lock), objects_of(model).columns.version
+        if stored is None or (version is not None and expected is not None and getattr(stored, version) != expected):
+            raise StaleDataError
+        return stored
+
+    def _read_by_key(self, model: Model[Any], key: Sequence[Any], *, lock: bool) -> Any:
+        has_key = (getattr(model.model, name) == value for name, value in zip(model.keys, key, strict=True))
+        rows = model.entities.where(*has_key)
+        return self._read(model, rows.with_for_update(of=model.ties[0], key_share=True) if lock else rows)
+
+    def _read(self, model: Model[Any], rows: Any) -> Any:
+        """Return a stored object outside the session, in which the caller's object will take its identity."""
+        stored = self.reader.scalars(rows.options(*reading.options(model))).unique(id).first()
+        if stored is not None:
+            self.reader.expunge(stored)
+        return stored
+
+    def _flush(self, entities: Sequence[Any], *, are_new: bool) -> None:
+        """Flush objects, and load the attributes that the database has set."""
+        self.lent.flush(self.session, entities)
+        incomplete: list[Any] = []
+        for entity in entities:
+            state = sa.inspect(entity)
+            for name in [name for name, value in state.dict.items() if is_sql(value.__class__)]:
+                del state.dict[name]  # SQLAlchemy leaves a bare parameter in place
+                state.expired_attributes.add(name)
+            missing = _missing_columns(state)
+            for name in missing - state.expired_attributes if are_new else ():
+                state.dict[name] = None
+            if (not are_new and missing) or not missing.isdisjoint(state.expired_attributes):
+                incomplete.append(entity)
+        if incomplete:
+            reload_columns(self.session, (each for each in incomplete if each in self.session), _missing_columns)
+
+
+def _described(entity: Any) -> tuple[Model[Any], Objects[Any]]:
+    """Return the descriptions of an object's own class, which may be a subclass of the repository's model."""
+    model = model_of(entity.__class__)
+    return model, objects_of(model)
+
+
+def _missing_columns(state: InstanceState[Any]) -> set[str]:
+    return model_of(state.class_).columns.keys() - state.dict.keys()
+
+
+def _make_none_explicit(entity: Any) -> None:
+    """Let `put` store None as NULL in an application column, for which a Session would use the default."""
+    model, objects = _described(entity)
+    held = vars(entity)
+    for name in objects.explicit_nulls & held.keys():
+        column = model.columns[name]
+        if held[name] is None and (column.default is not None or column.server_default is not None):
+            held[name] = sa.literal(None, column.type)
+
+
+def _set_loaded(entity: Any, name: str, value: Any) -> None:
+    if isinstance(value, MutableBase):  # only an assignment makes it report its changes to this object
+        setattr(entity, name, value)
+    set_committed_value(entity, name, value)
+
+
+def _differing(model: Model[Any], values: Mapping[str, Any], stored: Any) -> dict[str, Any]:
+    """Return the values that the stored object does not have."""
+
+    def differs(name: str, value: Any, current: Any) -> bool:
+        if is_sql(value.__class__):
+            return True
+        if _is_equal(model, name, value, current):
+            return isinstance(model.columns[name].type, sa.JSON) and not jsonb.same(value, current)
+        return name in model.documents or _canonical(model, name, value) != _canonical(model, name, current)
+
+    return {name: value for name, value in values.items() if differs(name, value, vars(stored).get(name))}
+
+
+def _is_equal(model: Model[Any], name: str, one: Any, other: Any) -> bool:
+    return model.columns[name].type.compare_values(one, other) is True
+
+
+def _canonical(model: Model[Any], name: str, value: Any) -> Any:
+    """Return a value in one spelling, so that the text of an address or a UUID equals the object that was read."""
+    values = model.values[name]
+    if value is None or name not in model.checked_columns or isinstance(stored_type(model.columns[name].type), sa.JSON):
+        return value
+    try:
+        return values.canonical(values.send(value))
+    except InvalidInputError:  # another program has stored a value that the library would reject
+        return value

@@ -1,0 +1,52 @@
+"""Read the columns of a session's objects again, with one statement for many objects."""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Callable, Collection, Iterable
+from typing import Any
+
+from sqlalchemy import inspect, select, tuple_
+from sqlalchemy.orm import InstanceState, Mapper, Session
+from sqlalchemy.orm.attributes import set_committed_value
+
+_AT_ONCE = 2000
+"""The number of objects that one statement reloads. Even with 32 key columns, it has fewer than 65,535 parameters."""
+
+
+def reload_columns(
+    session: Session, entities: Iterable[Any], names_of: Callable[[InstanceState[Any]], Collection[str]]
+) -> list[Any]:
+    """Reload some column attributes of persistent objects, and return the objects whose rows no longer exist.
+
+    The statement bypasses the session's filters, under which a row that exists could appear to be deleted.
+    """
+    groups = defaultdict[tuple[Mapper[Any], tuple[str, ...]], list[Any]](list)
+    for entity in entities:
+        state = inspect(entity)
+        groups[state.mapper, tuple(sorted(names_of(state)))].append(entity)
+    missing: list[Any] = []
+    for (mapper, names), group in groups.items():
+        for start in range(0, len(group), _AT_ONCE):
+            missing += _reload(session, mapper, names, group[start : start + _AT_ONCE])
+    return missing
+
+
+def _reload(session: Session, mapper: Mapper[Any], names: tuple[str, ...], entities: list[Any]) -> list[Any]:
+    key, by_identity = mapper.primary_key, {inspect(each).identity: each for each in entities}
+    # Composites and mutable types wrap a value in a `refresh` listener, which needs the context of an ORM query.
+    has_listeners = bool(mapper.class_manager.dispatch.refresh) and bool(names)
+    columns = [] if has_listeners else [mapper.column_attrs[name].columns[0].label(None) for name in names]
+    is_wanted = key[0].in_([each[0] for each in by_identity]) if len(key) == 1 else tuple_(*key).in_(by_identity)
+    query = select(*key, *columns).select_from(mapper.persist_selectable).where(is_wanted)
+    for row in session.connection().execute(query).all():
+        values: tuple[Any, ...] = tuple(row)
+        entity = by_identity.pop(values[: len(key)], None)
+        if entity is None:  # its type reads the key back in another spelling
+            continue
+        if has_listeners:
+            with session.no_autoflush:
+                session.refresh(entity, names)
+        for name, value in zip(names, values[len(key) :], strict=False):
+            set_committed_value(entity, name, value)
+    return list(by_identity.values())

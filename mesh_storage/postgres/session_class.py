@@ -1,0 +1,105 @@
+"""The application's Session class, from which `uow.session` and the private sessions of repositories derive."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from functools import cache
+from typing import TYPE_CHECKING, Any, TypeAlias, TypeVar, cast
+
+from sqlalchemy import Engine
+from sqlalchemy.orm import Session, sessionmaker
+
+from mesh_storage.errors import InvalidInputError
+from mesh_storage.postgres.listeners import ALL_CALLS, DELETES, WRITES, Obstacles
+
+if TYPE_CHECKING:  # importing it at run time would need greenlet
+    from sqlalchemy.ext.asyncio import AsyncSession, async_sessionmaker
+
+S = TypeVar("S", bound=Session)
+SessionClass: TypeAlias = "type[Session | AsyncSession] | sessionmaker[Any] | async_sessionmaker[Any]"
+"""A subclass of `Session` or `AsyncSession`, a `sessionmaker` or an `async_sessionmaker`."""
+
+_WRITE_EVENTS = {
+    *("before_flush", "after_flush", "after_flush_postexec", "after_bulk_update", "after_bulk_delete"),
+    *("before_commit", "after_commit", "after_rollback", "after_soft_rollback", "before_attach", "after_attach"),
+    *("transient_to_pending", "pending_to_transient", "pending_to_persistent", "persistent_to_transient"),
+    *("persistent_to_deleted", "deleted_to_persistent", "deleted_to_detached", "detached_to_persistent"),
+}
+"""The events that a read never fires. A listener to any other event affects all calls."""
+_SET_BY_UNIT_OF_WORK = {
+    *("bind", "binds", "autobegin", "autocommit", "close_resets_only", "expire_on_commit", "future"),
+    *("join_transaction_mode", "sync_session_class", "twophase"),
+}
+"""The arguments of a `sessionmaker` that are ignored, because the unit of work owns the connection and transaction."""
+_FAST_OPTIONS = {"autoflush", "info"}
+
+
+def _dispatch(kind: type) -> Any:
+    """Return the event dispatcher of a new object of a class, without running the class's constructor."""
+    return cast("Any", object.__new__(kind)).dispatch
+
+
+SESSION_EVENTS: Mapping[str, tuple[str, ...]] = {
+    name: (WRITES, DELETES) if name in _WRITE_EVENTS else ALL_CALLS
+    for name in _dispatch(Session)._event_names  # noqa: SLF001 - see test_dependencies.py
+}
+"""All Session events, each with the calls that a listener affects."""
+
+
+class SessionFactory(Obstacles):
+    """Creates sessions of the application's class, and tracks what that class and its listeners add to a Session."""
+
+    def __init__(self, given: SessionClass | None = None) -> None:
+        """Initialize from the argument `session_class` of `open`.
+
+        Raises:
+            InvalidInputError: The argument is neither a session class nor a session maker.
+        """
+        super().__init__()
+        self._class, options = _resolve(Session if given is None else given)
+        self._options = {name: value for name, value in options.items() if name not in _SET_BY_UNIT_OF_WORK}
+        subclasses = [each for each in self._class.__mro__ if each not in Session.__mro__]
+        overridden = {name for each in subclasses for name in vars(each) if callable(getattr(Session, name, None))}
+        for name in sorted(overridden - {"__class__", "__init__"}):
+            self.add(f"session class overrides {name}", ALL_CALLS)
+        if any("__init__" in vars(each) for each in subclasses):  # it may register listeners on the instance
+            self.add("session class has a constructor", ALL_CALLS)
+        for name in sorted(self._options.keys() - _FAST_OPTIONS):
+            self.add(f"session option {name}", ALL_CALLS)
+        self.watch(_dispatch(self._class), SESSION_EVENTS, "session listener")
+        self.watch(_dispatch(Engine), dict.fromkeys(("before_execute", "after_execute"), ALL_CALLS), "engine listener")
+
+    def create(self, library_class: type[S], *args: object, **options: object) -> S:
+        """Return a session whose class derives from a class of the library and from the application's class."""
+        fixed = {"expire_on_commit": False, "join_transaction_mode": "rollback_only"}
+        combined: Any = _combined(library_class, self._class)
+        session: S = combined(*args, **self._options | fixed | options)
+        return session
+
+
+def _resolve(given: Any) -> tuple[type[Session], dict[str, Any]]:
+    """Return the synchronous Session class behind a class or a session maker, and the arguments for it."""
+    if isinstance(given, type) and issubclass(given, Session):
+        return given, {}
+    unknown: Any = given
+    options = dict(getattr(unknown, "kw", {}))
+    inner = options.get("sync_session_class") or getattr(
+        unknown, "class_", getattr(unknown, "sync_session_class", None)
+    )
+    if (
+        inner is None
+        or isinstance(unknown, Session)
+        or (hasattr(unknown, "sync_session") and not isinstance(unknown, type))
+    ):
+        raise InvalidInputError(
+            f"session_class must be a subclass of Session or a sessionmaker, not {unknown!r}", field="session_class"
+        )
+    session_class, inner_options = _resolve(inner)
+    return session_class, inner_options | options
+
+
+@cache
+def _combined(library_class: type, application_class: type) -> type:
+    if application_class is Session:
+        return library_class
+    return type(application_class.__name__, (library_class, application_class), {})

@@ -1,0 +1,120 @@
+"""Decide which calls of a repository may take the fast path. Every other call runs through a Session.
+
+The fast path compiles a statement once and sends it without SQLAlchemy's execution and unit of work. It serves only
+the column types in fast_types.py and the features that this module does not exclude.
+tests/own_models/test_session_equivalence.py compares all of them with a Session. To allow another feature, add its
+strategy to that test.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from functools import cache
+from itertools import chain
+from typing import Any
+
+import sqlalchemy as sa
+from sqlalchemy.orm import RelationshipProperty
+from sqlalchemy.sql import visitors
+
+from mesh_storage.errors import InvalidInputError
+from mesh_storage.models.mapping import OURS
+from mesh_storage.postgres.listeners import ALL_CALLS, DELETES, READS, WRITES, Obstacles
+from mesh_storage.statements.mapped.columns import takes_context
+from mesh_storage.statements.mapped.fast_types import has_fast_type
+from mesh_storage.statements.mapped.model import Model, model_of
+from mesh_storage.statements.mapped.objects import changed_relationships, objects_of
+from mesh_storage.statements.mapped.values import is_sql
+
+_MAPPER_EVENTS = {
+    **dict.fromkeys(("before_insert", "after_insert", "before_update", "after_update"), (WRITES,)),
+    **dict.fromkeys(("before_delete", "after_delete"), (DELETES,)),
+}
+_INSTANCE_EVENTS = {"load": (READS,), "refresh": (WRITES,), "refresh_flush": (WRITES,), "expire": (WRITES,)}
+"""Reconstructors, composites and `Mutable` types also use these events."""
+
+
+def _model_features(model: Model[Any]) -> Iterator[tuple[str, Sequence[str]]]:
+    """Yield each feature of a model that is not allowed, with the calls that it affects."""
+    mapper = model.mapper
+    if mapper.polymorphic_on is not None or mapper.concrete or not isinstance(mapper.persist_selectable, sa.Table):
+        yield "inheritance or several tables", ALL_CALLS
+        return
+    for name, column in model.columns.items():
+        if not has_fast_type(column.type):
+            yield f"type of {name}", ALL_CALLS if name in model.keys else (READS, WRITES)
+        if takes_context(column.default) or takes_context(column.onupdate):
+            yield f"context-sensitive default of {name}", (WRITES,)
+    for name, expression in model.computed.items():
+        if not _is_row_local(expression, model.table) or not has_fast_type(expression.type):
+            yield f"column_property {name}", (READS,)
+    # The columns that other subclasses add to a library table must be nullable or have a server default.
+    for column in set(model.table.columns).difference(model.columns.values()) if model.ties[0] not in OURS else ():
+        yield f"unmapped column {column.name}", (WRITES,)
+    if mapper.version_id_col is not None and mapper.version_id_generator and not model.counts_versions:
+        yield "custom version generator", (WRITES,)
+    try:
+        _ = objects_of(model).columns.constants
+    except InvalidInputError as error:
+        yield f"default of {error.field} needs a conversion", (WRITES,)
+
+
+class Allowlist(Obstacles):
+    """The features and listeners of one model that require a Session."""
+
+    def __init__(self, model: Model[Any]) -> None:
+        super().__init__()
+        self._relationships = {each.key for each in model.mapper.relationships if not each.viewonly}
+        self._columns = model.columns.keys()
+        for feature, calls in _model_features(model):
+            self.add(feature, calls)
+        self.watch(model.mapper.dispatch, _MAPPER_EVENTS, "listener")
+        self.watch(model.mapper.class_manager.dispatch, _INSTANCE_EVENTS, "listener")
+
+    def allows_values(self, held: Sequence[dict[str, Any]]) -> bool:
+        """Return whether objects, given by their `__dict__`, hold no SQL expression and no changed relationship."""
+        if any(map(is_sql, set(map(type, chain.from_iterable(map(dict[str, Any].values, held)))))):
+            return False
+        return not self._relationships or not any(
+            changed_relationships(each) for each in held if not self._relationships.isdisjoint(each)
+        )
+
+    def allows_update(self, held: dict[str, Any]) -> bool:
+        """Return whether an object has no expired column that only a new Session could load."""
+        state = held.get("_sa_instance_state")
+        return state is None or state.expired_attributes.isdisjoint(self._columns) or state.session is not None
+
+
+allowlist_of: Callable[[Model[Any]], Allowlist] = cache(Allowlist)
+
+
+def allows_load(load: Iterable[Any]) -> bool:
+    """Return whether `load=` has only plain relationships to models whose reads are fast, and no loader option."""
+    return all(
+        isinstance(each, RelationshipProperty)
+        and _is_plain(each)
+        and not any(allowlist_of(model_of(each.mapper.class_)).by_call[READS])
+        for each in load
+    )
+
+
+@cache
+def _is_plain(relationship: RelationshipProperty[Any]) -> bool:
+    """Return whether a relationship joins tables without a subquery, and is ordered by columns of its target."""
+    target, secondary = relationship.mapper.local_table, relationship.secondary
+    joins = (each for each in (relationship.primaryjoin, relationship.secondaryjoin) if each is not None)
+    return (
+        not relationship.entity.is_aliased_class
+        and (secondary is None or isinstance(secondary, sa.Table))
+        and all(_is_row_local(each, target, relationship.parent.local_table, secondary) for each in joins)
+        and all(_is_row_local(each, target) for each in relationship.order_by or ())
+    )
+
+
+def _is_row_local(expression: Any, *tables: object) -> bool:
+    """Return whether an expression has no subquery, and no column of another table."""
+    return not any(
+        isinstance(each, (sa.ScalarSelect, sa.Select, sa.TextClause))
+        or (isinstance(each, sa.ColumnClause) and each.table not in tables)
+        for each in visitors.iterate(expression)
+    )

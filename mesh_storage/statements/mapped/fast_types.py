@@ -1,0 +1,32 @@
+"""The column types of the allowlist: the fast path reads and writes them, and both paths check their values."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import sqlalchemy as sa
+from sqlalchemy.dialects import postgresql as pg
+
+from mesh_storage.statements.mapped.values import dialect
+
+_TYPES = (
+    *(sa.Boolean, sa.Integer, sa.Numeric, sa.Float, sa.String, sa.LargeBinary, sa.Uuid, sa.JSON),
+    *(sa.Date, sa.Time, sa.DateTime, pg.INTERVAL, pg.INET, pg.CIDR, pg.MACADDR, pg.MACADDR8),
+    *(pg.BIT, pg.HSTORE, pg.TSVECTOR, pg.MONEY, sa.JSON.JSONPathType, pg.AbstractRange),
+)
+"""SQLAlchemy's own types that are fast, with their subtypes such as `Enum`, and arrays and domains of them."""
+_TYPE_HOOKS = {"bind_expression", "column_expression", "bind_processor", "result_processor"}
+"""A `TypeDecorator` of a fast type is fast unless it overrides one of these methods."""
+
+
+def has_fast_type(kind: sa.types.TypeEngine[Any]) -> bool:
+    """Return whether a type is built in, or is a simple `TypeDecorator` of a built-in type."""
+    actual: Any = kind.dialect_impl(dialect())
+    classes = [each for each in type(actual).__mro__ if each not in sa.TypeDecorator.__mro__]
+    if issubclass(type(actual), sa.TypeDecorator):
+        return all(_TYPE_HOOKS.isdisjoint(vars(each)) for each in classes) and has_fast_type(actual.impl_instance)
+    if not type(actual).__module__.startswith("sqlalchemy."):
+        return False
+    if issubclass(type(actual), (sa.ARRAY, pg.DOMAIN)):
+        return has_fast_type(getattr(actual, "item_type", None) or actual.data_type)
+    return isinstance(actual, _TYPES)

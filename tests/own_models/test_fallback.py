@@ -1,0 +1,432 @@
+"""Calls that run through a Session: listeners, filters, the application's session class, and inheritance."""
+
+from __future__ import annotations
+
+import copy
+import pickle
+from contextlib import contextmanager, nullcontext
+
+import pytest
+import sqlalchemy as sa
+from sqlalchemy import event, orm
+from sqlalchemy.ext.asyncio import AsyncSession, async_sessionmaker
+from sqlalchemy.ext.mutable import MutableDict
+from sqlalchemy.orm import Mapped, mapped_column, relationship
+
+from mesh_storage import (
+    AlreadyExistsError,
+    ConflictError,
+    Mesh,
+    MeshStorage,
+    MeshStorageError,
+    Node,
+    NotFoundError,
+    Route,
+)
+from tests.contract.conftest import opener, unwrapped
+from tests.given import listed, message, node, refused, undone
+from tests.own_tables import migrate
+
+
+class Application(orm.DeclarativeBase):
+    pass
+
+
+class Customer(Application):
+    __tablename__ = "customers"
+    id: Mapped[int] = mapped_column(primary_key=True)
+    name: Mapped[str] = mapped_column(default="")
+    invoices: Mapped[list[Invoice]] = relationship(back_populates="customer", cascade="all")
+
+
+class Invoice(Application):
+    __tablename__ = "invoices"
+    id: Mapped[int] = mapped_column(primary_key=True)
+    tenant: Mapped[str] = mapped_column(default="mine")
+    total: Mapped[int] = mapped_column(default=0)
+    version: Mapped[int] = mapped_column()
+    customer_id: Mapped[int | None] = mapped_column(sa.ForeignKey("customers.id", ondelete="SET NULL"))
+    customer: Mapped[Customer | None] = relationship(back_populates="invoices", lazy="joined")
+    __mapper_args__ = {"version_id_col": version}  # noqa: RUF012
+
+
+class Audit(Application):
+    __tablename__ = "audits"
+    id: Mapped[int] = mapped_column(primary_key=True)
+    text: Mapped[str]
+
+
+class Memo(orm.MappedAsDataclass, Application):
+    __tablename__ = "memos"
+    id: Mapped[int] = mapped_column(primary_key=True, init=False)
+    body: Mapped[dict] = mapped_column(sa.JSON, default_factory=dict)
+    options: Mapped[dict] = mapped_column(MutableDict.as_mutable(sa.JSON()), default_factory=dict)
+
+
+class Vehicle(Application):
+    __tablename__ = "vehicles"
+    id: Mapped[int] = mapped_column(primary_key=True)
+    plate: Mapped[str] = mapped_column(unique=True)
+    kind: Mapped[str]
+    __mapper_args__ = {"polymorphic_on": "kind", "polymorphic_identity": "vehicle"}  # noqa: RUF012
+
+
+class Bike(Vehicle):
+    gears: Mapped[int | None] = mapped_column(default=3)
+    __mapper_args__ = {"polymorphic_identity": "bike"}  # noqa: RUF012
+
+
+class Truck(Vehicle):
+    __tablename__ = "trucks"
+    id: Mapped[int] = mapped_column(sa.ForeignKey("vehicles.id"), primary_key=True)
+    axles: Mapped[int] = mapped_column(default=2)
+    __mapper_args__ = {"polymorphic_identity": "truck"}  # noqa: RUF012
+
+
+@contextmanager
+def listening(target, name, listener):
+    event.listen(target, name, listener)
+    try:
+        yield
+    finally:
+        event.remove(target, name, listener)
+
+
+def only_mine(executed):
+    tenant = executed.session.info.get("tenant", "mine")
+    executed.statement = executed.statement.options(orm.with_loader_criteria(Invoice, Invoice.tenant == tenant))
+
+
+@pytest.fixture(scope="module")
+def url(mesh_storage_databases):
+    with mesh_storage_databases.fresh() as made:
+        migrate(made, lambda op: Application.metadata.create_all(op.get_bind()))
+        yield made
+
+
+@pytest.fixture
+def maker():
+    return orm.sessionmaker()
+
+
+@pytest.fixture(params=["sync", "asyncio"])
+def storage(request, url, raw, maker):
+    for table in (*reversed(Application.metadata.sorted_tables), "nodes", "mesh"):
+        raw.execute(f"DELETE FROM {table}")
+    with opener(request.param) as opens, opens(url, session_class=maker) as opened:
+        yield opened
+
+
+def test_fallback_reasons_follow_listeners_that_are_registered_later(uow, maker):
+    invoices = uow.repository(Invoice)
+    assert invoices.fallback_reasons == uow.nodes.fallback_reasons == ()
+    with listening(Invoice, "before_insert", lambda *_: None):
+        assert invoices.fallback_reasons == ("writes: before_insert listener",)
+    with listening(maker, "after_flush", lambda *_: None):
+        assert uow.nodes.fallback_reasons == ("writes, deletes: after_flush session listener",)
+    assert invoices.fallback_reasons == ()
+    assert uow.repository(Truck).fallback_reasons == ("reads, writes, deletes: inheritance or several tables",)
+
+
+@pytest.mark.parametrize("where", ["session maker", "session object"])
+def test_tenant_filter_applies_to_every_call(storage, maker, where):
+    mine, theirs = storage.run(lambda uow: uow.repository(Invoice).add_many([Invoice(), Invoice(tenant="theirs")]))
+    with storage.begin() as uow:
+        session = unwrapped(uow.session)
+        event.listen(
+            maker if where == "session maker" else getattr(session, "sync_session", session),
+            "do_orm_execute",
+            only_mine,
+        )
+        invoices = uow.repository(Invoice)
+        for found in (invoices.list(), listed(invoices.page, limit=1), list(invoices.stream()), [invoices.first()]):
+            assert [each.id for each in found] == [mine.id]
+        assert list(invoices.get_many([mine.id, theirs.id])) == [mine.id]
+        assert (invoices.count(), invoices.find(theirs.id), invoices.exists(Invoice.id == theirs.id)) == (
+            1,
+            None,
+            False,
+        )
+        with pytest.raises(NotFoundError):
+            invoices.delete(theirs.id)
+        assert invoices.update_many(sa.true(), values={"total": 5}) == invoices.delete_many(sa.true()) == 1
+        session.info["tenant"] = "theirs"
+        assert [(each.id, each.total) for each in invoices.list()] == [(theirs.id, 0)]
+
+
+def test_repositories_follow_a_schema_translate_map(uow):
+    uow.session.execute(sa.text("CREATE SCHEMA north; CREATE TABLE north.audits (LIKE audits INCLUDING ALL)"))
+    audits = uow.repository(Audit)
+    audits.add(Audit(text="public"))
+    uow.session.connection(execution_options=None).execution_options(schema_translate_map={None: "north"})
+    assert audits.fallback_reasons == ("reads, writes, deletes: schema_translate_map",)
+    audits.put(Audit(id=-1, text="north"))
+    assert [each.text for each in audits.list()] == ["north"]
+    assert uow.session.scalars(sa.text("SELECT text FROM public.audits")).all() == ["public"]
+
+
+def test_session_listeners_write_audit_rows_and_see_the_commit(storage, maker):
+    @event.listens_for(maker, "before_flush")
+    def audit(session, *_):
+        changed = [
+            f"{name} {type(each).__name__}" for name in ("new", "dirty", "deleted") for each in getattr(session, name)
+        ]
+        session.add_all(Audit(text=text) for text in changed if "Audit" not in text)
+        session.info.setdefault("changes", []).extend(changed)
+
+    event.listen(maker, "before_commit", lambda session: session.add(Audit(text="commit")))
+    event.listen(maker, "after_commit", lambda session: committed.extend(session.info["changes"]))
+    committed = []
+    with storage.begin() as uow:
+        added = uow.nodes.add(node())
+        added.port = 1
+        uow.nodes.delete(uow.nodes.update(added).id)
+        uow.state.put("k", b"runtime repositories fire no events")
+        assert committed == []
+    assert committed[:3] == ["new Node", "dirty Node", "deleted Node"]
+    with storage.begin(read_only=True) as uow:
+        assert [each.text for each in uow.repository(Audit).list()] == [*committed[:3], "commit"]
+
+
+def test_listener_may_register_for_the_commit_of_its_session(storage):
+    committed = []
+
+    def remember(_mapper, _connection, invoice):
+        event.listen(orm.object_session(invoice), "after_commit", lambda _: committed.append(invoice.id), once=True)
+
+    with listening(Invoice, "after_insert", remember), storage.begin() as uow:
+        invoice = uow.repository(Invoice).add(Invoice())
+    assert committed == [invoice.id]
+
+
+@pytest.mark.parametrize("form", ["class", "sessionmaker", "async class", "async_sessionmaker"])
+def test_session_class_takes_classes_and_session_makers(url, form):
+    class TenantSession(orm.Session):
+        tenant = "nobody"
+
+    class AsyncTenantSession(AsyncSession):
+        sync_session_class = TenantSession
+
+    seen = []
+    event.listen(TenantSession, "do_orm_execute", lambda executed: seen.append(executed.session.tenant))
+    given = {
+        "class": TenantSession,
+        "sessionmaker": orm.sessionmaker(sa.create_engine("sqlite://"), class_=TenantSession, expire_on_commit=True),
+        "async class": AsyncTenantSession,
+        "async_sessionmaker": async_sessionmaker(sync_session_class=TenantSession),
+    }
+    with MeshStorage.open(url, session_class=given[form]) as storage, storage.begin() as uow:
+        assert isinstance(uow.session, TenantSession)
+        uow.session.tenant = "acme"
+        uow.nodes.count()
+    assert seen == ["acme"]
+
+
+@pytest.mark.parametrize("wrong", [orm.Session(), object, "Session"])
+def test_session_class_rejects_anything_else(url, wrong):
+    with refused("session_class"):
+        MeshStorage.open(url, session_class=wrong)
+
+
+def test_listeners_of_library_models_run_and_the_hash_stays_hidden(uow):
+    calls = []
+
+    def record(_mapper, _connection, entity):
+        calls.append(type(entity).__name__)
+
+    with (
+        listening(Mesh, "before_update", record),
+        listening(Route, "after_insert", record),
+        listening(Mesh, "load", lambda *_: None),
+        listening(Node, "load", lambda *_: None),
+        listening(Route, "load", lambda *_: None),
+    ):
+        mesh = uow.meshes.add(Mesh(name="m", allow_join=True))
+        uow.meshes.set_join_key(mesh.id, "s3cret")
+        mesh.description = "changed"
+        for each in (uow.meshes.update(mesh), uow.meshes.get_by_name("m"), uow.meshes.put(Mesh(id=mesh.id, name="m"))):
+            assert each.join_key_hash.startswith("scrypt")
+            assert b"scrypt" not in pickle.dumps(each) + repr(vars(each)).encode()
+        assert (uow.meshes.admits(mesh.id, "s3cret"), uow.meshes.admits(mesh.id, "wrong")) == (True, False)
+        a, b = uow.nodes.add_many([node("a"), node("b")])
+        route = uow.routes.add(Route(source_node_id=a.id, target_node_id=b.id, bidirectional=True))
+        assert [each.id for each in (*uow.routes.between(b.id, a.id), *uow.routes.for_node(a.id))] == [route.id] * 2
+        uow.node_states.put("b", {"up": True})
+        assert {each.name: state and state.state for each, state in uow.nodes.with_state()} == {
+            "a": None,
+            "b": {"up": True},
+        }
+        assert [each.name for each in listed(uow.nodes.page, order_by="last_seen", limit=1)] == ["b", "a"]
+        with refused("Route.source"):
+            uow.routes.add(Route(source=a, target=b))
+    assert (calls[0], calls[-1]) == ("Mesh", "Route")
+
+
+def test_failed_flush_leaves_the_savepoint_and_the_objects_intact(storage):
+    with storage.begin() as uow:
+        trucks = uow.repository(Truck)
+        trucks.add(Truck(plate="kept"))
+        first, twin = Truck(plate="new", axles=4), Truck(plate="kept")
+        with pytest.raises(AlreadyExistsError, match=r"Vehicle\.plate"), uow.savepoint():
+            trucks.add_many([first, twin])
+        assert (first.id, first.axles, sa.inspect(first).transient) == (None, 4, True)
+        trucks.add(first)
+    assert storage.run(lambda uow: uow.repository(Vehicle).count()) == 2
+
+
+def test_rollback_undoes_the_changes_of_listeners(uow):
+    def double(_mapper, _connection, invoice):
+        invoice.total *= 2
+
+    invoices, invoice = uow.repository(Invoice), Invoice(total=1)
+    with listening(Invoice, "before_insert", double), listening(Invoice, "before_update", double):
+        with undone(uow):
+            invoices.add(invoice)
+        assert (invoice.id, invoice.total) == (None, 1)
+        invoices.add(invoice).total = 5
+        with undone(uow):
+            invoices.update(invoice)
+        assert (invoice.total, invoice.version) == (5, 1)
+        assert invoices.get(invoices.update(invoice).id).total == 10
+
+
+def test_conflict_aborts_the_transaction_only_if_a_listener_has_written(uow):
+    def audit(_mapper, connection, _invoice):
+        connection.execute(sa.insert(Audit).values(text="update"))
+
+    invoices = uow.repository(Invoice)
+    stale = invoices.add(Invoice())
+    invoices.update_many(sa.true(), values={"total": 1})
+    stale.total = 2
+    with listening(Invoice, "before_update", lambda *_: None), pytest.raises(ConflictError) as conflict:
+        invoices.update(stale)
+    assert (conflict.value.actual, stale.total, invoices.count()) == (2, 2, 1)
+    with listening(Invoice, "before_update", audit), pytest.raises(ConflictError):
+        invoices.update(stale)
+    with pytest.raises(MeshStorageError, match="earlier call"):
+        invoices.count()
+
+
+def test_error_of_a_listener_reaches_the_caller(uow):
+    def veto(*_):
+        raise PermissionError
+
+    invoices = uow.repository(Invoice)
+    key = invoices.add(Invoice()).id
+    with listening(Invoice, "before_delete", veto), pytest.raises(PermissionError):
+        invoices.delete(key)
+    assert invoices.exists(Invoice.id == key)
+
+
+def test_related_objects_and_sql_values_are_stored(uow):
+    invoices, customers = uow.repository(Invoice), uow.repository(Customer)
+    invoice = invoices.add(Invoice(total=sa.func.abs(-3), customer=Customer(name="new")))
+    assert (invoice.total, customers.get(invoice.customer_id).name) == (3, "new")
+    attached = uow.session.get(Customer, invoice.customer_id)
+    second = invoices.add(Invoice(customer=attached))
+    assert (second.customer_id, sa.inspect(second).detached) == (attached.id, True)
+
+
+def test_update_writes_only_the_given_object(uow):
+    invoices, customers = uow.repository(Invoice), uow.repository(Customer)
+    first, other = customers.add_many([Customer(name="first"), Customer(name="other")])
+    invoice = invoices.get(invoices.add(Invoice(customer_id=first.id)).id, load=[Invoice.customer])
+    invoice.total, invoice.customer.name, other.name = 1, "changed", "changed"
+    with listening(Invoice, "before_update", lambda *_: None):
+        invoices.update(invoice)
+        invoice.customer = other
+        invoices.update(invoice)
+    assert ([each.name for each in customers.list()], invoices.get(invoice.id).customer_id) == (
+        ["first", "other"],
+        other.id,
+    )
+    assert customers.get(customers.update(other).id).name == "changed"
+
+
+@pytest.mark.parametrize(("listener", "remaining"), [(None, 1), ("before_flush", 1), ("before_delete", 0)])
+def test_delete_runs_orm_cascades_only_for_a_model_with_delete_listeners(uow, maker, listener, remaining):
+    customer = uow.repository(Customer).add(Customer(invoices=[Invoice()]))
+    with (
+        listening(Customer if listener == "before_delete" else maker, listener, lambda *_: None)
+        if listener
+        else nullcontext()
+    ):
+        uow.repository(Customer).delete(customer.id)
+    assert uow.repository(Invoice).count() == remaining
+
+
+def test_load_takes_loader_options_and_nothing_else_is_loaded(uow, maker):
+    key = uow.repository(Customer).add(Customer(name="c", invoices=[Invoice(), Invoice()])).id
+    nested = orm.selectinload(Customer.invoices).selectinload(Invoice.customer)
+    for option in (nested, orm.joinedload(Customer.invoices).selectinload(Invoice.customer)):
+        (customer,) = uow.repository(Customer).page(load=[option]).items
+        assert [each.customer.id for each in customer.invoices] == [key, key]
+    with listening(maker, "do_orm_execute", only_mine), pytest.raises(orm.exc.DetachedInstanceError):
+        _ = uow.repository(Invoice).first().customer
+    with refused("load"):
+        uow.repository(Audit).list(load=[nested])
+
+
+def test_inheritance_hierarchy_is_read_and_written_through_any_class(uow):
+    vehicles, trucks = uow.repository(Vehicle), uow.repository(Truck)
+    vehicles.add_many([Vehicle(plate="a"), Bike(plate="b"), Truck(plate="c"), Truck(plate="d")])
+    vehicle, bike, truck, _ = listed(vehicles.page, order_by=Vehicle.plate, limit=3)
+    assert (type(vehicle), bike.gears, truck.axles, trucks.find(bike.id)) == (Vehicle, 3, 2, None)
+    truck.axles = 5
+    vehicles.update(truck)
+    assert vehicles.put(Truck(plate="c"), by=[Vehicle.plate]).axles == 5
+    assert trucks.update_many(Truck.axles == 2, values={Truck.axles: Truck.axles + 1, "plate": "e"}) == 1
+    assert [(each.plate, each.axles) for each in listed(trucks.page, order_by=Truck.axles, limit=1)] == [
+        ("e", 3),
+        ("c", 5),
+    ]
+    vehicles.delete(truck.id)
+    assert (vehicles.delete_many(Vehicle.plate > "a"), vehicles.count()) == (2, 1)
+
+
+def test_dataclass_works_in_the_session_and_in_a_repository(storage):
+    with storage.begin() as uow:
+        uow.session.add(held := Memo(body={"a": 1}))
+        memos = uow.repository(Memo)
+        read = memos.get(memos.add(Memo()).id)
+        read.body["b"] = read.options["c"] = 2
+        memos.update(read)
+        memos.put(copy.deepcopy(memos.get(held.id))).options["d"] = 0
+        held.body["e"] = held.options["f"] = 3
+        with refused("entities", "shallow copy"):
+            memos.update(copy.copy(read))
+    stored = storage.run(lambda uow: uow.repository(Memo).list())
+    assert [(each.body, each.options) for each in stored] == [({"a": 1, "e": 3}, {"f": 3}), ({"b": 2}, {"c": 2})]
+
+
+def test_object_of_another_session_is_rejected_and_an_expired_object_is_updated(uow, url):
+    key = uow.repository(Invoice).add(Invoice()).id
+    uow.commit()
+    engine = sa.create_engine(sa.make_url(url).set(drivername="postgresql+psycopg"), poolclass=sa.NullPool)
+    with orm.Session(engine) as session:
+        invoice = session.get(Invoice, key)
+        invoice.total = sa.func.abs(-1)
+        with refused("entities", "another Session"):
+            uow.repository(Invoice).update(invoice)
+        session.rollback()
+    invoice.total = 7
+    assert (uow.repository(Invoice).update(invoice).version, invoice.tenant) == (2, "mine")
+
+
+def test_read_only_unit_of_work_leaves_no_transaction_or_setting_behind(storage, raw, maker):
+    event.listen(
+        maker,
+        "after_begin",
+        lambda _session, _transaction, connection: connection.exec_driver_sql("SET app.tenant = 'a'"),
+    )
+    open_transactions = (
+        "SELECT count(*) FROM pg_stat_activity WHERE datname = current_database() AND state ~ 'in transaction'"
+    )
+    with storage.begin(read_only=True) as uow:
+        assert uow.repository(Invoice).count(sa.func.current_setting("app.tenant") == "a") == 0
+        assert raw.execute(open_transactions).fetchone() == (0,)
+        with refused("read_only"):
+            uow.repository(Invoice).add(Invoice())
+    with storage.begin() as uow:
+        uow.messages.store(message(1))
+        assert uow.messages.count(sa.func.current_setting("app.tenant", True) == "a") == 0
