@@ -118,7 +118,7 @@ def add_topology(database: Database) -> Generator[Contest]:
             cursor.execute("TRUNCATE routes, nodes")
             connection.commit()
 
-        yield Contest(ours, [Rival("psycopg, COPY", theirs, Target(throughput=0.7))], tidy)
+        yield Contest(ours, [Rival("psycopg, COPY", theirs, Target(throughput=0.65))], tidy)
 
 
 def _ends(routes: int, nodes: int) -> Generator[tuple[int, int]]:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import importlib.util
 from collections.abc import Awaitable, Callable, Generator
-from contextlib import contextmanager
+from contextlib import contextmanager, nullcontext
 from datetime import datetime
 from typing import Any, NamedTuple
 
@@ -116,7 +116,29 @@ def _page(side: Side) -> Awaitable[object]:
 _PAGE = "SELECT * FROM devices WHERE status = %s AND port > %s AND platform = %s ORDER BY name, id LIMIT 51"
 
 
+@contextmanager
+def _listeners() -> Generator[None]:
+    def listener(*_: object) -> None:
+        """Do nothing."""
+
+    events = ("load", "before_insert", "before_update")
+    for name in events:
+        sa.event.listen(Device, name, listener)
+    try:
+        yield
+    finally:
+        for name in events:
+            sa.event.remove(Device, name, listener)
+
+
+def _add_many(side: Side) -> Awaitable[object]:
+    added: Awaitable[object] = side.repository.add_many([_new(side.model) for _ in range(MANY)])
+    return added
+
+
 def _workload(work: Callable[[Side], Awaitable[object]], target: Target, *, reads: bool = False) -> Any:
+    """Return a contest. With the target `_FALLBACK`, listeners send the repository's calls through a Session."""
+
     @contextmanager
     def contest(database: Database) -> Generator[Contest]:
         with database.storage.begin() as uow:
@@ -124,7 +146,7 @@ def _workload(work: Callable[[Side], Awaitable[object]], target: Target, *, read
             device = uow.repository(Device).add_many([_new(Device) for _ in range(ROWS)])[0]
             node = uow.nodes.add_many([_new(Node) for _ in range(ROWS)])[0]
             uow.session.execute(sa.text("ANALYZE devices, nodes"))
-        with Arena(database) as arena:
+        with Arena(database) as arena, _listeners() if target is _FALLBACK else nullcontext():
             cursor = arena.connect(autocommit=True).cursor(binary=True)
 
             def by_library(model: Any, key: object) -> Round:
@@ -154,7 +176,9 @@ def _workload(work: Callable[[Side], Awaitable[object]], target: Target, *, read
                 else ("uow.nodes", by_library(Node, node.id))
             )
             rivals = [Rival(*first, target), Rival("SQLAlchemy AsyncSession", by_session(BySession))]
-            if _ADVANCED:
+            if target is _FALLBACK:
+                rivals = [Rival("SQLAlchemy AsyncSession", by_session(BySession), target)]
+            elif _ADVANCED:
                 rivals.append(Rival("advanced-alchemy", by_session(_by_advanced_alchemy)))
             yield Contest(by_library(Device, device.id), rivals)
         with database.connection(autocommit=True) as connection:
@@ -163,7 +187,7 @@ def _workload(work: Callable[[Side], Awaitable[object]], target: Target, *, read
     return contest
 
 
-_AS_OURS = Target(cpu=1.2)
+_AS_OURS, _FALLBACK = Target(cpu=1.2), Target(cpu=1.4)
 WORKLOADS = [
     Workload("own model: get", _workload(lambda side: side.repository.get(side.key), _AS_OURS, reads=True), 1000, 10),
     Workload("own model: add", _workload(lambda side: side.repository.add(_new(side.model)), _AS_OURS), 300, 10),
@@ -171,10 +195,15 @@ WORKLOADS = [
     Workload("own model: a page of 50 by three criteria", _workload(_page, Target(cpu=2.5), reads=True), 300, 10),
     Workload(
         "own model: add 1,000",
-        _workload(lambda side: side.repository.add_many([_new(side.model) for _ in range(MANY)]), Target(cpu=2)),
+        _workload(_add_many, Target(cpu=2)),
         calls=3,
         quick_calls=1,
         turns=3,
         items=MANY,
     ),
+    Workload("fallback: get", _workload(lambda side: side.repository.get(side.key), _FALLBACK, reads=True), 200, 5),
+    Workload("fallback: add", _workload(lambda side: side.repository.add(_new(side.model)), _FALLBACK), 200, 5),
+    Workload("fallback: get and update", _workload(_update, _FALLBACK), 200, 5),
+    Workload("fallback: a page of 50", _workload(_page, _FALLBACK, reads=True), 100, 5),
+    Workload("fallback: add 1,000", _workload(_add_many, _FALLBACK), calls=2, quick_calls=1, turns=2, items=MANY),
 ]

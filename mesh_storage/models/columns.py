@@ -25,7 +25,7 @@ Version = Annotated[
 None before the row is stored."""
 ExpiresAt = Annotated[datetime | None, mapped_column(DateTime(timezone=True))]
 """When the entry expires, by the database's clock; None if never."""
-ULID = {"ulid": True}
+ULID: dict[str, object] = {"ulid": True}
 """Marks a column of prefixed ULIDs."""
 NOT_EMPTY = {"not_empty": True}
 """Marks a column of non-empty strings; the library refuses others, and so does the table if it has `not_empty`."""

@@ -82,7 +82,7 @@ class Node(Versioned):
         Index("nodes_created_node_id_idx", text(in_python("created")), "node_id", info=NOT_REFLECTED),
     )
 
-    id: Mapped[ULIDKey] = mapped_column("node_id", default=partial(new_id, "node"))
+    id: Mapped[ULIDKey] = mapped_column("node_id", default=partial(new_id, "node"), info=ULID | {"prefix": "node"})
     """A prefixed ULID, such as `node_01J9ZQ4E8G3Q1M1V7W2T5K6X8Y`."""
     name: Mapped[str] = mapped_column("node_name", String(255), unique=True, info=NOT_EMPTY)
     """Name given by administrators."""
@@ -146,7 +146,7 @@ class Route(Versioned):
         Index(None, "target_node_id", "route_id"),
     )
 
-    id: Mapped[ULIDKey] = mapped_column("route_id", default=partial(new_id, "route"))
+    id: Mapped[ULIDKey] = mapped_column("route_id", default=partial(new_id, "route"), info=ULID | {"prefix": "route"})
     """A prefixed ULID, such as `route_01J9ZQ4E8G3Q1M1V7W2T5K6X8Y`."""
     source_node_id: Mapped[str] = mapped_column(
         ForeignKey("nodes.node_id", ondelete="CASCADE", onupdate="CASCADE"), info=ULID

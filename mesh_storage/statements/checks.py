@@ -264,7 +264,10 @@ def of_column(field: str, column: Column[Any]) -> Check:
         return Check(lambda value: number(field, value))
     assert isinstance(kind, String), kind
     if column.info.get("ulid"):
-        return Check(lambda value: ulid(field, value))
+        return Check(
+            lambda value: ulid(field, value),
+            lambda values: _all_are(str, values) and all(map(_ULID.match, set(values))),
+        )
     if "hash" in column.info:
         return Check(lambda value: join_key_hash(field, value))
     if "form" in column.info:

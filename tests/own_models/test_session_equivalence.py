@@ -135,9 +135,7 @@ def build(columns, features, name):
         "column_property": lambda: orm.column_property(attributes["n"] + 1),
         "undeclared default": lambda: orm.mapped_column(sa.Integer),
         "mutable": lambda: orm.mapped_column(MutableDict.as_mutable(pg.JSONB()), default=dict),
-        "composite": lambda: orm.composite(
-            Point, sa.Column("x", sa.Integer), sa.Column("y", sa.Integer)
-        ),
+        "composite": lambda: orm.composite(Point, sa.Column("x", sa.Integer), sa.Column("y", sa.Integer)),
         "context default": lambda: orm.mapped_column(sa.Text, default=lambda context: context.current_column.name),
         "subquery property": lambda: orm.column_property(sa.select(sa.literal(7)).scalar_subquery()),
         "converted default": lambda: orm.mapped_column(sa.Boolean, default=0),

@@ -29,6 +29,7 @@ from mesh_storage.postgres.listeners import DELETES, READS, WRITES
 from mesh_storage.postgres.statement import Parameters, Row
 from mesh_storage.statements import checks
 from mesh_storage.statements.mapped.allowlist import allowlist_of
+from mesh_storage.statements.mapped.batches import SMALLEST, UniformBatch
 from mesh_storage.statements.mapped.columns import Names
 from mesh_storage.statements.mapped.model import M, model_of
 from mesh_storage.statements.mapped.objects import DefaultNeedsSessionError, Originals, objects_of
@@ -259,14 +260,20 @@ class AsyncModelRepository(AsyncModelReader[M]):
     async def _add_directly(self, entities: list[M], held: list[dict[str, Any]]) -> list[M]:
         objects = objects_of(self._model)
         originals: Originals = {}
-        rows = await _by_turns(len(held), lambda part: objects.new(held[part], originals))
+        batch = UniformBatch.of(self._model, objects.columns, entities, held) if len(held) >= SMALLEST else None
+        rows = await _by_turns(
+            len(held), partial(batch.sent, held) if batch else lambda part: objects.new(held[part], originals)
+        )
         with self._transaction.apart(entities):
             stored = await self._insert(rows)
-        if len(entities) <= _TURN:
+        if batch is None and len(entities) <= _TURN:
             return self._take(entities, stored, originals, is_added=True)
 
         def take(part: slice) -> list[M]:
-            return self._take(entities[part], stored[part], originals, is_added=True)
+            if batch is None:
+                return self._take(entities[part], stored[part], originals, is_added=True)
+            batch.take(entities[part], stored[part], self._transaction.writes)
+            return entities[part]
 
         # As a part of the statement: if it is cancelled half-way, the unit of work can only be rolled back.
         return await self._transaction.perform(_by_turns, len(entities), take)

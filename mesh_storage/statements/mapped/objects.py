@@ -124,7 +124,8 @@ class Objects(Generic[M]):
                 name: value for name, value in each.items() if name in writable and (value is not None or name in nones)
             }
             defaults = {name: default(None) for name, default in self._made.items() if name not in values}
-            return self._sent_for(each, values, originals) | self._sent_defaults(each, defaults, originals)
+            sent = self._sent_for(each, values, originals) if columns.decorated else self.sent(values)
+            return sent | self._sent_defaults(each, defaults, originals) if defaults else sent
 
         return self._each(send, held)
 
