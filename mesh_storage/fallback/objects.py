@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Generator, Iterable
+from collections.abc import Callable, Collection, Generator, Iterable
 from contextlib import contextmanager
 from typing import Any
 from weakref import ref
@@ -149,7 +149,7 @@ class _Snapshot:
         entity: Any = self._entity()
         if entity is None:
             return
-        state, held = self.state, vars(entity)
+        state, held = self.state, self.state.dict
         if issubclass(entity.__class__, Versioned):
             setattr(entity, UNDONE, held.get(version_name(entity.__class__)))
         if self.was_new:
@@ -185,7 +185,7 @@ def _with_related(given: list[Any]) -> list[Any]:
 
 
 @contextmanager
-def _hidden(entities: Iterable[Any], names_of: Any) -> Generator[None]:
+def _hidden(entities: Iterable[Any], names_of: Callable[[InstanceState[Any]], Iterable[str]]) -> Generator[None]:
     """Remove some attributes from each object for the duration of a block."""
     removed: list[tuple[dict[str, Any], dict[str, Any]]] = []
     for state in map(inspect, entities):

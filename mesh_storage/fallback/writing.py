@@ -9,9 +9,10 @@ from enum import Enum
 from typing import Any
 
 import sqlalchemy as sa
+from sqlalchemy.exc import IntegrityError
 from sqlalchemy.ext.mutable import MutableBase
 from sqlalchemy.orm import InstanceState, Session, make_transient
-from sqlalchemy.orm.attributes import flag_modified, set_committed_value
+from sqlalchemy.orm.attributes import flag_modified, instance_dict, set_committed_value
 from sqlalchemy.orm.exc import StaleDataError
 
 from mesh_storage.errors import ConflictError, InvalidInputError
@@ -86,14 +87,16 @@ class Writer:
         keyed: list[tuple[str, Any, Any]] = []
         for entity in entities:
             model, objects = _described(entity)
-            key = objects.unique_key(vars(entity), by)
-            self._check(entity, objects.replaced_values(vars(entity)) | key)
+            key = objects.unique_key(instance_dict(entity), by)
+            self._check(entity, objects.replaced_values(instance_dict(entity)) | key)
             if not nulls_count and any(value is None for value in key.values()):
                 keyed.append(("", entity, None))
                 continue
-            vars(entity).update({name: value for name, value in key.items() if vars(entity).get(name) is None})
+            instance_dict(entity).update(
+                {name: value for name, value in key.items() if instance_dict(entity).get(name) is None}
+            )
             spelling = repr([_canonical(model, name, value) for name, value in key.items()])
-            has_key = (getattr(model.model, name) == vars(entity)[name] for name in by)
+            has_key = (getattr(model.model, name) == instance_dict(entity)[name] for name in by)
             keyed.append((spelling, entity, self._read(model, model.entities.where(*has_key))))
         keys = [key for key, _, _ in keyed if key]
         rows = [sa.inspect(stored).key for _, _, stored in keyed if stored is not None]
@@ -114,7 +117,7 @@ class Writer:
         self.command(b"SAVEPOINT mesh_storage_put")
         try:
             self._flush(entities, are_new=True)
-        except sa.exc.IntegrityError as error:
+        except IntegrityError as error:
             if getattr(error.orig, "sqlstate", None) != _UNIQUE_VIOLATION:
                 raise
             self.command(b"ROLLBACK TO mesh_storage_put; RELEASE mesh_storage_put")
@@ -128,7 +131,7 @@ class Writer:
         """Write the attributes that differ from the stored rows, whatever the versions of those rows."""
         for entity, seen in sorted(found, key=lambda each: repr(sa.inspect(each[1]).identity)):
             model, objects = _described(entity)
-            values, stored = objects.replaced_values(vars(entity)), seen
+            values, stored = objects.replaced_values(instance_dict(entity)), seen
             if objects.columns.version is not None and _differing(model, values, stored):
                 stored = self._read_by_key(model, sa.inspect(seen).identity, lock=True)  # its version must stay
                 if stored is None:
@@ -166,9 +169,9 @@ class Writer:
         for name, checked in sent.items():
             value = values[name]
             if isinstance(value, (Enum, StandIn)) and model.values[name].is_sent_unchanged:
-                values[name] = vars(entity)[name] = checked
+                values[name] = instance_dict(entity)[name] = checked
             elif isinstance(value, float) and name in objects.columns.ours:
-                values[name] = vars(entity)[name] = Decimal(value)
+                values[name] = instance_dict(entity)[name] = Decimal(value)
 
     def _mark_changes(self, entity: Any, values: Mapping[str, Any], expected: object) -> None:
         """Make the pending changes of a stored object exactly those in `values`."""
@@ -194,7 +197,7 @@ class Writer:
     def _adopt(self, entity: Any, stored: Any, values: Mapping[str, Any]) -> None:
         """Make the caller's object represent a stored row with `values` as changes, so that listeners receive it."""
         model, objects = _described(entity)
-        state, row = sa.inspect(entity), vars(stored)
+        state, row = sa.inspect(entity), instance_dict(stored)
         if state.key != sa.inspect(stored).key:
             make_transient(entity)
         held, from_row = state.dict, objects.columns.overwritten | objects.columns.kept
@@ -260,7 +263,7 @@ def _missing_columns(state: InstanceState[Any]) -> set[str]:
 def _make_none_explicit(entity: Any) -> None:
     """Let `put` store None as NULL in an application column, for which a Session would use the default."""
     model, objects = _described(entity)
-    held = vars(entity)
+    held = instance_dict(entity)
     for name in objects.explicit_nulls & held.keys():
         column = model.columns[name]
         if held[name] is None and (column.default is not None or column.server_default is not None):
@@ -283,7 +286,7 @@ def _differing(model: Model[Any], values: Mapping[str, Any], stored: Any) -> dic
             return isinstance(model.columns[name].type, sa.JSON) and not jsonb.same(value, current)
         return name in model.documents or _canonical(model, name, value) != _canonical(model, name, current)
 
-    return {name: value for name, value in values.items() if differs(name, value, vars(stored).get(name))}
+    return {name: value for name, value in values.items() if differs(name, value, instance_dict(stored).get(name))}
 
 
 def _is_equal(model: Model[Any], name: str, one: Any, other: Any) -> bool:

@@ -7,7 +7,7 @@ from typing import Any
 from sqlalchemy import event, inspect
 from sqlalchemy.orm import InstrumentedAttribute
 
-from mesh_storage.models.base import Entity
+from mesh_storage.models.base import Base, Entity
 from mesh_storage.models.mapping import deferred_names, public_name, renewed_names, unlisted
 
 
@@ -85,7 +85,7 @@ class Withheld(Unlisted):
         """Leave it as it is."""
 
 
-def differ_unlisted(stored: Any, entity: Any) -> bool:
+def differ_unlisted(stored: Base, entity: Base) -> bool:
     """Return whether only deferred attributes have changed since an object was read, which an update leaves alone."""
     read, model = vars(entity) | inspect(entity).committed_state, type(stored)
     places = map(unlisted, deferred_names(model))

@@ -45,7 +45,7 @@ class Writes:
         """Add to these again, after a `split`."""
         self._since = None
 
-    def note_change(self, entity: Base) -> None:
+    def note_change(self, entity: Any) -> None:
         """Note what an object holds, and which changes of it are not stored, before they are."""
         state = inspect(entity)
         values = {name: state.dict[name] for name in state.mapper.column_attrs.keys() & state.dict.keys()}
@@ -73,7 +73,7 @@ class Writes:
 
 
 def mark_written(
-    entity: Base, writes: Writes, generated: Iterable[str], before: Mapping[str, Any] | None = None
+    entity: Any, writes: Writes, generated: Iterable[str], before: Mapping[str, Any] | None = None
 ) -> None:
     """Mark an aggregate as persistent for any session it is added to, unless these writes are rolled back.
 
@@ -81,7 +81,7 @@ def mark_written(
     """
     if generated or before:
         writes.before.append(partial(_forget, ref(entity), generated, before or {}))
-    if "_sa_instance_state" not in vars(entity):
+    if "_sa_instance_state" not in entity.__dict__:
         if is_new(entity):
             setattr(entity, WRITTEN, writes)
         return

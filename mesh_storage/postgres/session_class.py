@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import inspect
 from collections.abc import Mapping
 from functools import cache
 from typing import TYPE_CHECKING, Any, TypeAlias, TypeVar, cast
@@ -72,16 +73,16 @@ class SessionFactory(Obstacles):
     def create(self, library_class: type[S], *args: object, **options: object) -> S:
         """Return a session whose class derives from a class of the library and from the application's class."""
         fixed = {"expire_on_commit": False, "join_transaction_mode": "rollback_only"}
-        combined: Any = _combined(library_class, self._class)
+        combined: Any = _combined(cast("Any", library_class), cast("Any", self._class))
         session: S = combined(*args, **self._options | fixed | options)
         return session
 
 
 def _resolve(given: Any) -> tuple[type[Session], dict[str, Any]]:
     """Return the synchronous Session class behind a class or a session maker, and the arguments for it."""
-    if isinstance(given, type) and issubclass(given, Session):
+    if inspect.isclass(given) and issubclass(given, Session):
         return given, {}
-    unknown: Any = given
+    unknown = cast("Any", given)
     options = dict(getattr(unknown, "kw", {}))
     inner = options.get("sync_session_class") or getattr(
         unknown, "class_", getattr(unknown, "sync_session_class", None)

@@ -99,7 +99,7 @@ class Entries(Aggregate[M]):
         return checked, checked
 
 
-def attributes_of(model: type[Any], field: str, entities: list[Any]) -> list[dict[str, Any]]:
+def attributes_of(model: Any, field: str, entities: list[Any]) -> list[dict[str, Any]]:
     """Return the `__dict__` of each object: there is nothing to load, and instrumented access is 5 times slower.
 
     Raises:

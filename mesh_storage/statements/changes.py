@@ -34,7 +34,7 @@ def name_of(aggregate: Any) -> Any:
     model: Model[Any] = model_of(cast("Any", aggregate))
     if (
         model.mapper.polymorphic_on is not None
-        or model.mapper.persist_selectable is not model.table
+        or not model.has_one_table
         or any(each.type.column_expression(each) is not None for each in model.columns.values())
     ):
         refusal = (

@@ -57,7 +57,7 @@ class Loader(Generic[T]):
     one: Callable[[Row], T]
     """Creates an aggregate from a row."""
 
-    def __init__(self, model: type[Any], names: tuple[str, ...] = ()) -> None:
+    def __init__(self, model: Any, names: tuple[str, ...] = ()) -> None:
         """Initialize for the columns of the table, or for attributes with which rows begin, whose JSON is decoded."""
         columns, names = () if names else columns_of(model), names or attribute_names(model)
         values = [f"_{number}" for number in range(len(names))]

@@ -127,12 +127,21 @@ def puts_of(make: Callable[[int], Any], name: str) -> dict[str, tuple[Work, Cost
         entity.status = "STATUS_CHANGED"
         return entity
 
+    has_key = type(make(1)).id == KEYS[name]
     return {
+        f"{name}.list": (lambda uow: getattr(uow, name).list(limit=2), ONE),
+        f"{name}.first": (lambda uow: getattr(uow, name).first(for_update=True), ONE),
+        f"{name}.exists": (lambda uow: getattr(uow, name).exists(has_key), ONE),
+        f"{name}.get_many": (lambda uow: getattr(uow, name).get_many([KEYS[name]]), ONE),
+        f"{name}.update_many": (
+            lambda uow: getattr(uow, name).update_many(has_key, values={"status": "STATUS_X"}),
+            ONE,
+        ),
         f"{name}.put": (lambda uow: getattr(uow, name).put(make(1)), ONE),
         f"{name}.put of what differs": (lambda uow: getattr(uow, name).put(changed(1)), TWO),
         f"{name}.put of a new one": (lambda uow: getattr(uow, name).put(make(4)), TWO),
         f"{name}.put_many": (lambda uow: getattr(uow, name).put_many(map(changed, range(1, 9))), Cost(3, 3)),
-        f"{name}.delete_many": (lambda uow: getattr(uow, name).delete_many(type(make(1)).id == KEYS[name]), ONE),
+        f"{name}.delete_many": (lambda uow: getattr(uow, name).delete_many(has_key), ONE),
     }
 
 

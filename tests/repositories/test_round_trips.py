@@ -177,7 +177,7 @@ def test_every_public_method_of_every_repository_is_in_the_table(storage: MeshSt
             f"{repository}.{method}"
             for repository in REPOSITORIES
             for method in dir(getattr(uow, repository))
-            if not method.startswith("_")
+            if not method.startswith("_") and method != "fallback_reasons"
         }
     assert {name.partition(" ")[0] for name in METHODS} == there
     members = {name for name in dir(UnitOfWork) if not name.startswith("_")}

@@ -11,7 +11,7 @@ from itertools import chain
 from typing import Any, TypeVar, TypeVarTuple
 
 import psycopg
-import sqlalchemy
+import sqlalchemy.exc
 from sqlalchemy import event, inspect
 from sqlalchemy.orm import Session
 from sqlalchemy.orm.exc import ObjectDeletedError, StaleDataError

@@ -7,7 +7,7 @@ from collections import defaultdict
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from functools import partial
 from itertools import groupby
-from typing import Any, TypeVar
+from typing import Any, TypeVar, cast
 
 from sqlalchemy.orm import QueryableAttribute
 
@@ -23,7 +23,7 @@ from mesh_storage.aio.repositories.reading import AsyncModelReader
 from mesh_storage.errors import ConflictError, InvalidInputError, MeshStorageError, NotFoundError
 from mesh_storage.fallback import bulk
 from mesh_storage.fallback.writing import Writer
-from mesh_storage.models.base import UNDONE
+from mesh_storage.models.base import UNDONE, Base
 from mesh_storage.models.deferred import differ_unlisted
 from mesh_storage.postgres.listeners import DELETES, READS, WRITES
 from mesh_storage.postgres.statement import Parameters, Row
@@ -406,7 +406,7 @@ class AsyncModelRepository(AsyncModelReader[M]):
         actual: Any = version and getattr(stored, version)
         if expected is None or actual == expected:
             raise ConflictError(f"{described} was added anew meanwhile, or a policy keeps it as it is")
-        if actual == getattr(entity, UNDONE, None) or differ_unlisted(stored, entity):
+        if actual == getattr(entity, UNDONE, None) or differ_unlisted(cast("Base", stored), cast("Base", entity)):
             return actual
         raise ConflictError(
             f"{described} was read in version {expected}, but has version {actual}; read it and change it again",

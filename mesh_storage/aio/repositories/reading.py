@@ -67,11 +67,7 @@ class AsyncModelReader(Generic[M]):
         if isinstance(key, EXPRESSIONS):
             return await self._only((key, *more), load, for_update)
         parameters = model.key((key, *more))
-        related = (
-            self._checked(load, for_update=for_update)
-            if type(load) is not tuple or load or for_update is not False
-            else ()
-        )
+        related = self._checked(load, for_update=for_update) if load != () or for_update is not False else ()
         if self._needs_session(READS, related):
             return await read_in_session(
                 self._transaction, model, fallback.by_key, model, (key, *more), related, for_update, rows=parameters
@@ -104,7 +100,9 @@ class AsyncModelReader(Generic[M]):
         """
         model, given = self._model, checks.many("keys", keys)
         is_composite = len(model.keys) > 1
-        whole = [tuple(key) if is_composite and isinstance(key, tuple) else (key,) for key in given]
+        whole: builtins.list[Any] = [
+            key if is_composite and issubclass(key.__class__, tuple) else (key,) for key in given
+        ]
         for key in whole:
             model.key(key)
         listing = Listing(model, [model.has_any_key(whole)], None, is_paged=False) if whole else None

@@ -11,7 +11,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from functools import cache
 from itertools import chain
-from typing import Any
+from typing import Any, cast
 
 import sqlalchemy as sa
 from sqlalchemy.orm import RelationshipProperty
@@ -37,7 +37,7 @@ _INSTANCE_EVENTS = {"load": (READS,), "refresh": (WRITES,), "refresh_flush": (WR
 def _model_features(model: Model[Any]) -> Iterator[tuple[str, Sequence[str]]]:
     """Yield each feature of a model that is not allowed, with the calls that it affects."""
     mapper = model.mapper
-    if mapper.polymorphic_on is not None or mapper.concrete or not isinstance(mapper.persist_selectable, sa.Table):
+    if mapper.polymorphic_on is not None or mapper.concrete or not model.has_one_table:
         yield "inheritance or several tables", ALL_CALLS
         return
     for name, column in model.columns.items():
@@ -91,7 +91,7 @@ allowlist_of: Callable[[Model[Any]], Allowlist] = cache(Allowlist)
 def allows_load(load: Iterable[Any]) -> bool:
     """Return whether `load=` has only plain relationships to models whose reads are fast, and no loader option."""
     return all(
-        isinstance(each, RelationshipProperty)
+        issubclass(each.__class__, RelationshipProperty)
         and _is_plain(each)
         and not any(allowlist_of(model_of(each.mapper.class_)).by_call[READS])
         for each in load
@@ -101,11 +101,11 @@ def allows_load(load: Iterable[Any]) -> bool:
 @cache
 def _is_plain(relationship: RelationshipProperty[Any]) -> bool:
     """Return whether a relationship joins tables without a subquery, and is ordered by columns of its target."""
-    target, secondary = relationship.mapper.local_table, relationship.secondary
+    target, secondary = relationship.mapper.local_table, cast("Any", relationship.secondary)
     joins = (each for each in (relationship.primaryjoin, relationship.secondaryjoin) if each is not None)
     return (
         not relationship.entity.is_aliased_class
-        and (secondary is None or isinstance(secondary, sa.Table))
+        and (secondary is None or issubclass(secondary.__class__, sa.Table))
         and all(_is_row_local(each, target, relationship.parent.local_table, secondary) for each in joins)
         and all(_is_row_local(each, target) for each in relationship.order_by or ())
     )

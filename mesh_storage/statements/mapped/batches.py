@@ -63,7 +63,7 @@ class UniformBatch:
         values_of_row, generated = itemgetter(*positions.values()), self._columns.generated - {*self._given}
         writes.before.append(partial(_forget, list(map(ref, entities)), generated))
         for entity, row in zip(entities, rows, strict=True):
-            vars(entity).update(zip(positions, values_of_row(row), strict=True))
+            entity.__dict__.update(zip(positions, values_of_row(row), strict=True))
             setattr(entity, WRITTEN, writes)
 
 
@@ -71,4 +71,4 @@ def _forget(references: list[ref[Any]], generated: set[str]) -> None:
     for reference in references:
         if (entity := reference()) is not None:
             for name in generated:
-                vars(entity).pop(name, None)
+                entity.__dict__.pop(name, None)

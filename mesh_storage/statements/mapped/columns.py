@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import inspect
 from collections.abc import Callable, Iterable, Mapping
 from functools import cached_property
 from typing import Any, TypeAlias, cast
@@ -20,7 +21,7 @@ def takes_context(default: Any) -> bool:
     """Return whether a column's default needs the execution context. SQLAlchemy wraps a function without arguments."""
     if default is None or not default.is_callable:
         return False
-    return getattr(getattr(default.arg, "__code__", None), "co_filename", None) != sa.sql.schema.__file__
+    return getattr(getattr(default.arg, "__code__", None), "co_filename", None) != inspect.getfile(sa.ColumnDefault)
 
 
 class Setters:

@@ -6,13 +6,14 @@ from typing import Any
 
 import sqlalchemy as sa
 from sqlalchemy.dialects import postgresql as pg
+from sqlalchemy.dialects.postgresql.ranges import AbstractRange
 
 from mesh_storage.statements.mapped.values import dialect
 
 _TYPES = (
     *(sa.Boolean, sa.Integer, sa.Numeric, sa.Float, sa.String, sa.LargeBinary, sa.Uuid, sa.JSON),
     *(sa.Date, sa.Time, sa.DateTime, pg.INTERVAL, pg.INET, pg.CIDR, pg.MACADDR, pg.MACADDR8),
-    *(pg.BIT, pg.HSTORE, pg.TSVECTOR, pg.MONEY, sa.JSON.JSONPathType, pg.AbstractRange),
+    *(pg.BIT, pg.HSTORE, pg.TSVECTOR, pg.MONEY, sa.JSON.JSONPathType, AbstractRange),
 )
 """SQLAlchemy's own types that are fast, with their subtypes such as `Enum`, and arrays and domains of them."""
 _TYPE_HOOKS = {"bind_expression", "column_expression", "bind_processor", "result_processor"}

@@ -40,7 +40,8 @@ class Model(Generic[M]):
         self.model, self.name, self.mapper = model, model.__name__, mapper
         mapper.registry.configure(cascade=True)
         REGISTRIES.add(mapper.registry)
-        self.table: Any = mapper.local_table if isinstance(mapper.local_table, sa.Table) else mapper.tables[0]
+        self.table: Any = mapper.local_table if mapper.local_table in mapper.tables else mapper.tables[0]
+        self.has_one_table = mapper.persist_selectable is self.table and issubclass(type(self.table), sa.Table)
         mapped: dict[str, Any] = {each.key: each.columns[0] for each in mapper.column_attrs}
         self.columns: dict[str, sa.Column[Any]] = {
             name: column

@@ -100,8 +100,8 @@ class Objects(Generic[M]):
     def reject_related(self, held: list[dict[str, Any]]) -> None:
         """Reject a mesh, node or route whose relationship was set without its foreign key."""
         for each in held if self.columns.ours else ():
-            state = each.get(_STATE)
             for name in changed_relationships(each):
+                state = each[_STATE]
                 related = self._model.mapper.relationships[name]
                 changed = {self._model.columns.get(key) for key in state.committed_state}
                 if not state.has_identity or related.uselist or changed.isdisjoint(related.local_columns):

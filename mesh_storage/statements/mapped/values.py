@@ -94,15 +94,15 @@ class Values:
         """Return the SQL that makes a value of the column of what was sent."""
         return sent if self._cast is None else sa.cast(sent, self._cast)
 
-    def array(self, name: str, *values: list[Any]) -> sa.ColumnElement[Any]:
+    def array(self, name: str, values: list[Any] | None = None) -> sa.ColumnElement[Any]:
         """Return the SQL for a parameter that has the sent values of many rows."""
+        kind: TypeEngine[Any] = self.sent_as if self._is_inferred else sa.ARRAY(self.sent_as)
+        parameter = sa.bindparam(name, values, type_=kind, required=values is None)
         if not self._is_inferred:
-            return sa.bindparam(name, *values, type_=sa.ARRAY(self.sent_as))
-        column, table = sa.column(self._column.name), self._column.table
+            return parameter
+        column, table = sa.column(self._column.name, self.sent_as), self._column.table
         no_rows = sa.select(column).select_from(sa.table(table.name, schema=table.schema)).where(sa.false())
-        return sa.func.coalesce(
-            sa.bindparam(name, *values, type_=self.sent_as), sa.func.array(no_rows.scalar_subquery())
-        )
+        return sa.func.coalesce(parameter, sa.func.array(no_rows.scalar_subquery()))
 
     def canonical(self, sent: Any) -> Any:
         """Return the same spelling for sent values that are equal as keys, such as `1.5` and `1.50`."""
@@ -200,7 +200,7 @@ def _excess_digits(number: Decimal, precision: int | None, scale: int) -> str | 
 @cache
 def is_sql(kind: type) -> bool:
     """Return whether the objects of a class are SQL expressions."""
-    return issubclass(kind, sa.ClauseElement) or hasattr(kind, "__clause_element__")
+    return hasattr(kind, "__clause_element__") or issubclass(kind, sa.ClauseElement)
 
 
 def sendable(field: str, value: Any) -> Any:
