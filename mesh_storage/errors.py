@@ -375,7 +375,9 @@ def _which(error: psycopg.Error) -> str | None:
         error.sqlstate in _OF_ROWS and is_ours(table) and (row := re.search(r"\(([^,]+),", detail))
     ):  # its first column is the key
         return repr(row[1])
-    if error.sqlstate in _OF_KEYS and (key := re.match(r"[^(]*\(([^()]+)\)=\((.*)\)", detail, re.DOTALL)):
+    # If a referenced row is deleted, the detail has that row's columns, but `table` is the referencing table.
+    is_about_table = error.sqlstate == _OF_KEYS[1] or (error.sqlstate == _OF_KEYS[0] and is_ours(table))
+    if is_about_table and (key := re.match(r"[^(]*\(([^()]+)\)=\((.*)\)", detail, re.DOTALL)):
         columns = [column.strip('"') for column in key[1].split(", ")]
         names = ", ".join(attribute_of(table, column) or column for column in columns)
         return f"{names} {key[2]!r}" if len(columns) == 1 and is_ours(table, columns[0]) else names

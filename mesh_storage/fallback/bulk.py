@@ -13,6 +13,7 @@ from mesh_storage.fallback import reading
 from mesh_storage.statements.mapped.model import Model
 from mesh_storage.statements.mapped.objects import objects_of
 from mesh_storage.statements.mapped.queries import Expressions
+from mesh_storage.statements.mapped.values import is_sql
 
 IdentityKeys = set[Any]
 
@@ -30,7 +31,7 @@ def delete_many(session: Session, model: Model[Any], criteria: Sequence[Any], wr
     conditions = Expressions(criteria).for_session(model.entities)
     if _has_one_table(model):
         return _execute(session, model, sa.delete(model.model).where(*conditions), written)
-    entities = _locked(session, model, conditions)
+    entities = [row[0] for row in _locked(session, model, conditions)]
     _delete_objects(session, entities)
     return len(entities)
 
@@ -43,19 +44,21 @@ def update_many(
     written: IdentityKeys | None,
 ) -> int:
     """Set attributes of the rows that match, and return their number. `written` receives their identity keys."""
-    conditions = Expressions(criteria).for_session(model.entities)
+    expressions = {name: value for name, value in values.items() if is_sql(value.__class__)}
+    conditions = Expressions(criteria, list(expressions.values()), order_field="values").for_session(model.entities)
     has_generator = model.mapper.version_id_col is not None and model.mapper.version_id_generator
     if _has_one_table(model) and (model.counts_versions or not has_generator):
         version = objects_of(model).columns.version
         counted = {version: model.columns[version] + 1} if version and model.counts_versions else {}
         assignments = {model.columns[name]: value for name, value in {**counted, **values}.items()}
         return _execute(session, model, sa.update(model.model).where(*conditions).values(assignments), written)
-    entities = _locked(session, model, conditions)
-    for entity in entities:
-        for name, value in values.items():
+    # The SELECT evaluates the expressions: the UPDATE of one table cannot refer to the model's other tables.
+    rows = _locked(session, model, conditions, *(each.label(None) for each in expressions.values()))
+    for entity, *computed in rows:
+        for name, value in {**values, **dict(zip(expressions, computed, strict=True))}.items():
             setattr(entity, name, value)
     session.flush()
-    return len(entities)
+    return len(rows)
 
 
 def set_column(session: Session, model: Model[Any], key: Sequence[Any], name: str, value: object) -> bool:
@@ -68,7 +71,7 @@ def set_column(session: Session, model: Model[Any], key: Sequence[Any], name: st
 
 
 def _has_one_table(model: Model[Any]) -> bool:
-    return all(each.persist_selectable is model.table for each in model.mapper.self_and_descendants)
+    return model.can_lock and all(each.persist_selectable is model.table for each in model.mapper.self_and_descendants)
 
 
 def _execute(session: Session, model: Model[Any], statement: Any, written: IdentityKeys | None) -> int:
@@ -81,9 +84,9 @@ def _execute(session: Session, model: Model[Any], statement: Any, written: Ident
     return len(keys)
 
 
-def _locked(session: Session, model: Model[Any], conditions: Sequence[Any]) -> list[Any]:
-    rows = model.locked(model.entities.where(*conditions).order_by(*model.key_attributes), True)
-    return list(session.scalars(rows.options(*reading.options(model))).unique(id))
+def _locked(session: Session, model: Model[Any], conditions: Sequence[Any], *columns: Any) -> list[Any]:
+    rows = model.locked(model.entities.add_columns(*columns).where(*conditions).order_by(*model.key_attributes), True)
+    return list(session.execute(rows.options(*reading.options(model))).unique(lambda row: id(row[0])))
 
 
 def _delete_objects(session: Session, entities: Sequence[Any]) -> None:

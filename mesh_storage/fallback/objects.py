@@ -173,12 +173,16 @@ class _Snapshot:
 def _with_related(given: list[Any]) -> list[Any]:
     """Return the given objects and all objects that their changed relationships lead to."""
     found = {id(each): each for each in given}
+    by_row = {key: each for each in given if (key := inspect(each).key) is not None}
     pending = list(given)
     while pending:
         state = inspect(pending.pop())
         for name in changed_relationships(state.dict):
             for related in state.attrs[name].history.sum():
-                if related is not None and id(related) not in found:
+                key = None if related is None else inspect(related).key
+                if key is not None and by_row.setdefault(key, related) is not related and state.dict[name] is related:
+                    state.dict[name] = by_row[key]  # a session can hold only one of the copies that reads return
+                elif related is not None and id(related) not in found:
                     found[id(related)] = related
                     pending.append(related)
     return list(found.values())

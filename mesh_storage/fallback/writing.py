@@ -15,18 +15,22 @@ from sqlalchemy.orm import InstanceState, Session, make_transient
 from sqlalchemy.orm.attributes import flag_modified, instance_dict, set_committed_value
 from sqlalchemy.orm.exc import StaleDataError
 
-from mesh_storage.errors import ConflictError, InvalidInputError
+from mesh_storage.errors import AlreadyExistsError, InvalidInputError
 from mesh_storage.fallback import reading
 from mesh_storage.fallback.objects import LentObjects
 from mesh_storage.models.deferred import StandIn
 from mesh_storage.postgres import jsonb
 from mesh_storage.postgres.reloading import reload_columns
+from mesh_storage.postgres.statement import Parameters, Statement
 from mesh_storage.statements.mapped.columns import Names
 from mesh_storage.statements.mapped.model import Model, model_of
 from mesh_storage.statements.mapped.objects import Objects, objects_of
 from mesh_storage.statements.mapped.values import is_sql, stored_type
 
 _PUT_ROUNDS = 10
+_SAVEPOINT, _ROLLBACK_TO, _RELEASE = (
+    Statement(f"{each} mesh_storage_put") for each in ("SAVEPOINT", "ROLLBACK TO", "RELEASE")
+)
 _UNIQUE_VIOLATION = "23505"
 
 
@@ -39,8 +43,8 @@ class Writer:
     reader: Session
     """The private session, which reads the stored rows."""
     lent: LentObjects
-    command: Callable[[bytes], None]
-    """Executes SQL that the sessions do not see."""
+    execute: Callable[[Statement, Parameters | None], object]
+    """Executes a statement that the sessions do not see."""
     sent: list[dict[str, Any]]
     """The checked values, from which the attribute of a value that the server rejects is found."""
 
@@ -78,9 +82,21 @@ class Writer:
         for rounds_left in reversed(range(_PUT_ROUNDS)):
             found = self._find_by_key(entities, by, nulls_count=nulls_count)
             new = [entity for entity, stored in found if stored is None]
+            if new and rounds_left == _PUT_ROUNDS - 1 and self._lock_deferred_keys(new, by):
+                continue
             if self._insert_missing(new, may_retry=rounds_left > 0 and self.session is self.reader):
-                self._replace([(entity, stored) for entity, stored in found if stored is not None])
+                deleted = self._replace([(entity, stored) for entity, stored in found if stored is not None])
+                self._insert_missing(deleted, may_retry=False)
                 return
+
+    def _lock_deferred_keys(self, entities: Sequence[Any], by: Names) -> bool:
+        """Lock the keys, and return True, if their constraint reports a duplicate only at the commit."""
+        model, objects = _described(entities[0])
+        if not objects.columns.is_deferred(by):
+            return False
+        keys = [tuple(_canonical(model, name, instance_dict(each).get(name)) for name in by) for each in entities]
+        self.execute(*objects.sql.lock_keys(keys))
+        return True
 
     def _find_by_key(self, entities: Sequence[Any], by: Names, *, nulls_count: bool) -> list[tuple[Any, Any]]:
         """Return each object with its stored row or None, in key order so that concurrent calls cannot deadlock."""
@@ -114,36 +130,42 @@ class Writer:
         if not may_retry:
             self._flush(entities, are_new=True)
             return True
-        self.command(b"SAVEPOINT mesh_storage_put")
+        self.execute(_SAVEPOINT, None)
         try:
             self._flush(entities, are_new=True)
         except IntegrityError as error:
             if getattr(error.orig, "sqlstate", None) != _UNIQUE_VIOLATION:
                 raise
-            self.command(b"ROLLBACK TO mesh_storage_put; RELEASE mesh_storage_put")
+            self.execute(_ROLLBACK_TO, None)
+            self.execute(_RELEASE, None)
             self.session.close()
             self.lent.restore()
             return False
-        self.command(b"RELEASE mesh_storage_put")
+        self.execute(_RELEASE, None)
         return True
 
-    def _replace(self, found: list[tuple[Any, Any]]) -> None:
-        """Write the attributes that differ from the stored rows, whatever the versions of those rows."""
+    def _replace(self, found: list[tuple[Any, Any]]) -> list[Any]:
+        """Write the attributes that differ from the stored rows; return the objects whose rows were just deleted."""
+        replaced: list[Any] = []
+        deleted: list[Any] = []
         for entity, seen in sorted(found, key=lambda each: repr(sa.inspect(each[1]).identity)):
             model, objects = _described(entity)
             values, stored = objects.replaced_values(instance_dict(entity)), seen
-            if objects.columns.version is not None and _differing(model, values, stored):
-                stored = self._read_by_key(model, sa.inspect(seen).identity, lock=True)  # its version must stay
-                if stored is None:
-                    raise ConflictError(f"a {model.name} was deleted while it was put; retry the call", retryable=True)
-            self._adopt(entity, stored, _differing(model, values, stored))
-        if found:
-            self._flush([entity for entity, _ in found], are_new=False)
+            if _differing(model, values, stored):  # a concurrent change must not decide which attributes are written
+                stored = self._read_by_key(model, sa.inspect(seen).identity, lock=True)
+            if stored is not None:
+                self._adopt(entity, stored, _differing(model, values, stored))
+            (deleted if stored is None else replaced).append(entity)
+        if replaced:
+            self._flush(replaced, are_new=False)
+        return deleted
 
     def _prepare_new(self, entity: Any) -> None:
         model, objects = _described(entity)
         state, columns = sa.inspect(entity), objects.columns
-        if state.has_identity and state.session is None:  # a Session would write nothing
+        if state.persistent:
+            raise AlreadyExistsError(f"this {model.name} is already stored and in uow.session; use update or put")
+        if state.has_identity:  # a Session would write nothing
             make_transient(entity)
         held = state.dict
         for name in columns.fixed & held.keys():
@@ -198,6 +220,10 @@ class Writer:
         """Make the caller's object represent a stored row with `values` as changes, so that listeners receive it."""
         model, objects = _described(entity)
         state, row = sa.inspect(entity), instance_dict(stored)
+        if type(stored) is not type(entity) and model.mapper.polymorphic_on is not None:
+            raise AlreadyExistsError(
+                f"the row of this {model.name} is a {type(stored).__name__}; delete that row first"
+            )
         if state.key != sa.inspect(stored).key:
             make_transient(entity)
         held, from_row = state.dict, objects.columns.overwritten | objects.columns.kept
@@ -223,7 +249,10 @@ class Writer:
     def _read_by_key(self, model: Model[Any], key: Sequence[Any], *, lock: bool) -> Any:
         has_key = (getattr(model.model, name) == value for name, value in zip(model.keys, key, strict=True))
         rows = model.entities.where(*has_key)
-        return self._read(model, rows.with_for_update(of=model.ties[0], key_share=True) if lock else rows)
+        return self._read(
+            model,
+            rows.with_for_update(of=model.mapper.primary_key[0], key_share=True) if lock and model.can_lock else rows,
+        )
 
     def _read(self, model: Model[Any], rows: Any) -> Any:
         """Return a stored object outside the session, in which the caller's object will take its identity."""
@@ -248,6 +277,8 @@ class Writer:
                 incomplete.append(entity)
         if incomplete:
             reload_columns(self.session, (each for each in incomplete if each in self.session), _missing_columns)
+        for entity in entities:
+            model_of(entity.__class__).hide_unlisted(entity)
 
 
 def _described(entity: Any) -> tuple[Model[Any], Objects[Any]]:

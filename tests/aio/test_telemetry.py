@@ -122,4 +122,7 @@ def test_the_log_of_another_group_is_measured_too(run: Run, mesh_storage_url: st
 def test_each_method_of_a_repository_is_awaited_or_known_to_be_none() -> None:
     kinds = [getattr(aio, name) for name in aio.__all__ if name.endswith("Repository")]
     methods = [(name, getattr(kind, name)) for kind in kinds for name in dir(kind) if not name.startswith("_")]
-    assert {name for name, method in methods if not inspect.iscoroutinefunction(method)} == STREAMS | {"group"}
+    assert {name for name, method in methods if not inspect.iscoroutinefunction(method)} == STREAMS | {
+        "group",
+        "fallback_reasons",
+    }

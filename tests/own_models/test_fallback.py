@@ -430,3 +430,93 @@ def test_read_only_unit_of_work_leaves_no_transaction_or_setting_behind(storage,
     with storage.begin() as uow:
         uow.messages.store(message(1))
         assert uow.messages.count(sa.func.current_setting("app.tenant", True) == "a") == 0
+
+
+def test_objects_that_an_after_flush_listener_adds_are_stored(storage, maker):
+    @event.listens_for(maker, "after_flush")
+    def audit(session, _):
+        session.add_all([Audit(text="added") for each in session.new if isinstance(each, Invoice)])
+
+    with storage.begin() as uow:
+        uow.repository(Invoice).add(Invoice())
+        uow.session.add(Invoice())
+    assert storage.run(lambda uow: uow.repository(Audit).count()) == 2
+
+
+def test_update_many_evaluates_expressions_across_the_tables_of_a_model(uow):
+    trucks = uow.repository(Truck)
+    trucks.add_many([Truck(plate="a", axles=3), Truck(plate="b", axles=4)])
+    trucks.update_many(Truck.plate == "b", values={"plate": sa.cast(Truck.axles, sa.String)})
+    assert [each.plate for each in trucks.list()] == ["a", "4"]
+    with refused("values"):
+        trucks.update_many(sa.true(), values={"axles": Invoice.total})
+
+
+def test_put_does_not_change_the_class_of_a_row(uow):
+    key = uow.repository(Truck).add(Truck(plate="a")).id
+    with pytest.raises(AlreadyExistsError, match="is a Truck"):
+        uow.repository(Vehicle).put(Vehicle(id=key, plate="a"))
+
+
+def test_put_after_a_concurrent_write_replaces_all_of_its_attributes(storage, raw, maker):
+    key = storage.run(lambda uow: uow.repository(Truck).add(Truck(plate="old", axles=2))).id
+    writes = iter([None, "UPDATE trucks SET axles = 9"])
+
+    @event.listens_for(maker, "do_orm_execute")
+    def write_between_the_reads(_):
+        if statement := next(writes, None):
+            raw.execute(statement)
+
+    storage.run(lambda uow: uow.repository(Truck).put(Truck(id=key, plate="new", axles=2)))
+    assert raw.execute("SELECT plate, axles FROM vehicles JOIN trucks USING (id)").fetchall() == [("new", 2)]
+
+
+def test_two_copies_of_a_related_row_can_be_used_in_one_call(uow):
+    customers = uow.repository(Customer)
+    key = customers.add(Customer()).id
+    added = uow.repository(Invoice).add_many([Invoice(customer=customers.get(key)) for _ in range(2)])
+    assert [each.customer_id for each in added] == [key, key]
+
+
+def test_update_of_a_mesh_in_the_session_keeps_the_hash_hidden(uow):
+    key = uow.meshes.add(Mesh(name="m")).id
+    uow.meshes.set_join_key(key, "s3cret")
+    held = uow.session.get(Mesh, key)
+    held.name = "renamed"
+    with listening(Mesh, "before_update", lambda *_: None):
+        assert "scrypt" not in repr(vars(uow.meshes.update(held)))
+
+
+def test_node_that_was_loaded_without_a_column_can_be_updated(uow):
+    key = uow.nodes.add(node(region_id="north")).id
+    partial = uow.nodes.get(key, load=[orm.defer(Node.region_id)])
+    partial.port = 1
+    assert uow.nodes.get(uow.nodes.update(partial).id).region_id == "north"
+
+
+def test_subclass_listeners_and_later_relationships_are_noticed(uow):
+    class Late(orm.DeclarativeBase):
+        pass
+
+    class Parent(Late):
+        __tablename__ = "parents"
+        id = mapped_column(sa.Integer, primary_key=True)
+
+    Late.metadata.create_all(uow.session.connection())
+    parents, inserted = uow.repository(Parent), []
+    parents.add(Parent())
+
+    class Special(Parent):
+        pass
+
+    class Child(Late):
+        __tablename__ = "children"
+        id = mapped_column(sa.Integer, primary_key=True)
+        parent_id = mapped_column(sa.ForeignKey("parents.id"))
+        parent = relationship(Parent, backref=orm.backref("children", lazy="write_only"))
+
+    Late.metadata.create_all(uow.session.connection())
+    event.listen(Special, "before_insert", lambda *_: inserted.append("special"))
+    parents.add(Special())
+    key = parents.add(Parent(children=[Child()])).id
+    assert (inserted, uow.repository(Child).first().parent_id) == (["special"], key)

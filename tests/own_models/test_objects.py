@@ -53,7 +53,8 @@ def test_a_key_may_have_several_columns_of_any_names(uow: UnitOfWork) -> None:
     runs.add_many([Run(command="c", number=1), Run(command="c", number=2, status="done")])
     assert runs.get("c", 1).status == runs.get(Run.command == "c", Run.number < 2).status == "100% pending"
     assert runs.put(Run(command="c", number=1, status="failed")).status == runs.get("c", 1).status == "failed"
-    runs.delete("c", 2)
+    assert runs.get(("c", 2)).status == "done"
+    runs.delete(("c", 2))
     assert runs.find("c", 2) is None
     for call in (runs.get, runs.delete):
         with pytest.raises(NotFoundError) as error:

@@ -17,7 +17,7 @@ from sqlalchemy.orm import Session
 from sqlalchemy.orm.exc import ObjectDeletedError, StaleDataError
 
 from mesh_storage.aio.postgres.concurrency import call_back, call_sqlalchemy
-from mesh_storage.aio.postgres.session import session_of
+from mesh_storage.aio.postgres.session import flush_until_clean, session_of
 from mesh_storage.aio.postgres.transaction import AsyncTransaction
 from mesh_storage.errors import InvalidInputError, MeshStorageError
 from mesh_storage.fallback.objects import LentObjects
@@ -82,6 +82,7 @@ class AsyncPrivateSession(Session):
         joined: Any = begun._connections  # noqa: SLF001 # pyright: ignore[reportPrivateUsage]
         joined.update(dict.fromkeys(joined, (connection, _NoTransaction(), False, False)))
         super().flush(objects)
+        flush_until_clean(self, super().flush)
 
     def note_flush(self, _context: object) -> None:
         self.written_keys.update(inspect(each).key for each in chain(self.dirty, self.deleted))
@@ -157,10 +158,11 @@ async def write_in_session(
     work: Callable[[Writer], None],
     *,
     rows: Parameters = ALL_ROWS,
+    are_added: bool = False,
 ) -> None:
     """Call a function that writes the caller's objects; a failure or a later rollback restores the objects.
 
-    With `rows=NO_ROWS` the objects are new, and keep their Python defaults at a rollback.
+    Objects that `are_added` keep their Python defaults at a rollback.
 
     Raises:
         StaleRowError: An object's row has another version, or does not exist.
@@ -168,18 +170,17 @@ async def write_in_session(
     lent = LentObjects(entities, transaction.session)
     sent: list[dict[str, Any]] = []
 
-    def command(sql: bytes) -> None:
-        call_back(transaction.perform(transaction.share))
-        call_back(transaction.perform(transaction.connection.command, sql))
+    def execute(statement: Statement, parameters: Parameters | None) -> object:
+        return call_back(transaction.perform(transaction.connection.run, statement, parameters, ()))
 
     def write(private: AsyncPrivateSession) -> None:
         if not lent.needs_shared_session:
-            work(Writer(private, private, lent, command, sent))
+            work(Writer(private, private, lent, execute, sent))
             return
         shared = session_of(transaction)
         try:
             with shared.no_autoflush:
-                work(Writer(shared, private, lent, command, sent))
+                work(Writer(shared, private, lent, execute, sent))
         finally:
             lent.take_back(shared)
 
@@ -188,7 +189,7 @@ async def write_in_session(
     except BaseException:
         lent.restore()
         raise
-    lent.note_written(transaction.writes, keep_defaults=rows is NO_ROWS)
+    lent.note_written(transaction.writes, keep_defaults=are_added)
 
 
 async def _flush_shared_session(transaction: AsyncTransaction, footprint: Statement, rows: Parameters) -> None:

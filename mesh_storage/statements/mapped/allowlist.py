@@ -64,7 +64,7 @@ class Allowlist(Obstacles):
 
     def __init__(self, model: Model[Any]) -> None:
         super().__init__()
-        self._relationships = {each.key for each in model.mapper.relationships if not each.viewonly}
+        self._mapper = model.mapper
         self._columns = model.columns.keys()
         for feature, calls in _model_features(model):
             self.add(feature, calls)
@@ -75,8 +75,9 @@ class Allowlist(Obstacles):
         """Return whether objects, given by their `__dict__`, hold no SQL expression and no changed relationship."""
         if any(map(is_sql, set(map(type, chain.from_iterable(map(dict[str, Any].values, held)))))):
             return False
-        return not self._relationships or not any(
-            changed_relationships(each) for each in held if not self._relationships.isdisjoint(each)
+        relationships = {*self._mapper.relationships.keys()}  # a later model may have added a backref
+        return not relationships or not any(
+            changed_relationships(each) for each in held if not relationships.isdisjoint(each)
         )
 
     def allows_update(self, held: dict[str, Any]) -> bool:

@@ -44,6 +44,11 @@ class Columns:
 
     def __init__(self, model: Model[Any]) -> None:
         self._model, mapper, columns = model, model.mapper, model.columns
+        if not issubclass(type(mapper.local_table), (sa.Table, sa.Join)):
+            raise InvalidInputError(
+                f"{model.name} is mapped to a query and has no table to write to; use the repository of a subclass",
+                field="model",
+            )
 
         def named(test: Callable[[sa.Column[Any]], object]) -> set[str]:
             return {name for name, column in columns.items() if test(column)}
@@ -104,6 +109,15 @@ class Columns:
     def fallbacks(self) -> dict[str, Any]:
         """The SQL of the defaults that are known exactly, for a statement in which only some rows have a value."""
         return self.constants | self._server_defaults
+
+    def is_deferred(self, names: Names) -> bool:
+        """Return whether the model declares a unique key on these attributes that is checked only at the commit."""
+        columns = {self._model.columns[name] for name in names}
+        constraints = (each for table in self._model.mapper.tables for each in getattr(table, "constraints", ()))
+        return any(
+            _is_unique(each) and columns.issuperset(each.columns) and (each.initially or "").upper() == "DEFERRED"
+            for each in constraints
+        )
 
     def unique(self, by: Iterable[Any] | None) -> tuple[Names, bool]:
         """Return the attributes by which rows are told apart, and whether None counts as a value in them.

@@ -42,6 +42,8 @@ class Model(Generic[M]):
         REGISTRIES.add(mapper.registry)
         self.table: Any = mapper.local_table if mapper.local_table in mapper.tables else mapper.tables[0]
         self.has_one_table = mapper.persist_selectable is self.table and issubclass(type(self.table), sa.Table)
+        self.can_lock = issubclass(type(mapper.selectable), (sa.Table, sa.Join))
+        """False if the class is read from a subquery, such as the union of concrete inheritance."""
         mapped: dict[str, Any] = {each.key: each.columns[0] for each in mapper.column_attrs}
         self.columns: dict[str, sa.Column[Any]] = {
             name: column
@@ -88,7 +90,7 @@ class Model(Generic[M]):
 
     def lock(self, for_update: ForUpdate) -> dict[str, Any] | None:
         """Return the arguments of `with_for_update`, or None if no lock is needed or possible."""
-        if not for_update or not isinstance(self.table, sa.Table):  # the rows of a union cannot be locked
+        if not for_update or not self.can_lock:
             return None
         return {"of": self.mapper.primary_key[0], "skip_locked": for_update == "skip_locked"}
 
@@ -146,6 +148,10 @@ class Model(Generic[M]):
         sent = {internal("key", number): each.send(key[number]) for number, each in enumerate(self._keys)}
         identity = tuple(map(_as_in_identity_map, (column.type for column in self.ties), sent.values()))
         return sent | {IDENTITIES: None if None in identity else (identity,)}
+
+    def whole_key(self, key: Any, more: tuple[Any, ...]) -> tuple[Any, ...]:
+        """Return a primary key that was given as separate arguments or, if it has several columns, as one tuple."""
+        return key if not more and len(self.keys) > 1 and issubclass(key.__class__, tuple) else (key, *more)
 
     def describe_key(self, key: Sequence[Any]) -> str:
         """Return a primary key for an error message. A key of an application table may be a secret, such as a token."""
@@ -272,10 +278,14 @@ class Model(Generic[M]):
 
     def note_loaded(self, entity: M) -> Callable[[], Any] | None:
         """Note that a Session has loaded or written an object, and return a function that undoes the note."""
+        self.hide_unlisted(entity)
+        return self._note_documents(entity) if self.documents else None
+
+    def hide_unlisted(self, entity: M) -> None:
+        """Move the values that must stay out of `vars` and pickles, such as the join key hash, to their slots."""
         held = vars(entity)
         for name in self.unlisted & held.keys():
             setattr(entity, unlisted(name), held.pop(name))
-        return self._note_documents(entity) if self.documents else None
 
     def _loaded(self, entity: M) -> M:
         if self._listens("load"):

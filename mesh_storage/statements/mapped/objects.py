@@ -47,7 +47,7 @@ def changed_relationships(held: Mapping[str, Any]) -> list[str]:
         if each.key in held
         and each.key in state.committed_state
         and not each.viewonly
-        and (state.has_identity or (held[each.key] is not None and (not each.uselist or len(held[each.key]))))
+        and (state.has_identity or any(related is not None for related in state.attrs[each.key].history.added))
     ]
 
 
@@ -202,7 +202,8 @@ class Objects(Generic[M]):
             raise InvalidInputError(f"{field} was changed, by which update finds the row; use uow.session", field=field)
         # Who knows nothing of meshes takes no node out of its own.
         left = model.unlisted | columns.overwritten | {"mesh_id"} - held.keys()
-        left |= state.expired_attributes if state.session is None else set[str]()
+        if state.has_identity:  # an attribute that is expired or was not loaded has not been changed
+            left |= columns.ours - held.keys() - state.committed_state.keys()
         ours = {name: getattr(entity, name) for name in columns.ours - left}
         values = self._as_stored(held | ours, [*ours, *(changed - columns.ours) & columns.writable])
         self.sent({name: values[name] for name in columns.kept & ours.keys()})  # not written, but checked
@@ -211,7 +212,7 @@ class Objects(Generic[M]):
     def key_and_version(self, entity: M) -> tuple[list[Any], object]:
         """Return the primary key of an object, and the version in which it was read, if that is known."""
         state, version = self._state(entity), self.columns.version
-        unloadable: Collection[str] = state.expired_attributes - state.dict.keys() if state.session is None else ()
+        unloadable: Collection[str] = self._model.columns.keys() - state.dict.keys() if state.detached else ()
         key = [
             state.identity[number] if name in unloadable and state.identity else getattr(entity, name)
             for number, name in enumerate(self._model.keys)

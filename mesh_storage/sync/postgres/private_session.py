@@ -28,7 +28,7 @@ from mesh_storage.statements.mapped.model import Model
 from mesh_storage.statements.mapped.rejections import with_field
 from mesh_storage.statements.mapped.writing import Sent
 from mesh_storage.sync.postgres.concurrency import call_back, call_sqlalchemy
-from mesh_storage.sync.postgres.session import session_of
+from mesh_storage.sync.postgres.session import flush_until_clean, session_of
 from mesh_storage.sync.postgres.transaction import Transaction
 
 Ts = TypeVarTuple("Ts")
@@ -84,6 +84,7 @@ class PrivateSession(Session):
         joined: Any = begun._connections  # noqa: SLF001 # pyright: ignore[reportPrivateUsage]
         joined.update(dict.fromkeys(joined, (connection, _NoTransaction(), False, False)))
         super().flush(objects)
+        flush_until_clean(self, super().flush)
 
     def note_flush(self, _context: object) -> None:
         self.written_keys.update(inspect(each).key for each in chain(self.dirty, self.deleted))
@@ -159,10 +160,11 @@ def write_in_session(
     work: Callable[[Writer], None],
     *,
     rows: Parameters = ALL_ROWS,
+    are_added: bool = False,
 ) -> None:
     """Call a function that writes the caller's objects; a failure or a later rollback restores the objects.
 
-    With `rows=NO_ROWS` the objects are new, and keep their Python defaults at a rollback.
+    Objects that `are_added` keep their Python defaults at a rollback.
 
     Raises:
         StaleRowError: An object's row has another version, or does not exist.
@@ -170,18 +172,17 @@ def write_in_session(
     lent = LentObjects(entities, transaction.session)
     sent: list[dict[str, Any]] = []
 
-    def command(sql: bytes) -> None:
-        call_back(transaction.perform(transaction.share))
-        call_back(transaction.perform(transaction.connection.command, sql))
+    def execute(statement: Statement, parameters: Parameters | None) -> object:
+        return call_back(transaction.perform(transaction.connection.run, statement, parameters, ()))
 
     def write(private: PrivateSession) -> None:
         if not lent.needs_shared_session:
-            work(Writer(private, private, lent, command, sent))
+            work(Writer(private, private, lent, execute, sent))
             return
         shared = session_of(transaction)
         try:
             with shared.no_autoflush:
-                work(Writer(shared, private, lent, command, sent))
+                work(Writer(shared, private, lent, execute, sent))
         finally:
             lent.take_back(shared)
 
@@ -190,7 +191,7 @@ def write_in_session(
     except BaseException:
         lent.restore()
         raise
-    lent.note_written(transaction.writes, keep_defaults=rows is NO_ROWS)
+    lent.note_written(transaction.writes, keep_defaults=are_added)
 
 
 def _flush_shared_session(transaction: Transaction, footprint: Statement, rows: Parameters) -> None:

@@ -8,7 +8,7 @@ Its methods block, also on asyncio, where they run in SQLAlchemy's greenlet: see
 from __future__ import annotations
 
 import logging
-from collections.abc import Generator, Iterable, Iterator, Sequence
+from collections.abc import Callable, Generator, Iterable, Iterator, Sequence
 from contextlib import contextmanager
 from functools import cache, partial
 from itertools import chain
@@ -19,7 +19,7 @@ import sqlalchemy
 from sqlalchemy import event, inspect
 from sqlalchemy.orm import InstanceState, ORMExecuteState, Session, SessionTransaction
 from sqlalchemy.orm.attributes import flag_modified
-from sqlalchemy.orm.exc import StaleDataError
+from sqlalchemy.orm.exc import FlushError, StaleDataError
 
 from mesh_storage.errors import InvalidInputError, MeshStorageError, StaleVersionError
 from mesh_storage.models.writes import Writes
@@ -32,6 +32,8 @@ from mesh_storage.sync.postgres.transaction import Transaction
 
 logger = logging.getLogger("mesh_storage")
 
+_MOST_FLUSHES = 100
+
 
 def session_of(transaction: Transaction) -> JoinedSession:
     """Return the session of a transaction, which is made when it is first asked for."""
@@ -40,6 +42,15 @@ def session_of(transaction: Transaction) -> JoinedSession:
         if transaction.savepoints:
             transaction.session.enter_savepoint()
     return transaction.session
+
+
+def flush_until_clean(session: Session, flush: Callable[[], None]) -> None:
+    """Flush what `after_flush` listeners have added or changed, as `Session.commit` does."""
+    for _ in range(_MOST_FLUSHES):
+        if not (session.new or session.deleted or session.dirty):
+            return
+        flush()
+    raise FlushError(f"listeners still changed objects after {_MOST_FLUSHES} flushes")
 
 
 def _expected(entity: Any) -> tuple[object, object]:
@@ -233,6 +244,7 @@ class JoinedSession(Session):
     def prepare_commit(self) -> None:
         """Flush, and release the savepoints that the caller has left open."""
         self.flush()
+        flush_until_clean(self, self.flush)
         while (nested := self.get_nested_transaction()) is not None and nested.is_active:
             nested.commit()
         if self.dispatch.before_commit and not self._is_prepared:

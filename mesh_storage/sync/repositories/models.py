@@ -55,7 +55,9 @@ def _by_turns(length: int, work: Callable[[slice], list[T]]) -> list[T]:
 
 def _require_criteria(call: str, criteria: Sequence[Criterion]) -> None:
     if not criteria:
-        raise InvalidInputError(f"{call} takes at least one criterion; for all, true()", field="criteria")
+        raise InvalidInputError(
+            f"{call} takes at least one criterion; pass sqlalchemy.true() for all rows", field="criteria"
+        )
 
 
 class ModelRepository(ModelReader[M]):
@@ -79,7 +81,7 @@ class ModelRepository(ModelReader[M]):
                 return self._add_directly(listed, held)
             except DefaultNeedsSessionError as error:
                 self._note_default(error)
-        self._write_in_session(listed, lambda writer: writer.add(listed), rows=NO_ROWS)
+        self._write_in_session(listed, lambda writer: writer.add(listed), are_added=True)
         return listed
 
     def put(self, entity: M, *, by: Iterable[QueryableAttribute[Any]] | None = None) -> M:
@@ -136,13 +138,13 @@ class ModelRepository(ModelReader[M]):
         return entity
 
     def update_many(self, *criteria: Criterion, values: Mapping[Any, Any]) -> int:
-        """Set attributes of the rows that match all criteria, of which there must be one, and return their number.
+        """Set attributes of the rows that match all criteria, and return their number.
 
         The version and the `onupdate` columns of each row are set too. Like a Session's bulk UPDATE, this calls no
         `before_update` listener.
 
         Args:
-            criteria: Conditions on the attributes of the model.
+            criteria: At least one condition on the attributes of the model.
             values: The new values or SQL expressions, by attribute or by attribute name.
 
         Raises:
@@ -175,18 +177,18 @@ class ModelRepository(ModelReader[M]):
             NotFoundError: There is none.
             MissingReferenceError: A row refers to it whose foreign key does not cascade.
         """
-        model, parameters = self._model, self._model.key((key, *more))
+        model = self._model
+        whole = model.whole_key(key, more)
+        parameters = model.key(whole)
         if self._needs_session(DELETES):
-            existed = self._change_in_session(
-                lambda session: bulk.delete(session, model, (key, *more)), rows=parameters
-            )
+            existed = self._change_in_session(lambda session: bulk.delete(session, model, whole), rows=parameters)
         else:
             existed = bool(self._transaction.execute(*model.delete.bound(parameters)))
         if not existed:
-            raise model.not_found((key, *more))
+            raise model.not_found(whole)
 
     def delete_many(self, *criteria: Criterion) -> int:
-        """Delete the objects that match all criteria, of which there must be one, and return how many.
+        """Delete the objects that match all criteria, and return their number. At least one criterion is required.
 
         Like a Session's bulk DELETE, this calls no `before_delete` listener.
         """
@@ -214,7 +216,11 @@ class ModelRepository(ModelReader[M]):
         has_plain_values = allowlist_of(self._model).allows_values(held)
         if not has_plain_values:
             objects.reject_related(held)
-        return listed, held, has_plain_values and not self._needs_session(WRITES)
+        subclasses = set(map(type, listed)) - {self._model.model}
+        is_fast = has_plain_values and not self._needs_session(WRITES)
+        if is_fast and subclasses:  # a subclass may have listeners of its own
+            is_fast = not any(any(allowlist_of(model_of(each)).by_call[WRITES]) for each in subclasses)
+        return listed, held, is_fast
 
     def _note_default(self, error: DefaultNeedsSessionError) -> None:
         allowlist_of(self._model).add(f"default of {error} needs a conversion", (WRITES,))
@@ -229,12 +235,11 @@ class ModelRepository(ModelReader[M]):
         except StaleRowError as error:
             raise self._lost_row() from error
 
-    def _write_in_session(
-        self, entities: list[M], work: Callable[[Writer], None], *, rows: Parameters = ALL_ROWS
-    ) -> None:
+    def _write_in_session(self, entities: list[M], work: Callable[[Writer], None], *, are_added: bool = False) -> None:
         try:
             if entities:
-                write_in_session(self._transaction, self._model, entities, work, rows=rows)
+                rows = NO_ROWS if are_added else ALL_ROWS
+                write_in_session(self._transaction, self._model, entities, work, rows=rows, are_added=are_added)
         except StaleRowError as error:
             raise self._lost_row() from error
 

@@ -68,11 +68,12 @@ class ModelReader(Generic[M]):
         model = self._model
         if isinstance(key, EXPRESSIONS):
             return self._only((key, *more), load, for_update)
-        parameters = model.key((key, *more))
+        whole = (key, *more) if len(model.keys) == 1 else model.whole_key(key, more)
+        parameters = model.key(whole)
         related = self._checked(load, for_update=for_update) if load != () or for_update is not False else ()
         if self._needs_session(READS, related):
             return read_in_session(
-                self._transaction, model, fallback.by_key, model, (key, *more), related, for_update, rows=parameters
+                self._transaction, model, fallback.by_key, model, whole, related, for_update, rows=parameters
             )
         rows = self._transaction.fetch_all(
             *(model.find_locked(for_update) if for_update else model.find).bound(parameters)
@@ -93,7 +94,12 @@ class ModelReader(Generic[M]):
         entity = self.find(key, *more, load=load, for_update=for_update)
         if entity is not None:
             return entity
-        raise (self._model.no_match if isinstance(key, EXPRESSIONS) else self._model.not_found)((key, *more))
+        model = self._model
+        raise (
+            model.no_match((key, *more))
+            if isinstance(key, EXPRESSIONS)
+            else model.not_found(model.whole_key(key, more))
+        )
 
     def get_many(self, keys: Iterable[Any], *, load: Load = ()) -> dict[Any, M]:
         """Return the objects that have these primary keys, by key and in the order of `keys`, with one statement.
@@ -207,6 +213,10 @@ class ModelReader(Generic[M]):
         if for_update is not False:
             if for_update is not True and for_update != "skip_locked":
                 raise InvalidInputError("for_update must be True, False or 'skip_locked'", field="for_update")
+            if not self._model.can_lock:
+                raise InvalidInputError(
+                    f"{self._model.name} is read from a union, whose rows cannot be locked", field="for_update"
+                )
             self._transaction.options.check_writable()
             self._transaction.keep_together()
         return () if isinstance(load, tuple) and not load else checked_load(self._model, load)
