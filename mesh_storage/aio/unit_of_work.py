@@ -26,6 +26,7 @@ from mesh_storage.aio.repositories import (
     AsyncRuntimeConfigRepository,
     AsyncStateRepository,
 )
+from mesh_storage.aio.repositories.infrastructure.nodes import AsyncNodeModelRepository
 from mesh_storage.aio.repositories.maintenance import AsyncMaintenance
 from mesh_storage.errors import InvalidInputError, MeshStorageError
 from mesh_storage.models import Mesh, Node, Route
@@ -37,7 +38,11 @@ if TYPE_CHECKING:  # OpenTelemetry is an extra
 
 T = TypeVar("T")
 
-_REPOSITORIES: dict[type, Any] = {Mesh: AsyncMeshRepository, Node: AsyncNodeRepository, Route: AsyncRouteRepository}
+_REPOSITORIES: dict[type, Any] = {
+    Mesh: AsyncMeshRepository,
+    Node: AsyncNodeModelRepository,
+    Route: AsyncRouteRepository,
+}
 
 
 class _OnFirstUse(Generic[T]):

@@ -32,6 +32,7 @@ from mesh_storage.sync.repositories import (
     RuntimeConfigRepository,
     StateRepository,
 )
+from mesh_storage.sync.repositories.infrastructure.nodes import NodeModelRepository
 from mesh_storage.sync.repositories.maintenance import Maintenance
 
 if TYPE_CHECKING:  # OpenTelemetry is an extra
@@ -39,7 +40,11 @@ if TYPE_CHECKING:  # OpenTelemetry is an extra
 
 T = TypeVar("T")
 
-_REPOSITORIES: dict[type, Any] = {Mesh: MeshRepository, Node: NodeRepository, Route: RouteRepository}
+_REPOSITORIES: dict[type, Any] = {
+    Mesh: MeshRepository,
+    Node: NodeModelRepository,
+    Route: RouteRepository,
+}
 
 
 class _OnFirstUse(Generic[T]):

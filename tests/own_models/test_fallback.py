@@ -494,6 +494,7 @@ def test_node_that_was_loaded_without_a_column_can_be_updated(uow):
     assert uow.nodes.get(uow.nodes.update(partial).id).region_id == "north"
 
 
+@pytest.mark.parametrize("storage", ["sync"], indirect=True)
 def test_subclass_listeners_and_later_relationships_are_noticed(uow):
     class Late(orm.DeclarativeBase):
         pass

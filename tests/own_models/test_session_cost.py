@@ -60,7 +60,7 @@ def test_session_reloads_only_the_written_rows(uow, write):
     loaded = uow.session.scalars(sa.select(Run).order_by(Run.number)).all()
     with fetched_rows() as counts:
         WRITES[write](runs)
-    assert sum(counts) <= 2
+    assert sum(counts) <= 3  # a Session's put reads, locks and reloads the row
     assert sa.inspect(loaded[3]).detached if write.startswith("delete") else loaded[3].status == "done"
     assert sa.inspect(loaded[4]).persistent
 

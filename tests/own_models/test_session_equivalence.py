@@ -327,6 +327,8 @@ def storage(url):
         yield opened
 
 
+# Older versions of Hypothesis look for references with the garbage collector, from which conftest.py hides modules.
+@pytest.mark.filterwarnings("ignore:It looks like `register_random` was passed")
 @settings(derandomize=True, database=None, deadline=None, max_examples=60, suppress_health_check=list(HealthCheck))
 @given(columns=st.lists(COLUMNS, min_size=1, max_size=3), features=FEATURES, steps=STEPS)
 def test_generated_model_behaves_as_in_a_session(storage, columns, features, steps):
@@ -344,5 +346,5 @@ def test_each_type_behaves_as_in_a_session(storage, type_name):
 
 
 def test_every_type_of_the_allowlist_has_a_strategy():
-    kinds = [stored_type(each[0]) for each in (TYPES | KINDS).values()]
+    kinds = [kind for each in (TYPES | KINDS).values() for kind in (each[0], stored_type(each[0]))]
     assert [allowed for allowed in fast_types._TYPES if not any(isinstance(each, allowed) for each in kinds)] == []

@@ -8,7 +8,6 @@ from typing import Any
 
 from sqlalchemy.orm import QueryableAttribute
 
-from mesh_storage.aio.postgres.transaction import AsyncTransaction
 from mesh_storage.aio.repositories.models import AsyncModelRepository
 from mesh_storage.aio.repositories.reading import AsyncRuntimeReader, Load
 from mesh_storage.errors import InvalidInputError
@@ -29,10 +28,7 @@ class AsyncNodeRepository(AsyncModelRepository[NodeT]):
     """The repository of nodes."""
 
     _model: Model[Any] = NODES
-
-    def __init__(self, transaction: AsyncTransaction, model: Model[NodeT] | None = None) -> None:
-        super().__init__(transaction, model)
-        self._prefers_id = model is not None
+    _prefers_id = False
 
     async def get_by_name(self, name: str, mesh_id: str | None = None, *, load: Load = ()) -> NodeT:
         """Return the node with this name; no two nodes have the same, whatever their meshes.
@@ -226,6 +222,22 @@ class AsyncNodeRepository(AsyncModelRepository[NodeT]):
                 states = _joined_states(self._model, rows)
             for node in nodes:
                 yield node, _latest(states.get(node.id), states.get(node.name))
+
+
+class AsyncNodeModelRepository(AsyncNodeRepository[NodeT]):
+    """What `uow.repository` returns for a node class: the methods of `uow.nodes` with the defaults of any model."""
+
+    _prefers_id = True
+
+    async def page(self, *criteria: Criterion, order_by: NodeOrder | OrderBy = None, **options: Any) -> Page[NodeT]:
+        """Return a page of nodes, by default in primary key order."""
+        return await super().page(*criteria, order_by=order_by, **options)
+
+    def stream(
+        self, *criteria: Criterion, order_by: NodeOrder | OrderBy = None, **options: Any
+    ) -> AsyncGenerator[NodeT, None]:
+        """Yield all nodes that `page` lists."""
+        return super().stream(*criteria, order_by=order_by, **options)
 
 
 def _has_id(node: object) -> bool:

@@ -22,7 +22,6 @@ from mesh_storage.statements.mapped.model import ForUpdate, Model, model_of
 from mesh_storage.statements.mapped.queries import Criterion
 from mesh_storage.statements.node_listings import NODES, NodeListing, NodeOrder, with_states
 from mesh_storage.statements.pages import MAX_ROWS, Page
-from mesh_storage.sync.postgres.transaction import Transaction
 from mesh_storage.sync.repositories.models import ModelRepository
 from mesh_storage.sync.repositories.reading import Load, RuntimeReader
 
@@ -31,10 +30,7 @@ class NodeRepository(ModelRepository[NodeT]):
     """The repository of nodes."""
 
     _model: Model[Any] = NODES
-
-    def __init__(self, transaction: Transaction, model: Model[NodeT] | None = None) -> None:
-        super().__init__(transaction, model)
-        self._prefers_id = model is not None
+    _prefers_id = False
 
     def get_by_name(self, name: str, mesh_id: str | None = None, *, load: Load = ()) -> NodeT:
         """Return the node with this name; no two nodes have the same, whatever their meshes.
@@ -226,6 +222,22 @@ class NodeRepository(ModelRepository[NodeT]):
                 states = _joined_states(self._model, rows)
             for node in nodes:
                 yield node, _latest(states.get(node.id), states.get(node.name))
+
+
+class NodeModelRepository(NodeRepository[NodeT]):
+    """What `uow.repository` returns for a node class: the methods of `uow.nodes` with the defaults of any model."""
+
+    _prefers_id = True
+
+    def page(self, *criteria: Criterion, order_by: NodeOrder | OrderBy = None, **options: Any) -> Page[NodeT]:
+        """Return a page of nodes, by default in primary key order."""
+        return super().page(*criteria, order_by=order_by, **options)
+
+    def stream(
+        self, *criteria: Criterion, order_by: NodeOrder | OrderBy = None, **options: Any
+    ) -> Generator[NodeT, None, None]:
+        """Yield all nodes that `page` lists."""
+        return super().stream(*criteria, order_by=order_by, **options)
 
 
 def _has_id(node: object) -> bool:
