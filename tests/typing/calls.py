@@ -182,7 +182,7 @@ def of_own_models(uow: UnitOfWork, alert: Alert, node: Node) -> None:
     assert_type(alerts.put_many([alert], by=[Alert.id]), list[Alert])
     assert_type(uow.nodes.page(Node.port == 8443, order_by=Node.created.desc()).items, list[Node])
     alerts.add(node)  # wrong
-    uow.repository(int)  # wrong
+    uow.repository(alert)  # wrong
 
 
 def of_the_settings() -> None:
