@@ -51,7 +51,7 @@ test: install ## Run the tests but the slow ones, or only some: make test T=test
 	$(BIN)/python -m pytest -n 2 --dist worksteal $(or $(T),-m 'not slow')
 
 test-slow: install ## Run the slow tests: servers and processes of their own, backups, migrations, crashes, PgBouncer, benchmarks
-	@echo "This takes about 20 minutes on two cores."
+	@echo "This takes about 25 minutes on two cores."
 	$(BIN)/python -m pytest -n 2 --dist worksteal -m slow
 
 test-all: install ## Run the tests that .ci/run leaves out: other dependency versions, PostgreSQL 16, the slow tests on 15

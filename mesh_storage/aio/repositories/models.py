@@ -218,7 +218,7 @@ class AsyncModelRepository(AsyncModelReader[M]):
             objects.reject_related(held)
         subclasses = set(map(type, listed)) - {self._model.model}
         is_fast = has_plain_values and not self._needs_session(WRITES)
-        if is_fast and subclasses:  # a subclass may have listeners of its own
+        if is_fast and subclasses:  # a subclass may have additional listeners
             is_fast = not any(any(allowlist_of(model_of(each)).by_call[WRITES]) for each in subclasses)
         return listed, held, is_fast
 
