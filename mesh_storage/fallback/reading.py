@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
+from contextlib import suppress
 from functools import cache
 from typing import Any
 
@@ -20,12 +21,13 @@ def by_key(session: orm.Session, model: Model[M], key: Sequence[Any], load: Sequ
     """Return the object with a primary key, or None."""
     entity = session.get(model.model, tuple(key), options=options(model, load), with_for_update=model.lock(lock))
     prepare_for_detaching(session)
+    _sort_collections([] if entity is None else [entity], load)
     return entity
 
 
 def listed(session: orm.Session, model: Model[M], statement: Any, load: Sequence[Any]) -> list[M]:
     """Return the objects that a query selects."""
-    return [row[0] for row in _rows(session, statement.options(*options(model, load)))]
+    return [row[0] for row in _rows(session, statement.options(*options(model, load)), load)]
 
 
 def page(
@@ -35,7 +37,7 @@ def page(
     rows: list[Any] = []
     for statement in listing.entity_ranges(place):
         if len(rows) < limit:
-            rows += _rows(session, statement.options(*options(listing.model, load)).limit(limit - len(rows)))
+            rows += _rows(session, statement.options(*options(listing.model, load)).limit(limit - len(rows)), load)
     return rows
 
 
@@ -68,11 +70,31 @@ def prepare_for_detaching(session: orm.Session) -> None:
         model_of(entity.__class__).note_loaded(entity)
 
 
-def _rows(session: orm.Session, statement: Any) -> list[Any]:
+def _rows(session: orm.Session, statement: Any, load: Sequence[Any]) -> list[Any]:
     result = session.execute(statement).unique(lambda row: id(row[0]))  # a joined collection repeats the object
     rows = list(map(tuple, result))
     prepare_for_detaching(session)
+    _sort_collections([row[0] for row in rows], load)
     return rows
+
+
+def _sort_collections(entities: Sequence[Any], load: Sequence[Any]) -> None:
+    """Sort the loaded lists that have no `order_by` by primary key, as the fast path does.
+
+    A Session leaves their order to the query plan, which changes whenever the table is analyzed.
+    """
+    relationships: list[Any] = [each for each in load if issubclass(type(each), orm.RelationshipProperty)]
+    for relationship in relationships:
+        if relationship.uselist and not relationship.order_by:
+            for entity in entities:
+                sort = getattr(vars(entity).get(relationship.key), "sort", None)  # a set or a dict has no order
+                if sort is not None:
+                    with suppress(TypeError):  # the key's type has no order in Python, such as an enum
+                        sort(key=_primary_key)
+
+
+def _primary_key(entity: Any) -> Any:
+    return sa.inspect(entity).identity or ()
 
 
 def _matching(model: Model[Any], criteria: Sequence[Any], column: Any) -> Any:

@@ -265,3 +265,15 @@ def test_a_page_by_a_column_with_nulls_reads_no_more_rows_however_deep_it_is(url
             assert len(people.page(order_by=order_by, after=after, limit=50).items) == 50
             assert uow.session.scalar(read) - before < 120
             after = people.page(order_by=order_by, after=after, limit=2495).next
+
+
+@pytest.mark.parametrize("join", ["hashjoin", "mergejoin", "nestloop"])
+def test_loaded_list_without_order_by_is_sorted_by_key_under_any_plan(uow: UnitOfWork, join: str) -> None:
+    person = fill(uow)[0]
+    uow.repository(Team).add_many([Team(name="d"), Team(name="c")])
+    uow.session.execute(insert(GUESTS).values([(person.id, name) for name in "dbca"]))
+    for method in {"hashjoin", "mergejoin", "nestloop", "indexscan", "indexonlyscan"} - {join}:
+        uow.session.execute(text(f"SET LOCAL enable_{method} = off"))
+    people, load = uow.repository(Person), [Person.visits]
+    for found in (people.get(person.id, load=load), people.first(load=load), people.page(load=load).items[0]):
+        assert [team.name for team in found.visits] == ["a", "b", "c", "d"]
