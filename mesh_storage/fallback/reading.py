@@ -87,7 +87,8 @@ def _sort_collections(entities: Sequence[Any], load: Sequence[Any]) -> None:
     for relationship in relationships:
         if relationship.uselist and not relationship.order_by:
             for entity in entities:
-                sort = getattr(vars(entity).get(relationship.key), "sort", None)  # a set or a dict has no order
+                loaded: dict[str, Any] = entity.__dict__
+                sort = getattr(loaded.get(relationship.key), "sort", None)  # a set or a dict has no order
                 if sort is not None:
                     with suppress(TypeError):  # the key's type has no order in Python, such as an enum
                         sort(key=_primary_key)
