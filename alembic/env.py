@@ -13,14 +13,16 @@ from alembic.runtime.migration import MigrationContext
 from alembic.util import CommandError
 from sqlalchemy.dialects.postgresql import DOMAIN
 
-from mesh_storage import environments, schema
+from mesh_storage import schema
 from mesh_storage.errors import MeshStorageError
-from mesh_storage.models import Base
-from mesh_storage.schema import adoption, deploy, keeping, migrator, releases, tables
-from mesh_storage.schema.caller_connection import connection_of
-from mesh_storage.schema.environment import OFFLINE, configured_url
-from mesh_storage.schema.queries import is_permission_denied
-from mesh_storage.sync.server import opened, require_session
+from mesh_storage.models import Base, alembic_hooks
+from mesh_storage.schema import deploy, table_lookup
+from mesh_storage.schema.migrations import compatibility, legacy_preflight, runner
+from mesh_storage.schema.migrations.app_env import OFFLINE, configured_url
+from mesh_storage.schema.migrations.caller_connection import connection_of
+from mesh_storage.schema.privileges import auto_grant
+from mesh_storage.schema.sql_helpers import is_permission_denied
+from mesh_storage.sync.bootstrap import opened, require_session
 
 config = context.config
 # A service's own alembic.ini may leave the logging configuration to the service.
@@ -31,7 +33,7 @@ if config.config_file_name is not None and config.file_config.has_section("logge
 NOT_REFLECTED = {
     index.name for table in Base.metadata.tables.values() for index in table.indexes if index.info.get("not_reflected")
 }
-MODELLED = tables.SINCE.keys() & Base.metadata.tables.keys()
+MODELLED = table_lookup.SINCE.keys() & Base.metadata.tables.keys()
 """Our tables that have a model; a service's own models may use our `Base` too."""
 TIMES, CHECKS, VALIDATED, STALE, INDEXES = "0003", "0004", "0005", "0006", "0007"
 """The revisions that change the type of times, add the checks, validate them, add the stale log, and add indexes."""
@@ -62,14 +64,14 @@ def compare_server_default(
 
 def keep_releases(*, ctx: MigrationContext, heads: set[str], **_: Any) -> None:
     """Say in the database which releases can work on it from now on, in the transaction of the revision."""
-    for statement in releases.write_oldest_release(max(heads, default=None)):
+    for statement in compatibility.write_oldest_release(max(heads, default=None)):
         ctx.execute(statement)
 
 
 OPTIONS: dict[str, Any] = {
-    environments.OURS: True,
+    alembic_hooks.OURS: True,
     "target_metadata": Base.metadata,
-    "version_table": tables.REVISION_TABLE,
+    "version_table": table_lookup.REVISION_TABLE,
     "on_version_apply": keep_releases,
     "transaction_per_migration": True,
     "include_object": include_object,
@@ -88,7 +90,7 @@ def upgrades() -> bool:
     return changes_revision() and getattr(command, "__name__", "") not in {"downgrade", "do_stamp"}
 
 
-def is_of_newer_release(location: tables.Location) -> bool:
+def is_of_newer_release(location: table_lookup.Location) -> bool:
     """Return whether the schema has all that this release could upgrade it to, and more.
 
     Raises `SchemaMismatchError` if this release cannot work on it, or is to revert what it does not know.
@@ -101,7 +103,7 @@ def is_of_newer_release(location: tables.Location) -> bool:
 
 def begin(revision: str | None) -> None:
     """Let Alembic begin at the revision that the database is at, whichever release migrated it."""
-    for statement in releases.write_revision(revision):
+    for statement in compatibility.write_revision(revision):
         context.execute(statement)
 
 
@@ -119,7 +121,7 @@ def check_before_upgrade(connection: sqlalchemy.Connection) -> None:
     if current < INDEXES:
         revision = context.script.get_revision
         indexes = revision(INDEXES).module
-        adoption.check(
+        legacy_preflight.check(
             connection,
             revision("0001").module.TABLES,
             revision(CHECKS).module.CHECKS if current < VALIDATED else {},
@@ -131,20 +133,20 @@ def check_before_upgrade(connection: sqlalchemy.Connection) -> None:
     commit(connection)
 
 
-def begin_online(connection: sqlalchemy.Connection, location: tables.Location) -> None:
+def begin_online(connection: sqlalchemy.Connection, location: table_lookup.Location) -> None:
     """Let Alembic begin where the database is: before the revision in which a downgrade was interrupted."""
     revision = location.revision
-    if revision and upgrades() and connection.exec_driver_sql(releases.HALF_REVERTED).scalar():
-        revision = releases.module(revision).down_revision
+    if revision and upgrades() and connection.exec_driver_sql(compatibility.HALF_REVERTED).scalar():
+        revision = compatibility.module(revision).down_revision
         begin(revision)
-        for statement in (*releases.write_oldest_release(revision), releases.REVERTED):
+        for statement in (*compatibility.write_oldest_release(revision), compatibility.REVERTED):
             context.execute(statement)
         commit(connection)
     check_before_upgrade(connection)
-    releases.rename_version_table(connection, location)
+    compatibility.rename_version_table(connection, location)
     begin(revision)
     if not upgrades():
-        context.execute(releases.REVERTING)
+        context.execute(compatibility.REVERTING)
     commit(connection)
 
 
@@ -160,23 +162,23 @@ def run_offline() -> None:
 
 def run_online(connect: dict[str, Any]) -> None:
     """Run the migrations; one that cannot get its locks in time is rolled back and retried, to not block traffic."""
-    with migrator.migration_lock(connect) as check_lock:
-        migrator.run(migrator.create_engine(connect), lambda connection: migrate(connection, check_lock))
+    with runner.migration_lock(connect) as check_lock:
+        runner.run(runner.create_engine(connect), lambda connection: migrate(connection, check_lock))
 
 
 def migrate(connection: sqlalchemy.Connection, check_lock: Callable[[], object]) -> None:
     callbacks = (keep_releases, lambda **_: check_lock(), lambda **_: keep())
     options = OPTIONS | {"connection": connection, "on_version_apply": callbacks}
     context.configure(**options)
-    location = migrator.enter_schema(connection)
+    location = runner.enter_schema(connection)
     if changes_revision():
-        migrator.refuse_prepared_transactions(connection, location.tables.values())
+        runner.refuse_prepared_transactions(connection, location.tables.values())
         if is_of_newer_release(location):
             return
         begin_online(connection, location)
     elif location.revision == location.oldest_release and location.version_table and not location.shared:
         context.configure(**options | {"version_table": location.version_table})
-    keep = keeping.on_our_tables(connection)
+    keep = auto_grant.on_our_tables(connection)
     connection.rollback()
     try:
         with context.begin_transaction():
@@ -187,8 +189,8 @@ def migrate(connection: sqlalchemy.Connection, check_lock: Callable[[], object])
         check_before_upgrade(connection)
         raise
     if changes_revision() and not upgrades():
-        context.execute(releases.REVERTED)
-        releases.restore_former_name(connection)
+        context.execute(compatibility.REVERTED)
+        compatibility.restore_former_name(connection)
 
 
 def upgrade_locked(connection: sqlalchemy.Connection, after_revision: Callable[[], object]) -> None:
@@ -200,8 +202,8 @@ def upgrade_locked(connection: sqlalchemy.Connection, after_revision: Callable[[
     context.configure(
         in_callers_transaction=True, **OPTIONS | {"connection": connection, "on_version_apply": callbacks}
     )
-    begin_online(connection, migrator.enter_schema(connection, is_local=True))
-    keep = keeping.on_our_tables(connection)
+    begin_online(connection, runner.enter_schema(connection, is_local=True))
+    keep = auto_grant.on_our_tables(connection)
     context.run_migrations()
 
 
@@ -213,7 +215,7 @@ def run_in(bind: sqlalchemy.Engine | sqlalchemy.Connection) -> None:
         context.configure(in_callers_transaction=in_transaction, **options)
         if changes_revision():
             begin(schema.current(connection))
-        keep = keeping.on_our_tables(connection)
+        keep = auto_grant.on_our_tables(connection)
         if not in_transaction:
             connection.commit()
         with context.begin_transaction():

@@ -1,22 +1,22 @@
-<%! from mesh_storage.schema import releases %>\
+<%! from mesh_storage.schema.migrations import compatibility %>\
 """${message}."""
 
 from alembic import op
 
-from mesh_storage.schema import migration
+from mesh_storage.schema.migrations import ops
 
 revision = "${up_revision}"
 down_revision = "${down_revision}"
-oldest_release = "${releases.oldest_release(down_revision)}"
+oldest_release = "${compatibility.oldest_release(down_revision)}"
 
 
 def upgrade() -> None:
     """Apply the revision."""
-    migration.lock("table")
+    ops.lock("table")
     ${upgrades if upgrades else "raise NotImplementedError"}
 
 
 def downgrade() -> None:
     """Revert the revision."""
-    migration.lock("table")
+    ops.lock("table")
     ${downgrades if downgrades else "raise NotImplementedError"}

@@ -25,7 +25,7 @@ from benchmarks.single import TERM, new_message, next_index
 from benchmarks.threads import THREADS, in_all, store_by_library
 from mesh_storage import LogEntry, Message, StateEntry
 from mesh_storage.aio import AsyncMeshStorage, AsyncUnitOfWork
-from mesh_storage.models.mapping import table_of
+from mesh_storage.models.inspection import table_of
 
 TASKS = 8
 _AGAINST_PSYCOPG = Target(cpu=0.9, throughput=0.95)

@@ -22,7 +22,7 @@ from psycopg import sql
 from mesh_storage import backup, schema
 from mesh_storage.backup import client_tools
 from mesh_storage.embedded.server import EmbeddedServer
-from mesh_storage.postgres.server import Server
+from mesh_storage.postgres.connect.target import Server
 from mesh_storage.sync.postgres import engine
 
 FILL = """

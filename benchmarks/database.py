@@ -16,7 +16,7 @@ from pydantic_core import from_json
 
 from mesh_storage import MeshStorage, schema
 from mesh_storage.embedded.server import EmbeddedServer
-from mesh_storage.postgres.server import Server
+from mesh_storage.postgres.connect.target import Server
 
 MOST_OTHER_ROWS = 1_000_000
 """Beyond this, only the number of messages grows."""

@@ -15,7 +15,7 @@ from benchmarks.database import Database
 from benchmarks.limits import Fact
 from benchmarks.samples import LOG_ENTRY, encode
 from mesh_storage import LogEntry
-from mesh_storage.statements import consensus
+from mesh_storage.raft import sql as raft_sql
 
 TERM = 7
 _MOST, _FEW, _DEAD = 1_000_000, 10_000, 300_000
@@ -65,7 +65,7 @@ def _follow(size: int, target: Target, database: Database) -> Generator[Contest]
                     "new_last_index": indexes[-1],
                     "new_last_term": TERM,
                 }
-                row = cursor.execute(consensus.GROUPS.follow.sql, given).fetchone()
+                row = cursor.execute(raft_sql.GROUPS.follow.sql, given).fetchone()
                 assert row is not None
                 assert row[0]
                 connection.commit()

@@ -3,6 +3,7 @@
 from typing import TYPE_CHECKING
 
 if TYPE_CHECKING:
+    from mesh_storage.changefeed.types import Batch, Change
     from mesh_storage.errors import (
         AlreadyExistsError,
         ClosedError,
@@ -19,6 +20,8 @@ if TYPE_CHECKING:
         UnavailableError,
     )
     from mesh_storage.health import Health, ReplicaHealth
+    from mesh_storage.messaging.sql.outcomes import Result
+    from mesh_storage.messaging.types import Backlog, Delivery
     from mesh_storage.models import (
         JSON,
         ConfigEntry,
@@ -31,17 +34,14 @@ if TYPE_CHECKING:
         RoutingEntry,
         StateEntry,
     )
+    from mesh_storage.raft.types import HardState, Snapshot
     from mesh_storage.settings import Settings
-    from mesh_storage.statements.changes import Batch, Change
-    from mesh_storage.statements.deliveries import Backlog, Delivery
-    from mesh_storage.statements.hard_state import HardState, Snapshot
-    from mesh_storage.statements.outcomes import Result
-    from mesh_storage.statements.pages import Page
-    from mesh_storage.sync.cache.cached import Cached
+    from mesh_storage.sync.cache.repositories import Cached
     from mesh_storage.sync.lease import Lease
     from mesh_storage.sync.mirror import Mirror
     from mesh_storage.sync.storage import MeshStorage
     from mesh_storage.sync.unit_of_work import UnitOfWork
+    from mesh_storage.tables.pagination import Page
     from mesh_storage.telemetry import Telemetry
 
 __version__ = "0.1.0"
@@ -92,18 +92,18 @@ __all__ = [
 if not TYPE_CHECKING:  # A checker would take it for a promise of any name.
     _MODULES = ("errors", "models", "settings", "health", "telemetry", "schema")
     _OF = {
-        "Backlog": "statements.deliveries",
-        "Batch": "statements.changes",
-        "Cached": "sync.cache.cached",
-        "Change": "statements.changes",
-        "Delivery": "statements.deliveries",
-        "HardState": "statements.hard_state",
+        "Backlog": "messaging.types",
+        "Batch": "changefeed.types",
+        "Cached": "sync.cache.repositories",
+        "Change": "changefeed.types",
+        "Delivery": "messaging.types",
+        "HardState": "raft.types",
         "Lease": "sync.lease",
         "MeshStorage": "sync.storage",
         "Mirror": "sync.mirror",
-        "Page": "statements.pages",
-        "Result": "statements.outcomes",
-        "Snapshot": "statements.hard_state",
+        "Page": "tables.pagination",
+        "Result": "messaging.sql.outcomes",
+        "Snapshot": "raft.types",
         "UnitOfWork": "sync.unit_of_work",
     }
 

@@ -7,8 +7,8 @@ from datetime import datetime, timedelta
 
 from mesh_storage import schema
 from mesh_storage.errors import FREEZE, ConfigurationError, MeshStorageError, UnavailableError
+from mesh_storage.postgres.replication.wal import ServerState
 from mesh_storage.postgres.statement import Statement
-from mesh_storage.postgres.wal import ServerState
 from mesh_storage.schema.integrity import BROKEN
 
 TIMEOUT_S = 1.5

@@ -5,12 +5,12 @@ from __future__ import annotations
 from dataclasses import dataclass
 from datetime import timedelta
 
+from mesh_storage.messaging.sql.claim import DISTRIBUTED
+from mesh_storage.messaging.sql.delete import purge
 from mesh_storage.models import ConfigEntry, StateEntry
 from mesh_storage.models.base import Base
-from mesh_storage.models.mapping import table_of
+from mesh_storage.models.inspection import table_of
 from mesh_storage.postgres.statement import Statement
-from mesh_storage.statements.claiming import DISTRIBUTED
-from mesh_storage.statements.deleting import purge
 
 STEP = 5_000
 """Rows of a kind that one transaction removes at most, so that it holds nobody up."""

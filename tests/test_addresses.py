@@ -12,12 +12,12 @@ import psycopg
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
+from mesh_storage.postgres.arguments import connect_arguments, replica_arguments
 from psycopg.conninfo import conninfo_to_dict
 from pydantic import SecretStr
 from sqlalchemy import text
 
 from mesh_storage import ConfigurationError, Delivery, MeshStorage, Settings, UnavailableError, UnitOfWork, schema
-from mesh_storage.postgres.arguments import connect_arguments, replica_arguments
 from tests.given import consume_all, dead, send
 
 FULL = "me:p%40ss@one:5433,two:5434/mesh?target_session_attrs=read-write&connect_timeout=3&application_name=a+b%20c"

@@ -17,12 +17,12 @@ from typing import Any
 import psycopg
 import pytest
 from alembic import command as alembic
+from mesh_storage.sync.server import open_server
 
 import mesh_storage
 from mesh_storage import MeshStorage, Message, schema
 from mesh_storage.cli import Exit, main
 from mesh_storage.settings import Settings
-from mesh_storage.sync.server import open_server
 from mesh_storage.testing import Databases
 from tests.given import Raw
 from tests.processes import ROOT, changes_are_over, eventually

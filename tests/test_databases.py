@@ -16,9 +16,9 @@ from typing import Any
 
 import psycopg
 import pytest
+from mesh_storage.postgres.server import Server
 
 from mesh_storage import ConfigurationError, MeshStorage, UnavailableError, schema, testing
-from mesh_storage.postgres.server import Server
 from mesh_storage.testing import Databases, fresh_databases
 from tests.given import Raw
 from tests.processes import ROOT, eventually

@@ -10,9 +10,9 @@ from typing import Any
 import pytest
 from hypothesis import example, given, settings
 from hypothesis import strategies as st
+from mesh_storage.postgres.durations import DAY_S, check_duration, check_seconds
 
 from mesh_storage import InvalidInputError, MeshStorage, Message
-from mesh_storage.postgres.durations import DAY_S, check_duration, check_seconds
 from tests.given import message, refused
 
 

@@ -12,6 +12,7 @@ from pathlib import Path
 
 import psycopg
 import pytest
+from mesh_storage.sync.server import open_server
 from sqlalchemy import make_url
 
 from mesh_storage import (
@@ -24,7 +25,6 @@ from mesh_storage import (
     schema,
 )
 from mesh_storage.aio import AsyncMeshStorage
-from mesh_storage.sync.server import open_server
 from tests.processes import eventually
 from tests.servers import PostgresServer, new_server, unused_port
 

@@ -13,10 +13,10 @@ from collections.abc import Iterator
 import pytest
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
+from mesh_storage.sanitizing import Secret, hidden
 
 from mesh_storage import MeshStorage, MeshStorageError
 from mesh_storage.cli import Exit, main
-from mesh_storage.sanitizing import Secret, hidden
 from mesh_storage.testing import Databases
 
 RED = "\x1b[31m\r\u202e"

@@ -8,11 +8,11 @@ from typing import Any
 
 import psycopg
 import pytest
+from mesh_storage.sync.server import open_server
 from pydantic import SecretStr
 
 from mesh_storage import ClosedError, MeshStorage, Settings, UnavailableError, schema
 from mesh_storage.aio import AsyncMeshStorage
-from mesh_storage.sync.server import open_server
 from tests.contract.conftest import opener, unwrapped
 from tests.given import refused
 

@@ -9,6 +9,7 @@ from collections.abc import Callable
 
 import psycopg
 import pytest
+from mesh_storage.postgres.transaction_options import Isolation
 from sqlalchemy import select, text
 from sqlalchemy.exc import DBAPIError
 
@@ -27,7 +28,6 @@ from mesh_storage import (
     UnavailableError,
     UnitOfWork,
 )
-from mesh_storage.postgres.transaction_options import Isolation
 from tests.given import opened, put, stored
 from tests.repositories.calls import Work
 from tests.roles import Service

@@ -41,10 +41,10 @@ HOME = ROOT / "build" / "mutants"
 MEASURED = HOME / "coverage"
 CORE = (
     "mesh_storage/aio",
-    "mesh_storage/backup/refill.py",
+    "mesh_storage/backup/overwriting.py",
     "mesh_storage/errors.py",
     "mesh_storage/postgres",
-    "mesh_storage/schema/tables.py",
+    "mesh_storage/schema/table_lookup.py",
     "mesh_storage/statements",
 )
 COPIED = ("mesh_storage", "alembic", "alembic.ini", "benchmarks", "docs", "examples", "tests", "tools", "typings")

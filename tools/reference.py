@@ -23,13 +23,13 @@ from sqlalchemy import CheckConstraint, Column, LargeBinary, Numeric
 from sqlalchemy.dialects.postgresql import JSONB
 from sqlalchemy.sql.schema import CallableColumnDefault, DefaultClause, ScalarElementColumnDefault
 
-from mesh_storage.models import Base, columns, infrastructure, runtime
-from mesh_storage.models.mapping import attribute_names, public_name, table_of
-from mesh_storage.postgres.sizes import MAX_DEPTH
-from mesh_storage.statements import checks
+from mesh_storage.models import Base, column_types, infrastructure, runtime
+from mesh_storage.models.inspection import attribute_names, public_name, table_of
+from mesh_storage.postgres.types.value_size import MAX_DEPTH
+from mesh_storage.tables import validation
 
 ROOT = Path(__file__).parent.parent
-GENERATED = re.compile(r"(<!-- generated from the code by make sync -->\n).*?(<!-- end -->)", re.DOTALL)
+GENERATED = re.compile(r"(<!-- generated from the code by make generate -->\n).*?(<!-- end -->)", re.DOTALL)
 
 
 def models() -> list[type[Base]]:
@@ -74,7 +74,7 @@ def attributes(model: type[Base]) -> str:
 
 def docstrings(model: type[Base]) -> dict[str, str]:
     """Return the docstring of each attribute of a model: its own, or that of its annotated type."""
-    shared = {name: text for _, name, text in documented(ast.parse(inspect.getsource(columns)).body)}
+    shared = {name: text for _, name, text in documented(ast.parse(inspect.getsource(column_types)).body)}
     (definition,) = ast.parse(textwrap.dedent(inspect.getsource(model))).body
     assert isinstance(definition, ast.ClassDef)
     own = {name: text for _, name, text in documented(definition.body)}
@@ -126,11 +126,13 @@ def limits(column: Column[Any]) -> str:
     elif column.info.get("not_empty"):
         found.append("not empty")
     if isinstance(column.type, LargeBinary):
-        found.append(f"at most {checks._CONTENT_BYTES >> 20} MiB")
+        found.append(f"at most {validation._CONTENT_BYTES >> 20} MiB")
     elif isinstance(column.type, JSONB):
         found.append(f"at most 256 MiB, nested at most {MAX_DEPTH} levels deep")
     elif isinstance(column.type, Numeric):
-        found.append(f"at most {checks._NUMERIC_DIGITS:,} digits before the point, {checks._NUMERIC_SCALE:,} after it")
+        found.append(
+            f"at most {validation._NUMERIC_DIGITS:,} digits before the point, {validation._NUMERIC_SCALE:,} after it"
+        )
     return "; ".join(found)
 
 
@@ -214,7 +216,7 @@ def main(arguments: Sequence[str]) -> int:
     found = outdated(given.docs)
     for path, text in found.items():
         if given.check:
-            print(f"{path} is out of date; run make sync", file=sys.stderr)
+            print(f"{path} is out of date; run make generate", file=sys.stderr)
         else:
             path.write_text(text, encoding="utf-8")
     return int(given.check and bool(found))

@@ -15,13 +15,13 @@ from typing import Any, NamedTuple
 import mesh_storage
 from mesh_storage import backup, schema, testing
 from mesh_storage.backup.manifest import Manifest
-from mesh_storage.statements.removal import Maintained
+from mesh_storage.retention import Maintained
 from mesh_storage.sync import repositories
-from mesh_storage.sync.cache import cached
+from mesh_storage.sync.cache import repositories as cached
 
 ROOT = Path(__file__).parent.parent
 WIDTH = 110
-MARK = "<!-- generated from the docstrings and examples/calls.py by make sync -->"
+MARK = "<!-- generated from the docstrings and examples/calls.py by make generate -->"
 EXAMPLES = ("calls.py", "service/migrations/env.py")
 INTERNAL = {"fence", "maintenance"}
 """What the parts of the library call of one another."""

@@ -8,7 +8,7 @@ from contextlib import nullcontext
 
 from alembic import op
 
-from mesh_storage.schema import adoption, migration
+from mesh_storage.schema.migrations import legacy_preflight, ops
 
 revision = "0001"
 down_revision = None
@@ -136,7 +136,7 @@ def upgrade() -> None:
     An index missing on an existing table is not created: here it could not be built concurrently, and a later revision
     would drop it again.
     """
-    migration.hold_nobody_up()
+    ops.hold_nobody_up()
     for table, columns in TABLES.items():
         if _exists(table):
             continue
@@ -154,14 +154,14 @@ def downgrade() -> None:
     stay, longer = _is_of_the_go_service(), LONGER
     if stay:
         longer = {table: columns for table, columns in LONGER.items() if _is_longer(table, columns[0])}
-        adoption.check_dependents(op.get_bind(), longer)
+        legacy_preflight.check_dependents(op.get_bind(), longer)
     else:
-        migration.announce_lost_grants(*TABLES)
+        ops.announce_lost_grants(*TABLES)
     for table in reversed(TABLES):
-        migration.lock(table)
+        ops.lock(table)
         shorter = ", ".join(f"ALTER {column} TYPE varchar(64)" for column in longer.get(table, ()))
         kept = f"ELSE ALTER TABLE {table} {shorter};" if shorter else ""
-        with migration.without_policies(table) if stay and shorter else nullcontext():
+        with ops.without_policies(table) if stay and shorter else nullcontext():
             op.execute(
                 f"DO $$ BEGIN IF to_regtype('ulid') IS NULL THEN DROP TABLE IF EXISTS {table}; {kept} END IF; END $$"
             )

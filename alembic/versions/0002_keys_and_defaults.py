@@ -2,7 +2,7 @@
 
 from alembic import op
 
-from mesh_storage.schema import migration
+from mesh_storage.schema.migrations import ops
 
 revision = "0002"
 down_revision = "0001"
@@ -17,17 +17,17 @@ DOWNGRADE_EXCEPTIONS = {"ban-drop-column": _AS_ASKED, "ban-drop-default": _AS_AS
 
 def upgrade() -> None:
     """Add the columns; a constant default does not rewrite the table."""
-    migration.lock("mesh_messages")
+    ops.lock("mesh_messages")
     op.execute("ALTER TABLE mesh_messages ALTER COLUMN timestamp SET DEFAULT EXTRACT(epoch FROM now())::bigint")
-    migration.lock("mesh")
+    ops.lock("mesh")
     op.execute("ALTER TABLE mesh ADD COLUMN IF NOT EXISTS mesh_public_key text NOT NULL DEFAULT ''")
     op.execute("ALTER TABLE mesh ADD COLUMN IF NOT EXISTS mesh_join_key_hash text")
 
 
 def downgrade() -> None:
     """Drop the columns and the default."""
-    migration.lock("mesh_messages")
+    ops.lock("mesh_messages")
     op.execute("ALTER TABLE mesh_messages ALTER COLUMN timestamp DROP DEFAULT")
-    migration.lock("mesh")
+    ops.lock("mesh")
     op.execute("ALTER TABLE mesh DROP COLUMN IF EXISTS mesh_join_key_hash")
     op.execute("ALTER TABLE mesh DROP COLUMN IF EXISTS mesh_public_key")

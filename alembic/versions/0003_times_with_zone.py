@@ -6,7 +6,7 @@ rewriting the table (release notes of PostgreSQL 12).
 
 from alembic import op
 
-from mesh_storage.schema import migration
+from mesh_storage.schema.migrations import ops
 
 revision = "0003"
 down_revision = "0002"
@@ -33,7 +33,7 @@ def downgrade() -> None:
 
 def _change(kind: str) -> None:
     for table in TABLES:
-        migration.lock(table)
+        ops.lock(table)
         op.execute("SET LOCAL timezone TO 'UTC'")
         changes = ", ".join(
             f"ALTER COLUMN {column} TYPE {kind}, ALTER COLUMN {column} SET DEFAULT CURRENT_TIMESTAMP"

@@ -5,7 +5,7 @@ Existing keys get our constraint names, by which errors are classified.
 
 from alembic import op
 
-from mesh_storage.schema import migration
+from mesh_storage.schema.migrations import ops
 
 revision = "0004"
 down_revision = "0003"
@@ -73,7 +73,7 @@ RENAME_KEYS = """
 def upgrade() -> None:
     """Add the check constraints; that of an id may exist since the first revision."""
     for table, checks in CHECKS.items():
-        migration.lock(table)
+        ops.lock(table)
         changes = [f"DROP CONSTRAINT IF EXISTS {table}_{name}_check" for name in checks]
         changes += [f"ADD CONSTRAINT {table}_{name}_check CHECK ({rule}) NOT VALID" for name, rule in checks.items()]
         op.execute(f"ALTER TABLE {table} {', '.join(changes)}")
@@ -86,7 +86,7 @@ def downgrade() -> None:
     Former names of keys are not restored: nothing depends on them.
     """
     for table, checks in CHECKS.items():
-        migration.lock(table)
+        ops.lock(table)
         ids = [name for name, rule in checks.items() if rule.endswith(_ULID)]
         drops = [f"DROP CONSTRAINT IF EXISTS {table}_{name}_check" for name in checks if name not in ids]
         op.execute(f"ALTER TABLE {table} {', '.join(drops)}")

@@ -2,7 +2,7 @@
 
 from alembic import op
 
-from mesh_storage.schema import migration
+from mesh_storage.schema.migrations import ops
 
 revision = "0005"
 down_revision = "0004"
@@ -23,7 +23,7 @@ NAMES = {
 
 def upgrade() -> None:
     """Validate the constraints; this locks a table against other migrations only."""
-    migration.wait_longer()
+    ops.wait_longer()
     for table, names in NAMES.items():
         validations = ", ".join(f"VALIDATE CONSTRAINT {table}_{name}_check" for name in names)
         op.execute(f"ALTER TABLE {table} {validations}")

@@ -6,7 +6,7 @@ service kept both. The next revision moves stale entries here, so that they are 
 
 from alembic import op
 
-from mesh_storage.schema import migration
+from mesh_storage.schema.migrations import ops
 
 revision = "0006"
 down_revision = "0005"
@@ -26,7 +26,7 @@ DOWNGRADE_EXCEPTIONS = {"ban-drop-table": "its rows were moved back first"}
 
 def upgrade() -> None:
     """Create the table; set_aside_at is in its key, since an entry may become stale more than once."""
-    migration.hold_nobody_up()
+    ops.hold_nobody_up()
     op.execute(
         """
         CREATE TABLE IF NOT EXISTS mesh_consensus_log_stale (
@@ -43,11 +43,11 @@ def upgrade() -> None:
 
 def downgrade() -> None:
     """Move the entries back; of several with the same term and index, only the latest, since the key allows one."""
-    migration.lock("mesh_consensus_log_stale")
+    ops.lock("mesh_consensus_log_stale")
     op.execute(
         "INSERT INTO mesh_consensus_log (term, index, entry, created_at) "
         "SELECT DISTINCT ON (term, index) term, index, entry, created_at FROM mesh_consensus_log_stale "
         "ORDER BY term, index, set_aside_at DESC ON CONFLICT DO NOTHING"
     )
-    migration.announce_lost_grants("mesh_consensus_log_stale")
+    ops.announce_lost_grants("mesh_consensus_log_stale")
     op.execute("DROP TABLE mesh_consensus_log_stale")

@@ -1,6 +1,6 @@
 """A unique index of the consensus log, and indexes for the queries of the repositories."""
 
-from mesh_storage.schema import migration
+from mesh_storage.schema.migrations import ops
 
 revision = "0007"
 down_revision = "0006"
@@ -35,13 +35,13 @@ SET_ASIDE = """
 
 def upgrade() -> None:
     """Create the indexes concurrently."""
-    with migration.beside_traffic():
+    with ops.beside_traffic():
         for name, (table, columns) in INDEXES.items():
-            migration.create_index(name, table, columns, unique=name == KEY, repair=SET_ASIDE if name == KEY else "")
+            ops.create_index(name, table, columns, unique=name == KEY, repair=SET_ASIDE if name == KEY else "")
 
 
 def downgrade() -> None:
     """Drop the indexes concurrently."""
-    with migration.beside_traffic():
+    with ops.beside_traffic():
         for name in reversed(INDEXES):
-            migration.drop_index(name)
+            ops.drop_index(name)

@@ -1,6 +1,6 @@
 """Removal of redundant indexes of the Go service, each of which slows down every write."""
 
-from mesh_storage.schema import migration
+from mesh_storage.schema.migrations import ops
 
 revision = "0008"
 down_revision = "0007"
@@ -23,13 +23,13 @@ INDEXES = {
 
 def upgrade() -> None:
     """Drop the indexes concurrently."""
-    with migration.beside_traffic():
+    with ops.beside_traffic():
         for name in INDEXES:
-            migration.drop_index(name)
+            ops.drop_index(name)
 
 
 def downgrade() -> None:
     """Create the indexes again concurrently."""
-    with migration.beside_traffic():
+    with ops.beside_traffic():
         for name, (table, columns) in INDEXES.items():
-            migration.create_index(name, table, columns)
+            ops.create_index(name, table, columns)

@@ -6,7 +6,7 @@ page needs as much space as they occupy, since no old version can be pruned befo
 
 from alembic import op
 
-from mesh_storage.schema import migration
+from mesh_storage.schema.migrations import ops
 
 revision = "0009"
 down_revision = "0008"
@@ -17,13 +17,13 @@ TABLES = ("mesh_node_state", "mesh_routing_table")
 
 def upgrade() -> None:
     """Leave half of each new page free; future updates move rows off the full pages."""
-    migration.wait_longer()
+    ops.wait_longer()
     for table in TABLES:
         op.execute(f"ALTER TABLE {table} SET (fillfactor = 50)")
 
 
 def downgrade() -> None:
     """Reset the fillfactor to its default of 100."""
-    migration.wait_longer()
+    ops.wait_longer()
     for table in TABLES:
         op.execute(f"ALTER TABLE {table} RESET (fillfactor)")

@@ -2,7 +2,7 @@
 
 from alembic import op
 
-from mesh_storage.schema import migration
+from mesh_storage.schema.migrations import ops
 
 revision = "0010"
 down_revision = "0009"
@@ -31,26 +31,26 @@ DOWNGRADE_EXCEPTIONS = {
 
 def upgrade() -> None:
     """Add the columns, whose constant defaults rewrite no row, and the triggers."""
-    migration.hold_nobody_up()
-    migration.run_frozen(revision, "log")
+    ops.hold_nobody_up()
+    ops.run_frozen(revision, "log")
     for table in WATCHED:
-        migration.lock(table)
+        ops.lock(table)
         op.execute(f"ALTER TABLE {table} ADD COLUMN IF NOT EXISTS version bigint NOT NULL DEFAULT 1")
         if table in EXPIRING:
             op.execute(f"ALTER TABLE {table} ADD COLUMN IF NOT EXISTS expires_at timestamptz")
-        migration.run_frozen(revision, table)
+        ops.run_frozen(revision, table)
 
 
 def downgrade() -> None:
     """Drop the triggers and the columns; what has expired but is still there goes first."""
     for table in WATCHED:
-        migration.lock(table)
+        ops.lock(table)
         for kind in ("version", "log", "truncate"):
             op.execute(f"DROP TRIGGER IF EXISTS {table}_{kind} ON {table}")
         if table in EXPIRING:
             op.execute(EXPIRE.format(table=table))
             op.execute(f"ALTER TABLE {table} DROP COLUMN IF EXISTS expires_at")
         op.execute(f"ALTER TABLE {table} DROP COLUMN IF EXISTS version")
-    migration.lock("mesh_changes")
-    migration.announce_lost_grants("mesh_changes", "mesh_changes_epoch")
-    migration.run_frozen(revision, "no log")
+    ops.lock("mesh_changes")
+    ops.announce_lost_grants("mesh_changes", "mesh_changes_epoch")
+    ops.run_frozen(revision, "no log")

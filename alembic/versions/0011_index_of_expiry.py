@@ -1,6 +1,6 @@
 """Indexes of the entries that expire, by which `maintain` finds those that have."""
 
-from mesh_storage.schema import migration
+from mesh_storage.schema.migrations import ops
 
 revision = "0011"
 down_revision = "0010"
@@ -11,13 +11,13 @@ INDEXES = {f"{table}_expires_at_idx": table for table in ("mesh_state", "mesh_ru
 
 def upgrade() -> None:
     """Create the indexes concurrently; they contain only the entries that expire."""
-    with migration.beside_traffic():
+    with ops.beside_traffic():
         for name, table in INDEXES.items():
-            migration.create_index(name, table, "expires_at", where="expires_at IS NOT NULL")
+            ops.create_index(name, table, "expires_at", where="expires_at IS NOT NULL")
 
 
 def downgrade() -> None:
     """Drop the indexes concurrently."""
-    with migration.beside_traffic():
+    with ops.beside_traffic():
         for name in reversed(INDEXES):
-            migration.drop_index(name)
+            ops.drop_index(name)

@@ -5,7 +5,7 @@ Every claim of a delivery writes its row anew, so vacuum comes early and does no
 
 from alembic import op
 
-from mesh_storage.schema import migration
+from mesh_storage.schema.migrations import ops
 
 revision = "0013"
 down_revision = "0012"
@@ -26,7 +26,7 @@ DOWNGRADE_EXCEPTIONS = {
 
 def upgrade() -> None:
     """Create the tables, and add a column whose constant default rewrites no row."""
-    migration.lock("mesh_messages")
+    ops.lock("mesh_messages")
     op.execute("ALTER TABLE mesh_messages ADD COLUMN IF NOT EXISTS queued boolean NOT NULL DEFAULT false")
     op.execute(
         """
@@ -74,8 +74,8 @@ def upgrade() -> None:
 
 def downgrade() -> None:
     """Drop the tables and the column; the messages stay."""
-    migration.lock("mesh_messages")
-    migration.announce_lost_grants(*TABLES)
+    ops.lock("mesh_messages")
+    ops.announce_lost_grants(*TABLES)
     for table in reversed(TABLES):
         op.execute(f"DROP TABLE {table}")
     op.execute("ALTER TABLE mesh_messages DROP COLUMN queued")

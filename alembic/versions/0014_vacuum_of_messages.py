@@ -5,7 +5,7 @@ The parameters that the owner of the table has set stay.
 
 from alembic import op
 
-from mesh_storage.schema import migration
+from mesh_storage.schema.migrations import ops
 
 revision = "0014"
 down_revision = "0013"
@@ -16,14 +16,14 @@ STORAGE = {"autovacuum_vacuum_scale_factor": "0.02", "autovacuum_vacuum_threshol
 
 def upgrade() -> None:
     """Let autovacuum come after 1,000 dead rows and 2 % of the table, instead of 20 %."""
-    migration.wait_longer()
+    ops.wait_longer()
     for name, value in STORAGE.items():
         _alter(f"SET ({name} = {value})", unless=f"split_part(option, '=', 1) = '{name}'")
 
 
 def downgrade() -> None:
     """Reset the parameters that have these values."""
-    migration.wait_longer()
+    ops.wait_longer()
     for name, value in STORAGE.items():
         _alter(f"RESET ({name})", unless=f"split_part(option, '=', 1) = '{name}' AND option <> '{name}={value}'")
 

@@ -3,8 +3,8 @@
 from alembic import op
 
 from mesh_storage.errors import ConfigurationError
-from mesh_storage.schema import migration
-from mesh_storage.schema.tables import AS_IT_IS
+from mesh_storage.schema.migrations import ops
+from mesh_storage.schema.table_lookup import AS_IT_IS
 
 revision = "0015"
 down_revision = "0014"
@@ -42,7 +42,7 @@ def upgrade() -> None:
             raise ConfigurationError(
                 f"the functions and the sequence of the triggers have another owner, who must run: {'; '.join(kept)}"
             )
-    migration.run_frozen(revision, "functions")
+    ops.run_frozen(revision, "functions")
 
 
 def downgrade() -> None:

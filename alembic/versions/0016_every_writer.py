@@ -2,7 +2,7 @@
 
 from alembic import op
 
-from mesh_storage.schema import migration
+from mesh_storage.schema.migrations import ops
 
 revision = "0016"
 down_revision = "0015"
@@ -15,23 +15,23 @@ DOWNGRADE_EXCEPTIONS = {"ban-drop-function": "the triggers that call it are drop
 
 def upgrade() -> None:
     """Replace the functions, which locks no table, and then the triggers, which reads no row."""
-    migration.run_frozen(revision, "functions")
+    ops.run_frozen(revision, "functions")
     for table in tables():
-        migration.lock(table)
-        migration.run_frozen(revision, table)
+        ops.lock(table)
+        ops.run_frozen(revision, table)
 
 
 def downgrade() -> None:
     """Let the triggers fire for ordinary sessions only, and put the earlier functions back."""
     for table in tables():
-        migration.lock(table)
-        migration.run_frozen(revision, f"ordinary {table}")
+        ops.lock(table)
+        ops.run_frozen(revision, f"ordinary {table}")
     for name in FUNCTIONS:
         op.execute(f"DROP FUNCTION IF EXISTS {name}()")
-    migration.run_frozen(down_revision, "functions")
+    ops.run_frozen(down_revision, "functions")
 
 
 def tables() -> tuple[str, ...]:
     """Return the tables whose triggers change: not the deliveries if Citus has distributed these."""
     ours = (*WATCHED, "mesh_changes_epoch", "mesh_changes")
-    return ours if migration.is_distributed() else (*ours, "mesh_deliveries")
+    return ours if ops.is_distributed() else (*ours, "mesh_deliveries")

@@ -2,8 +2,8 @@
 
 from alembic import op
 
-from mesh_storage.schema import migration
-from mesh_storage.schema.tables import VERSION_TABLE
+from mesh_storage.schema.migrations import ops
+from mesh_storage.schema.table_lookup import VERSION_TABLE
 
 revision = "0017"
 down_revision = "0016"
@@ -19,12 +19,12 @@ DOWNGRADE_EXCEPTIONS = {"ban-drop-constraint": "the downgrade drops what the upg
 
 def upgrade() -> None:
     """Refuse what that release writes when it begins to downgrade, or to restore a backup of an earlier revision."""
-    migration.lock(VERSION_TABLE)
+    ops.lock(VERSION_TABLE)
     op.execute(f"ALTER TABLE {VERSION_TABLE} DROP CONSTRAINT IF EXISTS {CONSTRAINT}")
     op.execute(f"ALTER TABLE {VERSION_TABLE} ADD CONSTRAINT {CONSTRAINT} CHECK (version_num <> '0013')")
 
 
 def downgrade() -> None:
     """Allow it again."""
-    migration.lock(VERSION_TABLE)
+    ops.lock(VERSION_TABLE)
     op.execute(f"ALTER TABLE {VERSION_TABLE} DROP CONSTRAINT {CONSTRAINT}")

@@ -4,26 +4,27 @@ from functools import partial
 
 from alembic import op
 
-from mesh_storage.schema import migration, own_changes
-from mesh_storage.schema.tables import AS_IT_IS
+from mesh_storage.schema.migrations import ops
+from mesh_storage.schema.table_lookup import AS_IT_IS
+from mesh_storage.schema.triggers import app_tables as app_triggers
 
 revision = "0018"
 down_revision = "0017"
 oldest_release = "0014"
 
 LOST_BY_DOWNGRADE = {
-    "watched tables of services": f"SELECT count(*) FROM ({own_changes.NAMES}) AS names"  # noqa: S608 - our own text
+    "watched tables of services": f"SELECT count(*) FROM ({app_triggers.NAMES}) AS names"  # noqa: S608 - our own text
 }
 
 
 def upgrade() -> None:
     """Create the function, which locks no table."""
-    migration.run_frozen(revision, "upgrade")
+    ops.run_frozen(revision, "upgrade")
 
 
 def downgrade() -> None:
     """Drop the triggers that call it, of one table after the other, and then the function."""
     if not op.get_context().as_sql:
-        for name in op.get_bind().exec_driver_sql(own_changes.NAMES, execution_options=AS_IT_IS).scalars().all():
-            migration.begin_with(partial(own_changes.unwatch_table, op, name))
-    migration.run_frozen(revision, "downgrade")
+        for name in op.get_bind().exec_driver_sql(app_triggers.NAMES, execution_options=AS_IT_IS).scalars().all():
+            ops.begin_with(partial(app_triggers.unwatch_table, op, name))
+    ops.run_frozen(revision, "downgrade")

@@ -5,7 +5,7 @@ The log of the group "" stays `mesh_consensus_log`, with the statements of those
 
 from alembic import op
 
-from mesh_storage.schema import migration
+from mesh_storage.schema.migrations import ops
 
 revision = "0019"
 down_revision = "0018"
@@ -32,7 +32,7 @@ DOWNGRADE_EXCEPTIONS = {
 
 def upgrade() -> None:
     """Create the tables, and add a column without a default, which rewrites no row."""
-    migration.lock("mesh_consensus_log")
+    ops.lock("mesh_consensus_log")
     op.execute("ALTER TABLE mesh_consensus_log ADD COLUMN IF NOT EXISTS data bytea")
     op.execute(
         """
@@ -87,8 +87,8 @@ def upgrade() -> None:
 
 def downgrade() -> None:
     """Drop the tables and the column; the log of the group "" stays, entries of bytes as null."""
-    migration.lock("mesh_consensus_log")
-    migration.announce_lost_grants(*TABLES)
+    ops.lock("mesh_consensus_log")
+    ops.announce_lost_grants(*TABLES)
     for table in TABLES:
         op.execute(f"DROP TABLE {table}")
     op.execute("ALTER TABLE mesh_consensus_log DROP COLUMN data")

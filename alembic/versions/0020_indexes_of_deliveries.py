@@ -1,6 +1,6 @@
 """Indexes of the deliveries: by which one claim finds what is due for many, and those that are open are listed."""
 
-from mesh_storage.schema import migration
+from mesh_storage.schema.migrations import ops
 
 revision = "0020"
 down_revision = "0019"
@@ -16,13 +16,13 @@ INDEXES = {
 
 def upgrade() -> None:
     """Create the indexes concurrently."""
-    with migration.beside_traffic():
+    with ops.beside_traffic():
         for name, (columns, where) in INDEXES.items():
-            migration.create_index(name, TABLE, columns, where=where)
+            ops.create_index(name, TABLE, columns, where=where)
 
 
 def downgrade() -> None:
     """Drop the indexes concurrently."""
-    with migration.beside_traffic():
+    with ops.beside_traffic():
         for name in reversed(INDEXES):
-            migration.drop_index(name)
+            ops.drop_index(name)

@@ -2,7 +2,7 @@
 
 from alembic import op
 
-from mesh_storage.schema import migration
+from mesh_storage.schema.migrations import ops
 
 revision = "0021"
 down_revision = "0020"
@@ -19,19 +19,19 @@ DOWNGRADE_EXCEPTIONS = {
 
 def lock() -> None:
     """Lock the table, unless Citus has distributed it."""
-    if not migration.is_distributed():
-        migration.lock("mesh_node_state")
+    if not ops.is_distributed():
+        ops.lock("mesh_node_state")
 
 
 def upgrade() -> None:
     """Add the column, which rewrites no row, and the triggers."""
     lock()
     op.execute("ALTER TABLE mesh_node_state ADD COLUMN IF NOT EXISTS lost_at timestamptz")
-    migration.run_frozen(revision, "upgrade")
+    ops.run_frozen(revision, "upgrade")
 
 
 def downgrade() -> None:
     """Drop the triggers and the column."""
     lock()
-    migration.run_frozen(revision, "downgrade")
+    ops.run_frozen(revision, "downgrade")
     op.execute("ALTER TABLE mesh_node_state DROP COLUMN lost_at")

@@ -1,6 +1,6 @@
 """An index of the nodes in the order in which they were created."""
 
-from mesh_storage.schema import migration
+from mesh_storage.schema.migrations import ops
 
 revision = "0022"
 down_revision = "0021"
@@ -13,11 +13,11 @@ CREATED = "greatest(least(created, timestamptz '9999-12-31 23:59:59.999999+00'),
 
 def upgrade() -> None:
     """Create the index concurrently."""
-    with migration.beside_traffic():
-        migration.create_index(INDEX, "nodes", f"({CREATED}), node_id")
+    with ops.beside_traffic():
+        ops.create_index(INDEX, "nodes", f"({CREATED}), node_id")
 
 
 def downgrade() -> None:
     """Drop the index concurrently."""
-    with migration.beside_traffic():
-        migration.drop_index(INDEX)
+    with ops.beside_traffic():
+        ops.drop_index(INDEX)

@@ -7,7 +7,7 @@ whose types it does not change; there they stay as they are.
 
 from alembic import context, op
 
-from mesh_storage.schema import adoption, migration
+from mesh_storage.schema.migrations import legacy_preflight, ops
 
 revision = "0023"
 down_revision = "0022"
@@ -42,16 +42,16 @@ LOST_BY_DOWNGRADE = {
 def upgrade() -> None:
     """Let the columns be as long as the names of nodes, unless they are since before a downgrade."""
     if not op.get_context().as_sql:
-        if migration.is_distributed() or not op.get_bind().exec_driver_sql(SHORTER).scalar():
+        if ops.is_distributed() or not op.get_bind().exec_driver_sql(SHORTER).scalar():
             return
         if "connection" not in context.config.attributes:  # a restore has the tables to itself, so it may take long
-            adoption.check_dependents(op.get_bind(), COLUMNS)
+            legacy_preflight.check_dependents(op.get_bind(), COLUMNS)
     for table, columns in COLUMNS.items():
-        migration.lock(table)
+        ops.lock(table)
         steps = [f"DROP CONSTRAINT IF EXISTS {table}_{column}_check" for column in columns]
         steps += [f"ALTER {column} TYPE varchar(255)" for column in columns]
         steps += [f"ADD CONSTRAINT {table}_{column}_check CHECK ({column} <> '') NOT VALID" for column in columns]
-        with migration.without_policies(table):
+        with ops.without_policies(table):
             op.execute(f"ALTER TABLE {table} {', '.join(steps)}")
 
 

@@ -2,7 +2,7 @@
 
 from alembic import op
 
-from mesh_storage.schema import migration
+from mesh_storage.schema.migrations import ops
 
 revision = "0024"
 down_revision = "0023"
@@ -13,7 +13,7 @@ NAMES = {"mesh_messages": ("from_node", "to_node"), "mesh_node_state": ("node_id
 
 def upgrade() -> None:
     """Validate the constraints; this locks a table against other migrations only."""
-    migration.wait_longer()
+    ops.wait_longer()
     for table, names in NAMES.items():
         for name in names:
             op.execute(f"ALTER TABLE {table} VALIDATE CONSTRAINT {table}_{name}_check")

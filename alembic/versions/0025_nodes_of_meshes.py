@@ -2,7 +2,7 @@
 
 from alembic import op
 
-from mesh_storage.schema import migration
+from mesh_storage.schema.migrations import ops
 
 revision = "0025"
 down_revision = "0024"
@@ -15,9 +15,9 @@ DOWNGRADE_EXCEPTIONS = {"ban-drop-column": "the earlier revision knows no mesh o
 
 def upgrade() -> None:
     """Add the column, which rewrites no row, and then its key."""
-    migration.lock("nodes")
+    ops.lock("nodes")
     op.execute("ALTER TABLE nodes ADD COLUMN IF NOT EXISTS mesh_id text")
-    migration.lock("mesh", "nodes")
+    ops.lock("mesh", "nodes")
     op.execute(
         "ALTER TABLE nodes DROP CONSTRAINT IF EXISTS nodes_mesh_id_fkey, ADD CONSTRAINT nodes_mesh_id_fkey "
         "FOREIGN KEY (mesh_id) REFERENCES mesh (mesh_id) ON DELETE CASCADE ON UPDATE CASCADE NOT VALID"
@@ -26,5 +26,5 @@ def upgrade() -> None:
 
 def downgrade() -> None:
     """Drop the column, and with it the key."""
-    migration.lock("mesh", "nodes")
+    ops.lock("mesh", "nodes")
     op.execute("ALTER TABLE nodes DROP COLUMN IF EXISTS mesh_id")

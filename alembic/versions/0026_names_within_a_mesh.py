@@ -2,7 +2,7 @@
 
 from alembic import op
 
-from mesh_storage.schema import migration
+from mesh_storage.schema.migrations import ops
 
 revision = "0026"
 down_revision = "0025"
@@ -13,15 +13,15 @@ BY_NAME, BY_ID = "nodes_mesh_id_node_name_idx", "nodes_mesh_id_node_id_idx"
 
 def upgrade() -> None:
     """Create the indexes concurrently, and validate the foreign key."""
-    with migration.beside_traffic():
-        migration.create_index(BY_NAME, "nodes", "mesh_id, node_name", unique=True, nulls_distinct=False)
-        migration.create_index(BY_ID, "nodes", "mesh_id, node_id", where="mesh_id IS NOT NULL")
-    migration.wait_longer()
+    with ops.beside_traffic():
+        ops.create_index(BY_NAME, "nodes", "mesh_id, node_name", unique=True, nulls_distinct=False)
+        ops.create_index(BY_ID, "nodes", "mesh_id, node_id", where="mesh_id IS NOT NULL")
+    ops.wait_longer()
     op.execute("ALTER TABLE nodes VALIDATE CONSTRAINT nodes_mesh_id_fkey")
 
 
 def downgrade() -> None:
     """Drop the indexes concurrently."""
-    with migration.beside_traffic():
-        migration.drop_index(BY_ID)
-        migration.drop_index(BY_NAME)
+    with ops.beside_traffic():
+        ops.drop_index(BY_ID)
+        ops.drop_index(BY_NAME)

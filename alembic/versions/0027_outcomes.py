@@ -5,7 +5,7 @@ Outcomes are kept for as long as their messages, so they are no rows of the queu
 
 from alembic import op
 
-from mesh_storage.schema import migration
+from mesh_storage.schema.migrations import ops
 
 revision = "0027"
 down_revision = "0026"
@@ -23,7 +23,7 @@ DOWNGRADE_EXCEPTIONS = {
 
 def upgrade() -> None:
     """Add the column, which rewrites no row, and create the table."""
-    migration.lock("mesh_deliveries")
+    ops.lock("mesh_deliveries")
     op.execute("ALTER TABLE mesh_deliveries ADD COLUMN IF NOT EXISTS expires_at timestamptz")
     op.execute(
         """
@@ -43,8 +43,8 @@ def upgrade() -> None:
 
 def downgrade() -> None:
     """Drop the column, and then the table."""
-    migration.lock("mesh_deliveries")
+    ops.lock("mesh_deliveries")
     op.execute("ALTER TABLE mesh_deliveries DROP COLUMN IF EXISTS expires_at")
-    migration.lock("mesh_outcomes")
-    migration.announce_lost_grants("mesh_outcomes")
+    ops.lock("mesh_outcomes")
+    ops.announce_lost_grants("mesh_outcomes")
     op.execute("DROP TABLE mesh_outcomes")

@@ -1,6 +1,6 @@
 """An index of the deliveries that expire, by which `maintain` finds those that nobody has come for."""
 
-from mesh_storage.schema import migration
+from mesh_storage.schema.migrations import ops
 
 revision = "0028"
 down_revision = "0027"
@@ -11,11 +11,11 @@ INDEX = "mesh_deliveries_expires_at_idx"
 
 def upgrade() -> None:
     """Create the index concurrently."""
-    with migration.beside_traffic():
-        migration.create_index(INDEX, "mesh_deliveries", "expires_at", where="expires_at IS NOT NULL")
+    with ops.beside_traffic():
+        ops.create_index(INDEX, "mesh_deliveries", "expires_at", where="expires_at IS NOT NULL")
 
 
 def downgrade() -> None:
     """Drop the index concurrently."""
-    with migration.beside_traffic():
-        migration.drop_index(INDEX)
+    with ops.beside_traffic():
+        ops.drop_index(INDEX)

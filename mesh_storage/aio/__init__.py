@@ -1,11 +1,14 @@
-"""The same library for asyncio services, with the names, parameters, results and errors of the sync API."""
+"""The async API, with the same names, parameters, results and errors as the sync API.
+
+All code that performs I/O for a storage is written here; `sync/` is generated from it.
+"""
 
 from importlib.util import find_spec
 
 if find_spec("greenlet") is None:
     raise ImportError("mesh_storage.aio needs greenlet: install mesh-storage[async]")
 
-from mesh_storage.aio.cache.cached import AsyncCached
+from mesh_storage.aio.cache.repositories import AsyncCached
 from mesh_storage.aio.lease import AsyncLease
 from mesh_storage.aio.mirror import AsyncMirror
 from mesh_storage.aio.repositories import (

@@ -8,8 +8,8 @@ from collections.abc import Awaitable, Callable
 from concurrent import futures
 from typing import ParamSpec, TypeVar
 
-from mesh_storage.callables import check_arguments, check_function, is_function
 from mesh_storage.errors import InvalidInputError
+from mesh_storage.util.callbacks import check_arguments, check_function, is_function
 
 P = ParamSpec("P")
 T = TypeVar("T")

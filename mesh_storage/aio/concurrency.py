@@ -13,8 +13,8 @@ from sqlalchemy.ext.asyncio import AsyncSession
 from sqlalchemy.orm import Session
 from sqlalchemy.util import await_only, greenlet_spawn
 
-from mesh_storage.postgres import clock
-from mesh_storage.postgres.limits import GRACE_S
+from mesh_storage.postgres.connect.timeouts import GRACE_S
+from mesh_storage.util import clock
 
 P = ParamSpec("P")
 S = TypeVar("S")

@@ -11,12 +11,12 @@ from contextlib import suppress
 from datetime import timedelta
 from typing import Any
 
+from mesh_storage.aio.concurrency import happened, joined, start
 from mesh_storage.aio.consumer import CLAIMING, AsyncConsumer
-from mesh_storage.aio.postgres.concurrency import happened, joined, start
-from mesh_storage.aio.scope import AsyncLateScope
+from mesh_storage.aio.unit_of_work_context import AsyncLateScope
 from mesh_storage.errors import ClosedError, MeshStorageError
-from mesh_storage.statements.claiming import Claimed
-from mesh_storage.statements.deliveries import Delivery
+from mesh_storage.messaging.sql.claim import Claimed
+from mesh_storage.messaging.types import Delivery
 
 _SUSPECT_FROM = 3
 """From this attempt on, or at the last one, a delivery whose lease has lapsed is handled beside no other such."""

@@ -10,22 +10,22 @@ from datetime import timedelta
 from typing import TypeVar
 from weakref import WeakMethod
 
-from mesh_storage.aio.handlers import call_handler
-from mesh_storage.aio.postgres.concurrency import AsyncRepeated, run_gracefully
+from mesh_storage.aio.callbacks import call_handler
+from mesh_storage.aio.concurrency import AsyncRepeated, run_gracefully
+from mesh_storage.aio.postgres.commit_poller import AsyncWaiter, sleep_unless
 from mesh_storage.aio.postgres.pool import AsyncPool
-from mesh_storage.aio.postgres.pulse import AsyncWaiter, sleep_unless
 from mesh_storage.aio.postgres.transaction import AsyncTransaction
-from mesh_storage.aio.repositories.runtime.worker_deliveries import AsyncWorkerDeliveries
-from mesh_storage.aio.scope import AsyncScope
+from mesh_storage.aio.repositories.consumer_queue import AsyncWorkerDeliveries
 from mesh_storage.aio.unit_of_work import AsyncUnitOfWork
-from mesh_storage.callables import check_done
+from mesh_storage.aio.unit_of_work_context import AsyncScope
 from mesh_storage.errors import ClosedError, ConflictError, InvalidInputError, MeshStorageError, SerializationError
-from mesh_storage.postgres import clock
-from mesh_storage.postgres.outage import ConsumingOutage, DependencyOutage, is_transient
-from mesh_storage.postgres.retry import Retry
-from mesh_storage.postgres.transaction_options import TransactionOptions
-from mesh_storage.statements.consuming import ConsumeOptions, log_failed, log_lost, reason_of
-from mesh_storage.statements.deliveries import Delivery
+from mesh_storage.messaging.consumer_options import ConsumeOptions, log_failed, log_lost, reason_of
+from mesh_storage.messaging.types import Delivery
+from mesh_storage.postgres.transaction.options import TransactionOptions
+from mesh_storage.postgres.transaction.outage import ConsumingOutage, DependencyOutage, is_transient
+from mesh_storage.postgres.transaction.retry import Retry
+from mesh_storage.util import clock
+from mesh_storage.util.callbacks import check_done
 
 logger = logging.getLogger("mesh_storage")
 

@@ -7,13 +7,13 @@ from dataclasses import replace
 from functools import partial
 
 from mesh_storage import health, schema
-from mesh_storage.aio.postgres.concurrency import call_sqlalchemy, together
+from mesh_storage.aio.concurrency import call_sqlalchemy, together
 from mesh_storage.aio.postgres.pool import AsyncPool
 from mesh_storage.aio.postgres.replicas import AsyncReplica
 from mesh_storage.errors import ClosedError, MeshStorageError
 from mesh_storage.health import Health
-from mesh_storage.postgres.transaction_options import TransactionOptions
-from mesh_storage.postgres.wal import ServerState
+from mesh_storage.postgres.replication.wal import ServerState
+from mesh_storage.postgres.transaction.options import TransactionOptions
 from mesh_storage.schema.deploy import locate
 
 

@@ -9,7 +9,7 @@ from functools import partial, update_wrapper
 from typing import TYPE_CHECKING, Any
 
 if TYPE_CHECKING:  # OpenTelemetry is an extra
-    from mesh_storage.telemetry.unit import Operation, UnitOfWorkSpan
+    from mesh_storage.telemetry.spans import Operation, UnitOfWorkSpan
 
 STREAMS = frozenset({"stream", "with_state"})
 """The methods that yield."""

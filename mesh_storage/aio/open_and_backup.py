@@ -10,9 +10,9 @@ from contextlib import suppress
 from typing import TYPE_CHECKING, TypeVar
 
 from mesh_storage.errors import MeshStorageError
-from mesh_storage.postgres.server import Server
+from mesh_storage.postgres.connect.target import Server
 from mesh_storage.settings import Settings
-from mesh_storage.sync import blocking
+from mesh_storage.sync import open_and_backup
 
 if TYPE_CHECKING:  # not imported at run time, so that only a backup pays for it
     from mesh_storage.aio.storage import AsyncMeshStorage
@@ -50,7 +50,7 @@ class AsyncOpening:
             ) from None
         ready = Future[Server]()
         try:
-            await asyncio.to_thread(blocking.open_storage, self._settings, ready.set_result)
+            await asyncio.to_thread(open_and_backup.open_storage, self._settings, ready.set_result)
         except asyncio.CancelledError:  # a thread closes the server, now or as soon as it is ready
             loop.run_in_executor(None, ready.add_done_callback, _close)
             raise

@@ -9,36 +9,36 @@ from collections.abc import AsyncGenerator, Awaitable, Callable, Iterable
 from functools import partial
 from typing import TYPE_CHECKING, Self
 
-from mesh_storage.aio.blocking import AsyncOpening, open_storage, run_with_progress
+from mesh_storage.aio.callbacks import check_handler
+from mesh_storage.aio.concurrency import call_blocking, run_to_end
+from mesh_storage.aio.concurrent_consumer import AsyncCrowd
 from mesh_storage.aio.consumer import AsyncConsumer
-from mesh_storage.aio.crowd import AsyncCrowd
-from mesh_storage.aio.handlers import check_handler
 from mesh_storage.aio.health import ask_health
 from mesh_storage.aio.lease import AsyncLease
 from mesh_storage.aio.mirror import AsyncMirror
-from mesh_storage.aio.postgres.concurrency import call_blocking, run_to_end
+from mesh_storage.aio.open_and_backup import AsyncOpening, open_storage, run_with_progress
 from mesh_storage.aio.postgres.pool import AsyncPool
 from mesh_storage.aio.postgres.replicas import AsyncReplicas
 from mesh_storage.aio.transactions import AsyncTransactions
 from mesh_storage.aio.unit_of_work import AsyncUnitOfWork
 from mesh_storage.aio.watch import AsyncWatch
+from mesh_storage.changefeed.types import Batch, Watchable
 from mesh_storage.errors import InvalidInputError
 from mesh_storage.health import Health
-from mesh_storage.postgres.arguments import login
-from mesh_storage.postgres.durations import Duration
-from mesh_storage.postgres.limits import check_open
-from mesh_storage.postgres.server import Server
-from mesh_storage.postgres.session_class import SessionClass, SessionFactory
-from mesh_storage.postgres.url import as_url
-from mesh_storage.sanitizing import hidden
+from mesh_storage.messaging.consumer_options import ConsumeOptions, Stop
+from mesh_storage.messaging.types import LEASE, Delivery
+from mesh_storage.orm.session_class import SessionClass, SessionFactory
+from mesh_storage.postgres.connect.conninfo import login
+from mesh_storage.postgres.connect.target import Server
+from mesh_storage.postgres.connect.timeouts import check_open
+from mesh_storage.postgres.connect.url import as_url
 from mesh_storage.settings import Settings, settings_of
-from mesh_storage.statements.changes import Batch, Watchable
-from mesh_storage.statements.consuming import ConsumeOptions, Stop
-from mesh_storage.statements.deliveries import LEASE, Delivery
 from mesh_storage.telemetry import Telemetry
+from mesh_storage.util.durations import Duration
+from mesh_storage.util.redaction import hidden
 
 if TYPE_CHECKING:  # not imported at run time, so that only who uses them pays for them
-    from mesh_storage.aio.cache.cached import AsyncCached
+    from mesh_storage.aio.cache.repositories import AsyncCached
     from mesh_storage.backup import Report
     from mesh_storage.backup.manifest import Manifest
 
@@ -64,7 +64,7 @@ class AsyncMeshStorage(AsyncTransactions):
         self._server = server
         observed = None
         if telemetry is not None:
-            from mesh_storage.telemetry.observed import Observed
+            from mesh_storage.telemetry.pool_metrics import Observed
 
             observed = Observed(telemetry, server)
         pool = AsyncPool(settings, server, observed, sessions or SessionFactory())
@@ -205,8 +205,8 @@ class AsyncMeshStorage(AsyncTransactions):
             ClosedError: The storage was closed.
         """
         check_open(closed=self._pool.closed)
-        from mesh_storage.aio.cache.cached import AsyncCached
         from mesh_storage.aio.cache.reader import AsyncReader
+        from mesh_storage.aio.cache.repositories import AsyncCached
 
         cache = AsyncCached(AsyncReader(self, self._pool, redis_url, max_age=max_age, poll=poll))
         self._caches = [*(each for each in self._caches if not each.closed), cache]

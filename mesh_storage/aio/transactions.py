@@ -7,19 +7,19 @@ from collections.abc import Awaitable, Callable
 from contextlib import AbstractAsyncContextManager
 from typing import TypeVar
 
-from mesh_storage.aio.handlers import call_work, check_work
+from mesh_storage.aio.callbacks import call_work, check_work
 from mesh_storage.aio.lease import AsyncLease
 from mesh_storage.aio.postgres.pool import AsyncPool
 from mesh_storage.aio.postgres.replicas import AsyncReplicaReader, AsyncReplicas
-from mesh_storage.aio.scope import AsyncScope
 from mesh_storage.aio.unit_of_work import AsyncUnitOfWork
-from mesh_storage.callables import check_done
+from mesh_storage.aio.unit_of_work_context import AsyncScope
 from mesh_storage.errors import InvalidInputError, MeshStorageError
-from mesh_storage.postgres.durations import CENTURY_S, YEAR_S, Duration, check_duration, check_seconds
-from mesh_storage.postgres.replica_choice import ReplicaRequirements
-from mesh_storage.postgres.retry import Retry
-from mesh_storage.postgres.transaction_options import USUAL, Durability, Isolation, TransactionOptions
-from mesh_storage.statements.removal import CHANGES_KEPT, Maintained
+from mesh_storage.postgres.replication.routing import ReplicaRequirements
+from mesh_storage.postgres.transaction.options import USUAL, Durability, Isolation, TransactionOptions
+from mesh_storage.postgres.transaction.retry import Retry
+from mesh_storage.retention import CHANGES_KEPT, Maintained
+from mesh_storage.util.callbacks import check_done
+from mesh_storage.util.durations import CENTURY_S, YEAR_S, Duration, check_duration, check_seconds
 
 T = TypeVar("T")
 

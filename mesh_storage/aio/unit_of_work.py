@@ -8,8 +8,8 @@ from typing import TYPE_CHECKING, Any, Generic, TypeVar, overload
 
 from sqlalchemy.ext.asyncio import AsyncSession
 
-from mesh_storage.aio.measured import AsyncMeasured
-from mesh_storage.aio.postgres.concurrency import for_caller, uninterrupted
+from mesh_storage.aio.concurrency import for_caller, uninterrupted
+from mesh_storage.aio.instrumented_repository import AsyncMeasured
 from mesh_storage.aio.postgres.savepoint import savepoint
 from mesh_storage.aio.postgres.session import session_of
 from mesh_storage.aio.postgres.transaction import AsyncTransaction
@@ -26,15 +26,15 @@ from mesh_storage.aio.repositories import (
     AsyncRuntimeConfigRepository,
     AsyncStateRepository,
 )
-from mesh_storage.aio.repositories.infrastructure.nodes import AsyncNodeModelRepository
 from mesh_storage.aio.repositories.maintenance import AsyncMaintenance
+from mesh_storage.aio.repositories.nodes import AsyncNodeModelRepository
 from mesh_storage.errors import InvalidInputError, MeshStorageError
 from mesh_storage.models import Mesh, Node, Route
 from mesh_storage.models.type_variables import MeshT, NodeT, RouteT
-from mesh_storage.statements.mapped.model import M, model_of
+from mesh_storage.orm.model_info import M, model_of
 
 if TYPE_CHECKING:  # OpenTelemetry is an extra
-    from mesh_storage.telemetry.unit import UnitOfWorkSpan
+    from mesh_storage.telemetry.spans import UnitOfWorkSpan
 
 T = TypeVar("T")
 

@@ -8,17 +8,17 @@ from functools import partial
 from types import TracebackType
 from typing import NoReturn
 
-from mesh_storage.aio.postgres.late import AsyncLateTransaction
+from mesh_storage.aio.postgres.lazy_transaction import AsyncLateTransaction
 from mesh_storage.aio.postgres.pool import AsyncPool
 from mesh_storage.aio.postgres.replicas import AsyncReplicaReader
 from mesh_storage.aio.postgres.transaction import AsyncTransaction
 from mesh_storage.aio.unit_of_work import AsyncUnitOfWork
 from mesh_storage.errors import MeshStorageError
-from mesh_storage.postgres.clock import now
-from mesh_storage.postgres.failure import DRIVER_ERRORS
-from mesh_storage.postgres.retry import Retry
-from mesh_storage.postgres.slow_log import log_slow
-from mesh_storage.postgres.transaction_options import TransactionOptions
+from mesh_storage.postgres.transaction.error_mapping import DRIVER_ERRORS
+from mesh_storage.postgres.transaction.options import TransactionOptions
+from mesh_storage.postgres.transaction.retry import Retry
+from mesh_storage.postgres.transaction.slow_log import log_slow
+from mesh_storage.util.clock import now
 
 logger = logging.getLogger("mesh_storage")
 

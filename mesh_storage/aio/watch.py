@@ -4,18 +4,18 @@ from __future__ import annotations
 
 from collections.abc import AsyncGenerator, Iterator
 
+from mesh_storage.aio.postgres.commit_poller import AsyncWaiter, sleep_unless
 from mesh_storage.aio.postgres.pool import AsyncPool
-from mesh_storage.aio.postgres.pulse import AsyncWaiter, sleep_unless
 from mesh_storage.aio.repositories.changes import AsyncChangeReader
+from mesh_storage.changefeed.cursor import BEGINNING, Cursor, decode
+from mesh_storage.changefeed.sql import LARGEST_WHOLE, ChangeQuery
+from mesh_storage.changefeed.types import Batch, Watchable, name_of
 from mesh_storage.errors import ClosedError, MeshStorageError, SchemaMismatchError
-from mesh_storage.postgres import clock
-from mesh_storage.postgres.durations import Duration, check_seconds
-from mesh_storage.postgres.outage import Outage
 from mesh_storage.postgres.spool import Spool
-from mesh_storage.postgres.transaction_options import TransactionOptions
-from mesh_storage.statements.changelog import LARGEST_WHOLE, ChangeQuery
-from mesh_storage.statements.changes import Batch, Watchable, name_of
-from mesh_storage.statements.cursors import BEGINNING, Cursor, decode
+from mesh_storage.postgres.transaction.options import TransactionOptions
+from mesh_storage.postgres.transaction.outage import Outage
+from mesh_storage.util import clock
+from mesh_storage.util.durations import Duration, check_seconds
 
 _LONGEST_POLL_S = 60.0
 _BOOKMARK_S = 300.0

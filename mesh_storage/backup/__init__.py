@@ -6,7 +6,7 @@ commit. So it is all or nothing, however the process ends. Existing tables are e
 only parallelism within one transaction is that of index builds, which the server distributes among its own processes.
 """
 
-from mesh_storage.backup.arguments import JOBS, Progress, Report, check_jobs, checked_report
+from mesh_storage.backup.options import JOBS, Progress, Report, check_jobs, checked_report
 from mesh_storage.backup.restoring import restore
 from mesh_storage.backup.verifying import verify
 from mesh_storage.backup.writing import backup

@@ -6,18 +6,18 @@ import logging
 from collections.abc import Collection, Iterable, Mapping
 from dataclasses import dataclass
 
-from mesh_storage.backup import catalog, needs
+from mesh_storage.backup import catalog, dependencies
 from mesh_storage.backup.catalog import Name
+from mesh_storage.backup.dependencies import Dependencies
 from mesh_storage.backup.manifest import Manifest, SequenceState, ServicePart
-from mesh_storage.backup.needs import Dependencies
 from mesh_storage.errors import ConfigurationError, ConflictError, InvalidInputError
-from mesh_storage.schema import tables
-from mesh_storage.schema.queries import Driver, column, oid_of, quoted, rows, value
-from mesh_storage.schema.tables import Location
+from mesh_storage.schema import table_lookup
+from mesh_storage.schema.sql_helpers import Driver, column, oid_of, quoted, rows, value
+from mesh_storage.schema.table_lookup import Location
 
 logger = logging.getLogger("mesh_storage")
 
-_VERSION_TABLE = tables.FORMER_VERSION_TABLE
+_VERSION_TABLE = table_lookup.FORMER_VERSION_TABLE
 """Alembic's default name, which is the service's since ours has another."""
 
 
@@ -37,7 +37,7 @@ def find(connection: Driver, location: Location, named: Collection[str]) -> Serv
     matches = rows(connection, _NAMED, list(named), location.namespace)
     if lacking := sorted({*named} - {name for name, *_ in matches}):
         raise _refused(f"there is no table {', '.join(lacking)} (one outside of {location.namespace} is SCHEMA.TABLE)")
-    known = {(location.namespace, table) for table in (*tables.TABLES, *location.tables)}
+    known = {(location.namespace, table) for table in (*table_lookup.TABLES, *location.tables)}
     if ours := [name for _, schema, name, _ in matches if (schema, name) in known]:
         raise _refused(
             f"{', '.join(ours)} belongs to mesh_storage, and is not to be named: a backup has all that it needs of ours"
@@ -51,7 +51,7 @@ def find(connection: Driver, location: Location, named: Collection[str]) -> Serv
     }
     if odd := catalog.odd_kinds(connection, [*oids.values()]):
         raise _refused(f"only ordinary tables can be backed up, not {odd}")
-    needed = needs.find(connection, location.tables.values(), oids.values())
+    needed = dependencies.find(connection, location.tables.values(), oids.values())
     if grants := column(connection, _LACKING, [*oids.values(), *needed.sequences.values()]):
         raise ConfigurationError(
             "this role may not read all of the service's own tables; run as their owner or a superuser: "
@@ -70,13 +70,13 @@ def describe(connection: Driver, service: ServiceTables, script: str) -> Service
             for name in service.needed.sequences
             for last, is_called in rows(connection, f"SELECT last_value, is_called FROM {quoted(*name)}")
         ],
-        needs=[*needs.definitions(connection, service.needed, script)],
+        needs=[*dependencies.definitions(connection, service.needed, script)],
     )
 
 
 def warn_of_others(connection: Driver, namespace: str, backed_up: Iterable[int]) -> None:
     """Log which tables of the database are not in a backup, given the OIDs of those that are."""
-    known = [*tables.TABLES, _VERSION_TABLE]
+    known = [*table_lookup.TABLES, _VERSION_TABLE]
     if others := column(connection, _OTHERS, namespace, list(backed_up), known):
         logger.warning(
             "not in the backup, since they were not named: %s",

@@ -12,12 +12,12 @@ from typing import IO
 
 import psycopg
 
-from mesh_storage.backup import client_tools, refill
-from mesh_storage.backup.arguments import Progress, Report
+from mesh_storage.backup import client_tools, overwriting
 from mesh_storage.backup.catalog import Name
+from mesh_storage.backup.options import Progress, Report
 from mesh_storage.errors import ConfigurationError, InvalidInputError
-from mesh_storage.schema import changes
-from mesh_storage.schema.queries import Driver, column, value
+from mesh_storage.schema.sql_helpers import Driver, column, value
+from mesh_storage.schema.triggers import library_tables as library_triggers
 
 logger = logging.getLogger("mesh_storage")
 
@@ -28,7 +28,7 @@ _REPORT = 1 << 20
 # A line of pg_restore's list: dump id; catalog OID and OID, type, schema, names, owner.
 _INDEX = re.compile(r"\d+; \d+ \d+ (?:INDEX|(?:FK )?CONSTRAINT) ")
 _ATTACHED = re.compile(r"\d+; \d+ \d+ (?:TRIGGER|RULE|POLICY|ROW SECURITY) ")
-_OURS = re.compile(rf" (?:{'|'.join(changes.TRIGGERS)}) ")
+_OURS = re.compile(rf" (?:{'|'.join(library_triggers.TRIGGERS)}) ")
 # The comment at the start of each entry in the SQL.
 _HEADER = re.compile(rb"-- Name: (?P<name>.*); Type: (?P<kind>[A-Z ]+); ")
 # Commands of psql only.
@@ -243,14 +243,14 @@ class _Script:
         blocks = _blocks_of_rows(script)
         if table in self._to_refill:
             here = self._to_refill[table]
-            refill.check_columns(self._connection, here, columns)
+            overwriting.check_columns(self._connection, here, columns)
             statement = b"COPY %s (%s) FROM stdin;" % (here.encode(), header[2])
         elif self._to_create is not None and table not in self._to_create:
             for _ in blocks:
                 pass
             return
         cursor = self._connection.cursor()
-        with refill.fitting(table.decode()), surroundings(), cursor, cursor.copy(statement) as copy:
+        with overwriting.fitting(table.decode()), surroundings(), cursor, cursor.copy(statement) as copy:
             unreported = 0
             for rows, size in blocks:
                 copy.write(b"".join(rows))

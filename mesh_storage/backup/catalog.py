@@ -13,11 +13,11 @@ import sqlalchemy.exc
 from mesh_storage.backup import client_tools
 from mesh_storage.backup.manifest import Manifest
 from mesh_storage.errors import ConflictError, InvalidInputError, SchemaMismatchError, connection_refused
-from mesh_storage.postgres import presets
-from mesh_storage.postgres.server import Server
-from mesh_storage.schema import deploy, tables
-from mesh_storage.schema.queries import Driver, column, quoted, rows, translated, value
-from mesh_storage.schema.tables import Location
+from mesh_storage.postgres.connect import session_settings
+from mesh_storage.postgres.connect.target import Server
+from mesh_storage.schema import deploy, table_lookup
+from mesh_storage.schema.sql_helpers import Driver, column, quoted, rows, translated, value
+from mesh_storage.schema.table_lookup import Location
 from mesh_storage.sync.postgres import engine
 
 Name: TypeAlias = tuple[str, str]
@@ -55,7 +55,7 @@ def _connect(arguments: dict[str, Any]) -> sqlalchemy.Connection:
 
 def set_up(connection: Driver) -> None:
     """Set the session parameters that work on the tables relies on."""
-    connection.execute(presets.OF_MIGRATIONS)
+    connection.execute(session_settings.OF_MIGRATIONS)
     connection.execute(_SETTINGS)
 
 
@@ -70,7 +70,7 @@ def searching(connection: Driver, path: str) -> Generator[None]:
 
 def locate(connection: Driver) -> Location:
     """Locate the tables; raise if a backup of them would be ambiguous."""
-    location = tables.locate(connection)
+    location = table_lookup.locate(connection)
     if location.shared:
         raise ConflictError(
             f"{location.namespace}.{location.version_table} also contains revisions of others; run: mesh-storage "

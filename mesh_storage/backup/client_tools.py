@@ -17,12 +17,12 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import IO
 
-from mesh_storage.backup.arguments import DISK_FULL, disk_full
+from mesh_storage.backup.options import DISK_FULL, disk_full
 from mesh_storage.embedded.server import programs
 from mesh_storage.errors import ConfigurationError, MeshStorageError, UnavailableError
-from mesh_storage.postgres.environment import for_programs
-from mesh_storage.sanitizing import Secret
-from mesh_storage.schema.queries import Driver
+from mesh_storage.postgres.connect.libpq_env import for_programs
+from mesh_storage.schema.sql_helpers import Driver
+from mesh_storage.util.redaction import Secret
 
 _PLACES = ("usr/lib/postgresql/*/bin", "usr/pgsql-*/bin")
 """Where the packages of Debian and Red Hat install them."""

@@ -14,7 +14,7 @@ import psycopg
 from mesh_storage.backup.catalog import Name
 from mesh_storage.backup.manifest import Manifest, Need
 from mesh_storage.errors import InvalidInputError
-from mesh_storage.schema.queries import Driver, execute, rows, value
+from mesh_storage.schema.sql_helpers import Driver, execute, rows, value
 
 DUMP_OPTIONS = ("--schema-only", "--exclude-table=*.*", "--verbose")
 """Let pg_dump write the definitions of everything but tables, each with the object that it is of."""

@@ -21,8 +21,8 @@ import psycopg
 
 from mesh_storage.backup import catalog
 from mesh_storage.errors import StorageTimeoutError, UnavailableError
-from mesh_storage.schema.migrator import IN_USE
-from mesh_storage.schema.queries import Driver, value
+from mesh_storage.schema.migrations.runner import IN_USE
+from mesh_storage.schema.sql_helpers import Driver, value
 from mesh_storage.sync.postgres import engine
 
 _EXCLUSIVE = "ACCESS EXCLUSIVE"

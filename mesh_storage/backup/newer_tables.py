@@ -14,9 +14,9 @@ from mesh_storage import schema
 from mesh_storage.backup.catalog import Name
 from mesh_storage.backup.manifest import Manifest
 from mesh_storage.errors import SchemaMismatchError
-from mesh_storage.schema import tables
-from mesh_storage.schema.queries import Driver, column, oid_of, quoted, rows
-from mesh_storage.schema.tables import Location
+from mesh_storage.schema import table_lookup
+from mesh_storage.schema.sql_helpers import Driver, column, oid_of, quoted, rows
+from mesh_storage.schema.table_lookup import Location
 
 logger = logging.getLogger("mesh_storage")
 
@@ -25,7 +25,7 @@ _COLUMNS_ADDED_WITH_TABLES: Mapping[tuple[str, str], str] = {
     ("mesh_deliveries", "expires_at"): "0027",
 }
 """A column of each revision that added tables which an earlier release can omit from its backups."""
-_KNOWN = (*tables.TABLES, tables.FORMER_VERSION_TABLE)
+_KNOWN = (*table_lookup.TABLES, table_lookup.FORMER_VERSION_TABLE)
 
 
 def include(connection: Driver, location: Location, application_oids: Collection[int]) -> Location:
@@ -36,7 +36,7 @@ def include(connection: Driver, location: Location, application_oids: Collection
     """
     if location.revision in schema.revisions():
         return location
-    later = dict(rows(connection, _UNKNOWN, location.namespace, tables.PREFIX, [*_KNOWN], [*application_oids]))
+    later = dict(rows(connection, _UNKNOWN, location.namespace, table_lookup.PREFIX, [*_KNOWN], [*application_oids]))
     if needed := column(connection, _DEPENDENCIES, oids=[*later.values()]):
         raise SchemaMismatchError(
             f"the tables of revision {location.revision} need objects that this mesh_storage (at {schema.head()}) "
@@ -59,7 +59,7 @@ def warn_of_mismatch(manifest: Manifest, columns: Mapping[Name, Collection[str]]
         if name in columns.get((manifest.namespace, table), ())
     )
     revision = max([manifest.revision, *shown])
-    if missing := tables.missing(revision, manifest.ours):
+    if missing := table_lookup.missing(revision, manifest.ours):
         logger.warning(
             "the backup has columns of revision %s but lacks that revision's tables %s, because an earlier release "
             "took it; these tables are empty after the restore. To recover their rows, restore a backup taken by a "

@@ -10,15 +10,26 @@ from pathlib import Path
 import sqlalchemy
 
 from mesh_storage import schema
-from mesh_storage.backup import archive, catalog, client_tools, later_tables, needs, refill, revisions, service_tables
-from mesh_storage.backup.arguments import JOBS, Progress, Report, check_flag, check_jobs, checked_path, checked_report
+from mesh_storage.backup import (
+    app_tables,
+    archive,
+    catalog,
+    client_tools,
+    dependencies,
+    newer_tables,
+    overwriting,
+    revision_matching,
+)
 from mesh_storage.backup.catalog import Name
 from mesh_storage.backup.manifest import Manifest
+from mesh_storage.backup.options import JOBS, Progress, Report, check_flag, check_jobs, checked_path, checked_report
 from mesh_storage.errors import ConfigurationError, ConflictError, InvalidInputError, SchemaMismatchError
-from mesh_storage.postgres.server import Server
-from mesh_storage.schema import changes, distribution, migrator, releases, tables
-from mesh_storage.schema.queries import Driver, execute, oid_of, quoted, rows, value
-from mesh_storage.sync.server import require_session
+from mesh_storage.postgres.connect.target import Server
+from mesh_storage.schema import distribution, table_lookup
+from mesh_storage.schema.migrations import compatibility, runner
+from mesh_storage.schema.sql_helpers import Driver, execute, oid_of, quoted, rows, value
+from mesh_storage.schema.triggers import library_tables as library_triggers
+from mesh_storage.sync.bootstrap import require_session
 
 logger = logging.getLogger("mesh_storage")
 
@@ -86,9 +97,9 @@ def read_checked(source: Path, report: Report) -> Manifest:
             f"the backup has the schema revision {manifest.revision}, which this mesh_storage (at {schema.head()}) "
             "does not know; restore it with a newer mesh_storage"
         )
-    lacking = tables.missing(manifest.revision, manifest.ours)
+    lacking = table_lookup.missing(manifest.revision, manifest.ours)
     if _version_table(manifest) not in manifest.ours:
-        lacking.append(tables.VERSION_TABLE)
+        lacking.append(table_lookup.VERSION_TABLE)
     if lacking:
         raise InvalidInputError(
             f"the backup cannot be used: it lacks the tables {', '.join(lacking)}; use another one", field="path"
@@ -102,44 +113,47 @@ def restore_checked(
 ) -> None:
     if not overwrite:  # before anybody is held up
         with catalog.transaction(server) as (_, connection):
-            refill.check(_existing(connection, manifest), overwrite=False)
-    with migrator.migration_lock(server.connect), catalog.transaction(server) as (session, connection):
+            overwriting.check(_existing(connection, manifest), overwrite=False)
+    with runner.migration_lock(server.connect), catalog.transaction(server) as (session, connection):
         distribution.check_on_one_server(connection)
         tools = client_tools.find(max(manifest.tool_major, client_tools.server_major(connection)))
-        refill.lock(_existing(connection, manifest), server.connect)
+        overwriting.lock(_existing(connection, manifest), server.connect)
         existing = _existing(connection, manifest)  # by now nobody else changes them
         if existing.location.namespace != manifest.namespace:
             raise ConfigurationError(
                 f"the tables of the backup are in schema {manifest.namespace}, but the connection selects "
                 f"{existing.location.namespace}; change it with the URL parameter "
-                f"{tables.parameter(manifest.namespace)}"
+                f"{table_lookup.parameter(manifest.namespace)}"
             )
-        refill.check(existing, overwrite=overwrite)
-        if [*existing.location.tables] == [tables.VERSION_TABLE]:  # left by a downgrade; the backup has its own
-            execute(connection, f"DROP TABLE {quoted(manifest.namespace, tables.VERSION_TABLE)}")
+        overwriting.check(existing, overwrite=overwrite)
+        if [*existing.location.tables] == [table_lookup.VERSION_TABLE]:  # left by a downgrade; the backup has its own
+            execute(connection, f"DROP TABLE {quoted(manifest.namespace, table_lookup.VERSION_TABLE)}")
             existing = replace(existing, location=replace(existing.location, tables={}))
-        foreign_keys = refill.empty(existing)
-        location = revisions.bring_to(session, connection, existing.location, manifest.revision)
+        foreign_keys = overwriting.empty(existing)
+        location = revision_matching.bring_to(session, connection, existing.location, manifest.revision)
         existing = replace(existing, location=location)
         selection = _select(existing, manifest)
         rows(connection, _PARALLEL, jobs=jobs)
-        with refill.filling(existing, foreign_keys, report):
+        with overwriting.filling(existing, foreign_keys, report):
             loaded = archive.load(connection, tools.directory / "pg_restore", source / DUMP, selection, report)
         loaded.add_foreign_keys()
         _complete(session, existing, manifest)
-    later_tables.warn_of_mismatch(manifest, loaded.columns)
-    if not location.tables and (manifest.revision, _version_table(manifest)) != (schema.head(), tables.VERSION_TABLE):
+    newer_tables.warn_of_mismatch(manifest, loaded.columns)
+    if not location.tables and (manifest.revision, _version_table(manifest)) != (
+        schema.head(),
+        table_lookup.VERSION_TABLE,
+    ):
         schema.upgrade_server(server)
 
 
 def _existing(connection: Driver, manifest: Manifest) -> refill.Existing:
-    others = service_tables.existing(connection, manifest) | later_tables.existing(connection, manifest)
+    others = app_tables.existing(connection, manifest) | newer_tables.existing(connection, manifest)
     return refill.Existing(connection, catalog.locate(connection), others)
 
 
 def _version_table(manifest: Manifest) -> str:
-    former = tables.FORMER_VERSION_TABLE
-    return former if former in manifest.ours else tables.VERSION_TABLE
+    former = table_lookup.FORMER_VERSION_TABLE
+    return former if former in manifest.ours else table_lookup.VERSION_TABLE
 
 
 def _select(existing: refill.Existing, manifest: Manifest) -> archive.Selection:
@@ -147,8 +161,8 @@ def _select(existing: refill.Existing, manifest: Manifest) -> archive.Selection:
     connection, version_table = existing.connection, _version_table(manifest)
     here = {table: table for table in existing.location.tables}
     if here:
-        here[version_table] = tables.VERSION_TABLE
-    elif version_table != tables.VERSION_TABLE and oid_of(
+        here[version_table] = table_lookup.VERSION_TABLE
+    elif version_table != table_lookup.VERSION_TABLE and oid_of(
         connection, former := quoted(manifest.namespace, version_table)
     ):
         raise ConflictError(
@@ -162,7 +176,7 @@ def _select(existing: refill.Existing, manifest: Manifest) -> archive.Selection:
     to_create = [name for name in (*manifest.ours.values(), *manifest.own_tables.values()) if name not in to_refill]
     if to_create or new_sequences:
         with archive.surroundings():
-            needs.create(connection, manifest)
+            dependencies.create(connection, manifest)
 
     def as_dumped(name: Name) -> str:
         return str(value(connection, "SELECT format('%%I.%%I', %s::text, %s::text)", *name))
@@ -181,19 +195,21 @@ def _complete(session: sqlalchemy.Connection, existing: refill.Existing, manifes
     connection, location = existing.connection, existing.location
     ours = {table: name for table, name in manifest.ours.items() if table != _version_table(manifest)}
     counted = ours | manifest.own_tables
-    version_table = quoted(manifest.namespace, tables.VERSION_TABLE if location.tables else _version_table(manifest))
+    version_table = quoted(
+        manifest.namespace, table_lookup.VERSION_TABLE if location.tables else _version_table(manifest)
+    )
     dumped = value(connection, f"SELECT version_num FROM {version_table}") or ""
     is_whole = catalog.count(connection, counted) == {table: manifest.rows[table] for table in counted}
-    if not is_whole or not releases.oldest_release(manifest.revision) <= dumped <= manifest.revision:
+    if not is_whole or not compatibility.oldest_release(manifest.revision) <= dumped <= manifest.revision:
         raise InvalidInputError("the dump does not match its manifest; nothing was restored", field="path")
-    refill.advance_sequences(connection, ours.values())
-    service_tables.advance_sequences(connection, manifest)
+    overwriting.advance_sequences(connection, ours.values())
+    app_tables.advance_sequences(connection, manifest)
     with catalog.searching(connection, quoted(manifest.namespace)):
         if location.revision is None:
-            execute(connection, *releases.write_revision(manifest.revision))
-        if manifest.revision >= changes.SINCE:
-            refill.begin_log(connection, created=not manifest.ours.keys() <= location.tables.keys())
+            execute(connection, *compatibility.write_revision(manifest.revision))
+        if manifest.revision >= library_triggers.SINCE:
+            overwriting.begin_log(connection, created=not manifest.ours.keys() <= location.tables.keys())
         if location.tables:  # whoever waits for the tables finds those that they know
-            revisions.bring_to(session, connection, catalog.locate(connection), schema.head())
+            revision_matching.bring_to(session, connection, catalog.locate(connection), schema.head())
     # Before the commit, after which nothing may fail.
     execute(connection, f"ANALYZE {', '.join(quoted(*name) for name in counted.values())}")

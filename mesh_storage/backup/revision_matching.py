@@ -8,12 +8,13 @@ import sqlalchemy.exc
 
 from mesh_storage import schema
 from mesh_storage.backup import catalog
-from mesh_storage.backup.refill import UNCHANGED
+from mesh_storage.backup.overwriting import UNCHANGED
 from mesh_storage.errors import ConflictError
-from mesh_storage.schema import releases, tables
+from mesh_storage.schema import table_lookup
 from mesh_storage.schema.deploy import migrate
-from mesh_storage.schema.queries import Driver, column, quoted, value
-from mesh_storage.schema.tables import Location
+from mesh_storage.schema.migrations import compatibility
+from mesh_storage.schema.sql_helpers import Driver, column, quoted, value
+from mesh_storage.schema.table_lookup import Location
 
 # Another object depends on what is to change (2B), or does not allow it (0A, 42).
 _IN_THE_WAY = ("2B", "0A", "42")
@@ -21,9 +22,9 @@ _IN_THE_WAY = ("2B", "0A", "42")
 
 def bring_to(session: sqlalchemy.Connection, connection: Driver, location: Location, revision: str) -> Location:
     """Migrate emptied tables to the revision of a backup, or filled ones to the newest; return their location."""
-    if location.tables.keys() <= {tables.VERSION_TABLE} or _fit(location, revision):
+    if location.tables.keys() <= {table_lookup.VERSION_TABLE} or _fit(location, revision):
         return location
-    if lacking := tables.missing(location.revision or "0001", location.tables):
+    if lacking := table_lookup.missing(location.revision or "0001", location.tables):
         raise ConflictError(
             f"the tables {', '.join(sorted(location.tables))} exist at revision {location.revision or 'none'}, but "
             f"not {', '.join(lacking)}, so they cannot be migrated to {revision}, as in the backup; {UNCHANGED}. "
@@ -31,7 +32,7 @@ def bring_to(session: sqlalchemy.Connection, connection: Driver, location: Locat
         )
     oids = list(location.tables.values())
     lock_timeout: str = value(connection, "SHOW lock_timeout")
-    releases.rename_version_table(session, location)
+    compatibility.rename_version_table(session, location)
     before = _granted(connection, oids)
     # Of an older schema, the newest one may do without something of ours.
     attached = _attached(connection, oids) if location.revision == schema.head() else set[str]()
@@ -67,7 +68,7 @@ def bring_to(session: sqlalchemy.Connection, connection: Driver, location: Locat
 
 def _fit(location: Location, revision: str) -> bool:
     """Return whether the rows of a release go into the tables as they are, since it can work on them."""
-    if location.version_table != tables.VERSION_TABLE or not location.revision or not location.oldest_release:
+    if location.version_table != table_lookup.VERSION_TABLE or not location.revision or not location.oldest_release:
         return False
     return location.oldest_release <= revision <= location.revision
 

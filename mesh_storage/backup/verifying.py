@@ -8,8 +8,8 @@ from contextlib import closing
 from pydantic import SecretStr
 
 from mesh_storage.backup import catalog
-from mesh_storage.backup.arguments import JOBS, Report, check_jobs, checked_path, checked_report
 from mesh_storage.backup.manifest import Manifest
+from mesh_storage.backup.options import JOBS, Report, check_jobs, checked_path, checked_report
 from mesh_storage.backup.restoring import read_checked, restore_checked
 from mesh_storage.errors import (
     ConfigurationError,
@@ -18,11 +18,11 @@ from mesh_storage.errors import (
     StorageTimeoutError,
     UnavailableError,
 )
-from mesh_storage.postgres.server import Server
-from mesh_storage.schema import tables
-from mesh_storage.schema.queries import execute, quoted
+from mesh_storage.postgres.connect.target import Server
+from mesh_storage.schema import table_lookup
+from mesh_storage.schema.sql_helpers import execute, quoted
 from mesh_storage.settings import Settings
-from mesh_storage.sync.server import open_server
+from mesh_storage.sync.bootstrap import open_server
 
 _CONNECT_S = 30.0
 """Seconds for connecting to the temporary server."""
@@ -63,7 +63,7 @@ def _with_namespace(server: Server, namespace: str) -> Server:
     """Return the server with connections that use a PostgreSQL schema."""
     with catalog.connected(server) as connection:
         execute(connection, f"CREATE SCHEMA IF NOT EXISTS {quoted(namespace)}")
-    options = f"{server.connect['options']} {tables.selecting(namespace)}"
+    options = f"{server.connect['options']} {table_lookup.selecting(namespace)}"
     return Server({**server.connect, "options": options}, server.embedded)
 
 

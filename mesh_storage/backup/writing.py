@@ -11,8 +11,12 @@ from collections.abc import Callable, Iterable, Sequence
 from pathlib import Path
 
 from mesh_storage import schema
-from mesh_storage.backup import catalog, client_tools, later_tables, needs, service_tables, verifying
-from mesh_storage.backup.arguments import (
+from mesh_storage.backup import app_tables, catalog, client_tools, dependencies, newer_tables, verifying
+from mesh_storage.backup.app_tables import ServiceTables
+from mesh_storage.backup.catalog import Name
+from mesh_storage.backup.client_tools import ClientTools
+from mesh_storage.backup.manifest import FORMAT_WITH_OWN, Manifest
+from mesh_storage.backup.options import (
     JOBS,
     Progress,
     Report,
@@ -22,18 +26,14 @@ from mesh_storage.backup.arguments import (
     checked_report,
     path_errors,
 )
-from mesh_storage.backup.catalog import Name
-from mesh_storage.backup.client_tools import ClientTools
-from mesh_storage.backup.manifest import FORMAT_WITH_OWN, Manifest
 from mesh_storage.backup.restoring import DUMP
-from mesh_storage.backup.service_tables import ServiceTables
 from mesh_storage.errors import AlreadyExistsError, ConfigurationError, MeshStorageError
-from mesh_storage.postgres.server import Server
+from mesh_storage.postgres.connect.target import Server
 from mesh_storage.schema import distribution
-from mesh_storage.schema.queries import Driver, execute, quoted, value
-from mesh_storage.schema.tables import Location
-from mesh_storage.statements import checks
-from mesh_storage.sync.server import require_session
+from mesh_storage.schema.sql_helpers import Driver, execute, quoted, value
+from mesh_storage.schema.table_lookup import Location
+from mesh_storage.sync.bootstrap import require_session
+from mesh_storage.tables import validation
 
 logger = logging.getLogger("mesh_storage")
 
@@ -86,7 +86,7 @@ def backup(
         UnavailableError: The disk is full, or the database cannot be reached.
     """
     target, report = checked_path(path), checked_report(progress)
-    named = [checks.text("tables", name) for name in checks.many("tables", tables)]
+    named = [validation.text("tables", name) for name in validation.many("tables", tables)]
     check_jobs(jobs)
     check_flag("verify", verify)
     if os.path.lexists(target):
@@ -154,9 +154,9 @@ def _dump(connection: Driver, directory: Path, named: Sequence[str], jobs: int, 
         tools = _choose(suitable, lambda tools: script(tools, *selecting, "--schema-only"), version)
         manifest = catalog.describe(connection, location, _names(location, service), [*oids.values()], tools.version)
         if named:
-            described = service_tables.describe(connection, service, script(tools, *needs.DUMP_OPTIONS).decode())
+            described = app_tables.describe(connection, service, script(tools, *dependencies.DUMP_OPTIONS).decode())
             manifest = manifest.model_copy(update={"format": FORMAT_WITH_OWN, "own": described})
-        service_tables.warn_of_others(connection, location.namespace, oids.values())
+        app_tables.warn_of_others(connection, location.namespace, oids.values())
         output = ["--format=directory", f"--file={directory / DUMP}", f"--jobs={jobs}"]
         copied, total = catalog.copied(connection, oids, manifest.rows), sum(manifest.rows.values())
         client_tools.run(
@@ -174,8 +174,8 @@ def _find_tables(connection: Driver, named: Sequence[str]) -> tuple[Location, Se
     location = catalog.locate(connection)
     if location.version_table is None:
         schema.check(None)
-    service = service_tables.find(connection, location, named)
-    return later_tables.include(connection, location, service.oids.values()), service
+    service = app_tables.find(connection, location, named)
+    return newer_tables.include(connection, location, service.oids.values()), service
 
 
 def _selecting(connection: Driver, location: Location, service: ServiceTables) -> list[str]:

@@ -1,1 +1,1 @@
-"""Reading through a cache in Redis; docs/caching.md says what it promises and why that holds."""
+"""The parts of the Redis cache that the sync and async APIs share: encoding, invalidation and client setup."""

@@ -10,8 +10,8 @@ import threading
 from datetime import UTC, datetime
 from typing import NamedTuple
 
-from mesh_storage.postgres.clock import now
-from mesh_storage.statements.changed_keys import ChangedKeys, Moment
+from mesh_storage.cache.invalidation_sql import ChangedKeys, Moment
+from mesh_storage.util.clock import now
 
 _MOST_KEYS = 100_000
 """The number of changed keys that are remembered at most."""

@@ -13,12 +13,12 @@ from pydantic_core import to_json
 from sqlalchemy import DateTime, LargeBinary, Numeric
 from sqlalchemy.dialects.postgresql import JSONB
 
+from mesh_storage.changefeed.types import AGGREGATES
 from mesh_storage.errors import MeshStorageError
-from mesh_storage.models.mapping import deferred_names, unlisted
-from mesh_storage.postgres import jsonb
-from mesh_storage.statements.aggregates import Aggregate
-from mesh_storage.statements.changes import AGGREGATES
-from mesh_storage.statements.loading import M
+from mesh_storage.models.inspection import deferred_names, unlisted
+from mesh_storage.postgres.types import jsonb
+from mesh_storage.tables.row_loader import M
+from mesh_storage.tables.sql import Aggregate
 
 LAYOUT = hashlib.md5(repr([kind.names for kind in AGGREGATES.values()]).encode(), usedforsecurity=False).hexdigest()[:8]
 """Stands for the attributes, so that versions of this library with other ones do not read each other's entries."""

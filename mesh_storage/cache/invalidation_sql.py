@@ -13,11 +13,11 @@ from collections.abc import Sequence
 from datetime import datetime
 from typing import NamedTuple
 
+from mesh_storage.changefeed.cursor import DATABASE, as_number, select_unseen
+from mesh_storage.changefeed.log_format import EXPIRY, WATCHED
+from mesh_storage.changefeed.types import AGGREGATES
 from mesh_storage.errors import ConfigurationError
 from mesh_storage.postgres.statement import Row, Statement
-from mesh_storage.statements.changes import AGGREGATES
-from mesh_storage.statements.cursors import DATABASE, as_number, select_unseen
-from mesh_storage.statements.logged import EXPIRY, WATCHED
 
 _MOST = 10_000
 """The number of changes that are read at most; if there are more, none is."""

@@ -12,14 +12,14 @@ from typing import Any, NamedTuple
 import psycopg
 from psycopg.pq import Format
 
+from mesh_storage.changefeed import log_format
+from mesh_storage.changefeed.library_tables import Watched, quoted
+from mesh_storage.changefeed.types import AGGREGATES, Entry
 from mesh_storage.errors import ConfigurationError, InvalidInputError, SchemaMismatchError
 from mesh_storage.models import JSON
-from mesh_storage.postgres import jsonb, timestamps
+from mesh_storage.orm.model_info import model_of
 from mesh_storage.postgres.statement import Row, Statement
-from mesh_storage.statements import logged
-from mesh_storage.statements.changes import AGGREGATES, Entry
-from mesh_storage.statements.mapped.model import model_of
-from mesh_storage.statements.watched import Watched, quoted
+from mesh_storage.postgres.types import jsonb, timestamps
 
 
 def _columns(relation: str) -> str:
@@ -61,18 +61,18 @@ LOOK_UP = Statement(
         signature::bytea = btrim(tgargs, '\\x00'), listed.*, {_columns("relation")},
         row_security_active(relation)
     FROM unnest(CAST(:names AS text[])) AS given
-    CROSS JOIN LATERAL (SELECT {logged.found("given")} AS relation OFFSET 0) AS found
+    CROSS JOIN LATERAL (SELECT {log_format.found("given")} AS relation OFFSET 0) AS found
     JOIN pg_class ON pg_class.oid = relation JOIN pg_namespace ON pg_namespace.oid = relnamespace
     JOIN pg_trigger ON tgrelid = relation AND tgparentid = 0
-        AND tgname IN ('{logged.ROWS}', '{logged.OF_PARTITIONS}')
+        AND tgname IN ('{log_format.ROWS}', '{log_format.OF_PARTITIONS}')
     CROSS JOIN LATERAL (
-        SELECT {logged.key_text("own")}, array_agg(quote_ident(attname) ORDER BY place),
+        SELECT {log_format.key_text("own")}, array_agg(quote_ident(attname) ORDER BY place),
             array_agg(
                 CASE WHEN zoned THEN ' AS timestamp) AT TIME ZONE ''UTC''' ELSE ' AS ' || type || ')' END
                 ORDER BY place
             ),
-            {logged.SIGNATURE} AS signature
-        FROM {logged.key("relation")} AS part
+            {log_format.SIGNATURE} AS signature
+        FROM {log_format.key("relation")} AS part
     ) AS key
     CROSS JOIN LATERAL (
         SELECT array_agg(attname::text ORDER BY attnum),

@@ -13,9 +13,9 @@ import re
 from collections.abc import Iterable
 from typing import NamedTuple
 
+from mesh_storage.changefeed.types import AGGREGATES
 from mesh_storage.errors import CompactedError, ConfigurationError, InvalidInputError
 from mesh_storage.postgres.statement import Row, Statement
-from mesh_storage.statements.changes import AGGREGATES
 
 BEGINNING = "0"
 """The cursor from before everything, the same as none."""

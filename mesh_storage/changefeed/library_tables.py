@@ -10,11 +10,11 @@ from typing import Any
 from psycopg import sql
 from sqlalchemy import DateTime
 
-from mesh_storage.models.mapping import OURS
-from mesh_storage.postgres import timestamps
+from mesh_storage.changefeed.types import AGGREGATES, Entry
+from mesh_storage.models.inspection import OURS
+from mesh_storage.orm.model_info import model_of
 from mesh_storage.postgres.statement import Row
-from mesh_storage.statements.changes import AGGREGATES, Entry
-from mesh_storage.statements.mapped.model import model_of
+from mesh_storage.postgres.types import timestamps
 
 
 @dataclass(frozen=True)

@@ -6,7 +6,7 @@ from abc import abstractmethod
 from collections.abc import ItemsView, Iterator, KeysView, Mapping, ValuesView
 from typing import TYPE_CHECKING, Any, NoReturn
 
-from mesh_storage.statements.changes import name_of
+from mesh_storage.changefeed.types import name_of
 
 
 class Snapshot(dict[str, Any]):

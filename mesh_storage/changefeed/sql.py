@@ -11,11 +11,7 @@ from collections.abc import Iterable, Sequence
 from functools import cache
 from typing import Any
 
-from mesh_storage.errors import CompactedError, InvalidInputError
-from mesh_storage.postgres.statement import Row, Statement
-from mesh_storage.statements import checks
-from mesh_storage.statements.changes import AGGREGATES, Change, Entry, Watchable, name_of
-from mesh_storage.statements.cursors import (
+from mesh_storage.changefeed.cursor import (
     LATEST,
     LATEST_READ,
     Cursor,
@@ -24,8 +20,12 @@ from mesh_storage.statements.cursors import (
     select_cursor,
     select_unseen,
 )
-from mesh_storage.statements.logged import REPOSITORIES
-from mesh_storage.statements.watched import Watched, ours
+from mesh_storage.changefeed.library_tables import Watched, ours
+from mesh_storage.changefeed.log_format import REPOSITORIES
+from mesh_storage.changefeed.types import AGGREGATES, Change, Entry, Watchable, name_of
+from mesh_storage.errors import CompactedError, InvalidInputError
+from mesh_storage.postgres.statement import Row, Statement
+from mesh_storage.tables import validation
 
 LARGEST_WHOLE = 1000
 """The number of changes up to which a batch is read as a whole."""
@@ -203,7 +203,7 @@ _UNWATCHED = {*REPOSITORIES} - AGGREGATES.keys()
 
 def split_names(aggregates: Iterable[Watchable]) -> tuple[list[Watched], dict[str, Any]]:
     """Return which of our aggregates are named, and the names of own tables, each with its model or None."""
-    asked: list[Any] = checks.many("aggregates", aggregates)
+    asked: list[Any] = validation.many("aggregates", aggregates)
     named = [(name_of(each), each if isinstance(each, type) else None) for each in asked]
     unknown = [name for name, _ in named if not isinstance(name, str) or not name or name in _UNWATCHED]
     if unknown or not asked:
@@ -215,5 +215,7 @@ def split_names(aggregates: Iterable[Watchable]) -> tuple[list[Watched], dict[st
     if len(models) < len(set(named)):
         raise InvalidInputError("aggregates must not name a table in two ways; watch twice", field="aggregates")
     subclasses = {name: model for name, each in AGGREGATES.items() if (model := models.get(name)) is not each.model}
-    of_service = {checks.text("aggregates", name): model for name, model in models.items() if name not in AGGREGATES}
+    of_service = {
+        validation.text("aggregates", name): model for name, model in models.items() if name not in AGGREGATES
+    }
     return [ours(name, subclasses.get(name)) for name in AGGREGATES if name in models], of_service

@@ -7,8 +7,8 @@ from typing import Any, NamedTuple, TypeAlias, cast
 
 from mesh_storage.errors import InvalidInputError
 from mesh_storage.models import ConfigEntry, Mesh, Node, NodeState, Route, RoutingEntry, StateEntry
-from mesh_storage.statements.aggregates import Aggregate
-from mesh_storage.statements.mapped.model import Model, model_of
+from mesh_storage.orm.model_info import Model, model_of
+from mesh_storage.tables.sql import Aggregate
 
 Entry: TypeAlias = Mesh | Node | NodeState | Route | StateEntry | ConfigEntry | RoutingEntry | dict[str, Any] | Any
 """One of ours, an object of a service's model, or a row of its table: its values by the names of the columns."""

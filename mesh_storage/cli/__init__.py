@@ -64,7 +64,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
 
 def show(text: str, *, error: bool = False) -> None:
     """Print a text, whatever is in it, in the encoding of the terminal."""
-    from mesh_storage.sanitizing import printable
+    from mesh_storage.util.redaction import printable
 
     stream = sys.stderr if error else sys.stdout
     encoding = stream.encoding or "utf-8"
@@ -98,7 +98,7 @@ class _Parser(argparse.ArgumentParser):
     """A parser that repeats what was typed as printable text."""
 
     def error(self, message: str) -> NoReturn:
-        from mesh_storage.sanitizing import printable
+        from mesh_storage.util.redaction import printable
 
         super().error(printable(message))
 
@@ -190,7 +190,7 @@ def parser(*, directories: object = None) -> argparse.ArgumentParser:
 
 
 def _secret(text: str) -> str:
-    from mesh_storage.sanitizing import Secret
+    from mesh_storage.util.redaction import Secret
 
     return Secret(text)
 

@@ -31,11 +31,11 @@ from mesh_storage.errors import (
     UnavailableError,
 )
 from mesh_storage.health import Health, ReplicaHealth
-from mesh_storage.postgres.server import Server
+from mesh_storage.postgres.connect.target import Server
 from mesh_storage.schema import distribution, downgrading, integrity, roles
 from mesh_storage.settings import Settings
+from mesh_storage.sync.bootstrap import opened
 from mesh_storage.sync.postgres import engine
-from mesh_storage.sync.server import opened
 from mesh_storage.sync.storage import MeshStorage
 
 Answer: TypeAlias = tuple[Exit, dict[str, Any], str]

@@ -1,1 +1,1 @@
-"""The bundled PostgreSQL behind `embedded:` and `memory:`."""
+"""The bundled PostgreSQL server that `embedded:` and `memory:` URLs start."""

@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from mesh_storage.postgres.clock import now
-from mesh_storage.postgres.forks import Process
+from mesh_storage.util.clock import now
+from mesh_storage.util.fork_safety import Process
 
 
 class LeaseTerm:

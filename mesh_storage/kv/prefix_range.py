@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from mesh_storage.statements import checks
+from mesh_storage.tables import validation
 
 _LAST_CHARACTER = "\U0010ffff"
 _SURROGATES = range(0xD800, 0xE000)
@@ -10,7 +10,7 @@ _SURROGATES = range(0xD800, 0xE000)
 
 def key_range(prefix: str) -> dict[str, str]:
     """Return the bounds of the keys with a prefix, as parameters of a statement."""
-    checks.text("prefix", prefix, empty=True)
+    validation.text("prefix", prefix, empty=True)
     return {"start": prefix, "stop": _upper_bound(prefix)}
 
 

@@ -4,10 +4,10 @@ from __future__ import annotations
 
 from datetime import timedelta
 
-from mesh_storage.postgres.durations import CENTURY_S, check_duration
 from mesh_storage.postgres.statement import Statement
-from mesh_storage.statements.aggregates import MOMENT, Entries
-from mesh_storage.statements.loading import M
+from mesh_storage.tables.row_loader import M
+from mesh_storage.tables.sql import MOMENT, Entries
+from mesh_storage.util.durations import CENTURY_S, check_duration
 
 _LIVE = f"(expires_at IS NULL OR expires_at > {MOMENT})"
 _FOUND = f"key = :key AND {_LIVE}"

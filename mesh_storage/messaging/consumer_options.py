@@ -10,10 +10,10 @@ from pathlib import Path
 from typing import Protocol
 
 from mesh_storage.errors import InvalidInputError
-from mesh_storage.postgres.durations import CENTURY_S, Duration, check_duration, check_seconds
-from mesh_storage.statements import checks
-from mesh_storage.statements.deliveries import MOST_ATTEMPTS, Delivery, check_receivers
-from mesh_storage.statements.pages import MAX_ROWS
+from mesh_storage.messaging.types import MOST_ATTEMPTS, Delivery, check_receivers
+from mesh_storage.tables import validation
+from mesh_storage.tables.pagination import MAX_ROWS
+from mesh_storage.util.durations import CENTURY_S, Duration, check_duration, check_seconds
 
 logger = logging.getLogger("mesh_storage")
 
@@ -49,9 +49,9 @@ class ConsumeOptions:
         self.receivers = check_receivers("receiver", receiver)
         if not self.receivers:
             raise InvalidInputError("receiver must be at least one name", field="receiver")
-        self.batch = checks.integer("batch", batch, 1, MAX_ROWS)
-        self.concurrency = checks.integer("concurrency", concurrency, 1, MAX_ROWS)
-        self.max_attempts = checks.integer("max_attempts", max_attempts, 1, MOST_ATTEMPTS)
+        self.batch = validation.integer("batch", batch, 1, MAX_ROWS)
+        self.concurrency = validation.integer("concurrency", concurrency, 1, MAX_ROWS)
+        self.max_attempts = validation.integer("max_attempts", max_attempts, 1, MOST_ATTEMPTS)
         if stop is not None and not callable(getattr(stop, "is_set", None)):
             raise InvalidInputError("stop must be an Event", field="stop")
         self.stop = stop

@@ -8,10 +8,11 @@ from datetime import datetime, timedelta
 from typing import Literal, TypeAlias
 
 from mesh_storage.errors import InvalidInputError
+from mesh_storage.messaging import receipts
 from mesh_storage.models import Message
-from mesh_storage.models.columns import NAME_LENGTH
-from mesh_storage.postgres.durations import CENTURY_S, check_duration
-from mesh_storage.statements import checks, receipts
+from mesh_storage.models.column_types import NAME_LENGTH
+from mesh_storage.tables import validation
+from mesh_storage.util.durations import CENTURY_S, check_duration
 
 LEASE = timedelta(seconds=30)
 """How long a lease lasts by default."""
@@ -79,7 +80,7 @@ class Backlog:
 def by_receiver(deliveries: Claims) -> dict[str, list[Delivery]]:
     """Group deliveries, or a single one, by receiver: each once, in the order in which rows are locked."""
     groups: dict[str, dict[tuple[str, int], Delivery]] = {}
-    for claim in [deliveries] if isinstance(deliveries, (Delivery, str)) else checks.many("deliveries", deliveries):
+    for claim in [deliveries] if isinstance(deliveries, (Delivery, str)) else validation.many("deliveries", deliveries):
         each = _of_receipt(claim) if isinstance(claim, str) else claim
         if not isinstance(each, Delivery):
             raise InvalidInputError(
@@ -96,12 +97,12 @@ def _of_receipt(receipt: str) -> Delivery:
 
 
 def check_receiver(field: str, receiver: object) -> str:
-    return checks.text(field, receiver, NAME_LENGTH)
+    return validation.text(field, receiver, NAME_LENGTH)
 
 
 def distinct_names(field: str, receivers: Iterable[str]) -> list[str]:
     """Check the names of receivers, and return each once, in an order that is always the same."""
-    return sorted({check_receiver(field, each) for each in checks.many(field, receivers)})
+    return sorted({check_receiver(field, each) for each in validation.many(field, receivers)})
 
 
 def check_receivers(field: str, receivers: str | Iterable[str]) -> list[str]:
@@ -113,7 +114,7 @@ def check_receivers(field: str, receivers: str | Iterable[str]) -> list[str]:
 
 
 def check_reason(reason: object) -> str:
-    return checks.text("reason", reason, _REASON_LENGTH)
+    return validation.text("reason", reason, _REASON_LENGTH)
 
 
 def check_lease(lease: object) -> timedelta:

@@ -1,13 +1,13 @@
-"""The mapped classes, one per table; importing this package populates the metadata that Alembic compares."""
+"""The ORM models and table definitions. Importing this package populates the metadata that Alembic compares."""
 
-from mesh_storage import environments
+from mesh_storage.models import alembic_hooks
 from mesh_storage.models.base import JSON, Base
-from mesh_storage.models.consensus import ENTRIES, GROUPS, HARD_STATE
 from mesh_storage.models.constructor import quick_constructor
-from mesh_storage.models.deferred import hide_deferred
-from mesh_storage.models.deliveries import DELIVERIES, LANES
+from mesh_storage.models.deferred_columns import hide_deferred
 from mesh_storage.models.infrastructure import Mesh, Node, Route
-from mesh_storage.models.mapping import OURS, table_of
+from mesh_storage.models.inspection import OURS, table_of
+from mesh_storage.models.messaging import DELIVERIES, LANES
+from mesh_storage.models.raft import ENTRIES, GROUPS, HARD_STATE
 from mesh_storage.models.runtime import ConfigEntry, LogEntry, Message, NodeState, RoutingEntry, StateEntry
 
 # Entities bypass the ORM's constructor and loading, so the mappers must be configured up front.
@@ -16,7 +16,7 @@ for model in (Mesh, Node, Route, Message, StateEntry, NodeState, LogEntry, Routi
     hide_deferred(model)
     type.__setattr__(model, "__init__", quick_constructor(model))
     OURS.update(table_of(model).columns, table_of(model).indexes, table_of(model).constraints)
-environments.follow_alembic()
+alembic_hooks.follow_alembic()
 
 __all__ = [
     "DELIVERIES",

@@ -10,7 +10,7 @@ from weakref import ref
 from sqlalchemy import DateTime, MetaData
 from sqlalchemy.orm import DeclarativeBase, InstanceState, declared_attr, mapped_column
 
-from mesh_storage.models.mapping import (
+from mesh_storage.models.inspection import (
     OURS,
     REGISTRIES,
     attribute_names,

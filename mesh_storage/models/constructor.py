@@ -11,7 +11,7 @@ from typing import Any
 from sqlalchemy import inspect
 
 from mesh_storage.models.base import UNWRITTEN, Entity
-from mesh_storage.models.mapping import attribute_names, deferred_names, public_name
+from mesh_storage.models.inspection import attribute_names, deferred_names, public_name
 
 
 def quick_constructor(model: Any) -> Callable[..., None]:

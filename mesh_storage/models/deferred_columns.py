@@ -8,7 +8,7 @@ from sqlalchemy import event, inspect
 from sqlalchemy.orm import InstrumentedAttribute
 
 from mesh_storage.models.base import Base, Entity
-from mesh_storage.models.mapping import deferred_names, public_name, renewed_names, unlisted
+from mesh_storage.models.inspection import deferred_names, public_name, renewed_names, unlisted
 
 
 def hide_deferred(model: type[Entity]) -> None:

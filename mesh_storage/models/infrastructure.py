@@ -8,7 +8,7 @@ from sqlalchemy import CheckConstraint, ForeignKey, Index, Numeric, String, Text
 from sqlalchemy.orm import Mapped, foreign, mapped_column, relationship, synonym
 
 from mesh_storage.models.base import Versioned, new_id
-from mesh_storage.models.columns import (
+from mesh_storage.models.column_types import (
     NOT_EMPTY,
     NOT_REFLECTED,
     PENDING,

@@ -5,7 +5,7 @@ from typing import Any
 from sqlalchemy import BigInteger, CheckConstraint, Column, DateTime, Identity, Index, LargeBinary, Table, Text, text
 
 from mesh_storage.models.base import Base
-from mesh_storage.models.columns import NOT_REFLECTED, not_empty
+from mesh_storage.models.column_types import NOT_REFLECTED, not_empty
 
 _CLAIMABLE = "state IN ('queued', 'leased')"
 # What is about many deliveries has indexes with this state, which no statement about a few can use: while PostgreSQL

@@ -6,7 +6,7 @@ from sqlalchemy import BigInteger, CheckConstraint, Column, DateTime, LargeBinar
 from sqlalchemy.dialects.postgresql import JSONB
 
 from mesh_storage.models.base import Base
-from mesh_storage.models.columns import not_empty
+from mesh_storage.models.column_types import not_empty
 
 _ZERO = text("0")
 

@@ -7,7 +7,7 @@ from sqlalchemy import BigInteger, CheckConstraint, Connection, Index, LargeBina
 from sqlalchemy.orm import Mapped, mapped_column
 
 from mesh_storage.models.base import Entity, Versioned
-from mesh_storage.models.columns import (
+from mesh_storage.models.column_types import (
     NOT_REFLECTED,
     Content,
     CreatedAt,
@@ -20,7 +20,7 @@ from mesh_storage.models.columns import (
     Version,
     not_empty,
 )
-from mesh_storage.models.mapping import table_of
+from mesh_storage.models.inspection import table_of
 
 
 class Message(Entity):

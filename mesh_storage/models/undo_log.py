@@ -12,7 +12,7 @@ from sqlalchemy.orm import InstanceState, LoaderCallableStatus, make_transient, 
 from sqlalchemy.orm.attributes import flag_modified, set_committed_value
 
 from mesh_storage.models.base import UNDONE, WRITTEN, Base, Versioned, is_new
-from mesh_storage.models.mapping import renewed_names, version_name
+from mesh_storage.models.inspection import renewed_names, version_name
 
 
 class Writes:

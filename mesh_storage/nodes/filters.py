@@ -12,14 +12,14 @@ import sqlalchemy as sa
 
 from mesh_storage.errors import InvalidInputError
 from mesh_storage.models import Node, NodeState
-from mesh_storage.models.columns import in_python
-from mesh_storage.models.mapping import table_of
-from mesh_storage.postgres.timestamps import FIRST, LAST
-from mesh_storage.statements import checks, pages
-from mesh_storage.statements.mapped.listing import LIMIT, Listing, Place
-from mesh_storage.statements.mapped.model import M, Model, model_of
-from mesh_storage.statements.mapped.names import internal
-from mesh_storage.statements.mapped.queries import Rows
+from mesh_storage.models.column_types import in_python
+from mesh_storage.models.inspection import table_of
+from mesh_storage.orm.criteria import Rows
+from mesh_storage.orm.internal_names import internal
+from mesh_storage.orm.keyset import LIMIT, Listing, Place
+from mesh_storage.orm.model_info import M, Model, model_of
+from mesh_storage.postgres.types.timestamps import FIRST, LAST
+from mesh_storage.tables import pagination, validation
 
 NODES = model_of(Node)
 
@@ -73,15 +73,17 @@ class NodeListing(Listing[M]):
     ) -> None:
         self.criteria, filters = [*criteria], dict[str, Any]()
         if isinstance(status, str):
-            filters["status"] = checks.text("status", status, 255)
+            filters["status"] = validation.text("status", status, 255)
         elif status is not None:
-            filters["statuses"] = sorted({checks.text("status", each, 255) for each in checks.many("status", status)})
+            filters["statuses"] = sorted(
+                {validation.text("status", each, 255) for each in validation.many("status", status)}
+            )
             self.criteria.append(Node.status.in_(filters["statuses"]))
         ids = {"region_id": region_id, "mesh_id": mesh_id}
-        filters |= {name: checks.text(name, value) for name, value in ids.items() if value is not None}
+        filters |= {name: validation.text(name, value) for name, value in ids.items() if value is not None}
         self.criteria += [NODES.columns[name] == value for name, value in filters.items() if name != "statuses"]
         if name_contains is not None:
-            filters["name_contains"] = checks.text("name_contains", name_contains, 255, empty=True)
+            filters["name_contains"] = validation.text("name_contains", name_contains, 255, empty=True)
             part = sa.select(sa.func.lower(filters["name_contains"])).scalar_subquery()
             self.criteria.append(sa.func.strpos(sa.func.lower(Node.name).collate("C"), part) > sa.literal_column("0"))
         self._named = order_by if isinstance(order_by, str) else "id" if order_by is None else None
@@ -96,7 +98,7 @@ class NodeListing(Listing[M]):
 
     def after(self, cursor: str) -> Place:
         """Return the place of a cursor, also of one that an earlier release has made."""
-        position = pages.decode(cursor)
+        position = pagination.decode(cursor)
         kinds, is_marked = (
             [*map(type, position)],
             position[0] == blake2s(self._order.encode(), digest_size=6).hexdigest(),
@@ -106,7 +108,7 @@ class NodeListing(Listing[M]):
         if self._named == "name" and is_marked and kinds == [str, str]:
             return position[1], "z" * 11  # behind all ids
         if self._named in ("created", "last_seen") and is_marked and kinds == [str, int, str]:
-            time = FIRST + checks.integer("after", position[1], 0, (LAST - FIRST) // _MICROSECOND) * _MICROSECOND
+            time = FIRST + validation.integer("after", position[1], 0, (LAST - FIRST) // _MICROSECOND) * _MICROSECOND
             return time.isoformat(), position[2]
         return super().after(cursor)
 

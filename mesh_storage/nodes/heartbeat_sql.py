@@ -4,11 +4,11 @@ from __future__ import annotations
 
 from mesh_storage.errors import InvalidInputError
 from mesh_storage.models import NodeState
-from mesh_storage.models.columns import in_python
+from mesh_storage.models.column_types import in_python
 from mesh_storage.postgres.statement import Statement
-from mesh_storage.postgres.timestamps import FIRST
-from mesh_storage.statements import checks
-from mesh_storage.statements.aggregates import MOMENT, Entries
+from mesh_storage.postgres.types.timestamps import FIRST
+from mesh_storage.tables import validation
+from mesh_storage.tables.sql import MOMENT, Entries
 
 NODE_STATES = Entries(NodeState, ", lost_at = NULL")
 _COLUMNS = ", ".join(f"s.{column.name}" for column in NODE_STATES.stored)
@@ -73,7 +73,7 @@ def behind(after: object) -> dict[str, object]:
         return {"time": FIRST, "key": ""}
     if not isinstance(after, NodeState) or after.updated_at is None:
         raise InvalidInputError("after must be a state that `stale` returned", field="after")
-    return {"time": checks.time("after", after.updated_at), "key": checks.text("after", after.node_id)}
+    return {"time": validation.time("after", after.updated_at), "key": validation.text("after", after.node_id)}
 
 
 # It waits for nobody: who is being written is not silent, or found by another. Where Citus has the table, it takes no

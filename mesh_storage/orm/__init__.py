@@ -1,1 +1,4 @@
-"""The statements of any mapped class, ours or a service's: what `uow.repository(Device)` sends."""
+"""SQL and object handling for the generic model repository, and change tracking for ORM sessions.
+
+`allowlist.py` decides which calls take the fast path in this package; all other calls go to `fallback/`.
+"""

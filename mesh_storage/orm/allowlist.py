@@ -18,13 +18,13 @@ from sqlalchemy.orm import RelationshipProperty
 from sqlalchemy.sql import visitors
 
 from mesh_storage.errors import InvalidInputError
-from mesh_storage.models.mapping import OURS
-from mesh_storage.postgres.listeners import ALL_CALLS, DELETES, READS, WRITES, Obstacles
-from mesh_storage.statements.mapped.columns import takes_context
-from mesh_storage.statements.mapped.fast_types import has_fast_type
-from mesh_storage.statements.mapped.model import Model, model_of
-from mesh_storage.statements.mapped.objects import changed_relationships, objects_of
-from mesh_storage.statements.mapped.values import is_sql
+from mesh_storage.models.inspection import OURS
+from mesh_storage.orm.allowlist_types import has_fast_type
+from mesh_storage.orm.column_codecs import is_sql
+from mesh_storage.orm.column_defaults import takes_context
+from mesh_storage.orm.listeners import ALL_CALLS, DELETES, READS, WRITES, Obstacles
+from mesh_storage.orm.model_info import Model, model_of
+from mesh_storage.orm.write_values import changed_relationships, objects_of
 
 _MAPPER_EVENTS = {
     **dict.fromkeys(("before_insert", "after_insert", "before_update", "after_update"), (WRITES,)),

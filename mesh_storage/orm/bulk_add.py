@@ -10,13 +10,13 @@ from typing import Any
 from weakref import ref
 
 from mesh_storage.models.base import WRITTEN, is_new, new_ids
-from mesh_storage.models.writes import Writes
+from mesh_storage.models.undo_log import Writes
+from mesh_storage.orm.column_defaults import Columns
+from mesh_storage.orm.model_info import Model
+from mesh_storage.orm.write_sql import Sent
 from mesh_storage.postgres.statement import Row
-from mesh_storage.statements import checks
-from mesh_storage.statements.aggregates import values_of
-from mesh_storage.statements.mapped.columns import Columns
-from mesh_storage.statements.mapped.model import Model
-from mesh_storage.statements.mapped.writing import Sent
+from mesh_storage.tables import validation
+from mesh_storage.tables.sql import values_of
 
 _ROUTE_ENDS = ("source_node_id", "target_node_id")
 SMALLEST = 1000
@@ -49,7 +49,7 @@ class UniformBatch:
         """Check some of the objects, and return their values as they are sent."""
         owners, model = held[part], self._model
         columns = {
-            name: checks.of_column(model.values[name].field, model.columns[name]).column(
+            name: validation.of_column(model.values[name].field, model.columns[name]).column(
                 values_of(name, owners), owners
             )
             for name in self._given

@@ -24,10 +24,10 @@ from sqlalchemy.dialects import postgresql as pg
 from sqlalchemy.types import TypeEngine
 
 from mesh_storage.errors import InvalidInputError
-from mesh_storage.postgres import jsonb
-from mesh_storage.postgres.sizes import check_nested_size
-from mesh_storage.statements import checks
-from mesh_storage.statements.mapped.names import internal
+from mesh_storage.orm.internal_names import internal
+from mesh_storage.postgres.types import jsonb
+from mesh_storage.postgres.types.value_size import check_nested_size
+from mesh_storage.tables import validation
 
 _AS_THEY_ARE: dict[type[TypeEngine[Any]], TypeEngine[Any]] = {
     sa.String: sa.Text(),
@@ -67,7 +67,7 @@ NUMBER = internal("number")
 class Values:
     """The values of a column."""
 
-    def __init__(self, field: str, column: sa.Column[Any], ours: checks.Check | None = None) -> None:
+    def __init__(self, field: str, column: sa.Column[Any], ours: validation.Check | None = None) -> None:
         """Initialize with the name that errors use; one of our columns brings its check, with its limits."""
         self._column, kind = column, column.type
         self.field, self._kind, self._stored = field, kind.dialect_impl(dialect()), stored_type(kind)
@@ -151,17 +151,17 @@ class Values:
         field, kind = self.field, self._stored
         if isinstance(kind, sa.Integer):
             bits = 63 if isinstance(kind, sa.BigInteger) else 15 if isinstance(kind, sa.SmallInteger) else 31
-            return checks.integer_check(field, -(2**bits), 2**bits - 1).one
+            return validation.integer_check(field, -(2**bits), 2**bits - 1).one
         if isinstance(kind, sa.Enum) or not (_of(kind, _AS_THEY_ARE) or getattr(kind, "timezone", False)):
             return self._check_other
-        return self._check_other if isinstance(kind, sa.Time) else checks.of_column(field, sa.Column(kind)).one
+        return self._check_other if isinstance(kind, sa.Time) else validation.of_column(field, sa.Column(kind)).one
 
     def _check_other(self, value: Any) -> Any:
         """Refuse what the server would cut or round, and what could not be read again."""
         kind, scale = self._stored, getattr(self._stored, "scale", None)
         if isinstance(value, (Json, Jsonb)):
             return jsonb.dumps(value.obj, self.field)
-        checks.numeric_size(self.field, value)
+        validation.numeric_size(self.field, value)
         if isinstance(kind, sa.Uuid):
             return str(UUID(str(value)))
         if isinstance(kind, sa.Enum) and value not in kind.enums:
@@ -206,10 +206,10 @@ def is_sql(kind: type) -> bool:
 def sendable(field: str, value: Any) -> Any:
     """Return a value as psycopg takes it: of a member of an enumeration, it would send the name."""
     if isinstance(value, str):
-        return checks.text(field, value, empty=True)
+        return validation.text(field, value, empty=True)
     if isinstance(value, list):
-        return [sendable(field, each) for each in checks.many(field, value)]  # pyright: ignore[reportUnknownArgumentType, reportUnknownVariableType]
-    checks.numeric_size(field, value)
+        return [sendable(field, each) for each in validation.many(field, value)]  # pyright: ignore[reportUnknownArgumentType, reportUnknownVariableType]
+    validation.numeric_size(field, value)
     return int(value) if isinstance(value, int) and not isinstance(value, bool) else value
 
 

@@ -10,9 +10,9 @@ from typing import Any, TypeAlias, cast
 import sqlalchemy as sa
 
 from mesh_storage.errors import InvalidInputError
-from mesh_storage.models.mapping import OURS
-from mesh_storage.statements import checks
-from mesh_storage.statements.mapped.model import Model
+from mesh_storage.models.inspection import OURS
+from mesh_storage.orm.model_info import Model
+from mesh_storage.tables import validation
 
 Names: TypeAlias = tuple[str, ...]
 
@@ -128,7 +128,7 @@ class Columns:
         model = self._model
         if by is None:
             return model.keys, False
-        attributes = checks.many("by", [by] if hasattr(by, "__clause_element__") else by)
+        attributes = validation.many("by", [by] if hasattr(by, "__clause_element__") else by)
         names = [each.key if issubclass(model.model, getattr(each, "class_", type)) else "" for each in attributes]
         columns = {model.columns.get(name) for name in names}
         tables: list[Any] = [each for each in model.mapper.tables if isinstance(each, sa.Table)]

@@ -17,10 +17,10 @@ from sqlalchemy.sql import operators, visitors
 from sqlalchemy.sql.expression import ClauseList, Grouping
 
 from mesh_storage.errors import InvalidInputError
-from mesh_storage.postgres.sizes import check_nested_size
+from mesh_storage.orm.column_codecs import dialect, sendable, stored_type
 from mesh_storage.postgres.statement import IdentitiesOf, Parameters, Statement, array_parameter, check_parameter_count
-from mesh_storage.statements import checks
-from mesh_storage.statements.mapped.values import dialect, sendable, stored_type
+from mesh_storage.postgres.types.value_size import check_nested_size
+from mesh_storage.tables import validation
 
 T = TypeVar("T")
 Criterion: TypeAlias = sa.ColumnExpressionArgument[bool]
@@ -120,7 +120,7 @@ class Query:
 def _processor(kind: sa.types.TypeEngine[Any]) -> Callable[[Any], Any] | None:
     stored = stored_type(kind)
     if isinstance(stored, sa.DateTime) and stored.timezone and not isinstance(kind, sa.TypeDecorator):
-        return lambda value: checks.time("criteria", value) if hasattr(value, "tzinfo") else value
+        return lambda value: validation.time("criteria", value) if hasattr(value, "tzinfo") else value
     return kind.dialect_impl(dialect()).bind_processor(dialect())
 
 
@@ -186,7 +186,7 @@ def _check_parameter(parameter: sa.BindParameter[Any]) -> None:
     if issubclass(value.__class__, (list, tuple, dict)):
         check_nested_size([value], "criteria")
     if isinstance(kind, sa.DateTime) and kind.timezone and hasattr(value, "tzinfo"):
-        checks.time("criteria", value)
+        validation.time("criteria", value)
     if not isinstance(kind, sa.TypeDecorator):
         sendable("criteria", value)
 

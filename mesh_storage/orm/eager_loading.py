@@ -13,12 +13,12 @@ from sqlalchemy.orm.attributes import set_committed_value
 from sqlalchemy.sql.base import ExecutableOption
 
 from mesh_storage.errors import InvalidInputError
+from mesh_storage.orm.column_codecs import NUMBER, numbered_rows
+from mesh_storage.orm.criteria import Bound, Query, kept
+from mesh_storage.orm.internal_names import internal
+from mesh_storage.orm.model_info import Model, model_of
 from mesh_storage.postgres.statement import Row
-from mesh_storage.statements import checks
-from mesh_storage.statements.mapped.model import Model, model_of
-from mesh_storage.statements.mapped.names import internal
-from mesh_storage.statements.mapped.queries import Bound, Query, kept
-from mesh_storage.statements.mapped.values import NUMBER, numbered_rows
+from mesh_storage.tables import validation
 
 
 def checked_load(model: Model[Any], load: Any) -> list[Any]:
@@ -27,7 +27,7 @@ def checked_load(model: Model[Any], load: Any) -> list[Any]:
     Raises:
         InvalidInputError: An item is neither a loader option nor a relationship of the model that can be loaded.
     """
-    given = checks.many("load", [load] if hasattr(load, "property") or isinstance(load, ExecutableOption) else load)
+    given = validation.many("load", [load] if hasattr(load, "property") or isinstance(load, ExecutableOption) else load)
     items: list[Any] = [
         each if isinstance(each, ExecutableOption) else getattr(each, "property", each) for each in given
     ]

@@ -16,12 +16,12 @@ from sqlalchemy.sql import operators, visitors
 from sqlalchemy.sql.expression import Grouping
 
 from mesh_storage.errors import InvalidInputError
+from mesh_storage.orm.column_codecs import stored_type
+from mesh_storage.orm.criteria import Bound, Expressions, Query, Rows, form_of, with_arrays
+from mesh_storage.orm.internal_names import internal
+from mesh_storage.orm.model_info import ForUpdate, M, Model
 from mesh_storage.postgres.statement import IDENTITIES, Row
-from mesh_storage.statements import pages
-from mesh_storage.statements.mapped.model import ForUpdate, M, Model
-from mesh_storage.statements.mapped.names import internal
-from mesh_storage.statements.mapped.queries import Bound, Expressions, Query, Rows, form_of, with_arrays
-from mesh_storage.statements.mapped.values import stored_type
+from mesh_storage.tables import pagination
 
 OrderBy: TypeAlias = sa.ColumnExpressionArgument[Any] | Sequence[sa.ColumnExpressionArgument[Any]] | None
 """An attribute or an expression, such as `Node.created.desc()`, or several."""
@@ -215,10 +215,10 @@ class Listing(Generic[M]):
 
     def cursor(self, place: Place) -> str:
         """Return the cursor for a place; of meshes and routes by their id, that is all."""
-        return pages.encode(place if self._is_plain() else (self._mark(place), *place))
+        return pagination.encode(place if self._is_plain() else (self._mark(place), *place))
 
     def after(self, cursor: str) -> Place:
-        position = pages.decode(cursor)
+        position = pagination.decode(cursor)
         if self._is_plain() and [*map(type, position)] == [str]:
             return position
         mark, *place = position

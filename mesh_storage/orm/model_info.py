@@ -14,16 +14,16 @@ from sqlalchemy.orm.attributes import instance_state
 from sqlalchemy.sql import visitors
 
 from mesh_storage.errors import InvalidInputError, NotFoundError
-from mesh_storage.models.mapping import OURS, REGISTRIES, deferred_names, public_name, unlisted
-from mesh_storage.models.writes import Writes
-from mesh_storage.postgres import documents
+from mesh_storage.models.inspection import OURS, REGISTRIES, deferred_names, public_name, unlisted
+from mesh_storage.models.undo_log import Writes
+from mesh_storage.orm import mutation_tracking
+from mesh_storage.orm.allowlist_types import has_fast_type
+from mesh_storage.orm.column_codecs import Values, reader, stored_type
+from mesh_storage.orm.criteria import Bound, Expressions, Query, Rows, kept
+from mesh_storage.orm.internal_names import internal
 from mesh_storage.postgres.statement import IDENTITIES, IdentitiesOf, Identity, Row, Statement
-from mesh_storage.statements import checks
-from mesh_storage.statements.loading import Loader
-from mesh_storage.statements.mapped.fast_types import has_fast_type
-from mesh_storage.statements.mapped.names import internal
-from mesh_storage.statements.mapped.queries import Bound, Expressions, Query, Rows, kept
-from mesh_storage.statements.mapped.values import Values, reader, stored_type
+from mesh_storage.tables import validation
+from mesh_storage.tables.row_loader import Loader
 
 M = TypeVar("M")
 _FIRST_KEY = internal("key", 0)
@@ -62,7 +62,9 @@ class Model(Generic[M]):
         self.checked_columns = {name for name, each in self.columns.items() if has_fast_type(each.type)}
         """The attributes whose values the library can check."""
         self._keys = [_values(f"{self.name}.{name}", self.columns[name], is_key=True) for name in self.keys]
-        self.documents = [name for name, each in self.columns.items() if documents.is_one(stored_type(each.type))]
+        self.documents = [
+            name for name, each in self.columns.items() if mutation_tracking.is_one(stored_type(each.type))
+        ]
         """The attributes whose values can be changed in place."""
         self.python_defaults = {name for name, each in self.columns.items() if _has_python_default(each)}
         generator = mapper.version_id_generator if mapper.version_id_col is not None else None
@@ -241,7 +243,7 @@ class Model(Generic[M]):
 
     def named(self, name: str, **others: str) -> Bound:
         """Return the statement that finds rows by their name, and by the values of other attributes."""
-        values = {"name": checks.text("name", name, 255), **others}
+        values = {"name": validation.text("name", name, 255), **others}
 
         def make() -> Query:
             return self.query(self.selected.where(*(self.columns[each] == sa.bindparam(each) for each in values)))
@@ -296,7 +298,9 @@ class Model(Generic[M]):
         return entity
 
     def _note_documents(self, entity: M) -> Callable[[], Any]:
-        return documents.note(entity, {name: documents.form(vars(entity).get(name)) for name in self.documents})
+        return mutation_tracking.note(
+            entity, {name: mutation_tracking.form(vars(entity).get(name)) for name in self.documents}
+        )
 
     def _lacks_computed(self, entity: M) -> None:
         """Let what a `column_property` computes raise where it was not read: it would be None."""
@@ -341,7 +345,7 @@ def _as_in_identity_map(kind: sa.types.TypeEngine[Any], sent: Any) -> Any:
 
 
 def _values(field: str, column: sa.Column[Any], *, is_key: bool = False) -> Values:
-    check = checks.of_key if is_key else checks.of_column
+    check = validation.of_key if is_key else validation.of_column
     is_json = isinstance(column.type, sa.JSON)
     return Values(field, column, check(field, column) if column in OURS and not is_json else None)
 

@@ -15,7 +15,7 @@ from sqlalchemy.dialects.postgresql import HSTORE
 from sqlalchemy.types import TypeEngine
 
 from mesh_storage.errors import InvalidInputError
-from mesh_storage.postgres.sizes import check_nested_size
+from mesh_storage.postgres.types.value_size import check_nested_size
 
 _STORED: dict[int, tuple[ref[Any], Mapping[str, bytes]]] = {}
 """By the `id` of each object that was read or written, and as long as it lives: the forms of its values then."""

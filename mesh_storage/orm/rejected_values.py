@@ -13,7 +13,7 @@ from typing import Any
 import psycopg
 
 from mesh_storage.errors import QUOTED, InvalidInputError
-from mesh_storage.statements.mapped.values import Values
+from mesh_storage.orm.column_codecs import Values
 
 _DATA_EXCEPTION = "22"
 

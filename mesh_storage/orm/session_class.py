@@ -11,7 +11,7 @@ from sqlalchemy import Engine
 from sqlalchemy.orm import Session, sessionmaker
 
 from mesh_storage.errors import InvalidInputError
-from mesh_storage.postgres.listeners import ALL_CALLS, DELETES, WRITES, Obstacles
+from mesh_storage.orm.listeners import ALL_CALLS, DELETES, WRITES, Obstacles
 
 if TYPE_CHECKING:  # importing it at run time would need greenlet
     from sqlalchemy.ext.asyncio import AsyncSession, async_sessionmaker

@@ -12,8 +12,8 @@ from sqlalchemy.orm import InstanceState, LoaderCriteriaOption, Mapper, ORMExecu
 from sqlalchemy.orm.attributes import instance_state
 from sqlalchemy.sql import visitors
 
-from mesh_storage.postgres.documents import differs, form, note
-from mesh_storage.postgres.reloading import reload_columns
+from mesh_storage.orm.bulk_refresh import reload_columns
+from mesh_storage.orm.mutation_tracking import differs, form, note
 from mesh_storage.postgres.statement import IDENTITIES, Identity, Parameters, Row, Statement
 
 _FEW = 1000

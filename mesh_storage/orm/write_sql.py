@@ -10,13 +10,13 @@ from zlib import crc32
 import sqlalchemy as sa
 from sqlalchemy.dialects.postgresql import insert
 
-from mesh_storage.models.mapping import OURS
+from mesh_storage.models.inspection import OURS
+from mesh_storage.orm.column_codecs import NUMBER, dialect, numbered_rows
+from mesh_storage.orm.column_defaults import Columns, Names
+from mesh_storage.orm.criteria import Bound, Expressions, Query, kept, with_arrays
+from mesh_storage.orm.internal_names import internal
+from mesh_storage.orm.model_info import Model
 from mesh_storage.postgres.statement import IDENTITIES, Row, Statement
-from mesh_storage.statements.mapped.columns import Columns, Names
-from mesh_storage.statements.mapped.model import Model
-from mesh_storage.statements.mapped.names import internal
-from mesh_storage.statements.mapped.queries import Bound, Expressions, Query, kept, with_arrays
-from mesh_storage.statements.mapped.values import NUMBER, dialect, numbered_rows
 
 Sent: TypeAlias = dict[str, Any]
 """The values of an object as they are sent, by the names of its attributes."""

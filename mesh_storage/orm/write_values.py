@@ -15,16 +15,16 @@ from sqlalchemy.orm.attributes import set_committed_value
 
 from mesh_storage.errors import InvalidInputError
 from mesh_storage.models.base import Base
-from mesh_storage.models.mapping import unlisted
-from mesh_storage.models.writes import Writes, mark_written
-from mesh_storage.postgres import documents
-from mesh_storage.postgres.sizes import check_nested_size
-from mesh_storage.statements import checks
-from mesh_storage.statements.aggregates import attributes_of, values_of
-from mesh_storage.statements.mapped.columns import Columns, Names
-from mesh_storage.statements.mapped.model import M, Model
-from mesh_storage.statements.mapped.values import is_sql
-from mesh_storage.statements.mapped.writing import Sent, Writing
+from mesh_storage.models.inspection import unlisted
+from mesh_storage.models.undo_log import Writes, mark_written
+from mesh_storage.orm import mutation_tracking
+from mesh_storage.orm.column_codecs import is_sql
+from mesh_storage.orm.column_defaults import Columns, Names
+from mesh_storage.orm.model_info import M, Model
+from mesh_storage.orm.write_sql import Sent, Writing
+from mesh_storage.postgres.types.value_size import check_nested_size
+from mesh_storage.tables import validation
+from mesh_storage.tables.sql import attributes_of, values_of
 
 T = TypeVar("T")
 _STATE = "_sa_instance_state"
@@ -87,7 +87,7 @@ class Objects(Generic[M]):
             raise InvalidInputError(f"entities must not contain the same {model.name} twice", field="entities")
         if len(held) > 1:
             for name in self._unbounded:
-                checks.check_total_size(model.values[name].field, values_of(name, held))
+                validation.check_total_size(model.values[name].field, values_of(name, held))
             for name in model.documents:
                 check_nested_size(values_of(name, held), model.values[name].field)
         if not issubclass(model.model, Base) and any(sa.inspect(each).obj() is not each for each in entities):
@@ -196,7 +196,7 @@ class Objects(Generic[M]):
         changed = {
             name for name in state.committed_state.keys() - columns.ours if state.attrs[name].history.has_changes()
         }
-        changed = changed.union(documents.changed(entity, model.documents)) if state.has_identity else set(held)
+        changed = changed.union(mutation_tracking.changed(entity, model.documents)) if state.has_identity else set(held)
         if state.has_identity and (moved := changed.intersection(model.keys) - columns.ours):
             field = f"{model.name}.{min(moved)}"
             raise InvalidInputError(f"{field} was changed, by which update finds the row; use uow.session", field=field)
@@ -327,7 +327,7 @@ class Objects(Generic[M]):
         try:
             return list(map(send, held))
         except InvalidInputError:  # a key of a service's may be a secret
-            checks.raise_first(send, held, held if self.columns.ours and len(held) > 1 else ())
+            validation.raise_first(send, held, held if self.columns.ours and len(held) > 1 else ())
             raise
 
 

@@ -24,7 +24,7 @@ from psycopg.abc import PQGen
 from psycopg.pq.abc import PGconn
 from psycopg.waiting import WAIT_W, Ready
 
-from mesh_storage.postgres.connecting import in_thread
+from mesh_storage.postgres.connect.multihost import in_thread
 
 T = TypeVar("T")
 

@@ -11,8 +11,9 @@ from psycopg.adapt import Transformer
 from psycopg.pq import ExecStatus
 from psycopg.pq.abc import PGconn, PGresult
 
-from mesh_storage.postgres import clock, timestamps
 from mesh_storage.postgres.statement import Row, Statement
+from mesh_storage.postgres.types import timestamps
+from mesh_storage.util import clock
 
 CAN_CLOSE = capabilities.has_send_close_prepared()
 PLAN_LIFE_S = 60.0 if CAN_CLOSE else math.inf

@@ -11,7 +11,7 @@ from dataclasses import dataclass
 from datetime import UTC, datetime
 from typing import NamedTuple
 
-from mesh_storage.postgres import clock
+from mesh_storage.util import clock
 
 BEGINNING = datetime.min.replace(tzinfo=UTC)
 _FROM_THE_BEGINNING_S = 0.25

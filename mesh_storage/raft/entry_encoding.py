@@ -9,11 +9,11 @@ from typing import Any, NamedTuple
 
 from mesh_storage.errors import ConflictError, InvalidInputError
 from mesh_storage.models import JSON, LogEntry
-from mesh_storage.postgres import jsonb
-from mesh_storage.statements import checks
-from mesh_storage.statements.aggregates import values_of, written
+from mesh_storage.postgres.types import jsonb
+from mesh_storage.tables import validation
+from mesh_storage.tables.sql import values_of, written
 
-CHECK_TERM, CHECK_INDEX = checks.integer_check("LogEntry.term", 0), checks.integer_check("LogEntry.index", 1)
+CHECK_TERM, CHECK_INDEX = validation.integer_check("LogEntry.term", 0), validation.integer_check("LogEntry.index", 1)
 
 
 class NewEntries(NamedTuple):
@@ -72,7 +72,7 @@ def many(entries: Iterable[LogEntry | tuple[int, int, JSON]], after: int | None 
         ConflictError: An index does not follow the one before it, or a term is lower.
         InvalidInputError: One cannot be stored; names the field.
     """
-    listed = checks.many("entries", entries)
+    listed = validation.many("entries", entries)
     if not listed:
         return None
     terms, indexes, values = _columns(listed)
@@ -91,7 +91,7 @@ def _values(values: list[Any], indexes: Sequence[int] = ()) -> tuple[list[str], 
     if bytes not in map(type, values):
         texts, stored = written(values, "LogEntry.entry", indexes)
         return texts, [], stored
-    data = [checks.content("LogEntry.entry", value) if type(value) is bytes else None for value in values]
+    data = [validation.content("LogEntry.entry", value) if type(value) is bytes else None for value in values]
     texts, decoded = written([None if type(value) is bytes else value for value in values], "LogEntry.entry", indexes)
     return texts, data, [each if content is None else content for each, content in zip(decoded, data, strict=True)]
 

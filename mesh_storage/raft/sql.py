@@ -13,9 +13,9 @@ from __future__ import annotations
 import re
 
 from mesh_storage.postgres.statement import Identity, Parameters, Statement
-from mesh_storage.statements import checks
-from mesh_storage.statements.aggregates import MOMENT
-from mesh_storage.statements.hard_state import StoredState
+from mesh_storage.raft.types import StoredState
+from mesh_storage.tables import validation
+from mesh_storage.tables.sql import MOMENT
 
 _TYPES = {
     **dict.fromkeys(("group", "vote", "text"), "text"),
@@ -24,7 +24,7 @@ _TYPES = {
     "texts": "text[]",
     "data": "bytea[]",
 }
-_LAST = checks.INT64_MAX
+_LAST = validation.INT64_MAX
 _NAMES = StoredState._fields[1:-1]
 _STATE = ", ".join(_NAMES)
 STEP = 1_000

@@ -1,4 +1,4 @@
-"""The schema of a database: revisions, deployment, and the adoption of databases of the earlier Go service."""
+"""Schema management: deployment, downgrades, roles, repair, Citus distribution and application migrations."""
 
 from mesh_storage.schema.deploy import (
     alembic_config,
@@ -15,11 +15,11 @@ from mesh_storage.schema.deploy import (
 )
 from mesh_storage.schema.distribution import Distribution, distribute
 from mesh_storage.schema.downgrading import downgrade
-from mesh_storage.schema.environment import run_migrations
 from mesh_storage.schema.integrity import repair
-from mesh_storage.schema.own_changes import unwatch_table, watch_table
+from mesh_storage.schema.migrations.app_env import run_migrations
 from mesh_storage.schema.roles import grants
-from mesh_storage.schema.tables import include_object
+from mesh_storage.schema.table_lookup import include_object
+from mesh_storage.schema.triggers.app_tables import unwatch_table, watch_table
 
 __all__ = [
     "Distribution",

@@ -11,16 +11,17 @@ import psycopg
 import sqlalchemy
 import sqlalchemy.exc
 
-from mesh_storage import environments
 from mesh_storage.errors import ConfigurationError, MeshStorageError, SchemaMismatchError, UnavailableError, translate
-from mesh_storage.postgres import presets
-from mesh_storage.postgres.server import Server
-from mesh_storage.postgres.transaction_options import BEGIN
-from mesh_storage.sanitizing import hidden
-from mesh_storage.schema import privileges, tables
-from mesh_storage.schema.queries import Connection, is_permission_denied
+from mesh_storage.models import alembic_hooks
+from mesh_storage.postgres.connect import session_settings
+from mesh_storage.postgres.connect.target import Server
+from mesh_storage.postgres.transaction.options import BEGIN
+from mesh_storage.schema import table_lookup
+from mesh_storage.schema.privileges import required as required_privileges
+from mesh_storage.schema.sql_helpers import Connection, is_permission_denied
+from mesh_storage.sync.bootstrap import check_session, opened, require_session
 from mesh_storage.sync.postgres import engine
-from mesh_storage.sync.server import check_session, opened, require_session
+from mesh_storage.util.redaction import hidden
 
 if TYPE_CHECKING:
     from alembic.config import Config
@@ -54,7 +55,7 @@ def head() -> str:
 
 def current(connection: sqlalchemy.Connection) -> str | None:
     """Return the revision of a database, or None if the schema was never deployed."""
-    return tables.locate(connection).revision
+    return table_lookup.locate(connection).revision
 
 
 def examine(connection: sqlalchemy.Connection) -> tuple[str | None, tuple[str, ...]]:
@@ -63,10 +64,10 @@ def examine(connection: sqlalchemy.Connection) -> tuple[str | None, tuple[str, .
     return location.revision, missing
 
 
-def locate(connection: sqlalchemy.Connection) -> tuple[tables.Location, tuple[str, ...]]:
+def locate(connection: sqlalchemy.Connection) -> tuple[table_lookup.Location, tuple[str, ...]]:
     """Return where the tables are, and the privileges on them that a service needs and this role lacks."""
-    location = tables.locate(connection)
-    return location, privileges.missing(connection, location.tables)
+    location = table_lookup.locate(connection)
+    return location, required_privileges.missing(connection, location.tables)
 
 
 def fits(revision: str | None, oldest_release: str | None = None) -> bool:
@@ -102,9 +103,9 @@ def check(revision: str | None, oldest_release: str | None = None) -> None:
     )
 
 
-def locate_complete(connection: Connection) -> tables.Location:
+def locate_complete(connection: Connection) -> table_lookup.Location:
     """Return where the tables are; raise `SchemaMismatchError` unless all of them are there, at the head revision."""
-    location = tables.locate(connection)
+    location = table_lookup.locate(connection)
     check(location.revision)
     if location.missing:
         raise SchemaMismatchError(f"tables of the schema are missing: {', '.join(location.missing)}")
@@ -128,8 +129,8 @@ def ensure(server: Server) -> Server:
                 connection.execute(b"; ".join(begin))
             else:
                 check_session(connection, server)
-            wrong = {name for (name,) in connection.execute(presets.UNSAFE)}
-            location = tables.locate(connection)
+            wrong = {name for (name,) in connection.execute(session_settings.UNSAFE)}
+            location = table_lookup.locate(connection)
     except psycopg.Error as error:
         translated = translate(error)
         if isinstance(error, psycopg.errors.QueryCanceled):  # by a server that stood still, or by its operator
@@ -151,7 +152,7 @@ def alembic_config(connect: dict[str, object] | None = None) -> Config:
     """Return Alembic's configuration for the packaged migrations and the database of these connect arguments."""
     from alembic.config import Config
 
-    environments.register()
+    alembic_hooks.register()
     config = Config()
     config.set_main_option("script_location", str(script_location()).replace("%", "%%"))
     config.set_main_option("path_separator", "os")

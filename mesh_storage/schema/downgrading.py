@@ -8,12 +8,13 @@ from contextlib import suppress
 import psycopg
 
 from mesh_storage.errors import ConflictError, InvalidInputError
-from mesh_storage.postgres.server import Server
-from mesh_storage.sanitizing import hidden
-from mesh_storage.schema import deploy, releases, tables
-from mesh_storage.schema.queries import Driver, translated, value
+from mesh_storage.postgres.connect.target import Server
+from mesh_storage.schema import deploy, table_lookup
+from mesh_storage.schema.migrations import compatibility
+from mesh_storage.schema.sql_helpers import Driver, translated, value
+from mesh_storage.sync.bootstrap import opened, require_session
 from mesh_storage.sync.postgres import engine
-from mesh_storage.sync.server import opened, require_session
+from mesh_storage.util.redaction import hidden
 
 BASE = "base"
 """Before the first revision."""
@@ -52,7 +53,7 @@ def downgrade_server(revision: str, server: Server, *, discard: bool) -> str:
     if revision not in (BASE, *known):
         raise InvalidInputError(f"there is no revision {revision!r}, only {', '.join(known)}, {BASE}", field="revision")
     with translated(), engine.connect(server.connect) as connection:
-        current = tables.locate(connection).revision
+        current = table_lookup.locate(connection).revision
         if current not in known:
             deploy.check(current)
         assert current is not None, "no schema does not fit"
@@ -72,7 +73,7 @@ def downgrade_server(revision: str, server: Server, *, discard: bool) -> str:
 def _lost(connection: Driver, reverted: Sequence[str]) -> Iterator[str]:
     """Yield what a database has that it has not without these revisions, with the number of each."""
     for revision in reversed(reverted):
-        for name, query in releases.lost_by_downgrade(revision).items():
+        for name, query in compatibility.lost_by_downgrade(revision).items():
             # A downgrade may have been interrupted after it had dropped that.
             with suppress(psycopg.errors.UndefinedTable, psycopg.errors.UndefinedColumn):
                 if number := value(connection, query):

@@ -8,47 +8,57 @@ import logging
 import psycopg
 
 from mesh_storage.errors import ConfigurationError
-from mesh_storage.postgres.server import Server
-from mesh_storage.sanitizing import hidden
-from mesh_storage.schema import changes, deploy, migrator, own_changes, tables
-from mesh_storage.schema.queries import execute, quoted, translated, value
-from mesh_storage.sync.server import opened, require_session
+from mesh_storage.postgres.connect.target import Server
+from mesh_storage.schema import deploy, table_lookup
+from mesh_storage.schema.migrations import runner
+from mesh_storage.schema.sql_helpers import execute, quoted, translated, value
+from mesh_storage.schema.triggers import app_tables as app_triggers
+from mesh_storage.schema.triggers import library_tables as library_triggers
+from mesh_storage.sync.bootstrap import opened, require_session
+from mesh_storage.util.redaction import hidden
 
 logger = logging.getLogger("mesh_storage")
 
 _EXPECTED = ", ".join(
     f"('{name}', '{table}', '{enabled}')"
-    for enabled, triggers in (("A", changes.ALWAYS), ("A", changes.OF_NODE_STATES), ("R", changes.REPLICA))
+    for enabled, triggers in (
+        ("A", library_triggers.ALWAYS),
+        ("A", library_triggers.OF_NODE_STATES),
+        ("R", library_triggers.REPLICA),
+    )
     for name, table in triggers.items()
 )
 _LOCK = "LOCK TABLE {} IN SHARE ROW EXCLUSIVE MODE"
 _STEPS = (
     # First, since numbers may be given again until then.
-    (f"CREATE SEQUENCE IF NOT EXISTS {changes.SEQUENCE} AS bigint", changes.renew(changes.SEQUENCE)),
-    (changes.renew(changes.DELIVERIES_SEQUENCE),),
-    tuple(changes.functions()),
-    *((_LOCK.format(table), *changes.triggers(table)) for table in changes.TRIGGERED),
-    (_LOCK.format(changes.NODE_STATES), *changes.triggers_of_lost_nodes()),
-    (own_changes.REPAIR,),
+    (
+        f"CREATE SEQUENCE IF NOT EXISTS {library_triggers.SEQUENCE} AS bigint",
+        library_triggers.renew(library_triggers.SEQUENCE),
+    ),
+    (library_triggers.renew(library_triggers.DELIVERIES_SEQUENCE),),
+    tuple(library_triggers.functions()),
+    *((_LOCK.format(table), *library_triggers.triggers(table)) for table in library_triggers.TRIGGERED),
+    (_LOCK.format(library_triggers.NODE_STATES), *library_triggers.triggers_of_lost_nodes()),
+    (app_triggers.REPAIR,),
     # Last: what was not logged until then is committed by now, since each table was locked.
-    (f"INSERT INTO {tables.EPOCH} DEFAULT VALUES ON CONFLICT DO NOTHING", *changes.INVALIDATE_CURSORS),
+    (f"INSERT INTO {table_lookup.EPOCH} DEFAULT VALUES ON CONFLICT DO NOTHING", *library_triggers.INVALIDATE_CURSORS),
 )
 """The transactions of a repair; no two tables that services write are locked at once."""
 BROKEN = f"""
     ARRAY(
         SELECT concat('trigger ', name, ' on ', relation)
         FROM (VALUES {_EXPECTED}) AS expected (name, relation, enabled)
-        WHERE NOT {changes.DISTRIBUTED} AND NOT EXISTS (
+        WHERE NOT {library_triggers.DISTRIBUTED} AND NOT EXISTS (
             SELECT FROM pg_trigger WHERE tgrelid = to_regclass(relation) AND tgname = name AND tgenabled = enabled
         )
-        UNION ALL SELECT 'sequence {changes.SEQUENCE}' WHERE to_regclass('{changes.SEQUENCE}') IS NULL
-        UNION ALL SELECT DISTINCT 'privilege of ' || quote_ident(pg_get_userbyid(proowner)) || ' on {changes.SEQUENCE}'
+        UNION ALL SELECT 'sequence {library_triggers.SEQUENCE}' WHERE to_regclass('{library_triggers.SEQUENCE}') IS NULL
+        UNION ALL SELECT DISTINCT 'privilege of ' || quote_ident(pg_get_userbyid(proowner)) || ' on {library_triggers.SEQUENCE}'
         FROM pg_trigger JOIN pg_proc ON pg_proc.oid = tgfoid
         WHERE tgrelid = to_regclass('mesh_state') AND tgname = 'mesh_state_version'
-        AND NOT has_sequence_privilege(proowner, to_regclass('{changes.SEQUENCE}')::oid, 'USAGE')
-        UNION ALL SELECT 'row in {tables.EPOCH}'
-        WHERE NOT {changes.DISTRIBUTED} AND pg_relation_size(to_regclass('{tables.EPOCH}')) = 0
-        UNION ALL {own_changes.BROKEN}
+        AND NOT has_sequence_privilege(proowner, to_regclass('{library_triggers.SEQUENCE}')::oid, 'USAGE')
+        UNION ALL SELECT 'row in {table_lookup.EPOCH}'
+        WHERE NOT {library_triggers.DISTRIBUTED} AND pg_relation_size(to_regclass('{table_lookup.EPOCH}')) = 0
+        UNION ALL {app_triggers.BROKEN}
         ORDER BY 1
     )
 """
@@ -79,7 +89,7 @@ def repair(url: str | None = None) -> tuple[str, ...]:
 
 def repair_server(server: Server) -> tuple[str, ...]:
     require_session(server)
-    with translated(), migrator.migration_lock(server.connect), migrator.connect(server.connect) as connection:
+    with translated(), runner.migration_lock(server.connect), runner.connect(server.connect) as connection:
 
         def carry_out(step: tuple[str, ...]) -> None:
             with connection.transaction():
@@ -89,7 +99,7 @@ def repair_server(server: Server) -> tuple[str, ...]:
             execute(connection, f"SET search_path TO {quoted(deploy.locate_complete(connection).namespace)}")
             broken = tuple(value(connection, f"SELECT {BROKEN}"))
             for step in _STEPS:
-                migrator.retry_while_locked(functools.partial(carry_out, step))
+                runner.retry_while_locked(functools.partial(carry_out, step))
         except psycopg.errors.InsufficientPrivilege as error:
             raise ConfigurationError(
                 "only the owner of the tables may repair them, who must own their sequences too: connect by that role"

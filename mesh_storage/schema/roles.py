@@ -7,14 +7,16 @@ from collections.abc import Iterable
 
 from mesh_storage.errors import InvalidInputError
 from mesh_storage.models import Base
-from mesh_storage.postgres.server import Server
-from mesh_storage.sanitizing import hidden
-from mesh_storage.schema import deploy, privileges, service_tables
-from mesh_storage.schema.queries import Driver, execute, translated
-from mesh_storage.schema.rights import Relations, Role
-from mesh_storage.schema.tables import FORMER_VERSION_TABLE, locate
+from mesh_storage.postgres.connect.target import Server
+from mesh_storage.schema import deploy
+from mesh_storage.schema.privileges import app_tables
+from mesh_storage.schema.privileges import required as required_privileges
+from mesh_storage.schema.privileges.diff import Relations, Role
+from mesh_storage.schema.sql_helpers import Driver, execute, translated
+from mesh_storage.schema.table_lookup import FORMER_VERSION_TABLE, locate
+from mesh_storage.sync.bootstrap import opened, require_session
 from mesh_storage.sync.postgres import engine
-from mesh_storage.sync.server import opened, require_session
+from mesh_storage.util.redaction import hidden
 
 logger = logging.getLogger("mesh_storage")
 
@@ -75,15 +77,19 @@ def grants_on(
         raise InvalidInputError("name the role of a service, of a reader, or of maintenance", field="service")
     if service is not None and service == reader:
         raise InvalidInputError("a service and a reader need roles of their own", field="reader")
-    kinds = ((privileges.SERVICE, service), (privileges.READER, reader), (privileges.MAINTAINER, maintainer))
+    kinds = (
+        (required_privileges.SERVICE, service),
+        (required_privileges.READER, reader),
+        (required_privileges.MAINTAINER, maintainer),
+    )
     require_session(server)
     with translated(), engine.connect(server.connect) as connection:
         location = locate(connection)
         deploy.check(location.revision)
-        relations = Relations.find(connection, location.namespace, service_tables.names_in(Base.metadata), [*tables])
+        relations = Relations.find(connection, location.namespace, app_tables.names_in(Base.metadata), [*tables])
         roles: list[Role] = []
         for name in names:
-            needed = privileges.together(*(kind for kind, holder in kinds if holder == name))
+            needed = required_privileges.together(*(kind for kind, holder in kinds if holder == name))
             roles.append(Role(connection, relations, name, needed, writes={reader: False, service: True}.get(name)))
         statements = tuple(statement for role in roles for statement in role.statements())
         if apply:
@@ -118,8 +124,8 @@ def _apply(connection: Driver, names: list[str], roles: list[Role], statements: 
 
 def _warn_of_unnamed_tables(connection: Driver, service: str) -> None:
     """Log that there are migrations of the service's own, but nobody has said on which tables it needs something."""
-    for _, name, oid, _ in service_tables.named(connection, [FORMER_VERSION_TABLE]):
-        if privileges.missing(connection, {name: oid}, {name: ("SELECT",)}, service):
+    for _, name, oid, _ in app_tables.named(connection, [FORMER_VERSION_TABLE]):
+        if required_privileges.missing(connection, {name: oid}, {name: ("SELECT",)}, service):
             logger.warning(
                 "%s was granted nothing on tables of the service's own, whose revision is in %s: name them by --table",
                 service,

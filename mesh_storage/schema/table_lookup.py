@@ -13,7 +13,7 @@ import sqlalchemy
 import sqlalchemy.exc
 
 from mesh_storage.errors import ConfigurationError, SchemaMismatchError
-from mesh_storage.schema.queries import Connection, column, literals, quoted, rows
+from mesh_storage.schema.sql_helpers import Connection, column, literals, quoted, rows
 
 SINCE: Mapping[str, str] = {
     "mesh": "0001",

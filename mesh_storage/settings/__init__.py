@@ -1,4 +1,4 @@
-"""Settings: where the database is and how to connect to it."""
+"""The `Settings` class, and how its values are read from the environment and from `.env` files."""
 
 from __future__ import annotations
 
@@ -10,8 +10,8 @@ from pydantic import Field, SecretStr, ValidationError, ValidationInfo, field_va
 from pydantic_core import PydanticCustomError
 from pydantic_settings import BaseSettings, PydanticBaseSettingsSource, SettingsConfigDict
 
-from mesh_storage import variables
 from mesh_storage.errors import ConfigurationError, InvalidInputError
+from mesh_storage.settings import env_vars
 
 Seconds = Annotated[float, Field(ge=0, le=86_400, allow_inf_nan=False)]
 """A time limit, in seconds: from 0 to a day."""
@@ -36,12 +36,12 @@ class _Checked(BaseSettings):
 
     def __init__(self, **values: Any) -> None:
         known = set(type(self).model_fields)
-        problem = variables.unknown(values, known)
+        problem = env_vars.unknown(values, known)
         if problem is None:
             prefix = values.get("_env_prefix", ENV_PREFIX).upper()
             files = values.pop("_env_file", type(self).model_config.get("env_file"))
             try:
-                merged: dict[str, Any] = {**variables.read(known, prefix, files), **values}
+                merged: dict[str, Any] = {**env_vars.read(known, prefix, files), **values}
                 super().__init__(**merged, _env_file=None)
             except ConfigurationError as error:
                 problem = str(error)

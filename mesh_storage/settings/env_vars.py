@@ -10,7 +10,7 @@ from collections.abc import Collection, Iterable, Sequence
 from functools import cache
 from pathlib import Path
 
-from mesh_storage import env_file
+from mesh_storage.settings import env_file
 
 logger = logging.getLogger("mesh_storage")
 

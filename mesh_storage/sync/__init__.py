@@ -1,1 +1,4 @@
-"""The blocking side: derived from `mesh_storage.aio` by `make sync`, but for what threads and tasks do differently."""
+"""The sync API, generated from `mesh_storage.aio` by `make generate`.
+
+A module without the "Do not edit" header is written by hand, because threads and tasks differ there.
+"""

@@ -9,13 +9,17 @@ from typing import TYPE_CHECKING, Any
 
 import psycopg
 
-from mesh_storage import variables
 from mesh_storage.errors import ConfigurationError
-from mesh_storage.postgres import presets
-from mesh_storage.postgres.arguments import connect_arguments, local_parameters, replica_arguments, session_arguments
-from mesh_storage.postgres.server import Server
-from mesh_storage.postgres.url import split_scheme
-from mesh_storage.settings import Settings, settings_of
+from mesh_storage.postgres.connect import session_settings
+from mesh_storage.postgres.connect.conninfo import (
+    connect_arguments,
+    local_parameters,
+    replica_arguments,
+    session_arguments,
+)
+from mesh_storage.postgres.connect.target import Server
+from mesh_storage.postgres.connect.url import split_scheme
+from mesh_storage.settings import Settings, env_vars, settings_of
 from mesh_storage.sync.postgres import engine
 
 if TYPE_CHECKING:  # imported on demand
@@ -64,7 +68,7 @@ def check_session(connection: psycopg.Connection[Any], server: Server) -> None:
 
     Only one that ignores our options lets us connect. In session mode, this is all that it does.
     """
-    if not server.connect.get("options") or connection.execute(presets.OPTIONS_ARRIVED).fetchone() == (True,):
+    if not server.connect.get("options") or connection.execute(session_settings.OPTIONS_ARRIVED).fetchone() == (True,):
         return
     with suppress(psycopg.OperationalError), engine.connect(server.connect) as other:
         other.response_timeout = _PATIENCE_S  # if each has a session, there may be none left for this one
@@ -112,7 +116,7 @@ def _open_embedded(settings: Settings, *, create: bool, space: int) -> EmbeddedS
         if rest not in ("", "//"):
             raise ConfigurationError("invalid setting 'url': nothing may follow memory:; use embedded: with a path")
         return EmbeddedServer.temporary(space=space)
-    if settings.url is None and (misnamed := variables.misnamed_url(Settings.model_fields, "MESH_STORAGE_")):
+    if settings.url is None and (misnamed := env_vars.misnamed_url(Settings.model_fields, "MESH_STORAGE_")):
         raise ConfigurationError(f"'{misnamed}' has the URL of a server, but is no setting: name it MESH_STORAGE_URL")
     if settings.url is None and create and not (home := default_home()).exists():
         logger.warning(

@@ -6,8 +6,8 @@ import inspect
 import operator
 from collections.abc import Callable
 
-from mesh_storage.callables import check_arguments, check_function, is_function
 from mesh_storage.errors import InvalidInputError
+from mesh_storage.util.callbacks import check_arguments, check_function, is_function
 
 call_work = call_handler = operator.call
 

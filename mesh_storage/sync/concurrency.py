@@ -1,4 +1,4 @@
-"""Direct calls on the sync side, in place of the functions of `mesh_storage/aio/postgres/concurrency.py`."""
+"""Direct calls on the sync side, in place of the functions of `mesh_storage/aio/concurrency.py`."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from weakref import WeakMethod
 
 from sqlalchemy.orm import Session
 
-from mesh_storage.postgres.connecting import in_thread
+from mesh_storage.postgres.connect.multihost import in_thread
 
 P = ParamSpec("P")
 S = TypeVar("S")

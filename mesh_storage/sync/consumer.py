@@ -12,22 +12,22 @@ from datetime import timedelta
 from typing import TypeVar
 from weakref import WeakMethod
 
-from mesh_storage.callables import check_done
 from mesh_storage.errors import ClosedError, ConflictError, InvalidInputError, MeshStorageError, SerializationError
-from mesh_storage.postgres import clock
-from mesh_storage.postgres.outage import ConsumingOutage, DependencyOutage, is_transient
-from mesh_storage.postgres.retry import Retry
-from mesh_storage.postgres.transaction_options import TransactionOptions
-from mesh_storage.statements.consuming import ConsumeOptions, log_failed, log_lost, reason_of
-from mesh_storage.statements.deliveries import Delivery
-from mesh_storage.sync.handlers import call_handler
-from mesh_storage.sync.postgres.concurrency import Repeated, run_gracefully
+from mesh_storage.messaging.consumer_options import ConsumeOptions, log_failed, log_lost, reason_of
+from mesh_storage.messaging.types import Delivery
+from mesh_storage.postgres.transaction.options import TransactionOptions
+from mesh_storage.postgres.transaction.outage import ConsumingOutage, DependencyOutage, is_transient
+from mesh_storage.postgres.transaction.retry import Retry
+from mesh_storage.sync.callbacks import call_handler
+from mesh_storage.sync.concurrency import Repeated, run_gracefully
+from mesh_storage.sync.postgres.commit_poller import Waiter, sleep_unless
 from mesh_storage.sync.postgres.pool import Pool
-from mesh_storage.sync.postgres.pulse import Waiter, sleep_unless
 from mesh_storage.sync.postgres.transaction import Transaction
-from mesh_storage.sync.repositories.runtime.worker_deliveries import WorkerDeliveries
-from mesh_storage.sync.scope import Scope
+from mesh_storage.sync.repositories.consumer_queue import WorkerDeliveries
 from mesh_storage.sync.unit_of_work import UnitOfWork
+from mesh_storage.sync.unit_of_work_context import Scope
+from mesh_storage.util import clock
+from mesh_storage.util.callbacks import check_done
 
 logger = logging.getLogger("mesh_storage")
 

@@ -11,10 +11,10 @@ from functools import partial
 from mesh_storage import health, schema
 from mesh_storage.errors import ClosedError, MeshStorageError
 from mesh_storage.health import Health
-from mesh_storage.postgres.transaction_options import TransactionOptions
-from mesh_storage.postgres.wal import ServerState
+from mesh_storage.postgres.replication.wal import ServerState
+from mesh_storage.postgres.transaction.options import TransactionOptions
 from mesh_storage.schema.deploy import locate
-from mesh_storage.sync.postgres.concurrency import call_sqlalchemy, together
+from mesh_storage.sync.concurrency import call_sqlalchemy, together
 from mesh_storage.sync.postgres.pool import Pool
 from mesh_storage.sync.postgres.replicas import Replica
 

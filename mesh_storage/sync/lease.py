@@ -11,19 +11,19 @@ from typing import Self
 from weakref import WeakMethod
 
 from mesh_storage.errors import ClosedError, ConflictError, InvalidInputError, MeshStorageError, StorageTimeoutError
+from mesh_storage.kv.lease_timer import LeaseTerm
 from mesh_storage.models import StateEntry
-from mesh_storage.postgres.clock import now
-from mesh_storage.postgres.durations import CENTURY_S, YEAR_S, Duration, check_duration, check_seconds
-from mesh_storage.postgres.fence import Fence
-from mesh_storage.postgres.lease_term import LeaseTerm
-from mesh_storage.postgres.outage import is_away_or_slow
-from mesh_storage.postgres.timestamps import LAST
-from mesh_storage.postgres.transaction_options import TransactionOptions
-from mesh_storage.statements import checks
-from mesh_storage.sync.postgres.concurrency import Repeated, uninterrupted
+from mesh_storage.postgres.transaction.fence import Fence
+from mesh_storage.postgres.transaction.options import TransactionOptions
+from mesh_storage.postgres.transaction.outage import is_away_or_slow
+from mesh_storage.postgres.types.timestamps import LAST
+from mesh_storage.sync.concurrency import Repeated, uninterrupted
+from mesh_storage.sync.postgres.commit_poller import Waiter
 from mesh_storage.sync.postgres.pool import Pool
-from mesh_storage.sync.postgres.pulse import Waiter
-from mesh_storage.sync.scope import Scope
+from mesh_storage.sync.unit_of_work_context import Scope
+from mesh_storage.tables import validation
+from mesh_storage.util.clock import now
+from mesh_storage.util.durations import CENTURY_S, YEAR_S, Duration, check_duration, check_seconds
 
 logger = logging.getLogger("mesh_storage")
 
@@ -46,8 +46,8 @@ class Lease:
     ) -> None:
         self._storage = storage  # keeps the bundled server running
         self._pool = pool
-        self._name = checks.text("name", name, _NAME_LENGTH)
-        self._holder = checks.content("holder", holder)
+        self._name = validation.text("name", name, _NAME_LENGTH)
+        self._holder = validation.content("holder", holder)
         self._ttl = check_duration("ttl", ttl, CENTURY_S, shortest=_SHORTEST_TTL_S)
         self._wait = None if wait is None else check_seconds("wait", wait, YEAR_S, shortest=0)
         self._term: LeaseTerm | None = None

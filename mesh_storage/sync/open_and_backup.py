@@ -6,9 +6,9 @@ from collections.abc import Callable
 from typing import TYPE_CHECKING, TypeVar
 
 from mesh_storage import schema
-from mesh_storage.postgres.server import Server
+from mesh_storage.postgres.connect.target import Server
 from mesh_storage.settings import Settings
-from mesh_storage.sync.server import open_server
+from mesh_storage.sync.bootstrap import open_server
 
 if TYPE_CHECKING:  # not imported at run time, so that only a backup pays for it
     from mesh_storage.backup import Report

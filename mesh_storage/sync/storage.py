@@ -11,38 +11,38 @@ from collections.abc import Callable, Generator, Iterable
 from functools import partial
 from typing import TYPE_CHECKING, Self
 
+from mesh_storage.changefeed.types import Batch, Watchable
 from mesh_storage.errors import InvalidInputError
 from mesh_storage.health import Health
-from mesh_storage.postgres.arguments import login
-from mesh_storage.postgres.durations import Duration
-from mesh_storage.postgres.limits import check_open
-from mesh_storage.postgres.server import Server
-from mesh_storage.postgres.session_class import SessionClass, SessionFactory
-from mesh_storage.postgres.url import as_url
-from mesh_storage.sanitizing import hidden
+from mesh_storage.messaging.consumer_options import ConsumeOptions, Stop
+from mesh_storage.messaging.types import LEASE, Delivery
+from mesh_storage.orm.session_class import SessionClass, SessionFactory
+from mesh_storage.postgres.connect.conninfo import login
+from mesh_storage.postgres.connect.target import Server
+from mesh_storage.postgres.connect.timeouts import check_open
+from mesh_storage.postgres.connect.url import as_url
 from mesh_storage.settings import Settings, settings_of
-from mesh_storage.statements.changes import Batch, Watchable
-from mesh_storage.statements.consuming import ConsumeOptions, Stop
-from mesh_storage.statements.deliveries import LEASE, Delivery
-from mesh_storage.sync.blocking import open_storage, run_with_progress
+from mesh_storage.sync.callbacks import check_handler
+from mesh_storage.sync.concurrency import call_blocking, run_to_end
+from mesh_storage.sync.concurrent_consumer import Crowd
 from mesh_storage.sync.consumer import Consumer
-from mesh_storage.sync.crowd import Crowd
-from mesh_storage.sync.handlers import check_handler
 from mesh_storage.sync.health import ask_health
 from mesh_storage.sync.lease import Lease
 from mesh_storage.sync.mirror import Mirror
-from mesh_storage.sync.postgres.concurrency import call_blocking, run_to_end
+from mesh_storage.sync.open_and_backup import open_storage, run_with_progress
 from mesh_storage.sync.postgres.pool import Pool
 from mesh_storage.sync.postgres.replicas import Replicas
 from mesh_storage.sync.transactions import Transactions
 from mesh_storage.sync.unit_of_work import UnitOfWork
 from mesh_storage.sync.watch import Watch
 from mesh_storage.telemetry import Telemetry
+from mesh_storage.util.durations import Duration
+from mesh_storage.util.redaction import hidden
 
 if TYPE_CHECKING:  # not imported at run time, so that only who uses them pays for them
     from mesh_storage.backup import Report
     from mesh_storage.backup.manifest import Manifest
-    from mesh_storage.sync.cache.cached import Cached
+    from mesh_storage.sync.cache.repositories import Cached
 
 logger = logging.getLogger("mesh_storage")
 
@@ -66,7 +66,7 @@ class MeshStorage(Transactions):
         self._server = server
         observed = None
         if telemetry is not None:
-            from mesh_storage.telemetry.observed import Observed
+            from mesh_storage.telemetry.pool_metrics import Observed
 
             observed = Observed(telemetry, server)
         pool = Pool(settings, server, observed, sessions or SessionFactory())
@@ -207,8 +207,8 @@ class MeshStorage(Transactions):
             ClosedError: The storage was closed.
         """
         check_open(closed=self._pool.closed)
-        from mesh_storage.sync.cache.cached import Cached
         from mesh_storage.sync.cache.reader import Reader
+        from mesh_storage.sync.cache.repositories import Cached
 
         cache = Cached(Reader(self, self._pool, redis_url, max_age=max_age, poll=poll))
         self._caches = [*(each for each in self._caches if not each.closed), cache]

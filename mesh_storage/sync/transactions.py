@@ -9,19 +9,19 @@ from collections.abc import Callable
 from contextlib import AbstractContextManager
 from typing import TypeVar
 
-from mesh_storage.callables import check_done
 from mesh_storage.errors import InvalidInputError, MeshStorageError
-from mesh_storage.postgres.durations import CENTURY_S, YEAR_S, Duration, check_duration, check_seconds
-from mesh_storage.postgres.replica_choice import ReplicaRequirements
-from mesh_storage.postgres.retry import Retry
-from mesh_storage.postgres.transaction_options import USUAL, Durability, Isolation, TransactionOptions
-from mesh_storage.statements.removal import CHANGES_KEPT, Maintained
-from mesh_storage.sync.handlers import call_work, check_work
+from mesh_storage.postgres.replication.routing import ReplicaRequirements
+from mesh_storage.postgres.transaction.options import USUAL, Durability, Isolation, TransactionOptions
+from mesh_storage.postgres.transaction.retry import Retry
+from mesh_storage.retention import CHANGES_KEPT, Maintained
+from mesh_storage.sync.callbacks import call_work, check_work
 from mesh_storage.sync.lease import Lease
 from mesh_storage.sync.postgres.pool import Pool
 from mesh_storage.sync.postgres.replicas import ReplicaReader, Replicas
-from mesh_storage.sync.scope import Scope
 from mesh_storage.sync.unit_of_work import UnitOfWork
+from mesh_storage.sync.unit_of_work_context import Scope
+from mesh_storage.util.callbacks import check_done
+from mesh_storage.util.durations import CENTURY_S, YEAR_S, Duration, check_duration, check_seconds
 
 T = TypeVar("T")
 

@@ -13,9 +13,9 @@ from sqlalchemy.orm import Session
 from mesh_storage.errors import InvalidInputError, MeshStorageError
 from mesh_storage.models import Mesh, Node, Route
 from mesh_storage.models.type_variables import MeshT, NodeT, RouteT
-from mesh_storage.statements.mapped.model import M, model_of
-from mesh_storage.sync.measured import Measured
-from mesh_storage.sync.postgres.concurrency import for_caller, uninterrupted
+from mesh_storage.orm.model_info import M, model_of
+from mesh_storage.sync.concurrency import for_caller, uninterrupted
+from mesh_storage.sync.instrumented_repository import Measured
 from mesh_storage.sync.postgres.savepoint import savepoint
 from mesh_storage.sync.postgres.session import session_of
 from mesh_storage.sync.postgres.transaction import Transaction
@@ -32,11 +32,11 @@ from mesh_storage.sync.repositories import (
     RuntimeConfigRepository,
     StateRepository,
 )
-from mesh_storage.sync.repositories.infrastructure.nodes import NodeModelRepository
 from mesh_storage.sync.repositories.maintenance import Maintenance
+from mesh_storage.sync.repositories.nodes import NodeModelRepository
 
 if TYPE_CHECKING:  # OpenTelemetry is an extra
-    from mesh_storage.telemetry.unit import UnitOfWorkSpan
+    from mesh_storage.telemetry.spans import UnitOfWorkSpan
 
 T = TypeVar("T")
 

@@ -10,7 +10,7 @@ from dataclasses import dataclass
 from typing import Any, Generic, TypeAlias, TypeVar
 
 from mesh_storage.errors import InvalidInputError
-from mesh_storage.statements import checks
+from mesh_storage.tables import validation
 
 T = TypeVar("T")
 
@@ -59,7 +59,7 @@ def decode(cursor: str, *shapes: tuple[type[str | int], ...]) -> Position:
         raise InvalidInputError("after must be the `next` attribute of a page of this listing", field="after")
     for value in position:
         if isinstance(value, str):
-            checks.text("after", value, empty=not shapes and len(position) > 1)
+            validation.text("after", value, empty=not shapes and len(position) > 1)
         elif value is not None:
-            checks.integer("after", value)
+            validation.integer("after", value)
     return position

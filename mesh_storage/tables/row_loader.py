@@ -17,9 +17,9 @@ from typing import Any, Generic, TypeVar
 from sqlalchemy.dialects.postgresql import JSONB
 
 from mesh_storage.models.base import Base
-from mesh_storage.models.mapping import attribute_names, columns_of, deferred_names, key_names, unlisted
-from mesh_storage.postgres import jsonb
+from mesh_storage.models.inspection import attribute_names, columns_of, deferred_names, key_names, unlisted
 from mesh_storage.postgres.statement import Row
+from mesh_storage.postgres.types import jsonb
 
 M = TypeVar("M", bound=Base)
 T = TypeVar("T")

@@ -12,12 +12,12 @@ from sqlalchemy.dialects.postgresql import JSONB
 
 from mesh_storage.errors import InvalidInputError
 from mesh_storage.models import JSON
-from mesh_storage.models.mapping import attribute_names, columns_of, table_of
-from mesh_storage.postgres import jsonb
-from mesh_storage.postgres.sizes import CallTooLargeError
+from mesh_storage.models.inspection import attribute_names, columns_of, table_of
 from mesh_storage.postgres.statement import Row, Statement
-from mesh_storage.statements import checks
-from mesh_storage.statements.loading import Loader, M
+from mesh_storage.postgres.types import jsonb
+from mesh_storage.postgres.types.value_size import CallTooLargeError
+from mesh_storage.tables import validation
+from mesh_storage.tables.row_loader import Loader, M
 
 # Not now(), which is the start of the transaction. As a subquery it is evaluated once, and Citus accepts it in UPDATE.
 MOMENT = "(SELECT clock_timestamp())"
@@ -37,7 +37,7 @@ class Aggregate(Generic[M]):
         self.names = attribute_names(model)
         key = self.table.primary_key.columns[0]
         self.key_name = self.names[self.stored.index(key)]
-        self.check_key = checks.of_key(f"{self.name}.{self.key_name}", key)
+        self.check_key = validation.of_key(f"{self.name}.{self.key_name}", key)
         rows = f"FROM {self.table.name} WHERE {key.name}"
         self.select = Statement(f"SELECT {self.columns} {rows} = :key")
         self.delete = Statement(f"DELETE {rows} = :key")
@@ -53,7 +53,7 @@ class Aggregate(Generic[M]):
 
     def attributes(self, field: str, entities: Iterable[M]) -> list[dict[str, Any]]:
         """Return the `__dict__` of each aggregate; raises as `attributes_of`."""
-        return attributes_of(self.model, field, checks.many(field, entities))
+        return attributes_of(self.model, field, validation.many(field, entities))
 
 
 class Entries(Aggregate[M]):
@@ -66,7 +66,7 @@ class Entries(Aggregate[M]):
         self._field = f"{self.name}.{self.names[1]}"
         is_json = isinstance(self.stored[1].type, JSONB)
         self._kind = "jsonb" if is_json else "bytea"
-        self._check_bytes = None if is_json else checks.of_column(self._field, self.stored[1])
+        self._check_bytes = None if is_json else validation.of_column(self._field, self.stored[1])
         replaced = f"{value} = excluded.{value}, updated_at = excluded.updated_at{also_replaced}"
         self._replacing = f"ON CONFLICT ({key}) DO UPDATE SET {replaced}"
         insert = f"INSERT INTO {self.table.name} AS entry ({key}, {value})"
@@ -133,7 +133,7 @@ def written(values: list[Any], field: str, owners: Sequence[object]) -> jsonb.Wr
     except CallTooLargeError:
         raise
     except InvalidInputError:
-        checks.raise_first(lambda value: jsonb.write([value], field), values, owners)
+        validation.raise_first(lambda value: jsonb.write([value], field), values, owners)
         raise
 
 

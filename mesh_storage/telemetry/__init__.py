@@ -1,4 +1,4 @@
-"""Telemetry: spans and metrics of a storage, for OpenTelemetry; see docs/telemetry.md for their names."""
+"""OpenTelemetry spans and metrics for a storage. docs/telemetry.md lists their names."""
 
 from __future__ import annotations
 

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from opentelemetry.util.types import AttributeValue
 
-from mesh_storage.postgres import presets
-from mesh_storage.postgres.server import Server
+from mesh_storage.postgres.connect import session_settings
+from mesh_storage.postgres.connect.target import Server
 
 _DEFAULT_PORT = "5432"
 
@@ -16,7 +16,7 @@ def of_database(server: Server) -> Attributes:
     """Return the attributes of a database, without asking the server."""
     attributes: Attributes = {"db.system.name": "postgresql"}
     if server.connect.get("dbname"):
-        path = presets.in_options(str(server.connect.get("options") or "")).get("search_path", "")
+        path = session_settings.in_options(str(server.connect.get("options") or "")).get("search_path", "")
         schema = path.partition(",")[0].strip(' "')  # of a tenant, beside others in the same database
         attributes["db.namespace"] = ".".join(filter(None, (str(server.connect["dbname"]), schema)))
     hosts = str(server.connect.get("host") or server.connect.get("hostaddr") or "").split(",")

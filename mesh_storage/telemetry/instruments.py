@@ -18,12 +18,12 @@ from opentelemetry.util.types import AttributeValue
 
 import mesh_storage
 from mesh_storage.telemetry.attributes import Attributes
-from mesh_storage.telemetry.statistics import GAUGES, Gauge
+from mesh_storage.telemetry.server_gauges import GAUGES, Gauge
 
 if TYPE_CHECKING:  # they tell us, and we look at them
     from mesh_storage.aio.postgres.pool import AsyncPool
     from mesh_storage.sync.postgres.pool import Pool
-    from mesh_storage.telemetry.observed import Observed
+    from mesh_storage.telemetry.pool_metrics import Observed
 
 K = TypeVar("K")
 V = TypeVar("V")

@@ -9,16 +9,16 @@ from weakref import WeakKeyDictionary
 from opentelemetry.trace import get_tracer
 
 import mesh_storage
-from mesh_storage.postgres import clock
-from mesh_storage.postgres.forks import renew_after_fork
-from mesh_storage.postgres.replica_choice import Reason
-from mesh_storage.postgres.retry import Retry
-from mesh_storage.postgres.server import Server
+from mesh_storage.postgres.connect.target import Server
+from mesh_storage.postgres.replication.routing import Reason
+from mesh_storage.postgres.transaction.retry import Retry
 from mesh_storage.telemetry import Telemetry
 from mesh_storage.telemetry.attributes import of_database, of_pool
 from mesh_storage.telemetry.instruments import SCOPE, Values, alive, instruments_of
-from mesh_storage.telemetry.statistics import Gauge, Statistics
-from mesh_storage.telemetry.unit import Operation, UnitOfWorkSpan
+from mesh_storage.telemetry.server_gauges import Gauge, Statistics
+from mesh_storage.telemetry.spans import Operation, UnitOfWorkSpan
+from mesh_storage.util import clock
+from mesh_storage.util.fork_safety import renew_after_fork
 
 if TYPE_CHECKING:  # they tell us, and we look at them
     from mesh_storage.aio.lease import AsyncLease

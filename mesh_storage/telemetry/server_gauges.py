@@ -12,12 +12,12 @@ import psycopg
 
 from mesh_storage.errors import MeshStorageError
 from mesh_storage.models import ConfigEntry, LogEntry, Mesh, Message, Node, NodeState, Route, RoutingEntry, StateEntry
-from mesh_storage.models.mapping import table_of
-from mesh_storage.postgres import clock
-from mesh_storage.postgres.engine import connect_before
-from mesh_storage.postgres.forks import keep_for_parent
+from mesh_storage.models.inspection import table_of
+from mesh_storage.postgres.connect.engine_options import connect_before
 from mesh_storage.sync.postgres import engine
-from mesh_storage.sync.postgres.timed import TimedConnection
+from mesh_storage.sync.postgres.deadline_connection import TimedConnection
+from mesh_storage.util import clock
+from mesh_storage.util.fork_safety import keep_for_parent
 
 logger = logging.getLogger("mesh_storage")
 

@@ -10,12 +10,12 @@ from opentelemetry import context, trace
 from opentelemetry.trace import SpanKind, StatusCode
 
 from mesh_storage.errors import MeshStorageError
-from mesh_storage.postgres.retry import Retry
+from mesh_storage.postgres.transaction.retry import Retry
 from mesh_storage.telemetry.attributes import Attributes, of_failure
-from mesh_storage.telemetry.statistics import COLLECTIONS
+from mesh_storage.telemetry.server_gauges import COLLECTIONS
 
 if TYPE_CHECKING:  # it begins each unit
-    from mesh_storage.telemetry.observed import Observed
+    from mesh_storage.telemetry.pool_metrics import Observed
 
 _SEVERAL = {"nodes.with_state": (COLLECTIONS["nodes"], COLLECTIONS["node_states"])}
 """The operations that concern more than the table of their repository."""

@@ -16,10 +16,10 @@ import psycopg
 from mesh_storage import schema
 from mesh_storage.embedded.server import EmbeddedServer
 from mesh_storage.errors import ConfigurationError, UnavailableError
-from mesh_storage.postgres.server import Server
-from mesh_storage.postgres.url import as_url, parse_url
+from mesh_storage.postgres.connect.target import Server
+from mesh_storage.postgres.connect.url import as_url, parse_url
 from mesh_storage.schema import distribution
-from mesh_storage.schema.queries import column, execute, quoted, rows, value
+from mesh_storage.schema.sql_helpers import column, execute, quoted, rows, value
 from mesh_storage.sync.postgres import engine
 
 _NAMES = "mesh_storage_test_"

@@ -7,12 +7,12 @@ import inspect
 from typing import Any
 
 import pytest
+from mesh_storage.aio.measured import STREAMS
 from opentelemetry import trace
 from pydantic import SecretStr
 
 from mesh_storage import SerializationError, Settings, UnavailableError, aio
 from mesh_storage.aio import AsyncConsensusLogRepository, AsyncMeshStorage, AsyncUnitOfWork
-from mesh_storage.aio.measured import STREAMS
 from tests.aio.conftest import Run, eventually, put
 from tests.given import message
 from tests.telemetry.recorder import Recorder

@@ -11,17 +11,17 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 from alembic import command
+from mesh_storage.postgres.server import Server
+from mesh_storage.schema.queries import column, execute, quoted, rows
+from mesh_storage.sync.server import open_server
 from psycopg.conninfo import conninfo_to_dict
 
 from mesh_storage import MeshStorage, Message, schema
 from mesh_storage.backup import client_tools
 from mesh_storage.backup.manifest import Manifest, _own_checksum
-from mesh_storage.postgres.server import Server
 from mesh_storage.schema import tables
-from mesh_storage.schema.queries import column, execute, quoted, rows
 from mesh_storage.settings import Settings
 from mesh_storage.sync.postgres import engine
-from mesh_storage.sync.server import open_server
 from mesh_storage.testing import (
     ConfigEntryFactory,
     Databases,

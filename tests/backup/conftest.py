@@ -11,9 +11,9 @@ from pathlib import Path
 
 import pytest
 from backup_help import SYSTEM_15, Saved, save, server_of, system_server
+from mesh_storage.postgres.server import Server
 
 from mesh_storage.embedded.server import EmbeddedServer
-from mesh_storage.postgres.server import Server
 from mesh_storage.testing import Databases
 
 

@@ -16,6 +16,7 @@ from typing import Any
 
 import pytest
 from backup_help import Saved, contents, definition, run, server_of, texts
+from mesh_storage.postgres.server import Server
 
 from mesh_storage import (
     ClosedError,
@@ -34,7 +35,6 @@ from mesh_storage.aio import AsyncMeshStorage
 from mesh_storage.backup import Progress, client_tools
 from mesh_storage.backup.manifest import Manifest
 from mesh_storage.models import Base
-from mesh_storage.postgres.server import Server
 from mesh_storage.sync.postgres import engine
 from mesh_storage.testing import Databases
 from tests.servers import PASSWORD

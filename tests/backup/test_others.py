@@ -10,9 +10,9 @@ from pathlib import Path
 import pytest
 from alembic import command
 from backup_help import Saved, contents, definition, downgrade, numbers, run, server_of, texts
+from mesh_storage.postgres.server import Server
 
 from mesh_storage import ConflictError, MeshStorage, backup, schema
-from mesh_storage.postgres.server import Server
 from mesh_storage.testing import Databases
 
 pytestmark = pytest.mark.slow

@@ -12,13 +12,13 @@ from pathlib import Path
 
 import pytest
 from backup_help import definition, run, server_of, texts
+from mesh_storage.postgres.server import Server
 from sqlalchemy import text
 
 from mesh_storage import ConfigurationError, ConflictError, InvalidInputError, MeshStorage, Node, Settings, backup
 from mesh_storage.aio import AsyncMeshStorage
 from mesh_storage.backup.manifest import Manifest
 from mesh_storage.cli import Exit, main
-from mesh_storage.postgres.server import Server
 from mesh_storage.schema import roles
 from mesh_storage.testing import Databases
 

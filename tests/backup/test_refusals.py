@@ -7,10 +7,10 @@ from pathlib import Path
 
 import pytest
 from backup_help import Saved, contents, definition, downgrade, rewrite, run, server_of
+from mesh_storage.postgres.server import Server
 
 from mesh_storage import backup, errors
 from mesh_storage.backup.manifest import Manifest
-from mesh_storage.postgres.server import Server
 
 pytestmark = pytest.mark.slow
 

@@ -13,10 +13,10 @@ from pathlib import Path
 import psycopg
 import pytest
 from backup_help import Saved, contents, definition, run
+from mesh_storage.postgres.server import Server
 
 from mesh_storage import ConflictError, MeshStorage, Message, Settings, StorageTimeoutError, backup
 from mesh_storage.backup import Progress, archive, verifying
-from mesh_storage.postgres.server import Server
 
 pytestmark = pytest.mark.slow
 

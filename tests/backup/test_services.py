@@ -13,6 +13,7 @@ from typing import NamedTuple
 
 import pytest
 from backup_help import Saved, downgrade, run, server_of
+from mesh_storage.postgres.server import Server
 
 from mesh_storage import (
     CompactedError,
@@ -28,7 +29,6 @@ from mesh_storage import (
     backup,
     schema,
 )
-from mesh_storage.postgres.server import Server
 from mesh_storage.testing import Databases
 
 pytestmark = pytest.mark.slow

@@ -10,13 +10,13 @@ from pathlib import Path
 
 import pytest
 from backup_help import SYSTEM_15, Saved, contents, definition, run, system_server
+from mesh_storage.postgres.server import Server
+from mesh_storage.sanitizing import Secret
 
 from mesh_storage import ConfigurationError, InvalidInputError, MeshStorage, MeshStorageError, backup, schema
 from mesh_storage.backup import client_tools
 from mesh_storage.backup.client_tools import ClientTools
 from mesh_storage.embedded.server import programs
-from mesh_storage.postgres.server import Server
-from mesh_storage.sanitizing import Secret
 from mesh_storage.sync.postgres import engine
 from tests.servers import PASSWORD, unused_port
 from tests.test_settings import everything_said

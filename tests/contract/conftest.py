@@ -11,11 +11,11 @@ from typing import Any, Protocol
 
 import pytest
 import uvloop
+from mesh_storage.aio.scope import AsyncScope
 from pydantic import SecretStr
 
 from mesh_storage import Delivery, MeshStorage, Settings, Telemetry, UnitOfWork
 from mesh_storage.aio import AsyncLease, AsyncMeshStorage, AsyncMirror
-from mesh_storage.aio.scope import AsyncScope
 from tests import roles
 from tests.emptied import EmptiedDatabase
 from tests.given import opened

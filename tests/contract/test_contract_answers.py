@@ -8,9 +8,9 @@ from typing import Any
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
+from mesh_storage.statements import receipts
 
 from mesh_storage import ConflictError, Delivery, InvalidInputError, MeshStorage, UnitOfWork
-from mesh_storage.statements import receipts
 from tests.given import (
     EMPTY,
     Raw,

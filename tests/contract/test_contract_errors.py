@@ -11,6 +11,8 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+from mesh_storage.aio.scope import AsyncScope
+from mesh_storage.sync.scope import Scope
 
 from mesh_storage import (
     AlreadyExistsError,
@@ -27,8 +29,6 @@ from mesh_storage import (
     UnitOfWork,
     testing,
 )
-from mesh_storage.aio.scope import AsyncScope
-from mesh_storage.sync.scope import Scope
 from tests.contract.conftest import Open
 
 

@@ -6,11 +6,11 @@ from datetime import UTC, datetime, timedelta
 from typing import Any
 
 import pytest
+from mesh_storage.models.mapping import attribute_names, table_of
 from sqlalchemy import DateTime, inspect, select, text
 
 from mesh_storage import LogEntry, MeshStorage, NodeState, StateEntry, UnitOfWork
 from mesh_storage.models.base import Base
-from mesh_storage.models.mapping import attribute_names, table_of
 from tests.given import Raw
 from tests.repositories.kinds import FACTORIES
 

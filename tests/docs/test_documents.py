@@ -11,9 +11,9 @@ from typing import NamedTuple
 
 import psycopg
 import pytest
+from mesh_storage.models.mapping import table_of
 
 from mesh_storage import MeshStorage, models, schema
-from mesh_storage.models.mapping import table_of
 from tests.docs.conftest import DOCS, ROOT, run
 
 DOCUMENTS = [ROOT / "README.md", *sorted(DOCS.glob("*.md"))]

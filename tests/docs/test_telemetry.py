@@ -11,6 +11,7 @@ from typing import Any, NamedTuple
 
 import psycopg
 import pytest
+from mesh_storage.telemetry.statistics import Gauge, Statistics
 from opentelemetry.exporter.prometheus import PrometheusMetricReader
 from opentelemetry.sdk.metrics import MeterProvider
 from opentelemetry.sdk.metrics.export import Histogram, InMemoryMetricReader, Metric, Sum
@@ -18,7 +19,6 @@ from prometheus_client import CollectorRegistry
 from pydantic import SecretStr
 
 from mesh_storage import AlreadyExistsError, MeshStorage, SerializationError, Settings, Telemetry, UnavailableError
-from mesh_storage.telemetry.statistics import Gauge, Statistics
 from mesh_storage.testing import Databases, NodeFactory
 from tests.docs.conftest import DOCS
 from tests.processes import eventually

@@ -20,13 +20,13 @@ from types import SimpleNamespace
 from typing import Any
 
 import pytest
+from mesh_storage.sync.server import open_server
 from psycopg import pq
 from psycopg.conninfo import conninfo_to_dict
 from pydantic import SecretStr
 
 from mesh_storage import MeshStorage, Settings
 from mesh_storage.aio import AsyncMeshStorage
-from mesh_storage.sync.server import open_server
 from mesh_storage.testing import databases
 from tests.embedded.processes import hold, places, postmaster, put_and_get, supervisor
 from tests.processes import ROOT, eventually

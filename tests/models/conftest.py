@@ -7,13 +7,13 @@ from datetime import datetime
 from typing import Any
 
 import pytest
+from mesh_storage.models.mapping import table_of
 from sqlalchemy import Connection, Engine, ForeignKey, MetaData, event
 from sqlalchemy.engine import ExecutionContext
 from sqlalchemy.orm import Mapped, backref, mapped_column, relationship
 
 from mesh_storage import Mesh, MeshStorage, Message, Node, Route, UnitOfWork
 from mesh_storage.models.base import Base
-from mesh_storage.models.mapping import table_of
 from tests.contract.conftest import opener
 
 

@@ -15,6 +15,7 @@ from typing import Any
 import pytest
 import sqlalchemy
 from fastapi.encoders import jsonable_encoder
+from mesh_storage.models.mapping import attribute_names, deferred_names, table_of
 from pydantic import BaseModel, ConfigDict
 from sqlalchemy import DateTime, event, inspect, select
 from sqlalchemy.exc import InvalidRequestError
@@ -22,7 +23,6 @@ from sqlalchemy.orm import undefer, validates
 from sqlalchemy.orm.exc import DetachedInstanceError
 
 from mesh_storage import LogEntry, Mesh, MeshStorage, Node, UnitOfWork
-from mesh_storage.models.mapping import attribute_names, deferred_names, table_of
 from tests.models.conftest import Alert, Gateway, node, store_one_of_each
 
 WITH_A_STATE = {Gateway: "a subclass has all of SQLAlchemy at once", Mesh: "its join key is loaded on request"}

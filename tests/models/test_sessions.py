@@ -7,6 +7,7 @@ from contextlib import nullcontext, suppress
 from typing import Any
 
 import pytest
+from mesh_storage.models.mapping import attribute_names
 from sqlalchemy import inspect, select, update
 from sqlalchemy.exc import IntegrityError, InvalidRequestError
 from sqlalchemy.orm import joinedload, selectinload
@@ -24,7 +25,6 @@ from mesh_storage import (
     UnitOfWork,
 )
 from mesh_storage.models.base import Base
-from mesh_storage.models.mapping import attribute_names
 from tests.models.conftest import Alert, message, node, store_one_of_each
 
 

@@ -10,11 +10,11 @@ from typing import Any
 import pytest
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
+from mesh_storage.statements.mapped import queries
 from sqlalchemy import desc, func, insert, or_, select, text, tuple_
 
 from mesh_storage import InvalidInputError, MeshStorage, Message, Node, Route, UnitOfWork
 from mesh_storage.postgres.prepared import MOST_PREPARED
-from mesh_storage.statements.mapped import queries
 from mesh_storage.testing import NodeFactory, RouteFactory
 from tests.own_models.models import GUESTS, Person, Team
 from tests.repositories.test_cursors import BAD, edited

@@ -15,13 +15,13 @@ import pytest
 import sqlalchemy as sa
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
+from mesh_storage.statements.mapped import fast_types
+from mesh_storage.statements.mapped.values import stored_type
 from sqlalchemy import event, orm
 from sqlalchemy.dialects import postgresql as pg
 from sqlalchemy.ext.mutable import MutableDict
 
 from mesh_storage.models import Base
-from mesh_storage.statements.mapped import fast_types
-from mesh_storage.statements.mapped.values import stored_type
 from tests.contract.conftest import opener
 from tests.own_models.test_columns import KINDS
 

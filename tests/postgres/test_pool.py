@@ -13,14 +13,14 @@ from contextlib import ExitStack
 from typing import Any
 
 import pytest
+from mesh_storage.postgres.limits import response_timeout
+from mesh_storage.postgres.server import Server
 from sqlalchemy import text
 
 from mesh_storage import MeshStorage, MeshStorageError, Settings, StorageTimeoutError, UnavailableError, UnitOfWork
 from mesh_storage.aio import AsyncMeshStorage
 from mesh_storage.models import StateEntry
 from mesh_storage.postgres import clock
-from mesh_storage.postgres.limits import response_timeout
-from mesh_storage.postgres.server import Server
 from tests.conftest import frozen
 from tests.contract.conftest import Open, opener
 from tests.postgres.conftest import Admin, backend, sessions

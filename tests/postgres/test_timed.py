@@ -12,12 +12,12 @@ from collections.abc import Iterator
 
 import psycopg
 import pytest
+from mesh_storage.aio.postgres.timed import AsyncTimedConnection
+from mesh_storage.sync.postgres.timed import TimedConnection
 from psycopg import waiting
 
-from mesh_storage.aio.postgres.timed import AsyncTimedConnection
 from mesh_storage.sync.postgres import timed
 from mesh_storage.sync.postgres.connection import ServerConnection
-from mesh_storage.sync.postgres.timed import TimedConnection
 
 
 @pytest.fixture

@@ -13,10 +13,10 @@ import pytest
 from hypothesis import HealthCheck, settings
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, invariant, rule, run_state_machine_as_test
+from mesh_storage.statements.deliveries import State
 from sqlalchemy import text
 
 from mesh_storage import ConflictError, Delivery, MeshStorage, Message, NotFoundError
-from mesh_storage.statements.deliveries import State
 from tests.given import HOUR
 
 pytestmark = pytest.mark.slow

@@ -13,13 +13,13 @@ from typing import Any, TypeAlias, get_args
 
 import psycopg
 import pytest
+from mesh_storage.statements.claiming import MESSAGES
+from mesh_storage.statements.deliveries import State
 from sqlalchemy import Engine, event, text
 
 from mesh_storage import Delivery, MeshStorage, Message, UnitOfWork
 from mesh_storage.postgres import clock
 from mesh_storage.postgres.prepared import Prepared
-from mesh_storage.statements.claiming import MESSAGES
-from mesh_storage.statements.deliveries import State
 from mesh_storage.testing import Databases
 from tests.processes import eventually
 from tests.repositories.calls import DAY, METHODS, Work, compact, fill, id_of, message, version

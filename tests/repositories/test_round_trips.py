@@ -18,11 +18,11 @@ from typing import IO, Any, NamedTuple
 
 import psycopg
 import pytest
+from mesh_storage.aio.postgres.timed import AsyncTimedConnection
+from mesh_storage.sync.postgres.timed import TimedConnection
 from sqlalchemy import text
 
 from mesh_storage import MeshStorage, UnitOfWork
-from mesh_storage.aio.postgres.timed import AsyncTimedConnection
-from mesh_storage.sync.postgres.timed import TimedConnection
 from mesh_storage.testing import Databases
 from tests.contract.conftest import Open, opener
 from tests.processes import eventually

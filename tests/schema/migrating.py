@@ -10,14 +10,14 @@ from typing import Any
 import psycopg
 from alembic import command
 from alembic.config import Config
+from mesh_storage.postgres.server import Server
+from mesh_storage.sync.server import open_server
 from psycopg import sql
 from psycopg.conninfo import conninfo_to_dict
 from sqlalchemy import make_url
 
 from mesh_storage import Change, MeshStorage, schema
-from mesh_storage.postgres.server import Server
 from mesh_storage.settings import Settings
-from mesh_storage.sync.server import open_server
 from tests.processes import start_alembic
 
 Connection = psycopg.Connection[tuple[Any, ...]]

@@ -17,6 +17,8 @@ from typing import Any
 
 import psycopg
 import pytest
+from mesh_storage.statements import claiming, deleting, discarding, node_states, queueing, removal, settling
+from mesh_storage.statements.pages import Page
 from sqlalchemy import text
 
 from mesh_storage import Delivery, MeshStorage, MeshStorageError, Message, UnitOfWork, schema
@@ -25,8 +27,6 @@ from mesh_storage.models.base import Base
 from mesh_storage.postgres.statement import Statement
 from mesh_storage.schema import changes, distribution
 from mesh_storage.schema.distribution import COLUMNS, LOCAL
-from mesh_storage.statements import claiming, deleting, discarding, node_states, queueing, removal, settling
-from mesh_storage.statements.pages import Page
 from mesh_storage.sync.postgres.transaction import Transaction
 from tests.repositories.calls import METHODS, REPOSITORIES, fill, message
 from tests.schema.migrating import execute, rows

@@ -18,11 +18,11 @@ import psycopg
 import pytest
 import sqlalchemy
 from alembic import op
+from mesh_storage.postgres.server import Server
 from psycopg.conninfo import make_conninfo
 from sqlalchemy import event
 
 from mesh_storage import MeshStorageError, StorageTimeoutError, UnavailableError, schema
-from mesh_storage.postgres.server import Server
 from mesh_storage.schema import migration, migrator
 from mesh_storage.testing import Databases
 from tests.backup.backup_help import SYSTEM_15, system_server

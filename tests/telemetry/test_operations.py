@@ -6,14 +6,14 @@ from concurrent.futures import ThreadPoolExecutor
 from typing import Any
 
 import pytest
+from mesh_storage.postgres.server import Server
+from mesh_storage.postgres.url import parse_url
+from mesh_storage.telemetry.observed import Observed
 from opentelemetry import trace
 from opentelemetry.trace import SpanKind, StatusCode
 from sqlalchemy import Engine, event
 
 from mesh_storage import AlreadyExistsError, InvalidInputError, MeshStorage, Message, NotFoundError, UnavailableError
-from mesh_storage.postgres.server import Server
-from mesh_storage.postgres.url import parse_url
-from mesh_storage.telemetry.observed import Observed
 from mesh_storage.testing import MeshFactory, MessageFactory, NodeFactory, RouteFactory
 from tests.given import end_session, message
 from tests.telemetry.recorder import Recorder

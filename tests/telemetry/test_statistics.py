@@ -12,11 +12,11 @@ from typing import Any
 
 import psycopg
 import pytest
+from mesh_storage.sync.postgres.timed import TimedConnection
+from mesh_storage.telemetry.statistics import QUERY
 from sqlalchemy import text
 
 from mesh_storage import MeshStorage
-from mesh_storage.sync.postgres.timed import TimedConnection
-from mesh_storage.telemetry.statistics import QUERY
 from mesh_storage.testing import MessageFactory
 from tests.given import Raw
 from tests.processes import eventually, holds_in_a_child

@@ -1,1 +1,1 @@
-"""Reading through a cache in Redis; docs/caching.md says what it promises and why that holds."""
+"""The Redis read-through cache: its read-only repositories, the read path and the Redis commands."""

@@ -10,20 +10,20 @@ from weakref import WeakMethod
 
 from pydantic_core import to_json
 
-from mesh_storage.aio.cache.entries import AsyncEntries
-from mesh_storage.aio.postgres.concurrency import AsyncRepeated
+from mesh_storage.aio.cache.redis_store import AsyncEntries
+from mesh_storage.aio.concurrency import AsyncRepeated
 from mesh_storage.aio.postgres.pool import AsyncPool
 from mesh_storage.aio.postgres.transaction import AsyncTransaction
 from mesh_storage.cache.change_tracker import CachedRead, ChangeTracker
 from mesh_storage.cache.encoding import LAYOUT, Encoding
+from mesh_storage.cache.invalidation_sql import CHANGED_KEYS, Moment, read_changes
 from mesh_storage.errors import ClosedError, MeshStorageError, StorageTimeoutError
-from mesh_storage.postgres.clock import now
-from mesh_storage.postgres.durations import Duration, check_seconds
-from mesh_storage.postgres.forks import Process, keep_for_parent
-from mesh_storage.postgres.outage import LogThrottle
-from mesh_storage.postgres.transaction_options import TransactionOptions
-from mesh_storage.statements.changed_keys import CHANGED_KEYS, Moment, read_changes
-from mesh_storage.statements.loading import M
+from mesh_storage.postgres.transaction.options import TransactionOptions
+from mesh_storage.postgres.transaction.outage import LogThrottle
+from mesh_storage.tables.row_loader import M
+from mesh_storage.util.clock import now
+from mesh_storage.util.durations import Duration, check_seconds
+from mesh_storage.util.fork_safety import Process, keep_for_parent
 
 logger = logging.getLogger("mesh_storage")
 

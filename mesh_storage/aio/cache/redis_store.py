@@ -6,9 +6,9 @@ import logging
 from contextlib import suppress
 from typing import Any
 
-from mesh_storage.cache.client import Address, connect_async, moved_to
-from mesh_storage.postgres import clock
-from mesh_storage.postgres.outage import LogThrottle
+from mesh_storage.cache.redis_client import Address, connect_async, moved_to
+from mesh_storage.postgres.transaction.outage import LogThrottle
+from mesh_storage.util import clock
 
 logger = logging.getLogger("mesh_storage")
 

@@ -17,13 +17,13 @@ from mesh_storage.aio.repositories import (
 )
 from mesh_storage.cache.change_tracker import CachedRead
 from mesh_storage.cache.encoding import Encoding
+from mesh_storage.changefeed.types import AGGREGATES
 from mesh_storage.errors import NotFoundError
+from mesh_storage.kv.prefix_range import key_range
 from mesh_storage.models import JSON, ConfigEntry, Mesh, Node, Route, RoutingEntry, StateEntry
-from mesh_storage.statements import checks
-from mesh_storage.statements.changes import AGGREGATES
-from mesh_storage.statements.loading import M
-from mesh_storage.statements.pages import MAX_ROWS
-from mesh_storage.statements.prefixes import key_range
+from mesh_storage.tables import validation
+from mesh_storage.tables.pagination import MAX_ROWS
+from mesh_storage.tables.row_loader import M
 
 
 class AsyncCachedRepository(Generic[M]):
@@ -54,7 +54,7 @@ class AsyncCachedRepository(Generic[M]):
         return entity
 
     async def _get_by_name(self, name: str, *mesh_id: str) -> M:
-        entities = await self._read("get_by_name", checks.text("name", name, 255), *mesh_id)
+        entities = await self._read("get_by_name", validation.text("name", name, 255), *mesh_id)
         if not entities:
             raise NotFoundError(self._aggregate.name, name, by_name=True)
         return entities[0]
@@ -95,7 +95,7 @@ class AsyncCachedNodes(AsyncCachedRepository[Node]):
         Raises:
             NotFoundError: There is none.
         """
-        mesh = [] if mesh_id is None else [checks.text("mesh_id", mesh_id)]
+        mesh = [] if mesh_id is None else [validation.text("mesh_id", mesh_id)]
         return await self._get_by_name(name, *mesh)
 
 
@@ -104,11 +104,11 @@ class AsyncCachedRoutes(AsyncCachedRepository[Route]):
 
     async def between(self, a: str, b: str) -> list[Route]:
         """Return the routes from node `a` to node `b`, including bidirectional ones from `b` to `a`, in id order."""
-        return await self._read("between", checks.text("a", a, 255), checks.text("b", b, 255))
+        return await self._read("between", validation.text("a", a, 255), validation.text("b", b, 255))
 
     async def for_node(self, node_id: str) -> list[Route]:
         """Return the routes that start at a node, and the bidirectional ones that end there, in id order."""
-        return await self._read("for_node", checks.text("node_id", node_id, 255))
+        return await self._read("for_node", validation.text("node_id", node_id, 255))
 
 
 class AsyncCachedRuntimeConfig(AsyncCachedRepository[ConfigEntry]):

@@ -1,1 +1,1 @@
-"""Connections, transactions and the pool for asyncio."""
+"""The connection pool, connections, transactions and ORM sessions of the async API."""

@@ -13,12 +13,12 @@ from collections.abc import Callable
 from datetime import datetime
 from typing import TYPE_CHECKING, NamedTuple
 
-from mesh_storage.aio.postgres.slots import AsyncSlots
+from mesh_storage.aio.postgres.semaphore import AsyncSlots
 from mesh_storage.errors import MeshStorageError
-from mesh_storage.postgres import clock
 from mesh_storage.postgres.statement import Statement
-from mesh_storage.postgres.timestamps import FIRST, LAST
-from mesh_storage.postgres.transaction_options import TransactionOptions
+from mesh_storage.postgres.transaction.options import TransactionOptions
+from mesh_storage.postgres.types.timestamps import FIRST, LAST
+from mesh_storage.util import clock
 
 if TYPE_CHECKING:  # it has the pulse
     from mesh_storage.aio.postgres.pool import AsyncPool

@@ -23,14 +23,15 @@ from psycopg.abc import Buffer
 from psycopg.pq import ConnStatus, ExecStatus
 from psycopg.pq.abc import PGresult
 
-from mesh_storage.aio.postgres.concurrency import call_sqlalchemy
-from mesh_storage.aio.postgres.timed import ACTIVE, AsyncTimedConnection
-from mesh_storage.postgres import arrays, events, jsonb, timestamps
-from mesh_storage.postgres.clock import now
-from mesh_storage.postgres.low_water_marks import LowWaterMarks, PurgeProgress
+from mesh_storage.aio.concurrency import call_sqlalchemy
+from mesh_storage.aio.postgres.deadline_connection import ACTIVE, AsyncTimedConnection
+from mesh_storage.postgres import engine_events
 from mesh_storage.postgres.prepared import CAN_CLOSE, MOST_PREPARED, Prepared, pipeline_result
+from mesh_storage.postgres.replication.wal import ServerState
+from mesh_storage.postgres.scan_hints import LowWaterMarks, PurgeProgress
 from mesh_storage.postgres.statement import Parameters, Row, Statement
-from mesh_storage.postgres.wal import ServerState
+from mesh_storage.postgres.types import arrays, jsonb, timestamps
+from mesh_storage.util.clock import now
 
 logger = logging.getLogger("mesh_storage")
 
@@ -117,7 +118,7 @@ class AsyncServerConnection(AsyncTimedConnection):
         """
         engine = self._engine
         # The first two are SQLAlchemy's own marks that there ever was a listener; to look at them costs no call.
-        if (engine._has_events or engine.dialect._has_events) and events.are_listened(engine):  # noqa: SLF001
+        if (engine._has_events or engine.dialect._has_events) and engine_events.are_listened(engine):  # noqa: SLF001
             if before:
                 await self.command(b"; ".join(before))
             return await self._run_with_events(statement, parameters)
@@ -170,7 +171,7 @@ class AsyncServerConnection(AsyncTimedConnection):
     ) -> list[Row]:
         """Do as `run` does by a cursor, which is what listeners to engine events are told of."""
         cursor = self._cursor
-        with events.told(self.sqlalchemy, cursor, sql, parameters) as (statement, values):
+        with engine_events.told(self.sqlalchemy, cursor, sql, parameters) as (statement, values):
             await cursor.execute(statement, values, binary=binary)
         self.affected = cursor.rowcount
         if cursor.pgresult is None or cursor.pgresult.status != _ROWS:
@@ -186,7 +187,7 @@ class AsyncServerConnection(AsyncTimedConnection):
         """Execute a query; its rows are taken in parts of a size while the server goes on with the next ones."""
         at_once = size if capabilities.has_stream_chunked() else 1  # before libpq 17
         part: list[Row] = []
-        with events.told(self.sqlalchemy, self._cursor, query.sql, parameters) as (statement, values):
+        with engine_events.told(self.sqlalchemy, self._cursor, query.sql, parameters) as (statement, values):
             stream = self._cursor.stream(statement, values, binary=query.binary, size=at_once)
             async with aclosing(cast(AsyncGenerator[Row, None], stream)) as rows:
                 try:

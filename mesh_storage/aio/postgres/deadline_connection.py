@@ -22,15 +22,17 @@ from psycopg.pq.abc import PGresult
 from psycopg.rows import tuple_row
 from psycopg.types.json import set_json_dumps, set_json_loads
 
-from mesh_storage.aio.postgres.concurrency import result_within
-from mesh_storage.aio.postgres.readiness import MAY_BLOCK_MS, AsyncReadiness
+from mesh_storage.aio.concurrency import result_within
+from mesh_storage.aio.postgres.socket_wait import MAY_BLOCK_MS, AsyncReadiness
 from mesh_storage.errors import IN_FAILED_TRANSACTION, MeshStorageError, translate
-from mesh_storage.postgres import clock, connecting, jsonb
-from mesh_storage.postgres.engine import time_to_connect
+from mesh_storage.postgres.connect import multihost
+from mesh_storage.postgres.connect.engine_options import time_to_connect
+from mesh_storage.postgres.connect.timeouts import GRACE_S, POLL_S
 from mesh_storage.postgres.large_sends import Send, sending_in_thread, until_large_send
-from mesh_storage.postgres.limits import GRACE_S, POLL_S
 from mesh_storage.postgres.statement import Row, check_parameter_count
-from mesh_storage.postgres.tls import reading_buffered_data
+from mesh_storage.postgres.tls_buffer import reading_buffered_data
+from mesh_storage.postgres.types import jsonb
+from mesh_storage.util import clock
 
 T = TypeVar("T")
 
@@ -85,11 +87,11 @@ class AsyncTimedConnection(psycopg.AsyncConnection[Row]):
         """
         seconds = time_to_connect(parameters)
         end = None if seconds is None else clock.now() + seconds
-        future = connecting.connecting(parameters, seconds)
+        future = multihost.connecting(parameters, seconds)
         try:
             connection = cls(await result_within(future, seconds), tuple_row)
         except BaseException as error:
-            connecting.abandon(future)
+            multihost.abandon(future)
             if isinstance(error, TimeoutError):
                 raise errors.ConnectionTimeout(f"no server responded within {seconds:g} s") from None
             raise

@@ -7,8 +7,8 @@ from typing import Any
 
 import sqlalchemy.ext.asyncio
 
-from mesh_storage.aio.postgres.timed import AsyncTimedConnection
-from mesh_storage.postgres.engine import engine_arguments
+from mesh_storage.aio.postgres.deadline_connection import AsyncTimedConnection
+from mesh_storage.postgres.connect.engine_options import engine_arguments
 
 
 def create_engine(connect: dict[str, Any], kind: type[AsyncTimedConnection]) -> sqlalchemy.Engine:

@@ -11,10 +11,10 @@ import threading
 from collections.abc import Awaitable, Callable
 from typing import TYPE_CHECKING, TypeVar, TypeVarTuple
 
-from mesh_storage.aio.postgres.beginning import begin_through, local_settings
-from mesh_storage.aio.postgres.concurrency import call_sqlalchemy
+from mesh_storage.aio.concurrency import call_sqlalchemy
 from mesh_storage.aio.postgres.connection import AsyncServerConnection
-from mesh_storage.aio.postgres.timed import IDLE, LOST
+from mesh_storage.aio.postgres.deadline_connection import IDLE, LOST
+from mesh_storage.aio.postgres.transaction_setup import begin_through, local_settings
 from mesh_storage.errors import (
     IN_FAILED_TRANSACTION,
     NOT_SUPPORTED,
@@ -23,12 +23,12 @@ from mesh_storage.errors import (
     StorageTimeoutError,
     UnavailableError,
 )
-from mesh_storage.postgres.clock import now
-from mesh_storage.postgres.failure import failed_before, judge
-from mesh_storage.postgres.forks import Process
+from mesh_storage.postgres.replication.wal import SERVER_STATE, ServerState, server_state
 from mesh_storage.postgres.statement import Parameters, Row, Statement
-from mesh_storage.postgres.transaction_options import BEGIN, RELAX_ONE, TransactionOptions
-from mesh_storage.postgres.wal import SERVER_STATE, ServerState, server_state
+from mesh_storage.postgres.transaction.error_mapping import failed_before, judge
+from mesh_storage.postgres.transaction.options import BEGIN, RELAX_ONE, TransactionOptions
+from mesh_storage.util.clock import now
+from mesh_storage.util.fork_safety import Process
 
 if TYPE_CHECKING:  # they know the transaction
     from mesh_storage.aio.postgres.pool import AsyncPool

@@ -6,15 +6,15 @@ from collections.abc import Awaitable, Callable
 from types import SimpleNamespace
 from typing import Any, TypeVar, TypeVarTuple
 
-from mesh_storage.aio.postgres.concurrency import call_sqlalchemy
+from mesh_storage.aio.concurrency import call_sqlalchemy
+from mesh_storage.aio.postgres.deadline_connection import IDLE
 from mesh_storage.aio.postgres.pool import AsyncPool
-from mesh_storage.aio.postgres.timed import IDLE
 from mesh_storage.aio.postgres.transaction import AsyncTransaction
 from mesh_storage.errors import MeshStorageError
-from mesh_storage.postgres.clock import now
-from mesh_storage.postgres.low_water_marks import LowWaterMarks, PurgeProgress
+from mesh_storage.postgres.scan_hints import LowWaterMarks, PurgeProgress
 from mesh_storage.postgres.statement import Parameters, Row, Statement
-from mesh_storage.postgres.transaction_options import TransactionOptions
+from mesh_storage.postgres.transaction.options import TransactionOptions
+from mesh_storage.util.clock import now
 
 Ts = TypeVarTuple("Ts")
 T = TypeVar("T")

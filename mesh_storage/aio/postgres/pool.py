@@ -18,26 +18,26 @@ from typing import TYPE_CHECKING, Any, cast
 import psycopg
 import sqlalchemy.exc
 
-from mesh_storage.aio.postgres.beginning import Pooler
-from mesh_storage.aio.postgres.concurrency import call_sqlalchemy, finished, outcome, run_to_end, running_loop, start
+from mesh_storage.aio.concurrency import call_sqlalchemy, finished, outcome, run_to_end, running_loop, start
+from mesh_storage.aio.postgres.commit_poller import AsyncPulse
 from mesh_storage.aio.postgres.connection import AsyncServerConnection
 from mesh_storage.aio.postgres.engine import create_engine
-from mesh_storage.aio.postgres.pulse import AsyncPulse
-from mesh_storage.aio.postgres.slots import AsyncSlots
+from mesh_storage.aio.postgres.semaphore import AsyncSlots
 from mesh_storage.aio.postgres.transaction import AsyncTransaction
+from mesh_storage.aio.postgres.transaction_setup import Pooler
 from mesh_storage.errors import MeshStorageError
-from mesh_storage.postgres import presets
-from mesh_storage.postgres.clock import now
-from mesh_storage.postgres.engine import connect_before
-from mesh_storage.postgres.forks import Process, keep_for_parent, renew_after_fork, renew_pools
-from mesh_storage.postgres.limits import check_open, exhausted, response_timeout, unreachable
-from mesh_storage.postgres.server import Server
-from mesh_storage.postgres.session_class import SessionFactory
-from mesh_storage.postgres.transaction_options import TransactionOptions
+from mesh_storage.orm.session_class import SessionFactory
+from mesh_storage.postgres.connect import session_settings
+from mesh_storage.postgres.connect.engine_options import connect_before
+from mesh_storage.postgres.connect.target import Server
+from mesh_storage.postgres.connect.timeouts import check_open, exhausted, response_timeout, unreachable
+from mesh_storage.postgres.transaction.options import TransactionOptions
 from mesh_storage.settings import Settings
+from mesh_storage.util.clock import now
+from mesh_storage.util.fork_safety import Process, keep_for_parent, renew_after_fork, renew_pools
 
 if TYPE_CHECKING:  # OpenTelemetry is an extra
-    from mesh_storage.telemetry.observed import Observed
+    from mesh_storage.telemetry.pool_metrics import Observed
 
 
 class AsyncPool:
@@ -56,7 +56,7 @@ class AsyncPool:
         self._waiting: AbstractContextManager[object] = nullcontext() if observed is None else observed.waiting
         self._timeout = settings.pool_timeout
         self._response_timeout = response_timeout(settings, server)
-        self._isolation = presets.isolation(server.connect["options"])
+        self._isolation = session_settings.isolation(server.connect["options"])
         self._server = server
         self._engine = create_engine(server.connect, AsyncServerConnection)
         self._lost_at = -math.inf

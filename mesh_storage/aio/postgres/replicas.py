@@ -12,9 +12,8 @@ from functools import partial
 from mesh_storage.aio.postgres.pool import AsyncPool
 from mesh_storage.aio.postgres.transaction import AsyncTransaction
 from mesh_storage.errors import ClosedError, ConfigurationError, MeshStorageError, UnavailableError
-from mesh_storage.postgres.clock import now
-from mesh_storage.postgres.outage import LogThrottle
-from mesh_storage.postgres.replica_choice import (
+from mesh_storage.postgres.connect.target import Server, replica_settings
+from mesh_storage.postgres.replication.routing import (
     FRESH_S,
     PrimaryPositions,
     Reason,
@@ -22,10 +21,11 @@ from mesh_storage.postgres.replica_choice import (
     ReplicaRequirements,
     is_of_replica,
 )
-from mesh_storage.postgres.server import Server, replica_settings
-from mesh_storage.postgres.transaction_options import TransactionOptions
-from mesh_storage.postgres.wal import REPLAYED, ServerState, after_replay
+from mesh_storage.postgres.replication.wal import REPLAYED, ServerState, after_replay
+from mesh_storage.postgres.transaction.options import TransactionOptions
+from mesh_storage.postgres.transaction.outage import LogThrottle
 from mesh_storage.settings import Settings
+from mesh_storage.util.clock import now
 
 logger = logging.getLogger("mesh_storage")
 

@@ -5,11 +5,11 @@ from __future__ import annotations
 from collections.abc import AsyncGenerator
 from contextlib import asynccontextmanager
 
-from mesh_storage.aio.postgres.concurrency import call_sqlalchemy, uninterrupted
+from mesh_storage.aio.concurrency import call_sqlalchemy, uninterrupted
+from mesh_storage.aio.postgres.deadline_connection import LOST
 from mesh_storage.aio.postgres.session import session_of
-from mesh_storage.aio.postgres.timed import LOST
 from mesh_storage.aio.postgres.transaction import AsyncTransaction
-from mesh_storage.models.writes import Writes
+from mesh_storage.models.undo_log import Writes
 
 
 @asynccontextmanager

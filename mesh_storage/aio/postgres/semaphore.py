@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections import deque
 
-from mesh_storage.aio.postgres.concurrency import AsyncTurn
+from mesh_storage.aio.concurrency import AsyncTurn
 
 
 class AsyncSlots:

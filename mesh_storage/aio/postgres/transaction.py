@@ -13,16 +13,16 @@ from typing import NoReturn, Self
 import psycopg
 import sqlalchemy.exc
 
-from mesh_storage.aio.postgres.beginning import local_settings
-from mesh_storage.aio.postgres.concurrency import call_sqlalchemy, finished
+from mesh_storage.aio.concurrency import call_sqlalchemy, finished
+from mesh_storage.aio.postgres.deadline_connection import ABORTED, IDLE, LOST
 from mesh_storage.aio.postgres.execution import AsyncExecution
-from mesh_storage.aio.postgres.timed import ABORTED, IDLE, LOST
+from mesh_storage.aio.postgres.transaction_setup import local_settings
 from mesh_storage.errors import InvalidInputError, MeshStorageError, UnavailableError
-from mesh_storage.models.writes import Writes
-from mesh_storage.postgres.clock import now
-from mesh_storage.postgres.failure import committed_locally, not_committed, of_commit
-from mesh_storage.postgres.transaction_options import BEGIN, COMMIT, NOTICES
-from mesh_storage.statements.deliveries import Delivery
+from mesh_storage.messaging.types import Delivery
+from mesh_storage.models.undo_log import Writes
+from mesh_storage.postgres.transaction.error_mapping import committed_locally, not_committed, of_commit
+from mesh_storage.postgres.transaction.options import BEGIN, COMMIT, NOTICES
+from mesh_storage.util.clock import now
 
 logger = logging.getLogger("mesh_storage")
 

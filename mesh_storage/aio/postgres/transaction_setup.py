@@ -12,8 +12,8 @@ import psycopg
 
 from mesh_storage.aio.postgres.connection import AsyncServerConnection
 from mesh_storage.errors import StorageTimeoutError, UnavailableError
-from mesh_storage.postgres.clock import now
 from mesh_storage.settings import Settings
+from mesh_storage.util.clock import now
 
 _LIMITS = b"""
     SELECT extract(epoch FROM current_setting('idle_in_transaction_session_timeout')::interval) * 1000,

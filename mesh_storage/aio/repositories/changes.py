@@ -5,13 +5,13 @@ from __future__ import annotations
 from collections.abc import Iterable
 
 from mesh_storage.aio.postgres.transaction import AsyncTransaction
+from mesh_storage.changefeed.app_tables import LOOK_UP, service_tables
+from mesh_storage.changefeed.cursor import CURSOR, Cursor, cursor_of, decode
+from mesh_storage.changefeed.sql import PART_SIZE, ChangeQuery, query_of, split_names
+from mesh_storage.changefeed.types import Batch, Watchable
+from mesh_storage.kv.prefix_range import key_range
 from mesh_storage.postgres.spool import Spool
 from mesh_storage.postgres.statement import Row
-from mesh_storage.statements.changelog import PART_SIZE, ChangeQuery, query_of, split_names
-from mesh_storage.statements.changes import Batch, Watchable
-from mesh_storage.statements.cursors import CURSOR, Cursor, cursor_of, decode
-from mesh_storage.statements.prefixes import key_range
-from mesh_storage.statements.service_tables import LOOK_UP, service_tables
 
 
 class AsyncChangeReader:

@@ -7,15 +7,19 @@ from itertools import filterfalse
 from operator import attrgetter
 from typing import Any
 
-from mesh_storage.aio.repositories.runtime.deliveries import AsyncDeliveryRepository
-from mesh_storage.postgres import clock, low_water_marks
-from mesh_storage.postgres.durations import Duration
-from mesh_storage.postgres.low_water_marks import BEGINNING, queue_of
+from mesh_storage.aio.repositories.delivery_queue import AsyncDeliveryRepository
+from mesh_storage.messaging.sql import claim as claim_sql
+from mesh_storage.messaging.sql import discard as discard_sql
+from mesh_storage.messaging.sql import outcomes
+from mesh_storage.messaging.sql.claim import Claimed
+from mesh_storage.messaging.types import LEASE, MOST_ATTEMPTS, Delivery, check_lease, check_receivers
+from mesh_storage.postgres import scan_hints
+from mesh_storage.postgres.scan_hints import BEGINNING, queue_of
 from mesh_storage.postgres.statement import Row, Statement
-from mesh_storage.statements import checks, claiming, discarding, outcomes
-from mesh_storage.statements.claiming import Claimed
-from mesh_storage.statements.deliveries import LEASE, MOST_ATTEMPTS, Delivery, check_lease, check_receivers
-from mesh_storage.statements.pages import MAX_ROWS
+from mesh_storage.tables import validation
+from mesh_storage.tables.pagination import MAX_ROWS
+from mesh_storage.util import clock
+from mesh_storage.util.durations import Duration
 
 _SWEPT = 10_000
 """The maximum number of deliveries that one sweep for expired, orphaned or exhausted deliveries examines."""
@@ -51,11 +55,11 @@ class AsyncClaiming(AsyncDeliveryRepository):
         """Claim; `counted` is what is added to the attempts of a queued delivery, and of one whose lease has lapsed."""
         parameters = {
             "lease": check_lease(lease),
-            "max_attempts": checks.integer("max_attempts", max_attempts, 1, MOST_ATTEMPTS),
+            "max_attempts": validation.integer("max_attempts", max_attempts, 1, MOST_ATTEMPTS),
             "counted": counted[0],
             "counted_again": counted[1],
         }
-        limit = checks.integer("limit", limit, 1, MAX_ROWS)
+        limit = validation.integer("limit", limit, 1, MAX_ROWS)
         if not receivers:
             return []
         if len(receivers) == 1 or await self._takes_several():
@@ -65,10 +69,10 @@ class AsyncClaiming(AsyncDeliveryRepository):
     async def _claim_one_by_one(self, receivers: list[str], limit: int, parameters: dict[str, Any]) -> list[Claimed]:
         """Claim for several receivers by a statement for each that gets something."""
         claimed: list[Claimed] = []
-        for ahead in (0, claiming.AHEAD, 2 * MAX_ROWS):  # others may be claiming the first ones
+        for ahead in (0, claim_sql.AHEAD, 2 * MAX_ROWS):  # others may be claiming the first ones
             looked_at = limit + ahead
             due = await self._transaction.fetch_all(
-                claiming.DUE_BY_RECEIVER, {"receiver": receivers, "limit": looked_at}
+                claim_sql.DUE_BY_RECEIVER, {"receiver": receivers, "limit": looked_at}
             )
             for name, number in due:
                 if left := min(number, limit - len(claimed)):
@@ -84,7 +88,7 @@ class AsyncClaiming(AsyncDeliveryRepository):
         another transaction blocks their removal, one sweep removes all that it can, and later scans skip the rest.
         """
         queue, several = queue_of(receivers), len(receivers) > 1
-        statement = claiming.CLAIM_OF_SEVERAL if several else claiming.CLAIM
+        statement = claim_sql.CLAIM_OF_SEVERAL if several else claim_sql.CLAIM
         parameters["receiver"] = receivers if several else receivers[0]
         marks, left = self._transaction.connection.low_water_marks, limit
         has_discarded = has_buried = has_swept = False
@@ -95,8 +99,8 @@ class AsyncClaiming(AsyncDeliveryRepository):
             seconds = clock.now() - begun
             if locked:
                 marks.note(queue, locked[0].due_at, floor, len(locked), seconds)
-            elif floor == BEGINNING and seconds > low_water_marks.LONG_S:
-                before = await self._fetch_value(claiming.BEFORE, seconds=clock.now() - begun)
+            elif floor == BEGINNING and seconds > scan_hints.LONG_S:
+                before = await self._fetch_value(claim_sql.BEFORE, seconds=clock.now() - begun)
                 marks.note(queue, before, floor, 0, seconds)
             leased = [each for each in locked if each.outcome == "leased"]
             claimed |= {(each.delivery.receiver, each.delivery.message.id): each for each in leased}
@@ -111,7 +115,7 @@ class AsyncClaiming(AsyncDeliveryRepository):
                     if await self._sweep(receivers, undeliverable) == _SWEPT:
                         break  # The next claim continues, which limits the duration of this one.
                     several, parameters["receiver"] = await self._receiver_parameter(receivers)
-                    statement, has_swept = claiming.CLAIM_DELIVERABLE[several], True
+                    statement, has_swept = claim_sql.CLAIM_DELIVERABLE[several], True
                 has_discarded = True
             elif len(locked) < asked and (floor == BEGINNING or not marks.begin_anew(queue)):
                 break
@@ -120,17 +124,17 @@ class AsyncClaiming(AsyncDeliveryRepository):
     async def _scan(self, statement: Statement, parameters: dict[str, Any]) -> list[Claimed]:
         """Run a claim statement, and fetch the messages that it could not join, except those of expired deliveries."""
         rows = await self._transaction.fetch_all(statement, parameters)
-        if lacking := claiming.lacking_message_ids(filterfalse(claiming.has_expired, rows)):
+        if lacking := claim_sql.lacking_message_ids(filterfalse(claim_sql.has_expired, rows)):
             rows = await self._add_messages(rows, lacking)
-        return [claiming.read_claimed(row) for row in rows]
+        return [claim_sql.read_claimed(row) for row in rows]
 
     async def _discard_claimed(self, undeliverable: list[Claimed]) -> int:
         """Remove the expired and orphaned deliveries that a scan has met, and return the number removed."""
         expired = [_identity(each) for each in undeliverable if each.outcome == "expired"]
         orphaned = {_identity(each): each.due_at for each in undeliverable if each.outcome == "gone"}
-        removed = await self._discard(discarding.DISCARD_ORPHANED, [*orphaned])
+        removed = await self._discard(discard_sql.DISCARD_ORPHANED, [*orphaned])
         if len(removed) < len(orphaned):
-            await self._for_claims(discarding.RELEASE, [(*claim, due_at) for claim, due_at in orphaned.items()])
+            await self._for_claims(discard_sql.RELEASE, [(*claim, due_at) for claim, due_at in orphaned.items()])
         return len(removed) + await self._discard_expired(expired)
 
     async def _sweep(self, receivers: list[str], met: list[Claimed]) -> int:
@@ -141,8 +145,8 @@ class AsyncClaiming(AsyncDeliveryRepository):
         if any(each.outcome == "gone" for each in met):
             several, receiver = await self._receiver_parameter(receivers)
             parameters = {"receiver": receiver, "limit": _SWEPT}
-            orphaned = await self._transaction.fetch_all(discarding.FIND_ORPHANED[several], parameters)
-            await self._discard(discarding.DISCARD_ORPHANED, orphaned)
+            orphaned = await self._transaction.fetch_all(discard_sql.FIND_ORPHANED[several], parameters)
+            await self._discard(discard_sql.DISCARD_ORPHANED, orphaned)
         several = len(receivers) > 1
         parameters = {"receiver": receivers if several else receivers[0], "limit": _SWEPT}
         return await self._discard_expired(await self._transaction.fetch_all(outcomes.EXPIRED_OF[several], parameters))
@@ -151,7 +155,7 @@ class AsyncClaiming(AsyncDeliveryRepository):
         """Dead-letter the deliveries without attempts left that precede the next `wanted` claimable deliveries."""
         several, receiver = await self._receiver_parameter(receivers)
         parameters = {"receiver": receiver, "limit": _SWEPT, "wanted": wanted, "max_attempts": max_attempts}
-        await self._transaction.execute(claiming.BURY_EXHAUSTED[several], parameters)
+        await self._transaction.execute(claim_sql.BURY_EXHAUSTED[several], parameters)
 
     async def _receiver_parameter(self, receivers: list[str]) -> tuple[bool, list[str] | str]:
         """Return the form of a statement and its `receiver`; in a distributed database, `receivers` has one name."""

@@ -8,14 +8,15 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 
-from mesh_storage.aio.repositories.runtime.raft_state import AsyncRaftStateRepository
+from mesh_storage.aio.repositories.raft_state import AsyncRaftStateRepository
 from mesh_storage.errors import AlreadyExistsError, ConflictError, InvalidInputError, NotFoundError
 from mesh_storage.models import JSON, LogEntry
 from mesh_storage.postgres.statement import Row, Statement
-from mesh_storage.statements import checks, log_entries
-from mesh_storage.statements import consensus as sql
-from mesh_storage.statements.hard_state import HardState, StoredState
-from mesh_storage.statements.log_entries import NewEntries
+from mesh_storage.raft import entry_encoding
+from mesh_storage.raft import sql as raft_sql
+from mesh_storage.raft.entry_encoding import NewEntries
+from mesh_storage.raft.types import HardState, StoredState
+from mesh_storage.tables import validation
 
 
 class AsyncConsensusLogRepository(AsyncRaftStateRepository):
@@ -27,7 +28,7 @@ class AsyncConsensusLogRepository(AsyncRaftStateRepository):
 
     async def groups(self) -> list[str]:
         """Return the names of all groups in the database, with "" as the first one."""
-        return [name for (name,) in await self._transaction.fetch_all(sql.ALL_GROUPS)]
+        return [name for (name,) in await self._transaction.fetch_all(raft_sql.ALL_GROUPS)]
 
     async def append(self, term: int, index: int, entry: JSON | bytes) -> LogEntry:
         """Append an entry after the last index; appending the same entry again has no effect.
@@ -39,7 +40,7 @@ class AsyncConsensusLogRepository(AsyncRaftStateRepository):
             ConflictError: This index holds a different entry, the index leaves a gap, or the term is lower than the
                 last.
         """
-        new, stored = log_entries.one(term, index, entry)
+        new, stored = entry_encoding.one(term, index, entry)
         data = new.data[0] if new.data else None
         created_at = await self._write(self._log.extend_by_one, term=term, index=index, text=new.texts[0], content=data)
         if created_at is not None:
@@ -53,7 +54,7 @@ class AsyncConsensusLogRepository(AsyncRaftStateRepository):
         Raises:
             ConflictError: As for `append`.
         """
-        new = log_entries.many(entries)
+        new = entry_encoding.many(entries)
         if new is not None and await self._extend(new) is None:
             await self._append_slowly(new)
 
@@ -81,11 +82,11 @@ class AsyncConsensusLogRepository(AsyncRaftStateRepository):
             ConflictError: The term is over, the log has no entry of `previous_term` at `previous_index`, or an entry
                 contradicts a committed one. Nothing was changed.
         """
-        checks.integer("term", term, 0)
-        checks.integer("previous_index", previous_index, 0)
-        checks.integer("previous_term", previous_term, 0)
-        checks.integer("commit_index", commit_index, 0)
-        new = log_entries.many(entries, after=previous_index) or NewEntries(previous_index + 1, [], [], [])
+        validation.integer("term", term, 0)
+        validation.integer("previous_index", previous_index, 0)
+        validation.integer("previous_term", previous_term, 0)
+        validation.integer("commit_index", commit_index, 0)
+        new = entry_encoding.many(entries, after=previous_index) or NewEntries(previous_index + 1, [], [], [])
         if new.terms and not previous_term <= new.terms[0] <= new.terms[-1] <= term:
             raise ConflictError(f"the terms of the entries must be from {previous_term} to that of the leader, {term}")
         parameters = {**new.parameters(), "leader_term": term, "previous_term": previous_term}
@@ -106,7 +107,7 @@ class AsyncConsensusLogRepository(AsyncRaftStateRepository):
 
     async def find(self, index: int) -> LogEntry | None:
         """Return the entry at this index, or None."""
-        row = await self._fetch_row(self._log.find, index=checks.integer("LogEntry.index", index))
+        row = await self._fetch_row(self._log.find, index=validation.integer("LogEntry.index", index))
         return None if row is None else self._entries([row])[0]
 
     async def get(self, index: int) -> LogEntry:
@@ -126,10 +127,10 @@ class AsyncConsensusLogRepository(AsyncRaftStateRepository):
         With `max_bytes`, it returns the first ones that have no more bytes together, JSON as PostgreSQL writes it, but
         at least one.
         """
-        between = {"start": checks.integer("start", start), "end": checks.integer("end", end)}
+        between = {"start": validation.integer("start", start), "end": validation.integer("end", end)}
         if max_bytes is None:
             return await self._fetch_entries(self._log.range, **between)
-        checks.integer("max_bytes", max_bytes, 0)
+        validation.integer("max_bytes", max_bytes, 0)
         return await self._fetch_entries(self._log.range_within, **between, max_bytes=max_bytes)
 
     async def first_index(self) -> int:
@@ -157,8 +158,8 @@ class AsyncConsensusLogRepository(AsyncRaftStateRepository):
             ConflictError: The suffix has committed entries, or the prefix others.
             InvalidInputError: The range would leave a gap.
         """
-        checks.integer("start", start)
-        checks.integer("end", end)
+        validation.integer("start", start)
+        validation.integer("end", end)
         if start > end:
             return 0
         state = await self._state()

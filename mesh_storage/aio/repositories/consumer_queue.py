@@ -6,15 +6,16 @@ from collections.abc import Sequence
 from dataclasses import replace
 from datetime import datetime, timedelta
 
-from mesh_storage.aio.repositories.runtime.claiming import AsyncClaiming
-from mesh_storage.postgres import clock, low_water_marks
-from mesh_storage.postgres.low_water_marks import BEGINNING, queue_of
-from mesh_storage.postgres.timestamps import LAST
-from mesh_storage.statements import claiming
-from mesh_storage.statements import settling as sql
-from mesh_storage.statements.claiming import Claimed
-from mesh_storage.statements.consuming import ConsumeOptions
-from mesh_storage.statements.deliveries import Delivery
+from mesh_storage.aio.repositories.claiming import AsyncClaiming
+from mesh_storage.messaging.consumer_options import ConsumeOptions
+from mesh_storage.messaging.sql import claim as claim_sql
+from mesh_storage.messaging.sql import settle as settle_sql
+from mesh_storage.messaging.sql.claim import Claimed
+from mesh_storage.messaging.types import Delivery
+from mesh_storage.postgres import scan_hints
+from mesh_storage.postgres.scan_hints import BEGINNING, queue_of
+from mesh_storage.postgres.types.timestamps import LAST
+from mesh_storage.util import clock
 
 
 class AsyncWorkerDeliveries(AsyncClaiming):
@@ -39,7 +40,12 @@ class AsyncWorkerDeliveries(AsyncClaiming):
 
     async def attempt(self, delivery: Delivery) -> bool:
         """Count an attempt at a delivery; return False if its lease was lost."""
-        return await self._transaction.execute(sql.ATTEMPT, {**sql.lease(delivery), "attempts": delivery.attempts}) > 0
+        return (
+            await self._transaction.execute(
+                settle_sql.ATTEMPT, {**settle_sql.lease(delivery), "attempts": delivery.attempts}
+            )
+            > 0
+        )
 
     async def ack_and_attempt(self, delivery: Delivery, following: Delivery) -> bool:
         """Acknowledge a delivery as `ack` does, and do for the following one what `attempt` does."""
@@ -49,7 +55,7 @@ class AsyncWorkerDeliveries(AsyncClaiming):
             await self.ack([delivery])
             return await self.attempt(following)
         parameters = {
-            **sql.lease(delivery),
+            **settle_sql.lease(delivery),
             "next_receiver": following.receiver,
             "next_message_id": following.message.id,
             "next_token": following.token,
@@ -57,7 +63,7 @@ class AsyncWorkerDeliveries(AsyncClaiming):
         }
         # Lock the two deliveries in the same order as `cancel` and `delete`, which prevents a deadlock with them.
         next_first = (following.receiver, following.message.id) < (delivery.receiver, delivery.message.id)
-        (counts,) = await self._transaction.fetch_all(sql.ACK_AND_ATTEMPT[several, next_first], parameters)
+        (counts,) = await self._transaction.fetch_all(settle_sql.ACK_AND_ATTEMPT[several, next_first], parameters)
         held, attempted = reversed(counts) if next_first else counts
         if not held:
             self._check_held([], [delivery])
@@ -65,18 +71,18 @@ class AsyncWorkerDeliveries(AsyncClaiming):
 
     async def put_back(self, delivery: Delivery, delay: timedelta) -> None:
         """Give back a delivery whose attempt does not count; errors are those of `nack`."""
-        await self._settle(sql.PUT_BACK, [delivery], delay=delay, attempts=[delivery.attempts - 1])
+        await self._settle(settle_sql.PUT_BACK, [delivery], delay=delay, attempts=[delivery.attempts - 1])
 
     async def return_held(self, deliveries: Sequence[Delivery]) -> None:
         """Give back those deliveries whose leases are held, as if they had not been claimed."""
         for group in await self._together(deliveries):
             attempts = [each.attempts - 1 for each in group]
-            await self._on_leases(sql.PUT_BACK, group, delay=timedelta(0), attempts=attempts)
+            await self._on_leases(settle_sql.PUT_BACK, group, delay=timedelta(0), attempts=attempts)
 
     async def extend_held(self, deliveries: Sequence[Delivery], lease: timedelta) -> None:
         """Extend the leases of those deliveries that are held, and wait for none that its handler has settled."""
         for group in await self._together(deliveries):
-            await self._on_leases(sql.EXTEND_UNLOCKED, group, lease=lease)
+            await self._on_leases(settle_sql.EXTEND_UNLOCKED, group, lease=lease)
 
     async def next_due(self, receivers: Sequence[str]) -> tuple[bool, datetime | None]:
         """Return whether anything may be due, which costs less than a claim in vain; if not, until when that holds.
@@ -87,12 +93,14 @@ class AsyncWorkerDeliveries(AsyncClaiming):
             return True, None
         marks, queue = self._transaction.connection.low_water_marks, queue_of(receivers)
         floor, begun = marks.of(queue), clock.now()
-        ((now, due_at),) = await self._transaction.fetch_all(claiming.NEXT_DUE, {"receiver": receivers, "floor": floor})
+        ((now, due_at),) = await self._transaction.fetch_all(
+            claim_sql.NEXT_DUE, {"receiver": receivers, "floor": floor}
+        )
         is_due, seconds = due_at is not None and due_at <= now, clock.now() - begun
-        if floor == BEGINNING and not is_due and seconds > low_water_marks.LONG_S:
+        if floor == BEGINNING and not is_due and seconds > scan_hints.LONG_S:
             marks.note(queue, now, floor, 0, seconds)
         return is_due, None if is_due or floor != BEGINNING else due_at or LAST
 
     async def is_open(self, delivery: Delivery) -> bool:
         """Return whether a delivery is still there, whoever has it."""
-        return await self._transaction.fetch_one(sql.IS_OPEN, sql.lease(delivery)) is not None
+        return await self._transaction.fetch_one(settle_sql.IS_OPEN, settle_sql.lease(delivery)) is not None

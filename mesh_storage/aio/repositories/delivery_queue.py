@@ -7,14 +7,13 @@ from functools import partial
 from itertools import chain, groupby
 from operator import itemgetter
 
-from mesh_storage.aio.repositories.runtime.open_deliveries import AsyncOpenDeliveries
+from mesh_storage.aio.repositories.open_deliveries import AsyncOpenDeliveries
 from mesh_storage.errors import ConflictError
-from mesh_storage.postgres.backoff import with_jitter
-from mesh_storage.postgres.durations import Duration
-from mesh_storage.postgres.statement import Row
-from mesh_storage.statements import checks, claiming, discarding, outcomes
-from mesh_storage.statements import settling as sql
-from mesh_storage.statements.deliveries import (
+from mesh_storage.messaging.sql import claim as claim_sql
+from mesh_storage.messaging.sql import discard as discard_sql
+from mesh_storage.messaging.sql import outcomes
+from mesh_storage.messaging.sql import settle as settle_sql
+from mesh_storage.messaging.types import (
     Claims,
     Delivery,
     by_receiver,
@@ -23,6 +22,10 @@ from mesh_storage.statements.deliveries import (
     check_reason,
     check_receiver,
 )
+from mesh_storage.postgres.statement import Row
+from mesh_storage.tables import validation
+from mesh_storage.util.backoff import with_jitter
+from mesh_storage.util.durations import Duration
 
 
 class AsyncDeliveryRepository(AsyncOpenDeliveries):
@@ -43,7 +46,7 @@ class AsyncDeliveryRepository(AsyncOpenDeliveries):
                 or was acknowledged with another result. The unit of work can only be rolled back.
             InvalidInputError: An argument is invalid; names it.
         """
-        answer = None if result is None else checks.content("result", result)
+        answer = None if result is None else validation.content("result", result)
         groups, has_changed = await self._together(deliveries, receiver), False
         if answer is not None:
             self._transaction.keep_together()
@@ -71,9 +74,9 @@ class AsyncDeliveryRepository(AsyncOpenDeliveries):
         fixed = None if delay is None else check_delay(delay)
         for group in await self._together(deliveries, receiver):
             if fixed is None:
-                await self._settle(sql.RETRY, group, share=[with_jitter(1.0) for _ in group])
+                await self._settle(settle_sql.RETRY, group, share=[with_jitter(1.0) for _ in group])
             else:
-                await self._settle(sql.NACK, group, delay=fixed)
+                await self._settle(settle_sql.NACK, group, delay=fixed)
 
     async def extend(self, deliveries: Claims, lease: Duration, *, receiver: str | None = None) -> list[Delivery]:
         """Let the leases of deliveries last for `lease` from now, and return the deliveries with their new end.
@@ -89,7 +92,7 @@ class AsyncDeliveryRepository(AsyncOpenDeliveries):
         """
         extended: list[Delivery] = []
         for group in await self._together(deliveries, receiver):
-            rows = await self._on_leases(sql.EXTEND, group, lease=check_lease(lease))
+            rows = await self._on_leases(settle_sql.EXTEND, group, lease=check_lease(lease))
             self._check_held(rows, group)
             stored = {row[:3]: row[3:] for row in rows}
             for each in await self._whole(group):
@@ -110,7 +113,7 @@ class AsyncDeliveryRepository(AsyncOpenDeliveries):
             InvalidInputError: An argument is invalid; names it.
         """
         for group in await self._together(deliveries, receiver):
-            await self._settle(sql.BURY, group, reason=check_reason(reason))
+            await self._settle(settle_sql.BURY, group, reason=check_reason(reason))
 
     async def _together(self, deliveries: Claims, receiver: str | None = None) -> list[list[Delivery]]:
         """Return deliveries in the groups that one statement settles: all, or in a distributed database by receiver.
@@ -135,14 +138,14 @@ class AsyncDeliveryRepository(AsyncOpenDeliveries):
         """
         held: list[Row] = []
         if len(group) == 1 and group[0].key is None:
-            if await self._transaction.execute(sql.ACK_ONE, sql.lease(group[0])):
+            if await self._transaction.execute(settle_sql.ACK_ONE, settle_sql.lease(group[0])):
                 return [(group[0].receiver, group[0].message.id)]
         elif all(each.key is None and each.message.to_node for each in group):
-            held = await self._on_leases(sql.ACK, group)
+            held = await self._on_leases(settle_sql.ACK, group)
         if len(held) < len(group):
             self._transaction.keep_together()  # the lanes stay locked until the next ones follow
-            keyed = await self._on_leases(sql.ACK_ANY, group)
-            await self._advance(sql.heads(keyed))
+            keyed = await self._on_leases(settle_sql.ACK_ANY, group)
+            await self._advance(settle_sql.heads(keyed))
             held += keyed
         return held
 
@@ -162,7 +165,7 @@ class AsyncDeliveryRepository(AsyncOpenDeliveries):
             raise self._transaction.fail(error)
         return before
 
-    async def _discard(self, forms: sql.ByReceivers, claims: list[Row]) -> list[Row]:
+    async def _discard(self, forms: settle_sql.ByReceivers, claims: list[Row]) -> list[Row]:
         """Remove deliveries with a statement of `discarding`, advance their keys, and return the removed rows.
 
         Each of `claims` is a receiver, a message id and a token. This method never waits for a lock.
@@ -171,7 +174,7 @@ class AsyncDeliveryRepository(AsyncOpenDeliveries):
             return []
         self._transaction.keep_together()  # The lanes must stay locked until their keys have advanced.
         removed = await self._for_claims(forms, claims)
-        await self._advance(sql.heads(removed))
+        await self._advance(settle_sql.heads(removed))
         return removed
 
     async def _discard_expired(self, claims: list[Row]) -> int:
@@ -179,25 +182,27 @@ class AsyncDeliveryRepository(AsyncOpenDeliveries):
         if not claims:
             return 0
         self._transaction.keep_together()  # Earlier outcomes must stay locked until they are replaced.
-        writable = await self._transaction.fetch_all(outcomes.WRITABLE, sql.claim_arrays(claims))
-        removed = await self._discard(discarding.DISCARD_EXPIRED, writable)
+        writable = await self._transaction.fetch_all(outcomes.WRITABLE, settle_sql.claim_arrays(claims))
+        removed = await self._discard(discard_sql.DISCARD_EXPIRED, writable)
         return await self._transaction.execute(outcomes.KEEP, outcomes.of_removed(removed)) if removed else 0
 
-    async def _for_claims(self, forms: sql.ByReceivers, claims: list[Row]) -> list[Row]:
+    async def _for_claims(self, forms: settle_sql.ByReceivers, claims: list[Row]) -> list[Row]:
         """Run a statement once for all `claims`, or once per receiver in a distributed database."""
         claims = sorted(claims)
         if await self._takes_several():
-            return await self._transaction.fetch_all(forms[True], sql.claim_arrays(claims))
+            return await self._transaction.fetch_all(forms[True], settle_sql.claim_arrays(claims))
         rows: list[Row] = []
         for receiver, group in groupby(claims, itemgetter(0)):
-            rows += await self._transaction.fetch_all(forms[False], sql.claim_arrays([*group]) | {"receiver": receiver})
+            rows += await self._transaction.fetch_all(
+                forms[False], settle_sql.claim_arrays([*group]) | {"receiver": receiver}
+            )
         return rows
 
     async def _whole(self, group: list[Delivery]) -> list[Delivery]:
         """Return deliveries with their messages, which those of receipts lack."""
         lacking = sorted({each.message.id for each in group if not each.message.to_node})
-        rows = await self._transaction.fetch_all(claiming.MESSAGES_OF, {"id": lacking}) if lacking else []
-        messages = list(claiming.MESSAGES.load.many([row[1:] for row in rows]))
+        rows = await self._transaction.fetch_all(claim_sql.MESSAGES_OF, {"id": lacking}) if lacking else []
+        messages = list(claim_sql.MESSAGES.load.many([row[1:] for row in rows]))
         stored = {each.id: each for each in messages} | {(each.id, each.to_node): each for each in messages}
         return [
             replace(
@@ -214,20 +219,22 @@ class AsyncDeliveryRepository(AsyncOpenDeliveries):
         for group in groups:
             receivers, keys, numbers = map(list, zip(*group, strict=True))
             parameters = {"receiver": receivers if several else receivers[0], "key": keys, "seq": numbers}
-            await self._transaction.execute(sql.ADVANCE[several], parameters)
+            await self._transaction.execute(settle_sql.ADVANCE[several], parameters)
 
-    async def _on_leases(self, forms: sql.ByReceivers, group: list[Delivery], **parameters: object) -> list[Row]:
+    async def _on_leases(self, forms: settle_sql.ByReceivers, group: list[Delivery], **parameters: object) -> list[Row]:
         """Run a statement about the leases of a group, in the form that this needs."""
-        return await self._transaction.fetch_all(forms[sql.of_several(group)], {**sql.leases(group), **parameters})
+        return await self._transaction.fetch_all(
+            forms[settle_sql.of_several(group)], {**settle_sql.leases(group), **parameters}
+        )
 
-    async def _settle(self, forms: sql.ByReceivers, group: list[Delivery], **parameters: object) -> None:
+    async def _settle(self, forms: settle_sql.ByReceivers, group: list[Delivery], **parameters: object) -> None:
         self._settled(await self._on_leases(forms, group, **parameters), group)
 
     def _settled(self, held: list[Row], group: list[Delivery]) -> None:
         """Check that all leases were held, and note if one is what a worker has in hand."""
         self._check_held(held, group)
         in_hand = self._transaction.in_hand
-        if in_hand is not None and sql.lease(in_hand) in map(sql.lease, group):
+        if in_hand is not None and settle_sql.lease(in_hand) in map(settle_sql.lease, group):
             self._transaction.in_hand = None
             self._transaction.writes.before.append(partial(setattr, self._transaction, "in_hand", in_hand))
 

@@ -8,8 +8,8 @@ from typing import Any
 from mesh_storage.aio.repositories.base import AsyncKeyedRepository
 from mesh_storage.errors import InvalidInputError
 from mesh_storage.postgres.statement import Statement
-from mesh_storage.statements.aggregates import Entries
-from mesh_storage.statements.loading import M
+from mesh_storage.tables.row_loader import M
+from mesh_storage.tables.sql import Entries
 
 
 class AsyncEntryRepository(AsyncKeyedRepository[M]):

@@ -6,16 +6,16 @@ from collections.abc import AsyncGenerator, Iterable, Mapping
 from typing import Any
 
 from mesh_storage.aio.repositories.base import AsyncListing
-from mesh_storage.aio.repositories.runtime.entries import AsyncEntryRepository
+from mesh_storage.aio.repositories.kv_base import AsyncEntryRepository
 from mesh_storage.errors import ConflictError
-from mesh_storage.postgres.durations import Duration
+from mesh_storage.kv.prefix_range import key_range
+from mesh_storage.kv.sql import ExpiringEntries, check_ttl
 from mesh_storage.postgres.statement import Row
-from mesh_storage.statements import checks
-from mesh_storage.statements.aggregates import values_by_key
-from mesh_storage.statements.expiring import ExpiringEntries, check_ttl
-from mesh_storage.statements.loading import M
-from mesh_storage.statements.pages import Page, Position
-from mesh_storage.statements.prefixes import key_range
+from mesh_storage.tables import validation
+from mesh_storage.tables.pagination import Page, Position
+from mesh_storage.tables.row_loader import M
+from mesh_storage.tables.sql import values_by_key
+from mesh_storage.util.durations import Duration
 
 
 class AsyncExpiringRepository(AsyncEntryRepository[M]):
@@ -37,7 +37,7 @@ class AsyncExpiringRepository(AsyncEntryRepository[M]):
 
     async def get_many(self, keys: Iterable[str]) -> dict[str, M]:
         """Return the entries of these keys by key, in the order given, without those that are not there."""
-        wanted = self._aggregate.check_key.column(checks.many("keys", keys))
+        wanted = self._aggregate.check_key.column(validation.many("keys", keys))
         entries = await self._fetch_all(self._expiring.select_many, key=list(dict.fromkeys(wanted)))
         by_key = {vars(entry)[self._aggregate.key_name]: entry for entry in entries}
         return {key: by_key[key] for key in wanted if key in by_key}
@@ -52,7 +52,7 @@ class AsyncExpiringRepository(AsyncEntryRepository[M]):
         if if_version is None:
             await super().delete(key)
             return
-        checks.integer("if_version", if_version, 1)
+        validation.integer("if_version", if_version, 1)
         parameters = {"key": self._aggregate.check_key.one(key), "expected_version": if_version}
         if not await self._transaction.execute(self._expiring.delete_expected, parameters):
             raise await self._conflict(key, if_version)
@@ -67,7 +67,7 @@ class AsyncExpiringRepository(AsyncEntryRepository[M]):
         Raises:
             ConflictError: The entry has another version, or there is none; see `actual`.
         """
-        checks.integer("if_version", if_version, 1)
+        validation.integer("if_version", if_version, 1)
         expected = {"key": self._aggregate.check_key.one(key), "expected_version": if_version}
         touched = await self._fetch_one(self._expiring.touch, **expected, ttl=check_ttl(ttl))
         if touched is None and ttl is None:  # it never expires: to write it would give it a new version
@@ -83,7 +83,7 @@ class AsyncExpiringRepository(AsyncEntryRepository[M]):
         lasting = check_ttl(ttl)
         if if_version is None:
             entry = await self._put_by(self._expiring.put_expiring, key, value, ttl=lasting)
-        elif checks.integer("if_version", if_version, 0) == 0:
+        elif validation.integer("if_version", if_version, 0) == 0:
             entry = await self._put_by(self._expiring.put_new, key, value, ttl=lasting)
         else:
             entry = await self._put_by(

@@ -4,11 +4,14 @@ from __future__ import annotations
 
 from datetime import timedelta
 
-from mesh_storage.aio.repositories.runtime.deliveries import AsyncDeliveryRepository
-from mesh_storage.postgres.low_water_marks import FIRST, Place
+from mesh_storage import retention
+from mesh_storage.aio.repositories.delivery_queue import AsyncDeliveryRepository
+from mesh_storage.messaging.sql import discard as discard_sql
+from mesh_storage.messaging.sql import outcomes
+from mesh_storage.postgres.scan_hints import FIRST, Place
 from mesh_storage.postgres.statement import Statement
-from mesh_storage.statements import consensus, discarding, outcomes, removal
-from mesh_storage.statements.removal import Maintained
+from mesh_storage.raft import sql as raft_sql
+from mesh_storage.retention import Maintained
 
 
 class AsyncMaintenance(AsyncDeliveryRepository):
@@ -16,20 +19,20 @@ class AsyncMaintenance(AsyncDeliveryRepository):
 
     async def step(self, changes_older_than: timedelta, messages_older_than: timedelta | None) -> Maintained:
         """Remove one step's rows of each kind, the oldest first, and return how many there were."""
-        for log in (consensus.SEED, consensus.GROUPS):  # first, while each statement is still a transaction of its own
-            while await self._transaction.execute(log.clean, {"limit": consensus.STEP}):
+        for log in (raft_sql.SEED, raft_sql.GROUPS):  # first, while each statement is still a transaction of its own
+            while await self._transaction.execute(log.clean, {"limit": raft_sql.STEP}):
                 pass
-        parameters = {"limit": removal.STEP, "older_than": changes_older_than}
-        ((expired, changes, distributed),) = await self._transaction.fetch_all(removal.OUTDATED, parameters)
+        parameters = {"limit": retention.STEP, "older_than": changes_older_than}
+        ((expired, changes, distributed),) = await self._transaction.fetch_all(retention.OUTDATED, parameters)
         self._transaction.connection.is_distributed = distributed  # so that the next statement need not ask
-        step = {"limit": removal.STEP}
-        abandoned = await self._transaction.fetch_all(discarding.FIND_ABANDONED[not distributed], step)
-        await self._discard(discarding.DISCARD_ORPHANED, abandoned)
+        step = {"limit": retention.STEP}
+        abandoned = await self._transaction.fetch_all(discard_sql.FIND_ABANDONED[not distributed], step)
+        await self._discard(discard_sql.DISCARD_ORPHANED, abandoned)
         expired += await self._discard_expired(await self._transaction.fetch_all(outcomes.EXPIRED, step))
         await self._forget_outcomes()
         messages = 0
         if messages_older_than is not None:
-            messages = await self.remove_messages(removal.MESSAGES, removal.STEP, older_than=messages_older_than)
+            messages = await self.remove_messages(retention.MESSAGES, retention.STEP, older_than=messages_older_than)
         return Maintained(expired, changes, messages)
 
     async def remove_messages(self, statements: dict[bool, Statement], limit: int, **parameters: object) -> int:

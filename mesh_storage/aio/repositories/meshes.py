@@ -7,17 +7,17 @@ import hmac
 import secrets
 from typing import Any
 
-from mesh_storage.aio.postgres.concurrency import call_blocking
-from mesh_storage.aio.repositories.models import AsyncModelRepository
+from mesh_storage.aio.concurrency import call_blocking
+from mesh_storage.aio.repositories.model import AsyncModelRepository
 from mesh_storage.aio.repositories.reading import Load
 from mesh_storage.errors import NotFoundError
-from mesh_storage.fallback import bulk
 from mesh_storage.models import Mesh
 from mesh_storage.models.type_variables import MeshT
-from mesh_storage.postgres.listeners import WRITES
+from mesh_storage.orm.fallback import bulk
+from mesh_storage.orm.listeners import WRITES
+from mesh_storage.orm.model_info import Model, model_of
 from mesh_storage.postgres.statement import Statement
-from mesh_storage.statements import checks
-from mesh_storage.statements.mapped.model import Model, model_of
+from mesh_storage.tables import validation
 
 _MESHES = model_of(Mesh)
 _SET_JOIN_KEY_HASH = Statement("UPDATE mesh SET mesh_join_key_hash = :hash, updated = now() WHERE mesh_id = :id")
@@ -46,8 +46,10 @@ class AsyncMeshRepository(AsyncModelRepository[MeshT]):
         Raises:
             NotFoundError: The mesh does not exist.
         """
-        hashed = None if key is None else await call_blocking(_hash, checks.text("key", key), secrets.token_bytes(16))
-        parameters = {"id": checks.text("Mesh.id", mesh_id, 255), "hash": hashed}
+        hashed = (
+            None if key is None else await call_blocking(_hash, validation.text("key", key), secrets.token_bytes(16))
+        )
+        parameters = {"id": validation.text("Mesh.id", mesh_id, 255), "hash": hashed}
         if self._needs_session(WRITES):
             exists = await self._change_in_session(
                 lambda session: bulk.set_column(session, self._model, (mesh_id,), "withheld_join_key_hash", hashed)
@@ -64,8 +66,8 @@ class AsyncMeshRepository(AsyncModelRepository[MeshT]):
             NotFoundError: The mesh does not exist.
         """
         if key is not None:
-            checks.text("key", key, empty=True)
-        mesh = await self.get(checks.text("Mesh.id", mesh_id, 255))
+            validation.text("key", key, empty=True)
+        mesh = await self.get(validation.text("Mesh.id", mesh_id, 255))
         allow_join, hashed = mesh.allow_join, mesh.join_key_hash
         if not allow_join or hashed is None:
             return bool(allow_join)
@@ -80,7 +82,7 @@ def _hash(
 
 
 def _matches(key: str, hashed: str) -> bool:
-    if not checks.HASH.match(hashed):  # such as what a copy of all that is mapped holds
+    if not validation.HASH.match(hashed):  # such as what a copy of all that is mapped holds
         return False
     _, cost, block_size, lanes, salt, _ = hashed.split("$")
     return hmac.compare_digest(hashed, _hash(key, bytes.fromhex(salt), int(cost), int(block_size), int(lanes)))

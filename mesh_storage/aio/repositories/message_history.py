@@ -8,14 +8,14 @@ from operator import itemgetter
 from mesh_storage.aio.repositories.base import AsyncKeyedRepository, AsyncListing
 from mesh_storage.aio.repositories.reading import AsyncRuntimeReader, Load
 from mesh_storage.errors import NotFoundError
+from mesh_storage.messaging.sql import store as store_sql
+from mesh_storage.messaging.sql.claim import MESSAGES
 from mesh_storage.models import Message
+from mesh_storage.orm.criteria import Criterion
+from mesh_storage.orm.keyset import OrderBy
 from mesh_storage.postgres.statement import Row
-from mesh_storage.statements import checks
-from mesh_storage.statements import messages as sql
-from mesh_storage.statements.claiming import MESSAGES
-from mesh_storage.statements.mapped.listing import OrderBy
-from mesh_storage.statements.mapped.queries import Criterion
-from mesh_storage.statements.pages import Page, Position
+from mesh_storage.tables import validation
+from mesh_storage.tables.pagination import Page, Position
 
 
 class AsyncMessageHistory(AsyncKeyedRepository[Message]):
@@ -65,7 +65,10 @@ class AsyncMessageHistory(AsyncKeyedRepository[Message]):
         for any model; without them, a cursor goes on in either direction.
         """
         if criteria or order_by is not None or load:
-            matching, order = sql.criteria_of(to_node, from_node, since, until), sql.order_of(order_by, newest_first)
+            matching, order = (
+                store_sql.criteria_of(to_node, from_node, since, until),
+                store_sql.order_of(order_by, newest_first),
+            )
             return await self._by_criteria.page(
                 *criteria, *matching, order_by=order, load=load, after=after, limit=limit
             )
@@ -85,7 +88,10 @@ class AsyncMessageHistory(AsyncKeyedRepository[Message]):
     ) -> AsyncGenerator[Message, None]:
         """Yield all messages that `page` lists, with at most `batch_size` in memory."""
         if criteria or order_by is not None or load:
-            matching, order = sql.criteria_of(to_node, from_node, since, until), sql.order_of(order_by, newest_first)
+            matching, order = (
+                store_sql.criteria_of(to_node, from_node, since, until),
+                store_sql.order_of(order_by, newest_first),
+            )
             return self._by_criteria.stream(*criteria, *matching, order_by=order, load=load, batch_size=batch_size)
         return self._by_time(to_node, from_node, since, until, newest_first=newest_first).stream(batch_size)
 
@@ -99,19 +105,19 @@ class AsyncMessageHistory(AsyncKeyedRepository[Message]):
     ) -> int:
         """Return the exact number of messages that `page` lists, which takes an index scan over all of them."""
         if criteria:
-            return await self._by_criteria.count(*criteria, *sql.criteria_of(to_node, from_node, since, until))
-        traffic, parameters = sql.traffic_of(to_node, from_node, since, until)
+            return await self._by_criteria.count(*criteria, *store_sql.criteria_of(to_node, from_node, since, until))
+        traffic, parameters = store_sql.traffic_of(to_node, from_node, since, until)
         return int(await self._fetch_value(traffic.count, **parameters))
 
     @property
     def _by_criteria(self) -> AsyncRuntimeReader[Message]:
-        return AsyncRuntimeReader(self._transaction, sql.MAPPED)
+        return AsyncRuntimeReader(self._transaction, store_sql.MAPPED)
 
     def _by_time(
         self, to_node: str | None, from_node: str | None, since: int | None, until: int | None, *, newest_first: bool
     ) -> AsyncListing[Message]:
-        checks.flag("newest_first", newest_first)
-        traffic, parameters = sql.traffic_of(to_node, from_node, since, until)
+        validation.flag("newest_first", newest_first)
+        traffic, parameters = store_sql.traffic_of(to_node, from_node, since, until)
         by_receiver = False
 
         async def fetch(after: Position | None, limit: int) -> list[Row]:
@@ -121,7 +127,7 @@ class AsyncMessageHistory(AsyncKeyedRepository[Message]):
             """
             nonlocal by_receiver
             begins = after is None or (not newest_first and after[0] < parameters["time"])
-            start = {} if after is None or begins else dict(zip(sql.START, after, strict=False))
+            start = {} if after is None or begins else dict(zip(store_sql.START, after, strict=False))
             behind = not (newest_first and begins)
             by_receiver = "receiver" in start
             if not by_receiver:
@@ -134,7 +140,7 @@ class AsyncMessageHistory(AsyncKeyedRepository[Message]):
             return await self._transaction.fetch_all(page, {"receiver": None, **parameters, **start, "limit": limit})
 
         def place(row: Row) -> Position:
-            position: Position = sql.PLACE[by_receiver](row)
+            position: Position = store_sql.PLACE[by_receiver](row)
             return position
 
         return AsyncListing(fetch, MESSAGES.load.many, place, (int, str), (int, str, str))

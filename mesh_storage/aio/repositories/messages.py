@@ -5,9 +5,9 @@ from __future__ import annotations
 from collections.abc import Iterable
 from typing import Any, cast
 
+from mesh_storage.aio.repositories.claiming import AsyncClaiming
 from mesh_storage.aio.repositories.maintenance import AsyncMaintenance
 from mesh_storage.aio.repositories.reading import EXPRESSIONS
-from mesh_storage.aio.repositories.runtime.claiming import AsyncClaiming
 from mesh_storage.errors import (
     AlreadyExistsError,
     ConflictError,
@@ -15,17 +15,19 @@ from mesh_storage.errors import (
     MeshStorageError,
     NotFoundError,
 )
+from mesh_storage.messaging.sql import delete as delete_sql
+from mesh_storage.messaging.sql import enqueue as enqueue_sql
+from mesh_storage.messaging.sql import store as store_sql
+from mesh_storage.messaging.sql.claim import MESSAGES
+from mesh_storage.messaging.types import check_receiver, check_times
 from mesh_storage.models import Message
-from mesh_storage.models.writes import mark_written
-from mesh_storage.postgres.durations import Duration
+from mesh_storage.models.undo_log import mark_written
+from mesh_storage.orm.criteria import Criterion
+from mesh_storage.orm.keyset import Listing, Place
 from mesh_storage.postgres.statement import Row, Statement
-from mesh_storage.statements import checks, deleting, queueing
-from mesh_storage.statements import messages as sql
-from mesh_storage.statements.claiming import MESSAGES
-from mesh_storage.statements.deliveries import check_receiver, check_times
-from mesh_storage.statements.mapped.listing import Listing, Place
-from mesh_storage.statements.mapped.queries import Criterion
-from mesh_storage.statements.pages import MAX_ROWS
+from mesh_storage.tables import validation
+from mesh_storage.tables.pagination import MAX_ROWS
+from mesh_storage.util.durations import Duration
 
 
 class AsyncMessageRepository(AsyncClaiming):
@@ -41,7 +43,7 @@ class AsyncMessageRepository(AsyncClaiming):
             InvalidInputError: A value is invalid; names the field.
         """
         with self._transaction.apart([message]):
-            await self._store_by(sql.STORE, None, message)
+            await self._store_by(store_sql.STORE, None, message)
         return message
 
     async def store_many(self, messages: Iterable[Message]) -> int:
@@ -51,10 +53,10 @@ class AsyncMessageRepository(AsyncClaiming):
             AlreadyExistsError: A different message has one of the ids; the unit of work can only be rolled back.
             InvalidInputError: A value is invalid; names the field. Nothing was stored.
         """
-        columns = sql.in_order(sql.columns_of(messages))
+        columns = store_sql.in_order(store_sql.columns_of(messages))
         if not columns["id"]:
             return 0
-        stored: int = await self._fetch_value(sql.STORE_MANY, **sql.arrays(columns))
+        stored: int = await self._fetch_value(store_sql.STORE_MANY, **store_sql.arrays(columns))
         if stored < len(columns["id"]):
             await self._check_same(columns)
         return stored
@@ -90,17 +92,19 @@ class AsyncMessageRepository(AsyncClaiming):
         (attributes,) = MESSAGES.attributes("message", [message])
         parameters: dict[str, object] = {
             **check_times(delay, expires),
-            "receivers": queueing.receivers_of(receivers, sql.CHECKS["to_node"].one(attributes.get("to_node"))),
+            "receivers": enqueue_sql.receivers_of(
+                receivers, store_sql.CHECKS["to_node"].one(attributes.get("to_node"))
+            ),
         }
         if key is not None:
-            parameters["key"] = checks.text("key", key, queueing.KEY_LENGTH)
+            parameters["key"] = validation.text("key", key, enqueue_sql.KEY_LENGTH)
         keyed, to_others = key is not None, parameters["receivers"] != [attributes.get("to_node")]
         try:
             with self._transaction.apart([message]):
-                send, queue = queueing.SEND[keyed, to_others], queueing.QUEUE[keyed]
+                send, queue = enqueue_sql.SEND[keyed, to_others], enqueue_sql.QUEUE[keyed]
                 await self._store_by(send[expires is not None], queue[expires is not None], message, **parameters)
         except MeshStorageError as error:
-            if to_others and error.sqlstate == queueing.NO_SUCH_KEY:
+            if to_others and error.sqlstate == enqueue_sql.NO_SUCH_KEY:
                 raise InvalidInputError(
                     "in a distributed database, a message is for its to_node only: send one to each receiver",
                     field="receivers",
@@ -120,20 +124,20 @@ class AsyncMessageRepository(AsyncClaiming):
             AlreadyExistsError: A different message has one of the ids; the unit of work can only be rolled back.
             InvalidInputError: A value is invalid; names the field. Nothing was stored.
         """
-        unsorted = sql.columns_of(messages)
-        columns = sql.in_order(unsorted)
+        unsorted = store_sql.columns_of(messages)
+        columns = store_sql.in_order(unsorted)
         if not columns["id"]:
             return 0
         places = {key: place for place, key in reversed(list(enumerate(unsorted["id"])))}
         parameters = {"position": [places[key] for key in columns["id"]], **check_times(delay, expires)}
-        send, queue = queueing.SEND_MANY[expires is not None], queueing.QUEUE_MANY[expires is not None]
+        send, queue = enqueue_sql.SEND_MANY[expires is not None], enqueue_sql.QUEUE_MANY[expires is not None]
         queued = 0
         for _ in range(3):  # what is there may be deleted before it is queued
-            queued += int(await self._fetch_value(send, **sql.arrays(columns), **parameters))
+            queued += int(await self._fetch_value(send, **store_sql.arrays(columns), **parameters))
             if queued == len(columns["id"]):
                 return queued
             stored = await self._check_same(columns)
-            left = sum(not row[sql.QUEUED] for row in stored)
+            left = sum(not row[store_sql.QUEUED] for row in stored)
             receivers = {"id": columns["id"], "to_node": columns["to_node"]}
             again = int(await self._fetch_value(queue, **receivers, **parameters)) if left else 0
             queued += again
@@ -147,8 +151,11 @@ class AsyncMessageRepository(AsyncClaiming):
         The oldest come first, from the Unix time `since` in seconds on; call it until it returns 0. It is for messages
         that `store` or another service wrote, and needs the privilege UPDATE on the messages.
         """
-        parameters = {"since": checks.integer("since", since), "limit": checks.integer("limit", limit, 1, MAX_ROWS)}
-        return int(await self._fetch_value(queueing.ENQUEUE[not await self._takes_several()], **parameters))
+        parameters = {
+            "since": validation.integer("since", since),
+            "limit": validation.integer("limit", limit, 1, MAX_ROWS),
+        }
+        return int(await self._fetch_value(enqueue_sql.ENQUEUE[not await self._takes_several()], **parameters))
 
     async def delete(self, key: str) -> None:
         """Delete the message with this id and its deliveries, open ones as well: an `ack` of one fails then.
@@ -178,9 +185,9 @@ class AsyncMessageRepository(AsyncClaiming):
         parameters: dict[str, object] = {"receiver": check_receiver("receiver", receiver)}
         checked = None
         if ids is not None:
-            parameters["id"] = checked = self._aggregate.check_key.column(checks.many("ids", ids))
-        acknowledged = await self._ack_in_hand(checked, receiver) if checks.flag("held", held) else 0
-        row = await self._transaction.fetch_one(deleting.CANCEL[ids is not None, held], parameters)
+            parameters["id"] = checked = self._aggregate.check_key.column(validation.many("ids", ids))
+        acknowledged = await self._ack_in_hand(checked, receiver) if validation.flag("held", held) else 0
+        row = await self._transaction.fetch_one(delete_sql.CANCEL[ids is not None, held], parameters)
         assert row is not None, "the statement always returns one row"
         cancelled, *heads = row
         await self._follow(heads)
@@ -193,8 +200,8 @@ class AsyncMessageRepository(AsyncClaiming):
         """
         if isinstance(ids, EXPRESSIONS) or criteria:
             return await self._delete_matching(ids, *criteria)
-        checked = sorted(set(self._aggregate.check_key.column(checks.many("ids", cast("Iterable[str]", ids)))))
-        statement, deleted = deleting.DELETE_UNDELIVERED[not await self._takes_several()], 0
+        checked = sorted(set(self._aggregate.check_key.column(validation.many("ids", cast("Iterable[str]", ids)))))
+        statement, deleted = delete_sql.DELETE_UNDELIVERED[not await self._takes_several()], 0
         for _ in range(3):  # A concurrent transaction may change a delivery before this call has locked it.
             ((undelivered, settled, checked, *heads),) = await self._transaction.fetch_all(statement, {"id": checked})
             await self._follow(heads)
@@ -210,31 +217,31 @@ class AsyncMessageRepository(AsyncClaiming):
 
         Those with a delivery stay, with a dead one as well.
         """
-        before, limit = checks.integer("before", before), checks.integer("limit", limit, 1, MAX_ROWS)
-        return await AsyncMaintenance(self._transaction).remove_messages(deleting.PURGE, limit, before=before)
+        before, limit = validation.integer("before", before), validation.integer("limit", limit, 1, MAX_ROWS)
+        return await AsyncMaintenance(self._transaction).remove_messages(delete_sql.PURGE, limit, before=before)
 
     async def _store_by(
         self, store: Statement, store_again: Statement | None, message: Message, **parameters: object
     ) -> None:
         """Store a message by a statement, and what is there already and the same by another one."""
         (attributes,) = MESSAGES.attributes("message", [message])
-        values = {name: check.one(attributes.get(name)) for name, check in sql.CHECKS.items()}
+        values = {name: check.one(attributes.get(name)) for name, check in store_sql.CHECKS.items()}
         key = {"to_node": values["to_node"], "id": values["id"]}
         queued = store_again is not None
         for _ in range(3):  # the conflicting row may be deleted before it is read
             row = await self._transaction.fetch_one(store, {**values, **parameters})
             if row is None:
-                stored_row = await self._transaction.fetch_one(sql.SELECT_STORED, key)
+                stored_row = await self._transaction.fetch_one(store_sql.SELECT_STORED, key)
                 if stored_row is None:
-                    is_taken = await self._transaction.fetch_one(sql.CREATED_AT, {"id": values["id"]}) is not None
+                    is_taken = await self._transaction.fetch_one(store_sql.CREATED_AT, {"id": values["id"]}) is not None
                     if is_taken and not await self._is_distributed():
                         raise AlreadyExistsError(f"a different message with id {message.id!r} exists")
                     continue
                 stored = MESSAGES.load.of_values(stored_row)
-                if not sql.is_same(stored, values):
+                if not store_sql.is_same(stored, values):
                     raise AlreadyExistsError(f"a different message with id {message.id!r} exists")
-                queued = queued or stored_row[sql.QUEUED]
-                if store_again is None or stored_row[sql.QUEUED]:
+                queued = queued or stored_row[store_sql.QUEUED]
+                if store_again is None or stored_row[store_sql.QUEUED]:
                     row = (stored.timestamp, stored.created_at)
                 else:
                     row = await self._transaction.fetch_one(store_again, {**key, **parameters})
@@ -248,7 +255,7 @@ class AsyncMessageRepository(AsyncClaiming):
                         "has another key"
                     )
                 )
-            lacking = sql.GENERATED if attributes.get("timestamp") is None else sql.GENERATED[1:]
+            lacking = store_sql.GENERATED if attributes.get("timestamp") is None else store_sql.GENERATED[1:]
             attributes.update(timestamp=timestamp, created_at=created_at, queued=queued)
             mark_written(message, self._transaction.writes, lacking)
             return
@@ -259,12 +266,12 @@ class AsyncMessageRepository(AsyncClaiming):
         by_id = dict(zip(columns["id"], zip(*columns.values(), strict=True), strict=True))
         others: set[str] = set()
         same: list[Row] = []
-        rows = await self._transaction.fetch_all(sql.SELECT_MANY, {"id": list(by_id)})
+        rows = await self._transaction.fetch_all(store_sql.SELECT_MANY, {"id": list(by_id)})
         for row, stored in zip(rows, MESSAGES.load.many(rows), strict=True):
-            values = dict(zip(sql.CHECKS, by_id[stored.id], strict=True))
+            values = dict(zip(store_sql.CHECKS, by_id[stored.id], strict=True))
             if stored.to_node != values["to_node"]:
                 others.add(stored.id)
-            elif sql.is_same(stored, values):
+            elif store_sql.is_same(stored, values):
                 same.append(row)
             else:
                 raise self._transaction.fail(AlreadyExistsError(f"a different message with id {stored.id!r} exists"))
@@ -287,7 +294,7 @@ class AsyncMessageRepository(AsyncClaiming):
 
     async def _delete_matching(self, *criteria: Any) -> int:
         """Delete the messages that match `criteria` in batches, fetching only their ids."""
-        listing, deleted = Listing(sql.MAPPED, criteria, Message.timestamp, sql.IDS), 0
+        listing, deleted = Listing(store_sql.MAPPED, criteria, Message.timestamp, store_sql.IDS), 0
         place: Place | None = None
         while True:
             rows = await self._transaction.fetch_all(*listing.page(place, MAX_ROWS))
@@ -297,7 +304,7 @@ class AsyncMessageRepository(AsyncClaiming):
             place = listing.place(rows[-1])
 
     async def _delete(self, ids: list[str]) -> int:
-        row = await self._transaction.fetch_one(deleting.DELETE[not await self._takes_several()], {"id": ids})
+        row = await self._transaction.fetch_one(delete_sql.DELETE[not await self._takes_several()], {"id": ids})
         assert row is not None, "the statement always returns one row"
         deleted, *heads = row
         await self._follow(heads)
@@ -310,4 +317,4 @@ class AsyncMessageRepository(AsyncClaiming):
 
     async def _is_distributed(self) -> bool:
         """Ask anew: what the connection remembers may be from before a distribution, and would refuse a message."""
-        return bool(await self._fetch_value(queueing.IS_DISTRIBUTED))
+        return bool(await self._fetch_value(enqueue_sql.IS_DISTRIBUTED))

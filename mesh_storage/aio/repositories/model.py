@@ -21,22 +21,22 @@ from mesh_storage.aio.postgres.private_session import (
 )
 from mesh_storage.aio.repositories.reading import AsyncModelReader
 from mesh_storage.errors import ConflictError, InvalidInputError, MeshStorageError, NotFoundError
-from mesh_storage.fallback import bulk
-from mesh_storage.fallback.writing import Writer
 from mesh_storage.models.base import UNDONE, Base
-from mesh_storage.models.deferred import differ_unlisted
-from mesh_storage.postgres.listeners import DELETES, READS, WRITES
+from mesh_storage.models.deferred_columns import differ_unlisted
+from mesh_storage.orm.allowlist import allowlist_of
+from mesh_storage.orm.bulk_add import SMALLEST, UniformBatch
+from mesh_storage.orm.column_codecs import is_sql
+from mesh_storage.orm.column_defaults import Names
+from mesh_storage.orm.criteria import Bound, Criterion
+from mesh_storage.orm.fallback import bulk
+from mesh_storage.orm.fallback.writing import Writer
+from mesh_storage.orm.listeners import DELETES, READS, WRITES
+from mesh_storage.orm.model_info import M, model_of
+from mesh_storage.orm.rejected_values import with_field
+from mesh_storage.orm.write_sql import Deferrable, Sent
+from mesh_storage.orm.write_values import DefaultNeedsSessionError, Originals, objects_of
 from mesh_storage.postgres.statement import Parameters, Row
-from mesh_storage.statements import checks
-from mesh_storage.statements.mapped.allowlist import allowlist_of
-from mesh_storage.statements.mapped.batches import SMALLEST, UniformBatch
-from mesh_storage.statements.mapped.columns import Names
-from mesh_storage.statements.mapped.model import M, model_of
-from mesh_storage.statements.mapped.objects import DefaultNeedsSessionError, Originals, objects_of
-from mesh_storage.statements.mapped.queries import Bound, Criterion
-from mesh_storage.statements.mapped.rejections import with_field
-from mesh_storage.statements.mapped.values import is_sql
-from mesh_storage.statements.mapped.writing import Deferrable, Sent
+from mesh_storage.tables import validation
 
 _ROUNDS = 5
 """How often `put` looks for rows that others are adding and deleting."""
@@ -211,7 +211,7 @@ class AsyncModelRepository(AsyncModelReader[M]):
 
     def _prepared(self, entities: Iterable[M]) -> tuple[list[M], list[dict[str, Any]], bool]:
         """Check the objects of a write; return them, their `__dict__`s, and whether the fast path can write them."""
-        objects, listed = objects_of(self._model), checks.many("entities", entities)
+        objects, listed = objects_of(self._model), validation.many("entities", entities)
         held = objects.checked(listed)
         has_plain_values = allowlist_of(self._model).allows_values(held)
         if not has_plain_values:

@@ -4,15 +4,15 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 
-from mesh_storage.aio.repositories.runtime.entries import AsyncEntryRepository
+from mesh_storage.aio.repositories.kv_base import AsyncEntryRepository
 from mesh_storage.errors import ConflictError, InvalidInputError
 from mesh_storage.models import JSON, NodeState
-from mesh_storage.postgres import jsonb
-from mesh_storage.postgres.durations import CENTURY_S, Duration, check_duration
-from mesh_storage.statements import checks
-from mesh_storage.statements import node_states as sql
-from mesh_storage.statements.node_states import NODE_STATES
-from mesh_storage.statements.pages import MAX_ROWS
+from mesh_storage.nodes import heartbeat_sql as sql
+from mesh_storage.nodes.heartbeat_sql import NODE_STATES
+from mesh_storage.postgres.types import jsonb
+from mesh_storage.tables import validation
+from mesh_storage.tables.pagination import MAX_ROWS
+from mesh_storage.util.durations import CENTURY_S, Duration, check_duration
 
 _LONGEST_AGE_S = 10 * CENTURY_S
 
@@ -72,11 +72,11 @@ class AsyncNodeStateRepository(AsyncEntryRepository[NodeState]):
         """
         parameters = {
             "older_than": check_duration("older_than", older_than, _LONGEST_AGE_S, shortest=-_LONGEST_AGE_S),
-            "limit": checks.integer("limit", limit, 1, MAX_ROWS),
+            "limit": validation.integer("limit", limit, 1, MAX_ROWS),
             **sql.behind(after),
         }
         statement = sql.STALE
-        if checks.flag("existing", existing):
+        if validation.flag("existing", existing):
             statement = sql.STALE_EXISTING[not await self._takes_several()]
         return await self._fetch_all(statement, **parameters)
 
@@ -95,6 +95,6 @@ class AsyncNodeStateRepository(AsyncEntryRepository[NodeState]):
         """
         parameters = {
             "older_than": check_duration("older_than", older_than, _LONGEST_AGE_S, shortest=0),
-            "limit": checks.integer("limit", limit, 1, MAX_ROWS),
+            "limit": validation.integer("limit", limit, 1, MAX_ROWS),
         }
         return await self._fetch_all(sql.MARK_LOST[not await self._takes_several()], **parameters)

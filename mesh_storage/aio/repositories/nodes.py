@@ -8,20 +8,20 @@ from typing import Any
 
 from sqlalchemy.orm import QueryableAttribute
 
-from mesh_storage.aio.repositories.models import AsyncModelRepository
+from mesh_storage.aio.repositories.model import AsyncModelRepository
 from mesh_storage.aio.repositories.reading import AsyncRuntimeReader, Load
+from mesh_storage.changefeed.types import AGGREGATES
 from mesh_storage.errors import InvalidInputError
 from mesh_storage.models import Node, NodeState
 from mesh_storage.models.type_variables import NodeT
+from mesh_storage.nodes.filters import NODES, NodeListing, NodeOrder, with_states
+from mesh_storage.orm.criteria import Criterion
+from mesh_storage.orm.keyset import Listing, OrderBy
+from mesh_storage.orm.model_info import ForUpdate, Model, model_of
 from mesh_storage.postgres.statement import Row
-from mesh_storage.postgres.timestamps import FIRST
-from mesh_storage.statements import checks
-from mesh_storage.statements.changes import AGGREGATES
-from mesh_storage.statements.mapped.listing import Listing, OrderBy
-from mesh_storage.statements.mapped.model import ForUpdate, Model, model_of
-from mesh_storage.statements.mapped.queries import Criterion
-from mesh_storage.statements.node_listings import NODES, NodeListing, NodeOrder, with_states
-from mesh_storage.statements.pages import MAX_ROWS, Page
+from mesh_storage.postgres.types.timestamps import FIRST
+from mesh_storage.tables import validation
+from mesh_storage.tables.pagination import MAX_ROWS, Page
 
 
 class AsyncNodeRepository(AsyncModelRepository[NodeT]):
@@ -41,7 +41,9 @@ class AsyncNodeRepository(AsyncModelRepository[NodeT]):
         Raises:
             NotFoundError: There is none.
         """
-        return await self._named(name, load, **{} if mesh_id is None else {"mesh_id": checks.text("mesh_id", mesh_id)})
+        return await self._named(
+            name, load, **{} if mesh_id is None else {"mesh_id": validation.text("mesh_id", mesh_id)}
+        )
 
     async def put_many(
         self, entities: Iterable[NodeT], *, by: Iterable[QueryableAttribute[Any]] | None = None
@@ -50,7 +52,7 @@ class AsyncNodeRepository(AsyncModelRepository[NodeT]):
 
         `uow.repository` of a node class finds a node by its id instead if the object has an id.
         """
-        listed = checks.many("entities", entities)
+        listed = validation.many("entities", entities)
         by_id = [*filter(_has_id, listed)] if by is None and self._prefers_id else []
         if len(by_id) == len(listed) or by is not None:
             return await super().put_many(listed, by=by)
@@ -206,9 +208,9 @@ class AsyncNodeRepository(AsyncModelRepository[NodeT]):
 
         That is the state under the id or the name of the node, whichever was stored last.
         """
-        of_mesh = [] if mesh_id is None else [Node.mesh_id == checks.text("mesh_id", mesh_id)]
+        of_mesh = [] if mesh_id is None else [Node.mesh_id == validation.text("mesh_id", mesh_id)]
         listing = Listing(self._model, [*criteria, *of_mesh], None, with_states(self._model))
-        return self._with_states(listing, checks.integer("batch_size", batch_size, 1, MAX_ROWS))
+        return self._with_states(listing, validation.integer("batch_size", batch_size, 1, MAX_ROWS))
 
     async def _with_states(
         self, listing: Listing[NodeT], size: int

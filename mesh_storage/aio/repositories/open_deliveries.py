@@ -6,14 +6,16 @@ from collections.abc import Callable, Iterable
 from itertools import starmap
 
 from mesh_storage.aio.repositories.base import AsyncListing
-from mesh_storage.aio.repositories.runtime.message_history import AsyncMessageHistory
+from mesh_storage.aio.repositories.message_history import AsyncMessageHistory
+from mesh_storage.messaging.sql import backlog as backlog_sql
+from mesh_storage.messaging.sql import claim as claim_sql
+from mesh_storage.messaging.sql import outcomes
+from mesh_storage.messaging.sql.outcomes import Result
+from mesh_storage.messaging.sql.store import CREATED_AT
+from mesh_storage.messaging.types import Backlog, Delivery, State, check_receiver
 from mesh_storage.postgres.statement import Parameters, Row, Statement
-from mesh_storage.statements import checks, claiming, outcomes
-from mesh_storage.statements import open_deliveries as sql
-from mesh_storage.statements.deliveries import Backlog, Delivery, State, check_receiver
-from mesh_storage.statements.messages import CREATED_AT
-from mesh_storage.statements.outcomes import Result
-from mesh_storage.statements.pages import Page, Position
+from mesh_storage.tables import validation
+from mesh_storage.tables.pagination import Page, Position
 
 
 class AsyncOpenDeliveries(AsyncMessageHistory):
@@ -40,13 +42,13 @@ class AsyncOpenDeliveries(AsyncMessageHistory):
         Raises:
             InvalidInputError: An argument is invalid; names it.
         """
-        begin, forms = sql.listing(state, of_one=receiver is not None, newest_first=newest_first)
-        return await self._in_order(forms, receiver, begin, sql.read_open).page(after, limit)
+        begin, forms = backlog_sql.listing(state, of_one=receiver is not None, newest_first=newest_first)
+        return await self._in_order(forms, receiver, begin, backlog_sql.read_open).page(after, limit)
 
     async def dead(self, receiver: str | None = None, *, after: str | None = None, limit: int = 100) -> Page[Delivery]:
         """Return up to `limit` (at most 10,000) dead deliveries, by receiver and in the order of sending."""
-        forms = sql.DEAD_OF_ALL if receiver is None else sql.DEAD
-        return await self._in_order(forms, receiver, 0, claiming.read_delivery).page(after, limit)
+        forms = backlog_sql.DEAD_OF_ALL if receiver is None else backlog_sql.DEAD
+        return await self._in_order(forms, receiver, 0, claim_sql.read_delivery).page(after, limit)
 
     async def results(self, message_id: str, *, after: str | None = None, limit: int = 100) -> Page[Result]:
         """Return what became of a message for up to `limit` (at most 10,000) receivers, by their names.
@@ -74,18 +76,20 @@ class AsyncOpenDeliveries(AsyncMessageHistory):
         """
         parameters: dict[str, object] = {"receiver": check_receiver("receiver", receiver)}
         if ids is None:
-            return await self._transaction.execute(sql.REDRIVE_ALL, parameters)
-        parameters["id"] = self._aggregate.check_key.column(checks.many("ids", ids))
-        return await self._transaction.execute(sql.REDRIVE, parameters)
+            return await self._transaction.execute(backlog_sql.REDRIVE_ALL, parameters)
+        parameters["id"] = self._aggregate.check_key.column(validation.many("ids", ids))
+        return await self._transaction.execute(backlog_sql.REDRIVE, parameters)
 
     async def backlog(self, receiver: str | None = None) -> Backlog:
         """Count the deliveries of a receiver, or of all, that are not acknowledged yet."""
         parameters = {} if receiver is None else {"receiver": check_receiver("receiver", receiver)}
-        (row,) = await self._transaction.fetch_all(sql.BACKLOG_OF_ALL if receiver is None else sql.BACKLOG, parameters)
-        return sql.read_backlog(row)
+        (row,) = await self._transaction.fetch_all(
+            backlog_sql.BACKLOG_OF_ALL if receiver is None else backlog_sql.BACKLOG, parameters
+        )
+        return backlog_sql.read_backlog(row)
 
     def _in_order(
-        self, forms: sql.Listed, receiver: str | None, begin: int, read: Callable[[Row], Delivery]
+        self, forms: backlog_sql.Listed, receiver: str | None, begin: int, read: Callable[[Row], Delivery]
     ) -> AsyncListing[Delivery]:
         """Return a listing that begins behind a number, without those whose messages somebody has deleted."""
         if receiver is not None:
@@ -98,24 +102,24 @@ class AsyncOpenDeliveries(AsyncMessageHistory):
             while (left := number - len(listed)) > 0:
                 parameters = {"receiver": receiver or name, "seq": seq, "limit": left}
                 rows = await self._with_messages(statement, parameters)
-                listed += filter(claiming.has_message, rows)
+                listed += filter(claim_sql.has_message, rows)
                 if len(rows) < left:
                     break
-                name, seq = sql.place(rows[-1])
+                name, seq = backlog_sql.place(rows[-1])
                 if len(listed) < number:  # Many more messages may have been deleted, so let the server skip them.
                     statement = forms[await self._takes_several()]
             return listed
 
-        return AsyncListing(fetch, lambda rows: map(read, rows), sql.place, (str, int))
+        return AsyncListing(fetch, lambda rows: map(read, rows), backlog_sql.place, (str, int))
 
     async def _with_messages(self, statement: Statement, parameters: Parameters) -> list[Row]:
         """Return deliveries with their messages, those that lack theirs by a second statement."""
         rows = await self._transaction.fetch_all(statement, parameters)
-        return await self._add_messages(rows, claiming.lacking_message_ids(rows))
+        return await self._add_messages(rows, claim_sql.lacking_message_ids(rows))
 
     async def _add_messages(self, rows: list[Row], lacking: list[str]) -> list[Row]:
         """Fetch the messages with the ids `lacking`, and add them to the rows of their deliveries."""
         if lacking:
-            messages = await self._transaction.fetch_all(claiming.MESSAGES_OF, {"id": lacking})
-            return claiming.with_messages(rows, messages)
+            messages = await self._transaction.fetch_all(claim_sql.MESSAGES_OF, {"id": lacking})
+            return claim_sql.with_messages(rows, messages)
         return rows

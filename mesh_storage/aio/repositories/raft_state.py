@@ -11,10 +11,10 @@ from mesh_storage.aio.repositories.base import AsyncRepository
 from mesh_storage.errors import ConflictError, MeshStorageError, NotFoundError
 from mesh_storage.models import LogEntry
 from mesh_storage.postgres.statement import Row, Statement
-from mesh_storage.statements import checks
-from mesh_storage.statements import consensus as sql
-from mesh_storage.statements.aggregates import Aggregate
-from mesh_storage.statements.hard_state import HardState, Snapshot, StoredState, broken
+from mesh_storage.raft import sql as raft_sql
+from mesh_storage.raft.types import HardState, Snapshot, StoredState, broken
+from mesh_storage.tables import validation
+from mesh_storage.tables.sql import Aggregate
 
 _NAME_LENGTH = 255
 _BROKEN = 1000
@@ -29,8 +29,8 @@ class AsyncRaftStateRepository(AsyncRepository[LogEntry]):
 
     def __init__(self, transaction: AsyncTransaction, group: str = "") -> None:
         super().__init__(transaction)
-        self._group = checks.text("group", group, _NAME_LENGTH, empty=True)
-        self._log = sql.GROUPS if group else sql.SEED
+        self._group = validation.text("group", group, _NAME_LENGTH, empty=True)
+        self._log = raft_sql.GROUPS if group else raft_sql.SEED
 
     async def hard_state(self) -> HardState:
         """Return the hard state and the ends of the log, without reading an entry."""
@@ -44,8 +44,8 @@ class AsyncRaftStateRepository(AsyncRepository[LogEntry]):
         Raises:
             ConflictError: The term is over, or another candidate got the vote in it.
         """
-        checks.integer("term", term, 0)
-        checks.text("candidate", candidate, _NAME_LENGTH)
+        validation.integer("term", term, 0)
+        validation.text("candidate", candidate, _NAME_LENGTH)
         state = await self._lock()
         if term < state.term:
             raise ConflictError(f"term {term} is over: the group is in term {state.term}")
@@ -59,7 +59,7 @@ class AsyncRaftStateRepository(AsyncRepository[LogEntry]):
         Raises:
             ConflictError: The log ends before this index.
         """
-        checks.integer("index", index, 0)
+        validation.integer("index", index, 0)
         state = await self._lock()
         if index > state.last_index:
             raise ConflictError(f"index {index} is beyond the end of the log, {state.last_index}")
@@ -71,7 +71,7 @@ class AsyncRaftStateRepository(AsyncRepository[LogEntry]):
         Raises:
             NotFoundError: The log has no entry at this index, or no longer.
         """
-        row = await self._fetch_row(self._log.term, index=checks.integer("index", index))
+        row = await self._fetch_row(self._log.term, index=validation.integer("index", index))
         if row is not None:
             return int(row[0])
         state = await self._state()
@@ -88,7 +88,7 @@ class AsyncRaftStateRepository(AsyncRepository[LogEntry]):
         Raises:
             ConflictError: The entry at this index is not committed.
         """
-        checks.integer("index", index, 0)
+        validation.integer("index", index, 0)
         state = await self._state()
         if index > state.commit_index:
             raise ConflictError(f"entry {index} is not committed: the commit index is {state.commit_index}")
@@ -98,7 +98,7 @@ class AsyncRaftStateRepository(AsyncRepository[LogEntry]):
 
     async def snapshot(self) -> Snapshot | None:
         """Return the latest snapshot, or None."""
-        row = await self._fetch_row(sql.SNAPSHOT)
+        row = await self._fetch_row(raft_sql.SNAPSHOT)
         return None if row is None else Snapshot(*row)
 
     async def install_snapshot(self, index: int, term: int, data: bytes) -> None:
@@ -110,9 +110,9 @@ class AsyncRaftStateRepository(AsyncRepository[LogEntry]):
         Raises:
             ConflictError: It is older than `snapshot_index`, or the log has a committed entry of another term there.
         """
-        checks.integer("index", index, 1)
-        checks.integer("term", term, 0)
-        checks.content("data", data)
+        validation.integer("index", index, 1)
+        validation.integer("term", term, 0)
+        validation.content("data", data)
         state = await self._lock()
         if index < state.snapshot_index:
             raise ConflictError(f"the snapshot of index {index} is older than that of index {state.snapshot_index}")
@@ -127,7 +127,7 @@ class AsyncRaftStateRepository(AsyncRepository[LogEntry]):
         if term > state.term:
             changed = changed._replace(term=term, vote=None)
         await self._save(state, changed)
-        await self._execute(sql.KEEP_SNAPSHOT, index=index, term=term, snapshot=data)
+        await self._execute(raft_sql.KEEP_SNAPSHOT, index=index, term=term, snapshot=data)
         await self._execute(self._log.sweep, end=index, limit=_SWEPT)
 
     async def verify(self) -> list[str]:
@@ -145,9 +145,9 @@ class AsyncRaftStateRepository(AsyncRepository[LogEntry]):
 
     async def _lock(self) -> StoredState:
         """Keep other writers of the group out until the unit of work ends, and return its state, which its row has."""
-        if await self._fetch_row(sql.LOCK) is None:
-            await self._execute(sql.CREATE)
-            if await self._fetch_row(sql.LOCK) is None:  # nor did another create it
+        if await self._fetch_row(raft_sql.LOCK) is None:
+            await self._execute(raft_sql.CREATE)
+            if await self._fetch_row(raft_sql.LOCK) is None:  # nor did another create it
                 raise MeshStorageError(
                     f"the term and vote of group {self._group!r} are lost: let a new server take the place of this one"
                 )
@@ -158,7 +158,7 @@ class AsyncRaftStateRepository(AsyncRepository[LogEntry]):
         """Write a locked state if it has changed, and return it."""
         if changed == state:
             return state
-        await self._execute(sql.SAVE, **changed._asdict())
+        await self._execute(raft_sql.SAVE, **changed._asdict())
         return changed._replace(version=changed.version + 1)
 
     async def _begin_after(self, index: int) -> None:

@@ -13,16 +13,16 @@ from sqlalchemy.sql.base import ExecutableOption
 from mesh_storage.aio.postgres.private_session import read_in_session
 from mesh_storage.aio.postgres.transaction import AsyncTransaction
 from mesh_storage.errors import ConflictError, InvalidInputError, NotFoundError
-from mesh_storage.fallback import reading as fallback
-from mesh_storage.postgres.listeners import ALL_CALLS, READS
+from mesh_storage.orm.allowlist import allowlist_of, allows_load
+from mesh_storage.orm.criteria import Criterion
+from mesh_storage.orm.eager_loading import Related, checked_load
+from mesh_storage.orm.fallback import reading as fallback
+from mesh_storage.orm.keyset import Listing, OrderBy, Place
+from mesh_storage.orm.listeners import ALL_CALLS, READS
+from mesh_storage.orm.model_info import ForUpdate, M, Model
 from mesh_storage.postgres.statement import Row
-from mesh_storage.statements import checks
-from mesh_storage.statements.mapped.allowlist import allowlist_of, allows_load
-from mesh_storage.statements.mapped.listing import Listing, OrderBy, Place
-from mesh_storage.statements.mapped.model import ForUpdate, M, Model
-from mesh_storage.statements.mapped.queries import Criterion
-from mesh_storage.statements.mapped.related import Related, checked_load
-from mesh_storage.statements.pages import MAX_ROWS, Page
+from mesh_storage.tables import validation
+from mesh_storage.tables.pagination import MAX_ROWS, Page
 
 Load: TypeAlias = Iterable[QueryableAttribute[Any] | ExecutableOption]
 """Relationships such as `[Node.state]`, or loader options such as `selectinload(...)`. A relationship that was not
@@ -104,7 +104,7 @@ class AsyncModelReader(Generic[M]):
 
         A key of several columns is a tuple. A key without a row is left out.
         """
-        model, given = self._model, checks.many("keys", keys)
+        model, given = self._model, validation.many("keys", keys)
         is_composite = len(model.keys) > 1
         whole: builtins.list[Any] = [
             key if is_composite and issubclass(key.__class__, tuple) else (key,) for key in given
@@ -223,7 +223,7 @@ class AsyncModelReader(Generic[M]):
         self, listing: Listing[M], load: Load, limit: int | None, for_update: ForUpdate, *, is_ordered: bool = True
     ) -> builtins.list[M]:
         related = self._checked(load, for_update=for_update)
-        limit = None if limit is None else checks.integer("limit", limit, 0, 2**31 - 1)
+        limit = None if limit is None else validation.integer("limit", limit, 0, 2**31 - 1)
         if self._needs_session(READS, related):
             statement = self._model.locked(listing.entities(is_ordered=is_ordered).limit(limit), for_update)
             return await read_in_session(
@@ -253,13 +253,13 @@ class AsyncModelReader(Generic[M]):
         return entity
 
     async def _page(self, listing: Listing[M], load: Load, after: str | None, limit: int) -> Page[M]:
-        checks.integer("limit", limit, 1, MAX_ROWS)
+        validation.integer("limit", limit, 1, MAX_ROWS)
         place = None if after is None else listing.after(after)
         rows, entities = await self._batch(listing, self._checked(load), place, limit + 1, limit)
         return Page([*entities], listing.cursor(listing.place(rows[limit - 1])) if len(rows) > limit else None)
 
     def _stream(self, listing: Listing[M], load: Load, batch_size: int) -> AsyncGenerator[M, None]:
-        batches = self._batches(listing, self._checked(load), checks.integer("batch_size", batch_size, 1, MAX_ROWS))
+        batches = self._batches(listing, self._checked(load), validation.integer("batch_size", batch_size, 1, MAX_ROWS))
 
         async def entities() -> AsyncGenerator[M, None]:
             async for _, batch in batches:

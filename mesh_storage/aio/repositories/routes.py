@@ -7,13 +7,13 @@ from typing import Any
 
 import sqlalchemy as sa
 
-from mesh_storage.aio.repositories.models import AsyncModelRepository
+from mesh_storage.aio.repositories.model import AsyncModelRepository
 from mesh_storage.models import Route
 from mesh_storage.models.type_variables import RouteT
-from mesh_storage.postgres.listeners import READS
-from mesh_storage.statements import checks
-from mesh_storage.statements.mapped.model import Model, model_of
-from mesh_storage.statements.mapped.queries import Query
+from mesh_storage.orm.criteria import Query
+from mesh_storage.orm.listeners import READS
+from mesh_storage.orm.model_info import Model, model_of
+from mesh_storage.tables import validation
 
 _ROUTES = model_of(Route)
 
@@ -46,12 +46,12 @@ class AsyncRouteRepository(AsyncModelRepository[RouteT]):
 
     async def between(self, a: str, b: str) -> list[RouteT]:
         """Return the routes from node `a` to node `b`, including bidirectional ones from `b` to `a`, in id order."""
-        ends = {"a": checks.text("a", a, 255), "b": checks.text("b", b, 255)}
+        ends = {"a": validation.text("a", a, 255), "b": validation.text("b", b, 255)}
         return await self._leading(ends)
 
     async def for_node(self, node_id: str) -> list[RouteT]:
         """Return the routes that start at a node, and the bidirectional ones that end there, in id order."""
-        return await self._leading({"a": checks.text("node_id", node_id, 255)})
+        return await self._leading({"a": validation.text("node_id", node_id, 255)})
 
     async def _leading(self, ends: dict[str, str]) -> list[RouteT]:
         if self._needs_session(READS):

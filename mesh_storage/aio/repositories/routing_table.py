@@ -4,10 +4,10 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 
-from mesh_storage.aio.repositories.runtime.entries import AsyncEntryRepository
+from mesh_storage.aio.repositories.kv_base import AsyncEntryRepository
 from mesh_storage.models import JSON, RoutingEntry
 from mesh_storage.postgres.statement import Statement
-from mesh_storage.statements.aggregates import Entries, values_by_key
+from mesh_storage.tables.sql import Entries, values_by_key
 
 _ROUTING_TABLE = Entries(RoutingEntry)
 

@@ -5,11 +5,11 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Any
 
-from mesh_storage.aio.repositories.runtime.expiring import AsyncExpiringRepository
+from mesh_storage.aio.repositories.kv_expiring import AsyncExpiringRepository
 from mesh_storage.errors import NotFoundError
+from mesh_storage.kv.sql import ExpiringEntries
 from mesh_storage.models import JSON, ConfigEntry
-from mesh_storage.postgres.durations import Duration
-from mesh_storage.statements.expiring import ExpiringEntries
+from mesh_storage.util.durations import Duration
 
 _RUNTIME_CONFIG = ExpiringEntries(ConfigEntry)
 

@@ -4,12 +4,12 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 
-from mesh_storage.aio.repositories.runtime.expiring import AsyncExpiringRepository
+from mesh_storage.aio.repositories.kv_expiring import AsyncExpiringRepository
+from mesh_storage.kv.sql import ExpiringEntries
 from mesh_storage.models import StateEntry
-from mesh_storage.postgres.durations import Duration
 from mesh_storage.postgres.statement import Statement
-from mesh_storage.statements import checks
-from mesh_storage.statements.expiring import ExpiringEntries
+from mesh_storage.tables import validation
+from mesh_storage.util.durations import Duration
 
 _STATE = ExpiringEntries(StateEntry)
 _IDLE = "idle_in_transaction_session_timeout"
@@ -64,7 +64,7 @@ class AsyncStateRepository(AsyncExpiringRepository[StateEntry]):
         Raises:
             ConflictError: The entry has another version, or there is none; see `actual`, and `holder` for its value.
         """
-        checks.integer("version", version, 1)
+        validation.integer("version", version, 1)
         parameters = {"key": self._aggregate.check_key.one(key), "version": version}
         if await self._transaction.fetch_one(_CHECK, parameters) is None:
             conflict = await self._conflict(key, version)

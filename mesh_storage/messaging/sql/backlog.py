@@ -5,12 +5,7 @@ from __future__ import annotations
 from typing import TypeAlias, get_args
 
 from mesh_storage.errors import InvalidInputError
-from mesh_storage.models.deliveries import STATE_OF_LISTS
-from mesh_storage.postgres.statement import Row, Statement
-from mesh_storage.statements import checks
-from mesh_storage.statements.aggregates import MOMENT
-from mesh_storage.statements.checks import INT64_MAX, INT64_MIN
-from mesh_storage.statements.claiming import (
+from mesh_storage.messaging.sql.claim import (
     DELIVERY,
     DELIVERY_COLUMNS,
     HAS_EXPIRED,
@@ -19,8 +14,13 @@ from mesh_storage.statements.claiming import (
     message_exists,
     read_delivery,
 )
-from mesh_storage.statements.deliveries import Backlog, Delivery, State
-from mesh_storage.statements.queue_sql import GIVEN_IDS, LOCK_IN_ORDER, not_by_index, statement, unindexed
+from mesh_storage.messaging.sql.common import GIVEN_IDS, LOCK_IN_ORDER, not_by_index, statement, unindexed
+from mesh_storage.messaging.types import Backlog, Delivery, State
+from mesh_storage.models.messaging import STATE_OF_LISTS
+from mesh_storage.postgres.statement import Row, Statement
+from mesh_storage.tables import validation
+from mesh_storage.tables.sql import MOMENT
+from mesh_storage.tables.validation import INT64_MAX, INT64_MIN
 
 Listed: TypeAlias = dict[bool, Statement]
 """A listing, keyed by whether it skips deliveries whose message was deleted; only a single server supports that."""
@@ -77,7 +77,7 @@ def listing(state: State | None, *, of_one: bool, newest_first: bool) -> tuple[i
     """Return the number behind which a listing of open deliveries begins, and its statement."""
     if state is not None and state not in get_args(State):
         raise InvalidInputError(f"state must be None or one of {', '.join(get_args(State))}", field="state")
-    newest_first = checks.flag("newest_first", newest_first)
+    newest_first = validation.flag("newest_first", newest_first)
     return INT64_MAX if newest_first else INT64_MIN, _OPEN[state, of_one, newest_first]
 
 

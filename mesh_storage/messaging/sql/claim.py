@@ -6,14 +6,14 @@ from collections.abc import Iterable
 from datetime import datetime
 from typing import NamedTuple
 
+from mesh_storage.messaging.sql.common import expecting_one, not_by_index, statement, unindexed
+from mesh_storage.messaging.types import Delivery, State
 from mesh_storage.models import Message
-from mesh_storage.models.deliveries import STATE_OF_LISTS
-from mesh_storage.models.mapping import columns_of
+from mesh_storage.models.inspection import columns_of
+from mesh_storage.models.messaging import STATE_OF_LISTS
 from mesh_storage.postgres.statement import Row, Statement
-from mesh_storage.statements.aggregates import MOMENT, Aggregate
-from mesh_storage.statements.deliveries import Delivery, State
-from mesh_storage.statements.pages import MAX_ROWS
-from mesh_storage.statements.queue_sql import expecting_one, not_by_index, statement, unindexed
+from mesh_storage.tables.pagination import MAX_ROWS
+from mesh_storage.tables.sql import MOMENT, Aggregate
 
 HAS_EXPIRED = """(
     expires_at <= statement_timestamp() AND state <> 'dead'

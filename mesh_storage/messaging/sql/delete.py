@@ -2,11 +2,11 @@
 
 from __future__ import annotations
 
-from mesh_storage.models.deliveries import STATE_OF_LISTS
+from mesh_storage.messaging.sql.claim import HAS_EXPIRED
+from mesh_storage.messaging.sql.common import GIVEN_IDS, LANES_ARE_LOCKED, LOCK_IN_ORDER, not_by_index, statement
+from mesh_storage.models.messaging import STATE_OF_LISTS
 from mesh_storage.postgres.statement import Statement
-from mesh_storage.statements.aggregates import MOMENT
-from mesh_storage.statements.claiming import HAS_EXPIRED
-from mesh_storage.statements.queue_sql import GIVEN_IDS, LANES_ARE_LOCKED, LOCK_IN_ORDER, not_by_index, statement
+from mesh_storage.tables.sql import MOMENT
 
 # Upserting the lanes locks them until the commit. One that is created here belonged to a delivery that is gone, and is
 # deleted again with the empty ones.

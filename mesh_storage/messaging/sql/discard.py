@@ -14,11 +14,11 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
-from mesh_storage.models.deliveries import STATE_OF_LISTS
+from mesh_storage.messaging.sql.claim import HAS_EXPIRED, first_of_each, message_exists
+from mesh_storage.messaging.sql.common import not_by_index, statement
+from mesh_storage.messaging.sql.settle import REMOVED, is_of_lease, lease_rows
+from mesh_storage.models.messaging import STATE_OF_LISTS
 from mesh_storage.postgres.statement import Statement
-from mesh_storage.statements.claiming import HAS_EXPIRED, first_of_each, message_exists
-from mesh_storage.statements.queue_sql import not_by_index, statement
-from mesh_storage.statements.settling import REMOVED, is_of_lease, lease_rows
 
 
 def _both_forms(build: Callable[..., str]) -> dict[bool, Statement]:

@@ -5,11 +5,11 @@ from __future__ import annotations
 from collections.abc import Iterable
 
 from mesh_storage.errors import InvalidInputError
+from mesh_storage.messaging.sql.claim import DISTRIBUTED
+from mesh_storage.messaging.sql.common import GIVEN_IDS, statement, unindexed
+from mesh_storage.messaging.types import distinct_names
 from mesh_storage.postgres.statement import Statement
-from mesh_storage.statements.aggregates import MOMENT
-from mesh_storage.statements.claiming import DISTRIBUTED
-from mesh_storage.statements.deliveries import distinct_names
-from mesh_storage.statements.queue_sql import GIVEN_IDS, statement, unindexed
+from mesh_storage.tables.sql import MOMENT
 
 KEY_LENGTH = 255
 NO_SUCH_KEY = "42P10"

@@ -10,11 +10,11 @@ from dataclasses import dataclass
 from datetime import datetime
 from typing import Literal
 
+from mesh_storage.messaging.sql.claim import HAS_EXPIRED
+from mesh_storage.messaging.sql.common import not_by_index, statement
+from mesh_storage.messaging.types import Delivery, State
 from mesh_storage.postgres.statement import Row
-from mesh_storage.statements.aggregates import MOMENT
-from mesh_storage.statements.claiming import HAS_EXPIRED
-from mesh_storage.statements.deliveries import Delivery, State
-from mesh_storage.statements.queue_sql import not_by_index, statement
+from mesh_storage.tables.sql import MOMENT
 
 
 @dataclass(frozen=True, slots=True)

@@ -9,10 +9,10 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import TypeAlias
 
+from mesh_storage.messaging.sql.common import LANES_ARE_LOCKED, expecting_one, not_by_index, statement
+from mesh_storage.messaging.types import Delivery
 from mesh_storage.postgres.statement import Row, Statement
-from mesh_storage.statements.aggregates import MOMENT
-from mesh_storage.statements.deliveries import Delivery
-from mesh_storage.statements.queue_sql import LANES_ARE_LOCKED, expecting_one, not_by_index, statement
+from mesh_storage.tables.sql import MOMENT
 
 ByReceivers: TypeAlias = dict[bool, Statement]
 """The two forms of a statement, by whether it is about several receivers."""

@@ -8,18 +8,18 @@ from operator import itemgetter, lt
 from typing import Any
 
 from mesh_storage.errors import AlreadyExistsError, InvalidInputError
+from mesh_storage.messaging.sql.claim import MESSAGE_COLUMNS, MESSAGES
+from mesh_storage.messaging.sql.common import GIVEN_IDS
 from mesh_storage.models import Message
-from mesh_storage.models.columns import NAME_LENGTH
+from mesh_storage.models.column_types import NAME_LENGTH
+from mesh_storage.orm.model_info import model_of
 from mesh_storage.postgres.statement import Statement
-from mesh_storage.statements import checks
-from mesh_storage.statements.aggregates import values_of
-from mesh_storage.statements.claiming import MESSAGE_COLUMNS, MESSAGES
-from mesh_storage.statements.mapped.model import model_of
-from mesh_storage.statements.queue_sql import GIVEN_IDS
+from mesh_storage.tables import validation
+from mesh_storage.tables.sql import values_of
 
 _TABLE = MESSAGES.table
 _NAMES = "id, from_node, to_node, content, timestamp"
-CHECKS = {name: checks.of_column(f"Message.{name}", _TABLE.c[name]) for name in _NAMES.split(", ")}
+CHECKS = {name: validation.of_column(f"Message.{name}", _TABLE.c[name]) for name in _NAMES.split(", ")}
 CHECKS["timestamp"] = CHECKS["timestamp"].optional()
 GENERATED = ("timestamp", "created_at", "queued")
 """The attributes that the database gives, the first one only where it is missing."""
@@ -144,18 +144,18 @@ def traffic_of(
     to_node: str | None, from_node: str | None, since: int | None, until: int | None
 ) -> tuple[Traffic, dict[str, Any]]:
     """Return the statements for a filter and their parameters; ids are never empty, so ('since', '') sorts first."""
-    first = checks.INT64_MIN if since is None else checks.integer("since", since)
+    first = validation.INT64_MIN if since is None else validation.integer("since", since)
     parameters: dict[str, Any] = {
         "first": first,
         "time": first,
         "id": "",
-        "last": checks.INT64_MAX if until is None else checks.integer("until", until) - 1,
+        "last": validation.INT64_MAX if until is None else validation.integer("until", until) - 1,
     }
-    if parameters["last"] < checks.INT64_MIN:  # an empty range below the smallest bigint
-        parameters |= {"time": checks.INT64_MAX, "last": checks.INT64_MIN}
+    if parameters["last"] < validation.INT64_MIN:  # an empty range below the smallest bigint
+        parameters |= {"time": validation.INT64_MAX, "last": validation.INT64_MIN}
     for name, node in (("to_node", to_node), ("from_node", from_node)):
         if node is not None:
-            parameters[name] = checks.text(name, node, NAME_LENGTH)
+            parameters[name] = validation.text(name, node, NAME_LENGTH)
     return _TRAFFIC[to_node is not None, from_node is not None], parameters
 
 
@@ -168,6 +168,6 @@ def criteria_of(to_node: str | None, from_node: str | None, since: int | None, u
 
 def order_of(order_by: Any, newest_first: bool) -> Any:  # noqa: FBT001 - as the caller has named it
     """Return the order of a listing by criteria: that of time, unless another is given."""
-    if checks.flag("newest_first", newest_first) and order_by is not None:
+    if validation.flag("newest_first", newest_first) and order_by is not None:
         raise InvalidInputError("newest_first and order_by are two orders; give one", field="order_by")
     return order_by if order_by is not None else Message.timestamp.desc() if newest_first else Message.timestamp

@@ -9,11 +9,11 @@ import sqlalchemy as sa
 from sqlalchemy.orm import MANYTOONE, Session
 from sqlalchemy.orm.attributes import set_committed_value
 
-from mesh_storage.fallback import reading
-from mesh_storage.statements.mapped.model import Model
-from mesh_storage.statements.mapped.objects import objects_of
-from mesh_storage.statements.mapped.queries import Expressions
-from mesh_storage.statements.mapped.values import is_sql
+from mesh_storage.orm.column_codecs import is_sql
+from mesh_storage.orm.criteria import Expressions
+from mesh_storage.orm.fallback import reading
+from mesh_storage.orm.model_info import Model
+from mesh_storage.orm.write_values import objects_of
 
 IdentityKeys = set[Any]
 

@@ -12,10 +12,10 @@ from sqlalchemy.orm import InstanceState, Session, make_transient
 
 from mesh_storage.errors import InvalidInputError
 from mesh_storage.models.base import UNDONE, Versioned
-from mesh_storage.models.mapping import version_name
-from mesh_storage.models.writes import Writes
-from mesh_storage.statements.mapped.model import model_of
-from mesh_storage.statements.mapped.objects import changed_relationships
+from mesh_storage.models.inspection import version_name
+from mesh_storage.models.undo_log import Writes
+from mesh_storage.orm.model_info import model_of
+from mesh_storage.orm.write_values import changed_relationships
 
 _ABSENT = object()
 

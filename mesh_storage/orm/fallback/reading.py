@@ -10,9 +10,9 @@ from typing import Any
 import sqlalchemy as sa
 from sqlalchemy import orm
 
-from mesh_storage.statements.mapped.listing import Listing, Place
-from mesh_storage.statements.mapped.model import ForUpdate, M, Model, model_of
-from mesh_storage.statements.mapped.queries import Expressions
+from mesh_storage.orm.criteria import Expressions
+from mesh_storage.orm.keyset import Listing, Place
+from mesh_storage.orm.model_info import ForUpdate, M, Model, model_of
 
 _EAGER = ("joined", "selectin", "subquery", "immediate", False)
 

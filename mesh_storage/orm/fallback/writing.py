@@ -16,16 +16,16 @@ from sqlalchemy.orm.attributes import flag_modified, instance_dict, set_committe
 from sqlalchemy.orm.exc import StaleDataError
 
 from mesh_storage.errors import AlreadyExistsError, InvalidInputError
-from mesh_storage.fallback import reading
-from mesh_storage.fallback.objects import LentObjects
-from mesh_storage.models.deferred import StandIn
-from mesh_storage.postgres import jsonb
-from mesh_storage.postgres.reloading import reload_columns
+from mesh_storage.models.deferred_columns import StandIn
+from mesh_storage.orm.bulk_refresh import reload_columns
+from mesh_storage.orm.column_codecs import is_sql, stored_type
+from mesh_storage.orm.column_defaults import Names
+from mesh_storage.orm.fallback import reading
+from mesh_storage.orm.fallback.caller_objects import LentObjects
+from mesh_storage.orm.model_info import Model, model_of
+from mesh_storage.orm.write_values import Objects, objects_of
 from mesh_storage.postgres.statement import Parameters, Statement
-from mesh_storage.statements.mapped.columns import Names
-from mesh_storage.statements.mapped.model import Model, model_of
-from mesh_storage.statements.mapped.objects import Objects, objects_of
-from mesh_storage.statements.mapped.values import is_sql, stored_type
+from mesh_storage.postgres.types import jsonb
 
 _PUT_ROUNDS = 10
 _SAVEPOINT, _ROLLBACK_TO, _RELEASE = (

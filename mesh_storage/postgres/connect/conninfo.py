@@ -13,10 +13,10 @@ from psycopg import pq
 from psycopg.conninfo import make_conninfo
 
 from mesh_storage.errors import ConfigurationError
-from mesh_storage.postgres import environment, presets
-from mesh_storage.postgres.url import SECRETS, SESSION_PARAMETERS, WHOLE_NUMBER, check, parse_url
-from mesh_storage.sanitizing import Secret
+from mesh_storage.postgres.connect import libpq_env, session_settings
+from mesh_storage.postgres.connect.url import SECRETS, SESSION_PARAMETERS, WHOLE_NUMBER, check, parse_url
 from mesh_storage.settings import Settings
+from mesh_storage.util.redaction import Secret
 
 logger = logging.getLogger("mesh_storage")
 _PER_HOST = ("host", "hostaddr", "port")
@@ -75,7 +75,7 @@ def replica_arguments(settings: Settings) -> tuple[list[dict[str, Any]], bool]:
         address = {name: value for name, value in zip(_PER_HOST, place, strict=True) if value}
         arguments = primary | _NOWHERE | {name: value for name, value in url.items() if name not in _PER_HOST} | address
         arguments |= session_arguments(settings, arguments, _surroundings(arguments))
-        replicas.append(arguments | {"options": presets.for_standby(arguments["options"])})
+        replicas.append(arguments | {"options": session_settings.for_standby(arguments["options"])})
     return replicas, url.get("load_balance_hosts") == "disable"
 
 
@@ -117,7 +117,12 @@ def session_arguments(settings: Settings, url: Mapping[str, Any], surroundings: 
 
 def local_parameters(settings: Settings) -> str:
     """Return the SET LOCAL statements that give each transaction the parameters of a dedicated session."""
-    parameters = {**_limits(settings), **presets.DEFAULTS, **presets.REQUIRED, **presets.OF_TRANSACTIONS}
+    parameters = {
+        **_limits(settings),
+        **session_settings.DEFAULTS,
+        **session_settings.REQUIRED,
+        **session_settings.OF_TRANSACTIONS,
+    }
     return "; ".join(f"SET LOCAL {name} = '{value}'" for name, value in parameters.items())
 
 
@@ -160,11 +165,11 @@ def _options(settings: Settings, of_url: str | None, around: str) -> str:
     """Concatenate options by increasing precedence: the server uses the last value of a parameter."""
     limits = _limits(settings)
     said = {name: value for name, value in limits.items() if _LIMITS[name] in settings.model_fields_set}
-    ours = presets.as_options({**limits, **presets.DEFAULTS, **presets.OF_SESSIONS})
+    ours = session_settings.as_options({**limits, **session_settings.DEFAULTS, **session_settings.OF_SESSIONS})
     if of_url is not None:
         around = ""
-    parts = (ours, around, presets.as_options({**presets.REQUIRED, **said}), of_url)
-    return presets.with_warnings(" ".join(filter(None, parts)))
+    parts = (ours, around, session_settings.as_options({**session_settings.REQUIRED, **said}), of_url)
+    return session_settings.with_warnings(" ".join(filter(None, parts)))
 
 
 def _limits(settings: Settings) -> dict[str, str]:
@@ -181,8 +186,8 @@ def _surroundings(arguments: Mapping[str, Any]) -> dict[str, str]:
         ConfigurationError: The service is not defined, or its file cannot be read.
     """
     nowhere = {**arguments, "host": os.devnull, "hostaddr": "", "port": "1", "password": "-"}
-    bundled = environment.overrides_environment(arguments, besides=SESSION_PARAMETERS)
-    with environment.hidden() if bundled else nullcontext():
+    bundled = libpq_env.overrides_environment(arguments, besides=SESSION_PARAMETERS)
+    with libpq_env.hidden() if bundled else nullcontext():
         probe = pq.PGconn.connect_start(make_conninfo("", **nowhere).encode())
     options = {option.keyword.decode(): os.fsdecode(option.val) for option in probe.info if option.val}
     if "host" not in options:

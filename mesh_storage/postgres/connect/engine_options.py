@@ -11,7 +11,8 @@ from typing import Any
 from sqlalchemy import URL
 from sqlalchemy.pool import NullPool
 
-from mesh_storage.postgres import clock, jsonb
+from mesh_storage.postgres.types import jsonb
+from mesh_storage.util import clock
 
 _connect_deadline: ContextVar[float | None] = ContextVar("connect_deadline", default=None)
 

@@ -25,7 +25,8 @@ from psycopg import pq
 from psycopg.conninfo import make_conninfo
 from psycopg.pq.abc import PGconn
 
-from mesh_storage.postgres import clock, environment
+from mesh_storage.postgres.connect import libpq_env
+from mesh_storage.util import clock
 
 T = TypeVar("T")
 
@@ -104,13 +105,13 @@ class _Asked:
         self._heard = clock.now()
         self.waits_for = select.POLLOUT
         self._hidden = hidden
-        with environment.hidden(hidden):
+        with libpq_env.hidden(hidden):
             self.pgconn: PGconn = pq.PGconn.connect_start(_conninfo(place))
         self.failed = self.pgconn.status == pq.ConnStatus.BAD
 
     def proceed(self) -> bool:
         """Take the next step; return whether the connection is made."""
-        with environment.hidden(self._hidden):
+        with libpq_env.hidden(self._hidden):
             status = self.pgconn.connect_poll()
         self._heard = clock.now()
         self.failed = status == pq.PollingStatus.FAILED
@@ -127,7 +128,7 @@ class _Race:
     """Asks one address after another, and takes the first that answers."""
 
     def __init__(self, parameters: Mapping[str, Any], seconds: float) -> None:
-        self._hidden = environment.ignored_variables(parameters)
+        self._hidden = libpq_env.ignored_variables(parameters)
         self._waiting = _in_order(_places(parameters, self._hidden))
         self._asked: list[_Asked] = []
         self._failures: list[str] = []
@@ -240,7 +241,7 @@ def _completed(parameters: Mapping[str, Any], hidden: tuple[str, ...]) -> dict[s
     explicit = {name: str(parameters[name] or "") for name in _OF_HOSTS if name in parameters}
     if len(explicit) == len(_OF_HOSTS):
         return explicit
-    with environment.hidden(hidden):
+    with libpq_env.hidden(hidden):
         refused = pq.PGconn.connect_start(_conninfo({**parameters, "sslmode": "none"}))
     around = {option.keyword.decode(): os.fsdecode(option.val) for option in refused.info if option.val}
     return {name: value for name, value in around.items() if name in _OF_HOSTS} | explicit

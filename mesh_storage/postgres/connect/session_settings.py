@@ -14,7 +14,7 @@ from __future__ import annotations
 
 import re
 
-from mesh_storage.postgres.transaction_options import Isolation
+from mesh_storage.postgres.transaction.options import Isolation
 
 DEFAULTS = {
     "timezone": "UTC",

@@ -8,9 +8,10 @@ from __future__ import annotations
 import re
 
 from mesh_storage.errors import ClosedError, MeshStorageError, StorageTimeoutError, UnavailableError, connection_refused
-from mesh_storage.postgres import clock, presets
-from mesh_storage.postgres.server import Server
+from mesh_storage.postgres.connect import session_settings
+from mesh_storage.postgres.connect.target import Server
 from mesh_storage.settings import Settings
+from mesh_storage.util import clock
 
 GRACE_S = 0.4
 """Seconds the server has to respond to a cancel request before the connection is closed."""
@@ -29,7 +30,7 @@ def response_timeout(settings: Settings, server: Server) -> float | None:
     """
     seconds = settings.statement_timeout
     if server.local_parameters is None:
-        said = presets.in_options(server.connect["options"]).get("statement_timeout", "")
+        said = session_settings.in_options(server.connect["options"]).get("statement_timeout", "")
         read = _DURATION.fullmatch(said.replace(" ", ""))
         seconds = float(read[1]) * _UNITS_S[read[2] or "ms"] if read else 0.0
     return seconds + _RESPONSE_GRACE_S if seconds else None

@@ -15,9 +15,9 @@ from psycopg import pq
 from psycopg.conninfo import conninfo_to_dict
 
 from mesh_storage.errors import ConfigurationError
-from mesh_storage.postgres.environment import neutral_parameters, overrides_environment
-from mesh_storage.sanitizing import Secret
+from mesh_storage.postgres.connect.libpq_env import neutral_parameters, overrides_environment
 from mesh_storage.settings import SSL_MODES, Settings
+from mesh_storage.util.redaction import Secret
 
 _HIGHEST_PORT = 65_535
 WHOLE_NUMBER = re.compile("[0-9]{1,9}")

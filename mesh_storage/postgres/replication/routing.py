@@ -13,11 +13,11 @@ from mesh_storage.errors import (
     StorageTimeoutError,
     UnavailableError,
 )
-from mesh_storage.postgres.backoff import Backoff
-from mesh_storage.postgres.clock import now
-from mesh_storage.postgres.durations import DAY_S, Duration, check_seconds
-from mesh_storage.postgres.transaction_options import TransactionOptions
-from mesh_storage.postgres.wal import ServerState, WalPosition, parse
+from mesh_storage.postgres.replication.wal import ServerState, WalPosition, parse
+from mesh_storage.postgres.transaction.options import TransactionOptions
+from mesh_storage.util.backoff import Backoff
+from mesh_storage.util.clock import now
+from mesh_storage.util.durations import DAY_S, Duration, check_seconds
 
 Reason = Literal["unreachable", "busy", "behind", "lagging", "promoted", "foreign", "unverified", "failed"]
 """Why the primary answers in place of a replica; docs/replicas.md says what each means."""

@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import Literal, NamedTuple, get_args
 
 from mesh_storage.errors import InvalidInputError
-from mesh_storage.postgres.fence import Fence
+from mesh_storage.postgres.transaction.fence import Fence
 
 Isolation = Literal["read committed", "repeatable read", "serializable"]
 """The isolation levels (PostgreSQL manual, 13.2)."""

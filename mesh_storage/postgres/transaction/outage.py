@@ -12,8 +12,8 @@ from mesh_storage.errors import (
     SerializationError,
     StorageTimeoutError,
 )
-from mesh_storage.postgres import clock
-from mesh_storage.postgres.backoff import Backoff, with_jitter
+from mesh_storage.util import clock
+from mesh_storage.util.backoff import Backoff, with_jitter
 
 logger = logging.getLogger("mesh_storage")
 

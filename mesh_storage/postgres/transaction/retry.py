@@ -5,9 +5,9 @@ from __future__ import annotations
 import logging
 
 from mesh_storage.errors import ConflictError, InvalidInputError, MeshStorageError, StorageTimeoutError
-from mesh_storage.postgres import clock
-from mesh_storage.postgres.backoff import Backoff
-from mesh_storage.postgres.durations import YEAR_S, Duration, check_seconds
+from mesh_storage.util import clock
+from mesh_storage.util.backoff import Backoff
+from mesh_storage.util.durations import YEAR_S, Duration, check_seconds
 
 logger = logging.getLogger("mesh_storage")
 

@@ -23,7 +23,7 @@ from pydantic_core import from_json, to_json
 
 from mesh_storage.errors import InvalidInputError, MeshStorageError
 from mesh_storage.models.base import JSON
-from mesh_storage.postgres.sizes import MAX_DEPTH, check_nested_size, check_statement_size
+from mesh_storage.postgres.types.value_size import MAX_DEPTH, check_nested_size, check_statement_size
 
 _READ_AT_ONCE = 2**18
 """Maximum characters of text decoded in one batch."""

@@ -10,13 +10,15 @@ from dataclasses import dataclass
 import psycopg
 
 from mesh_storage.errors import ConfigurationError, ConflictError, translate
-from mesh_storage.postgres.server import Server
-from mesh_storage.sanitizing import hidden
-from mesh_storage.schema import changes, deploy, migrator
-from mesh_storage.schema.distribution import obstacles, plan
+from mesh_storage.postgres.connect.target import Server
+from mesh_storage.schema import deploy
+from mesh_storage.schema.distribution import plan, preflight
 from mesh_storage.schema.distribution.plan import COLUMNS, LOCAL, SEQUENTIAL, Catalog
-from mesh_storage.schema.queries import Driver, column, execute, literals, numbers, translated, value
-from mesh_storage.sync.server import opened, require_session
+from mesh_storage.schema.migrations import runner
+from mesh_storage.schema.sql_helpers import Driver, column, execute, literals, numbers, translated, value
+from mesh_storage.schema.triggers import library_tables as library_triggers
+from mesh_storage.sync.bootstrap import opened, require_session
+from mesh_storage.util.redaction import hidden
 
 __all__ = ["CHANGES", "COLUMNS", "LOCAL", "SEQUENTIAL", "Distribution", "check_on_one_server", "distribute"]
 
@@ -88,13 +90,13 @@ def distribute(url: str | None = None, *, apply: bool = True) -> Distribution:
 
 def distribute_server(server: Server, *, apply: bool) -> Distribution:
     require_session(server)
-    with translated(), migrator.connect(server.connect) as connection:
+    with translated(), runner.connect(server.connect) as connection:
         if apply and not value(connection, _LOCK):
             raise ConflictError("another process is distributing this database", retryable=True)
         catalog = Catalog(connection, deploy.locate_complete(connection))
         if not (steps := tuple(plan.steps_of(catalog))):
             return Distribution((), (), ())
-        lacking = tuple(obstacles.obstacles_of(catalog))
+        lacking = tuple(preflight.obstacles_of(catalog))
         if apply:
             _check_none(lacking)
             for step in steps:
@@ -112,7 +114,7 @@ def check_on_one_server(connection: Driver) -> None:
             f"{listed}: distributed by Citus, so no snapshot covers all rows; back up and restore the servers "
             "themselves, at a common restore point (citus_create_restore_point)"
         )
-    if value(connection, f"SELECT {changes.DISTRIBUTED}"):
+    if value(connection, f"SELECT {library_triggers.DISTRIBUTED}"):
         raise ConfigurationError(
             "mesh_messages: it is being distributed, and by now an id may stand for several messages; run: "
             "mesh-storage distribute, which does what is left"
@@ -129,7 +131,7 @@ def _carry_out(connection: Driver, step: tuple[str, ...], catalog: Catalog) -> N
 
     def attempt() -> None:
         nonlocal statement
-        lock_timeout = migrator.non_blocking_timeout_ms() / 1000 if plan.holds_up_nobody(step) else HOLD_UP_S
+        lock_timeout = runner.non_blocking_timeout_ms() / 1000 if plan.holds_up_nobody(step) else HOLD_UP_S
         execute(connection, f"SET lock_timeout = '{lock_timeout}s'")
         with connection.transaction() if len(step) > 1 else nullcontext():
             for statement in step:
@@ -137,10 +139,10 @@ def _carry_out(connection: Driver, step: tuple[str, ...], catalog: Catalog) -> N
             if plan.swaps_key(
                 step
             ):  # until it had its lock, somebody may have sent to others, whom purge would overlook
-                _check_none(obstacles.to_others(catalog))
+                _check_none(preflight.to_others(catalog))
 
     try:
-        migrator.retry_while_locked(attempt)
+        runner.retry_while_locked(attempt)
     except psycopg.Error as error:
         failure = translate(error)
         detail = f" ({error.diag.message_detail})" if error.diag.message_detail else ""

@@ -4,10 +4,10 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Mapping
 
-from mesh_storage.schema.changes import DELIVERIES, OF_NODE_STATES, SEQ_TRIGGER
 from mesh_storage.schema.distribution.plan import COLUMNS, MESSAGES, Catalog
-from mesh_storage.schema.privileges import BECOME
-from mesh_storage.schema.queries import column, literals, numbers, rows, value
+from mesh_storage.schema.privileges.required import BECOME
+from mesh_storage.schema.sql_helpers import column, literals, numbers, rows, value
+from mesh_storage.schema.triggers.library_tables import DELIVERIES, OF_NODE_STATES, SEQ_TRIGGER
 
 # A role that may not read a parameter does not see it here.
 _PARAMETERS = "SELECT name, setting FROM pg_settings WHERE name IN ('wal_level', 'output_plugin_libraries')"

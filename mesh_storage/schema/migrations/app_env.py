@@ -14,12 +14,14 @@ from typing import Any, TypeAlias
 import sqlalchemy
 import sqlalchemy.exc
 
-from mesh_storage import environments
 from mesh_storage.errors import ConfigurationError, InvalidInputError, MeshStorageError, StorageTimeoutError, translate
-from mesh_storage.sanitizing import hidden
-from mesh_storage.schema import caller_connection, deploy, keeping, library_upgrade, migrator, partly, service_tables
-from mesh_storage.schema.queries import is_permission_denied, rows
-from mesh_storage.sync.server import opened, require_session
+from mesh_storage.models import alembic_hooks
+from mesh_storage.schema import deploy
+from mesh_storage.schema.migrations import caller_connection, library_upgrade, runner, statement_replay
+from mesh_storage.schema.privileges import app_tables, auto_grant
+from mesh_storage.schema.sql_helpers import is_permission_denied, rows
+from mesh_storage.sync.bootstrap import opened, require_session
+from mesh_storage.util.redaction import hidden
 
 IncludeObject: TypeAlias = Callable[[Any, str | None, str, bool, Any], bool]
 """Says whether Alembic compares an object: given that, its name and kind, whether it was reflected, its counterpart."""
@@ -76,7 +78,7 @@ def run_migrations(
         StorageTimeoutError: A lock could not be acquired, or another process takes too long to migrate.
         alembic.util.CommandError: One of these, on the command line.
     """
-    environments.register()
+    alembic_hooks.register()
     config = context.config
     on_command_line = config.cmd_opts is not None
     if on_command_line and config.config_file_name and config.file_config.has_section("loggers"):
@@ -127,7 +129,7 @@ class _Environment:
                 "metadata must be that of the service's models, as in Base.metadata", field="metadata"
             )
         self._context = context
-        self._names = [*service_tables.names_in(*listed)]
+        self._names = [*app_tables.names_in(*listed)]
         self._modelled = {(table.schema, table.name) for each in listed for table in each.tables.values()}
         self._schemas = {None, *(schema for schema, _ in self._modelled)}
         self._options: dict[str, Any] = {
@@ -159,7 +161,7 @@ class _Environment:
                     self._run_on(connection)
                 else:
                     with _translated_timeouts():
-                        migrator.retry_while_locked(lambda: self._run_with_lock_timeout(connection))
+                        runner.retry_while_locked(lambda: self._run_with_lock_timeout(connection))
 
     def run_on_server(self) -> None:
         """Run on new connections to the database of Alembic's configuration or of the settings."""
@@ -168,15 +170,15 @@ class _Environment:
             if server.embedded is not None:
                 with self._nested_command():
                     deploy.ensure(server)
-            with migrator.migration_lock(server.connect) as check_lock, _translated_timeouts():
+            with runner.migration_lock(server.connect) as check_lock, _translated_timeouts():
 
                 def run(connection: sqlalchemy.Connection) -> None:
-                    with partly.replaying(connection) as replay:
+                    with statement_replay.replaying(connection) as replay:
                         self._run_on(connection, check_lock, replay.note_applied)
 
-                engine = migrator.create_engine(server.connect)
-                migrator.run(engine, lambda connection: self._upgrade_library(connection, check_lock))
-                migrator.run(engine, run)
+                engine = runner.create_engine(server.connect)
+                runner.run(engine, lambda connection: self._upgrade_library(connection, check_lock))
+                runner.run(engine, run)
 
     def _run_through_pooler(self, connection: sqlalchemy.Connection) -> None:
         """Run without session-level locks and settings, which the pooler could pass on to its other clients."""
@@ -189,7 +191,7 @@ class _Environment:
 
     def _run_with_lock_timeout(self, connection: sqlalchemy.Connection) -> None:
         """Make one attempt on a caller's connection that has no lock timeout. A failed attempt releases its locks."""
-        limit = {"lock_timeout": f"{migrator.HOLD_UP_MS}ms"}
+        limit = {"lock_timeout": f"{runner.HOLD_UP_MS}ms"}
         with caller_connection.restoring_settings(connection, *limit):
             if caller_connection.in_transaction_block(connection):
                 with caller_connection.atomic(connection):
@@ -197,7 +199,7 @@ class _Environment:
                     self._run_on(connection)
             else:
                 caller_connection.apply_settings(connection, limit, is_local=False)
-                with partly.replaying(connection) as replay:
+                with statement_replay.replaying(connection) as replay:
                     self._run_on(connection, replay.note_applied)
 
     def _upgrade_library(self, connection: sqlalchemy.Connection, *check_lock: Callable[[], object]) -> None:
@@ -218,7 +220,7 @@ class _Environment:
         return getattr(self._environment.context_opts.get("fn"), "__name__", None) == "upgrade"
 
     def _nested_command(self) -> AbstractContextManager[None]:
-        return environments.nested_in(self._environment)
+        return alembic_hooks.nested_in(self._environment)
 
     @functools.cached_property
     def _environment(self) -> Any:
@@ -229,7 +231,7 @@ class _Environment:
     def _run_on(self, connection: sqlalchemy.Connection, *after_each: Callable[..., object]) -> None:
         """Run on a connection, and after each revision let roles keep what they need."""
         in_transaction = connection.in_transaction()
-        keep = keeping.on_service_tables(connection, self._names)
+        keep = auto_grant.on_service_tables(connection, self._names)
         if not in_transaction:
             connection.rollback()
 

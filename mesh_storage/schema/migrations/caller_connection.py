@@ -13,8 +13,8 @@ import sqlalchemy
 import sqlalchemy.util
 
 from mesh_storage.errors import StorageTimeoutError
-from mesh_storage.schema import migrator
-from mesh_storage.schema.queries import execute, is_autocommit, literals, rows, value
+from mesh_storage.schema.migrations import runner
+from mesh_storage.schema.sql_helpers import execute, is_autocommit, literals, rows, value
 
 _POLLS_PER_DEADLOCK_CHECK = 10
 _TIMEOUT_MS = """
@@ -111,7 +111,7 @@ def migration_lock(connection: sqlalchemy.Connection) -> Generator[None]:
         if not connection.invalidated:
             if not was_in_transaction:
                 connection.rollback()
-            query_value(connection, f"SELECT pg_advisory_unlock({migrator.ADVISORY_LOCK})")
+            query_value(connection, f"SELECT pg_advisory_unlock({runner.ADVISORY_LOCK})")
 
 
 def _acquire(connection: sqlalchemy.Connection, function: str) -> None:
@@ -121,12 +121,12 @@ def _acquire(connection: sqlalchemy.Connection, function: str) -> None:
     for that snapshot. PostgreSQL does not detect this deadlock, because the holder uses two connections.
     """
     timeout_ms: int | None = query_value(connection, _TIMEOUT_MS)
-    timeout = min(migrator.TURN_TIMEOUT_S, timeout_ms / 1000) if timeout_ms else migrator.TURN_TIMEOUT_S
+    timeout = min(runner.TURN_TIMEOUT_S, timeout_ms / 1000) if timeout_ms else runner.TURN_TIMEOUT_S
     deadline = time.monotonic() + timeout
     for poll in itertools.count(1):
         # The comment keeps psycopg from preparing the query. A prepared query holds its snapshot until the next one.
         comment = f"-- poll {poll}"
-        if query_value(connection, f"SELECT {function}({migrator.ADVISORY_LOCK}) {comment}"):
+        if query_value(connection, f"SELECT {function}({runner.ADVISORY_LOCK}) {comment}"):
             return
         if poll % _POLLS_PER_DEADLOCK_CHECK == 0 and query_value(connection, _BLOCKS_INDEX_BUILD + comment):
             raise StorageTimeoutError(
@@ -134,8 +134,8 @@ def _acquire(connection: sqlalchemy.Connection, function: str) -> None:
                 "connection's transaction; roll back the transaction, and run the migration again"
             )
         if time.monotonic() > deadline:
-            raise migrator.turn_timed_out(timeout)
+            raise runner.turn_timed_out(timeout)
         if connection.dialect.is_async:
-            sqlalchemy.util.await_only(asyncio.sleep(migrator.POLL_INTERVAL_S))
+            sqlalchemy.util.await_only(asyncio.sleep(runner.POLL_INTERVAL_S))
         else:
-            time.sleep(migrator.POLL_INTERVAL_S)
+            time.sleep(runner.POLL_INTERVAL_S)

@@ -16,8 +16,8 @@ from typing import TYPE_CHECKING
 import sqlalchemy
 
 from mesh_storage.schema.deploy import script_location
-from mesh_storage.schema.queries import execute, oid_of, quoted, rows
-from mesh_storage.schema.tables import (
+from mesh_storage.schema.sql_helpers import execute, oid_of, quoted, rows
+from mesh_storage.schema.table_lookup import (
     FORMER_REVISIONS,
     FORMER_VERSION_TABLE,
     REVISION_TABLE,

@@ -12,7 +12,7 @@ import sqlalchemy
 import sqlalchemy.exc
 
 from mesh_storage.errors import ConflictError
-from mesh_storage.schema.queries import column, execute, rows
+from mesh_storage.schema.sql_helpers import column, execute, rows
 
 Tables: TypeAlias = Mapping[str, Mapping[str, str]]
 """The columns of each table with their definitions, as in `CREATE TABLE`; `PRIMARY KEY` may be among them."""

@@ -9,14 +9,15 @@ import sqlalchemy
 import sqlalchemy.exc
 
 from mesh_storage.errors import ConfigurationError
-from mesh_storage.schema import caller_connection, deploy, migrator, tables
-from mesh_storage.schema.queries import is_autocommit, is_permission_denied, literals
+from mesh_storage.schema import deploy, table_lookup
+from mesh_storage.schema.migrations import caller_connection, runner
+from mesh_storage.schema.sql_helpers import is_autocommit, is_permission_denied, literals
 
 logger = logging.getLogger("mesh_storage")
 
-_LIMITS = {"lock_timeout": f"{migrator.HOLD_UP_MS}ms", "statement_timeout": "0"}
+_LIMITS = {"lock_timeout": f"{runner.HOLD_UP_MS}ms", "statement_timeout": "0"}
 _MISSING_TABLES = f"""
-    SELECT string_agg(name, ', ') FROM unnest(ARRAY[{literals(*tables.SINCE)}]) AS name WHERE to_regclass(name) IS NULL
+    SELECT string_agg(name, ', ') FROM unnest(ARRAY[{literals(*table_lookup.SINCE)}]) AS name WHERE to_regclass(name) IS NULL
 """
 
 
@@ -29,7 +30,7 @@ def is_needed(connection: sqlalchemy.Connection) -> bool:
     """
     try:
         with caller_connection.atomic(connection):
-            location = tables.locate(connection)
+            location = table_lookup.locate(connection)
     except sqlalchemy.exc.DBAPIError as error:
         if not is_permission_denied(error):
             raise
@@ -70,7 +71,7 @@ def run(connection: sqlalchemy.Connection, check_lock: Callable[[], object] = la
 
     logger.info("upgrading the mesh_storage schema first", extra={"event": "deploy", "revision": "head"})
     try:
-        migrator.retry_while_locked(attempt)
+        runner.retry_while_locked(attempt)
     except sqlalchemy.exc.DBAPIError as error:
         raise deploy.migration_error(error) from error
 

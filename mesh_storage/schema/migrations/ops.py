@@ -19,12 +19,12 @@ from typing import Any
 import sqlalchemy.exc
 from alembic import op
 
-from mesh_storage.schema import migrator
-from mesh_storage.schema.changes import DISTRIBUTED
 from mesh_storage.schema.deploy import script_location
-from mesh_storage.schema.keeping import granted_by_upgrade
-from mesh_storage.schema.migrator import HOLD_UP_MS, OLD_TRANSACTION_S, InUseError
-from mesh_storage.schema.queries import column, execute, oid_of, rows
+from mesh_storage.schema.migrations import runner
+from mesh_storage.schema.migrations.runner import HOLD_UP_MS, OLD_TRANSACTION_S, InUseError
+from mesh_storage.schema.privileges.auto_grant import granted_by_upgrade
+from mesh_storage.schema.sql_helpers import column, execute, oid_of, rows
+from mesh_storage.schema.triggers.library_tables import DISTRIBUTED
 
 logger = logging.getLogger("mesh_storage")
 HARMLESS_WAIT_S = 5
@@ -142,7 +142,7 @@ def begin_with(work: Callable[[], None]) -> None:
     if op.get_context().as_sql or _in_callers_transaction():
         work()
     else:
-        migrator.retry_while_locked(attempt)
+        runner.retry_while_locked(attempt)
 
 
 def _lock(tables: tuple[str, ...], limit_ms: int) -> None:
@@ -160,9 +160,9 @@ def _lock(tables: tuple[str, ...], limit_ms: int) -> None:
                 op.execute(f"SET LOCAL lock_timeout TO '{wait_ms}ms'")
                 op.execute(f"LOCK TABLE {table} IN ACCESS EXCLUSIVE MODE")
     except sqlalchemy.exc.DBAPIError as error:
-        if not isinstance(error.orig, migrator.IN_USE):
+        if not isinstance(error.orig, runner.IN_USE):
             raise
-        migrator.refuse_prepared_transactions(op.get_bind(), oids)
+        runner.refuse_prepared_transactions(op.get_bind(), oids)
         raise InUseError(f"transactions that use {table} did not end in time: {_holders(table)}") from error
     op.execute(f"SET LOCAL lock_timeout TO '{HOLD_UP_MS}ms'")
 

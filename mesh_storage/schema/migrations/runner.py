@@ -14,12 +14,12 @@ import sqlalchemy.event
 import sqlalchemy.exc
 
 from mesh_storage.errors import StorageTimeoutError
-from mesh_storage.postgres import presets
-from mesh_storage.postgres.backoff import with_jitter
-from mesh_storage.schema import tables
-from mesh_storage.schema.queries import Driver, execute, numbers, quoted, rows, value
-from mesh_storage.schema.tables import Location
+from mesh_storage.postgres.connect import session_settings
+from mesh_storage.schema import table_lookup
+from mesh_storage.schema.sql_helpers import Driver, execute, numbers, quoted, rows, value
+from mesh_storage.schema.table_lookup import Location
 from mesh_storage.sync.postgres import engine
+from mesh_storage.util.backoff import with_jitter
 
 logger = logging.getLogger("mesh_storage")
 HOLD_UP_MS = 500
@@ -69,7 +69,7 @@ def create_engine(connect: dict[str, Any]) -> sqlalchemy.Engine:
 
     @sqlalchemy.event.listens_for(migrating, "connect")
     def lift(connection: Any, _record: Any) -> None:
-        connection.execute(presets.OF_MIGRATIONS)
+        connection.execute(session_settings.OF_MIGRATIONS)
         connection.commit()
 
     return migrating
@@ -78,7 +78,7 @@ def create_engine(connect: dict[str, Any]) -> sqlalchemy.Engine:
 def connect(arguments: Mapping[str, Any]) -> Driver:
     """Open a connection in autocommit mode with the limits of migrations."""
     connection = engine.connect(_with_options(arguments))
-    connection.execute(presets.OF_MIGRATIONS)
+    connection.execute(session_settings.OF_MIGRATIONS)
     return connection
 
 
@@ -88,7 +88,7 @@ def _with_options(arguments: Mapping[str, Any]) -> dict[str, Any]:
 
 def enter_schema(connection: sqlalchemy.Connection, *, is_local: bool = False) -> Location:
     """Locate the tables, and put their schema first in the `search_path` of the session, or only of the transaction."""
-    location = tables.locate(connection)
+    location = table_lookup.locate(connection)
     path = dict.fromkeys([location.namespace, *value(connection, "SELECT current_schemas(false)")])
     execute(connection, f"SET {'LOCAL' if is_local else 'SESSION'} search_path TO {', '.join(map(quoted, path))}")
     if not is_local:

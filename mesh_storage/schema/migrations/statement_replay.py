@@ -18,8 +18,8 @@ import sqlalchemy.event
 from psycopg.pq import TransactionStatus
 
 from mesh_storage.errors import StorageTimeoutError
-from mesh_storage.schema import lock_waits, migrator
-from mesh_storage.schema.queries import is_autocommit
+from mesh_storage.schema.migrations import app_lock_timeouts, runner
+from mesh_storage.schema.sql_helpers import is_autocommit
 
 
 class StatementReplay:
@@ -40,27 +40,27 @@ class StatementReplay:
     def begin(self, connection: sqlalchemy.Connection) -> None:
         self._committed = is_autocommit(connection) or (self._committed and not self._applied)
         self._applied, self._done, self._has_read = False, [], False
-        connection.exec_driver_sql(f"SET lock_timeout TO '{migrator.HOLD_UP_MS}ms'")
+        connection.exec_driver_sql(f"SET lock_timeout TO '{runner.HOLD_UP_MS}ms'")
 
     def execute(self, method: str, cursor: Any, statement: str, parameters: Any) -> bool:
         """Execute a statement and return True, or return False to leave it to SQLAlchemy."""
         if not self._committed:
             return False
-        if self._is_idle() and (timeout_ms := lock_waits.single_attempt_timeout_ms(statement)) is not None:
+        if self._is_idle() and (timeout_ms := app_lock_timeouts.single_attempt_timeout_ms(statement)) is not None:
             with self._lock_timeout(timeout_ms):
                 self._execute_once(method, cursor, statement, parameters)
             return True
         self._done.append((method, statement, parameters))
         try:
             getattr(cursor, method)(statement, parameters)
-        except migrator.IN_USE as error:
+        except runner.IN_USE as error:
             self._rollback()
             if self._has_read:
                 raise StorageTimeoutError(
                     "a revision hit the lock timeout after it had committed part of its work; its transaction cannot "
                     "be retried because it has read rows. Undo the committed part, and run the migration again"
                 ) from error
-            migrator.retry_while_locked(partial(self._replay, cursor))
+            runner.retry_while_locked(partial(self._replay, cursor))
         self._has_read |= cursor.description is not None
         if self._is_idle():
             self._done, self._has_read = [], False
@@ -69,10 +69,10 @@ class StatementReplay:
     def _execute_once(self, method: str, cursor: Any, statement: str, parameters: Any) -> None:
         try:
             getattr(cursor, method)(statement, parameters)
-        except migrator.IN_USE as error:
+        except runner.IN_USE as error:
             self._rollback()
             raise StorageTimeoutError(
-                f"a statement in an autocommit block timed out waiting for a lock: {lock_waits.summary(statement)}. "
+                f"a statement in an autocommit block timed out waiting for a lock: {app_lock_timeouts.summary(statement)}. "
                 "It is not retried because it may have committed part of its work, such as an invalid index. End the "
                 "blocking transactions, undo the committed part of the revision, and run the migration again"
             ) from error
@@ -84,14 +84,14 @@ class StatementReplay:
         change = (
             "SELECT set_config(name, '{1}', false) FROM pg_settings WHERE name = 'lock_timeout' AND setting = '{0}'"
         )
-        cursor.execute(change.format(migrator.HOLD_UP_MS, milliseconds))
+        cursor.execute(change.format(runner.HOLD_UP_MS, milliseconds))
         is_changed = bool(cursor.fetchall())
         try:
             yield
         finally:
             with suppress(psycopg.Error):  # If the connection was lost, the statement's error reports that.
                 if is_changed:
-                    cursor.execute(change.format(milliseconds, migrator.HOLD_UP_MS))
+                    cursor.execute(change.format(milliseconds, runner.HOLD_UP_MS))
                 cursor.close()
 
     def _replay(self, cursor: Any) -> None:

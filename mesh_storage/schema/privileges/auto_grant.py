@@ -7,10 +7,10 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Sequence
 
-from mesh_storage.schema.privileges import READER, SEQUENCES, SERVICE, Grants, clauses
-from mesh_storage.schema.queries import Connection, column, execute, literals, quoted, rows
-from mesh_storage.schema.service_tables import ServiceTables, schemas
-from mesh_storage.schema.tables import FORMER_VERSION_TABLE, GO_TABLES, TABLES, VERSION_TABLE
+from mesh_storage.schema.privileges.app_tables import ServiceTables, schemas
+from mesh_storage.schema.privileges.required import READER, SEQUENCES, SERVICE, Grants, clauses
+from mesh_storage.schema.sql_helpers import Connection, column, execute, literals, quoted, rows
+from mesh_storage.schema.table_lookup import FORMER_VERSION_TABLE, GO_TABLES, TABLES, VERSION_TABLE
 
 _OUR_TABLES_AND_COLUMNS = f"""
     SELECT unnest(ARRAY[relname::text, concat(relname, '.', attname)])

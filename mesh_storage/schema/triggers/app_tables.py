@@ -17,10 +17,19 @@ from typing import Protocol
 import psycopg
 import sqlalchemy.exc
 
+from mesh_storage.changefeed.log_format import (
+    OF_PARTITIONS,
+    REPOSITORIES,
+    ROWS,
+    SIGNATURE,
+    TRUNCATE,
+    found,
+    key,
+    key_text,
+)
 from mesh_storage.errors import ConfigurationError, InvalidInputError, MeshStorageError, SchemaMismatchError
-from mesh_storage.schema.queries import literals
-from mesh_storage.schema.tables import TABLES
-from mesh_storage.statements.logged import OF_PARTITIONS, REPOSITORIES, ROWS, SIGNATURE, TRUNCATE, found, key, key_text
+from mesh_storage.schema.sql_helpers import literals
+from mesh_storage.schema.table_lookup import TABLES
 
 
 class Operations(Protocol):

@@ -15,8 +15,8 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Mapping
 
-from mesh_storage.schema.tables import EPOCH, LOG
-from mesh_storage.statements.logged import EXPIRING, EXPIRY, WATCHED
+from mesh_storage.changefeed.log_format import EXPIRING, EXPIRY, WATCHED
+from mesh_storage.schema.table_lookup import EPOCH, LOG
 
 DELIVERIES, NODE_STATES = "mesh_deliveries", "mesh_node_state"
 DELIVERIES_SEQUENCE = "mesh_deliveries_seq_seq"

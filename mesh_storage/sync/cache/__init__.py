@@ -1,1 +1,1 @@
-"""Reading through a cache in Redis; docs/caching.md says what it promises and why that holds."""
+"""The sync version of `aio/cache/`, generated from that package."""

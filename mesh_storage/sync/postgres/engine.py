@@ -11,8 +11,8 @@ import sqlalchemy
 from sqlalchemy import event
 
 from mesh_storage.errors import connection_refused
-from mesh_storage.postgres.engine import engine_arguments
-from mesh_storage.sync.postgres.timed import TimedConnection
+from mesh_storage.postgres.connect.engine_options import engine_arguments
+from mesh_storage.sync.postgres.deadline_connection import TimedConnection
 
 
 def connect(arguments: Mapping[str, Any]) -> TimedConnection:

@@ -21,16 +21,16 @@ from mesh_storage.errors import (
     StorageTimeoutError,
     UnavailableError,
 )
-from mesh_storage.postgres.clock import now
-from mesh_storage.postgres.failure import failed_before, judge
-from mesh_storage.postgres.forks import Process
+from mesh_storage.postgres.replication.wal import SERVER_STATE, ServerState, server_state
 from mesh_storage.postgres.statement import Parameters, Row, Statement
-from mesh_storage.postgres.transaction_options import BEGIN, RELAX_ONE, TransactionOptions
-from mesh_storage.postgres.wal import SERVER_STATE, ServerState, server_state
-from mesh_storage.sync.postgres.beginning import begin_through, local_settings
-from mesh_storage.sync.postgres.concurrency import call_sqlalchemy
+from mesh_storage.postgres.transaction.error_mapping import failed_before, judge
+from mesh_storage.postgres.transaction.options import BEGIN, RELAX_ONE, TransactionOptions
+from mesh_storage.sync.concurrency import call_sqlalchemy
 from mesh_storage.sync.postgres.connection import ServerConnection
-from mesh_storage.sync.postgres.timed import IDLE, LOST
+from mesh_storage.sync.postgres.deadline_connection import IDLE, LOST
+from mesh_storage.sync.postgres.transaction_setup import begin_through, local_settings
+from mesh_storage.util.clock import now
+from mesh_storage.util.fork_safety import Process
 
 if TYPE_CHECKING:  # they know the transaction
     from mesh_storage.sync.postgres.pool import Pool

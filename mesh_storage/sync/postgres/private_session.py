@@ -19,15 +19,15 @@ from sqlalchemy.orm import Session
 from sqlalchemy.orm.exc import ObjectDeletedError, StaleDataError
 
 from mesh_storage.errors import InvalidInputError, MeshStorageError
-from mesh_storage.fallback.objects import LentObjects
-from mesh_storage.fallback.writing import Writer
-from mesh_storage.postgres.listeners import WRITES
-from mesh_storage.postgres.session_class import SESSION_EVENTS
+from mesh_storage.orm.fallback.caller_objects import LentObjects
+from mesh_storage.orm.fallback.writing import Writer
+from mesh_storage.orm.listeners import WRITES
+from mesh_storage.orm.model_info import Model
+from mesh_storage.orm.rejected_values import with_field
+from mesh_storage.orm.session_class import SESSION_EVENTS
+from mesh_storage.orm.write_sql import Sent
 from mesh_storage.postgres.statement import IDENTITIES, Parameters, Statement
-from mesh_storage.statements.mapped.model import Model
-from mesh_storage.statements.mapped.rejections import with_field
-from mesh_storage.statements.mapped.writing import Sent
-from mesh_storage.sync.postgres.concurrency import call_back, call_sqlalchemy
+from mesh_storage.sync.concurrency import call_back, call_sqlalchemy
 from mesh_storage.sync.postgres.session import flush_until_clean, session_of
 from mesh_storage.sync.postgres.transaction import Transaction
 

@@ -7,10 +7,10 @@ from __future__ import annotations
 from collections.abc import Generator
 from contextlib import contextmanager
 
-from mesh_storage.models.writes import Writes
-from mesh_storage.sync.postgres.concurrency import call_sqlalchemy, uninterrupted
+from mesh_storage.models.undo_log import Writes
+from mesh_storage.sync.concurrency import call_sqlalchemy, uninterrupted
+from mesh_storage.sync.postgres.deadline_connection import LOST
 from mesh_storage.sync.postgres.session import session_of
-from mesh_storage.sync.postgres.timed import LOST
 from mesh_storage.sync.postgres.transaction import Transaction
 
 

@@ -22,12 +22,12 @@ from sqlalchemy.orm.attributes import flag_modified
 from sqlalchemy.orm.exc import FlushError, StaleDataError
 
 from mesh_storage.errors import InvalidInputError, MeshStorageError, StaleVersionError
-from mesh_storage.models.writes import Writes
-from mesh_storage.postgres.failure import DRIVER_ERRORS
-from mesh_storage.postgres.held import Held
-from mesh_storage.postgres.session_class import SESSION_EVENTS
+from mesh_storage.models.undo_log import Writes
+from mesh_storage.orm.session_class import SESSION_EVENTS
+from mesh_storage.orm.session_tracker import Held
 from mesh_storage.postgres.statement import Parameters, Row, Statement
-from mesh_storage.sync.postgres.concurrency import call_back
+from mesh_storage.postgres.transaction.error_mapping import DRIVER_ERRORS
+from mesh_storage.sync.concurrency import call_back
 from mesh_storage.sync.postgres.transaction import Transaction
 
 logger = logging.getLogger("mesh_storage")

@@ -9,13 +9,13 @@ from operator import itemgetter
 from typing import Any, Generic, TypeVar
 
 from mesh_storage.errors import NotFoundError
+from mesh_storage.messaging.sql.enqueue import IS_DISTRIBUTED
 from mesh_storage.postgres.statement import Row, Statement
-from mesh_storage.statements import checks
-from mesh_storage.statements.aggregates import Aggregate
-from mesh_storage.statements.loading import M
-from mesh_storage.statements.pages import MAX_ROWS, Page, Position, decode, encode
-from mesh_storage.statements.queueing import IS_DISTRIBUTED
 from mesh_storage.sync.postgres.transaction import Transaction
+from mesh_storage.tables import validation
+from mesh_storage.tables.pagination import MAX_ROWS, Page, Position, decode, encode
+from mesh_storage.tables.row_loader import M
+from mesh_storage.tables.sql import Aggregate
 
 T = TypeVar("T")
 
@@ -41,14 +41,14 @@ class Listing(Generic[T]):
 
     def page(self, after: str | None, limit: int) -> Page[T]:
         """Return up to `limit` rows after the cursor `after`."""
-        checks.integer("limit", limit, 1, MAX_ROWS)
+        validation.integer("limit", limit, 1, MAX_ROWS)
         rows = self._fetch(None if after is None else decode(after, *self._shapes), limit + 1)
         following = encode(self._position(rows[limit - 1])) if len(rows) > limit else None
         return Page(list(self._load(rows[:limit])), following)
 
     def stream(self, batch_size: int) -> Generator[T, None, None]:
         """Yield all rows, with at most `batch_size` in memory and nothing open on the server between batches."""
-        checks.integer("batch_size", batch_size, 1, MAX_ROWS)
+        validation.integer("batch_size", batch_size, 1, MAX_ROWS)
         return self._rows(batch_size)
 
     def _rows(self, batch_size: int) -> Generator[T, None, None]:

@@ -6,11 +6,14 @@ from __future__ import annotations
 
 from datetime import timedelta
 
-from mesh_storage.postgres.low_water_marks import FIRST, Place
+from mesh_storage import retention
+from mesh_storage.messaging.sql import discard as discard_sql
+from mesh_storage.messaging.sql import outcomes
+from mesh_storage.postgres.scan_hints import FIRST, Place
 from mesh_storage.postgres.statement import Statement
-from mesh_storage.statements import consensus, discarding, outcomes, removal
-from mesh_storage.statements.removal import Maintained
-from mesh_storage.sync.repositories.runtime.deliveries import DeliveryRepository
+from mesh_storage.raft import sql as raft_sql
+from mesh_storage.retention import Maintained
+from mesh_storage.sync.repositories.delivery_queue import DeliveryRepository
 
 
 class Maintenance(DeliveryRepository):
@@ -18,20 +21,20 @@ class Maintenance(DeliveryRepository):
 
     def step(self, changes_older_than: timedelta, messages_older_than: timedelta | None) -> Maintained:
         """Remove one step's rows of each kind, the oldest first, and return how many there were."""
-        for log in (consensus.SEED, consensus.GROUPS):  # first, while each statement is still a transaction of its own
-            while self._transaction.execute(log.clean, {"limit": consensus.STEP}):
+        for log in (raft_sql.SEED, raft_sql.GROUPS):  # first, while each statement is still a transaction of its own
+            while self._transaction.execute(log.clean, {"limit": raft_sql.STEP}):
                 pass
-        parameters = {"limit": removal.STEP, "older_than": changes_older_than}
-        ((expired, changes, distributed),) = self._transaction.fetch_all(removal.OUTDATED, parameters)
+        parameters = {"limit": retention.STEP, "older_than": changes_older_than}
+        ((expired, changes, distributed),) = self._transaction.fetch_all(retention.OUTDATED, parameters)
         self._transaction.connection.is_distributed = distributed  # so that the next statement need not ask
-        step = {"limit": removal.STEP}
-        abandoned = self._transaction.fetch_all(discarding.FIND_ABANDONED[not distributed], step)
-        self._discard(discarding.DISCARD_ORPHANED, abandoned)
+        step = {"limit": retention.STEP}
+        abandoned = self._transaction.fetch_all(discard_sql.FIND_ABANDONED[not distributed], step)
+        self._discard(discard_sql.DISCARD_ORPHANED, abandoned)
         expired += self._discard_expired(self._transaction.fetch_all(outcomes.EXPIRED, step))
         self._forget_outcomes()
         messages = 0
         if messages_older_than is not None:
-            messages = self.remove_messages(removal.MESSAGES, removal.STEP, older_than=messages_older_than)
+            messages = self.remove_messages(retention.MESSAGES, retention.STEP, older_than=messages_older_than)
         return Maintained(expired, changes, messages)
 
     def remove_messages(self, statements: dict[bool, Statement], limit: int, **parameters: object) -> int:

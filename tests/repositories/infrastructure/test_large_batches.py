@@ -3,10 +3,10 @@
 from __future__ import annotations
 
 import pytest
+from mesh_storage.statements.mapped.batches import SMALLEST
 
 from mesh_storage import Route
 from mesh_storage.models.base import new_id, new_ids
-from mesh_storage.statements.mapped.batches import SMALLEST
 from tests.given import node, refused, undone
 
 

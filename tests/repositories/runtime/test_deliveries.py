@@ -9,11 +9,11 @@ from typing import Any
 
 import psycopg
 import pytest
+from mesh_storage.postgres.low_water_marks import BEGINNING, LowWaterMarks
 from sqlalchemy import text
 
 from mesh_storage import AlreadyExistsError, ConflictError, MeshStorage, UnitOfWork
 from mesh_storage.postgres import low_water_marks
-from mesh_storage.postgres.low_water_marks import BEGINNING, LowWaterMarks
 from tests.given import Raw, claim, message, send, take
 from tests.processes import eventually
 from tests.repositories.kinds import entries_read

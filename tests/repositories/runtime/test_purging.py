@@ -7,11 +7,11 @@ from datetime import timedelta
 
 import psycopg
 import pytest
+from mesh_storage.statements import removal
 from sqlalchemy import text
 
 from mesh_storage import MeshStorage, MeshStorageError, Message
 from mesh_storage.postgres import low_water_marks
-from mesh_storage.statements import removal
 from mesh_storage.testing import Databases
 from tests.given import undone
 from tests.repositories.kinds import entries_read

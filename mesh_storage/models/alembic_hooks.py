@@ -103,8 +103,8 @@ def _take_turns(alembic: Any) -> None:
 
 def _filter(connection: Any) -> Callable[..., bool]:
     from mesh_storage.models import Base
-    from mesh_storage.models.mapping import OURS as ours  # noqa: N811 - beside the option
-    from mesh_storage.schema.tables import GO_TABLES, TABLES
+    from mesh_storage.models.inspection import OURS as ours  # noqa: N811 - beside the option
+    from mesh_storage.schema.table_lookup import GO_TABLES, TABLES
 
     listed = {"tables": TABLES, "routines": [f"{table}_log" for table in GO_TABLES]}
     query = _ALONE.format(**{each: ", ".join(f"'{name}'" for name in names) for each, names in listed.items()})

@@ -1,0 +1,1 @@
+"""The SQL statements of the message queue, with one module per operation."""

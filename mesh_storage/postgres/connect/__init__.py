@@ -1,0 +1,1 @@
+"""How a connection is established: URL parsing, connection arguments, session settings and timeouts."""

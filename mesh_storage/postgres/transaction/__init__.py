@@ -1,0 +1,1 @@
+"""Transaction rules without I/O: options, error classification, retries, outages and fencing."""

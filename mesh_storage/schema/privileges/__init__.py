@@ -1,0 +1,1 @@
+"""The privileges that service, reader and maintenance roles need, and how migrations keep them current."""

@@ -1,0 +1,1 @@
+"""The triggers that assign row versions and write the change log."""

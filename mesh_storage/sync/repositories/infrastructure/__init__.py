@@ -1,1 +1,0 @@
-"""The repositories of the infrastructure layer: what administrators configure."""

@@ -1,1 +1,0 @@
-"""The repositories of the runtime layer: the current state of the mesh."""

@@ -1,0 +1,1 @@
+"""Building blocks of every repository: basic SQL per table, input validation, row loading and pagination."""

@@ -1,0 +1,1 @@
+"""Small utilities that do not depend on the database: clock, backoff, durations, redaction and fork safety."""
