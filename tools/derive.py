@@ -1,18 +1,26 @@
-"""Derives the blocking side, mesh_storage/sync, from the asyncio side, mesh_storage/aio.
+"""Generate the sync API in mesh_storage/sync from the async API in mesh_storage/aio.
 
-python tools/derive.py [--check] [FILE of mesh_storage/aio, ...]
+Usage, from the repository root:
 
-`aio` becomes `sync`, `AsyncName` becomes `Name`, and unasyncd takes `async` and `await` away; what it puts in place of
-other packages' classes is in pyproject.toml. A file of sync/ that does not begin with the mark of a derived one is
-written by hand, and stays; so is each `__init__.py`.
+    python tools/derive.py [--check] [mesh_storage/aio/FILE.py ...]
+
+unasyncd removes `async` and `await`, and replaces third-party async classes as configured in pyproject.toml. This
+script then renames `mesh_storage.aio` to `mesh_storage.sync` and `AsyncName` to `Name`. It deletes generated files
+whose source no longer exists. It never changes `__init__.py` files, or handwritten files (those without the header
+in `MARK`).
+
+With --check, the script works on a temporary copy, lists the stale files, and exits with status 1 if there are any.
 """
 
 from __future__ import annotations
 
 import re
+import shutil
 import subprocess
 import sys
-from collections.abc import Iterable
+import tempfile
+from collections.abc import Collection, Iterable
+from contextlib import chdir
 from pathlib import Path
 
 SOURCE, TARGET = Path("mesh_storage/aio"), Path("mesh_storage/sync")
@@ -21,7 +29,7 @@ PROGRAMS = Path(sys.executable).parent
 
 
 def derived() -> dict[str, str]:
-    """Return the paths of the derived files by those of their sources, in the current directory."""
+    """Map each source path to the path of its generated file. Both are relative to the current directory."""
     pairs = {path: TARGET / path.relative_to(SOURCE) for path in sorted(SOURCE.rglob("*.py"))}
     return {
         str(path): str(target)
@@ -35,9 +43,9 @@ def is_derived(path: Path) -> bool:
 
 
 def derive(files: dict[str, str]) -> None:
-    """Write files anew from their sources."""
+    """Generate each target file in `files`, which maps source paths to target paths."""
     run("unasyncd", "--force", "--quiet", *(f"{source}:{target}" for source, target in files.items()))
-    run("ruff", "check", "--fix", "--select", "F401", *files.values())  # asyncio's classes that were replaced
+    run("ruff", "check", "--fix", "--select", "F401", *files.values())  # remove the imports of replaced async classes
     for target in map(Path, files.values()):
         text = target.read_text(encoding="utf-8").replace("mesh_storage.aio", "mesh_storage.sync")
         target.write_text(re.sub(r"\bAsync(?=[A-Z])", "", text), encoding="utf-8")
@@ -46,29 +54,47 @@ def derive(files: dict[str, str]) -> None:
 
 
 def run(program: str, *arguments: str) -> None:
-    subprocess.run([PROGRAMS / program, *arguments], check=False, capture_output=True)  # make lint reports
+    """Run a tool and ignore its exit status. `make lint` reports any remaining lint errors."""
+    subprocess.run([PROGRAMS / program, *arguments], check=False, capture_output=True)
 
 
 def contents(paths: Iterable[Path]) -> dict[Path, str]:
     return {path: path.read_text(encoding="utf-8") for path in paths}
 
 
-def main(arguments: list[str]) -> int:
-    files = {
-        source: target
-        for source, target in derived().items()
-        if not set(arguments) - {"--check"} or source in arguments
-    }
+def regenerate(sources: Collection[str]) -> list[str]:
+    """Regenerate the files for `sources` (all files if empty), and return the paths added, changed or deleted."""
+    files = {source: target for source, target in derived().items() if not sources or source in sources}
     before = contents(path for path in TARGET.rglob("*.py") if is_derived(path))
     for path in before:
         if not (SOURCE / path.relative_to(TARGET)).exists():
             path.unlink()
-    derive(files)
+    if files:  # without file arguments, ruff would rewrite the whole directory
+        derive(files)
     after = contents(path for path in TARGET.rglob("*.py") if is_derived(path))
-    stale = sorted({str(path) for path, _ in before.items() ^ after.items()})
-    if stale:
-        print(f"Derived anew: {', '.join(stale)}")
-    return int("--check" in arguments and bool(stale))
+    return sorted({str(path) for path, _ in before.items() ^ after.items()})
+
+
+def find_stale(sources: Collection[str]) -> list[str]:
+    """Return the paths that `regenerate` would add, change or delete, without modifying the checkout."""
+    package = SOURCE.parent  # ruff needs the whole package to classify and sort imports
+    with tempfile.TemporaryDirectory(prefix="derive-") as copy:
+        shutil.copytree(package, copy / package, ignore=shutil.ignore_patterns("__pycache__"))
+        shutil.copy("pyproject.toml", copy)
+        with chdir(copy):
+            return regenerate(sources)
+
+
+def main(arguments: list[str]) -> int:
+    sources = set(arguments) - {"--check"}
+    if "--check" in arguments:
+        stale = find_stale(sources)
+        for path in stale:
+            print(f"{path} is out of date; run make generate", file=sys.stderr)
+        return int(bool(stale))
+    if changed := regenerate(sources):
+        print(f"Regenerated: {', '.join(changed)}")
+    return 0
 
 
 if __name__ == "__main__":
