@@ -1,126 +1,133 @@
-# The commands of this project; `make help` lists them.
+# Development commands. Run `make help` for a list.
 PYTHON ?= python3
 VENV := .venv
 BIN := $(VENV)/bin
-# Variables set by another checkout or environment must not affect this one.
+DEMO_VENV := $(VENV)-demo
+LOCK_VENV := $(VENV)-lock
+# Ignore Python settings inherited from another checkout or virtual environment.
 unexport PYTHONPATH PYTHONHOME VIRTUAL_ENV
 
 .DEFAULT_GOAL := help
-.PHONY: help install demo service test test-slow test-all coverage test-versions test-matrix chaos mutants lint format types schema docs sync bench check migrate revision lock clean
+.PHONY: help install demo service test test-slow test-all coverage test-versions test-matrix chaos mutants lint format types schema docs generate sync bench check migrate revision lock clean
 
-help: ## List the commands
+help: ## List the available targets
 	@grep -hE '^[a-z-]+:.*## ' $(MAKEFILE_LIST) | awk -F ':.*## ' '{printf "  make %-13s %s\n", $$1, $$2}'
 
-install: $(VENV)/.installed ## Create the environment in .venv
+CHECK_PYTHON = $(PYTHON) -c 'import sys; sys.exit(sys.version_info < (3, 11) and "Python 3.11 or later is required. Select an interpreter with PYTHON, for example: make PYTHON=python3.12")'
+PIP_INSTALL := pip install --quiet --disable-pip-version-check --no-deps
+
+install: $(VENV)/.installed ## Create the development environment in .venv
 
 $(VENV)/.installed: requirements.lock pyproject.toml
-	@$(PYTHON) -c 'import sys; sys.exit(sys.version_info < (3, 11) and "Python 3.11 or later is needed; say which: make PYTHON=python3.12")'
-	@echo "Making the environment in $(VENV): once, and it takes about a minute"
-	@echo "  1 of 3: a virtual environment for $$($(PYTHON) --version)"
+	@$(CHECK_PYTHON)
+	@echo "Installing the development environment in $(VENV). This takes about a minute."
 	@rm -rf $(VENV)
 	@$(PYTHON) -m venv $(VENV)
-	@echo "  2 of 3: the packages of requirements.lock"
-	@{ $(BIN)/pip install --disable-pip-version-check --progress-bar off --require-hashes --no-deps -r requirements.lock \
-		|| echo FAILED; } | { $(COUNT_PACKAGES); }
-	@echo "  3 of 3: mesh_storage itself"
-	@$(BIN)/pip install --quiet --disable-pip-version-check --no-build-isolation --no-deps -e .
+	@$(BIN)/$(PIP_INSTALL) --require-hashes -r requirements.lock
+	@$(BIN)/$(PIP_INSTALL) --no-build-isolation -e .
 	@touch $@
 
-# Reads pip's output and, on a terminal, counts the packages on one line. A pipe has the exit status of its last command,
-# so this one must fail if pip failed.
-COUNT_PACKAGES = total=$$(grep -c '^[a-z].*==' requirements.lock); number=0; \
-	show() { [ ! -t 1 ] || printf '%-72s\r' "$$1"; }; \
-	while read -r word package rest; do \
-		case "$$word" in \
-			Collecting | Processing | Ignoring) \
-				number=$$((number + 1)); package=$${package\#\#*/}; package=$${package%%[=:]*}; \
-				show "          $$number of $$total: $${package%%-[0-9]*}" ;; \
-			Installing) show "          installing all of them" ;; \
-			FAILED) exit 1 ;; \
-		esac; \
-	done; show ""
+# The demo imports mesh_storage from the checkout, so this environment needs no build backend.
+$(DEMO_VENV)/.installed: requirements-demo.lock
+	@$(CHECK_PYTHON)
+	@echo "Installing the demo's dependencies in $(DEMO_VENV)."
+	@rm -rf $(DEMO_VENV)
+	@$(PYTHON) -m venv $(DEMO_VENV)
+	@$(DEMO_VENV)/bin/$(PIP_INSTALL) --no-compile --require-hashes -r requirements-demo.lock
+	@touch $@
 
-demo: install ## Run a day of a real network on its own database, and draw it
-	@$(BIN)/python examples/mesh_day.py
+# The demo reuses the development environment if that environment is installed and up to date.
+VENV_IS_CURRENT := $(shell [ $(VENV)/.installed -nt requirements.lock ] && [ $(VENV)/.installed -nt pyproject.toml ] && echo yes)
+DEMO_RUN_VENV := $(if $(VENV_IS_CURRENT),$(VENV),$(DEMO_VENV))
 
-service: install ## Run an example of a service on a database of its own, with a page that shows its mesh live
+demo: $(DEMO_RUN_VENV)/.installed ## Simulate a day of a real network on a temporary database, and draw the network
+	@PYTHONPATH=. $(DEMO_RUN_VENV)/bin/python examples/mesh_day.py
+
+service: install ## Run the example service and its live dashboard on a separate database
 	cd examples && ../$(BIN)/python -m service --play
 
-test: install ## Run the tests but the slow ones, or only some: make test T=tests/backup
-	@$(if $(T),,echo "This takes about 5 minutes on two cores; a test that fails is named at once.")
+test: install ## Run the fast tests, or selected tests: make test T=tests/backup
+	@$(if $(T),,echo "This takes about 5 minutes on two cores. Failures are reported as they occur.")
 	$(BIN)/python -m pytest -n 2 --dist worksteal $(or $(T),-m 'not slow')
 
-test-slow: install ## Run the slow tests: servers and processes of their own, backups, migrations, crashes, PgBouncer, benchmarks
+test-slow: install ## Run the slow tests: dedicated servers, subprocesses, backups, migrations, crashes, PgBouncer, benchmarks
 	@echo "This takes about 25 minutes on two cores."
 	$(BIN)/python -m pytest -n 2 --dist worksteal -m slow
 
-test-all: install ## Run the tests that .ci/run leaves out: other dependency versions, PostgreSQL 16, the slow tests on 15
+test-all: install ## Run the tests that .ci/run omits: other dependency versions, PostgreSQL 16, slow tests on PostgreSQL 15
 	$(MAKE) test-versions
 	$(MAKE) test-matrix MATRIX='--require 16' QUICK=1
 	KILL_EVERY=12 $(MAKE) test-matrix MATRIX='--require 15'
 
-coverage: install ## Run all tests, and report the lines that none of them runs
+coverage: install ## Run all tests and report uncovered lines
 	$(BIN)/python -m pytest -n 2 --dist worksteal --cov --cov-report=term-missing:skip-covered
 
-test-versions: install ## Run the tests of what dependencies do for us on their lowest and their newest versions
+test-versions: install ## Run the dependency-sensitive tests with the lowest and the newest supported dependency versions
 	$(BIN)/python tools/test_versions.py $(if $(T),-- $(T))
 
-# Where the version of PostgreSQL makes a difference; the asyncio side and poolers send the same SQL as all others.
-OF_THE_SERVER := tests/repositories tests/schema tests/postgres tests/contract tests/backup tests/replicas \
+# Tests that depend on the PostgreSQL version. The asyncio, uvloop and PgBouncer variants are excluded because they
+# send the same SQL as the remaining tests.
+SERVER_TESTS := tests/repositories tests/schema tests/postgres tests/contract tests/backup tests/replicas \
 	tests/own_models/test_columns.py tests/test_health.py tests/telemetry/test_statistics.py -k 'not asyncio and not uvloop and not pgbouncer'
 
-test-matrix: install ## Run the tests that depend on the server on each of PostgreSQL 15, 16 and 18 that is found; the slow ones not with QUICK=1
-	$(BIN)/python tools/test_matrix.py $(MATRIX) -- -n 2 --dist worksteal $(or $(T),$(OF_THE_SERVER)) $(if $(QUICK),-m 'not slow')
+test-matrix: install ## Run the server-dependent tests on PostgreSQL 15, 16 and 18, where installed; QUICK=1 skips slow tests
+	$(BIN)/python tools/test_matrix.py $(MATRIX) -- -n 2 --dist worksteal $(or $(T),$(SERVER_TESTS)) $(if $(QUICK),-m 'not slow')
 
-chaos: install ## Disturb servers and sessions under load, ten minutes or as long as said: make chaos SECONDS=3600
+chaos: install ## Inject server and session faults under load (default: 600 seconds): make chaos SECONDS=3600
 	CHAOS_SECONDS=$(or $(SECONDS),600) CHAOS_SEED=$(SEED) $(BIN)/python -m pytest --capture=no --show-capture=no tests/chaos
 
-mutants: install ## Make small faults and report those that no test finds: make mutants ARGS="--sample 50"
+mutants: install ## Run mutation tests: make mutants ARGS="--sample 50"
 	$(BIN)/python tools/mutants.py $(ARGS)
 
-lint: install ## Check format, style and generated code
+lint: install ## Check formatting and lint rules, and check that generated files are up to date
 	$(BIN)/python tools/derive.py --check
 	$(BIN)/python tools/reference.py --check
 	$(BIN)/ruff format --check .
 	$(BIN)/ruff check .
 
-format: install ## Format the code
+format: install ## Format the code and apply automatic lint fixes
 	$(BIN)/ruff format .
 	$(BIN)/ruff check --fix .
 
-types: install ## Check the types
+types: install ## Run the type checkers (mypy and pyright)
 	$(BIN)/mypy
 	$(BIN)/pyright
 
-check: lint types schema docs test test-slow ## Run every check a change must pass
+check: lint types schema docs test test-slow ## Run all checks required for a change
 
-schema: install ## Check that models and migrations agree
+schema: install ## Check that the migrations match the models
 	@directory=$$(mktemp -d) && trap 'rm -rf "$$directory"' EXIT && export MESH_STORAGE_URL="embedded:$$directory" && \
 		$(BIN)/alembic upgrade head && $(BIN)/alembic check
 
-docs: install ## Build a website of the documents in build/site
+docs: install ## Build the documentation site in build/site
 	$(BIN)/properdocs build --strict
-	@echo "Open build/site/index.html"
+	@echo "Open build/site/index.html in a browser."
 
-sync: install ## Derive the blocking side from mesh_storage/aio, and the generated parts of docs/
+generate: install ## Regenerate mesh_storage/sync from mesh_storage/aio, and the generated parts of docs/
 	$(BIN)/python tools/derive.py
 	$(BIN)/python tools/reference.py
 
-bench: install ## Measure against plain psycopg
+sync: generate ## Alias for generate
+
+bench: install ## Run the benchmarks, with plain psycopg as the baseline
 	$(BIN)/python -m benchmarks $(ARGS)
 
-migrate: install ## Deploy the schema to MESH_STORAGE_URL
+migrate: install ## Upgrade the database at MESH_STORAGE_URL to the head revision
 	$(BIN)/alembic upgrade head
 
-revision: install ## Create a migration: make revision m="what it does"
+revision: install ## Create a migration: make revision m="description"
 	$(BIN)/alembic revision --rev-id $$($(BIN)/python -c 'from mesh_storage.schema import head; print(f"{int(head()) + 1:04}")') -m "$(m)"
 
-lock: ## Update requirements.lock to the newest versions
-	$(PYTHON) -m venv $(VENV)-lock
-	$(VENV)-lock/bin/pip install --quiet uv
-	$(VENV)-lock/bin/uv pip compile --quiet --universal --python-version 3.11 --generate-hashes --no-header \
-		--no-emit-index-url --all-extras --group dev pyproject.toml --output-file requirements.lock --upgrade
-	rm -rf $(VENV)-lock
+UV_COMPILE := $(LOCK_VENV)/bin/uv pip compile --quiet --universal --python-version 3.11 --generate-hashes --no-emit-index-url
 
-clean: ## Remove everything that the commands created
-	rm -rf $(VENV) build .coverage .hypothesis .mypy_cache .pytest_cache .ruff_cache dist
+# The demo needs the library, two of its extras and networkx. The constraint keeps both lock files on the same versions.
+lock: ## Upgrade requirements.lock and requirements-demo.lock to the newest allowed versions
+	$(PYTHON) -m venv $(LOCK_VENV)
+	$(LOCK_VENV)/bin/pip install --quiet uv
+	$(UV_COMPILE) --no-header --all-extras --group dev pyproject.toml --output-file requirements.lock --upgrade
+	echo networkx | $(UV_COMPILE) --custom-compile-command 'make lock' --no-annotate --constraint requirements.lock \
+		--extra binary --extra embedded pyproject.toml - --output-file requirements-demo.lock --upgrade
+	rm -rf $(LOCK_VENV)
+
+clean: ## Remove the virtual environments, build output and caches
+	rm -rf $(VENV) $(DEMO_VENV) $(LOCK_VENV) build .coverage .hypothesis .mypy_cache .pytest_cache .ruff_cache dist

@@ -1,0 +1,42 @@
+"""Check that requirements-demo.lock is a small subset of requirements.lock. `make lock` regenerates both files."""
+
+from __future__ import annotations
+
+import tomllib
+from collections.abc import Iterable
+from pathlib import Path
+
+from packaging.requirements import Requirement
+from packaging.utils import canonicalize_name
+
+ROOT = Path(__file__).parents[2]
+PYPROJECT = tomllib.loads((ROOT / "pyproject.toml").read_text(encoding="utf-8"))
+
+
+def read_pins(filename: str) -> dict[str, set[str]]:
+    """Map each `name==version` in a lock file to its hashes."""
+    lines = (ROOT / filename).read_text(encoding="utf-8").replace("\\\n", " ").splitlines()
+    entries = [line.split() for line in lines if line.strip() and not line.lstrip().startswith("#")]
+    return {pin: {word for word in words if word.startswith("--hash=")} for pin, *words in entries}
+
+
+def package_names(requirements: Iterable[object]) -> set[str]:
+    """Return the normalized package names, skipping `include-group` entries."""
+    return {canonicalize_name(Requirement(entry).name) for entry in requirements if isinstance(entry, str)}
+
+
+def test_demo_lock_has_same_versions_and_hashes_as_full_lock() -> None:
+    demo, full = read_pins("requirements-demo.lock"), read_pins("requirements.lock")
+    assert [pin for pin, hashes in demo.items() if not hashes or hashes != full.get(pin)] == []
+
+
+def test_demo_lock_contains_library_and_demo_dependencies() -> None:
+    project = PYPROJECT["project"]
+    required = [*project["dependencies"], *project["optional-dependencies"]["embedded"], "psycopg-binary", "networkx"]
+    assert package_names(required) <= package_names(read_pins("requirements-demo.lock"))
+
+
+def test_demo_lock_contains_no_development_tools() -> None:
+    development = package_names(entry for group in PYPROJECT["dependency-groups"].values() for entry in group)
+    # examples/network.py imports networkx.
+    assert development & package_names(read_pins("requirements-demo.lock")) == {"networkx"}
