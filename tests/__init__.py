@@ -1,1 +1,1 @@
-"""Tests; packages, so that each folder has a conftest of its own to import from."""
+"""Tests of mesh_storage, grouped by feature."""

@@ -17,9 +17,9 @@ import pytest
 
 from mesh_storage import MeshStorage, UnitOfWork
 from mesh_storage.postgres import environment
-from tests import roles
-from tests.emptied import EmptiedDatabase
-from tests.redis_server import RedisServer, redis_server
+from tests.support import roles
+from tests.support.redis_server import RedisServer, redis_server
+from tests.support.reusable_database import EmptiedDatabase
 from tools.test_matrix import find
 
 if TYPE_CHECKING:  # imported as a plugin below, so that its assertions are rewritten
@@ -28,8 +28,8 @@ if TYPE_CHECKING:  # imported as a plugin below, so that its assertions are rewr
 FROZEN_S = 6.0
 KEPT = ("MESH_STORAGE_TEST_URL", "MESH_STORAGE_TEST_DISTRIBUTE")
 
-pytest.register_assert_rewrite("tests.given")
-pytest_plugins = ["mesh_storage.testing", "tests.running"]
+pytest.register_assert_rewrite("tests.support.both_apis", "tests.support.helpers")
+pytest_plugins = ["mesh_storage.testing", "tests.support.pytest_reporting"]
 
 
 def pytest_configure() -> None:

@@ -51,6 +51,8 @@ COPIED = ("mesh_storage", "alembic", "alembic.ini", "benchmarks", "docs", "examp
 COPIED_TOO = ("pyproject.toml", "README.md", "CHANGELOG.md", "LICENSE", "Makefile", "properdocs.yml")
 # Slow, and about the package's surroundings.
 NOT_RUN = ("tests/benchmarks", "tests/docs", "tests/packaging", "tests/tools", "tests/typing")
+# The directories that test the public API of the repositories and of units of work.
+FEATURES = ("repositories", "transactions", "errors", "nodes", "kv", "messaging", "changefeed", "leases", "raft")
 PYTEST = (sys.executable, "-m", "pytest", "-q", "-p", "no:cacheprovider")
 
 
@@ -221,9 +223,9 @@ class Runs:
 
 
 def nearest_tests(path: str) -> list[str]:
-    """Return the tests that are named as a file of the package, those of the contract, and those of its folders."""
+    """Return the tests that are named as a file of the package, those of its folders, and those of FEATURES."""
     own = Path(path).relative_to("mesh_storage")
-    folders = [ROOT / "tests" / name for name in ("contract", *reversed(own.parts[:-1]))]
+    folders = [ROOT / "tests" / name for name in dict.fromkeys((*reversed(own.parts[:-1]), *FEATURES))]
     nearest = [*sorted((ROOT / "tests").rglob(f"test_{own.stem}.py")), *filter(Path.exists, folders)]
     return [str(place.relative_to(ROOT)) for place in nearest]
 

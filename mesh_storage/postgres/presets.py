@@ -1,6 +1,7 @@
 """What we set in each session, so that no preset of a role, a database or a server changes what a call means.
 
-PostgreSQL lets them preset some 200 parameters. Each is one of these, and tests/postgres/test_presets.py has them all:
+PostgreSQL lets them preset some 200 parameters. Each is one of these, and
+tests/postgres/test_session_settings.py has them all:
 
 - said here, with the options of a connection, or behind a pooler with each BEGIN;
 - said in the statement that begins a transaction: its isolation, and that it only reads (transaction_options.py);

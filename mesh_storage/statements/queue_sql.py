@@ -1,6 +1,6 @@
 """What the statements about deliveries share: the types of their parameters, and spellings that steer the planner.
 
-A later version of PostgreSQL may see through such a spelling; tests/repositories/test_plans.py would tell.
+A later version of PostgreSQL may see through such a spelling; tests/repositories/test_query_plans.py would tell.
 """
 
 from __future__ import annotations

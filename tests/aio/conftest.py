@@ -14,7 +14,7 @@ from pydantic import SecretStr
 
 from mesh_storage import Node, Settings
 from mesh_storage.aio import AsyncMeshStorage
-from tests.contract.conftest import LOOPS
+from tests.support.both_apis import LOOPS
 
 T = TypeVar("T")
 

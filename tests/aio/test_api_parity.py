@@ -11,7 +11,7 @@ import pytest
 from mesh_storage import aio
 from mesh_storage.sync import repositories
 from mesh_storage.sync.cache import cached
-from tests.processes import python
+from tests.support.processes import python
 
 pytestmark = pytest.mark.slow
 

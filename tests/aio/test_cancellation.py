@@ -29,8 +29,8 @@ from tests.aio.conftest import (
     storage_at_rest,
 )
 from tests.conftest import FROZEN_S, frozen
-from tests.given import at_commit
-from tests.relay import Relay, relayed
+from tests.support.helpers import at_commit
+from tests.support.tcp_proxy import Relay, relayed
 
 pytestmark = each_loop
 

@@ -12,7 +12,7 @@ import pytest
 from mesh_storage import Delivery, InvalidInputError
 from mesh_storage.aio import AsyncMeshStorage, AsyncUnitOfWork
 from tests.aio.conftest import Run
-from tests.given import message
+from tests.support.helpers import message
 
 
 async def with_messages(url: str, count: int, work: Callable[[AsyncMeshStorage], Any]) -> tuple[list[str], int, str]:

@@ -14,7 +14,7 @@ import pytest
 
 from mesh_storage.aio import AsyncLease, AsyncMeshStorage, AsyncMirror
 from tests.aio.conftest import RunAtRest, Watch, eventually, put
-from tests.given import HOUR
+from tests.support.helpers import HOUR
 
 TTL = timedelta(seconds=0.6)
 POLL = 0.005

@@ -17,7 +17,7 @@ import pytest
 from mesh_storage import ClosedError, Mesh
 from mesh_storage.aio import AsyncMeshStorage
 from tests.aio.conftest import Run, RunAtRest, Watch, each_loop, eventually, opened, put
-from tests.processes import python
+from tests.support.processes import python
 
 pytestmark = [pytest.mark.slow, each_loop]
 

@@ -14,7 +14,7 @@ from mesh_storage import SerializationError, Settings, UnavailableError, aio
 from mesh_storage.aio import AsyncConsensusLogRepository, AsyncMeshStorage, AsyncUnitOfWork
 from mesh_storage.aio.measured import STREAMS
 from tests.aio.conftest import Run, eventually, put
-from tests.given import message
+from tests.support.helpers import message
 from tests.telemetry.recorder import Recorder
 
 POOL = "db.client.connection."

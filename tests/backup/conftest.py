@@ -10,11 +10,11 @@ from contextlib import ExitStack
 from pathlib import Path
 
 import pytest
-from backup_help import SYSTEM_15, Saved, save, server_of, system_server
 
 from mesh_storage.embedded.server import EmbeddedServer
 from mesh_storage.postgres.server import Server
 from mesh_storage.testing import Databases
+from tests.backup.helpers import SYSTEM_15, Saved, save, server_of, system_server
 
 
 @pytest.fixture(scope="session")

@@ -34,7 +34,7 @@ from mesh_storage.testing import (
     RoutingEntryFactory,
     StateEntryFactory,
 )
-from tests.servers import new_server
+from tests.support.postgres_servers import new_server
 
 SYSTEM_15 = Path("/usr/lib/postgresql/15/bin")
 

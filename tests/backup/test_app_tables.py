@@ -11,7 +11,6 @@ from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
-from backup_help import definition, run, server_of, texts
 from sqlalchemy import text
 
 from mesh_storage import ConfigurationError, ConflictError, InvalidInputError, MeshStorage, Node, Settings, backup
@@ -21,6 +20,7 @@ from mesh_storage.cli import Exit, main
 from mesh_storage.postgres.server import Server
 from mesh_storage.schema import roles
 from mesh_storage.testing import Databases
+from tests.backup.helpers import definition, run, server_of, texts
 
 pytestmark = pytest.mark.slow
 

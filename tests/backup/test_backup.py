@@ -15,7 +15,6 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from backup_help import Saved, contents, definition, run, server_of, texts
 
 from mesh_storage import (
     ClosedError,
@@ -37,7 +36,8 @@ from mesh_storage.models import Base
 from mesh_storage.postgres.server import Server
 from mesh_storage.sync.postgres import engine
 from mesh_storage.testing import Databases
-from tests.servers import PASSWORD
+from tests.backup.helpers import Saved, contents, definition, run, server_of, texts
+from tests.support.postgres_servers import PASSWORD
 
 
 @pytest.fixture(scope="module")

@@ -9,7 +9,6 @@ from collections.abc import Callable
 from pathlib import Path
 
 import pytest
-from backup_help import SYSTEM_15, Saved, contents, definition, run, system_server
 
 from mesh_storage import ConfigurationError, InvalidInputError, MeshStorage, MeshStorageError, backup, schema
 from mesh_storage.backup import client_tools
@@ -18,8 +17,9 @@ from mesh_storage.embedded.server import programs
 from mesh_storage.postgres.server import Server
 from mesh_storage.sanitizing import Secret
 from mesh_storage.sync.postgres import engine
-from tests.servers import PASSWORD, unused_port
-from tests.test_settings import everything_said
+from tests.backup.helpers import SYSTEM_15, Saved, contents, definition, run, system_server
+from tests.settings.test_settings import everything_said
+from tests.support.postgres_servers import PASSWORD, unused_port
 
 pytestmark = pytest.mark.slow
 

@@ -13,10 +13,10 @@ from contextlib import suppress
 from pathlib import Path
 
 import pytest
-from backup_help import Saved
 
 from mesh_storage import AlreadyExistsError, InvalidInputError, MeshStorage, UnavailableError, backup, schema
 from mesh_storage.backup import client_tools
+from tests.backup.helpers import Saved
 
 pytestmark = pytest.mark.slow
 

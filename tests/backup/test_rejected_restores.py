@@ -6,11 +6,11 @@ from collections.abc import Callable
 from pathlib import Path
 
 import pytest
-from backup_help import Saved, contents, definition, downgrade, rewrite, run, server_of
 
 from mesh_storage import backup, errors
 from mesh_storage.backup.manifest import Manifest
 from mesh_storage.postgres.server import Server
+from tests.backup.helpers import Saved, contents, definition, downgrade, rewrite, run, server_of
 
 pytestmark = pytest.mark.slow
 

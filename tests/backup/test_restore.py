@@ -12,11 +12,11 @@ from pathlib import Path
 
 import psycopg
 import pytest
-from backup_help import Saved, contents, definition, run
 
 from mesh_storage import ConflictError, MeshStorage, Message, Settings, StorageTimeoutError, backup
 from mesh_storage.backup import Progress, archive, verifying
 from mesh_storage.postgres.server import Server
+from tests.backup.helpers import Saved, contents, definition, run
 
 pytestmark = pytest.mark.slow
 

@@ -12,7 +12,6 @@ from pathlib import Path
 from typing import NamedTuple
 
 import pytest
-from backup_help import Saved, downgrade, run, server_of
 
 from mesh_storage import (
     CompactedError,
@@ -30,6 +29,7 @@ from mesh_storage import (
 )
 from mesh_storage.postgres.server import Server
 from mesh_storage.testing import Databases
+from tests.backup.helpers import Saved, downgrade, run, server_of
 
 pytestmark = pytest.mark.slow
 

@@ -9,11 +9,11 @@ from pathlib import Path
 
 import pytest
 from alembic import command
-from backup_help import Saved, contents, definition, downgrade, numbers, run, server_of, texts
 
 from mesh_storage import ConflictError, MeshStorage, backup, schema
 from mesh_storage.postgres.server import Server
 from mesh_storage.testing import Databases
+from tests.backup.helpers import Saved, contents, definition, downgrade, numbers, run, server_of, texts
 
 pytestmark = pytest.mark.slow
 

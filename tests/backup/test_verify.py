@@ -8,12 +8,12 @@ from collections.abc import Callable, Iterator
 from pathlib import Path
 
 import pytest
-from backup_help import Saved, contents, run, server_of
 
 from mesh_storage import InvalidInputError, MeshStorage, Settings, UnavailableError, backup
 from mesh_storage.backup import Progress, verifying
 from mesh_storage.cli import Exit, main
 from mesh_storage.postgres.server import Server
+from tests.backup.helpers import Saved, contents, run, server_of
 
 pytestmark = pytest.mark.slow
 

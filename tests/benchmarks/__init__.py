@@ -1,1 +1,1 @@
-"""Tests; packages, so that each folder has a conftest of its own to import from."""
+"""Tests that run each benchmark at a small size."""

@@ -1,1 +1,1 @@
-"""Tests of reading through a cache in Redis."""
+"""Tests of cached reads through Redis."""

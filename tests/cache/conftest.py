@@ -8,8 +8,8 @@ from typing import Any
 import pytest
 
 from mesh_storage import MeshStorage
-from tests.contract.conftest import Open, opener, unwrapped
-from tests.redis_server import RedisServer, redis_server
+from tests.support.both_apis import Open, opener, unwrapped
+from tests.support.redis_server import RedisServer, redis_server
 
 POLL = 0.1
 LATEST = POLL + 0.1

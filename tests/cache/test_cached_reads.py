@@ -24,10 +24,16 @@ from mesh_storage import (
     schema,
 )
 from mesh_storage.sync.cache import cached as module
-from tests.contract.conftest import Open
-from tests.given import Raw, executed
-from tests.own_tables import migrate
-from tests.processes import changes_are_over, eventually
+from tests.support import both_apis, reusable_database
+from tests.support.app_migrations import migrate
+from tests.support.both_apis import Open
+from tests.support.helpers import Raw, executed
+from tests.support.processes import changes_are_over, eventually
+
+# Shared fixtures
+mesh_storage_url = reusable_database.mesh_storage_url
+open_storage = both_apis.open_storage
+storage = both_apis.storage
 
 POLL = 0.1
 LATEST = POLL + 0.1

@@ -9,8 +9,8 @@ import pytest
 
 from mesh_storage import ConfigurationError, MeshStorage
 from mesh_storage.cache import client
-from tests.processes import python
-from tests.redis_server import RedisServer
+from tests.support.processes import python
+from tests.support.redis_server import RedisServer
 
 
 @pytest.mark.slow

@@ -16,10 +16,10 @@ import pytest
 from mesh_storage import Cached, Mesh, MeshStorage, Message, UnavailableError
 from mesh_storage.aio import AsyncMeshStorage
 from tests.cache.conftest import NEVER, POLL, put
-from tests.contract.conftest import Open
-from tests.given import Raw
-from tests.redis_server import PASSWORD, RedisServer, redis_cluster
-from tests.relay import Relay, relayed
+from tests.support.both_apis import Open
+from tests.support.helpers import Raw
+from tests.support.redis_server import PASSWORD, RedisServer, redis_cluster
+from tests.support.tcp_proxy import Relay, relayed
 
 pytestmark = pytest.mark.slow
 

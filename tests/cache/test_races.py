@@ -19,11 +19,11 @@ import pytest
 from mesh_storage import Cached, ConfigurationError, MeshStorage, UnitOfWork
 from mesh_storage.testing import Databases
 from tests.cache.conftest import LATEST, NEVER, POLL, entries_of, put
-from tests.contract.conftest import Open
-from tests.given import Raw
-from tests.processes import eventually
-from tests.redis_server import RedisServer
 from tests.replicas.conftest import deployed
+from tests.support.both_apis import Open
+from tests.support.helpers import Raw
+from tests.support.processes import eventually
+from tests.support.redis_server import RedisServer
 
 READERS = 4
 ROUNDS = 60

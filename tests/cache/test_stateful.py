@@ -15,9 +15,9 @@ from hypothesis.stateful import RuleBasedStateMachine, rule, run_state_machine_a
 
 from mesh_storage import MeshStorage
 from tests.cache.conftest import NEVER, entries_of
-from tests.contract.conftest import Open
-from tests.given import Raw
-from tests.redis_server import RedisServer
+from tests.support.both_apis import Open
+from tests.support.helpers import Raw
+from tests.support.redis_server import RedisServer
 
 pytestmark = pytest.mark.slow
 

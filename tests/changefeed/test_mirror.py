@@ -16,9 +16,15 @@ from typing import Any
 import pytest
 
 from mesh_storage import ClosedError, MeshStorage, Node, Route, RoutingEntry
-from tests.contract.conftest import Open, without_pooler
-from tests.given import END_OTHER_SESSIONS, POLL, Raw, refused
-from tests.processes import eventually
+from tests.support import both_apis, reusable_database
+from tests.support.both_apis import Open, without_pooler
+from tests.support.helpers import END_OTHER_SESSIONS, POLL, Raw, refused
+from tests.support.processes import eventually
+
+# Shared fixtures
+mesh_storage_url = reusable_database.mesh_storage_url
+open_storage = both_apis.open_storage
+storage = both_apis.storage
 
 MANY = 1500
 """More than a batch holds that is read as a whole."""

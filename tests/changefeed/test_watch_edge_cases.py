@@ -1,4 +1,4 @@
-"""Watches that meet outages and standbys, and batches of any size; what they promise is tested in tests/contract."""
+"""Watches that meet outages and standbys, and batches of any size; what they promise is tested in test_watch.py."""
 
 from __future__ import annotations
 
@@ -17,9 +17,9 @@ import pytest
 from mesh_storage import ConfigurationError, MeshStorage, MeshStorageError, schema
 from mesh_storage.postgres.spool import Spool
 from mesh_storage.sync import watch
-from tests.given import END_OTHER_SESSIONS, POLL, Raw, keys, put
-from tests.processes import eventually
-from tests.servers import new_cluster
+from tests.support.helpers import END_OTHER_SESSIONS, POLL, Raw, keys, put
+from tests.support.postgres_servers import new_cluster
+from tests.support.processes import eventually
 
 LARGE = int(os.environ.get("MESH_STORAGE_TEST_WATCH_ROWS", "20000"))
 

@@ -1,1 +1,1 @@
-"""A load on servers that are disturbed in every way, and what is left of it."""
+"""Tests that run a workload while servers and sessions are killed, frozen and restarted."""

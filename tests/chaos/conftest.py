@@ -9,7 +9,7 @@ import pytest
 
 from mesh_storage import schema
 from tests.chaos import failures
-from tests.servers import Cluster, new_cluster
+from tests.support.postgres_servers import Cluster, new_cluster
 
 
 def pytest_runtest_makereport(item: pytest.Item, call: pytest.CallInfo[None]) -> None:

@@ -1,4 +1,4 @@
-"""A process that consumes messages, whose handler fails in every way there is; see test_consume.py.
+"""A process that consumes messages, whose handler fails in every way there is; see test_consumers.py.
 
     python -m tests.chaos.consumer URL RECEIVER LEASE
 

@@ -12,9 +12,9 @@ from pathlib import Path
 import psycopg
 
 from tests.chaos import failures
-from tests.chaos.record import Record
-from tests.processes import eventually
-from tests.servers import Cluster, send
+from tests.chaos.history import Record
+from tests.support.postgres_servers import Cluster, send
+from tests.support.processes import eventually
 
 APPLICATION = "chaos"
 _VICTIM = f"SELECT pid FROM pg_stat_activity WHERE application_name = '{APPLICATION}' ORDER BY random() LIMIT 1"

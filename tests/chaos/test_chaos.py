@@ -20,11 +20,11 @@ from mesh_storage.aio import AsyncMeshStorage
 from tests.chaos import failures
 from tests.chaos.disturber import APPLICATION, Disturber
 from tests.chaos.failures import SEED
-from tests.chaos.record import TOLERANCE_S, Record, Starvation
-from tests.chaos.sides import InThread, finish, sleep_in_thread
+from tests.chaos.history import TOLERANCE_S, Record, Starvation
+from tests.chaos.sync_adapter import InThread, finish, sleep_in_thread
 from tests.chaos.worker import CONNECT_TIMEOUT_S, LOCK_TIMEOUT_S, POOL_TIMEOUT_S, STATEMENT_TIMEOUT_S, Worker
-from tests.processes import eventually, sockets
-from tests.servers import Cluster
+from tests.support.postgres_servers import Cluster
+from tests.support.processes import eventually, sockets
 
 pytestmark = pytest.mark.slow
 

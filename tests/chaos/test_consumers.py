@@ -22,9 +22,9 @@ from tests.chaos import failures
 from tests.chaos.consumer import settings
 from tests.chaos.disturber import Disturber
 from tests.chaos.failures import SEED
-from tests.chaos.record import Record
-from tests.processes import ROOT, eventually
-from tests.servers import Cluster
+from tests.chaos.history import Record
+from tests.support.postgres_servers import Cluster
+from tests.support.processes import ROOT, eventually
 
 pytestmark = pytest.mark.slow
 

@@ -10,8 +10,8 @@ import psycopg
 import pytest
 
 from tests.chaos import disturber, failures
-from tests.chaos.record import Record
-from tests.servers import Cluster, send
+from tests.chaos.history import Record
+from tests.support.postgres_servers import Cluster, send
 
 
 def test_failure_is_logged_with_traceback_and_seed(

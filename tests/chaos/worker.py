@@ -14,7 +14,7 @@ from sqlalchemy import text
 from mesh_storage import MeshStorageError, Message, Node, SerializationError, StorageTimeoutError, UnavailableError
 from mesh_storage.errors import NotFoundError
 from mesh_storage.models.base import new_id
-from tests.chaos.record import Record
+from tests.chaos.history import Record
 
 POOL_TIMEOUT_S = 3.0
 CONNECT_TIMEOUT_S = 4.0

@@ -24,8 +24,8 @@ from mesh_storage.cli import Exit, main
 from mesh_storage.settings import Settings
 from mesh_storage.sync.server import open_server
 from mesh_storage.testing import Databases
-from tests.given import Raw
-from tests.processes import ROOT, changes_are_over, eventually
+from tests.support.helpers import Raw
+from tests.support.processes import ROOT, changes_are_over, eventually
 
 SECRET = "hush-hush"  # noqa: S105 - what must not be printed
 NOWHERE = f"postgresql://somebody:{SECRET}@127.0.0.1:1/nowhere"

@@ -1,1 +1,1 @@
-"""Tests; packages, so that each folder has a conftest of its own to import from."""
+"""Tests of the documentation: code blocks, the API reference and the generated site."""

@@ -21,7 +21,7 @@ from mesh_storage import AlreadyExistsError, MeshStorage, SerializationError, Se
 from mesh_storage.telemetry.statistics import Gauge, Statistics
 from mesh_storage.testing import Databases, NodeFactory
 from tests.docs.conftest import DOCS
-from tests.processes import eventually
+from tests.support.processes import eventually
 
 DASHBOARD: dict[str, Any] = json.loads((DOCS / "telemetry-dashboard.json").read_text())
 ROW = re.compile(r"^\| `([a-z_.]+)` \| (\w+), (\S+) \| ([^|]*) \| ([^|]+) \|$", re.MULTILINE)

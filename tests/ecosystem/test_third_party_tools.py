@@ -14,7 +14,7 @@ from sqlalchemy import inspect
 
 from mesh_storage import Mesh, MeshStorage, Node, Route, StateEntry
 
-ROOT = Path(__file__).parent.parent
+ROOT = Path(__file__).parents[2]
 
 USED = """
 import asyncio, sys

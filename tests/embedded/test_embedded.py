@@ -21,8 +21,8 @@ from mesh_storage import ClosedError, ConfigurationError, MeshStorage, Unavailab
 from mesh_storage.embedded import server
 from mesh_storage.embedded.server import EmbeddedServer
 from tests.embedded.processes import HOLD, hold, places, postmaster, processes_that_name, put_and_get, supervisor
-from tests.processes import eventually
 from tests.rolling.conftest import COMMIT, taken
+from tests.support.processes import eventually
 
 pytestmark = pytest.mark.slow
 

@@ -14,9 +14,9 @@ from sqlalchemy import text
 
 from mesh_storage import ClosedError, MeshStorage, StateEntry
 from mesh_storage.aio import AsyncMeshStorage
-from tests.chaos.sides import Entering, finish
+from tests.chaos.sync_adapter import Entering, finish
 from tests.embedded.processes import processes_that_name
-from tests.processes import eventually
+from tests.support.processes import eventually
 
 pytestmark = [
     pytest.mark.slow,

@@ -29,7 +29,7 @@ from mesh_storage.aio import AsyncMeshStorage
 from mesh_storage.sync.server import open_server
 from mesh_storage.testing import databases
 from tests.embedded.processes import hold, places, postmaster, put_and_get, supervisor
-from tests.processes import ROOT, eventually
+from tests.support.processes import ROOT, eventually
 
 pytestmark = pytest.mark.slow
 

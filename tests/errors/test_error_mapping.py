@@ -28,7 +28,7 @@ from mesh_storage import (
     UnitOfWork,
 )
 from mesh_storage.errors import translate
-from tests.given import Raw, at_commit, backend, opened
+from tests.support.helpers import Raw, at_commit, backend, opened
 
 CLASSES = [
     value
@@ -101,7 +101,11 @@ def fail(uow: UnitOfWork, sqlstate: str) -> None:
         ("42P01", SchemaMismatchError, False),
         ("53100", UnavailableError, True),
         ("53400", MeshStorageError, False),
-        ("54000", InvalidInputError, False),  # unless the server refuses all writes, see test_health.py
+        (
+            "54000",
+            InvalidInputError,
+            False,
+        ),  # unless the server refuses all writes, see tests/storage/test_health_under_faults.py
         ("54001", InvalidInputError, False),
         ("55P03", StorageTimeoutError, False),
         ("57014", StorageTimeoutError, False),

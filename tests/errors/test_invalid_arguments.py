@@ -13,9 +13,14 @@ from typing import Any, NamedTuple
 import pytest
 
 from mesh_storage import Delivery, LogEntry, Mesh, MeshStorage, NodeState, UnitOfWork, backup
-from tests.contract.conftest import unwrapped
-from tests.given import HOUR, executed, message, node, refused
-from tests.repositories.kinds import KINDS
+from tests.support import both_apis
+from tests.support.both_apis import unwrapped
+from tests.support.helpers import HOUR, executed, message, node, refused
+from tests.support.keyed_repositories import KINDS
+
+# Shared fixtures
+unchanged = both_apis.unchanged
+uow = both_apis.uow
 
 
 class Refusal(NamedTuple):

@@ -29,7 +29,15 @@ from mesh_storage import (
 )
 from mesh_storage.aio.scope import AsyncScope
 from mesh_storage.sync.scope import Scope
-from tests.contract.conftest import Open
+from tests.support import both_apis, reusable_database
+from tests.support.both_apis import Open
+
+# Shared fixtures
+mesh_storage_url = reusable_database.mesh_storage_url
+open_storage = both_apis.open_storage
+storage = both_apis.storage
+unchanged = both_apis.unchanged
+uow = both_apis.uow
 
 
 @pytest.mark.parametrize("url", ["mysql://host/db", "postgresql:///db?no_such=1", "nonsense"])

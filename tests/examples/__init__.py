@@ -1,1 +1,1 @@
-"""Tests of the examples, which are run as programs of their own."""
+"""Tests that run the example programs in separate processes."""

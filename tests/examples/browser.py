@@ -15,7 +15,7 @@ from typing import Any, NamedTuple
 
 import pytest
 
-from tests.processes import eventually
+from tests.support.processes import eventually
 
 
 class Box(NamedTuple):

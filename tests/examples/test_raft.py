@@ -15,7 +15,7 @@ import pytest
 
 from mesh_storage.aio import AsyncMeshStorage
 from tests.examples.conftest import EXAMPLES, QUIET
-from tests.servers import unused_port
+from tests.support.postgres_servers import unused_port
 
 
 @pytest.fixture

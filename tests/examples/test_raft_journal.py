@@ -12,7 +12,7 @@ import pytest
 
 from mesh_storage import MeshStorage
 from tests.examples.conftest import EXAMPLES
-from tests.servers import unused_port
+from tests.support.postgres_servers import unused_port
 
 pysyncobj = pytest.importorskip("pysyncobj")
 

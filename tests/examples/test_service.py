@@ -24,9 +24,9 @@ from mesh_storage import MeshStorage, Route
 from mesh_storage.testing import Databases
 from tests.examples.browser import browsing
 from tests.examples.conftest import EXAMPLES, rows
-from tests.processes import eventually
-from tests.relay import relayed
-from tests.servers import unused_port
+from tests.support.postgres_servers import unused_port
+from tests.support.processes import eventually
+from tests.support.tcp_proxy import relayed
 
 pytestmark = pytest.mark.slow
 

@@ -23,9 +23,9 @@ import pytest
 from sqlalchemy import text
 
 from mesh_storage import MeshStorage, MeshStorageError
-from tests.electors import NAME
-from tests.processes import ROOT, eventually
-from tests.relay import relayed
+from tests.support.election_worker import NAME
+from tests.support.processes import ROOT, eventually
+from tests.support.tcp_proxy import relayed
 
 pytestmark = pytest.mark.slow
 
@@ -58,7 +58,7 @@ class Voters:
     def start(self) -> None:
         path = self._directory / f"voter-{len(self._paths) + 1}"
         self._paths.append(path)
-        program = [sys.executable, "-m", "tests.electors"]
+        program = [sys.executable, "-m", "tests.support.election_worker"]
         arguments = [self._url, path, str(self._ttl.total_seconds()), str(self._seconds)]
         process = subprocess.Popen([*program, *arguments], cwd=ROOT, stderr=subprocess.DEVNULL)
         self.processes[process.pid] = process

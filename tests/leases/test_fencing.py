@@ -21,9 +21,15 @@ from mesh_storage import (
     SerializationError,
     UnitOfWork,
 )
-from tests.contract.conftest import Open
-from tests.given import HOUR, Raw, at_commit, refused
-from tests.processes import eventually
+from tests.support import both_apis, reusable_database
+from tests.support.both_apis import Open
+from tests.support.helpers import HOUR, Raw, at_commit, refused
+from tests.support.processes import eventually
+
+# Shared fixtures
+mesh_storage_url = reusable_database.mesh_storage_url
+open_storage = both_apis.open_storage
+storage = both_apis.storage
 
 TTL = timedelta(seconds=0.6)
 

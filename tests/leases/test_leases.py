@@ -16,9 +16,15 @@ import pytest
 
 from mesh_storage import ClosedError, ConflictError, MeshStorage
 from mesh_storage.postgres import lease_term
-from tests.contract.conftest import Open
-from tests.given import HOUR, Raw, executed, logged
-from tests.processes import eventually
+from tests.support import both_apis, reusable_database
+from tests.support.both_apis import Open
+from tests.support.helpers import HOUR, Raw, executed, logged
+from tests.support.processes import eventually
+
+# Shared fixtures
+mesh_storage_url = reusable_database.mesh_storage_url
+open_storage = both_apis.open_storage
+storage = both_apis.storage
 
 TTL = timedelta(seconds=0.6)
 

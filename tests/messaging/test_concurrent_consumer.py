@@ -17,8 +17,8 @@ from sqlalchemy import event
 
 from mesh_storage import Delivery, MeshStorage, Message
 from mesh_storage.aio import AsyncMeshStorage, AsyncUnitOfWork
-from tests.given import executed, send
-from tests.processes import ROOT, eventually
+from tests.support.helpers import executed, send
+from tests.support.processes import ROOT, eventually
 
 DYING = """
 import os, sys, threading, time

@@ -24,9 +24,29 @@ from mesh_storage import (
     UnavailableError,
     UnitOfWork,
 )
-from tests.contract.conftest import Open
-from tests.given import EMPTY, HOUR, Raw, backlog, claim, consume_all, dead, ids, logged, put, send, stored, undone
-from tests.processes import eventually
+from tests.support import both_apis, reusable_database
+from tests.support.both_apis import Open
+from tests.support.helpers import (
+    EMPTY,
+    HOUR,
+    Raw,
+    backlog,
+    claim,
+    consume_all,
+    dead,
+    ids,
+    logged,
+    put,
+    send,
+    stored,
+    undone,
+)
+from tests.support.processes import eventually
+
+# Shared fixtures
+mesh_storage_url = reusable_database.mesh_storage_url
+open_storage = both_apis.open_storage
+storage = both_apis.storage
 
 
 def test_a_worker_handles_what_comes_and_nothing_stops_it(
@@ -88,7 +108,7 @@ def test_a_slow_unit_of_work_names_its_handler(
         caplog.clear()
         storage.consume("b", handle, stop=stop)
     places = {str(vars(record).get("opened_at", __file__)) for record in caplog.records}
-    assert all(place.startswith(str(Path(__file__).parent)) for place in places)
+    assert all(place.startswith(str(Path(__file__).parents[1])) for place in places)
 
 
 def test_a_lease_is_extended_for_as_long_as_it_is_handled(storage: MeshStorage) -> None:

@@ -10,9 +10,15 @@ from typing import Any
 from sqlalchemy import text
 
 from mesh_storage import Delivery, MeshStorage, NodeState, UnavailableError, UnitOfWork
-from tests.contract.conftest import Open
-from tests.given import EMPTY, Raw, backlog, claim, consume_all, send
-from tests.processes import eventually
+from tests.support import both_apis, reusable_database
+from tests.support.both_apis import Open
+from tests.support.helpers import EMPTY, Raw, backlog, claim, consume_all, send
+from tests.support.processes import eventually
+
+# Shared fixtures
+mesh_storage_url = reusable_database.mesh_storage_url
+open_storage = both_apis.open_storage
+storage = both_apis.storage
 
 
 def test_handlers_that_wait_hold_no_connection(open_storage: Open, mesh_storage_url: str) -> None:

@@ -1,4 +1,4 @@
-"""Workers in threads: how they end, and what is no handler; what they promise is tested in tests/contract."""
+"""Workers in threads: how they end, and what is no handler; what they promise is tested in test_consumer.py."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from psycopg.pq import TransactionStatus
 
 from mesh_storage import Delivery, InvalidInputError, MeshStorage, UnitOfWork
 from mesh_storage.sync.postgres.connection import ServerConnection
-from tests.given import EMPTY, backlog, consume_all, dead, logged, refused, send, stored
+from tests.support.helpers import EMPTY, backlog, consume_all, dead, logged, refused, send, stored
 
 
 @pytest.mark.parametrize("writes", [True, False])

@@ -17,7 +17,11 @@ from sqlalchemy import text
 
 from mesh_storage import ConflictError, Delivery, MeshStorage, Message, NotFoundError
 from mesh_storage.statements.deliveries import State
-from tests.given import HOUR
+from tests.support import sync_api
+from tests.support.helpers import HOUR
+
+# Shared fixtures
+shared = sync_api.shared
 
 pytestmark = pytest.mark.slow
 

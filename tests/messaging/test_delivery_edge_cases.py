@@ -14,9 +14,16 @@ from sqlalchemy import text
 from mesh_storage import AlreadyExistsError, ConflictError, MeshStorage, UnitOfWork
 from mesh_storage.postgres import low_water_marks
 from mesh_storage.postgres.low_water_marks import BEGINNING, LowWaterMarks
-from tests.given import Raw, claim, message, send, take
-from tests.processes import eventually
-from tests.repositories.kinds import entries_read
+from tests.support import reusable_database, sync_api
+from tests.support.helpers import Raw, claim, message, send, take
+from tests.support.keyed_repositories import entries_read
+from tests.support.processes import eventually
+
+# Shared fixtures
+mesh_storage_url = reusable_database.mesh_storage_url
+mesh_storage = sync_api.mesh_storage
+unchanged = sync_api.unchanged
+uow = sync_api.uow
 
 DELETE = "DELETE FROM mesh_messages WHERE id = 'm-1'"
 """As another service deletes a message, but not its deliveries."""

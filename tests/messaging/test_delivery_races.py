@@ -11,9 +11,14 @@ from typing import Any
 import pytest
 
 from mesh_storage import MeshStorage, Message, UnitOfWork
-from tests.given import claim, message, send, take
-from tests.processes import eventually
-from tests.repositories.races import against
+from tests.support import reusable_database, sync_api
+from tests.support.helpers import claim, message, send, take
+from tests.support.processes import eventually
+from tests.support.races import against
+
+# Shared fixtures
+mesh_storage_url = reusable_database.mesh_storage_url
+mesh_storage = sync_api.mesh_storage
 
 
 def test_who_sends_to_a_key_waits_for_who_did_before(storage: MeshStorage) -> None:

@@ -8,7 +8,14 @@ from typing import Any
 import pytest
 
 from mesh_storage import AlreadyExistsError, MeshStorage, Message, UnitOfWork
-from tests.given import ids, listed
+from tests.support import reusable_database, sync_api
+from tests.support.helpers import ids, listed
+
+# Shared fixtures
+mesh_storage_url = reusable_database.mesh_storage_url
+mesh_storage = sync_api.mesh_storage
+unchanged = sync_api.unchanged
+uow = sync_api.uow
 
 OTHER = {"from_node": "node-x", "to_node": "node-y", "content": b"other", "timestamp": 7}
 

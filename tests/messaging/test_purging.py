@@ -13,8 +13,12 @@ from mesh_storage import MeshStorage, MeshStorageError, Message
 from mesh_storage.postgres import low_water_marks
 from mesh_storage.statements import removal
 from mesh_storage.testing import Databases
-from tests.given import undone
-from tests.repositories.kinds import entries_read
+from tests.support import sync_api
+from tests.support.helpers import undone
+from tests.support.keyed_repositories import entries_read
+
+# Shared fixtures
+mesh_storage = sync_api.mesh_storage
 
 ROWS = 2_000
 STEP = 100

@@ -12,10 +12,14 @@ from typing import Any
 import pytest
 
 from mesh_storage import ConflictError, Delivery, MeshStorage, NotFoundError, UnitOfWork
-from tests.given import HOUR, Raw, claim, ids, in_order, message, opened, send, settle
-from tests.processes import eventually
-from tests.repositories.calls import Work
-from tests.repositories.races import against, waiting
+from tests.support import reusable_database
+from tests.support.helpers import HOUR, Raw, claim, ids, in_order, message, opened, send, settle
+from tests.support.processes import eventually
+from tests.support.races import against, waiting
+from tests.support.repository_calls import Work
+
+# Shared fixtures
+mesh_storage_url = reusable_database.mesh_storage_url
 
 pytestmark = pytest.mark.one_server  # A distributed database cannot lock rows of several shards in a fixed order.
 

@@ -11,7 +11,8 @@ from hypothesis import strategies as st
 
 from mesh_storage import ConflictError, Delivery, InvalidInputError, MeshStorage, UnitOfWork
 from mesh_storage.statements import receipts
-from tests.given import (
+from tests.support import both_apis, reusable_database
+from tests.support.helpers import (
     EMPTY,
     Raw,
     at_once,
@@ -26,7 +27,12 @@ from tests.given import (
     send,
     settle,
 )
-from tests.processes import eventually
+from tests.support.processes import eventually
+
+# Shared fixtures
+mesh_storage_url = reusable_database.mesh_storage_url
+open_storage = both_apis.open_storage
+storage = both_apis.storage
 
 
 def results(storage: MeshStorage, number: int = 1) -> list[tuple[str, str, Any]]:

@@ -1,1 +1,1 @@
-"""Tests; packages, so that each folder has a conftest of its own to import from."""
+"""Tests of the library's ORM models as Python objects and in SQLAlchemy sessions."""

@@ -19,7 +19,14 @@ from mesh_storage import (
 )
 from mesh_storage.models.base import new_id
 from mesh_storage.testing import NodeFactory, RouteFactory
-from tests.repositories.kinds import FACTORIES
+from tests.support import reusable_database, sync_api
+from tests.support.keyed_repositories import FACTORIES
+
+# Shared fixtures
+mesh_storage_url = reusable_database.mesh_storage_url
+mesh_storage = sync_api.mesh_storage
+unchanged = sync_api.unchanged
+uow = sync_api.uow
 
 A, B = new_id("node"), new_id("node")
 MODELS: dict[str, Any] = {"meshes": Mesh, "nodes": Node, "routes": Route}

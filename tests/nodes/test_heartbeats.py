@@ -12,8 +12,8 @@ from psycopg.conninfo import conninfo_to_dict
 
 from mesh_storage import MeshStorage, UnitOfWork
 from mesh_storage.testing import Databases
-from tests.given import Raw
-from tests.processes import eventually
+from tests.support.helpers import Raw
+from tests.support.processes import eventually
 from tools import test_matrix
 
 pytestmark = pytest.mark.slow

@@ -7,7 +7,12 @@ import pytest
 from mesh_storage import Route
 from mesh_storage.models.base import new_id, new_ids
 from mesh_storage.statements.mapped.batches import SMALLEST
-from tests.given import node, refused, undone
+from tests.support import sync_api
+from tests.support.helpers import node, refused, undone
+
+# Shared fixtures
+unchanged = sync_api.unchanged
+uow = sync_api.uow
 
 
 def test_large_batch_gives_the_same_objects_as_a_small_batch(uow):

@@ -12,7 +12,13 @@ import pytest
 
 from mesh_storage import Batch, InvalidInputError, MeshStorage, Node, NodeState, UnitOfWork
 from mesh_storage.testing import Databases, NodeFactory
-from tests.given import POLL, Raw, at_once
+from tests.support import both_apis, reusable_database
+from tests.support.helpers import POLL, Raw, at_once
+
+# Shared fixtures
+mesh_storage_url = reusable_database.mesh_storage_url
+open_storage = both_apis.open_storage
+storage = both_apis.storage
 
 MINUTE = timedelta(minutes=1)
 # As the earlier Go service and earlier versions write a heartbeat.

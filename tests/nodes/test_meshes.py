@@ -10,6 +10,13 @@ from sqlalchemy import select, text
 from mesh_storage import Mesh, MeshStorage, NotFoundError, UnitOfWork
 from mesh_storage.models.base import new_id
 from mesh_storage.testing import MeshFactory
+from tests.support import reusable_database, sync_api
+
+# Shared fixtures
+mesh_storage_url = reusable_database.mesh_storage_url
+mesh_storage = sync_api.mesh_storage
+unchanged = sync_api.unchanged
+uow = sync_api.uow
 
 
 def hash_of(uow: UnitOfWork, mesh_id: str) -> str | None:

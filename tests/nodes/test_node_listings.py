@@ -16,8 +16,13 @@ from sqlalchemy import text
 from mesh_storage import MeshStorage, Node, UnitOfWork
 from mesh_storage.models.base import new_id
 from mesh_storage.testing import Databases, NodeFactory
-from tests.given import ids, listed, refused
-from tests.repositories.test_cursors import encoded
+from tests.repositories.test_malformed_cursors import encoded
+from tests.support import sync_api
+from tests.support.helpers import ids, listed, refused
+
+# Shared fixtures
+unchanged = sync_api.unchanged
+uow = sync_api.uow
 
 ORDERS = ("id", "name", "created", "last_seen")
 THEN = datetime(2024, 2, 29, 12, tzinfo=UTC)

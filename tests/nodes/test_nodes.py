@@ -12,7 +12,14 @@ from sqlalchemy import func, select
 from mesh_storage import InvalidInputError, MeshStorage, Node, Route, UnitOfWork
 from mesh_storage.models.base import new_id
 from mesh_storage.testing import NodeFactory
-from tests.given import ids, refused
+from tests.support import reusable_database, sync_api
+from tests.support.helpers import ids, refused
+
+# Shared fixtures
+mesh_storage_url = reusable_database.mesh_storage_url
+mesh_storage = sync_api.mesh_storage
+unchanged = sync_api.unchanged
+uow = sync_api.uow
 
 NORTH = new_id("region")
 

@@ -10,7 +10,12 @@ import pytest
 from mesh_storage import Route, UnitOfWork
 from mesh_storage.models.base import new_id
 from mesh_storage.testing import NodeFactory, RouteFactory
-from tests.given import ids
+from tests.support import sync_api
+from tests.support.helpers import ids
+
+# Shared fixtures
+unchanged = sync_api.unchanged
+uow = sync_api.uow
 
 
 def add(uow: UnitOfWork, source: str, target: str, **given: Any) -> str:

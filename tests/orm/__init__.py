@@ -1,1 +1,1 @@
-"""Repositories for the models of a service."""
+"""Tests of the generic model repository with application models."""

@@ -13,10 +13,10 @@ from sqlalchemy.orm import sessionmaker
 
 from mesh_storage import MeshStorage, UnitOfWork, schema
 from mesh_storage.testing import Databases
-from tests.contract.conftest import opener
-from tests.own_models.models import Own
-from tests.own_tables import migrate
-from tests.pgbouncer import pgbouncer
+from tests.orm.models import Own
+from tests.support.app_migrations import migrate
+from tests.support.both_apis import opener
+from tests.support.pgbouncer import pgbouncer
 
 SLOW_SIDES = [pytest.param(side, marks=pytest.mark.slow) for side in ("PgBouncer", "asyncio by Session")]
 

@@ -1,4 +1,4 @@
-"""Subclasses of `Mesh` and `Route` with application columns. test_devices.py runs these tests."""
+"""Subclasses of `Mesh` and `Route` with application columns. test_model_subclasses.py runs these tests."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from sqlalchemy import select, text
 from sqlalchemy.orm import Mapped, mapped_column, undefer
 
 from mesh_storage import ConflictError, InvalidInputError, Mesh, Route
-from tests.given import node
+from tests.support.helpers import node
 
 
 class Tenant(Mesh):

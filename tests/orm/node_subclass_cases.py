@@ -1,4 +1,7 @@
-"""A service's kind of node with columns of its own, which stay on our table for good: test_devices.py runs these."""
+"""A service's kind of node with columns of its own, which stay on our table for good.
+
+test_model_subclasses.py runs these.
+"""
 
 from __future__ import annotations
 
@@ -25,8 +28,8 @@ from mesh_storage import (
 )
 from mesh_storage.cli import main
 from mesh_storage.testing import Databases
-from tests.contract.conftest import opener
-from tests.given import listed
+from tests.support.both_apis import opener
+from tests.support.helpers import listed
 
 ENV = """
 from alembic import context

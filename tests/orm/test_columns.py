@@ -21,7 +21,7 @@ from sqlalchemy.orm import Mapped, composite, mapped_column, reconstructor
 from mesh_storage import ConflictError, InvalidInputError, MeshStorage, NotFoundError, UnitOfWork
 from mesh_storage.models import Base
 from mesh_storage.testing import Databases
-from tests.own_models.test_listings import paged
+from tests.orm.test_listings import paged
 
 
 class Kinds(Base):

@@ -6,9 +6,9 @@ import pytest
 import sqlalchemy as sa
 
 from mesh_storage import AlreadyExistsError, ConflictError, Node, NotFoundError, StorageTimeoutError
-from tests.given import executed, listed, node, refused
-from tests.own_models.models import Person, Run, Team
-from tests.own_models.test_listings import fill
+from tests.orm.models import Person, Run, Team
+from tests.orm.test_listings import fill
+from tests.support.helpers import executed, listed, node, refused
 
 
 def test_list_and_first_have_the_order_of_pages(uow):

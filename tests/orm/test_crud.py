@@ -23,7 +23,7 @@ from mesh_storage import (
     NotFoundError,
     UnitOfWork,
 )
-from tests.own_models.models import Own, Person, Run, Team
+from tests.orm.models import Own, Person, Run, Team
 
 BY_EMAIL = (Person.tenant, Person.email)
 

@@ -16,8 +16,8 @@ from mesh_storage import InvalidInputError, MeshStorage, Message, Node, Route, U
 from mesh_storage.postgres.prepared import MOST_PREPARED
 from mesh_storage.statements.mapped import queries
 from mesh_storage.testing import NodeFactory, RouteFactory
-from tests.own_models.models import GUESTS, Person, Team
-from tests.repositories.test_cursors import BAD, edited
+from tests.orm.models import GUESTS, Person, Team
+from tests.repositories.test_malformed_cursors import BAD, edited
 
 quick = settings(
     derandomize=True, database=None, deadline=None, max_examples=40, suppress_health_check=list(HealthCheck)

@@ -8,11 +8,11 @@ from pathlib import Path
 
 import pytest
 
-from tests.processes import ROOT
+from tests.support.processes import ROOT
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("module", ["devices.py", "tenants.py"])
+@pytest.mark.parametrize("module", ["node_subclass_cases.py", "mesh_route_subclass_cases.py"])
 def test_subclasses_of_library_models(tmp_path: Path, module: str) -> None:
     tests = Path(__file__).with_name(module)
     command = [sys.executable, "-m", "pytest", "-q", f"--basetemp={tmp_path / 'tests'}", str(tests)]

@@ -21,8 +21,8 @@ from mesh_storage import (
     UnitOfWork,
 )
 from mesh_storage.models.base import new_id
-from tests.own_models.test_listings import paged
-from tests.processes import eventually
+from tests.orm.test_listings import paged
+from tests.support.processes import eventually
 
 
 def node(name: str, **values: Any) -> Node:

@@ -10,7 +10,7 @@ from sqlalchemy.orm import with_loader_criteria
 
 from mesh_storage import LogEntry, StateEntry
 from mesh_storage.postgres import held
-from tests.own_models.models import Person, Run, Team
+from tests.orm.models import Person, Run, Team
 
 ROWS = 40
 

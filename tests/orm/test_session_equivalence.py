@@ -22,8 +22,8 @@ from sqlalchemy.ext.mutable import MutableDict
 from mesh_storage.models import Base
 from mesh_storage.statements.mapped import fast_types
 from mesh_storage.statements.mapped.values import stored_type
-from tests.contract.conftest import opener
-from tests.own_models.test_columns import KINDS
+from tests.orm.test_columns import KINDS
+from tests.support.both_apis import opener
 
 
 class Dumped(sa.TypeDecorator):

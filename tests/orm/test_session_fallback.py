@@ -23,9 +23,9 @@ from mesh_storage import (
     NotFoundError,
     Route,
 )
-from tests.contract.conftest import opener, unwrapped
-from tests.given import listed, message, node, refused, undone
-from tests.own_tables import migrate
+from tests.support.app_migrations import migrate
+from tests.support.both_apis import opener, unwrapped
+from tests.support.helpers import listed, message, node, refused, undone
 
 
 class Application(orm.DeclarativeBase):

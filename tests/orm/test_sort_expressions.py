@@ -6,8 +6,8 @@ import sqlalchemy as sa
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
-from tests.own_models.models import Person, Team
-from tests.own_models.test_listings import fill
+from tests.orm.models import Person, Team
+from tests.orm.test_listings import fill
 
 NUMBERS = st.deferred(
     lambda: st.one_of(

@@ -12,7 +12,7 @@ from sqlalchemy.orm import Session
 
 from mesh_storage import AlreadyExistsError, MeshStorage, NotFoundError
 from mesh_storage.testing import Databases
-from tests.own_models.models import Own, Person
+from tests.orm.models import Own, Person
 
 NAMES = ("id", "tenant", "email", "badge", "nick", "age", "role", "labels", "version")
 ids = st.integers(1, 4)

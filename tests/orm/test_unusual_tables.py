@@ -17,9 +17,9 @@ from sqlalchemy.orm import Mapped, mapped_column
 from mesh_storage import AlreadyExistsError, InvalidInputError, MeshStorage, NotFoundError
 from mesh_storage.models import Base
 from mesh_storage.postgres.prepared import MOST_PREPARED
-from tests.contract.conftest import opener
-from tests.given import at_once, executed, listed, refused
-from tests.own_tables import migrate
+from tests.support.app_migrations import migrate
+from tests.support.both_apis import opener
+from tests.support.helpers import at_once, executed, listed, refused
 
 
 class Unusual(Base):

@@ -1,1 +1,1 @@
-"""Tests; packages, so that each folder has a conftest of its own to import from."""
+"""Tests of the source distribution, the wheel and the installed package."""

@@ -21,7 +21,7 @@ import pytest
 from mesh_storage import schema
 from mesh_storage.backup import client_tools
 from mesh_storage.testing import Databases
-from tests.schema.migrating import acting_as, new_role, rows
+from tests.support.schema_helpers import acting_as, new_role, rows
 
 pytestmark = pytest.mark.slow
 

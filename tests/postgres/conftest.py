@@ -10,7 +10,7 @@ import pytest
 from sqlalchemy import text
 
 from mesh_storage import UnitOfWork
-from tests.contract.conftest import Open, opener
+from tests.support.both_apis import Open, opener
 
 Admin = psycopg.Connection[tuple[Any, ...]]
 

@@ -23,10 +23,10 @@ from mesh_storage.postgres.outage import Outage
 from mesh_storage.schema import migrator
 from mesh_storage.sync.postgres.engine import create_engine
 from mesh_storage.sync.server import open_server
-from tests.contract.conftest import Open
-from tests.processes import eventually, sockets
-from tests.relay import Relay
-from tests.servers import unused_port
+from tests.support.both_apis import Open
+from tests.support.postgres_servers import unused_port
+from tests.support.processes import eventually, sockets
+from tests.support.tcp_proxy import Relay
 
 Through = Callable[..., str]
 

@@ -24,10 +24,10 @@ from mesh_storage import (
     UnavailableError,
     UnitOfWork,
 )
-from tests.contract.conftest import Open, opener
-from tests.pgbouncer import pgbouncer
 from tests.postgres.conftest import Admin, backend
-from tests.processes import eventually
+from tests.support.both_apis import Open, opener
+from tests.support.pgbouncer import pgbouncer
+from tests.support.processes import eventually
 
 pytestmark = pytest.mark.slow
 

@@ -12,7 +12,13 @@ from sqlalchemy.engine import ExceptionContext, ExecutionContext
 from sqlalchemy.exc import IntegrityError
 
 from mesh_storage import AlreadyExistsError, MeshStorage, MeshStorageError
-from tests.given import node
+from tests.support import both_apis, reusable_database
+from tests.support.helpers import node
+
+# Shared fixtures
+mesh_storage_url = reusable_database.mesh_storage_url
+open_storage = both_apis.open_storage
+storage = both_apis.storage
 
 Listen = Callable[..., None]
 

@@ -13,8 +13,8 @@ import sqlalchemy as sa
 from mesh_storage import StorageTimeoutError
 from mesh_storage.postgres import large_sends
 from tests.conftest import frozen
-from tests.contract.conftest import opener
-from tests.processes import ROOT
+from tests.support.both_apis import opener
+from tests.support.processes import ROOT
 
 MIB = 2**20
 
@@ -75,7 +75,7 @@ def test_timeout_ends_a_large_send_to_a_server_that_stops_reading(storage, monke
 
 
 def test_oversized_input_is_rejected_under_a_memory_and_cpu_limit(mesh_storage_url):
-    command = [sys.executable, "-m", "tests.postgres.oversized", mesh_storage_url]
+    command = [sys.executable, "-m", "tests.postgres.oversized_input", mesh_storage_url]
     done = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, check=False)
     assert done.returncode == 0, done.stdout + done.stderr
     assert done.stdout.count("rejected") == 18

@@ -1,6 +1,6 @@
 """PgBouncer in transaction mode, a real one: more clients than sessions, limits that hold and leak nowhere, refusals.
 
-That everything else goes as without it is shown by tests/contract, all of which runs behind PgBouncer too.
+That everything else goes as without it is shown by the tests that use `both_apis`, which run behind PgBouncer too.
 """
 
 from __future__ import annotations
@@ -30,9 +30,9 @@ from mesh_storage import (
 )
 from mesh_storage.aio import AsyncMeshStorage
 from tests.aio.conftest import eventually
-from tests.contract.conftest import Open, opener
-from tests.pgbouncer import pgbouncer
 from tests.postgres.conftest import Admin, sessions, setting
+from tests.support.both_apis import Open, opener
+from tests.support.pgbouncer import pgbouncer
 
 pytestmark = pytest.mark.slow
 

@@ -22,9 +22,9 @@ from mesh_storage.postgres import clock
 from mesh_storage.postgres.limits import response_timeout
 from mesh_storage.postgres.server import Server
 from tests.conftest import frozen
-from tests.contract.conftest import Open, opener
 from tests.postgres.conftest import Admin, backend, sessions
-from tests.processes import eventually
+from tests.support.both_apis import Open, opener
+from tests.support.processes import eventually
 
 
 @pytest.mark.slow

@@ -10,8 +10,14 @@ import pytest
 from sqlalchemy import text
 
 from mesh_storage import ConfigurationError, MeshStorage, MeshStorageError, Node, UnavailableError, UnitOfWork
-from tests.contract.conftest import Open, without_pooler
-from tests.given import Raw
+from tests.support import both_apis, reusable_database
+from tests.support.both_apis import Open, without_pooler
+from tests.support.helpers import Raw
+
+# Shared fixtures
+mesh_storage_url = reusable_database.mesh_storage_url
+open_storage = both_apis.open_storage
+storage = both_apis.storage
 
 ROUNDS = 8  # psycopg prepares what was executed five times.
 CONNECTIONS = 4

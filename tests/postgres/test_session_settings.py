@@ -25,10 +25,10 @@ from mesh_storage import (
 )
 from mesh_storage.postgres import presets
 from mesh_storage.testing import Databases
-from tests.contract import test_contract_repositories
-from tests.contract.conftest import Open, opener
-from tests.pgbouncer import pgbouncer
 from tests.postgres.conftest import Admin, setting
+from tests.repositories import test_streams_and_batches
+from tests.support.both_apis import Open, opener
+from tests.support.pgbouncer import pgbouncer
 
 # Said by us in each session or transaction (mesh_storage/postgres/presets.py).
 SAID = {
@@ -130,7 +130,7 @@ def preset_the_others(admin: Admin) -> None:
 
 def check(storage: MeshStorage) -> None:
     """Make a call of each kind: by the contract of all repositories, by a session, and by the storage itself."""
-    for name, test in vars(test_contract_repositories).items():
+    for name, test in vars(test_streams_and_batches).items():
         if name.startswith("test_") and [*inspect.signature(test).parameters] == ["uow"]:
             with storage.unit_of_work() as uow:
                 test(uow)

@@ -18,7 +18,7 @@ from mesh_storage import MeshStorage, Settings, StorageTimeoutError, Unavailable
 from mesh_storage.aio import AsyncMeshStorage, AsyncUnitOfWork
 from mesh_storage.sync.postgres.transaction import Transaction
 from tests.postgres.conftest import setting
-from tests.processes import eventually
+from tests.support.processes import eventually
 
 
 def opened(url: str, **settings: Any) -> MeshStorage:

@@ -1,4 +1,7 @@
-"""The ends of the consensus log, what is another entry, and what a call costs; the rest is in test_log_model.py."""
+"""The ends of the consensus log, what is another entry, and what a call costs.
+
+The rest is in test_consensus_log_stateful.py.
+"""
 
 from __future__ import annotations
 
@@ -8,7 +11,14 @@ from typing import Any
 import pytest
 
 from mesh_storage import ConflictError, InvalidInputError, LogEntry, MeshStorage, NotFoundError, UnitOfWork
-from tests.given import LAST
+from tests.support import reusable_database, sync_api
+from tests.support.helpers import LAST
+
+# Shared fixtures
+mesh_storage_url = reusable_database.mesh_storage_url
+mesh_storage = sync_api.mesh_storage
+unchanged = sync_api.unchanged
+uow = sync_api.uow
 
 
 def test_append_gives_the_stored_entry_and_the_same_again(storage: MeshStorage) -> None:

@@ -13,7 +13,11 @@ from hypothesis.stateful import RuleBasedStateMachine, invariant, rule, run_stat
 from sqlalchemy import text
 
 from mesh_storage import ConflictError, InvalidInputError, MeshStorage, UnitOfWork
-from tests.given import LAST, undone
+from tests.support import sync_api
+from tests.support.helpers import LAST, undone
+
+# Shared fixtures
+shared = sync_api.shared
 
 pytestmark = pytest.mark.slow
 

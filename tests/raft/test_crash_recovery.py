@@ -18,9 +18,9 @@ import psycopg
 import pytest
 
 from mesh_storage import MeshStorage, MeshStorageError, UnitOfWork, schema
-from tests.given import LAST
-from tests.processes import eventually
-from tests.servers import PostgresServer, new_server, unused_port
+from tests.support.helpers import LAST
+from tests.support.postgres_servers import PostgresServer, new_server, unused_port
+from tests.support.processes import eventually
 
 pytestmark = pytest.mark.slow
 

@@ -14,10 +14,15 @@ import psycopg
 import pytest
 
 from mesh_storage import ConflictError, InvalidInputError, MeshStorage, NotFoundError, SerializationError, UnitOfWork
-from tests.given import LAST
-from tests.processes import eventually
-from tests.repositories.calls import Work
-from tests.repositories.races import DEADLINE_S, ROUNDS, against, race, waiting
+from tests.support import reusable_database, sync_api
+from tests.support.helpers import LAST
+from tests.support.processes import eventually
+from tests.support.races import DEADLINE_S, ROUNDS, against, race, waiting
+from tests.support.repository_calls import Work
+
+# Shared fixtures
+mesh_storage_url = reusable_database.mesh_storage_url
+mesh_storage = sync_api.mesh_storage
 
 SECONDS = 4.0
 GROUPS = pytest.mark.parametrize("name", ["", "group"])

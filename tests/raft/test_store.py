@@ -18,7 +18,15 @@ from mesh_storage import (
     NotFoundError,
     Snapshot,
 )
-from tests.given import LAST, Raw
+from tests.support import both_apis, reusable_database
+from tests.support.helpers import LAST, Raw
+
+# Shared fixtures
+mesh_storage_url = reusable_database.mesh_storage_url
+open_storage = both_apis.open_storage
+storage = both_apis.storage
+unchanged = both_apis.unchanged
+uow = both_apis.uow
 
 NOTHING = HardState(0, None, 0, 0, 0, 0, 0, 0)
 

@@ -13,7 +13,11 @@ from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, invariant, rule, run_state_machine_as_test
 
 from mesh_storage import ConflictError, MeshStorage, NotFoundError, Snapshot
-from tests.given import LAST, undone
+from tests.support import sync_api
+from tests.support.helpers import LAST, undone
+
+# Shared fixtures
+shared = sync_api.shared
 
 pytestmark = pytest.mark.slow
 
@@ -178,7 +182,7 @@ class Store(RuleBasedStateMachine):
     def append_as_a_leader(self, rise: int) -> None:
         index = self.model.last + 1
         if not self.model.commit and not self.model.log:
-            return  # A log of which nothing is known may begin anywhere; test_log_model.py has that.
+            return  # A log of which nothing is known may begin anywhere; test_consensus_log_stateful.py has that.
         term = (self.model.term_at(index - 1) or 0) + rise
         self.group.append(term, index, index)
         self.model.log.append((term, index))

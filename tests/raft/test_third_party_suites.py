@@ -1,6 +1,6 @@
 """What the tests of other Raft stores ask for, in our own words: etcd, hashicorp/raft-wal and openraft.
 
-What they share with test_contract_raft.py is said there.
+What they share with test_store.py is said there.
 """
 
 from __future__ import annotations
@@ -11,7 +11,12 @@ from typing import Any
 import pytest
 
 from mesh_storage import ConflictError, InvalidInputError
-from tests.given import LAST
+from tests.support import sync_api
+from tests.support.helpers import LAST
+
+# Shared fixtures
+unchanged = sync_api.unchanged
+uow = sync_api.uow
 
 
 def log(entries: dict[int, int]) -> list[tuple[int, int, Any]]:

@@ -16,9 +16,9 @@ import pytest
 from sqlalchemy import text
 
 from mesh_storage import MeshStorage, Settings, UnitOfWork, schema
-from tests.contract.conftest import opener
-from tests.given import logged
-from tests.servers import PostgresServer, Replication, execute, new_replication
+from tests.support.both_apis import opener
+from tests.support.helpers import logged
+from tests.support.postgres_servers import PostgresServer, Replication, execute, new_replication
 
 PATIENCE_S = 30.0
 """For a replica that is to catch up, on a busy machine."""

@@ -10,9 +10,9 @@ from datetime import timedelta
 import pytest
 
 from mesh_storage import ConflictError, MeshStorage, UnavailableError, UnitOfWork
-from tests.processes import eventually
 from tests.replicas.conftest import Open, put, read, read_from, reasons
-from tests.servers import PASSWORD, PostgresServer, Replication, execute
+from tests.support.postgres_servers import PASSWORD, PostgresServer, Replication, execute
+from tests.support.processes import eventually
 
 pytestmark = pytest.mark.slow
 

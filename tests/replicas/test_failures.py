@@ -16,7 +16,6 @@ import pytest
 
 from mesh_storage import MeshStorage, MeshStorageError, UnavailableError, UnitOfWork
 from mesh_storage.aio import AsyncMeshStorage
-from tests.processes import eventually, holds_in_a_child
 from tests.replicas.conftest import (
     Open,
     disturbed,
@@ -30,7 +29,8 @@ from tests.replicas.conftest import (
     resume,
     settings_of,
 )
-from tests.servers import PostgresServer, Replication, execute
+from tests.support.postgres_servers import PostgresServer, Replication, execute
+from tests.support.processes import eventually, holds_in_a_child
 
 pytestmark = pytest.mark.slow
 

@@ -23,10 +23,10 @@ from sqlalchemy import event, insert
 from sqlalchemy.engine import Engine
 
 from mesh_storage import ConfigurationError, ConflictError, MeshStorage, StateEntry
-from tests.contract.conftest import opener
-from tests.given import refused
 from tests.replicas.conftest import Open, deployed, disturbed, port_of, ports, put, read, read_from, reasons
-from tests.servers import Replication, execute
+from tests.support.both_apis import opener
+from tests.support.helpers import refused
+from tests.support.postgres_servers import Replication, execute
 
 pytestmark = pytest.mark.slow
 

@@ -18,10 +18,10 @@ from sqlalchemy import insert, text
 from mesh_storage import ConfigurationError, InvalidInputError, MeshStorage, Settings, StateEntry, StorageTimeoutError
 from mesh_storage.health import Health
 from mesh_storage.postgres import clock
-from tests.given import executed
-from tests.processes import eventually
 from tests.replicas.conftest import Open, pause, port_of, ports, put, read, read_from, reasons, resume
-from tests.servers import PASSWORD, Replication, execute
+from tests.support.helpers import executed
+from tests.support.postgres_servers import PASSWORD, Replication, execute
+from tests.support.processes import eventually
 from tests.telemetry.recorder import Recorder
 
 pytestmark = pytest.mark.slow

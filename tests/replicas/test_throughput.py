@@ -15,7 +15,7 @@ from sqlalchemy import text
 
 from mesh_storage import MeshStorage
 from tests.replicas.conftest import ports, settings_of
-from tests.servers import Replication
+from tests.support.postgres_servers import Replication
 
 pytestmark = pytest.mark.slow
 

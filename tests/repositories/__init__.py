@@ -1,1 +1,1 @@
-"""Tests; packages, so that each folder has a conftest of its own to import from."""
+"""Tests that cover all repositories at once, such as query plans, round trips and input validation."""

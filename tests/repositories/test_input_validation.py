@@ -15,6 +15,10 @@ from sqlalchemy import CheckConstraint, text
 from mesh_storage import InvalidInputError, MeshStorage, Message, UnitOfWork
 from mesh_storage.models.base import Base
 from mesh_storage.testing import MeshFactory, MessageFactory, NodeFactory, RouteFactory
+from tests.support import sync_api
+
+# Shared fixtures
+shared = sync_api.shared
 
 A, B = f"node_{'0' * 26}", f"node_{'1' * 26}"
 STATUS = ["lost", "", "STATUS_lost", "STATUS_", "STATUS_UP\n", "STATUS_ÄNDERUNG", f"STATUS_{'X' * 249}", 5]

@@ -25,6 +25,12 @@ from mesh_storage import (
     MeshStorageError,
     UnitOfWork,
 )
+from tests.support import sync_api
+
+# Shared fixtures
+shared = sync_api.shared
+unchanged = sync_api.unchanged
+uow = sync_api.uow
 
 
 class Json(NamedTuple):

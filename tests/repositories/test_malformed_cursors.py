@@ -14,7 +14,7 @@ from hypothesis import strategies as st
 
 from mesh_storage import ConflictError, InvalidInputError, MeshStorage, UnavailableError, UnitOfWork
 from mesh_storage.testing import Databases, MessageFactory, NodeFactory
-from tests.given import refused
+from tests.support.helpers import refused
 
 quick = settings(
     derandomize=True, database=None, deadline=None, max_examples=60, suppress_health_check=list(HealthCheck)

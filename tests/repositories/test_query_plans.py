@@ -21,8 +21,12 @@ from mesh_storage.postgres.prepared import Prepared
 from mesh_storage.statements.claiming import MESSAGES
 from mesh_storage.statements.deliveries import State
 from mesh_storage.testing import Databases
-from tests.processes import eventually
-from tests.repositories.calls import DAY, METHODS, Work, compact, fill, id_of, message, version
+from tests.support import reusable_database
+from tests.support.processes import eventually
+from tests.support.repository_calls import DAY, METHODS, Work, compact, fill, id_of, message, version
+
+# Shared fixtures
+mesh_storage_url = reusable_database.mesh_storage_url
 
 pytestmark = pytest.mark.one_server  # The plans of a distributed database are those of its shards.
 

@@ -24,9 +24,14 @@ from mesh_storage import MeshStorage, UnitOfWork
 from mesh_storage.aio.postgres.timed import AsyncTimedConnection
 from mesh_storage.sync.postgres.timed import TimedConnection
 from mesh_storage.testing import Databases
-from tests.contract.conftest import Open, opener
-from tests.processes import eventually
-from tests.repositories.calls import METHODS, REPOSITORIES, Cost, Work, fill, message
+from tests.support import reusable_database, sync_api
+from tests.support.both_apis import Open, opener
+from tests.support.processes import eventually
+from tests.support.repository_calls import METHODS, REPOSITORIES, Cost, Work, fill, message
+
+# Shared fixtures
+mesh_storage_url = reusable_database.mesh_storage_url
+mesh_storage = sync_api.mesh_storage
 
 ANSWER = rb"\tB\t\d+\t(?:ReadyForQuery|CopyInResponse)\b"
 STATEMENT = rb"\tF\t\d+\t(?:Query|Execute)\b"

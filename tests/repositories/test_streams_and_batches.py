@@ -6,7 +6,15 @@ import inspect
 
 from mesh_storage import Mesh, MeshStorage, UnitOfWork
 from mesh_storage.sync import repositories
-from tests.given import message, refused
+from tests.support import both_apis, reusable_database
+from tests.support.helpers import message, refused
+
+# Shared fixtures
+mesh_storage_url = reusable_database.mesh_storage_url
+open_storage = both_apis.open_storage
+storage = both_apis.storage
+unchanged = both_apis.unchanged
+uow = both_apis.uow
 
 
 def test_pages_and_batches_have_their_sizes_where_none_is_given() -> None:

@@ -1,1 +1,1 @@
-"""Releases that overlap: the newest one on a database of today's schema."""
+"""Tests of rolling upgrades, which run the previous release on the current schema."""

@@ -13,7 +13,7 @@ from pathlib import Path
 import pytest
 
 from mesh_storage.testing import Databases
-from tests.processes import ROOT
+from tests.support.processes import ROOT
 from tools.archives import extract
 
 COMMIT, HEAD = "846cb47", "0022"

@@ -14,16 +14,16 @@ from mesh_storage.schema import tables
 from mesh_storage.testing import Databases
 from tests.docs.conftest import DOCS, run
 from tests.rolling.conftest import COMMIT, HEAD, PROGRAMS, Release, taken
-from tests.schema.migrating import execute, rows, server
+from tests.support.schema_helpers import execute, rows, server
 
 CONTRACT = ("repositories", "versions", "deliveries", "transactions")
 
 
 def test_nothing_that_it_uses_was_taken_away(mesh_storage_url: str, release: Release) -> None:
     """Whoever takes something away first needs a release that does without it."""
-    assert release.run(mesh_storage_url, PROGRAMS / "lacking.py") == (0, "")
+    assert release.run(mesh_storage_url, PROGRAMS / "missing_schema_objects.py") == (0, "")
     execute(mesh_storage_url, "ALTER TABLE nodes DROP COLUMN region_id CASCADE")
-    status, said = release.run(mesh_storage_url, PROGRAMS / "lacking.py")
+    status, said = release.run(mesh_storage_url, PROGRAMS / "missing_schema_objects.py")
     assert status == 0
     assert "add_column" in said
     assert "region_id" in said
@@ -120,6 +120,7 @@ def test_documented_downgrade_returns_to_the_head_of_the_previous_release(
 
 @pytest.mark.slow
 def test_its_own_tests_pass_on_the_schema_of_today(mesh_storage_url: str, release: Release) -> None:
+    # These paths are in the previous release's commit, not in this checkout.
     files = [f"tests/contract/test_contract_{name}.py" for name in CONTRACT]
     options = ["-p", "newer_schema", "-p", "no:cacheprovider", "-q", "-m", "not slow", "-k", "sync and not asyncio"]
     status, said = release.run(mesh_storage_url, "-m", "pytest", *options, *files)

@@ -1,1 +1,1 @@
-"""Tests of taking over the databases that the earlier Go service made and still writes to."""
+"""Tests of migrations, privileges, triggers, Citus distribution and the adoption of legacy databases."""

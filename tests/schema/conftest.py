@@ -12,8 +12,8 @@ from mesh_storage import schema
 from mesh_storage.models import Base
 from mesh_storage.testing import Databases
 from tests.schema import legacy
-from tests.schema.granting import BEFORE, MIGRATOR, ROLES, As, adapted
-from tests.schema.migrating import Connection, as_user
+from tests.schema.documented_roles import BEFORE, MIGRATOR, ROLES, As, adapted
+from tests.support.schema_helpers import Connection, as_user
 
 
 @pytest.fixture

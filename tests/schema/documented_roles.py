@@ -7,8 +7,8 @@ import re
 from collections.abc import Callable
 
 from mesh_storage import schema
-from tests.processes import ROOT
-from tests.schema.migrating import Connection
+from tests.support.processes import ROOT
+from tests.support.schema_helpers import Connection
 
 BEFORE, COMMAND, PRINTED = re.findall(
     r"^```text\n((?:CREATE ROLE|mesh-storage roles|GRANT CONNECT).*?)^```",

@@ -7,7 +7,7 @@ from collections.abc import Callable
 from contextlib import AbstractContextManager
 from typing import Any, Self
 
-from tests.schema.migrating import Connection
+from tests.support.schema_helpers import Connection
 
 _STEP = re.compile(r"(?:CREATE|ALTER|DROP|SELECT (?:create_|citus_|truncate_))")
 _MADE = re.compile(r"SELECT (create_distributed_table|citus_add_local|truncate_local)\w*\('\"public\".\"(\w+)\"'")

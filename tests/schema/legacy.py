@@ -7,8 +7,8 @@ from typing import Any
 from psycopg.types.json import Jsonb
 
 from mesh_storage.schema import changes, tables
-from tests.schema import migrating
-from tests.schema.migrating import Connection
+from tests.support import schema_helpers
+from tests.support.schema_helpers import Connection
 
 _IDS = """
 CREATE FUNCTION generate_ulid(prefix text) RETURNS text LANGUAGE sql VOLATILE AS $$
@@ -214,17 +214,17 @@ def rows(url: str) -> dict[str, list[tuple[Any, ...]]]:
             query += f" UNION ALL SELECT to_jsonb(t) - ARRAY[{_LATER}] FROM mesh_consensus_log_stale AS t"
         # Times get a zone at some revision.
         in_utc = f"SELECT replace(row::text, '+00:00', '') FROM ({query}) AS found (row)"
-        found[table] = sorted(migrating.rows(f"{url}&options=-ctimezone%3DUTC", in_utc))
+        found[table] = sorted(schema_helpers.rows(f"{url}&options=-ctimezone%3DUTC", in_utc))
     return found
 
 
 def exists(url: str, table: str) -> bool:
-    return migrating.rows(url, f"SELECT to_regclass('{table}')") != [(None,)]
+    return schema_helpers.rows(url, f"SELECT to_regclass('{table}')") != [(None,)]
 
 
 def structure(url: str) -> list[tuple[Any, ...]]:
     """Return all columns, constraints, indexes and storage parameters of all tables, and all functions."""
-    return migrating.rows(
+    return schema_helpers.rows(
         url,
         """
         SELECT 'column', attrelid::regclass::text, attname::text, format_type(atttypid, atttypmod),
@@ -254,7 +254,7 @@ def names(url: str, kind: str) -> set[str]:
 def others(url: str) -> list[tuple[Any, ...]]:
     """Return all that is not ours: tables, keys from and to them, views, triggers, functions, types, extensions."""
     ours = ", ".join(f"'{name}'" for name in (*changes.TRIGGERS, *changes.OF_NODE_STATES))
-    beside = migrating.rows(
+    beside = schema_helpers.rows(
         url,
         f"""
         SELECT 'view', viewname, definition FROM pg_views WHERE schemaname = 'public'

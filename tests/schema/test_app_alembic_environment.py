@@ -22,9 +22,9 @@ from mesh_storage import ConfigurationError, ConflictError, MeshStorage, Node, S
 from mesh_storage.models import Base
 from mesh_storage.schema import tables
 from mesh_storage.testing import Databases, NodeFactory
-from tests.processes import ROOT
 from tests.schema import legacy
-from tests.schema.migrating import check, downgrade, execute, new_role, rows, run_alembic, server
+from tests.support.processes import ROOT
+from tests.support.schema_helpers import check, downgrade, execute, new_role, rows, run_alembic, server
 
 pytestmark = pytest.mark.slow
 

@@ -11,9 +11,9 @@ from sqlalchemy import Column, Integer, Table
 from mesh_storage import schema
 from mesh_storage.backup import client_tools
 from mesh_storage.cli import Exit, main
-from tests.schema.environments import Environment
-from tests.schema.granting import MIGRATOR, READER, SERVICE, As, grant, privileges
-from tests.schema.migrating import Connection, execute, new_role
+from tests.schema.alembic_environment import Environment
+from tests.schema.documented_roles import MIGRATOR, READER, SERVICE, As, grant, privileges
+from tests.support.schema_helpers import Connection, execute, new_role
 
 pytestmark = pytest.mark.slow
 

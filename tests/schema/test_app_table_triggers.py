@@ -23,8 +23,8 @@ from mesh_storage import (
     schema,
 )
 from mesh_storage.testing import Databases
-from tests.own_tables import migrate, written
-from tests.schema.migrating import as_user, changed, cursor_of, downgrade, execute, new_role, rows, server
+from tests.support.app_migrations import migrate, written
+from tests.support.schema_helpers import as_user, changed, cursor_of, downgrade, execute, new_role, rows, server
 
 AS_REPLICA = "SET session_replication_role = replica"
 TRIGGERS = "SELECT tgrelid::regclass::text, tgname::text FROM pg_trigger WHERE tgname LIKE 'mesh_watch%' ORDER BY 1, 2"

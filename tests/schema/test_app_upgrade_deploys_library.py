@@ -17,9 +17,9 @@ from alembic.util import CommandError
 from sqlalchemy.ext.asyncio import create_async_engine
 
 from mesh_storage import ConfigurationError, ConflictError, MeshStorage, SchemaMismatchError, schema
-from tests.pgbouncer import pgbouncer
-from tests.schema.environments import Environment, engine_of
-from tests.schema.migrating import acting_as, check, execute, new_role, rows
+from tests.schema.alembic_environment import Environment, engine_of
+from tests.support.pgbouncer import pgbouncer
+from tests.support.schema_helpers import acting_as, check, execute, new_role, rows
 
 pytestmark = pytest.mark.slow
 

@@ -16,7 +16,7 @@ from mesh_storage import MeshStorage, SchemaMismatchError, schema
 from mesh_storage.models import Base
 from mesh_storage.schema import tables
 from tests.schema import legacy
-from tests.schema.migrating import execute, rows
+from tests.support.schema_helpers import execute, rows
 
 pytestmark = pytest.mark.slow
 

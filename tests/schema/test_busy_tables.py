@@ -16,7 +16,7 @@ import psycopg
 import pytest
 
 from mesh_storage import schema
-from tests.schema.migrating import rows
+from tests.support.schema_helpers import rows
 
 pytestmark = pytest.mark.slow
 

@@ -28,8 +28,8 @@ from mesh_storage.schema.distribution import COLUMNS, LOCAL
 from mesh_storage.statements import claiming, deleting, discarding, node_states, queueing, removal, settling
 from mesh_storage.statements.pages import Page
 from mesh_storage.sync.postgres.transaction import Transaction
-from tests.repositories.calls import METHODS, REPOSITORIES, fill, message
-from tests.schema.migrating import execute, rows
+from tests.support.repository_calls import METHODS, REPOSITORIES, fill, message
+from tests.support.schema_helpers import execute, rows
 
 SCALING = Path(__file__).parents[2] / "docs" / "scaling.md"
 TABLES = "|".join(COLUMNS)

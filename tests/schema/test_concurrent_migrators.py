@@ -25,10 +25,10 @@ from mesh_storage import MeshStorageError, StorageTimeoutError, UnavailableError
 from mesh_storage.postgres.server import Server
 from mesh_storage.schema import migration, migrator
 from mesh_storage.testing import Databases
-from tests.backup.backup_help import SYSTEM_15, system_server
-from tests.processes import eventually, start_alembic
+from tests.backup.helpers import SYSTEM_15, system_server
 from tests.schema import legacy
-from tests.schema.migrating import acting_as, downgrade, execute, new_role, preset, rows, run_alembic, server
+from tests.support.processes import eventually, start_alembic
+from tests.support.schema_helpers import acting_as, downgrade, execute, new_role, preset, rows, run_alembic, server
 
 pytestmark = pytest.mark.slow
 

@@ -23,9 +23,9 @@ from mesh_storage.errors import (
 )
 from mesh_storage.schema import distribution, migrator
 from mesh_storage.schema.distribution import COLUMNS, LOCAL
-from tests.repositories.calls import message
-from tests.schema.citus import Citus, Session
-from tests.schema.migrating import acting_as, execute, new_role, rows
+from tests.schema.fake_citus import Citus, Session
+from tests.support.repository_calls import message
+from tests.support.schema_helpers import acting_as, execute, new_role, rows
 
 pytestmark = pytest.mark.one_server  # They distribute it themselves.
 LACKING_HERE = "the extension citus is not there"

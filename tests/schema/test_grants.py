@@ -25,9 +25,9 @@ from mesh_storage import (
 from mesh_storage.backup import client_tools
 from mesh_storage.cli import Exit, main
 from mesh_storage.testing import MessageFactory
-from tests.repositories.calls import NODE, fill
-from tests.schema.granting import COMMAND, MIGRATOR, PRINTED, READER, SERVICE, As, adapted, grant, privileges
-from tests.schema.migrating import Connection, downgrade, execute, new_role, server
+from tests.schema.documented_roles import COMMAND, MIGRATOR, PRINTED, READER, SERVICE, As, adapted, grant, privileges
+from tests.support.repository_calls import NODE, fill
+from tests.support.schema_helpers import Connection, downgrade, execute, new_role, server
 
 pytestmark = pytest.mark.slow
 

@@ -17,10 +17,10 @@ from psycopg.conninfo import make_conninfo
 
 from mesh_storage import CompactedError, ConfigurationError, MeshStorage, Message, schema
 from mesh_storage.schema import changes, tables
-from tests.processes import eventually
-from tests.roles import Service
-from tests.schema.migrating import changed, cursor_of, execute
-from tests.servers import PostgresServer, new_server, unused_port
+from tests.support.postgres_servers import PostgresServer, new_server, unused_port
+from tests.support.processes import eventually
+from tests.support.roles import Service
+from tests.support.schema_helpers import changed, cursor_of, execute
 
 pytestmark = pytest.mark.slow
 

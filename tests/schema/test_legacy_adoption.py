@@ -15,9 +15,9 @@ import pytest
 
 from mesh_storage import MeshStorage, Message, schema
 from mesh_storage.models import Base
-from tests.processes import eventually
 from tests.schema import legacy
-from tests.schema.migrating import check, downgrade, execute, preset, rows
+from tests.support.processes import eventually
+from tests.support.schema_helpers import check, downgrade, execute, preset, rows
 
 pytestmark = pytest.mark.slow
 

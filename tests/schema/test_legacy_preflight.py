@@ -14,7 +14,7 @@ from mesh_storage import schema
 from mesh_storage.errors import ConflictError
 from mesh_storage.schema import adoption
 from tests.schema import legacy
-from tests.schema.migrating import acting_as, downgrade, execute, new_role, rows, run_alembic
+from tests.support.schema_helpers import acting_as, downgrade, execute, new_role, rows, run_alembic
 
 pytestmark = pytest.mark.slow
 

@@ -15,9 +15,9 @@ from alembic import command
 
 from mesh_storage import StorageTimeoutError
 from mesh_storage.schema import lock_waits, migrator
-from tests.processes import ROOT, eventually
-from tests.schema.environments import Environment, engine_of
-from tests.schema.migrating import execute, rows
+from tests.schema.alembic_environment import Environment, engine_of
+from tests.support.processes import ROOT, eventually
+from tests.support.schema_helpers import execute, rows
 
 pytestmark = pytest.mark.slow
 

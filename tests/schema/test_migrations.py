@@ -19,7 +19,7 @@ from mesh_storage import ConfigurationError, backup, schema
 from mesh_storage.schema import changes
 from mesh_storage.testing import Databases
 from tests.schema import legacy
-from tests.schema.migrating import as_user, check, downgrade, execute, rows, run_alembic, server
+from tests.support.schema_helpers import as_user, check, downgrade, execute, rows, run_alembic, server
 
 pytestmark = pytest.mark.slow
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from mesh_storage import ConflictError, MeshStorage, Message, Node, schema
-from tests.schema.migrating import execute, rows
+from tests.support.schema_helpers import execute, rows
 
 pytestmark = pytest.mark.slow
 

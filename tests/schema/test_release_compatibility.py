@@ -10,7 +10,7 @@ import pytest
 
 from mesh_storage import ConflictError, InvalidInputError, MeshStorage, Message, SchemaMismatchError, backup, schema
 from mesh_storage.testing import Databases, NodeFactory
-from tests.schema.migrating import execute, rows, run_alembic, server
+from tests.support.schema_helpers import execute, rows, run_alembic, server
 
 LATER, LATEST = "9998", "9999"
 BEFORE = "0014"

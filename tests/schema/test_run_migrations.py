@@ -29,9 +29,9 @@ from mesh_storage import (
 from mesh_storage.models import Base
 from mesh_storage.schema import migrator, tables
 from mesh_storage.testing import Databases, NodeFactory
-from tests.processes import eventually
-from tests.schema.environments import Environment
-from tests.schema.migrating import execute, preset, rows
+from tests.schema.alembic_environment import Environment
+from tests.support.processes import eventually
+from tests.support.schema_helpers import execute, preset, rows
 
 pytestmark = pytest.mark.slow
 

@@ -30,7 +30,7 @@ from mesh_storage.backup.manifest import Manifest, _own_checksum
 from mesh_storage.models import Base
 from mesh_storage.schema import changes, migrator, tables
 from tests.schema import legacy
-from tests.schema.migrating import check, downgrade, execute, rows, run_alembic, server
+from tests.support.schema_helpers import check, downgrade, execute, rows, run_alembic, server
 
 pytestmark = pytest.mark.slow
 

@@ -11,7 +11,7 @@ from hypothesis import strategies as st
 from pydantic import SecretStr
 
 from mesh_storage import ConfigurationError, Settings
-from tests.test_settings import everything_said
+from tests.settings.test_settings import everything_said
 
 PASSWORD = 'Xy${9}z!#"p\\w %24 é'  # noqa: S105 - of nobody
 QUOTED = PASSWORD.replace("\\", "\\\\")

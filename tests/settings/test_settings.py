@@ -18,7 +18,7 @@ import pytest
 
 from mesh_storage import ConfigurationError, MeshStorage, MeshStorageError, Settings, UnavailableError, schema
 from mesh_storage.embedded.server import EmbeddedServer
-from tests.processes import ROOT, start_alembic
+from tests.support.processes import ROOT, start_alembic
 
 CANARY = "c4n4ry-s3cr3t"
 SERVER = "127.0.0.1:1/mesh"

@@ -6,7 +6,13 @@ import psycopg
 import pytest
 
 from mesh_storage import MeshStorage, MeshStorageError, StorageTimeoutError, UnavailableError, schema
-from tests.given import Raw
+from tests.support import both_apis, reusable_database
+from tests.support.helpers import Raw
+
+# Shared fixtures
+mesh_storage_url = reusable_database.mesh_storage_url
+open_storage = both_apis.open_storage
+storage = both_apis.storage
 
 
 def test_health_tells_each_fact_and_writes_nothing(storage: MeshStorage, raw: Raw) -> None:

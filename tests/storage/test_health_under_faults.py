@@ -25,8 +25,8 @@ from mesh_storage import (
 )
 from mesh_storage.aio import AsyncMeshStorage
 from mesh_storage.sync.server import open_server
-from tests.processes import eventually
-from tests.servers import PostgresServer, new_server, unused_port
+from tests.support.postgres_servers import PostgresServer, new_server, unused_port
+from tests.support.processes import eventually
 
 
 def answers(url: str) -> list[Health]:

@@ -13,8 +13,8 @@ from pydantic import SecretStr
 from mesh_storage import ClosedError, MeshStorage, Settings, UnavailableError, schema
 from mesh_storage.aio import AsyncMeshStorage
 from mesh_storage.sync.server import open_server
-from tests.contract.conftest import opener, unwrapped
-from tests.given import refused
+from tests.support.both_apis import opener, unwrapped
+from tests.support.helpers import refused
 
 
 @pytest.mark.parametrize("value", [3, 2.5, True, b"postgresql://h/d", [], SecretStr("postgresql://h/d")])

@@ -1,4 +1,4 @@
-"""What the blocking side does by itself: threads, forks and signals. What both sides promise is in tests/contract."""
+"""What the blocking side does by itself: threads, forks and signals. What both sides promise is tested by feature."""
 
 from __future__ import annotations
 
@@ -22,8 +22,8 @@ from sqlalchemy import text
 
 from mesh_storage import ClosedError, ConflictError, MeshStorage, MeshStorageError, UnavailableError, UnitOfWork
 from mesh_storage.sync.postgres.connection import ServerConnection
-from tests.given import HOUR, POLL, Raw, opened, put, stored
-from tests.processes import eventually, holds_in_a_child, python
+from tests.support.helpers import HOUR, POLL, Raw, opened, put, stored
+from tests.support.processes import eventually, holds_in_a_child, python
 
 TTL = timedelta(seconds=0.6)
 

@@ -1,0 +1,1 @@
+"""Tests that load databases, backups and cursors that earlier releases stored."""

@@ -1,1 +1,1 @@
-"""Tests; packages, so that each folder has a conftest of its own to import from."""
+"""Shared test helpers and fixtures; a test module selects a fixture by assignment: `uow = both_apis.uow`."""

@@ -16,10 +16,9 @@ from pydantic import SecretStr
 from mesh_storage import Delivery, MeshStorage, Settings, Telemetry, UnitOfWork
 from mesh_storage.aio import AsyncLease, AsyncMeshStorage, AsyncMirror
 from mesh_storage.aio.scope import AsyncScope
-from tests import roles
-from tests.emptied import EmptiedDatabase
-from tests.given import opened
-from tests.pgbouncer import pgbouncer
+from tests.support import roles
+from tests.support.helpers import opened
+from tests.support.pgbouncer import pgbouncer
 
 LOOPS: dict[str, Callable[[], asyncio.AbstractEventLoop] | None] = {"asyncio": None, "uvloop": uvloop.new_event_loop}
 
@@ -50,7 +49,16 @@ class Blocking:
         """Consume with a blocking handler, which runs in a thread."""
 
         async def handle_in_thread(uow: Any, delivery: Delivery) -> None:
-            await asyncio.to_thread(handle, self._adapt(uow), delivery)
+            try:
+                await asyncio.to_thread(handle, self._adapt(uow), delivery)
+            except Exception as error:
+                # The consumer treats the first frame as the handler when it logs `raised_at`. Remove the frames of
+                # this adapter and of the thread pool; a bare `raise` does not add the current frame again.
+                frames = error.__traceback__
+                while frames and frames.tb_frame.f_globals["__name__"].startswith((__name__, "asyncio", "concurrent")):
+                    frames = frames.tb_next
+                error.__traceback__ = frames
+                raise
 
         self._wait(self._wrapped.consume(receiver, handle_in_thread, **given))
 
@@ -144,13 +152,6 @@ def loop_in_a_thread(factory: Callable[[], asyncio.AbstractEventLoop] | None) ->
             loop.call_soon_threadsafe(ended.set)
             running.result()
     assert complaints == []
-
-
-@pytest.fixture
-def mesh_storage_url(emptied_database: EmptiedDatabase) -> Iterator[str]:
-    """Yield the URL of a database that is as good as new."""
-    with emptied_database.lend() as url:
-        yield url
 
 
 SIDES = ["sync", "asyncio", pytest.param("uvloop behind PgBouncer", marks=pytest.mark.slow)]

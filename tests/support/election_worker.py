@@ -1,4 +1,6 @@
-"""A process that stands for election again and again, and writes down when it held the lease; see test_elections.py.
+"""A process that stands for election again and again, and writes down when it held the lease.
+
+See tests/leases/test_elections.py.
 
 Times are of CLOCK_MONOTONIC, which all processes of a machine share. What is written down was true: a holder saw
 `held` at some moment between the two times.

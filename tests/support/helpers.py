@@ -28,7 +28,7 @@ from mesh_storage import (
     Telemetry,
     UnitOfWork,
 )
-from tests.processes import eventually
+from tests.support.processes import eventually
 
 Raw = psycopg.Connection[Any]
 """A connection that is none of the library's."""

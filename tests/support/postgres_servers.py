@@ -19,7 +19,7 @@ from urllib.parse import quote, urlencode
 
 import psycopg
 
-from tests.guard import guarded
+from tests.support.process_reaper import guarded
 
 PASSWORD = "p@ss word'\\"  # noqa: S105 - of servers that live for a test
 RAM = Path("/dev/shm")  # noqa: S108 - a directory of its own is made in it

@@ -9,8 +9,8 @@ from typing import Any
 from sqlalchemy import text
 
 from mesh_storage import MeshStorage, MeshStorageError
-from tests.processes import eventually
-from tests.repositories.calls import Work
+from tests.support.processes import eventually
+from tests.support.repository_calls import Work
 
 ROUNDS = 15
 DEADLINE_S = 20

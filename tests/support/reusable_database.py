@@ -2,11 +2,12 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Generator
+from collections.abc import Callable, Generator, Iterator
 from contextlib import ExitStack, contextmanager
 from typing import TYPE_CHECKING, Any
 
 import psycopg
+import pytest
 from psycopg.conninfo import conninfo_to_dict
 
 from mesh_storage.models import Base
@@ -69,3 +70,10 @@ class EmptiedDatabase:
                 return self._defined == admin.execute(_DEFINED).fetchone()
         except psycopg.Error:
             return False
+
+
+@pytest.fixture
+def mesh_storage_url(emptied_database: EmptiedDatabase) -> Iterator[str]:
+    """Yield the URL of a database that is as good as new."""
+    with emptied_database.lend() as url:
+        yield url

@@ -18,7 +18,7 @@ from mesh_storage import Change, MeshStorage, schema
 from mesh_storage.postgres.server import Server
 from mesh_storage.settings import Settings
 from mesh_storage.sync.server import open_server
-from tests.processes import start_alembic
+from tests.support.processes import start_alembic
 
 Connection = psycopg.Connection[tuple[Any, ...]]
 

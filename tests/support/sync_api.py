@@ -8,15 +8,7 @@ import pytest
 
 from mesh_storage import MeshStorage, UnitOfWork
 from mesh_storage.testing import Databases
-from tests import roles
-from tests.emptied import EmptiedDatabase
-
-
-@pytest.fixture
-def mesh_storage_url(emptied_database: EmptiedDatabase) -> Iterator[str]:
-    """Yield the URL of a database that is as good as new."""
-    with emptied_database.lend() as url:
-        yield url
+from tests.support import roles
 
 
 @pytest.fixture

@@ -1,1 +1,1 @@
-"""Telemetry: what OpenTelemetry's SDK gets of a storage."""
+"""Tests of OpenTelemetry spans and metrics."""

@@ -14,8 +14,8 @@ from mesh_storage import Delivery, MeshStorage, StorageTimeoutError, Unavailable
 from mesh_storage.models.base import new_id
 from mesh_storage.sync.postgres.connection import ServerConnection
 from mesh_storage.testing import Databases, MessageFactory
-from tests.given import opened
-from tests.processes import eventually
+from tests.support.helpers import opened
+from tests.support.processes import eventually
 from tests.telemetry.recorder import Recorder
 
 POOL = "db.client.connection."

@@ -9,8 +9,8 @@ import pytest
 from opentelemetry.sdk.trace import TracerProvider
 
 from mesh_storage import ConfigurationError, MeshStorage, Telemetry
-from tests.given import refused
-from tests.processes import python
+from tests.support.helpers import refused
+from tests.support.processes import python
 
 pytestmark = pytest.mark.slow
 

@@ -15,7 +15,7 @@ from mesh_storage.postgres.server import Server
 from mesh_storage.postgres.url import parse_url
 from mesh_storage.telemetry.observed import Observed
 from mesh_storage.testing import MeshFactory, MessageFactory, NodeFactory, RouteFactory
-from tests.given import end_session, message
+from tests.support.helpers import end_session, message
 from tests.telemetry.recorder import Recorder
 
 DURATION = "db.client.operation.duration"

@@ -18,9 +18,9 @@ from mesh_storage import MeshStorage
 from mesh_storage.sync.postgres.timed import TimedConnection
 from mesh_storage.telemetry.statistics import QUERY
 from mesh_storage.testing import MessageFactory
-from tests.given import Raw
-from tests.processes import eventually, holds_in_a_child
 from tests.replicas.conftest import deployed, pause, put, resume
+from tests.support.helpers import Raw
+from tests.support.processes import eventually, holds_in_a_child
 from tests.telemetry.recorder import Recorder
 
 TABLE = "db.collection.name"

@@ -15,7 +15,7 @@ from sqlalchemy import select
 
 from mesh_storage import MeshStorage, Telemetry, UnavailableError
 from mesh_storage.sync.postgres.connection import ServerConnection
-from tests.given import opened
+from tests.support.helpers import opened
 from tests.telemetry.recorder import Recorder
 
 DURATION = "mesh_storage.unit_of_work.duration"

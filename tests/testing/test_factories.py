@@ -8,7 +8,7 @@ import pytest
 
 from mesh_storage import UnitOfWork, testing
 from mesh_storage.aio import AsyncMeshStorage
-from tests.repositories.kinds import FACTORIES
+from tests.support.keyed_repositories import FACTORIES
 
 
 class EdgeFactory(testing.NodeFactory):

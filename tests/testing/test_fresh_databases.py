@@ -20,8 +20,8 @@ import pytest
 from mesh_storage import ConfigurationError, MeshStorage, UnavailableError, schema, testing
 from mesh_storage.postgres.server import Server
 from mesh_storage.testing import Databases, fresh_databases
-from tests.given import Raw
-from tests.processes import ROOT, eventually
+from tests.support.helpers import Raw
+from tests.support.processes import ROOT, eventually
 
 FORK = multiprocessing.get_context("fork")
 

@@ -1,1 +1,1 @@
-"""Tests; packages, so that each folder has a conftest of its own to import from."""
+"""Tests of the development tools: the PostgreSQL version matrix, the process reaper and failure reporting."""

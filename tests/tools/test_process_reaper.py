@@ -10,12 +10,12 @@ from pathlib import Path
 
 import pytest
 
-from tests.processes import ROOT, eventually
+from tests.support.processes import ROOT, eventually
 
 SERVER = """
     import subprocess, sys, time
     from pathlib import Path
-    from tests.guard import guarded
+    from tests.support.process_reaper import guarded
     with guarded(Path(sys.argv[1])):
         server = subprocess.Popen(["sleep", "60"], cwd=sys.argv[1], start_new_session=True)
         print(server.pid, flush=True)
@@ -55,7 +55,7 @@ def test_waits():
 def test_a_run_names_a_failure_at_once_and_ends_with_its_make(tmp_path: Path) -> None:
     (tmp_path / "test_two.py").write_text(RUN)
     (tmp_path / "Makefile").write_text(
-        f"test:\n\t@PYTHONPATH={ROOT} exec {sys.executable} -m pytest -p tests.running\n"
+        f"test:\n\t@PYTHONPATH={ROOT} exec {sys.executable} -m pytest -p tests.support.pytest_reporting\n"
     )
     written = tmp_path / "server"
     with subprocess.Popen(["make"], cwd=tmp_path, stdout=subprocess.PIPE, text=True) as make:

@@ -31,8 +31,9 @@ from mesh_storage import (
 )
 from mesh_storage.postgres import spool
 from tests.conftest import FROZEN_S, frozen
-from tests.contract.conftest import Open, opener, unwrapped, without_pooler
-from tests.given import (
+from tests.support import both_apis, reusable_database
+from tests.support.both_apis import Open, opener, unwrapped, without_pooler
+from tests.support.helpers import (
     EMPTY,
     END_OTHER_SESSIONS,
     HOUR,
@@ -48,9 +49,14 @@ from tests.given import (
     send,
     stored,
 )
-from tests.processes import eventually, has_ended
-from tests.relay import Relay, relayed
-from tests.repositories.calls import Work
+from tests.support.processes import eventually, has_ended
+from tests.support.repository_calls import Work
+from tests.support.tcp_proxy import Relay, relayed
+
+# Shared fixtures
+mesh_storage_url = reusable_database.mesh_storage_url
+open_storage = both_apis.open_storage
+storage = both_apis.storage
 
 # Lost connections
 

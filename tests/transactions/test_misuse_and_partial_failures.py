@@ -28,9 +28,9 @@ from mesh_storage import (
     UnitOfWork,
 )
 from mesh_storage.postgres.transaction_options import Isolation
-from tests.given import opened, put, stored
-from tests.repositories.calls import Work
-from tests.roles import Service
+from tests.support.helpers import opened, put, stored
+from tests.support.repository_calls import Work
+from tests.support.roles import Service
 
 
 def add_too_long(uow: UnitOfWork) -> None:

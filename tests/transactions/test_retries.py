@@ -26,9 +26,15 @@ from mesh_storage import (
 )
 from mesh_storage.aio.postgres.transaction import AsyncTransaction
 from mesh_storage.sync.postgres.transaction import Transaction
-from tests.contract.conftest import Open
-from tests.given import Raw, Undo, at_commit, undone
-from tests.processes import eventually
+from tests.support import both_apis, reusable_database
+from tests.support.both_apis import Open
+from tests.support.helpers import Raw, Undo, at_commit, undone
+from tests.support.processes import eventually
+
+# Shared fixtures
+mesh_storage_url = reusable_database.mesh_storage_url
+open_storage = both_apis.open_storage
+storage = both_apis.storage
 
 
 @pytest.fixture

@@ -10,8 +10,14 @@ from sqlalchemy import select, text
 from sqlalchemy.exc import IntegrityError
 
 from mesh_storage import AlreadyExistsError, MeshStorage, MeshStorageError, SerializationError, StateEntry, UnitOfWork
-from tests.contract.conftest import Open, without_pooler
-from tests.given import Raw, Undo, end_session, stored, undone
+from tests.support import both_apis, reusable_database
+from tests.support.both_apis import Open, without_pooler
+from tests.support.helpers import Raw, Undo, end_session, stored, undone
+
+# Shared fixtures
+mesh_storage_url = reusable_database.mesh_storage_url
+open_storage = both_apis.open_storage
+storage = both_apis.storage
 
 
 def test_the_session_is_in_the_same_transaction(storage: MeshStorage) -> None:

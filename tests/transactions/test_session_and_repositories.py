@@ -19,8 +19,14 @@ from mesh_storage import (
     RoutingEntry,
     StateEntry,
 )
-from tests.contract.conftest import unwrapped, without_pooler
-from tests.given import node, undone
+from tests.support import both_apis, reusable_database
+from tests.support.both_apis import unwrapped, without_pooler
+from tests.support.helpers import node, undone
+
+# Shared fixtures
+mesh_storage_url = reusable_database.mesh_storage_url
+open_storage = both_apis.open_storage
+storage = both_apis.storage
 
 
 @pytest.fixture

@@ -23,8 +23,14 @@ from mesh_storage import (
     UnavailableError,
     UnitOfWork,
 )
-from tests.contract.conftest import Open
-from tests.given import Raw, Undo, put, refused, stored, undone
+from tests.support import both_apis, reusable_database
+from tests.support.both_apis import Open
+from tests.support.helpers import Raw, Undo, put, refused, stored, undone
+
+# Shared fixtures
+mesh_storage_url = reusable_database.mesh_storage_url
+open_storage = both_apis.open_storage
+storage = both_apis.storage
 
 
 def setting(uow: UnitOfWork, name: str) -> str:

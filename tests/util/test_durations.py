@@ -13,7 +13,7 @@ from hypothesis import strategies as st
 
 from mesh_storage import InvalidInputError, MeshStorage, Message
 from mesh_storage.postgres.durations import DAY_S, check_duration, check_seconds
-from tests.given import message, refused
+from tests.support.helpers import message, refused
 
 
 def in_work(work: Callable[[Any, Any], object]) -> Callable[[MeshStorage, Any], object]:

@@ -12,7 +12,7 @@ import pytest
 from sqlalchemy import text
 
 from mesh_storage import ConflictError, Delivery, MeshStorage, StorageTimeoutError, UnavailableError, UnitOfWork
-from tests.given import put, send
+from tests.support.helpers import put, send
 
 
 @pytest.fixture

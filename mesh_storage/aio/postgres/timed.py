@@ -1,8 +1,8 @@
 """A psycopg connection with a deadline for every wait, even if the server is suspended or unreachable.
 
 Deadlines are enforced by the client, so that a statement with a timeout costs no more than one without. This overrides
-methods that psycopg does not document: tests/test_dependencies.py lists them, and tests/postgres/test_timed.py pins
-what is used of `wait`.
+methods that psycopg does not document: tests/test_dependencies.py lists them, and
+tests/postgres/test_deadline_connection.py pins what is used of `wait`.
 """
 
 from __future__ import annotations

@@ -2,7 +2,7 @@
 
 The fast path compiles a statement once and sends it without SQLAlchemy's execution and unit of work. It serves only
 the column types in fast_types.py and the features that this module does not exclude.
-tests/own_models/test_session_equivalence.py compares all of them with a Session. To allow another feature, add its
+tests/orm/test_session_equivalence.py compares all of them with a Session. To allow another feature, add its
 strategy to that test.
 """
 

@@ -1,0 +1,1 @@
+"""Tests of creating, verifying and restoring backups."""

@@ -1,0 +1,1 @@
+"""Tests of the change feed: watches, cursors and mirrors."""

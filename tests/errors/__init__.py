@@ -1,0 +1,1 @@
+"""Tests of the exception classes and of errors for invalid arguments."""

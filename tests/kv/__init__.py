@@ -1,0 +1,1 @@
+"""Tests of the key-value stores, row versions and expiry."""

@@ -1,0 +1,1 @@
+"""Tests of the Raft store and the consensus log."""

@@ -1,0 +1,1 @@
+"""Tests of settings, environment variables, `.env` files and connection parameters."""

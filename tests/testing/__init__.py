@@ -1,0 +1,1 @@
+"""Tests of the fixtures and factories in `mesh_storage.testing`."""

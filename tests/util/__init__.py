@@ -1,0 +1,1 @@
+"""Tests of duration arguments, the clock and the redaction of untrusted text."""
