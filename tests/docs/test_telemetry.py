@@ -11,7 +11,6 @@ from typing import Any, NamedTuple
 
 import psycopg
 import pytest
-from mesh_storage.telemetry.statistics import Gauge, Statistics
 from opentelemetry.exporter.prometheus import PrometheusMetricReader
 from opentelemetry.sdk.metrics import MeterProvider
 from opentelemetry.sdk.metrics.export import Histogram, InMemoryMetricReader, Metric, Sum
@@ -19,9 +18,10 @@ from prometheus_client import CollectorRegistry
 from pydantic import SecretStr
 
 from mesh_storage import AlreadyExistsError, MeshStorage, SerializationError, Settings, Telemetry, UnavailableError
+from mesh_storage.telemetry.statistics import Gauge, Statistics
 from mesh_storage.testing import Databases, NodeFactory
 from tests.docs.conftest import DOCS
-from tests.processes import eventually
+from tests.support.processes import eventually
 
 DASHBOARD: dict[str, Any] = json.loads((DOCS / "telemetry-dashboard.json").read_text())
 ROW = re.compile(r"^\| `([a-z_.]+)` \| (\w+), (\S+) \| ([^|]*) \| ([^|]+) \|$", re.MULTILINE)

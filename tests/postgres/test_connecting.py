@@ -13,20 +13,20 @@ from contextlib import contextmanager, suppress
 from pathlib import Path
 
 import pytest
-from mesh_storage.postgres.arguments import connect_arguments
-from mesh_storage.postgres.outage import Outage
-from mesh_storage.sync.server import open_server
 from psycopg.conninfo import conninfo_to_dict
 from pydantic import SecretStr
 
 from mesh_storage import MeshStorage, Settings, StorageTimeoutError, UnavailableError
 from mesh_storage.aio import AsyncMeshStorage
+from mesh_storage.postgres.arguments import connect_arguments
+from mesh_storage.postgres.outage import Outage
 from mesh_storage.schema import migrator
 from mesh_storage.sync.postgres.engine import create_engine
-from tests.contract.conftest import Open
-from tests.processes import eventually, sockets
-from tests.relay import Relay
-from tests.servers import unused_port
+from mesh_storage.sync.server import open_server
+from tests.support.both_apis import Open
+from tests.support.postgres_servers import unused_port
+from tests.support.processes import eventually, sockets
+from tests.support.tcp_proxy import Relay
 
 Through = Callable[..., str]
 

@@ -1,0 +1,76 @@
+"""Both sides offer the same, and neither needs what only the other one does."""
+
+from __future__ import annotations
+
+import inspect
+import re
+from typing import Any
+
+import pytest
+
+from mesh_storage import aio
+from mesh_storage.sync import repositories
+from mesh_storage.sync.cache import cached
+from tests.support.processes import python
+
+pytestmark = pytest.mark.slow
+
+ORIGINALS = {
+    "CachedRepository": "StateRepository",
+    "CachedMeshes": "MeshRepository",
+    "CachedNodes": "NodeRepository",
+    "CachedRoutes": "RouteRepository",
+    "CachedRuntimeConfig": "RuntimeConfigRepository",
+    "CachedRoutingTable": "RoutingTableRepository",
+}
+
+
+def methods(class_: type) -> dict[str, list[tuple[str, Any, Any]]]:
+    return {
+        name: [(each.name, each.kind, each.default) for each in inspect.signature(member).parameters.values()]
+        for name, member in vars(class_).items()
+        if inspect.isfunction(member) and not name.startswith("_")
+    }
+
+
+def test_the_asyncio_side_exports_a_twin_of_each_class() -> None:
+    expected = {
+        f"Async{name}" for name in [*repositories.__all__, "Cached", "Lease", "MeshStorage", "Mirror", "UnitOfWork"]
+    }
+    assert set(aio.__all__) == expected
+
+
+@pytest.mark.parametrize("name", ORIGINALS)
+def test_what_is_cached_has_the_signatures_of_its_repository(name: str) -> None:
+    original = getattr(repositories, ORIGINALS[name])
+    found = methods(getattr(cached, name))
+    assert found
+    for method, parameters in found.items():
+        expected = dict(inspect.signature(getattr(original, method)).parameters)
+        expected.pop("load", None)  # a cache has no relationships
+        assert parameters == [(each.name, each.kind, each.default) for each in expected.values()], method
+
+
+# Imports
+
+
+def test_the_sync_side_imports_neither_the_async_side_nor_greenlet() -> None:
+    imported = python(
+        "import sys, mesh_storage, mesh_storage.schema\n"
+        "unwanted = ('mesh_storage.aio', 'greenlet', 'sqlalchemy.ext.asyncio')\n"
+        "print([name for name in sys.modules if name.startswith(unwanted)])"
+    )
+    assert imported == "[]"
+
+
+def test_without_greenlet_the_sync_side_works_and_the_async_side_names_the_extra() -> None:
+    code = """
+import sys
+sys.modules["greenlet"] = None
+from mesh_storage import MeshStorage
+try:
+    import mesh_storage.aio
+except ImportError as error:
+    print(repr(error))
+"""
+    assert re.fullmatch(r"ImportError\(.*mesh-storage\[async].*", python(code))

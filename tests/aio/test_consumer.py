@@ -1,0 +1,189 @@
+"""Workers in tasks: how a cancelled one ends, and what is a handler."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable
+from functools import partial, wraps
+from typing import Any
+
+import pytest
+
+from mesh_storage import Delivery, InvalidInputError
+from mesh_storage.aio import AsyncMeshStorage, AsyncUnitOfWork
+from tests.aio.conftest import Run
+from tests.support.helpers import message
+
+
+async def with_messages(url: str, count: int, work: Callable[[AsyncMeshStorage], Any]) -> tuple[list[str], int, str]:
+    """Let work consume, and return the keys it has stored, what is due, and why something was set aside.
+
+    Nothing may be leased any more.
+    """
+    async with AsyncMeshStorage.open(url) as storage:
+        async with storage.begin() as uow:
+            await uow.messages.send_many(message(number) for number in range(1, count + 1))
+        await asyncio.wait_for(work(storage), 30)
+        async with storage.begin(read_only=True) as uow:
+            left = await uow.messages.backlog("b")
+            assert left.leased == 0
+            dead = (await uow.messages.dead("b")).items
+            return [entry.key async for entry in uow.state.stream()], left.due, " ".join(str(e.reason) for e in dead)
+
+
+@pytest.mark.parametrize(
+    ("cancellations", "stored", "due"),
+    [(1, ["m-1"], 2), (2, [], 3)],
+    ids=["once: it ends after the message in hand", "twice: that is cancelled too"],
+)
+def test_a_cancelled_task_gives_back_the_rest(
+    run: Run, mesh_storage_url: str, cancellations: int, stored: list[str], due: int
+) -> None:
+    async def work(storage: AsyncMeshStorage) -> None:
+        handling = asyncio.Event()
+
+        async def handle(uow: AsyncUnitOfWork, delivery: Delivery) -> None:
+            await uow.state.put(delivery.message.id, b"")
+            handling.set()
+            await asyncio.sleep(0.1 if cancellations == 1 else 3600)
+
+        task = asyncio.create_task(storage.consume("b", handle, batch=3))
+        await handling.wait()
+        for _ in range(cancellations):
+            task.cancel()
+            await asyncio.sleep(0)
+            await asyncio.sleep(0)
+        with pytest.raises(asyncio.CancelledError):
+            await task
+
+    assert run(with_messages(mesh_storage_url, 3, work)) == (stored, due, "")
+
+
+def test_a_second_cancellation_reaches_all_handlers_and_gives_their_deliveries_back(
+    run: Run, mesh_storage_url: str
+) -> None:
+    async def work(storage: AsyncMeshStorage) -> None:
+        begun = asyncio.Barrier(4)
+
+        async def handle(_uow: AsyncUnitOfWork, _delivery: Delivery) -> None:
+            await begun.wait()
+            await asyncio.Event().wait()
+
+        working = asyncio.create_task(storage.consume("b", handle, concurrency=5))
+        await begun.wait()
+        working.cancel()
+        assert (await asyncio.wait([working], timeout=0.3))[1]
+        working.cancel()
+        await asyncio.wait([working])
+        assert working.cancelled()
+
+    assert run(with_messages(mesh_storage_url, 3, work)) == ([], 3, "")
+
+
+def test_what_a_handler_awaits_is_cancelled_and_the_worker_goes_on(run: Run, mesh_storage_url: str) -> None:
+    async def work(storage: AsyncMeshStorage) -> None:
+        stop = asyncio.Event()
+
+        async def handle(_: AsyncUnitOfWork, delivery: Delivery) -> None:
+            if delivery.message.id == "m-1":
+                shared = asyncio.create_task(asyncio.sleep(3600))
+                shared.cancel()
+                await shared
+            stop.set()
+
+        await storage.consume("b", handle, max_attempts=1, poll=0.02, stop=stop)
+
+    _, due, reason = run(with_messages(mesh_storage_url, 2, work))
+    assert (due, reason[:16]) == (0, "CancelledError: ")
+
+
+def test_several_tasks_share_the_work(run: Run, mesh_storage_url: str) -> None:
+    handled: list[str] = []
+
+    async def work(storage: AsyncMeshStorage) -> None:
+        stop = asyncio.Event()
+
+        async def handle(_: AsyncUnitOfWork, delivery: Delivery) -> None:
+            handled.append(delivery.message.id)
+            if len(handled) == 40:
+                stop.set()
+
+        await asyncio.gather(*(storage.consume("b", handle, batch=5, stop=stop) for _ in range(4)))
+
+    assert run(with_messages(mesh_storage_url, 40, work)) == ([], 0, "")
+    assert sorted(handled) == sorted({f"m-{number}" for number in range(1, 41)})
+
+
+async def put(uow: AsyncUnitOfWork, *_: object) -> None:
+    await uow.state.put("effect", b"")
+
+
+async def promise(uow: AsyncUnitOfWork, *_: object) -> object:
+    return uow.state.put("effect", b"")
+
+
+async def begin(uow: AsyncUnitOfWork, *_: object) -> object:
+    return asyncio.create_task(put(uow))
+
+
+async def lazy(uow: AsyncUnitOfWork, *_: object) -> Any:
+    await uow.state.put("effect", b"")
+    yield
+
+
+class Handler:
+    """What is called as a coroutine function is, although it is none."""
+
+    async def __call__(self, uow: AsyncUnitOfWork, *_: object) -> None:
+        await put(uow)
+
+
+@wraps(put)
+def decorated(*given: Any) -> Any:
+    return put(*given)
+
+
+HANDLERS: dict[str, tuple[Any, str]] = {
+    "an object": (partial(Handler()), ""),
+    "a decorated one": (decorated, ""),
+    "one that returns a coroutine": (promise, "a coroutine that nobody awaits"),
+    "one that returns a task": (begin, "may not be done yet"),
+    "one whose decorator returns nothing": (wraps(put)(lambda *_: None), "nothing to await"),
+}
+
+
+@pytest.mark.parametrize(("function", "refused"), HANDLERS.values(), ids=list(HANDLERS))
+def test_what_was_awaited_is_committed_and_what_was_only_promised_is_not(
+    run: Run, mesh_storage_url: str, function: Any, refused: str
+) -> None:
+    async def work(storage: AsyncMeshStorage) -> None:
+        task = asyncio.create_task(storage.consume("b", function, max_attempts=1, poll=0.01))
+        settled = False
+        while not settled:
+            assert not task.done()
+            async with storage.begin(read_only=True) as uow:
+                backlog = await uow.messages.backlog("b")
+            settled = not (backlog.due or backlog.leased)
+        task.cancel()
+        if refused:
+            with pytest.raises(InvalidInputError, match=r"coroutine|done yet"):
+                await storage.run(function)
+
+    stored, _, reason = run(with_messages(mesh_storage_url, 1, work))
+    assert stored == ([] if refused else ["effect"])
+    assert refused in reason
+
+
+@pytest.mark.parametrize(
+    ("function", "words"), [(None, "coroutine function"), (lambda *_: None, "coroutine function"), (lazy, "yield")]
+)
+def test_what_is_no_handler_is_refused_before_anything_is_claimed(
+    run: Run, mesh_storage_url: str, function: Any, words: str
+) -> None:
+    async def work(storage: AsyncMeshStorage) -> None:
+        with pytest.raises(InvalidInputError, match=words):
+            await storage.consume("b", function)
+        with pytest.raises(InvalidInputError, match=words):
+            await storage.run(function)
+
+    assert run(with_messages(mesh_storage_url, 1, work)) == ([], 1, "")

@@ -1,0 +1,157 @@
+"""A server of the system's own PostgreSQL, a database with something of every kind, and what a database holds."""
+
+from __future__ import annotations
+
+import copy
+import shlex
+import subprocess
+from collections.abc import Callable, Generator
+from contextlib import contextmanager
+from pathlib import Path
+from typing import Any, NamedTuple
+
+from alembic import command
+from psycopg.conninfo import conninfo_to_dict
+
+from mesh_storage import MeshStorage, Message, schema
+from mesh_storage.backup import client_tools
+from mesh_storage.backup.manifest import Manifest, _own_checksum
+from mesh_storage.postgres.server import Server
+from mesh_storage.schema import tables
+from mesh_storage.schema.queries import column, execute, quoted, rows
+from mesh_storage.settings import Settings
+from mesh_storage.sync.postgres import engine
+from mesh_storage.sync.server import open_server
+from mesh_storage.testing import (
+    ConfigEntryFactory,
+    Databases,
+    LogEntryFactory,
+    MeshFactory,
+    MessageFactory,
+    NodeFactory,
+    NodeStateFactory,
+    RouteFactory,
+    RoutingEntryFactory,
+    StateEntryFactory,
+)
+from tests.support.postgres_servers import new_server
+
+SYSTEM_15 = Path("/usr/lib/postgresql/15/bin")
+
+Contents = dict[str, list[tuple[Any, ...]]]
+
+
+class Saved(NamedTuple):
+    """A backup, what the database held and was like, and databases that are copies of it, with more rows since."""
+
+    path: Path
+    manifest: Manifest
+    contents: Contents
+    definition: list[str]
+    copies: Databases
+
+
+@contextmanager
+def system_server(programs: Path, *options: str, prepare: Callable[[Path], object] = lambda _: None) -> Generator[dict]:
+    """Run a server of the system's own PostgreSQL, which asks for a password, and give its connect arguments."""
+    with new_server(programs, "-c", "max_connections=50", *shlex.split(" ".join(options))) as server:
+        server.create()
+        prepare(server.data)
+        server.start()
+        yield server.connect
+
+
+def server_of(url: str) -> Server:
+    return open_server(Settings(url=url))
+
+
+@contextmanager
+def save(databases: Databases, path: Path) -> Generator[Saved]:
+    """Back up a database with something of every kind, beside a table of others."""
+    with databases.fresh() as url:
+        server = server_of(url)
+        with MeshStorage.open(url) as storage:
+            fill(storage)
+            held, form = contents(server), definition(server)
+            run(server, "CREATE TABLE of_others (id int)")
+            manifest = storage.backup(path)
+            run(server, "DROP TABLE of_others")
+            with storage.begin() as uow:
+                uow.messages.store(Message(id="later", from_node="a", to_node="b", content=b"later"))
+                uow.state.put("later", b"")
+        copies = copy.copy(databases)
+        copies._template = str(conninfo_to_dict(url)["dbname"])
+        copies._vacate_template()
+        yield Saved(path, manifest, held, form, copies)
+
+
+def fill(storage: MeshStorage) -> None:
+    """Store something of every kind, with values that are awkward in a dump."""
+    with storage.begin() as uow:
+        MeshFactory.create(uow=uow, name="tab\there \\ 'quoted' \"so\" ü 𐍈", description="line\nbreak\\.\n\\N")
+        RouteFactory.create_batch(3, uow=uow)
+        NodeFactory.create(uow=uow, description=None)
+        built = [MessageFactory.build(content=bytes(range(256)) * (n % 5)) for n in range(50)]
+        uow.messages.store_many(built)
+        for message in built[:3]:
+            uow.messages.send(message, key="tab\there \\ ü", receivers=["a", message.to_node])
+        uow.messages.bury(uow.messages.claim("a"), "it says \\.\n")
+        uow.messages.send(built[3], receivers=["answers"], expires=600)
+        uow.messages.ack(uow.messages.claim("answers"), result=b"\\.\n")
+        StateEntryFactory.create(uow=uow, value=b"\\.\n")
+        StateEntryFactory.create(uow=uow, value=b"")
+        NodeStateFactory.create_batch(3, uow=uow, state={"nested": [1.5, None, {"deep": "\\.\n\x7f"}]})
+        LogEntryFactory.create_batch(3, uow=uow)
+        group = uow.consensus_log.group("tab\there \\ ü")
+        group.append_entries(2, 0, 0, [(1, 1, b"\\.\n\x00"), (2, 2, "\\.\n")], 1)
+        group.install_snapshot(1, 1, bytes(range(256)))
+        RoutingEntryFactory.create_batch(3, uow=uow)
+        ConfigEntryFactory.create(uow=uow, value="-- Name: x; Type: INDEX; Schema: public\nCOPY x FROM stdin;\n\\.\n")
+        uow.session.connection().exec_driver_sql(
+            "INSERT INTO mesh_consensus_log_stale (term, index, entry) VALUES (1, 99, '{}')"
+        )
+
+
+def downgrade(server: Server, revision: str) -> None:
+    command.downgrade(schema.alembic_config(server.connect), revision)
+
+
+def run(server: Server, *statements: str) -> None:
+    with engine.connect(server.connect) as connection:
+        execute(connection, *statements)
+
+
+def texts(server: Server, query: str) -> list[Any]:
+    with engine.connect(server.connect) as connection:
+        return column(connection, query)
+
+
+def contents(server: Server) -> Contents:
+    with engine.connect(server.connect) as connection:
+        location = tables.locate(connection)
+        query = "SELECT * FROM ONLY {} AS t ORDER BY t::text"
+        return {table: rows(connection, query.format(quoted(location.namespace, table))) for table in location.tables}
+
+
+def numbers(server: Server) -> dict[str, int]:
+    """Count the rows of each table, as a manifest does."""
+    return {table: len(held) for table, held in contents(server).items()}
+
+
+def definition(server: Server) -> list[str]:
+    """Return the whole database without its rows, in the words of pg_dump."""
+    with engine.connect(server.connect) as connection:
+        tools = client_tools.find(client_tools.server_major(connection))
+        environment, public = client_tools.same_server(connection)
+        said = subprocess.run(
+            [tools.directory / "pg_dump", f"--dbname={public}", "--schema-only"],
+            env=environment, capture_output=True, text=True, check=True,
+        ).stdout  # fmt: skip
+    return [line for line in said.splitlines() if not line.startswith(("\\restrict", "\\unrestrict"))]
+
+
+def rewrite(path: Path, **changes: object) -> None:
+    """Let the manifest of a backup say something else, with a checksum that fits."""
+    manifest = Manifest.read(path).model_copy(update=changes)
+    complete = manifest.model_copy(update={"sha256": _own_checksum(manifest)})
+    (path / "manifest.json").write_text(complete.model_dump_json())

@@ -1,0 +1,243 @@
+"""Which of PostgreSQL's programs are used, and what goes wrong with them."""
+
+from __future__ import annotations
+
+import os
+import shutil
+import subprocess
+from collections.abc import Callable
+from pathlib import Path
+
+import pytest
+
+from mesh_storage import ConfigurationError, InvalidInputError, MeshStorage, MeshStorageError, backup, schema
+from mesh_storage.backup import client_tools
+from mesh_storage.backup.client_tools import ClientTools
+from mesh_storage.embedded.server import programs
+from mesh_storage.postgres.server import Server
+from mesh_storage.sanitizing import Secret
+from mesh_storage.sync.postgres import engine
+from tests.backup.helpers import SYSTEM_15, Saved, contents, definition, run, system_server
+from tests.settings.test_settings import everything_said
+from tests.support.postgres_servers import PASSWORD, unused_port
+
+pytestmark = pytest.mark.slow
+
+
+BOTH = ("pg_dump", "pg_restore")
+
+
+def program(directory: Path, name: str, version: str, then: str = "exit 0") -> None:
+    directory.mkdir(parents=True, exist_ok=True)
+    (directory / name).write_text(
+        f'#!/bin/sh\n[ "$1" = --version ] && echo "{name} (PostgreSQL) {version}" && exit\n{then}\n'
+    )
+    (directory / name).chmod(0o755)
+
+
+def both(directory: Path, version: str, then: str = "exit 0") -> Path:
+    for name in BOTH:
+        program(directory, name, version, then)
+    return directory
+
+
+Only = Callable[..., None]
+
+
+@pytest.fixture
+def only(monkeypatch: pytest.MonkeyPatch) -> Only:
+    """Return what lets the tools of some directories be all that there are."""
+
+    def use(*directories: Path) -> None:
+        found = [tools for tools in map(client_tools._examine, directories) if tools is not None]
+        monkeypatch.setattr(client_tools, "_found", lambda **_: iter(found))
+
+    return use
+
+
+def test_those_of_the_system_the_path_and_the_extra_are_found(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    both(tmp_path / "path", "97.1")
+    both(tmp_path / "usr/lib/postgresql/98/bin", "98.2 (Debian 98.2-1)")
+    monkeypatch.setattr(client_tools, "_PLACES", ())
+    monkeypatch.setenv("PATH", str(tmp_path / "empty"))
+    assert client_tools.find(16).directory == programs("18")
+    monkeypatch.setenv("PATH", str(tmp_path / "path"))
+    assert client_tools.find(18) == ClientTools(tmp_path / "path", "97.1")
+    monkeypatch.setattr(client_tools, "_PLACES", (str(tmp_path / "usr/lib/postgresql/*/bin").lstrip("/"),))
+    assert client_tools.find(18) == ClientTools(tmp_path / "usr/lib/postgresql/98/bin", "98.2")
+    assert client_tools.find(98).major == 98
+
+
+@pytest.mark.parametrize(
+    ("server", "there", "best"),
+    [
+        ("15.20", "18.4 15.20 16.14", "15.20"),  # 18.4 came out with 15.18
+        ("15.18", "15.17 18.4 15.18", "18.4"),
+        ("15.20", "15.20 18.6 17.11", "18.6"),
+        ("15.20", "15.21 15.20 15.19 18.4", "15.20"),
+        ("15.20", "15.18 15.21 15.19", "15.21"),
+        ("18.4", "15.20 18.4", "18.4"),
+        ("15.19", "15.19 19.0", "19.0"),
+        ("15.20", "15.20 19.0", "15.20"),
+        ("15.20", "19.1 20.0 18.6", "20.0"),
+        ("15.20", "20.9 21.0", "20.9"),
+        ("15.20", "18.4 19devel 19beta2 20rc1", "18.4"),
+        ("19beta2", "18.4 19devel 19beta2", "19beta2"),
+    ],
+)
+def test_the_newest_release_is_the_best_and_of_its_major_version_the_servers_own(
+    tmp_path: Path, only: Only, server: str, there: str, best: str
+) -> None:
+    made = [both(tmp_path / version, f"{version} (Debian {version}-0+deb12u1)") for version in there.split()]
+    only(*made)
+    chosen = client_tools.suitable(client_tools.major(server), server=server)[0]
+    assert chosen == ClientTools(tmp_path / best, best)
+
+
+@pytest.mark.parametrize(
+    "versions",
+    [["18.1"], ["18.1", "16.1"], ["18.1", "of no known version"], ["\\0377\\0376", "\\0377\\0376"]],
+    ids=["half of them", "two versions", "no version", "no text"],
+)
+def test_a_directory_without_both_in_one_version_has_none(tmp_path: Path, versions: list[str]) -> None:
+    for name, version in zip(BOTH, versions, strict=False):
+        program(tmp_path, name, version)
+    assert client_tools._examine(tmp_path) is None
+
+
+def test_programs_that_cannot_be_run_are_none(tmp_path: Path) -> None:
+    for name in BOTH:
+        (both(tmp_path, "18.1") / name).write_bytes(b"\x7fELF")
+    assert client_tools._examine(tmp_path) is None
+
+
+@pytest.fixture
+def real(server: Server) -> ClientTools:
+    with engine.connect(server.connect) as connection:
+        own = client_tools.server_version(connection)
+        return client_tools.suitable(client_tools.server_major(connection), server=own)[0]
+
+
+def wrapped(directory: Path, real: ClientTools, **then: str) -> Path:
+    """Make programs that do as real ones, and something more."""
+    for name in BOTH:
+        program(directory, name, "99.0", f'"{real.directory / name}" "$@" {then.get(name, "")}')
+    return directory
+
+
+MARKED = """
+ALTER TABLE ONLY public.t ALTER COLUMN "a 'b' (c)" SET (n_distinct=5, mark_1=1);
+ALTER TABLE ONLY public.t ALTER COLUMN c SET ("mark 2"='(');
+-- Name: it's; ALTER COLUMN c SET (no_mark=1)
+CREATE TABLE t (c text DEFAULT '
+ALTER TABLE t ALTER COLUMN c SET (no_mark=1)'::text);
+"""
+
+
+def test_a_dump_that_is_not_portable_is_refused(
+    storage: MeshStorage, real: ClientTools, tmp_path: Path, only: Only
+) -> None:
+    (tmp_path / "unknown").write_text(MARKED)
+    only(wrapped(tmp_path / "tools", real, pg_dump=f"&& cat {tmp_path / 'unknown'}"))
+    words = r'by pg_dump 99\.0 would not restore .* with "mark 2", mark_1; install postgresql-client-\d+ of '
+    with pytest.raises(ConfigurationError, match=words):
+        storage.backup(tmp_path / "backup")
+    assert {path.name for path in tmp_path.iterdir()} == {"tools", "unknown"}
+
+
+@pytest.mark.parametrize("then", ["&& echo 'ALTER TABLE t ALTER COLUMN c SET (mark=1);'", "&& exit 1"])
+def test_where_the_best_makes_no_good_dump_the_next_does(
+    storage: MeshStorage, real: ClientTools, tmp_path: Path, only: Only, then: str
+) -> None:
+    only(real.directory, wrapped(tmp_path / "tools", real, pg_dump=then))
+    assert storage.backup(tmp_path / "backup").tool_version == real.version
+    assert storage.restore(tmp_path / "backup", overwrite=True).tool_version == real.version
+
+
+def test_settings_that_the_server_has_not_are_left_out(
+    storage: MeshStorage, server: Server, real: ClientTools, tmp_path: Path, only: Only
+) -> None:
+    run(server, "ALTER TABLE mesh_state ALTER key SET DEFAULT E'\\nSET future_timeout = 0;\\n'")
+    before = contents(server), definition(server)
+    set_more = "| sed '0,/^SET /s//SET future_timeout = 0;\\nSET /'"
+    only(wrapped(tmp_path / "tools", real, pg_restore=set_more))
+    storage.backup(tmp_path / "backup")
+    storage.restore(tmp_path / "backup", overwrite=True)
+    assert (contents(server), definition(server)) == before
+
+
+def test_what_to_install_is_said(storage: MeshStorage, saved: Saved, tmp_path: Path, only: Only) -> None:
+    major = client_tools.major(saved.manifest.server_version)
+    only()
+    with pytest.raises(ConfigurationError, match=f"none found; install postgresql-client-{major}"):
+        storage.backup(tmp_path / "backup")
+    # No older tool than the one that wrote the dump can read it.
+    with pytest.raises(ConfigurationError, match=f"none found; install postgresql-client-{saved.manifest.tool_major}"):
+        storage.restore(saved.path, overwrite=True)
+    only(both(tmp_path / "old", "14.3"))
+    with pytest.raises(ConfigurationError, match=r"only found 14\.3; install .* or mesh-storage\[embedded\]"):
+        storage.backup(tmp_path / "backup")
+    assert [path.name for path in tmp_path.iterdir()] == ["old"]
+
+
+def test_a_failure_says_why_but_no_stored_value(storage: MeshStorage, saved: Saved, tmp_path: Path, only: Only) -> None:
+    for name in BOTH:
+        words = f"echo '{name}: warning: a' >&2; echo '{name}: error: it broke' >&2; echo 'DETAIL: secret' >&2; exit 1"
+        program(tmp_path / "tools", name, "99.0", words)
+    only(tmp_path / "tools")
+    for work in (lambda: storage.backup(tmp_path / "backup"), lambda: storage.restore(saved.path, overwrite=True)):
+        with pytest.raises(MeshStorageError, match=r"^pg_(dump|restore) failed: it broke$"):
+            work()
+    assert [path.name for path in tmp_path.iterdir()] == ["tools"]
+
+
+@pytest.mark.parametrize("then", ["exit 1", None], ids=["fails", "vanishes"])
+def test_no_frame_of_an_error_holds_the_password(server: Server, tmp_path: Path, only: Only, then: str | None) -> None:
+    """Error trackers record the local variables of all frames."""
+    only(both(tmp_path / "tools", "99.0", then or "exit 0"))
+    if then is None:
+        shutil.rmtree(tmp_path / "tools")
+    with pytest.raises(MeshStorageError, match="pg_dump") as error:
+        backup.backup(Server({**server.connect, "password": Secret(PASSWORD)}), tmp_path / "backup")
+    said = everything_said(error.value)
+    assert "PGPASSWORD" in said
+    assert PASSWORD not in said
+
+
+def test_rows_that_end_too_early_are_an_error(server: Server, saved: Saved, tmp_path: Path, only: Only) -> None:
+    script = "case \"$1\" in --list) ;; *) echo 'COPY public.mesh_state (key, value) FROM stdin;'; exit 0;; esac"
+    before = contents(server)
+    only(both(tmp_path / "tools", "99.0", script))
+    with pytest.raises(InvalidInputError, match="prematurely"):
+        backup.restore(server, saved.path, overwrite=True)
+    assert contents(server) == before
+
+
+def certify(data: Path) -> None:
+    subject = ["-subj", "/CN=localhost", "-days", "1", "-nodes"]
+    files = ["-keyout", str(data / "server.key"), "-out", str(data / "server.crt")]
+    subprocess.run(["openssl", "req", "-new", "-x509", *subject, *files], check=True, capture_output=True)
+    owner = data.stat()
+    for name in ("server.key", "server.crt"):
+        os.chown(data / name, owner.st_uid, owner.st_gid)
+        (data / name).chmod(0o600)
+
+
+@pytest.mark.skipif(
+    not SYSTEM_15.exists() or shutil.which("openssl") is None, reason="PostgreSQL 15 or openssl is not there"
+)
+def test_an_encrypted_connection_stays_encrypted(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """The bundled tools have no TLS, so they are not used, however new."""
+    port = unused_port()
+    options = ("-c ssl=on", "-c listen_addresses=127.0.0.1", f"-c port={port}")
+    with system_server(SYSTEM_15, *options, prepare=certify) as connect:
+        server = Server({**connect, "host": "127.0.0.1", "port": port, "sslmode": "require", "options": ""})
+        schema.upgrade_server(server)
+        assert backup.backup(server, tmp_path / "backup").tool_version.startswith("15.")
+        bundled = [programs("18"), programs("16")]
+        monkeypatch.setattr(client_tools, "_PLACES", ())
+        monkeypatch.setenv("PATH", str(tmp_path))
+        assert client_tools.find(15).directory in bundled
+        with pytest.raises(ConfigurationError, match=r"with TLS, none found; install postgresql-client-15$"):
+            backup.backup(server, tmp_path / "other")
+        backup.restore(server, tmp_path / "backup")  # pg_restore makes no connection

@@ -1,0 +1,405 @@
+"""The command line: what it prints, and its exit codes."""
+
+from __future__ import annotations
+
+import json
+import os
+import re
+import signal
+import subprocess
+import sys
+import tempfile
+from collections.abc import Callable, Iterator
+from datetime import timedelta
+from pathlib import Path
+from typing import Any
+
+import psycopg
+import pytest
+from alembic import command as alembic
+
+import mesh_storage
+from mesh_storage import MeshStorage, Message, schema
+from mesh_storage.cli import Exit, main
+from mesh_storage.settings import Settings
+from mesh_storage.sync.server import open_server
+from mesh_storage.testing import Databases
+from tests.support.helpers import Raw
+from tests.support.processes import ROOT, changes_are_over, eventually
+
+SECRET = "hush-hush"  # noqa: S105 - what must not be printed
+NOWHERE = f"postgresql://somebody:{SECRET}@127.0.0.1:1/nowhere"
+PROGRAM = [sys.executable, "-m", "mesh_storage"]
+COMMANDS = {
+    "health", "schema", "upgrade", "roles", "repair", "distribute", "downgrade", "maintain", "backup", "psql",
+    "restore", "verify", "verify-log", "completion",
+}  # fmt: skip
+
+Call = Callable[..., tuple[int, Any, str]]
+
+
+@pytest.fixture
+def url(mesh_storage_url: str, monkeypatch: pytest.MonkeyPatch) -> str:
+    """Return the URL of a database with the schema, which is also in the environment."""
+    monkeypatch.setenv("MESH_STORAGE_URL", mesh_storage_url)
+    return mesh_storage_url
+
+
+@pytest.fixture
+def admin(url: str) -> Iterator[Raw]:
+    with psycopg.connect(url, autocommit=True) as connection:
+        yield connection
+
+
+@pytest.fixture
+def bare(mesh_storage_databases: Databases) -> Iterator[str]:
+    """Yield the URL of a database without the schema."""
+    with mesh_storage_databases.fresh(with_schema=False) as url:
+        yield url
+
+
+@pytest.fixture
+def call(capsys: pytest.CaptureFixture[str]) -> Iterator[Call]:
+    """Yield what runs a command: its exit code, its answer, which may be JSON, and what it printed on stderr."""
+
+    def run(*arguments: object) -> tuple[int, Any, str]:
+        capsys.readouterr()
+        try:
+            status = main([str(argument) for argument in arguments])
+        except SystemExit as end:
+            status = int(end.code or 0)
+        out, err = capsys.readouterr()
+        assert SECRET not in out + err
+        return status, json.loads(out) if "--json" in arguments and status != Exit.USAGE else out, err
+
+    before = signal.getsignal(signal.SIGTERM)
+    yield run
+    signal.signal(signal.SIGTERM, before)
+
+
+def downgrade(url: str, revision: str) -> None:
+    alembic.downgrade(schema.alembic_config(open_server(Settings(url=url)).connect), revision)
+
+
+def store(url: str, number: int) -> None:
+    with MeshStorage.open(url) as storage, storage.begin() as uow:
+        uow.messages.store_many(Message(id=f"m-{n}", from_node="a", to_node="b", content=b"x") for n in range(number))
+
+
+def expire(url: str) -> None:
+    """Store an entry that has expired."""
+    with MeshStorage.open(url) as storage, storage.begin() as uow:
+        uow.state.put("k", b"", ttl=timedelta(microseconds=1))
+
+
+# Health and the schema
+
+
+@pytest.mark.usefixtures("url")
+def test_health(call: Call) -> None:
+    status, out, err = call("health")
+    assert (status, out.split(":")[0], err) == (0, "healthy", "")
+    status, facts, _ = call("health", "--json")
+    assert status == 0
+    assert facts.pop("transactions_left") > 1_000_000_000
+    assert facts.pop("round_trip_ms") > 0
+    assert facts == {
+        "ok": True, "connected": True, "writable": True, "revision": schema.head(), "head": schema.head(),
+        "oldest_release": "0014",
+        "missing_privileges": [], "silent_workers": [], "replicas": [], "error": None, "message": None, "broken": [],
+        "advice": [], "changed_collations": [],
+    }  # fmt: skip
+
+
+def test_health_of_a_database_that_takes_no_writes_or_is_not_there(url: str, call: Call) -> None:
+    status, out, _ = call("health", "--url", f"{url}&options=-cdefault_transaction_read_only%3Don")
+    assert status == 3
+    assert "does not accept writes" in out
+    assert call("health", "--url", NOWHERE)[0] == 6
+    status, facts, _ = call("health", "--url", NOWHERE, "--json")
+    assert (status, facts["connected"], facts["error"]) == (6, False, "UnavailableError")
+
+
+def test_health_names_what_is_broken_and_repair_mends_it(admin: Raw, call: Call) -> None:
+    admin.execute("ALTER TABLE nodes DISABLE TRIGGER nodes_log")
+    status, out, _ = call("health")
+    assert status == 5
+    assert "trigger nodes_log on nodes" in out
+    assert "mesh-storage repair" in out
+    assert call("repair", "--json") == (0, {"broken": ["trigger nodes_log on nodes"]}, "")
+    assert call("repair")[0] == 0
+    assert call("health")[0] == 0
+
+
+def test_a_database_without_schema_is_upgraded_by_upgrade_alone(bare: str, call: Call) -> None:
+    status, out, _ = call("health", "--url", bare)
+    assert status == 4
+    assert re.search("no mesh_storage schema.*run: mesh-storage upgrade", out)
+    status, facts, _ = call("health", "--url", bare, "--json")
+    assert (status, facts["message"]) == (4, out.strip())
+    assert (facts["connected"], facts["revision"], facts["error"]) == (True, None, "SchemaMismatchError")
+    missing = {"current": None, "head": schema.head(), "pending": list(schema.revisions())}
+    assert call("schema", "--url", bare, "--json") == (4, missing, "")
+    assert call("upgrade", "--url", bare, "--json") == (0, {"before": None, "current": schema.head()}, "")
+    assert call("upgrade", "--url", bare)[0] == 0
+    assert call("health", "--url", bare)[0] == 0
+
+
+def test_a_schema_that_is_current_behind_or_ahead(url: str, admin: Raw, call: Call, tmp_path: Path) -> None:
+    head = schema.head()
+    assert call("schema", "--json") == (0, {"current": head, "head": head, "pending": []}, "")
+    assert call("schema") == (0, f"current {head}, head {head}, pending none\n", "")
+    *_, old, next_to_last, _ = schema.revisions()
+    downgrade(url, old)
+    assert call("schema", "--json") == (4, {"current": old, "head": head, "pending": [next_to_last, head]}, "")
+    admin.execute("UPDATE mesh_alembic_version SET version_num = '9999'")
+    for arguments in (("health",), ("schema",), ("upgrade",), ("backup", tmp_path / "backup")):
+        assert call(*arguments)[0] == 4
+    assert call("schema", "--json")[1]["pending"] == []
+    assert list(tmp_path.iterdir()) == []
+
+
+@pytest.mark.parametrize("command", [["health"], ["health", "--json"], ["schema"], ["backup", "backup"], ["psql"]])
+def test_to_look_for_a_bundled_server_makes_none(command: list[str], tmp_path: Path, call: Call) -> None:
+    status, out, err = call(*command, "--url", f"embedded:{tmp_path / 'mesh'}")
+    assert status == 6
+    assert "mesh-storage upgrade" in str(out) + err
+    assert list(tmp_path.iterdir()) == []
+
+
+# Arguments and errors
+
+
+@pytest.mark.parametrize(
+    ("arguments", "status", "error"),
+    [
+        (["health", "--url", f"nonsense://{SECRET}"], 5, "ConfigurationError"),
+        (["schema", "--url", NOWHERE], 6, "UnavailableError"),
+        (["upgrade", "--url", NOWHERE], 6, "UnavailableError"),
+        (["restore", "nowhere", "--url", NOWHERE], 1, "NotFoundError"),
+        (["verify", "nowhere"], 1, "NotFoundError"),
+    ],
+)
+def test_an_error_is_one_json_object_and_an_exit_code(
+    call: Call, arguments: list[str], status: int, error: str
+) -> None:
+    found, facts, err = call(*arguments, "--json")
+    assert (found, facts["error"], facts.keys(), err) == (status, error, {"error", "message"}, "")
+    assert call(*arguments) == (status, "", f"mesh-storage: {facts['message']}\n")
+
+
+@pytest.mark.parametrize(
+    ("arguments", "wrong"),
+    [
+        ([], "COMMAND"),
+        (["nonsense"], "'nonsense'"),
+        (["backup"], "path"),
+        (["restore", "x", "--jobs", "many"], "--jobs"),
+        (["backup", "x", "--jobs", "0"], "--jobs"),
+        (["maintain", "--every", "0"], "--every"),
+        (["maintain", "--changes-older-than", "soon"], "--changes-older-than"),
+        (["--url", NOWHERE, "verify", "x"], "--url"),
+        (["verify", "x", "--url", "memory:"], "--url"),
+        (["schema", "--uri=postgresql://a:secret@h/d"], "--uri"),
+        (["schema", "--uri", "postgresql://a:secret@h/d"], "--uri"),
+    ],
+)
+def test_a_wrong_command_line_is_a_usage_error(arguments: list[str], wrong: str, call: Call) -> None:
+    status, out, err = call(*arguments)
+    assert (status, out) == (2, "")
+    assert err.startswith("usage: mesh-storage")
+    assert wrong in err.partition("error: ")[2]
+    assert "secret" not in err
+
+
+def test_options_stand_before_the_command_or_behind_it(bare: str, url: str, call: Call) -> None:
+    behind = call("schema", "--url", bare, "--json")
+    assert behind[0] == 4
+    assert call("--url", bare, "--json", "schema") == call("--url", bare, "schema", "--json") == behind
+    assert call("--url", bare, "schema", "--url", url)[0] == 0
+
+
+def test_help_and_the_manual_tell_the_exit_codes(call: Call) -> None:
+    status, words, _ = call("--help")
+    assert status == 0
+    assert all(name in words for name in COMMANDS)
+    codes = {int(status) for status in Exit}
+    assert set(map(int, re.findall(r"\d+", words.split("Exit codes:")[1]))) == codes
+    listed = re.findall(r"^\| ([\d, ]+) \|", (ROOT / "docs" / "operations.md").read_text(), re.MULTILINE)
+    assert {int(code) for line in listed for code in line.split(",")} == codes
+    assert call("--version") == (0, f"mesh-storage {mesh_storage.__version__}\n", "")
+
+
+@pytest.mark.parametrize("arguments", [["--help"], ["--version"], ["backup", "--help"]])
+def test_help_imports_nothing_but_the_command_line(arguments: list[str]) -> None:
+    program = (
+        "import atexit, sys; from mesh_storage.cli import main\n"
+        "atexit.register(lambda: print(*sys.modules, file=sys.stderr)); main(sys.argv[1:])"
+    )
+    done = subprocess.run([sys.executable, "-c", program, *arguments], capture_output=True, text=True, check=True)
+    modules = set(done.stderr.split())
+    assert {name for name in modules if name.startswith("mesh_storage")} == {"mesh_storage", "mesh_storage.cli"}
+    assert not modules & {"alembic", "asyncio", "psycopg", "pydantic", "shtab", "sqlalchemy"}
+
+
+def test_bash_completes(call: Call, tmp_path: Path) -> None:
+    (tmp_path / "script").write_text(call("completion", "bash")[1])
+    (tmp_path / "backup-monday").mkdir()
+
+    def completed(*words: str) -> set[str]:
+        program = (
+            'source ./script; COMP_WORDS=("$@"); COMP_CWORD=$(($# - 1)); COMP_LINE="$*"; COMP_POINT=${#COMP_LINE}\n'
+            'function=$(complete -p mesh-storage); function=${function#*-F }; ${function%% *}; echo "${COMPREPLY[@]}"'
+        )
+        command = ["bash", "-c", program, "bash", "mesh-storage", *words]
+        return set(subprocess.run(command, cwd=tmp_path, capture_output=True, text=True, check=True).stdout.split())
+
+    assert completed("") == COMMANDS
+    assert completed("ver") == {"verify", "verify-log"}
+    assert completed("restore", "--ov") == {"--overwrite"}
+    assert completed("restore", "ba") == {"backup-monday"}
+
+
+@pytest.mark.parametrize("shell", ["zsh", "tcsh", "fish", "powershell"])
+def test_other_shells_complete(shell: str, call: Call) -> None:
+    status, facts, _ = call("completion", shell, "--json")
+    assert (status, facts["shell"]) == (0, shell)
+    assert all(command in facts["script"] for command in COMMANDS)
+
+
+def test_what_is_missing_is_named(url: str, call: Call, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setitem(sys.modules, "shtab", None)
+    status, _, err = call("completion", "bash")
+    assert status == 5
+    assert "mesh-storage[completion]" in err
+    monkeypatch.setattr("mesh_storage.backup.client_tools._found", lambda **_: iter(()))
+    status, _, err = call("backup", tmp_path / "backup", "--url", url)
+    assert status == 5
+    assert "install postgresql-client-" in err
+
+
+@pytest.mark.slow
+@pytest.mark.usefixtures("unmeasured")
+@pytest.mark.parametrize("moment", ["it has begun", "it waits for the lock"])
+@pytest.mark.parametrize(("number", "status"), [(signal.SIGTERM, 143), (signal.SIGINT, 130)])
+def test_a_signal_leaves_no_backup_behind(
+    admin: Raw, tmp_path: Path, moment: str, number: signal.Signals, status: int
+) -> None:
+    def has_come() -> bool:
+        assert process.poll() is None, "it ended too soon"
+        if moment == "it has begun":
+            return bool(list(tmp_path.iterdir()))
+        waiting = "SELECT FROM pg_locks WHERE NOT granted AND relation = 'mesh_state'::regclass"
+        return admin.execute(waiting).fetchone() is not None
+
+    with admin.transaction():
+        admin.execute("LOCK TABLE mesh_state")
+        with subprocess.Popen([*PROGRAM, "backup", str(tmp_path / "backup")]) as process:
+            assert eventually(has_come)
+            process.send_signal(number)
+    assert process.returncode == status
+    assert list(tmp_path.iterdir()) == []
+
+
+# Backups, upkeep and psql
+
+
+@pytest.mark.slow
+def test_backup_and_restore(url: str, bare: str, call: Call, tmp_path: Path) -> None:
+    store(url, 10)
+    status, facts, err = call("backup", tmp_path / "backup", "--jobs", 2, "--verify", "--json")
+    assert (status, facts["rows"]["mesh_messages"], facts["revision"], err) == (0, 10, schema.head(), "")
+    status, out, err = call("restore", tmp_path / "backup", "--url", bare, "--jobs", 2)
+    assert (status, out.split(":")[0], err) == (0, "restored", "")
+    with MeshStorage.open(bare) as storage, storage.begin(read_only=True) as uow:
+        assert uow.messages.count() == 10
+    status, out, err = call("restore", tmp_path / "backup", "--url", bare)
+    assert (status, out) == (1, "")
+    assert re.match("mesh-storage: .*overwrite", err)
+    assert call("backup", tmp_path / "backup")[0] == 1
+    downgrade(url, schema.revisions()[2])
+    status, out, _ = call("backup", tmp_path / "older")
+    assert (status, out.split(":")[0]) == (0, "written")
+    status, out, _ = call("restore", tmp_path / "older", "--url", bare, "--overwrite")
+    assert status == 0
+    assert f"upgraded to {schema.head()}" in out
+    assert call("health", "--url", bare)[0] == 0
+
+
+def test_maintain_removes_what_is_over(url: str, admin: Raw, call: Call) -> None:
+    expire(url)
+    with MeshStorage.open(url) as storage, storage.begin() as uow:
+        uow.messages.store(Message(id="m", from_node="a", to_node="b", content=b"", timestamp=1))
+    assert call("maintain") == (0, "removed: 1 expired, 0 changes, 0 messages\n", "")
+    assert eventually(lambda: changes_are_over(admin))
+    removed = {"expired": 0, "changes": 2, "messages": 1}
+    assert call("maintain", "--json", "--changes-older-than", 0, "--messages-older-than", 1) == (0, removed, "")
+
+
+@pytest.mark.slow
+@pytest.mark.usefixtures("unmeasured")
+def test_maintain_stays_and_outlives_a_lock_and_an_outage(url: str, admin: Raw) -> None:
+    with subprocess.Popen(
+        [*PROGRAM, "maintain", "--every", "0.05"],
+        stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True,
+        env=os.environ | {"MESH_STORAGE_LOCK_TIMEOUT": "0.05"},
+    ) as process:  # fmt: skip
+        assert process.stdout is not None
+        assert process.stderr is not None
+        assert "removed: 0 expired" in process.stdout.readline()
+        with admin.transaction():
+            admin.execute("LOCK TABLE mesh_state")
+            assert "lock_timeout" in process.stderr.readline()
+        others = "datname = current_database() AND pid <> pg_backend_pid()"
+        admin.execute(f"SELECT pg_terminate_backend(pid) FROM pg_stat_activity WHERE {others}".encode())
+        expire(url)
+        while "1 expired" not in process.stdout.readline():
+            assert process.poll() is None
+        process.terminate()
+        assert process.wait(10) == 143
+
+
+def test_a_progress_bar_is_drawn_only_for_a_person(
+    mesh_storage_url: str, call: Call, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    store(mesh_storage_url, 10)
+    status, _, err = call("backup", "--url", mesh_storage_url, tmp_path / "unseen")
+    assert (status, err) == (0, "")
+    ours, theirs = os.openpty()
+    with os.fdopen(theirs, "w") as terminal, monkeypatch.context() as patch:
+        patch.setattr(sys, "stderr", terminal)
+        assert main(["backup", "--url", mesh_storage_url, str(tmp_path / "seen")]) == 0
+        drawn = ""
+        while not re.search(r" sum .* 100% (\d+)/\1\r\033\[K$", drawn):  # It gives what it has, not all at once.
+            drawn += os.read(ours, 100_000).decode()
+    os.close(ours)
+    assert re.search(r" dump \[#{30}\] 100% (\d+)/\1\r", drawn)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("bundled", [True, False])
+def test_psql_is_started_on_the_database(
+    bundled: bool, mesh_storage_url: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    if bundled:
+        monkeypatch.setenv("PGSERVICE", "no such service")
+    with tempfile.TemporaryDirectory() as home:
+        url = f"embedded:{home}/mesh" if bundled else mesh_storage_url
+        with MeshStorage.open(url) as storage, storage.begin() as uow:
+            uow.state.put("k", b"v")
+        for query, printed, status in (("SELECT key FROM mesh_state", "k\n", 0), ("nonsense", "", 1)):
+            command = [*PROGRAM, "psql", "--url", url, "--", "-X", "-At", "-c", query]
+            done = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True, check=False)
+            assert (done.stdout, done.returncode) == (printed, status), done.stderr
+
+
+def test_verify_log_tells_what_is_broken_in_which_group(url: str, admin: Raw, call: Call) -> None:
+    assert call("verify-log") == (0, "sound: 1 log\n", "")
+    with MeshStorage.open(url) as storage, storage.begin() as uow:
+        for name in ("", "shard"):
+            uow.consensus_log.group(name).append_entries(1, 0, 0, [(1, index, b"") for index in (1, 2, 3)])
+    assert call("verify-log", "--json") == (0, {"broken": {"": [], "shard": []}}, "")
+    admin.execute("DELETE FROM mesh_consensus_entries WHERE index = 2")
+    assert call("verify-log") == (1, "group 'shard': gap: entry 3 follows index 1\n", "")
+    assert call("verify-log", "--group", "")[0] == 0
+    assert call("verify-log", "--group", "shrad") == (1, "", "mesh-storage: there is no Raft group under 'shrad'\n")

@@ -1,0 +1,505 @@
+"""Workers: what counts as an attempt, whose effects are committed, and what becomes of failures and lost leases."""
+
+from __future__ import annotations
+
+import json
+import threading
+import time
+from collections.abc import Callable
+from concurrent.futures import ThreadPoolExecutor
+from datetime import timedelta
+from pathlib import Path
+from typing import Any
+
+import psycopg
+import pytest
+
+from mesh_storage import (
+    Backlog,
+    ClosedError,
+    Delivery,
+    MeshStorage,
+    SerializationError,
+    StateEntry,
+    UnavailableError,
+    UnitOfWork,
+)
+from tests.support import both_apis, reusable_database
+from tests.support.both_apis import Open
+from tests.support.helpers import (
+    EMPTY,
+    HOUR,
+    Raw,
+    backlog,
+    claim,
+    consume_all,
+    dead,
+    ids,
+    logged,
+    put,
+    send,
+    stored,
+    undone,
+)
+from tests.support.processes import eventually
+
+# Shared fixtures
+mesh_storage_url = reusable_database.mesh_storage_url
+open_storage = both_apis.open_storage
+storage = both_apis.storage
+
+
+def test_a_worker_handles_what_comes_and_nothing_stops_it(
+    storage: MeshStorage, caplog: pytest.LogCaptureFixture
+) -> None:
+    stop = threading.Event()
+    seen: list[str] = []
+
+    def handle(uow: UnitOfWork, delivery: Delivery) -> None:
+        seen.append(delivery.message.id)
+        uow.state.put(f"effect of {delivery.message.id}", b"")
+        if delivery.message.id == "m-1":
+            raise ZeroDivisionError("content: 1")
+        if delivery.message.id == "m-4":
+            stop.set()
+
+    send(storage, 1, 2, 3)
+    with ThreadPoolExecutor(1) as threads:
+        working = threads.submit(storage.consume, "b", handle, batch=2, max_attempts=1, stop=stop)
+        assert eventually(lambda: len(seen) == 3)
+        send(storage, 4, 5)
+        working.result(30)
+    assert seen == ["m-1", "m-2", "m-3", "m-4"]
+    assert stored(storage) == [f"effect of m-{n}" for n in (2, 3, 4)]
+    assert (dead(storage).message.id, dead(storage).reason) == ("m-1", "ZeroDivisionError: content: 1")
+    assert ids(claim(storage)) == ["m-5"]
+    (record,) = logged(caplog, "consume")
+    assert (record["error"], record["attempts"], record["dead"]) == ("ZeroDivisionError", 1, True)
+    assert str(record["raised_at"]).startswith(__file__)
+    assert "content" not in str({name: value for name, value in record.items() if name != "exc_info"})
+
+
+@pytest.mark.parametrize("fail", [lambda uow: uow.state.put("", b""), lambda _: json.loads("{")])
+def test_where_a_handler_failed_is_its_own_line_and_not_that_of_a_library(
+    storage: MeshStorage, caplog: pytest.LogCaptureFixture, fail: Callable[[UnitOfWork], object]
+) -> None:
+    stop = threading.Event()
+
+    def handle(uow: UnitOfWork, _: Delivery) -> None:
+        stop.set()
+        fail(uow)
+
+    send(storage, 1)
+    storage.consume("b", handle, stop=stop)
+    (record,) = logged(caplog, "consume")
+    assert str(record["raised_at"]).startswith(str(Path(__file__).parent))
+
+
+def test_a_slow_unit_of_work_names_its_handler(
+    open_storage: Open, mesh_storage_url: str, caplog: pytest.LogCaptureFixture
+) -> None:
+    stop = threading.Event()
+
+    def handle(_uow: UnitOfWork, _delivery: Delivery) -> None:
+        stop.set()
+
+    with open_storage(mesh_storage_url, slow_unit_of_work=1e-9) as storage:
+        send(storage, 1)
+        caplog.clear()
+        storage.consume("b", handle, stop=stop)
+    places = {str(vars(record).get("opened_at", __file__)) for record in caplog.records}
+    assert all(place.startswith(str(Path(__file__).parents[1])) for place in places)
+
+
+def test_a_lease_is_extended_for_as_long_as_it_is_handled(storage: MeshStorage) -> None:
+    lease, stop = timedelta(seconds=0.6), threading.Event()
+    attempts: list[int] = []
+
+    def handle(_: UnitOfWork, delivery: Delivery) -> None:
+        attempts.append(delivery.attempts)
+        if delivery.message.id == "m-1":
+            assert not stop.wait(3 * lease.total_seconds())
+        else:
+            stop.set()
+
+    send(storage, 1, 2)
+    with ThreadPoolExecutor(1) as threads:
+        working = threads.submit(storage.consume, "b", handle, batch=2, lease=lease, stop=stop)
+        assert eventually(lambda: bool(attempts))
+        while not stop.is_set():
+            assert claim(storage) == []
+            stop.wait(0.05)
+        working.result(30)
+    assert attempts == [1, 1]
+    assert backlog(storage) == EMPTY
+
+
+def test_a_worker_ends_with_its_storage(open_storage: Open, mesh_storage_url: str) -> None:
+    with ThreadPoolExecutor(1) as threads, open_storage(mesh_storage_url) as storage:
+        send(storage, 1)
+        handling, closed = threading.Event(), threading.Event()
+
+        def handle(_: UnitOfWork, __: Delivery) -> None:
+            handling.set()
+            assert closed.wait(30)
+
+        working = threads.submit(storage.consume, "b", handle)
+        assert handling.wait(30)
+        storage.close()
+        closed.set()
+        working.result(30)
+        with pytest.raises(ClosedError):
+            storage.consume("b", handle)
+    with open_storage(mesh_storage_url) as storage:
+        assert backlog(storage) == EMPTY
+
+
+# What a handler says of its own delivery
+
+SAYING: dict[str, tuple[Callable[[UnitOfWork, Delivery], object], Backlog]] = {
+    "ack": (lambda uow, delivery: uow.messages.ack(delivery), EMPTY),
+    "nack": (
+        lambda uow, delivery: uow.messages.nack(delivery, delay=timedelta(hours=1)),
+        Backlog(0, 0, 1, 1, 0, None, ("k",)),
+    ),
+    "bury": (lambda uow, delivery: uow.messages.bury([delivery], "unreadable"), Backlog(0, 0, 0, 1, 1, None, ("k",))),
+    "delete": (lambda uow, delivery: uow.messages.delete(delivery.message.id), EMPTY),
+    "cancel": (lambda uow, delivery: uow.messages.cancel("b", [delivery.message.id], held=True), EMPTY),
+}
+
+
+@pytest.mark.parametrize("how", SAYING)
+@pytest.mark.parametrize("batch", [1, 10])
+def test_what_a_handler_says_of_its_delivery_stands_if_it_returns(storage: MeshStorage, how: str, batch: int) -> None:
+    say, left = SAYING[how]
+    handled: list[tuple[str, int]] = []
+    stop = threading.Event()
+
+    def handle(uow: UnitOfWork, delivery: Delivery) -> None:
+        handled.append((delivery.message.id, delivery.attempts))
+        uow.state.put(delivery.message.id, b"")
+        if delivery.message.id == "m-1":
+            with undone(uow):
+                say(uow, delivery)
+            say(uow, delivery)
+        if len(handled) == (3 if left == EMPTY else 2):
+            stop.set()
+
+    send(storage, 1, 2, key="k")
+    send(storage, 3)
+    storage.consume("b", handle, batch=batch, poll=0.01, stop=stop)
+    assert sorted(handled) == [(f"m-{number}", 1) for number in ((1, 2, 3) if left == EMPTY else (1, 3))]
+    assert backlog(storage) == left
+    with storage.begin(read_only=True) as uow:
+        assert uow.state.count() == len(handled)
+
+
+@pytest.mark.parametrize("how", SAYING)
+def test_what_a_handler_says_of_its_delivery_is_undone_with_all_else(storage: MeshStorage, how: str) -> None:
+    def handle(uow: UnitOfWork, delivery: Delivery) -> None:
+        if delivery.message.id == "m-1":
+            SAYING[how][0](uow, delivery)
+            raise ValueError("no use")
+        with undone(uow):  # then it is acknowledged as usual
+            SAYING[how][0](uow, delivery)
+
+    send(storage, 1, 2)
+    consume_all(storage, handle, max_attempts=1)
+    assert (dead(storage).message.id, dead(storage).reason) == ("m-1", "ValueError: no use")
+    assert backlog(storage) == Backlog(0, 0, 0, 0, 1, None, ())
+
+
+@pytest.mark.parametrize("how", SAYING)
+def test_what_a_handler_says_of_a_delivery_that_it_has_lost_has_no_effect(
+    storage: MeshStorage, raw: Raw, how: str
+) -> None:
+    stop = threading.Event()
+
+    def handle(uow: UnitOfWork, delivery: Delivery) -> None:
+        stop.set()
+        uow.state.put("effect", b"")
+        raw.execute("UPDATE mesh_deliveries SET token = token + 1")  # as whoever claims it
+        SAYING[how][0](uow, delivery)
+
+    send(storage, 1)
+    storage.consume("b", handle, stop=stop)
+    assert backlog(storage).leased == 1
+    assert stored(storage) == []
+
+
+def test_who_settles_early_keeps_no_other_of_its_batch_from_being_extended(storage: MeshStorage) -> None:
+    stop = threading.Event()
+
+    def handle(uow: UnitOfWork, delivery: Delivery) -> None:
+        uow.messages.ack(delivery)
+        stop.set()
+        end = time.monotonic() + 1.5
+        while time.monotonic() < end:
+            assert claim(storage) == []
+
+    send(storage, 1, 2)
+    storage.consume("b", handle, batch=2, lease=timedelta(seconds=0.5), stop=stop)
+    assert ids(claim(storage)) == ["m-2"]
+
+
+@pytest.mark.parametrize("key", [None, "k"])
+def test_what_a_handler_cancels_of_its_batch_is_not_handled(storage: MeshStorage, key: str | None) -> None:
+    handled: list[str] = []
+
+    def handle(uow: UnitOfWork, delivery: Delivery) -> None:
+        handled.append(delivery.message.id)
+        if delivery.message.id == "m-1":
+            uow.messages.cancel("b", ["m-2"], held=True)
+
+    for number in (1, 2, 3):  # of each key, one is due at a time
+        send(storage, number, key=key and f"{key}{number}")
+    consume_all(storage, handle, batch=3)
+    assert handled == ["m-1", "m-3"]
+
+
+# What counts as an attempt: what the handler did, and nothing that others did
+
+
+def test_an_outage_elsewhere_is_waited_out(storage: MeshStorage, caplog: pytest.LogCaptureFixture) -> None:
+    handled: list[tuple[str, int]] = []
+
+    def handle(_: UnitOfWork, delivery: Delivery) -> None:
+        handled.append((delivery.message.id, delivery.attempts))
+        if len(handled) < 6:
+            raise UnavailableError("another database")
+
+    send(storage, 1, 2)
+    consume_all(storage, handle, batch=2, max_attempts=1)
+    assert sorted(set(handled)) == [("m-1", 1), ("m-2", 1)]
+    (record,) = logged(caplog, "consume")
+    assert (record["receiver"], record["error"]) == ("b", "UnavailableError")
+
+
+def test_waiting_for_a_lock_is_no_attempt(open_storage: Open, mesh_storage_url: str) -> None:
+    attempts: list[int] = []
+
+    def handle(uow: UnitOfWork, delivery: Delivery) -> None:
+        attempts.append(delivery.attempts)
+        if len(attempts) == 3:
+            somebody.rollback()
+        uow.state.put("stock", b"2")
+
+    with open_storage(mesh_storage_url, lock_timeout=0.05) as storage, psycopg.connect(mesh_storage_url) as somebody:
+        with storage.begin() as uow:
+            uow.state.put("stock", b"1")
+        send(storage, 1)
+        somebody.execute("SELECT FROM mesh_state WHERE key = 'stock' FOR UPDATE")
+        consume_all(storage, handle, max_attempts=1)
+    assert attempts == [1, 1, 1]
+
+
+def test_a_session_that_the_server_ends_is_no_attempt_and_has_no_effect(storage: MeshStorage, raw: Raw) -> None:
+    handled: list[tuple[str, int]] = []
+
+    def handle(uow: UnitOfWork, delivery: Delivery) -> None:
+        uow.consensus_log.append(1, uow.consensus_log.last_index() + 1, delivery.message.id)
+        handled.append((delivery.message.id, delivery.attempts))
+        if handled.count(handled[-1]) == 1:
+            raw.execute(
+                "SELECT pg_terminate_backend(pid, 10000) FROM pg_stat_activity "
+                "WHERE datname = current_database() AND state = 'idle in transaction' AND query LIKE '%mesh_consensus%'"
+            )
+
+    send(storage, 1, 2, 3)
+    consume_all(storage, handle, batch=3, max_attempts=1)
+    assert sorted(handled) == [(f"m-{number}", 1) for number in (1, 1, 2, 2, 3, 3)]
+    with storage.begin(read_only=True) as uow:
+        assert sorted(entry.entry for entry in uow.consensus_log.range(1, 9)) == ["m-1", "m-2", "m-3"]
+
+
+def test_who_loses_against_others_is_called_again_within_the_attempt(storage: MeshStorage) -> None:
+    handled: list[int] = []
+
+    def handle(_: UnitOfWork, delivery: Delivery) -> None:
+        handled.append(delivery.attempts)
+        if len(handled) < 4:
+            raise SerializationError
+
+    send(storage, 1)
+    consume_all(storage, handle, max_attempts=1)
+    assert handled == [1, 1, 1, 1]
+
+
+@pytest.mark.parametrize("key", [None, "k"])
+def test_of_a_batch_only_the_one_in_hand_pays_for_the_end_of_its_worker(
+    open_storage: Open, mesh_storage_url: str, key: str | None
+) -> None:
+    handled: list[tuple[str, int]] = []
+    given: dict[str, Any] = {"batch": 5, "max_attempts": 1, "lease": timedelta(seconds=0.3), "poll": 0.01}
+
+    def handle(_: UnitOfWork, delivery: Delivery) -> None:
+        handled.append((delivery.message.id, delivery.attempts))
+        if delivery.message.id == "m-2":
+            ending.close()  # gives nothing back, as if it were killed
+            raise ValueError
+
+    with open_storage(mesh_storage_url) as storage:
+        for number in range(1, 6):  # of each key, one is due at a time
+            send(storage, number, key=key and f"{key}{number}")
+        with open_storage(mesh_storage_url) as ending:
+            ending.consume("b", handle, **given)
+        consume_all(storage, handle, **given)
+        assert (dead(storage).message.id, dead(storage).reason) == ("m-2", "not acknowledged in 1 claims")
+    assert handled == [(f"m-{number}", 1) for number in range(1, 6)]
+
+
+def test_what_is_given_back_unbegun_has_lost_no_attempt(storage: MeshStorage) -> None:
+    stop = threading.Event()
+
+    def handle(_: UnitOfWork, delivery: Delivery) -> None:
+        handled.append((delivery.message.id, delivery.attempts))
+        stop.set()
+        if delivery.message.id == "m-3":
+            raise SerializationError("tried again, and this attempt counts")
+
+    handled: list[tuple[str, int]] = []
+    send(storage, 1, 2, 3, 4)
+    for _ in range(5):
+        stop.clear()
+        storage.consume("b", handle, batch=4, max_attempts=2, poll=0.01, stop=stop)
+    assert sorted(handled) == [("m-1", 1), ("m-2", 1), ("m-3", 1), ("m-3", 2), ("m-4", 1)]
+
+
+@pytest.mark.one_server
+def test_a_batch_whose_first_attempt_could_not_be_counted_does_not_wait_for_the_end_of_its_leases(
+    storage: MeshStorage, raw: Raw
+) -> None:
+    raw.execute(
+        "CREATE SEQUENCE counted; GRANT USAGE ON SEQUENCE counted TO PUBLIC;"
+        "CREATE FUNCTION refuse_once() RETURNS trigger LANGUAGE plpgsql AS $$ BEGIN"
+        " IF nextval('counted') = 1 THEN RAISE lock_not_available; END IF; RETURN NEW; END $$;"
+        "CREATE TRIGGER refuse_once BEFORE UPDATE ON mesh_deliveries FOR EACH ROW"
+        " WHEN (OLD.state = 'leased' AND NEW.state = 'leased' AND OLD.attempts < NEW.attempts)"
+        " EXECUTE FUNCTION refuse_once()"
+    )
+    handled: list[Delivery] = []
+    send(storage, 1, 2, 3)
+    consume_all(storage, lambda _, delivery: handled.append(delivery), batch=3, lease=HOUR, seconds=10)
+    assert sorted(ids(handled)) == ["m-1", "m-2", "m-3"]
+
+
+# Failures, and leases that are lost
+
+
+def test_a_failure_is_tried_again_later_and_the_last_time_set_aside(
+    storage: MeshStorage, raw: Raw, caplog: pytest.LogCaptureFixture
+) -> None:
+    def handle(_: UnitOfWork, __: Delivery) -> None:
+        raise ValueError("secret \0 \ud800" + "x" * 5000)
+
+    send(storage, 1, key="k")
+    with ThreadPoolExecutor(1) as threads:
+        working = threads.submit(consume_all, storage, handle, max_attempts=2)
+        assert eventually(lambda: backlog(storage).delayed == 1)
+        assert backlog(storage).held == ("k",)
+        raw.execute("UPDATE mesh_deliveries SET available_at = now()")
+        working.result(60)
+    assert (dead(storage).attempts, str(dead(storage).reason)[:20]) == (2, "ValueError: secret  ")
+    assert [(record["attempts"], record["dead"]) for record in logged(caplog, "consume")] == [(1, False), (2, True)]
+    assert all("secret" not in str(record) for record in logged(caplog, "consume"))
+
+
+class SpeechlessError(Exception):
+    """An error without a text."""
+
+    def __str__(self) -> str:
+        raise ValueError
+
+
+def test_an_error_without_a_text_stops_nothing(storage: MeshStorage) -> None:
+    def handle(_: UnitOfWork, delivery: Delivery) -> None:
+        if delivery.message.id == "m-1":
+            raise SpeechlessError
+
+    send(storage, 1, 2)
+    consume_all(storage, handle, max_attempts=1)
+    assert dead(storage).reason == "SpeechlessError: no text"
+
+
+@pytest.mark.parametrize("how", ["its lease was over", "it was acknowledged or deleted"])
+def test_a_lost_delivery_has_no_effect_and_is_logged(
+    storage: MeshStorage, raw: Raw, caplog: pytest.LogCaptureFixture, how: str
+) -> None:
+    effects = ["effect 2"] if how == "its lease was over" else []
+
+    def handle(uow: UnitOfWork, delivery: Delivery) -> None:
+        uow.state.put(f"effect {delivery.attempts}", b"")
+        if not effects:
+            with storage.begin() as other:
+                other.messages.delete(delivery.message.id)
+        elif delivery.attempts == 1:
+            raw.execute("UPDATE mesh_deliveries SET available_at = now()")
+
+    send(storage, 1)
+    consume_all(storage, handle, lease=timedelta(minutes=1))
+    assert stored(storage) == effects
+    (record,) = logged(caplog, "consume")
+    assert (record["message_id"], record["attempts"]) == ("m-1", 1)
+    assert f"lost, so its effects were rolled back: {how} before the end" in record["message"]
+
+
+def test_what_others_have_meanwhile_is_not_handled(storage: MeshStorage, raw: Raw) -> None:
+    def handle(_: UnitOfWork, delivery: Delivery) -> None:
+        handled.append(delivery.message.id)
+        if delivery.message.id == "m-4":
+            stop.set()
+            return
+        raw.execute("UPDATE mesh_deliveries SET token = token + 1")  # as whoever claims them
+        send(storage, 4)
+
+    handled: list[str] = []
+    stop = threading.Event()
+    send(storage, 1, 2, 3)
+    storage.consume("b", handle, batch=3, poll=0.02, stop=stop)
+    assert handled == ["m-1", "m-4"]
+
+
+def test_one_of_a_batch_that_is_gone_keeps_none_of_the_others_from_being_given_back(storage: MeshStorage) -> None:
+    stop = threading.Event()
+
+    def handle(_uow: UnitOfWork, _delivery: Delivery) -> None:
+        with storage.begin() as other:
+            other.messages.delete("m-3")
+        stop.set()
+
+    send(storage, 1, 2, 3, 4, 5)
+    storage.consume("b", handle, batch=5, stop=stop)
+    assert (backlog(storage).due, backlog(storage).leased) == (3, 0)
+
+
+def test_one_of_a_batch_that_is_lost_keeps_no_other_from_being_extended(storage: MeshStorage, raw: Raw) -> None:
+    def end_of(number: int) -> Any:
+        return raw.execute("SELECT available_at FROM mesh_deliveries WHERE message_id = %s", [f"m-{number}"]).fetchone()
+
+    def handle(_uow: UnitOfWork, _delivery: Delivery) -> None:
+        raw.execute("UPDATE mesh_deliveries SET available_at = now() WHERE message_id = 'm-77'")
+        before = end_of(255)
+        extended.append(eventually(lambda: end_of(255) != before))
+        stop.set()
+
+    extended, stop = list[bool](), threading.Event()
+    send(storage, *range(256))
+    storage.consume("b", handle, batch=256, lease=timedelta(seconds=1.5), stop=stop)
+    assert extended == [True]
+
+
+def test_a_conflict_of_the_effects_is_no_lost_lease(storage: MeshStorage, caplog: pytest.LogCaptureFixture) -> None:
+    """The session notices it only while the delivery is acknowledged."""
+
+    def handle(uow: UnitOfWork, _: Delivery) -> None:
+        entry = uow.session.get_one(StateEntry, "stock")
+        entry.value = b"mine"
+        with storage.begin() as other:
+            other.state.put("stock", b"of somebody else")
+
+    put(storage, "stock")
+    send(storage, 1)
+    consume_all(storage, handle, max_attempts=1)
+    assert str(dead(storage).reason).startswith("ConflictError: ")
+    (record,) = logged(caplog, "consume")
+    assert (record["error"], record["dead"]) == ("ConflictError", True)

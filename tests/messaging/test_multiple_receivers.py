@@ -1,0 +1,254 @@
+"""Messages of many receivers at once: claimed, settled, consumed, listed and cancelled."""
+
+from __future__ import annotations
+
+import itertools
+import threading
+from concurrent.futures import ThreadPoolExecutor
+from typing import Any
+
+import pytest
+
+from mesh_storage import ConflictError, Delivery, MeshStorage, Message, UnitOfWork
+from tests.support import both_apis, reusable_database
+from tests.support.helpers import EMPTY, HOUR, Raw, at_once, backlog, claim, ids, message, pages, send, settle
+from tests.support.processes import eventually
+
+# Shared fixtures
+mesh_storage_url = reusable_database.mesh_storage_url
+open_storage = both_apis.open_storage
+storage = both_apis.storage
+
+FLEET = [f"n-{number}" for number in range(1000)]
+FOREIGN = """
+    WITH stored AS (
+        INSERT INTO mesh_messages (id, from_node, to_node, content, queued)
+        SELECT 'foreign-' || n, 'a', 'foreign-' || n % 7, '', true FROM generate_series(1, 5000) AS n
+        RETURNING id, to_node
+    )
+    INSERT INTO mesh_deliveries (message_id, receiver, available_at)
+    SELECT id, to_node, now() - interval '1 day' FROM stored
+"""
+"""Queues more for others, who do not fetch it, than a claim looks at."""
+
+
+def send_to(storage: MeshStorage, *receivers: str, **given: Any) -> None:
+    """Send a message to each, numbered from 0 on, one after the other."""
+    with storage.begin() as uow:
+        for number, receiver in enumerate(receivers):
+            uow.messages.send(message(number, receiver), **given)
+
+
+@pytest.mark.parametrize("foreign", [False, True])
+def test_the_longest_due_come_first_whoever_they_are_for(storage: MeshStorage, raw: Raw, *, foreign: bool) -> None:
+    if foreign:
+        raw.execute(FOREIGN)
+    send_to(storage, "b", "c", "x", "b", "d", "c")
+    first = claim(storage, (name for name in ["c", "b", "d", "b", "nobody"]), limit=3)
+    assert [(each.message.id, each.receiver) for each in first] == [("m-0", "b"), ("m-1", "c"), ("m-3", "b")]
+    assert {(each.attempts, each.state) for each in first} == {(1, "leased")}
+    assert ids(claim(storage, ["b", "c", "d"], limit=10)) == ["m-4", "m-5"]
+    assert claim(storage, ["b", "c", "d"], limit=10) == []
+    assert claim(storage, []) == []
+    assert ids(claim(storage, receiver="x")) == ["m-2"]
+
+
+@pytest.mark.parametrize(("receiver", "foreign"), [("b", False), (FLEET, False), (FLEET, True)])
+def test_claims_for_the_same_receivers_never_get_the_same_and_wait_for_nobody(
+    storage: MeshStorage, raw: Raw, receiver: str | list[str], *, foreign: bool
+) -> None:
+    def claim_all() -> list[str]:
+        return ids(itertools.chain(*iter(lambda: claim(storage, receiver, limit=7), [])))
+
+    if foreign:
+        raw.execute(FOREIGN)
+    with storage.begin() as uow:
+        uow.messages.send_many(message(number, "b" if receiver == "b" else FLEET[number % 50]) for number in range(400))
+    with storage.begin() as held:
+        kept = ids(held.messages.claim(receiver, limit=100))  # not committed: others pass over them
+        taken = at_once(4, claim_all)
+    assert sorted(itertools.chain(kept, *taken)) == sorted(f"m-{number}" for number in range(400))
+
+
+SETTLED: dict[str, tuple[tuple[Any, ...], dict[str, int]]] = {
+    "ack": ((), {}),
+    "nack": ((), {"delayed": 3}),
+    "extend": ((HOUR,), {"leased": 3}),
+    "bury": (("reason",), {"dead": 3}),
+}
+
+
+@pytest.mark.parametrize("how", SETTLED)
+def test_deliveries_of_several_receivers_are_settled_together_or_not_at_all(
+    storage: MeshStorage, raw: Raw, how: str
+) -> None:
+    arguments, left = SETTLED[how]
+    send_to(storage, "b", "c", "d")
+    deliveries = claim(storage, ["b", "c", "d"], limit=10)
+    raw.execute("UPDATE mesh_deliveries SET token = token + 1 WHERE receiver = 'c'")  # as whoever claims it
+    with pytest.raises(ConflictError, match="1 of "):
+        settle(storage, how, deliveries, *arguments)
+    assert backlog(storage, None).leased == 3
+    raw.execute("UPDATE mesh_deliveries SET token = token - 1 WHERE receiver = 'c'")
+    settled = settle(storage, how, deliveries, *arguments)
+    if how == "extend":
+        assert {each.receiver for each in settled if each.leased_until > deliveries[0].leased_until} == {"b", "c", "d"}
+    found = backlog(storage, None)
+    assert {name: getattr(found, name) for name in ("due", "leased", "delayed", "dead") if getattr(found, name)} == left
+
+
+def test_the_next_of_each_key_follows_for_each_receiver(storage: MeshStorage) -> None:
+    send_to(storage, "b", "c", "b", "c", "d", key="k")
+    for expected in (["m-0", "m-1", "m-4"], ["m-2", "m-3"], []):
+        deliveries = claim(storage, ["b", "c", "d"], limit=10)
+        assert ids(deliveries) == expected
+        settle(storage, "ack", deliveries)
+    assert backlog(storage, None) == EMPTY
+
+
+def test_what_was_claimed_too_often_or_deleted_makes_room_for_others(storage: MeshStorage, raw: Raw) -> None:
+    send_to(storage, "b", "c", "b", "c", key="k")
+    assert ids(claim(storage, ["b", "c"], limit=2, max_attempts=1)) == ["m-0", "m-1"]
+    raw.execute("UPDATE mesh_deliveries SET available_at = now()")
+    raw.execute("DELETE FROM mesh_messages WHERE id = 'm-1'")
+    assert ids(claim(storage, ["b", "c"], limit=2, max_attempts=1)) == ["m-3"]  # behind the one that was deleted
+    assert [(each.receiver, each.reason) for each in storage.run(lambda uow: uow.messages.dead()).items] == [
+        ("b", "not acknowledged in 1 claims")
+    ]
+
+
+@pytest.mark.parametrize("batch", [1, 4])
+def test_one_worker_handles_what_comes_for_a_fleet(storage: MeshStorage, batch: int) -> None:
+    handled: list[tuple[str, int]] = []
+    stop = threading.Event()
+
+    def handle(uow: UnitOfWork, delivery: Delivery) -> None:
+        uow.state.put(delivery.receiver, b"")
+        handled.append((delivery.receiver, delivery.attempts))
+        if len(handled) == 6:
+            stop.set()
+
+    send_to(storage, *FLEET[:3])
+    with ThreadPoolExecutor(1) as threads:
+        working = threads.submit(storage.consume, FLEET, handle, batch=batch, poll=0.02, stop=stop)
+        assert eventually(lambda: len(handled) == 3)
+        with storage.begin() as uow:
+            uow.messages.send_many(message(f"later-{name}", name) for name in FLEET[3:8])
+        working.result(30)
+    assert handled == [(name, 1) for name in FLEET[:6]]
+    assert (backlog(storage, None).due, backlog(storage, None).leased) == (2, 0)  # the rest is given back
+    assert storage.run(lambda uow: uow.state.count()) == 6
+
+
+# What is open
+
+
+def test_what_is_open_is_listed_with_its_state(storage: MeshStorage, raw: Raw) -> None:
+    send_to(storage, "b", "c", "b", "c", "b")
+    with storage.begin() as uow:
+        uow.messages.send(message("later", "b"), delay=HOUR)
+        uow.messages.send(message("first", "b"), key="k")
+        uow.messages.send(message("second", "b"), key="k")
+    leased, buried, lapsed, acknowledged = claim(storage, ["b", "c"], limit=4)
+    settle(storage, "bury", [buried], "no use")
+    settle(storage, "ack", [acknowledged])
+    raw.execute("UPDATE mesh_deliveries SET available_at = now() WHERE message_id = 'm-2'")
+    states = {
+        "m-0": "leased",
+        "m-1": "dead",
+        "m-2": "due",
+        "m-4": "due",
+        "m-later": "delayed",
+        "m-first": "due",
+        "m-second": "waiting",
+    }
+    with storage.begin(read_only=True) as uow:
+        found = uow.messages.deliveries().items
+        assert {each.message.id: each.state for each in found} == states
+        assert ids(found) == [*states]  # in the order of sending
+        assert ids(uow.messages.deliveries(newest_first=True).items) == [*reversed(states)]
+        assert ids(uow.messages.deliveries("c").items) == ["m-1"]
+        assert ids(uow.messages.deliveries("b", state="due").items) == ["m-2", "m-4", "m-first"]
+        assert ids(uow.messages.deliveries(state="delayed", newest_first=True).items) == ["m-later"]
+        assert uow.messages.deliveries("nobody").items == []
+        (held,) = uow.messages.deliveries("b", state="leased").items
+        (dead,) = uow.messages.deliveries(state="dead").items
+    assert (held.token, held.leased_until, held.message.content) == (leased.token, leased.leased_until, b"0")
+    assert (dead.reason, dead.leased_until, dead.message.from_node) == ("no use", None, "a")
+    assert [each.leased_until for each in found if each.state != "leased"] == [None] * 6
+    assert lapsed.token == found[2].token
+
+
+@pytest.mark.parametrize("newest_first", [False, True])
+@pytest.mark.parametrize("receiver", ["b", None])
+def test_pages_of_what_is_open_have_all_of_it_once(
+    storage: MeshStorage, raw: Raw, receiver: str | None, *, newest_first: bool
+) -> None:
+    with storage.begin() as uow:
+        uow.messages.send_many(message(number) for number in range(25))
+    raw.execute("DELETE FROM mesh_messages WHERE id IN ('m-7', 'm-8', 'm-9', 'm-10')")  # by another service
+    with storage.begin(read_only=True) as uow:
+        read = pages(uow.messages.deliveries, receiver, newest_first=newest_first, limit=4)
+    assert {len(items) for items in read[:-1]} == {4}
+    expected = [f"m-{number}" for number in range(25) if number not in range(7, 11)]
+    assert ids(itertools.chain(*read)) == (expected[::-1] if newest_first else expected)
+
+
+def test_what_nobody_holds_is_cancelled_and_the_next_of_its_key_follows(storage: MeshStorage, raw: Raw) -> None:
+    send(storage, 1, 2, 3, key="k")
+    send(storage, 4, 5, 6)
+    send(storage, 7, delay=HOUR)
+    first, held, buried = claim(storage, limit=3)
+    settle(storage, "bury", [buried], "no use")
+    with storage.begin() as uow:
+        assert uow.messages.cancel("b", ["m-1", "m-2", "m-4", "m-9"]) == 1  # two are held
+        assert uow.messages.cancel("c") == 0
+    settle(storage, "nack", [first], delay=HOUR)
+    with storage.begin() as uow:
+        assert uow.messages.cancel("b", ["m-1"]) == 1
+    assert ids(claim(storage)) == ["m-6", "m-3"]
+    raw.execute("UPDATE mesh_deliveries SET available_at = now() WHERE message_id = 'm-3'")
+    with storage.begin() as uow:
+        assert uow.messages.cancel("b") == 3  # a lease that is over, one that is dead, and one that is delayed
+        assert uow.messages.count() == 7  # the messages stay
+        assert ids(uow.messages.deliveries().items) == ["m-4", "m-6"]
+    with pytest.raises(ConflictError):
+        settle(storage, "ack", [first])
+    settle(storage, "ack", [held])
+    send(storage, 8, key="k")
+    assert ids(claim(storage)) == ["m-8"]
+
+
+def test_a_delivery_that_somebody_is_claiming_is_not_cancelled(storage: MeshStorage) -> None:
+    send(storage, 1, 2)
+    with storage.begin() as uow:
+        deliveries = uow.messages.claim("b")
+        assert storage.run(lambda other: other.messages.cancel("b")) == 1
+        uow.messages.ack(deliveries)
+    assert backlog(storage) == EMPTY
+
+
+# The history of messages, the newest first
+
+
+def test_messages_are_listed_the_newest_first(storage: MeshStorage) -> None:
+    times = [-(2**63), 5, 5, 6, 7, 2**63 - 1]
+    with storage.begin() as uow:
+        for number, timestamp in enumerate(times):
+            to_node = "b" if number % 2 else "c"
+            uow.messages.store(
+                Message(id=f"m-{number}", from_node="a", to_node=to_node, content=b"", timestamp=timestamp)
+            )
+
+        def newest(**given: Any) -> list[str]:
+            return [each.id for each in uow.messages.stream(newest_first=True, **given)]
+
+        assert newest() == newest(batch_size=1) == newest(batch_size=2) == [f"m-{n}" for n in (5, 4, 3, 2, 1, 0)]
+        assert newest(to_node="b") == ["m-5", "m-3", "m-1"]
+        assert newest(from_node="a", to_node="c", batch_size=1) == ["m-4", "m-2", "m-0"]
+        assert newest(since=5, until=7) == ["m-3", "m-2", "m-1"]
+        assert newest(since=6, until=6) == []
+        page = uow.messages.page(newest_first=True, limit=4)
+        assert [each.id for each in page.items] == ["m-5", "m-4", "m-3", "m-2"]
+        rest = uow.messages.page(newest_first=True, after=page.next, until=6)
+        assert ([each.id for each in rest.items], rest.next) == (["m-1", "m-0"], None)

@@ -1,0 +1,1 @@
+"""Tests of meshes, nodes, routes and heartbeats."""

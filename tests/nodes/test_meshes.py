@@ -1,0 +1,92 @@
+"""Join keys of meshes: who shows one may join, and only its hash is stored."""
+
+from __future__ import annotations
+
+import pickle
+
+import pytest
+from sqlalchemy import select, text
+
+from mesh_storage import Mesh, MeshStorage, NotFoundError, UnitOfWork
+from mesh_storage.models.base import new_id
+from mesh_storage.testing import MeshFactory
+from tests.support import reusable_database, sync_api
+
+# Shared fixtures
+mesh_storage_url = reusable_database.mesh_storage_url
+mesh_storage = sync_api.mesh_storage
+unchanged = sync_api.unchanged
+uow = sync_api.uow
+
+
+def hash_of(uow: UnitOfWork, mesh_id: str) -> str | None:
+    """Return the hash of a join key, which no aggregate has."""
+    return uow.session.scalar(select(Mesh.join_key_hash).where(Mesh.id == mesh_id))
+
+
+def test_an_update_leaves_the_join_key_alone(storage: MeshStorage) -> None:
+    with storage.begin() as uow:
+        mesh = MeshFactory.create(uow=uow, allow_join=True)
+        uow.meshes.set_join_key(mesh.id, "secret")
+    with storage.begin() as uow:
+        mesh = uow.meshes.get(mesh.id)
+        mesh.name = "renamed"
+        uow.meshes.update(mesh)
+        assert [uow.meshes.admits(mesh.id, key) for key in ("secret", None)] == [True, False]
+
+
+def test_only_a_salted_hash_of_the_join_key_is_stored(uow: UnitOfWork) -> None:
+    meshes = MeshFactory.create_batch(2, uow=uow)
+    for mesh in meshes:
+        uow.meshes.set_join_key(mesh.id, "secret")
+    hashes = {hash_of(uow, mesh.id) for mesh in meshes}
+    assert len(hashes) == 2
+    assert all(str(hashed).startswith("scrypt$") for hashed in hashes)
+    rows = uow.session.execute(text("SELECT mesh::text FROM mesh")).scalars().all()
+    assert not any("secret" in row for row in rows)
+
+
+@pytest.mark.parametrize("allow_join", [True, False])
+@pytest.mark.parametrize(
+    "key", [None, "secret", " ", "x" * 1000, "\u05e9\u05dc\u05d5\u05dd", "\U0001f600", "100%_'\\{}$"]
+)
+def test_who_shows_the_join_key_is_admitted_if_the_mesh_allows_joining(
+    uow: UnitOfWork, key: str | None, allow_join: bool
+) -> None:
+    mesh = MeshFactory.create(uow=uow, allow_join=allow_join)
+    uow.meshes.set_join_key(mesh.id, key)
+    assert uow.meshes.admits(mesh.id, key) == allow_join
+    for other in ("", "any") if key is None else (None, "", key + "x", key[:-1], key.upper() + "X"):
+        assert uow.meshes.admits(mesh.id, other) == (allow_join and key is None)
+
+
+def test_a_join_key_is_replaced_and_taken_away(storage: MeshStorage) -> None:
+    with storage.begin() as uow:
+        mesh = MeshFactory.create(uow=uow, allow_join=True)
+        uow.meshes.set_join_key(mesh.id, "old")
+    with storage.begin() as uow:
+        uow.meshes.set_join_key(mesh.id, "new")
+        assert uow.meshes.get(mesh.id).updated > mesh.updated
+        assert [uow.meshes.admits(mesh.id, key) for key in ("old", "new", None)] == [False, True, False]
+        uow.meshes.set_join_key(mesh.id, None)
+        assert hash_of(uow, mesh.id) is None
+        assert uow.meshes.admits(mesh.id)
+
+
+def test_the_join_key_of_an_unknown_mesh_is_not_found(uow: UnitOfWork) -> None:
+    unknown = new_id("mesh")
+    for call in (uow.meshes.set_join_key, uow.meshes.admits):
+        with pytest.raises(NotFoundError) as error:
+            call(unknown, "secret")
+        assert (error.value.entity, error.value.key) == ("Mesh", unknown)
+
+
+def test_a_mesh_that_is_copied_by_all_that_is_mapped_keeps_its_join_key_and_shows_no_hash(uow: UnitOfWork) -> None:
+    mesh = uow.meshes.add(Mesh(name="m", allow_join=True))
+    uow.meshes.set_join_key(mesh.id, "key")
+    mesh = uow.meshes.get(mesh.id)
+    mapped = {each.key: getattr(mesh, each.key) for each in Mesh.__mapper__.column_attrs}
+    assert str(mesh.join_key_hash).encode() not in pickle.dumps(mapped) + repr(mapped).encode()
+    uow.meshes.delete(mesh.id)
+    uow.meshes.add(Mesh(**mapped))
+    assert [uow.meshes.admits(mesh.id, key) for key in ("key", "other")] == [True, False]

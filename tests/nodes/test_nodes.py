@@ -1,0 +1,103 @@
+"""Nodes: many are added at once, and read beside their state."""
+
+from __future__ import annotations
+
+from datetime import datetime, timedelta, timezone
+
+import pytest
+from hypothesis import HealthCheck, example, given, settings
+from hypothesis import strategies as st
+from sqlalchemy import func, select
+
+from mesh_storage import InvalidInputError, MeshStorage, Node, Route, UnitOfWork
+from mesh_storage.models.base import new_id
+from mesh_storage.testing import NodeFactory
+from tests.support import reusable_database, sync_api
+from tests.support.helpers import ids, refused
+
+# Shared fixtures
+mesh_storage_url = reusable_database.mesh_storage_url
+mesh_storage = sync_api.mesh_storage
+unchanged = sync_api.unchanged
+uow = sync_api.uow
+
+NORTH = new_id("region")
+
+
+def test_add_many_gives_them_back_in_the_order_given(uow: UnitOfWork) -> None:
+    nodes = NodeFactory.build_batch(3)
+    assert uow.nodes.add_many(iter(nodes)) == nodes
+    assert uow.nodes.add_many([]) == []
+    assert sorted(ids(nodes)) == ids(uow.nodes.stream())
+    assert len({(node.created, node.updated) for node in nodes}) == 1
+
+
+@pytest.mark.slow
+@given(texts=st.lists(st.none() | st.text(st.characters(min_codepoint=1, exclude_categories=["Cs"])), max_size=9))
+@example(["\\N", "\\.", "\\", "a\tb\nc\rd", "", None, "\x0b\x7f\u2028🕸", "\x1f\x1e"])
+@settings(suppress_health_check=[HealthCheck.function_scoped_fixture])
+def test_add_many_stores_texts_as_they_are(uow: UnitOfWork, texts: list[str | None]) -> None:
+    added = uow.nodes.add_many([NodeFactory.build(description=text) for text in texts])
+    assert [uow.nodes.get(node.id).description for node in added] == [text or "" for text in texts]
+
+
+def test_some_of_many_say_what_others_leave_open(storage: MeshStorage) -> None:
+    own_id, then = new_id("node"), datetime(2020, 2, 20, tzinfo=timezone(timedelta(hours=2)))
+    with storage.begin() as uow:
+        new = uow.nodes.add_many(
+            [
+                Node(name="a", ip_address="::1"),
+                Node(name="b", ip_address="::1", id=own_id, created=then, port=1, region_id=NORTH, status=None),
+                Node(name="c", ip_address="::1", updated=None, description=None, platform="os-9"),
+            ]
+        )
+        now = uow.session.scalar(select(func.now()))
+    assert new[1].id == own_id
+    assert [(node.created, node.updated, node.port, node.region_id, node.platform, node.status) for node in new] == [
+        (now, now, 8443, None, "linux-amd64", "STATUS_PENDING"),
+        (then, now, 1, NORTH, "linux-amd64", "STATUS_PENDING"),
+        (now, now, 8443, None, "os-9", "STATUS_PENDING"),
+    ]
+    assert storage.run(lambda uow: [vars(uow.nodes.get(node.id)) for node in new]) == [vars(node) for node in new]
+
+
+def test_a_read_only_unit_of_work_refuses_many_before_it_asks_the_server(storage: MeshStorage) -> None:
+    with storage.unit_of_work(read_only=True, isolation="repeatable read") as uow:
+        with pytest.raises(InvalidInputError, match="read-only"):
+            uow.nodes.add_many([NodeFactory.build()])
+        storage.run(lambda other: NodeFactory.create(uow=other))
+        assert uow.nodes.count() == 1  # Its snapshot is taken only now.
+
+
+def test_update_stores_the_default_for_none_where_there_is_one(storage: MeshStorage) -> None:
+    defaults = {"description": "", "platform": "linux-amd64", "public_key": "", "port": 8443, "region_id": None}
+    with storage.begin() as uow:
+        node = NodeFactory.create(uow=uow, region_id=NORTH, port=1, description="d", public_key="key", platform="os")
+    for name in defaults:
+        setattr(node, name, None)
+    with storage.begin() as uow:
+        uow.nodes.update(node)
+        assert {name: getattr(node, name) for name in defaults} == defaults
+        uow.session.add(node)
+        assert not uow.session.is_modified(node)
+    found = storage.run(lambda uow: uow.nodes.get(node.id))
+    assert {name: getattr(found, name) for name in defaults} == defaults
+
+
+def test_with_state_gives_each_node_beside_its_state_or_none(uow: UnitOfWork) -> None:
+    nodes = NodeFactory.create_batch(5, uow=uow)
+    states = {nodes[1].id: {"status": "active"}, nodes[3].id: None}
+    uow.node_states.put_many({**states, "node-unknown": 1})
+    for batch_size in (1, 2, 5, 1000):
+        pairs = list(uow.nodes.with_state(batch_size=batch_size))
+        assert ids(node for node, _ in pairs) == ids(nodes)
+        assert {node.id: state.state for node, state in pairs if state is not None} == states
+        assert all(state is None or state.node_id == node.id for node, state in pairs)
+
+
+def test_related_objects_are_refused_and_not_lost(uow: UnitOfWork) -> None:
+    other = uow.nodes.add(Node(name="other", ip_address="10.0.0.2"))
+    with_route = Node(name="node", ip_address="10.0.0.1", routes_out=[Route(target_node_id=other.id)])
+    for call in (lambda: uow.nodes.add(with_route), lambda: uow.nodes.add_many([with_route])):
+        with refused("Node.routes_out", match=r"uow\.session"):
+            call()

@@ -1,0 +1,1 @@
+"""Tests of the generic model repository with application models."""

@@ -1,0 +1,20 @@
+"""Run the tests of subclasses in separate processes, because a subclass adds its columns to the shared metadata."""
+
+from __future__ import annotations
+
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+from tests.support.processes import ROOT
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("module", ["node_subclass_cases.py", "mesh_route_subclass_cases.py"])
+def test_subclasses_of_library_models(tmp_path: Path, module: str) -> None:
+    tests = Path(__file__).with_name(module)
+    command = [sys.executable, "-m", "pytest", "-q", f"--basetemp={tmp_path / 'tests'}", str(tests)]
+    done = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, check=False)
+    assert done.returncode == 0, done.stdout

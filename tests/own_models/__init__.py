@@ -1,1 +1,0 @@
-"""Repositories for the models of a service."""

@@ -1,0 +1,261 @@
+"""What a role, a database or a server presets changes no call: all that they may preset, each at a hostile value."""
+
+from __future__ import annotations
+
+import inspect
+import json
+import time
+from datetime import UTC, datetime, timedelta
+from urllib.parse import quote
+
+import psycopg
+import pytest
+from psycopg.pq import ConnStatus
+from sqlalchemy import text
+
+from mesh_storage import (
+    CompactedError,
+    ConfigurationError,
+    InvalidInputError,
+    MeshStorage,
+    MeshStorageError,
+    Message,
+    UnavailableError,
+    schema,
+)
+from mesh_storage.postgres import presets
+from mesh_storage.testing import Databases
+from tests.postgres.conftest import Admin, setting
+from tests.repositories import test_streams_and_batches
+from tests.support.both_apis import Open, opener
+from tests.support.pgbouncer import pgbouncer
+
+# Said by us in each session or transaction (mesh_storage/postgres/presets.py).
+SAID = {
+    "DateStyle": "German, YMD",
+    "IntervalStyle": "sql_standard",
+    "TimeZone": "Asia/Tokyo",
+    "application_name": "preset",
+    "array_nulls": "off",
+    "client_encoding": "LATIN1",
+    "client_min_messages": "error",
+    "default_transaction_deferrable": "on",
+    "default_transaction_isolation": "serializable",
+    "exit_on_error": "on",
+    "extra_float_digits": "-15",
+    "idle_in_transaction_session_timeout": "1ms",
+    "lock_timeout": "1ms",
+    "standard_conforming_strings": "off",
+    "statement_timeout": "1ms",
+}
+# Asked for at the opening, or said by migrations alone.
+ASKED = {
+    "default_table_access_method": "heap",
+    "session_replication_role": "local",
+    "synchronous_commit": "off",
+}
+# The operator's: where the tables are, what may be written, and how much of the server a session may take.
+OPERATORS = {
+    "default_transaction_read_only": "off",
+    "idle_session_timeout": "1min",
+    "restrict_nonsystem_relation_kind": "view, foreign-table",
+    "row_security": "off",
+    "search_path": "pg_catalog, public",
+    "temp_file_limit": "1GB",
+    "transaction_timeout": "1min",
+}
+# Harmless: our SQL has none of it, or it only changes plans, speed, logs, statistics and where new things are stored.
+# These values are chosen; `preset_the_others` finds one for each parameter that is in no table.
+HARMLESS = {
+    "createrole_self_grant": "set, inherit",
+    "default_text_search_config": "pg_catalog.simple",
+    "log_statement_stats": "off",  # it excludes the statistics of the parts
+    "plan_cache_mode": "force_generic_plan",
+    "plpgsql.extra_errors": "all",
+    "plpgsql.extra_warnings": "all",
+    "session_preload_libraries": "plpgsql",
+    "timezone_abbreviations": "India",
+    "wal_consistency_checking": "all",
+}
+LISTS = ("DateStyle", "restrict_nonsystem_relation_kind", "search_path", "createrole_self_grant")
+"""Those whose values are written as lists."""
+
+BYTES, TEXT = b"\\x41\\\0'\xff", "\\n'\\\\\u00e9"
+FLOATS = [0.1 + 0.2, 1.5e-7]
+VALUES = {
+    "timestamptz": datetime(2026, 2, 3, 4, 5, 6, 789_001, tzinfo=UTC),
+    "interval": -timedelta(days=1, seconds=2),
+    "float8": 0.1 + 0.2,
+    "bytea": BYTES,
+    "text": TEXT,
+    "text[]": [None, "NULL", TEXT],
+    "jsonb": {"text": TEXT, "floats": FLOATS},
+}
+"""By type, what a session sends and gets back."""
+
+
+def preset(admin: Admin, parameters: dict[str, str]) -> None:
+    """Preset those parameters that this server has for its database."""
+    admin.execute("LOAD 'plpgsql'")
+    known = {name for (name,) in admin.execute("SELECT name FROM pg_settings")}
+    for name, value in parameters.items():
+        if name in known:
+            values = ", ".join(f"'{each}'" for each in (value.split(", ") if name in LISTS else [value]))
+            admin.execute(f"ALTER DATABASE {admin.info.dbname} SET {name} TO {values}".encode())
+
+
+def unusual(kind: str, usual: str, options: list[str] | None, smallest: str | None, largest: str | None) -> str | None:
+    """Return a value of a parameter that is not the usual one: the smallest, where it is a number."""
+    if kind == "bool":
+        return "off" if usual == "on" else "on"
+    if kind == "enum":
+        return next((each for each in reversed(options or []) if each != usual), None)
+    low = max(float(smallest or 0), 0)
+    return f"{low if low != float(usual) else min(low + 1, float(largest or 0)):g}"
+
+
+def preset_the_others(admin: Admin) -> None:
+    """Preset all parameters that are in no table above, but for texts, to unusual values."""
+    admin.execute("LOAD 'plpgsql'")
+    others = admin.execute(
+        "SELECT name, vartype, boot_val, enumvals, min_val, max_val FROM pg_settings"
+        " WHERE context IN ('user', 'superuser') AND vartype <> 'string' AND name <> ALL (%s)"
+        r" AND name !~ '^transaction_' AND (name !~ '\.' OR name ~ '^plpgsql\.')",
+        [[*SAID, *ASKED, *OPERATORS, *HARMLESS]],
+    ).fetchall()
+    assert len(others) > 100
+    values = {name: unusual(*facts) for name, *facts in others}
+    preset(admin, {name: value for name, value in values.items() if value is not None})
+
+
+def check(storage: MeshStorage) -> None:
+    """Make a call of each kind: by the contract of all repositories, by a session, and by the storage itself."""
+    for name, test in vars(test_streams_and_batches).items():
+        if name.startswith("test_") and [*inspect.signature(test).parameters] == ["uow"]:
+            with storage.unit_of_work() as uow:
+                test(uow)
+    with storage.begin(timeout=60) as uow:
+        for kind, value in VALUES.items():
+            given = json.dumps(value) if kind == "jsonb" else value
+            assert uow.session.execute(text(f"SELECT CAST(:given AS {kind})"), {"given": given}).scalar_one() == value
+        for key in ("first", "second"):
+            uow.messages.send(Message(id=key, from_node="a", to_node="b", content=BYTES), key="k")
+        entry = uow.state.put(TEXT, BYTES, ttl=timedelta(days=1))
+        assert (entry.value, entry.expires_at.utcoffset()) == (BYTES, timedelta(0))
+        uow.runtime_config.put("k", {"text": TEXT, "floats": FLOATS})
+        uow.routing_table.replace_all({"one": 1})
+    with storage.begin() as one, storage.begin() as other:
+        assert other.state.find("seen after the commit") is None
+        one.state.put("seen after the commit", b"")
+        one.commit()
+        assert other.state.find("seen after the commit") is not None
+    for key in ("first", "second"):
+        with storage.begin() as uow:
+            [delivery] = uow.messages.claim("b")
+            assert (delivery.message.id, delivery.message.content) == (key, BYTES)
+            uow.messages.ack([delivery])
+    batch = next(iter(storage.watch("state", "runtime_config", "routing_table")))
+    assert {change.aggregate: change.key for change in batch.changes} == {
+        "state": "seen after the commit",
+        "runtime_config": "k",
+        "routing_table": "one",
+    }
+    assert storage.maintain() is not None
+    health = storage.health()
+    assert (health.ok, health.missing_privileges, health.error) == (True, (), None)
+
+
+def test_no_preset_of_a_database_changes_what_a_call_means(opens: Open, mesh_storage_url: str, admin: Admin) -> None:
+    preset(admin, SAID | ASKED | OPERATORS | HARMLESS)
+    preset_the_others(admin)
+    with opens(mesh_storage_url) as storage:
+        check(storage)
+
+
+def test_no_preset_changes_it_behind_a_pooler_in_transaction_mode(mesh_storage_url: str, admin: Admin) -> None:
+    preset(admin, {name: value for name, value in SAID.items() if value != "1ms"})  # SQLAlchemy's first look
+    with (
+        pgbouncer(mesh_storage_url, sessions=3) as url,
+        opener("sync") as opens,
+        opens(url, transaction_pooling=True) as storage,
+    ):
+        check(storage)
+
+
+def test_a_migration_makes_tables_that_can_be_updated_whatever_is_preset(mesh_storage_databases: Databases) -> None:
+    with mesh_storage_databases.fresh(with_schema=False) as url, psycopg.connect(url, autocommit=True) as admin:
+        admin.execute("CREATE ACCESS METHOD columnar TYPE TABLE HANDLER heap_tableam_handler")
+        preset(admin, SAID | {"default_table_access_method": "columnar"})
+        schema.upgrade(url)
+        kinds = admin.execute(
+            "SELECT DISTINCT amname FROM pg_class JOIN pg_am ON pg_am.oid = relam"
+            " WHERE relkind = 'r' AND relnamespace = 'public'::regnamespace"
+        )
+        assert kinds.fetchall() == [("heap",)]
+
+
+def test_what_a_program_says_in_its_url_counts(opens: Open, mesh_storage_url: str) -> None:
+    given = {"extra_float_digits": "3", "client_min_messages": "debug1", "synchronous_commit": "local"}
+    options = presets.as_options(given | {"default_transaction_isolation": "repeatable read"})
+    with opens(f"{mesh_storage_url}&options={quote(options)}") as storage:
+        with storage.begin() as uow:
+            assert {name: setting(uow, name) for name in given} == given
+            assert setting(uow, "transaction_isolation") == "repeatable read"
+        with storage.begin() as uow:
+            assert uow.routing_table.all() == {}
+            with pytest.raises(InvalidInputError, match="repeatable read"):  # it would leave rows of others
+                uow.routing_table.replace_all({})
+            uow.rollback()
+        with storage.begin(isolation="read committed") as uow:
+            assert setting(uow, "transaction_isolation") == "read committed"
+
+
+def test_a_url_that_turns_messages_off_leaves_the_warnings(mesh_storage_url: str) -> None:
+    """One of them says that a commit is on no standby."""
+    url = f"{mesh_storage_url}&options=--client-min-messages%3DError"
+    with MeshStorage.open(url) as storage, storage.begin() as uow:
+        assert setting(uow, "client_min_messages") == "warning"
+
+
+def test_a_role_for_which_foreign_keys_are_off_is_refused(mesh_storage_url: str, admin: Admin) -> None:
+    preset(admin, {"session_replication_role": "replica"})
+    with pytest.raises(ConfigurationError, match="session_replication_role"):
+        MeshStorage.open(mesh_storage_url)
+    with MeshStorage.open(f"{mesh_storage_url}&options=-csession_replication_role%3Dreplica") as storage:
+        assert storage.health().ok
+
+
+def test_repair_is_durable_whatever_is_preset(storage: MeshStorage, mesh_storage_url: str, admin: Admin) -> None:
+    with storage.begin() as uow:
+        cursor = uow.changes.cursor()
+    preset(admin, {"session_replication_role": "replica", "synchronous_commit": "off"})
+    admin.execute("CREATE TABLE seen (synchronous_commit text)")
+    note = "BEGIN INSERT INTO seen VALUES (current_setting('synchronous_commit')); RETURN NULL; END"
+    admin.execute(f"CREATE FUNCTION note() RETURNS trigger LANGUAGE plpgsql AS $$ {note} $$")
+    admin.execute("CREATE TRIGGER note BEFORE TRUNCATE ON mesh_changes EXECUTE FUNCTION note()")
+    schema.repair(mesh_storage_url)
+    assert admin.execute("SELECT * FROM seen").fetchall() == [("on",)]
+    with storage.begin() as uow, pytest.raises(CompactedError):
+        uow.changes.since(cursor, ["state"])
+
+
+def test_a_database_that_takes_no_writes_says_so_to_an_operator(mesh_storage_url: str, admin: Admin) -> None:
+    preset(admin, {"default_transaction_read_only": "on"})
+    with pytest.raises(UnavailableError, match="the server is read-only"):
+        schema.repair(mesh_storage_url)
+
+
+def test_timeout_is_kept_below_a_preset_transaction_timeout(mesh_storage_url: str, admin: Admin) -> None:
+    if admin.info.server_version < 170_000:
+        pytest.skip("this PostgreSQL has no transaction_timeout")
+    preset(admin, {"transaction_timeout": "20s"})
+    with (
+        MeshStorage.open(mesh_storage_url) as storage,
+        pytest.raises(MeshStorageError),
+        storage.begin(timeout=0.1) as uow,
+    ):
+        uow.state.put("k", b"")
+        hanging = uow._transaction.connection.pgconn  # no deadline of ours ends this
+        begun = time.monotonic()
+        hanging.exec_(b"SELECT pg_sleep(10)")
+        assert (hanging.status, time.monotonic() - begun < 9) == (ConnStatus.BAD, True)

@@ -1,0 +1,177 @@
+"""What the tests of other Raft stores ask for, in our own words: etcd, hashicorp/raft-wal and openraft.
+
+What they share with test_store.py is said there.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable
+from typing import Any
+
+import pytest
+
+from mesh_storage import ConflictError, InvalidInputError
+from tests.support import sync_api
+from tests.support.helpers import LAST
+
+# Shared fixtures
+unchanged = sync_api.unchanged
+uow = sync_api.uow
+
+
+def log(entries: dict[int, int]) -> list[tuple[int, int, Any]]:
+    """Return entries of these terms by index."""
+    return [(term, index, f"{term}/{index}") for index, term in entries.items()]
+
+
+def terms(group: Any) -> dict[int, int]:
+    return {entry.index: entry.term for entry in group.range(1, LAST)}
+
+
+def ends(group: Any) -> tuple[int, int]:
+    return group.first_index(), group.last_index()
+
+
+@pytest.fixture(params=["", "group"])
+def group(request: pytest.FixtureRequest, uow: Any) -> Any:
+    return uow.consensus_log.group(request.param)
+
+
+@pytest.fixture
+def etcd(group: Any) -> Any:
+    """Return a log of the entries 4 and 5 behind a boundary at 3; each index has the same term."""
+    group.append_entries(3, 0, 0, log({1: 1, 2: 2, 3: 3}), 3)
+    group.compact(3)
+    group.append_entries(5, 3, 3, log({4: 4, 5: 5}))
+    return group
+
+
+# etcd: its entries, and what is appended
+
+
+@pytest.mark.parametrize(
+    ("start", "end", "most", "found"),
+    [
+        (2, 5, None, [4, 5, 6]),  # what is compacted is left out
+        (3, 3, None, []),
+        (4, 4, None, [4]),
+        (4, 5, None, [4, 5]),
+        (4, 6, None, [4, 5, 6]),
+        (4, 6, 0, [4]),  # at least one
+        (4, 6, 10, [4, 5]),  # each has five characters as JSON
+        (4, 6, 14, [4, 5]),
+        (4, 6, 15, [4, 5, 6]),
+    ],
+)
+def test_etcd_entries(etcd: Any, start: int, end: int, most: int | None, found: list[int]) -> None:
+    etcd.append_entries(6, 5, 5, log({6: 6}))
+    expected = [index for index in found if index <= end]
+    assert [entry.index for entry in etcd.range(start, end, max_bytes=most)] == expected
+
+
+@pytest.mark.parametrize(
+    ("given", "there"),
+    [
+        ({1: 1, 2: 2}, {4: 4, 5: 5}),  # all of it is compacted
+        ({4: 4, 5: 5}, {4: 4, 5: 5}),
+        ({4: 6, 5: 6}, {4: 6, 5: 6}),
+        ({4: 4, 5: 5, 6: 5}, {4: 4, 5: 5, 6: 5}),
+        ({2: 2, 3: 3, 4: 5}, {4: 5}),  # a part of it is compacted, and it replaces the rest
+        ({4: 5}, {4: 5}),
+        ({6: 5}, {4: 4, 5: 5, 6: 5}),
+        ({7: 5}, None),  # a gap
+    ],
+)
+def test_etcd_append(etcd: Any, given: dict[int, int], there: dict[int, int] | None) -> None:
+    before = min(given) - 1
+    if there is None:
+        with pytest.raises(ConflictError):
+            etcd.append_entries(6, before, 5, log(given))
+    else:
+        etcd.append_entries(6, before, before, log(given))
+        assert terms(etcd) == there
+
+
+# hashicorp/raft-wal: StoreLogs and DeleteRange
+
+STORED: dict[str, tuple[list[range], range | None]] = {
+    "nothing": ([range(1, 1)], range(0)),
+    "the first ones": ([range(1, 11)], range(1, 11)),
+    "from 10,000 on": ([range(10_000, 10_010)], range(10_000, 10_010)),
+    "more": ([range(1, 11), range(11, 21)], range(1, 21)),
+    "many times": ([range(start, start + 50) for start in range(1, 1000, 50)], range(1, 1001)),
+    "a gap": ([range(1, 11), range(12, 21)], None),
+    "a gap inside a batch": ([range(1, 4, 2)], None),
+}
+
+
+@pytest.mark.parametrize("case", STORED)
+def test_wal_store_logs(group: Any, case: str) -> None:
+    *before, last = STORED[case][0]
+    for each in before:
+        group.append_many((1, index, index) for index in each)
+    expected = STORED[case][1]
+    if expected is None:
+        with pytest.raises(ConflictError):
+            group.append_many((1, index, index) for index in last)
+        assert group.count() == sum(map(len, before))
+    else:
+        group.append_many((1, index, index) for index in last)
+        assert [entry.entry for entry in group.range(1, LAST)] == list(expected)
+        assert ends(group) == ((expected[0], expected[-1]) if expected else (0, 0))
+
+
+DELETED: dict[str, tuple[int, int, Iterable[int] | None]] = {
+    "an empty range": (150, 140, range(100, 201)),
+    "before the head": (1, 99, range(100, 201)),
+    "after the tail": (201, 300, range(100, 201)),
+    "from the middle": (120, 130, None),
+    "the head": (1, 149, range(150, 201)),
+    "the head exactly": (100, 100, range(101, 201)),
+    "all by the head": (1, 200, ()),
+    "the tail": (150, LAST, range(100, 150)),
+    "the last one": (200, 200, range(100, 200)),
+    "all by the tail": (100, LAST, ()),
+}
+
+
+@pytest.mark.parametrize("case", DELETED)
+def test_wal_delete_range(group: Any, case: str) -> None:
+    group.append_many((1, index, "x") for index in range(100, 201))
+    start, end, left = DELETED[case]
+    if left is None:
+        with pytest.raises(InvalidInputError):
+            group.delete_range(start, end)
+        return
+    expected = list(left)
+    assert group.delete_range(start, end) == 101 - len(expected)
+    assert list(terms(group)) == expected
+    assert ends(group) == ((expected[0], expected[-1]) if expected else (0, 0))
+    assert (group.find(99), group.find(201)) == (None, None)
+    following = (expected or [999])[-1] + 1
+    assert group.append(1, following, "next").index == following
+
+
+# openraft: the state of a log after each of its operations: first, last, boundary
+
+OPENRAFT: dict[str, tuple[Callable[[Any], object], tuple[int, int, int]]] = {
+    "nothing": (lambda _: None, (1, 10, 0)),
+    "purge nothing": (lambda group: group.compact(0), (1, 10, 0)),
+    "purge up to 5": (lambda group: group.compact(5), (6, 10, 5)),
+    "purge all": (lambda group: group.compact(10), (11, 10, 10)),
+    "purge beyond the end": (lambda group: group.install_snapshot(20, 1, b""), (21, 20, 20)),
+    "truncate after 7": (lambda group: group.delete_range(8, LAST), (1, 7, 0)),
+    "truncate after the end": (lambda group: group.delete_range(11, LAST), (1, 10, 0)),
+    "append": (lambda group: group.append(1, 11, ""), (1, 11, 0)),
+}
+
+
+@pytest.mark.parametrize("case", OPENRAFT)
+def test_openraft_log_state(group: Any, case: str) -> None:
+    act, expected = OPENRAFT[case]
+    group.append_many((1, index, "") for index in range(1, 11))
+    group.advance_commit(10 if case.startswith("purge") else 5)
+    act(group)
+    state = group.hard_state()
+    assert (state.first_index, state.last_index, state.snapshot_index) == expected
+    assert state.last_term == 1

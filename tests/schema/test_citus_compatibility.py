@@ -1,0 +1,417 @@
+"""Holds every statement against the rules of Citus, and the steps of a distribution against plain PostgreSQL."""
+
+from __future__ import annotations
+
+import base64
+import gc
+import itertools
+import json
+import re
+import threading
+from collections.abc import Callable, Iterator
+from contextlib import nullcontext
+from datetime import timedelta
+from functools import partial
+from pathlib import Path
+from typing import Any
+
+import psycopg
+import pytest
+from sqlalchemy import text
+
+from mesh_storage import Delivery, MeshStorage, MeshStorageError, Message, UnitOfWork, schema
+from mesh_storage.errors import InvalidInputError
+from mesh_storage.models.base import Base
+from mesh_storage.postgres.statement import Statement
+from mesh_storage.schema import changes, distribution
+from mesh_storage.schema.distribution import COLUMNS, LOCAL
+from mesh_storage.statements import claiming, deleting, discarding, node_states, queueing, removal, settling
+from mesh_storage.statements.pages import Page
+from mesh_storage.sync.postgres.transaction import Transaction
+from tests.support.repository_calls import METHODS, REPOSITORIES, fill, message
+from tests.support.schema_helpers import execute, rows
+
+SCALING = Path(__file__).parents[2] / "docs" / "scaling.md"
+TABLES = "|".join(COLUMNS)
+COLUMN = "|".join(sorted({*COLUMNS.values()}))
+READ = re.compile(rf"\b(?:FROM|JOIN|UPDATE|USING) (?:{TABLES})\b")
+WRITTEN = re.compile(rf"\bINSERT INTO (?:{TABLES})\b")
+PINNED = re.compile(rf"\b(?:{COLUMN}) = (?:CAST)?\(?(?:%\(\w+\)|d\.receiver\b)")
+SET = re.compile(r"\bSET (.*?)(?= FROM | WHERE | RETURNING |$)")
+MOMENT = "(SELECT clock_timestamp())"
+CHANGING = re.compile(
+    r"\b(?:now|clock_timestamp|nextval|random|extract|date_part|format)\(|\bCURRENT_TIMESTAMP\b", re.IGNORECASE
+)
+ORDER = ("none", "one", "those of its rows", "all", "refused")
+REFUSED = ("messages.send to others", "messages.delete of a key of many receivers")
+"""The second sends what it deletes."""
+ONE_SERVER = (
+    *(queueing.ENQUEUE[False], deleting.PURGE[False], removal.MESSAGES[False], node_states.MARK_LOST[False]),
+    *(claiming.CLAIM_OF_SEVERAL, settling.ACK_ANY[True], settling.EXTEND_UNLOCKED[True]),
+    *(claiming.CLAIM_DELIVERABLE[True], claiming.BURY_EXHAUSTED[True], discarding.RELEASE[True]),
+    *(discarding.DISCARD_EXPIRED[True], discarding.DISCARD_ORPHANED[True]),
+    *(deleting.DELETE[False], deleting.DELETE_UNDELIVERED[False]),
+)
+DELIVERIES = """'"public"."mesh_deliveries"'"""
+
+
+def plain(statement: Statement) -> str:
+    return " ".join(statement.sql.decode().split())
+
+
+def statements() -> list[str]:
+    """Return the text of every statement of the library that names a distributed table."""
+    gc.unfreeze()  # what was imported is hidden
+    found = {plain(each) for each in gc.get_objects() if isinstance(each, Statement)}
+    gc.collect()
+    gc.freeze()
+    return sorted(each for each in found if re.search(rf"\b(?:{TABLES})\b", each))
+
+
+def shards(sql: str) -> str:
+    """Return the shards that a statement touches: a table is pinned to one by its distribution column."""
+    read, pinned = len(READ.findall(sql)), len(PINNED.findall(sql))
+    if not read and not WRITTEN.search(sql):
+        return "none"
+    if "ON CONFLICT (id)" in sql or (read > pinned and "FOR UPDATE" in sql):
+        return "refused"
+    if read > pinned:
+        return "all"
+    by_row = WRITTEN.search(sql) and "unnest(" in sql and "%(to_node)s" not in sql
+    return "those of its rows" if by_row else "one"
+
+
+def documented() -> dict[str, str]:
+    """Return what docs/scaling.md says of each call."""
+    lines = re.findall(r"^\| (none|one|those of its rows|all|refused) \| (.*) \|$", SCALING.read_text(), re.MULTILINE)
+    return {name: label for label, names in lines for name in re.findall(r"`([^`]+)`", names)}
+
+
+@pytest.fixture
+def keyed_url(mesh_storage_url: str) -> str:
+    """Return the URL of a database after those steps of a distribution that plain PostgreSQL can do."""
+    with psycopg.connect(mesh_storage_url, autocommit=True) as connection:
+        for step in distribution.distribute(mesh_storage_url, apply=False).steps:
+            if not any("citus" in each or "distribut" in each for each in step):
+                with connection.transaction() if len(step) > 1 else nullcontext():
+                    for statement in step:
+                        connection.execute(statement.encode())
+    return mesh_storage_url
+
+
+@pytest.fixture
+def keyed(keyed_url: str) -> Iterator[MeshStorage]:
+    """Yield a storage on that database."""
+    with MeshStorage.open(keyed_url) as storage:
+        yield storage
+
+
+def test_the_rules_see_every_statement_on_a_distributed_table() -> None:
+    found = statements()
+    assert all(any(re.search(rf"\b{table}\b", each) for each in found) for table in COLUMNS)
+    assert len(found) > 40
+    assert {plain(each) for each in ONE_SERVER} <= {*found}
+
+
+def test_what_an_update_sets_is_immutable_or_one_moment() -> None:
+    for sql in statements():
+        for values in SET.findall(sql):
+            assert not CHANGING.search(values.replace(MOMENT, "")), sql
+            for inner in re.findall(r"CASE .*? END|\b(?:greatest|coalesce)\([^()]*(?:\([^()]*\))?[^()]*\)", values):
+                assert MOMENT not in inner, sql
+
+
+def test_a_new_epoch_comes_from_a_subquery() -> None:
+    """What stays on the coordinator is known to Citus too, with the same rule."""
+    for sql in changes.INVALIDATE_CURSORS:
+        assert not re.search(r"SET .*(?<!\(SELECT )gen_random_uuid\(", sql), sql
+
+
+def test_rows_are_locked_in_one_shard_only() -> None:
+    locking = [each for each in statements() if re.search(r"FOR (?:UPDATE|NO KEY UPDATE|SHARE)", each)]
+    assert len(locking) > len(ONE_SERVER)
+    for sql in locking:
+        if shards(sql) == "none":  # It names a distributed table, and locks rows of others.
+            continue
+        assert (shards(sql) == "one") != (sql in map(plain, ONE_SERVER)), sql
+        assert not re.search(rf"\b(?:{COLUMN}) IN \(", sql), sql
+
+
+def test_new_rows_are_counted_by_what_is_returned() -> None:
+    inserting = [each for each in statements() if WRITTEN.match(each)]
+    assert inserting
+    assert [each for each in inserting if "RETURNING" not in each] == []
+
+
+@pytest.mark.slow
+def test_it_is_documented_how_many_shards_a_call_touches(keyed_url: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    found: dict[str, str] = {}
+    sent: list[str] = []
+    run = Transaction.fetch_all
+
+    def recorded(self: Transaction, statement: Statement, parameters: Any = None) -> Any:
+        sent.append(plain(statement))
+        return run(self, statement, parameters)
+
+    monkeypatch.setattr(Transaction, "fetch_all", recorded)
+    with MeshStorage.open(keyed_url) as storage, storage.begin() as uow:
+        fill(uow)
+    for name, (work, _) in METHODS.items():
+        refused = pytest.raises(InvalidInputError) if name in REFUSED else nullcontext()
+        with MeshStorage.open(keyed_url) as storage, refused, storage.unit_of_work() as uow:
+            sent.clear()
+            work(uow)
+        touched = max(map(shards, sent), key=ORDER.index)
+        if touched != "none" and name != REFUSED[1]:
+            found[name] = touched
+    assert found == documented()
+    assert {name.partition(".")[0] for name in METHODS} == {*REPOSITORIES}
+
+
+def test_nobody_gets_a_message_of_the_same_id_to_another(keyed: MeshStorage, keyed_url: str) -> None:
+    with keyed.begin() as uow:
+        for receiver, number in itertools.product("bc", (1, 2)):
+            uow.messages.send(message(number, receiver))
+        uow.messages.bury(uow.messages.claim("b"), reason="it cannot be handled")
+    execute(keyed_url, "DELETE FROM mesh_messages WHERE to_node = 'b'")  # beside this library
+    with keyed.begin() as uow:
+        assert uow.messages.dead("b").items == uow.messages.dead().items == []
+        assert uow.messages.claim("b", limit=10) == []
+        claimed = uow.messages.claim("c", limit=10)
+        assert {(found.message.to_node, found.receiver) for found in claimed} == {("c", "c")}
+
+
+def test_every_table_is_distributed_or_stays() -> None:
+    assert {*COLUMNS, *LOCAL} == {*schema.tables.TABLES}
+    for name, table in Base.metadata.tables.items():
+        assert not (name in COLUMNS and table.foreign_keys), name
+        assert not [key for key in table.foreign_keys if key.column.table.name in COLUMNS], name
+
+
+def test_every_key_gets_the_distribution_column_and_nothing_leads_across(keyed_url: str) -> None:
+    for table, column in COLUMNS.items():
+        unique = f"FROM pg_index WHERE indrelid = '{table}'::regclass AND indisunique"
+        keys = rows(keyed_url, f"SELECT pg_get_indexdef(indexrelid) {unique}")
+        assert keys
+        assert all(re.search(rf"[(,] ?{column}\b", definition) for (definition,) in keys), keys
+    left = schema.distribute(keyed_url, apply=False)
+    assert not [each for each in left.lacking if "foreign key or trigger" in each]
+    first = next(each for each in left.statements if "create_distributed_table" in each)
+    assert first.startswith(f"SELECT create_distributed_table({DELIVERIES}, 'receiver'")
+
+
+def test_with_the_new_keys_an_id_is_one_for_each_receiver(keyed: MeshStorage) -> None:
+    with keyed.begin() as uow:
+        assert uow.messages.store_many([message(1, "b"), message(2, "b")]) == 2
+        assert uow.messages.store_many([message(1, "b"), message(2, "other")]) == 1
+        uow.messages.store(message(1, "other"))
+        assert uow.messages.count() == 4
+        assert uow.messages.get("msg-1").to_node in ("b", "other")
+        assert uow.messages.send_many([message(1, "other"), message(9, "other")]) == 2
+        assert [each.message.to_node for each in uow.messages.claim("other", limit=10)] == ["other", "other"]
+        assert not uow.messages.claim("b")
+    with keyed.unit_of_work() as uow, pytest.raises(InvalidInputError, match="to_node only"):
+        uow.messages.send(message(20, "b"), receivers=["b", "c"])
+
+
+def everything(list_page: Callable[..., Page[Message]], limit: int) -> list[tuple[int, str, str]]:
+    """Return the places of all messages, page by page."""
+    page = list_page(limit=limit)
+    found = page.items
+    while page.next is not None:
+        page = list_page(after=page.next, limit=limit)
+        found += page.items
+    return [(each.timestamp, each.id, each.to_node) for each in found]
+
+
+def place(timestamp: int, key: str, *receiver: str) -> str:
+    """Return a cursor, as it is stored by whoever lists in parts."""
+    return base64.urlsafe_b64encode(json.dumps([timestamp, key, *receiver]).encode()).decode()
+
+
+@pytest.mark.parametrize("size", [1, 2, 3, 7, 100])
+def test_a_listing_leaves_out_no_message_whose_id_stands_for_several(keyed: MeshStorage, size: int) -> None:
+    places = [
+        (1, "alone", "node-0"),
+        *((2, "to-all", f"node-{number}") for number in range(7)),
+        *((2, "to-two", f"node-{number}") for number in (3, 4)),
+        *((3, f"single-{number}", "node-1") for number in range(5)),
+        *((4, "to-all", f"node-{number}") for number in (7, 8)),
+    ]
+    with keyed.begin() as uow:
+        for timestamp, key, receiver in reversed(places):
+            uow.messages.store(Message(id=key, from_node="a", to_node=receiver, content=b"", timestamp=timestamp))
+        for sender in (None, "a"):
+            streamed = uow.messages.stream(batch_size=size, from_node=sender)
+            assert [(each.timestamp, each.id, each.to_node) for each in streamed] == places
+            assert everything(partial(uow.messages.page, from_node=sender), size) == places
+        assert everything(partial(uow.messages.page, since=2, until=4), size) == places[1:-2]
+        to_one = [each for each in places if each[2] == "node-1"]
+        assert everything(partial(uow.messages.page, to_node="node-1"), size) == to_one
+
+
+def test_a_cursor_without_a_receiver_goes_on_behind_all_messages_of_its_id(keyed: MeshStorage) -> None:
+    """Those from before a distribution are stored by services, as are those of one server's listings."""
+    with keyed.begin() as uow:
+        for receiver in ("b", "c", "d"):
+            uow.messages.store_many([message(number, receiver) for number in (1, 2, 3)])
+        behind = [(each.id, each.to_node) for each in uow.messages.page(after=place(1, "msg-1")).items]
+        assert behind == [(key, receiver) for key in ("msg-2", "msg-3") for receiver in ("b", "c", "d")]
+        assert uow.messages.page(after=place(2, "msg-2", "c"), limit=1).items[0].to_node == "d"
+
+
+def test_one_server_lists_by_id_alone_and_takes_cursors_of_a_distributed_database(storage: MeshStorage) -> None:
+    with storage.begin() as uow:
+        uow.messages.store_many([message(number) for number in (1, 2, 3)])
+        assert uow.messages.page(limit=1).next == place(1, "msg-1")
+        assert [each.id for each in uow.messages.page(after=place(1, "msg-1", "b")).items] == ["msg-2", "msg-3"]
+
+
+@pytest.mark.parametrize("how", ["store", "send", "store_many", "send_many"])
+def test_a_message_to_another_receiver_is_no_conflict_whatever_becomes_of_ours(
+    keyed: MeshStorage, keyed_url: str, monkeypatch: pytest.MonkeyPatch, how: str
+) -> None:
+    run, calls = Transaction.fetch_all, itertools.count(1)
+
+    def run_between(connection: Any, *args: Any) -> Any:
+        if next(calls) == 2:  # behind the conflict, before it is read
+            execute(keyed_url, "DELETE FROM mesh_messages WHERE to_node = 'b'")
+        return run(connection, *args)
+
+    with keyed.begin() as uow:
+        uow.messages.store(message(1, "other"))
+        uow.messages.store(message(1, "b"))
+    with monkeypatch.context() as meanwhile, keyed.begin() as uow:
+        meanwhile.setattr(Transaction, "fetch_all", run_between)
+        given = message(1, "b")
+        getattr(uow.messages, how)([given] if "many" in how else given)
+    with keyed.begin() as uow:
+        assert uow.messages.count() == (1 if how == "store_many" else 2)  # which takes what is there for stored
+
+
+def test_with_the_new_keys_old_messages_without_a_delivery_are_removed(keyed: MeshStorage) -> None:
+    with keyed.begin() as uow:
+        for to in ("b", "c"):
+            uow.messages.store_many([message(number, to) for number in range(1, 4)])
+        uow.messages.send(message(1, "b"))
+        uow.messages.store(message(9, "b"))
+    with keyed.begin() as uow:
+        assert uow.messages.purge(9, limit=1) == 1
+        assert uow.messages.purge(9) == 4
+        assert [(each.id, each.to_node) for each in uow.messages.stream()] == [("msg-1", "b"), ("msg-9", "b")]
+        uow.messages.ack(uow.messages.claim("b"))
+    assert keyed.maintain(messages_older_than=timedelta(0)).messages == 2
+
+
+def test_a_fleet_is_served_one_receiver_after_the_other(keyed: MeshStorage) -> None:
+    handled: list[str] = []
+    stop = threading.Event()
+
+    def handle(_: UnitOfWork, delivery: Delivery) -> None:
+        handled.append(delivery.receiver)
+        if len(handled) == 3:
+            stop.set()
+
+    with keyed.begin() as uow:
+        for number, receiver in enumerate("bcbcd"):
+            uow.messages.send(message(number, receiver), key="k")
+    with keyed.begin() as uow:
+        first = uow.messages.claim(["b", "c"], limit=10)
+        assert [(each.message.id, each.receiver) for each in first] == [("msg-0", "b"), ("msg-1", "c")]
+        assert uow.messages.claim(["b", "c"], limit=10) == []
+        uow.messages.ack(uow.messages.extend(first, timedelta(hours=1)))
+        assert [each.state for each in uow.messages.deliveries().items] == ["due"] * 3
+    keyed.consume(["b", "c", "d"], handle, batch=3, poll=0.01, stop=stop)
+    assert sorted(handled) == ["b", "c", "d"]
+
+
+def test_distributed_claim_skips_locked_key_and_removes_other_undeliverable_deliveries(
+    keyed: MeshStorage, keyed_url: str
+) -> None:
+    with keyed.begin() as uow:
+        for number, key in enumerate(["locked", "locked too", "free", "free", "x", "y", "free"]):
+            uow.messages.send(message(number), key=key)
+    execute(
+        keyed_url,
+        "UPDATE mesh_deliveries SET expires_at = now() WHERE message_id IN ('msg-0', 'msg-2')",
+        "DELETE FROM mesh_messages WHERE id IN ('msg-1', 'msg-3')",
+        "UPDATE mesh_deliveries SET attempts = 10 WHERE key IN ('x', 'y')",
+    )
+    with keyed.begin() as sender:
+        sender.messages.send(message(7), key="locked")
+        sender.messages.send(message(8), key="locked too")
+        claimed = keyed.run(lambda uow: uow.messages.claim(["b", "c"], limit=10))
+        assert [each.message.id for each in claimed] == ["msg-6"]
+    assert {each.message.id for each in keyed.run(lambda uow: uow.messages.claim("b", limit=10))} == {"msg-7", "msg-8"}
+
+
+def test_a_connection_from_before_a_distribution_is_refused_once(storage: MeshStorage, mesh_storage_url: str) -> None:
+    with storage.begin() as uow:
+        uow.messages.send_many([message(1, "b"), message(2, "c")])
+        deliveries = uow.messages.claim(["b", "c"], limit=2)
+    execute(
+        mesh_storage_url,
+        """CREATE FUNCTION refuse() RETURNS trigger LANGUAGE plpgsql AS
+           $$ BEGIN RAISE EXCEPTION USING ERRCODE = '0A000', MESSAGE = 'as Citus does'; END $$""",
+        "CREATE TRIGGER refuse BEFORE DELETE ON mesh_deliveries EXECUTE FUNCTION refuse()",
+    )
+    with pytest.raises(MeshStorageError) as refused, storage.begin() as uow:
+        uow.messages.ack(deliveries)
+    assert refused.value.retryable
+    with pytest.raises(MeshStorageError) as refused, storage.begin() as uow:
+        uow.messages.ack(deliveries[:1])  # which a distributed database takes
+    assert not refused.value.retryable
+
+
+def test_the_dead_are_listed_if_their_messages_are_there(storage: MeshStorage, mesh_storage_url: str) -> None:
+    with storage.begin() as uow:
+        for number in range(4):
+            uow.messages.send(message(number, "b"), receivers=["b", "c"])
+        for receiver in ("b", "c"):
+            uow.messages.bury(uow.messages.claim(receiver, limit=4), "reason")
+    execute(mesh_storage_url, "DELETE FROM mesh_messages WHERE id IN ('msg-0', 'msg-1')")
+    with storage.unit_of_work() as uow:
+        for receiver in ("b", "c"):
+            page = uow.messages.dead(receiver, limit=1)
+            following = uow.messages.dead(receiver, after=page.next, limit=1)
+            found = [(each.message.id, each.message.content) for each in (*page.items, *following.items)]
+            assert found == [("msg-2", b"1"), ("msg-3", b"1")]
+
+
+@pytest.mark.parametrize(
+    ("table", "check", "named"),
+    [
+        ("mesh_state_102041", "mesh_state_key_check_102041", ("mesh_state_key_check", "StateEntry.key")),
+        # Another service's, which is named by the month.
+        ("orders_202611", "orders_key_check_202611", ("orders_key_check_202611", "orders_key_check_202611")),
+    ],
+)
+def test_an_error_names_the_constraint_without_the_shard(
+    storage: MeshStorage, mesh_storage_url: str, table: str, check: str, named: tuple[str, str]
+) -> None:
+    execute(mesh_storage_url, f"CREATE TABLE {table} (CONSTRAINT {check} CHECK (key <> ''), key text)")
+    with pytest.raises(InvalidInputError) as error, storage.begin() as uow:
+        uow.session.execute(text(f"INSERT INTO {table} VALUES ('')"))
+    assert (error.value.constraint, error.value.field) == named
+
+
+def test_nothing_is_broken_where_citus_has_the_rows(keyed: MeshStorage, keyed_url: str) -> None:
+    """The tables of the coordinator are empty themselves then."""
+    execute(keyed_url, "TRUNCATE mesh_changes_epoch")
+    assert keyed.health().broken == ()
+
+
+def test_health_names_the_workers_that_do_not_answer(storage: MeshStorage, mesh_storage_url: str) -> None:
+    execute(  # what stands in for Citus
+        mesh_storage_url,
+        """
+        SET allow_system_table_mods = on;
+        INSERT INTO pg_extension SELECT 1, 'citus', extowner, extnamespace, true, '1' FROM pg_extension LIMIT 1;
+        CREATE FUNCTION run_command_on_workers(text) RETURNS TABLE (nodename text, nodeport int, success bool)
+        AS $$ VALUES ('w-2', 5432, false), ('w-1', 5432, false),
+            ('w-3', 5432, current_setting('citus.node_connection_timeout') = '1s') $$ LANGUAGE sql
+        """,
+    )
+    health = storage.health()
+    assert health.silent_workers == ("w-1:5432", "w-2:5432")
+    assert (health.ok, health.connected, health.revision) == (False, True, schema.head())

@@ -1,0 +1,181 @@
+"""Health on both sides: in time and right though the pool is busy, or the server is silent, worn out or full."""
+
+from __future__ import annotations
+
+import asyncio
+import signal
+import socket
+import time
+from collections.abc import Iterator
+from contextlib import ExitStack
+from pathlib import Path
+
+import psycopg
+import pytest
+from sqlalchemy import make_url
+
+from mesh_storage import (
+    Health,
+    MeshStorage,
+    SchemaMismatchError,
+    Settings,
+    StorageTimeoutError,
+    UnavailableError,
+    schema,
+)
+from mesh_storage.aio import AsyncMeshStorage
+from mesh_storage.sync.server import open_server
+from tests.support.postgres_servers import PostgresServer, new_server, unused_port
+from tests.support.processes import eventually
+
+
+def answers(url: str) -> list[Health]:
+    """Return what each side answers within 2 s, and half a second for a busy machine."""
+    settings = Settings(url=url)
+
+    async def ask() -> Health:
+        async with AsyncMeshStorage(settings, open_server(settings)) as storage, asyncio.timeout(2.5):
+            return await storage.health()
+
+    with MeshStorage(settings, open_server(settings)) as storage:
+        begun = time.monotonic()
+        health = storage.health()
+        assert time.monotonic() - begun < 2.5
+    return [health, asyncio.run(ask())]
+
+
+@pytest.mark.parametrize(
+    ("revision", "words"),
+    [
+        ("0001", "out of date.*mesh-storage upgrade"),
+        ("9999", "too new.*newer"),
+        (None, "no mesh_storage schema.*mesh-storage upgrade"),
+    ],
+)
+def test_another_schema_is_seen_and_not_opened(mesh_storage_url: str, revision: str | None, words: str) -> None:
+    with psycopg.connect(mesh_storage_url) as connection:
+        connection.execute("DELETE FROM mesh_alembic_version")
+        if revision is not None:
+            connection.execute("INSERT INTO mesh_alembic_version VALUES (%s)", [revision])
+    for health in answers(mesh_storage_url):
+        assert (health.ok, health.connected, health.writable, health.revision) == (False, True, True, revision)
+    with pytest.raises(SchemaMismatchError, match=words):
+        MeshStorage.open(mesh_storage_url)
+
+
+def test_a_collation_that_has_changed_is_told_with_what_to_do(mesh_storage_url: str) -> None:
+    """As after an update of the server's image; an index that is sorted otherwise no longer finds its rows."""
+    with psycopg.connect(mesh_storage_url, autocommit=True) as admin:
+        if admin.info.server_version < 170000:
+            pytest.skip("needs a collation that has a version on every server")
+        name = f"{admin.info.dbname}_sorted"
+        locale = "LOCALE_PROVIDER builtin BUILTIN_LOCALE 'C.UTF-8'"
+        admin.execute(f"CREATE DATABASE {name} TEMPLATE template0 {locale}".encode())
+        try:
+            url = make_url(mesh_storage_url).set(database=name).render_as_string(hide_password=False)
+            schema.upgrade(url)
+            with psycopg.connect(url, autocommit=True) as connection:
+                connection.execute("UPDATE pg_collation SET collversion = 'earlier' WHERE collname = 'pg_c_utf8'")
+                assert [health.ok for health in answers(url)] == [True, True], "no index is sorted by it"
+                connection.execute("CREATE TABLE own (a text); CREATE INDEX ON own (a COLLATE pg_c_utf8)")
+                connection.execute("UPDATE pg_database SET datcollversion = 'earlier' WHERE datname = %s", [name])
+                for health in answers(url):
+                    changed = ("COLLATION pg_c_utf8", f"DATABASE {name}")
+                    assert (health.ok, health.changed_collations) == (False, changed)
+                    (advice,) = health.advice
+                for statement in (f"REINDEX DATABASE CONCURRENTLY {name}", *advice.partition("then ")[2].split("; ")):
+                    connection.execute(statement.encode())
+            assert [health.ok for health in answers(url)] == [True, True]
+        finally:
+            admin.execute(f"DROP DATABASE {name} WITH (FORCE)".encode())
+
+
+def test_a_schema_of_a_later_release_is_well_if_this_one_can_work_on_it(mesh_storage_url: str) -> None:
+    with psycopg.connect(mesh_storage_url) as connection:
+        connection.execute("UPDATE mesh_revision SET version_num = '9999'")
+    for health in answers(mesh_storage_url):
+        assert (health.ok, health.revision, health.oldest_release) == (True, "9999", "0014")
+
+
+def test_beside_a_busy_pool_it_takes_a_connection_and_closes_it(mesh_storage_url: str) -> None:
+    def sessions() -> int:
+        with psycopg.connect(mesh_storage_url) as connection:
+            query = (
+                "SELECT FROM pg_stat_activity WHERE datname = current_database() AND backend_type = 'client backend'"
+            )
+            return connection.execute(query).rowcount - 1
+
+    settings = Settings(url=mesh_storage_url, pool_size=1, pool_timeout=0)
+    with MeshStorage.open(settings=settings) as storage, storage.begin() as uow:
+        uow.state.count()
+        assert [storage.health().ok for _ in range(3)] == [True] * 3
+        assert eventually(lambda: sessions() == 1)
+    assert eventually(lambda: sessions() == 0)
+
+
+@pytest.mark.slow
+def test_three_silent_hosts_keep_it_no_longer_than_two_seconds() -> None:
+    """The sockets take connections, and nobody ever answers."""
+    with ExitStack() as stack:
+        ports = [stack.enter_context(socket.create_server(("127.0.0.1", 0))).getsockname()[1] for _ in range(3)]
+        hosts = ",".join(f"127.0.0.1:{port}" for port in ports)
+        for health in answers(f"postgresql://u@{hosts}/mesh"):
+            assert (health.ok, health.connected, type(health.error)) == (False, False, StorageTimeoutError)
+
+
+@pytest.mark.slow
+def test_a_revision_that_cannot_be_read_in_time_leaves_the_other_facts(mesh_storage_url: str) -> None:
+    with psycopg.connect(mesh_storage_url) as other:
+        other.execute("LOCK TABLE mesh_alembic_version")
+        for health in answers(mesh_storage_url):
+            assert (health.ok, health.connected, health.writable, health.revision) == (False, True, True, None)
+            assert isinstance(health.error, StorageTimeoutError)
+
+
+@pytest.fixture
+def worn(programs: Path) -> Iterator[PostgresServer]:
+    """Yield a server that has the schema and is stopped; its files may be changed."""
+    with new_server(programs, "-c", "listen_addresses=127.0.0.1", port=unused_port()) as server:
+        server.create()
+        server.start()
+        schema.upgrade(server.url)
+        with psycopg.connect(server.url, autocommit=True) as connection:
+            connection.execute("CREATE TABLE damaged ()")
+            (path,) = connection.execute("SELECT pg_relation_filepath('damaged')").fetchone() or ("",)
+        server.stop(signal.SIGTERM)
+        (server.data / path).unlink()
+        yield server
+
+
+@pytest.mark.slow
+def test_a_server_that_is_near_a_wraparound_is_seen_before_and_after_it_refuses_writes(worn: PostgresServer) -> None:
+    worn.wear(20_000_000)
+    worn.start()
+    with MeshStorage.open(worn.url) as storage:
+        health = storage.health()
+        assert (health.ok, health.writable) == (True, True)
+        assert health.transactions_left == pytest.approx(20_000_000, abs=2000)
+        assert "VACUUM" in health.advice[0]
+    worn.stop(signal.SIGTERM)
+    worn.wear(-2000)
+    worn.start()
+    with MeshStorage.open(worn.url) as storage:
+        health = storage.health()
+        assert (health.ok, health.connected, health.writable, health.transactions_left) == (False, True, False, 0)
+        assert "VACUUM" in health.advice[0]
+        with pytest.raises(UnavailableError, match="VACUUM") as refused, storage.begin() as uow:
+            uow.state.put("k", b"")
+        assert (refused.value.sqlstate, refused.value.retryable) == ("54000", True)
+
+
+@pytest.mark.slow
+def test_a_full_disk_is_seen(worn: PostgresServer) -> None:
+    """Whatever the server exports a snapshot to by now leads to a device that is always full."""
+    for process in range(12):
+        for transaction in range(1000):
+            (worn.data / "pg_snapshots" / f"{process:08X}-{transaction:08X}-1.tmp").symlink_to("/dev/full")
+    worn.start()
+    for health in answers(worn.url):
+        assert (health.ok, health.connected, health.writable, health.revision) == (False, True, False, schema.head())
+        assert isinstance(health.error, UnavailableError)
+        assert "make room" in health.advice[0]

@@ -1,0 +1,212 @@
+"""The statistics of the server: one cheap query for each collection, or none at all."""
+
+from __future__ import annotations
+
+import logging
+import time
+from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
+from datetime import timedelta
+from pathlib import Path
+from typing import Any
+
+import psycopg
+import pytest
+from sqlalchemy import text
+
+from mesh_storage import MeshStorage
+from mesh_storage.sync.postgres.timed import TimedConnection
+from mesh_storage.telemetry.statistics import QUERY
+from mesh_storage.testing import MessageFactory
+from tests.replicas.conftest import deployed, pause, put, resume
+from tests.support.helpers import Raw
+from tests.support.processes import eventually, holds_in_a_child
+from tests.telemetry.recorder import Recorder
+
+TABLE = "db.collection.name"
+NAMES = {
+    "mesh_storage.changes.length",
+    "mesh_storage.delivery.backlog",
+    "mesh_storage.delivery.oldest_age",
+    "mesh_storage.table.dead_rows",
+    "mesh_storage.table.hot_ratio",
+    "mesh_storage.transaction.oldest_age",
+    "mesh_storage.replication.lag",
+}
+
+
+@pytest.fixture
+def observed(mesh_storage_url: str, recorder: Recorder) -> Iterator[MeshStorage]:
+    with MeshStorage.open(mesh_storage_url, telemetry=recorder.telemetry(statistics=True)) as storage:
+        yield storage
+
+
+@pytest.fixture
+def raw(mesh_storage_url: str) -> Iterator[Raw]:
+    with psycopg.connect(mesh_storage_url, autocommit=True, application_name="raw") as connection:
+        yield connection
+
+
+@pytest.fixture
+def queries(monkeypatch: pytest.MonkeyPatch) -> list[bytes]:
+    """Return the queries that read statistics, as they are executed."""
+    seen: list[bytes] = []
+    execute = TimedConnection.execute
+
+    def counted(self: TimedConnection, query: Any, *args: Any, **kwargs: Any) -> Any:
+        if query == QUERY:
+            seen.append(query)
+        return execute(self, query, *args, **kwargs)
+
+    monkeypatch.setattr(TimedConnection, "execute", counted)
+    return seen
+
+
+@pytest.mark.usefixtures("observed")
+def test_statistics_of_tables(recorder: Recorder, raw: Raw) -> None:
+    raw.execute("INSERT INTO mesh_state (key, value) VALUES ('k', '')")
+    raw.execute("ALTER TABLE mesh_state SET (autovacuum_enabled = off)")
+    for _ in range(4):
+        raw.execute("UPDATE mesh_state SET value = 'x'")
+    raw.execute("SELECT pg_stat_force_next_flush()")  # so that they are seen at once
+    assert recorder.by("mesh_storage.changes.length")[()] == 5
+    assert recorder.by("mesh_storage.table.dead_rows", TABLE) == {
+        "mesh_state": 4, "mesh_node_state": 0, "mesh_routing_table": 0, "mesh_runtime_config": 0,
+    }  # fmt: skip
+    # A share of nothing is none.
+    assert recorder.by("mesh_storage.table.hot_ratio", TABLE) == {"mesh_state": 1.0}
+    assert recorder.by("mesh_storage.replication.lag") == {}
+
+
+def test_backlog_of_deliveries(observed: MeshStorage, recorder: Recorder, raw: Raw) -> None:
+    assert recorder.by("mesh_storage.delivery.oldest_age") == {(): 0}
+    with observed.begin() as uow:
+        for number, receiver in enumerate(["a", "b", "b", "c"]):
+            uow.messages.send(MessageFactory.build(id=f"m{number}", to_node=receiver))
+        uow.messages.send(MessageFactory.build(id="later", to_node="0"), delay=timedelta(hours=1))
+        uow.session.execute(text("SELECT pg_stat_force_next_flush()"))
+    raw.execute("UPDATE mesh_deliveries SET available_at = now() - interval '1 hour' WHERE message_id = 'm2'")
+    raw.execute(
+        "UPDATE mesh_deliveries SET available_at = now() - interval '2 hours', state = 'dead' WHERE receiver = 'c'"
+    )
+    raw.execute("SELECT pg_stat_force_next_flush()")
+    assert eventually(lambda: recorder.by("mesh_storage.delivery.backlog") == {(): 5})
+    assert 3600 <= recorder.by("mesh_storage.delivery.oldest_age")[()] < 7000
+
+
+def test_refused_gauges_are_asked_for_once(observed: MeshStorage, recorder: Recorder, raw: Raw) -> None:
+    with observed.begin() as uow:
+        uow.messages.send(MessageFactory.build(to_node="a"))
+    raw.execute("CREATE SEQUENCE refusals")
+    raw.execute(
+        """
+        CREATE FUNCTION refuse() RETURNS SETOF int AS $$ BEGIN
+            PERFORM nextval('refusals');
+            RAISE EXCEPTION USING ERRCODE = '0A000', MESSAGE = 'as Citus does';
+        END $$ LANGUAGE plpgsql
+        """
+    )
+    raw.execute("ALTER TABLE mesh_deliveries RENAME TO distributed")
+    raw.execute("CREATE VIEW mesh_deliveries AS SELECT distributed.* FROM refuse() CROSS JOIN distributed")
+    for _ in range(3):
+        read = recorder.metrics().keys() & NAMES
+        assert read == {"mesh_storage.transaction.oldest_age"}
+    assert raw.execute("SELECT last_value, is_called FROM refusals").fetchone() == (1, True)
+
+
+@pytest.mark.usefixtures("observed")
+def test_the_oldest_transaction_is_seen_by_its_age(recorder: Recorder, mesh_storage_url: str) -> None:
+    assert recorder.by("mesh_storage.transaction.oldest_age") == {(): 0}
+    with psycopg.connect(mesh_storage_url) as other:
+        other.execute("SELECT 1")
+        time.sleep(0.2)
+        assert 0.2 <= recorder.by("mesh_storage.transaction.oldest_age")[()] < 60
+
+
+def test_vacuum_does_not_count(observed: MeshStorage, recorder: Recorder, raw: Raw, mesh_storage_url: str) -> None:
+    with observed.begin() as uow:
+        uow.state.put_many({f"{number}": bytes(1000) for number in range(100)})
+    running = "SELECT FROM pg_stat_progress_vacuum WHERE datname = current_database() AND pid = %s"
+    with psycopg.connect(mesh_storage_url, autocommit=True) as other, ThreadPoolExecutor(1) as thread:
+        other.execute("SET vacuum_cost_delay = 100; SET vacuum_cost_limit = 1")
+        vacuum = thread.submit(other.execute, "VACUUM mesh_state")
+        assert eventually(lambda: raw.execute(running, [other.info.backend_pid]).fetchone() is not None)
+        assert recorder.by("mesh_storage.transaction.oldest_age") == {(): 0}
+        assert raw.execute(running, [other.info.backend_pid]).fetchone() is not None
+        other.cancel_safe()
+        with pytest.raises(psycopg.errors.QueryCanceled):
+            vacuum.result()
+
+
+def test_one_query_per_collection(observed: MeshStorage, recorder: Recorder, raw: Raw, queries: list[bytes]) -> None:
+    before = connections(raw)
+    for number in range(1, 4):
+        recorder.metrics()
+        assert len(queries) == number
+        assert connections(raw) == before + 1
+    observed.close()
+    recorder.metrics()
+    assert len(queries) == 3
+    assert eventually(lambda: connections(raw) == 0)
+
+
+def connections(raw: Raw) -> int:
+    [(number,)] = raw.execute(
+        "SELECT count(*) FROM pg_stat_activity WHERE datname = current_database() AND application_name <> 'raw'"
+        " AND backend_type = 'client backend'"
+    )
+    return int(number)
+
+
+def test_statistics_survive_idle_session_timeout(mesh_storage_url: str, recorder: Recorder, raw: Raw) -> None:
+    raw.execute(f"ALTER DATABASE {raw.info.dbname} SET idle_session_timeout = '50ms'".encode())
+    with MeshStorage.open(mesh_storage_url, telemetry=recorder.telemetry(statistics=True)):
+        for _ in (1, 2):
+            assert NAMES & recorder.metrics().keys()
+            raw.execute("SELECT pg_sleep(0.1)")
+
+
+def test_statistics_can_be_off(mesh_storage_url: str, recorder: Recorder, raw: Raw, queries: list[bytes]) -> None:
+    with MeshStorage.open(mesh_storage_url, telemetry=recorder.telemetry(statistics=False)):
+        assert "db.client.connection.count" in recorder.metrics()
+        assert NAMES & recorder.metrics().keys() == set()
+        assert eventually(lambda: connections(raw) == 0)
+    assert queries == []
+
+
+@pytest.mark.usefixtures("observed")
+def test_statistics_after_a_lost_connection(recorder: Recorder, raw: Raw, caplog: pytest.LogCaptureFixture) -> None:
+    assert NAMES & recorder.metrics().keys()
+    raw.execute(
+        "SELECT pg_terminate_backend(pid, 10000) FROM pg_stat_activity WHERE application_name = 'mesh_storage'"
+        " AND datname = current_database()"
+    )
+    metrics = recorder.metrics()
+    assert NAMES & metrics.keys() == set()
+    assert "db.client.connection.count" in metrics
+    assert NAMES & recorder.metrics().keys()
+    assert [record for record in caplog.records if record.levelno >= logging.WARNING] == []
+
+
+@pytest.mark.usefixtures("observed")
+def test_a_forked_child_reads_by_a_connection_of_its_own(recorder: Recorder) -> None:
+    assert NAMES & recorder.metrics().keys()
+    assert holds_in_a_child(lambda: NAMES & recorder.metrics().keys())
+    assert NAMES & recorder.metrics().keys()
+
+
+@pytest.mark.slow
+def test_the_lag_of_a_standby_is_seen_on_both_sides(recorder: Recorder, programs: Path) -> None:
+    def lags() -> dict[str | None, float]:
+        return recorder.by("mesh_storage.replication.lag", "mesh_storage.replica")
+
+    telemetry = recorder.telemetry(statistics=True)
+    with deployed(programs, standbys=1) as servers, MeshStorage.open(servers.url(), telemetry=telemetry) as storage:
+        assert eventually(lambda: lags().keys() == {"standby0"})
+        pause(*servers.standbys)
+        put(storage, b"not replayed")
+        with MeshStorage.open(servers.url(*servers.standbys), telemetry=telemetry):
+            assert eventually(lambda: lags().get(None, 0) > 0)
+            resume(*servers.standbys)
+            assert eventually(lambda: lags().get(None) == 0)
+        assert lags().keys() == {"standby0"}

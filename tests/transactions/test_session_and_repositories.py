@@ -1,0 +1,218 @@
+"""The session and the repositories of a unit of work see what the other has done."""
+
+from __future__ import annotations
+
+from contextlib import suppress
+from typing import Any
+
+import pytest
+from sqlalchemy import inspect, select
+
+from mesh_storage import (
+    AlreadyExistsError,
+    ConfigEntry,
+    InvalidInputError,
+    MeshStorage,
+    Node,
+    NodeState,
+    Route,
+    RoutingEntry,
+    StateEntry,
+)
+from tests.support import both_apis, reusable_database
+from tests.support.both_apis import unwrapped, without_pooler
+from tests.support.helpers import node, undone
+
+# Shared fixtures
+mesh_storage_url = reusable_database.mesh_storage_url
+open_storage = both_apis.open_storage
+storage = both_apis.storage
+
+
+@pytest.fixture
+def key(storage: MeshStorage) -> str:
+    """Return the id of a node that is stored, with a state."""
+    with storage.begin() as uow:
+        stored = uow.nodes.add(node())
+        uow.node_states.put(stored.id, {"load": 1, "status": "up"})
+        return str(stored.id)
+
+
+def test_a_repository_reads_what_the_session_has_changed_added_and_deleted(storage: MeshStorage, key: str) -> None:
+    with storage.begin() as uow:
+        found = uow.session.get(Node, key)
+        assert found is not None
+        found.port = 9000
+        assert uow.nodes.get(key).port == 9000
+        uow.session.add(other := node("b"))
+        assert [each.name for each in uow.nodes.stream()] == ["a", "b"]
+        uow.routes.add(Route(source_node_id=key, target_node_id=other.id))
+        uow.session.delete(found)
+        assert uow.nodes.find(key) is None
+
+
+def test_a_merge_keeps_what_the_session_has_changed(storage: MeshStorage, key: str) -> None:
+    with storage.begin() as uow:
+        row = uow.session.get(NodeState, key)
+        assert row is not None
+        row.state = {**row.state, "load": 2}
+        uow.node_states.merge(key, {"status": "draining"})
+        assert row.state == {"load": 2, "status": "draining"}
+        row.state["load"] = 3
+    assert storage.run(lambda uow: uow.node_states.get(key).state) == {"load": 3, "status": "draining"}
+
+
+def test_an_object_of_the_session_can_be_changed_after_a_repository_has_written_its_row(
+    storage: MeshStorage, key: str
+) -> None:
+    with storage.begin() as uow:
+        held = uow.session.scalars(select(Node)).one()
+        copy = uow.nodes.get(key)
+        copy.port = 9000
+        uow.nodes.update(copy)
+        assert (held.port, held.row_version) == (9000, copy.row_version)
+        held.description = "both"
+    read = storage.run(lambda uow: uow.nodes.get(key))
+    assert (read.port, read.description) == (9000, "both")
+
+
+def test_an_object_whose_row_a_repository_deletes_leaves_the_session(storage: MeshStorage, key: str) -> None:
+    with storage.begin() as uow:
+        held = uow.session.get(Node, key)
+        uow.nodes.delete(key)
+        assert inspect(held).detached
+        assert uow.session.get(Node, key) is None
+
+
+@pytest.mark.parametrize("write", ["merge", "delete"])
+def test_an_object_of_the_session_is_as_before_once_a_savepoint_undoes_what_a_repository_wrote(
+    storage: MeshStorage, key: str, write: str
+) -> None:
+    given: tuple[Any, ...] = (key, {"load": 2}) if write == "merge" else (key,)
+    with storage.begin() as uow:
+        held = uow.session.get(NodeState, key)
+        assert held is not None
+        with undone(uow):
+            getattr(uow.node_states, write)(*given)
+        assert held.state == {"load": 1, "status": "up"}
+        held.state["load"] = 2
+    assert storage.run(lambda uow: uow.node_states.get(key).state) == {"load": 2, "status": "up"}
+
+
+@pytest.mark.slow
+@without_pooler
+def test_a_repository_writes_beside_more_objects_than_a_statement_takes_parameters(storage: MeshStorage) -> None:
+    entries = {str(number): b"1" for number in range(2**16)}
+    with storage.begin() as uow:
+        uow.state.put_many(entries)
+    with storage.begin() as uow:
+        held = uow.session.scalars(select(StateEntry)).all()
+        uow.state.put_many(dict.fromkeys(entries, b"2"))
+        assert {each.value for each in held} == {b"2"}
+
+
+def test_json_that_is_changed_in_place_is_stored(storage: MeshStorage) -> None:
+    storage.run(lambda uow: uow.runtime_config.put("k", {"peers": [{"port": 1}]}))
+    with storage.begin() as uow:
+        entry = uow.session.get(ConfigEntry, "k")
+        assert entry is not None
+        entry.value["peers"][0]["port"] = True  # equal to 1 in Python, and not in JSON
+        assert uow.runtime_config.value("k") == {"peers": [{"port": True}]}
+        entry.value["peers"].append({"port": 2})
+        uow.session.flush()
+        entry.value["peers"].append({"port": 3})
+    assert storage.run(lambda uow: uow.runtime_config.value("k")) == {
+        "peers": [{"port": True}, {"port": 2}, {"port": 3}]
+    }
+
+
+def test_what_was_only_read_is_not_written(storage: MeshStorage, key: str) -> None:
+    stored = storage.run(lambda uow: uow.runtime_config.put("k", {"a": [1, 2.5, None]}))
+    with storage.begin() as uow:
+        assert uow.session.get(ConfigEntry, "k") is not None
+        assert uow.session.get(NodeState, key) is not None
+        uow.nodes.page()
+    assert storage.run(lambda uow: uow.runtime_config.get("k").version) == stored.version
+
+
+def test_an_error_of_what_the_session_has_waiting_is_that_of_the_call(storage: MeshStorage, key: str) -> None:
+    with pytest.raises(AlreadyExistsError), storage.begin() as uow:
+        uow.session.add(node())
+        uow.nodes.get(key)
+
+
+def test_autoflush_may_be_switched_off_as_in_sqlalchemy(storage: MeshStorage, key: str) -> None:
+    with storage.begin() as uow:
+        found = uow.session.get(Node, key)
+        assert found is not None
+        with unwrapped(uow.session).no_autoflush:
+            found.port = 9000
+            assert uow.nodes.get(key).port == 8443
+        assert uow.nodes.get(key).port == 9000
+
+
+def test_a_read_only_unit_of_work_reads_on_beside_a_changed_object(storage: MeshStorage, key: str) -> None:
+    with storage.unit_of_work(read_only=True) as uow:
+        found = uow.session.get(Node, key)
+        assert found is not None
+        found.port = 9000
+        assert uow.nodes.get(key).port == 8443
+        with pytest.raises(InvalidInputError, match="read-only"):
+            uow.session.flush()
+
+
+@pytest.mark.parametrize("first_use", range(5))
+@pytest.mark.parametrize("raising", [(), ("outer",), ("inner",), ("outer", "inner")], ids=str)
+def test_a_session_may_join_at_any_place_among_savepoints(
+    storage: MeshStorage, first_use: int, raising: tuple[str, ...]
+) -> None:
+    entries: dict[int, StateEntry] = {}
+
+    def write(place: int) -> None:
+        uow.runtime_config.put(str(place), place)
+        if place >= first_use:
+            entries[place] = StateEntry(key=str(place), value=b"")
+            uow.session.add(entries[place])
+            uow.session.flush()
+
+    with storage.begin() as uow:
+        write(0)
+        with suppress(ZeroDivisionError), uow.savepoint():
+            write(1)
+            with suppress(ZeroDivisionError), uow.savepoint():
+                write(2)
+                if "inner" in raising:
+                    raise ZeroDivisionError
+            write(3)
+            if "outer" in raising:
+                raise ZeroDivisionError
+        write(4)
+    kept = [0, 4] if "outer" in raising else [0, 1, 3, 4] if raising else [0, 1, 2, 3, 4]
+    of_session = [place for place in kept if place >= first_use]
+    with storage.begin(read_only=True) as uow:
+        assert list(uow.runtime_config.all().values()) == kept
+        assert [int(entry.key) for entry in uow.state.stream()] == of_session
+    assert [place for place, entry in entries.items() if not inspect(entry).transient] == of_session
+
+
+@pytest.mark.parametrize("number", [3, pytest.param(2500, marks=pytest.mark.slow)])
+def test_json_that_is_changed_in_place_is_stored_though_nobody_keeps_its_object(
+    storage: MeshStorage, number: int
+) -> None:
+    with storage.begin() as uow:
+        uow.node_states.put_many({str(each): {} for each in range(number)})
+    with storage.begin() as uow:
+        for each in range(number):
+            uow.session.get_one(NodeState, str(each)).state["seen"] = each
+    with storage.begin(read_only=True) as uow:
+        assert {each.node_id: each.state for each in uow.node_states.stream()} == {
+            str(each): {"seen": each} for each in range(number)
+        }
+
+
+def test_the_session_lets_go_of_what_replace_all_has_removed(storage: MeshStorage) -> None:
+    with storage.begin() as uow:
+        uow.routing_table.put("removed", 1)
+        held = uow.session.get(RoutingEntry, "removed")
+        uow.routing_table.replace_all({"kept": 2})
+        assert (held is None, uow.session.get(RoutingEntry, "removed")) == (False, None)
