@@ -67,8 +67,10 @@ test-versions: install ## Run the dependency-sensitive tests with the lowest and
 
 # Tests that depend on the PostgreSQL version. The asyncio, uvloop and PgBouncer variants are excluded because they
 # send the same SQL as the remaining tests.
-SERVER_TESTS := tests/repositories tests/schema tests/postgres tests/contract tests/backup tests/replicas \
-	tests/own_models/test_columns.py tests/test_health.py tests/telemetry/test_statistics.py -k 'not asyncio and not uvloop and not pgbouncer'
+SERVER_TESTS := $(addprefix tests/,backup changefeed errors kv leases messaging nodes postgres raft replicas \
+	repositories schema transactions cache/test_cached_reads.py orm/test_columns.py storage/test_health.py \
+	storage/test_health_under_faults.py telemetry/test_server_gauges.py) \
+	-k 'not asyncio and not uvloop and not pgbouncer'
 
 test-matrix: install ## Run the server-dependent tests on PostgreSQL 15, 16 and 18, where installed; QUICK=1 skips slow tests
 	$(BIN)/python tools/test_matrix.py $(MATRIX) -- -n 2 --dist worksteal $(or $(T),$(SERVER_TESTS)) $(if $(QUICK),-m 'not slow')

@@ -16,7 +16,7 @@ import psycopg
 import pytest
 
 from mesh_storage import MeshStorage, UnitOfWork
-from mesh_storage.postgres import environment
+from mesh_storage.postgres.connect import libpq_env
 from tests.support import roles
 from tests.support.redis_server import RedisServer, redis_server
 from tests.support.reusable_database import EmptiedDatabase
@@ -37,7 +37,7 @@ def pytest_configure() -> None:
 
     And measure the supervisor of the bundled server, which gets little of the environment.
     """
-    environment.NEEDED_KINDS += ("COVERAGE_",)
+    libpq_env.NEEDED_KINDS += ("COVERAGE_",)
     if signal.getsignal(signal.SIGINT) is signal.SIG_IGN:
         signal.signal(signal.SIGINT, signal.default_int_handler)
 

@@ -10,8 +10,7 @@ import pytest
 from sqlalchemy import text
 
 from mesh_storage import MeshStorageError, Node
-from mesh_storage.aio import AsyncMeshStorage, AsyncUnitOfWork
-from mesh_storage.aio.postgres import concurrency
+from mesh_storage.aio import AsyncMeshStorage, AsyncUnitOfWork, concurrency
 from tests.aio.conftest import Run, RunAtRest, Watch, eventually, put
 
 

@@ -12,7 +12,7 @@ from pydantic import SecretStr
 
 from mesh_storage import SerializationError, Settings, UnavailableError, aio
 from mesh_storage.aio import AsyncConsensusLogRepository, AsyncMeshStorage, AsyncUnitOfWork
-from mesh_storage.aio.measured import STREAMS
+from mesh_storage.aio.instrumented_repository import STREAMS
 from tests.aio.conftest import Run, eventually, put
 from tests.support.helpers import message
 from tests.telemetry.recorder import Recorder

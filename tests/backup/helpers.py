@@ -16,12 +16,12 @@ from psycopg.conninfo import conninfo_to_dict
 from mesh_storage import MeshStorage, Message, schema
 from mesh_storage.backup import client_tools
 from mesh_storage.backup.manifest import Manifest, _own_checksum
-from mesh_storage.postgres.server import Server
-from mesh_storage.schema import tables
-from mesh_storage.schema.queries import column, execute, quoted, rows
+from mesh_storage.postgres.connect.target import Server
+from mesh_storage.schema import table_lookup
+from mesh_storage.schema.sql_helpers import column, execute, quoted, rows
 from mesh_storage.settings import Settings
+from mesh_storage.sync.bootstrap import open_server
 from mesh_storage.sync.postgres import engine
-from mesh_storage.sync.server import open_server
 from mesh_storage.testing import (
     ConfigEntryFactory,
     Databases,
@@ -128,7 +128,7 @@ def texts(server: Server, query: str) -> list[Any]:
 
 def contents(server: Server) -> Contents:
     with engine.connect(server.connect) as connection:
-        location = tables.locate(connection)
+        location = table_lookup.locate(connection)
         query = "SELECT * FROM ONLY {} AS t ORDER BY t::text"
         return {table: rows(connection, query.format(quoted(location.namespace, table))) for table in location.tables}
 

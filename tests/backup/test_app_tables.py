@@ -17,7 +17,7 @@ from mesh_storage import ConfigurationError, ConflictError, InvalidInputError, M
 from mesh_storage.aio import AsyncMeshStorage
 from mesh_storage.backup.manifest import Manifest
 from mesh_storage.cli import Exit, main
-from mesh_storage.postgres.server import Server
+from mesh_storage.postgres.connect.target import Server
 from mesh_storage.schema import roles
 from mesh_storage.testing import Databases
 from tests.backup.helpers import definition, run, server_of, texts

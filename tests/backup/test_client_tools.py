@@ -14,9 +14,9 @@ from mesh_storage import ConfigurationError, InvalidInputError, MeshStorage, Mes
 from mesh_storage.backup import client_tools
 from mesh_storage.backup.client_tools import ClientTools
 from mesh_storage.embedded.server import programs
-from mesh_storage.postgres.server import Server
-from mesh_storage.sanitizing import Secret
+from mesh_storage.postgres.connect.target import Server
 from mesh_storage.sync.postgres import engine
+from mesh_storage.util.redaction import Secret
 from tests.backup.helpers import SYSTEM_15, Saved, contents, definition, run, system_server
 from tests.settings.test_settings import everything_said
 from tests.support.postgres_servers import PASSWORD, unused_port

@@ -9,7 +9,7 @@ import pytest
 
 from mesh_storage import backup, errors
 from mesh_storage.backup.manifest import Manifest
-from mesh_storage.postgres.server import Server
+from mesh_storage.postgres.connect.target import Server
 from tests.backup.helpers import Saved, contents, definition, downgrade, rewrite, run, server_of
 
 pytestmark = pytest.mark.slow

@@ -15,7 +15,7 @@ import pytest
 
 from mesh_storage import ConflictError, MeshStorage, Message, Settings, StorageTimeoutError, backup
 from mesh_storage.backup import Progress, archive, verifying
-from mesh_storage.postgres.server import Server
+from mesh_storage.postgres.connect.target import Server
 from tests.backup.helpers import Saved, contents, definition, run
 
 pytestmark = pytest.mark.slow

@@ -12,7 +12,7 @@ import pytest
 from mesh_storage import InvalidInputError, MeshStorage, Settings, UnavailableError, backup
 from mesh_storage.backup import Progress, verifying
 from mesh_storage.cli import Exit, main
-from mesh_storage.postgres.server import Server
+from mesh_storage.postgres.connect.target import Server
 from tests.backup.helpers import Saved, contents, run, server_of
 
 pytestmark = pytest.mark.slow

@@ -23,7 +23,7 @@ from mesh_storage import (
     Route,
     schema,
 )
-from mesh_storage.sync.cache import cached as module
+from mesh_storage.sync.cache import repositories as module
 from tests.support import both_apis, reusable_database
 from tests.support.app_migrations import migrate
 from tests.support.both_apis import Open

@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 
 from mesh_storage import ConfigurationError, MeshStorage
-from mesh_storage.cache import client
+from mesh_storage.cache import redis_client
 from tests.support.processes import python
 from tests.support.redis_server import RedisServer
 
@@ -38,7 +38,7 @@ with MeshStorage.open({mesh_storage_url!r}) as storage:
     assert "hush" not in words
 
 
-@pytest.mark.parametrize("connect", [client.connect, client.connect_async])
+@pytest.mark.parametrize("connect", [redis_client.connect, redis_client.connect_async])
 @pytest.mark.parametrize(
     ("url", "named"),
     [
@@ -58,7 +58,7 @@ def test_invalid_redis_url_is_refused_at_once(connect: Callable[[str], object], 
     assert "hush" not in str(refused.value)
 
 
-@pytest.mark.parametrize("connect", [client.connect, client.connect_async])
+@pytest.mark.parametrize("connect", [redis_client.connect, redis_client.connect_async])
 def test_no_maintenance_of_redis_makes_a_read_wait(connect: Callable[[str], Any]) -> None:
     made = connect("redis://127.0.0.1:1/0?protocol=3&socket_timeout=0.5")
     assert made.connection_pool.connection_kwargs["protocol"] == 2  # which has no announcements
@@ -67,6 +67,6 @@ def test_no_maintenance_of_redis_makes_a_read_wait(connect: Callable[[str], Any]
 def test_what_a_url_says_for_other_readers_changes_no_entry(storage: MeshStorage, redis: RedisServer) -> None:
     cached = storage.cached(f"{redis.url}&decode_responses=true&encoding=utf-16&encoding_errors=none")
     assert cached.runtime_config.find("\u00e9") is None
-    with redis.client as client:
-        (name,) = client.keys()
-        assert client.get(name)[20:] == b"[]"
+    with redis.client as redis_client:
+        (name,) = redis_client.keys()
+        assert redis_client.get(name)[20:] == b"[]"

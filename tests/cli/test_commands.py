@@ -22,7 +22,7 @@ import mesh_storage
 from mesh_storage import MeshStorage, Message, schema
 from mesh_storage.cli import Exit, main
 from mesh_storage.settings import Settings
-from mesh_storage.sync.server import open_server
+from mesh_storage.sync.bootstrap import open_server
 from mesh_storage.testing import Databases
 from tests.support.helpers import Raw
 from tests.support.processes import ROOT, changes_are_over, eventually

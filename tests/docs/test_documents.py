@@ -13,7 +13,7 @@ import psycopg
 import pytest
 
 from mesh_storage import MeshStorage, models, schema
-from mesh_storage.models.mapping import table_of
+from mesh_storage.models.inspection import table_of
 from tests.docs.conftest import DOCS, ROOT, run
 
 DOCUMENTS = [ROOT / "README.md", *sorted(DOCS.glob("*.md"))]
@@ -160,7 +160,7 @@ def test_stale_documents_are_named_and_made_anew(tmp_path: Path) -> None:
         (docs / document).write_text(text.replace(current, stale))
     status, said = run("python", "tools/reference.py", "--check", "--docs", docs)
     assert status == 1
-    assert sorted(said.splitlines()) == [f"{docs / document} is out of date; run make sync" for document in STALE]
+    assert sorted(said.splitlines()) == [f"{docs / document} is out of date; run make generate" for document in STALE]
     assert run("python", "tools/reference.py", "--docs", docs) == (0, "")
     for document in STALE:
         assert (docs / document).read_text() == (DOCS / document).read_text()

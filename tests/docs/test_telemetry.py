@@ -18,7 +18,7 @@ from prometheus_client import CollectorRegistry
 from pydantic import SecretStr
 
 from mesh_storage import AlreadyExistsError, MeshStorage, SerializationError, Settings, Telemetry, UnavailableError
-from mesh_storage.telemetry.statistics import Gauge, Statistics
+from mesh_storage.telemetry.server_gauges import Gauge, Statistics
 from mesh_storage.testing import Databases, NodeFactory
 from tests.docs.conftest import DOCS
 from tests.support.processes import eventually

@@ -26,7 +26,7 @@ from pydantic import SecretStr
 
 from mesh_storage import MeshStorage, Settings
 from mesh_storage.aio import AsyncMeshStorage
-from mesh_storage.sync.server import open_server
+from mesh_storage.sync.bootstrap import open_server
 from mesh_storage.testing import databases
 from tests.embedded.processes import hold, places, postmaster, put_and_get, supervisor
 from tests.support.processes import ROOT, eventually

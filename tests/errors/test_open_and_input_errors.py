@@ -27,8 +27,8 @@ from mesh_storage import (
     UnitOfWork,
     testing,
 )
-from mesh_storage.aio.scope import AsyncScope
-from mesh_storage.sync.scope import Scope
+from mesh_storage.aio.unit_of_work_context import AsyncScope
+from mesh_storage.sync.unit_of_work_context import Scope
 from tests.support import both_apis, reusable_database
 from tests.support.both_apis import Open
 

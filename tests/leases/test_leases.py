@@ -15,7 +15,7 @@ import psycopg
 import pytest
 
 from mesh_storage import ClosedError, ConflictError, MeshStorage
-from mesh_storage.postgres import lease_term
+from mesh_storage.kv import lease_timer
 from tests.support import both_apis, reusable_database
 from tests.support.both_apis import Open
 from tests.support.helpers import HOUR, Raw, executed, logged
@@ -73,10 +73,10 @@ def test_it_is_renewed_for_as_long_as_the_block_runs(storage: MeshStorage) -> No
 def test_the_clock_goes_on_while_the_machine_is_suspended(
     storage: MeshStorage, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    assert lease_term.now() == pytest.approx(time.clock_gettime(time.CLOCK_BOOTTIME), abs=1)
+    assert lease_timer.now() == pytest.approx(time.clock_gettime(time.CLOCK_BOOTTIME), abs=1)
     with storage.lease("leader", b"a", ttl=HOUR) as lease:
-        awake = lease_term.now
-        monkeypatch.setattr(lease_term, "now", lambda: awake() + HOUR.total_seconds())
+        awake = lease_timer.now
+        monkeypatch.setattr(lease_timer, "now", lambda: awake() + HOUR.total_seconds())
         assert not lease.held
 
 

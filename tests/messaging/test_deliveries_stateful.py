@@ -16,7 +16,7 @@ from hypothesis.stateful import RuleBasedStateMachine, invariant, rule, run_stat
 from sqlalchemy import text
 
 from mesh_storage import ConflictError, Delivery, MeshStorage, Message, NotFoundError
-from mesh_storage.statements.deliveries import State
+from mesh_storage.messaging.types import State
 from tests.support import sync_api
 from tests.support.helpers import HOUR
 

@@ -12,8 +12,8 @@ import pytest
 from sqlalchemy import text
 
 from mesh_storage import AlreadyExistsError, ConflictError, MeshStorage, UnitOfWork
-from mesh_storage.postgres import low_water_marks
-from mesh_storage.postgres.low_water_marks import BEGINNING, LowWaterMarks
+from mesh_storage.postgres import scan_hints
+from mesh_storage.postgres.scan_hints import BEGINNING, LowWaterMarks
 from tests.support import reusable_database, sync_api
 from tests.support.helpers import Raw, claim, message, send, take
 from tests.support.keyed_repositories import entries_read
@@ -90,7 +90,7 @@ def test_a_claim_does_not_look_at_those_that_wait_behind_a_key(storage: MeshStor
 def test_behind_an_old_snapshot_a_look_begins_where_the_last_one_did(
     storage: MeshStorage, mesh_storage_url: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(low_water_marks, "_FROM_THE_BEGINNING_S", 60.0)
+    monkeypatch.setattr(scan_hints, "_FROM_THE_BEGINNING_S", 60.0)
     with storage.begin() as uow:
         uow.messages.send_many(map(message, range(600)))
         uow.messages.send_many(message(number) for number in range(600, 1200))
@@ -109,8 +109,8 @@ def test_behind_an_old_snapshot_a_look_begins_where_the_last_one_did(
 def test_what_was_committed_late_comes_first_if_a_claim_looks_again(
     storage: MeshStorage, mesh_storage_url: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(low_water_marks, "_FROM_THE_BEGINNING_S", 60.0)
-    monkeypatch.setattr(low_water_marks, "LONG_S", 60.0)
+    monkeypatch.setattr(scan_hints, "_FROM_THE_BEGINNING_S", 60.0)
+    monkeypatch.setattr(scan_hints, "LONG_S", 60.0)
     with MeshStorage.open(mesh_storage_url) as other, other.begin() as slow:
         slow.messages.send(message(0))
         storage.run(lambda uow: uow.messages.send_many([message(1), message(2)]))
@@ -121,9 +121,9 @@ def test_what_was_committed_late_comes_first_if_a_claim_looks_again(
 def test_behind_an_old_snapshot_an_empty_queue_is_not_read_again_and_again(
     storage: MeshStorage, mesh_storage_url: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(low_water_marks, "_FROM_THE_BEGINNING_S", 60.0)
-    monkeypatch.setattr(low_water_marks, "LONG_S", 0.0)  # so that each scan from the beginning is a long one
-    monkeypatch.setattr(low_water_marks, "_PAUSE", 100_000)
+    monkeypatch.setattr(scan_hints, "_FROM_THE_BEGINNING_S", 60.0)
+    monkeypatch.setattr(scan_hints, "LONG_S", 0.0)  # so that each scan from the beginning is a long one
+    monkeypatch.setattr(scan_hints, "_PAUSE", 100_000)
     with storage.begin() as uow:
         uow.messages.send_many(map(message, range(1000)))
     with psycopg.connect(mesh_storage_url) as holder:
@@ -151,8 +151,8 @@ def test_what_was_committed_late_with_an_early_time_is_not_missed(storage: MeshS
 def test_after_a_single_look_that_took_long_what_was_committed_late_comes_soon(
     storage: MeshStorage, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(low_water_marks, "LONG_S", 0.0)  # as if the server had stood still
-    monkeypatch.setattr(low_water_marks, "_PAUSE", 100_000)
+    monkeypatch.setattr(scan_hints, "LONG_S", 0.0)  # as if the server had stood still
+    monkeypatch.setattr(scan_hints, "_PAUSE", 100_000)
     with storage.unit_of_work() as uow, storage.unit_of_work() as late:
         late.messages.send(message("late"))
         assert uow.messages.claim("b") == []

@@ -9,9 +9,8 @@ import psycopg
 import pytest
 from sqlalchemy import text
 
-from mesh_storage import MeshStorage, MeshStorageError, Message
-from mesh_storage.postgres import low_water_marks
-from mesh_storage.statements import removal
+from mesh_storage import MeshStorage, MeshStorageError, Message, retention
+from mesh_storage.postgres import scan_hints
 from mesh_storage.testing import Databases
 from tests.support import sync_api
 from tests.support.helpers import undone
@@ -96,7 +95,7 @@ def test_what_was_not_committed_is_the_oldest_again(storage: MeshStorage, by: st
 
 
 def test_after_a_while_it_begins_with_the_oldest_again(storage: MeshStorage, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(low_water_marks, "_REMOVING_S", 0.0)
+    monkeypatch.setattr(scan_hints, "_REMOVING_S", 0.0)
     store(storage, *range(100, 110))
     with storage.begin() as uow:
         assert uow.messages.purge(200, limit=3) == 3
@@ -106,7 +105,7 @@ def test_after_a_while_it_begins_with_the_oldest_again(storage: MeshStorage, mon
 
 
 def test_maintain_removes_all_steps(storage: MeshStorage, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(removal, "STEP", 7)
+    monkeypatch.setattr(retention, "STEP", 7)
     store(storage, *[5] * 50, *range(10, 40))
     storage.run(lambda uow: uow.messages.send(message(5000, 3)))
     assert storage.maintain(messages_older_than=timedelta(0)).messages == 80

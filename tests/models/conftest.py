@@ -13,7 +13,7 @@ from sqlalchemy.orm import Mapped, backref, mapped_column, relationship
 
 from mesh_storage import Mesh, MeshStorage, Message, Node, Route, UnitOfWork
 from mesh_storage.models.base import Base
-from mesh_storage.models.mapping import table_of
+from mesh_storage.models.inspection import table_of
 from tests.support.both_apis import opener
 
 

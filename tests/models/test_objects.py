@@ -22,7 +22,7 @@ from sqlalchemy.orm import undefer, validates
 from sqlalchemy.orm.exc import DetachedInstanceError
 
 from mesh_storage import LogEntry, Mesh, MeshStorage, Node, UnitOfWork
-from mesh_storage.models.mapping import attribute_names, deferred_names, table_of
+from mesh_storage.models.inspection import attribute_names, deferred_names, table_of
 from tests.models.conftest import Alert, Gateway, node, store_one_of_each
 
 WITH_A_STATE = {Gateway: "a subclass has all of SQLAlchemy at once", Mesh: "its join key is loaded on request"}

@@ -24,7 +24,7 @@ from mesh_storage import (
     UnitOfWork,
 )
 from mesh_storage.models.base import Base
-from mesh_storage.models.mapping import attribute_names
+from mesh_storage.models.inspection import attribute_names
 from tests.models.conftest import Alert, message, node, store_one_of_each
 
 

@@ -6,7 +6,7 @@ import pytest
 
 from mesh_storage import Route
 from mesh_storage.models.base import new_id, new_ids
-from mesh_storage.statements.mapped.batches import SMALLEST
+from mesh_storage.orm.bulk_add import SMALLEST
 from tests.support import sync_api
 from tests.support.helpers import node, refused, undone
 

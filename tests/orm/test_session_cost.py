@@ -9,7 +9,7 @@ import sqlalchemy as sa
 from sqlalchemy.orm import with_loader_criteria
 
 from mesh_storage import LogEntry, StateEntry
-from mesh_storage.postgres import held
+from mesh_storage.orm import session_tracker
 from tests.orm.models import Person, Run, Team
 
 ROWS = 40
@@ -34,8 +34,10 @@ def fetched_rows():
 @pytest.fixture
 def comparisons(monkeypatch):
     """Return a list that receives each JSON value that the session compares with its stored form."""
-    compared, differs = [], held.differs
-    monkeypatch.setattr(held, "differs", lambda value, stored: compared.append(value) or differs(value, stored))
+    compared, differs = [], session_tracker.differs
+    monkeypatch.setattr(
+        session_tracker, "differs", lambda value, stored: compared.append(value) or differs(value, stored)
+    )
     return compared
 
 

@@ -20,8 +20,8 @@ from sqlalchemy.dialects import postgresql as pg
 from sqlalchemy.ext.mutable import MutableDict
 
 from mesh_storage.models import Base
-from mesh_storage.statements.mapped import fast_types
-from mesh_storage.statements.mapped.values import stored_type
+from mesh_storage.orm import allowlist_types
+from mesh_storage.orm.column_codecs import stored_type
 from tests.orm.test_columns import KINDS
 from tests.support.both_apis import opener
 
@@ -347,4 +347,4 @@ def test_each_type_behaves_as_in_a_session(storage, type_name):
 
 def test_every_type_of_the_allowlist_has_a_strategy():
     kinds = [kind for each in (TYPES | KINDS).values() for kind in (each[0], stored_type(each[0]))]
-    assert [allowed for allowed in fast_types._TYPES if not any(isinstance(each, allowed) for each in kinds)] == []
+    assert [allowed for allowed in allowlist_types._TYPES if not any(isinstance(each, allowed) for each in kinds)] == []

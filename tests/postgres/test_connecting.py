@@ -18,11 +18,11 @@ from pydantic import SecretStr
 
 from mesh_storage import MeshStorage, Settings, StorageTimeoutError, UnavailableError
 from mesh_storage.aio import AsyncMeshStorage
-from mesh_storage.postgres.arguments import connect_arguments
-from mesh_storage.postgres.outage import Outage
-from mesh_storage.schema import migrator
+from mesh_storage.postgres.connect.conninfo import connect_arguments
+from mesh_storage.postgres.transaction.outage import Outage
+from mesh_storage.schema.migrations import runner
+from mesh_storage.sync.bootstrap import open_server
 from mesh_storage.sync.postgres.engine import create_engine
-from mesh_storage.sync.server import open_server
 from tests.support.both_apis import Open
 from tests.support.postgres_servers import unused_port
 from tests.support.processes import eventually, sockets
@@ -220,7 +220,7 @@ def test_a_name_that_is_looked_up_slowly_is_in_the_limit(monkeypatch: pytest.Mon
 
 def test_the_limit_of_connecting_ends_with_it(mesh_storage_url: str) -> None:
     arguments = connect_arguments(Settings(url=SecretStr(mesh_storage_url), connect_timeout=2))
-    for engine in (create_engine(arguments), migrator.create_engine(arguments)):
+    for engine in (create_engine(arguments), runner.create_engine(arguments)):
         for _ in range(2):
             with engine.connect() as connection:
                 assert connection.connection.driver_connection.deadline is None

@@ -14,10 +14,10 @@ import psycopg
 import pytest
 from psycopg import waiting
 
-from mesh_storage.aio.postgres.timed import AsyncTimedConnection
-from mesh_storage.sync.postgres import timed
+from mesh_storage.aio.postgres.deadline_connection import AsyncTimedConnection
+from mesh_storage.sync.postgres import deadline_connection
 from mesh_storage.sync.postgres.connection import ServerConnection
-from mesh_storage.sync.postgres.timed import TimedConnection
+from mesh_storage.sync.postgres.deadline_connection import TimedConnection
 
 
 @pytest.fixture
@@ -89,10 +89,10 @@ def test_an_answer_is_the_last_result_however_long_a_thread_waits_by_itself(
     connection: TimedConnection, monkeypatch: pytest.MonkeyPatch, by_itself_ms: int, sql: bytes, sqlstate: bytes | None
 ) -> None:
     connection.execute("CREATE TABLE twice (number int UNIQUE INITIALLY DEFERRED)")
-    monkeypatch.setattr(timed, "MAY_BLOCK_MS", by_itself_ms)
+    monkeypatch.setattr(deadline_connection, "MAY_BLOCK_MS", by_itself_ms)
     connection.pgconn.send_query_params(sql, None)
     assert connection.answer().error_field(psycopg.pq.DiagnosticField.SQLSTATE) == sqlstate
-    assert connection.pgconn.transaction_status in (timed.IDLE, timed.LOST)
+    assert connection.pgconn.transaction_status in (deadline_connection.IDLE, deadline_connection.LOST)
 
 
 def test_an_interrupt_cancels_the_statement_that_a_thread_waits_for_by_itself(connection: TimedConnection) -> None:
@@ -109,7 +109,7 @@ def test_an_interrupt_cancels_the_statement_that_a_thread_waits_for_by_itself(co
     with pytest.raises(KeyboardInterrupt):
         connection.answer()
     assert connection.cancelled
-    assert connection.pgconn.transaction_status == timed.IDLE
+    assert connection.pgconn.transaction_status == deadline_connection.IDLE
 
 
 def test_our_connections_take_no_name_of_psycopg_by_accident(mesh_storage_url: str) -> None:

@@ -23,14 +23,14 @@ from mesh_storage import (
     UnavailableError,
     schema,
 )
-from mesh_storage.postgres import presets
+from mesh_storage.postgres.connect import session_settings
 from mesh_storage.testing import Databases
 from tests.postgres.conftest import Admin, setting
 from tests.repositories import test_streams_and_batches
 from tests.support.both_apis import Open, opener
 from tests.support.pgbouncer import pgbouncer
 
-# Said by us in each session or transaction (mesh_storage/postgres/presets.py).
+# Said by us in each session or transaction (mesh_storage/postgres/connect/session_settings.py).
 SAID = {
     "DateStyle": "German, YMD",
     "IntervalStyle": "sql_standard",
@@ -196,7 +196,7 @@ def test_a_migration_makes_tables_that_can_be_updated_whatever_is_preset(mesh_st
 
 def test_what_a_program_says_in_its_url_counts(opens: Open, mesh_storage_url: str) -> None:
     given = {"extra_float_digits": "3", "client_min_messages": "debug1", "synchronous_commit": "local"}
-    options = presets.as_options(given | {"default_transaction_isolation": "repeatable read"})
+    options = session_settings.as_options(given | {"default_transaction_isolation": "repeatable read"})
     with opens(f"{mesh_storage_url}&options={quote(options)}") as storage:
         with storage.begin() as uow:
             assert {name: setting(uow, name) for name in given} == given

@@ -16,7 +16,7 @@ import uvloop
 from psycopg.waiting import READY_W, WAIT_R, WAIT_RW, Ready, Wait
 
 from mesh_storage.aio import AsyncMeshStorage
-from mesh_storage.aio.postgres.readiness import AsyncReadiness
+from mesh_storage.aio.postgres.socket_wait import AsyncReadiness
 from tests.postgres.conftest import Admin, sessions
 
 LOOPS = pytest.mark.parametrize("loop", [None, uvloop.new_event_loop], ids=["asyncio", "uvloop"])

@@ -17,7 +17,7 @@ from sqlalchemy import insert, text
 
 from mesh_storage import ConfigurationError, InvalidInputError, MeshStorage, Settings, StateEntry, StorageTimeoutError
 from mesh_storage.health import Health
-from mesh_storage.postgres import clock
+from mesh_storage.util import clock
 from tests.replicas.conftest import Open, pause, port_of, ports, put, read, read_from, reasons, resume
 from tests.support.helpers import executed
 from tests.support.postgres_servers import PASSWORD, Replication, execute

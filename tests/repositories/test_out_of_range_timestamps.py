@@ -10,7 +10,7 @@ from sqlalchemy import DateTime, inspect, select, text
 
 from mesh_storage import LogEntry, MeshStorage, NodeState, StateEntry, UnitOfWork
 from mesh_storage.models.base import Base
-from mesh_storage.models.mapping import attribute_names, table_of
+from mesh_storage.models.inspection import attribute_names, table_of
 from tests.support import both_apis, reusable_database
 from tests.support.helpers import Raw
 from tests.support.keyed_repositories import FACTORIES

@@ -16,11 +16,11 @@ import pytest
 from sqlalchemy import Engine, event, text
 
 from mesh_storage import Delivery, MeshStorage, Message, UnitOfWork
-from mesh_storage.postgres import clock
+from mesh_storage.messaging.sql.claim import MESSAGES
+from mesh_storage.messaging.types import State
 from mesh_storage.postgres.prepared import Prepared
-from mesh_storage.statements.claiming import MESSAGES
-from mesh_storage.statements.deliveries import State
 from mesh_storage.testing import Databases
+from mesh_storage.util import clock
 from tests.support import reusable_database
 from tests.support.processes import eventually
 from tests.support.repository_calls import DAY, METHODS, Work, compact, fill, id_of, message, version

@@ -21,8 +21,8 @@ import pytest
 from sqlalchemy import text
 
 from mesh_storage import MeshStorage, UnitOfWork
-from mesh_storage.aio.postgres.timed import AsyncTimedConnection
-from mesh_storage.sync.postgres.timed import TimedConnection
+from mesh_storage.aio.postgres.deadline_connection import AsyncTimedConnection
+from mesh_storage.sync.postgres.deadline_connection import TimedConnection
 from mesh_storage.testing import Databases
 from tests.support import reusable_database, sync_api
 from tests.support.both_apis import Open, opener

@@ -10,7 +10,7 @@ import psycopg
 import pytest
 
 from mesh_storage import MeshStorage, backup, schema
-from mesh_storage.schema import tables
+from mesh_storage.schema import table_lookup
 from mesh_storage.testing import Databases
 from tests.docs.conftest import DOCS, run
 from tests.rolling.conftest import COMMIT, HEAD, PROGRAMS, Release, taken
@@ -64,7 +64,7 @@ def test_it_migrates_again_what_was_brought_back_to_it(mesh_storage_url: str, re
         direction = "downgrade" if revision == "0012" else "upgrade"
         assert release.run(mesh_storage_url, "-m", "alembic", direction, revision)[0] == 0
         with psycopg.connect(mesh_storage_url) as connection:
-            assert tables.locate(connection).revision == revision
+            assert table_lookup.locate(connection).revision == revision
     schema.upgrade(mesh_storage_url)
     assert rows(mesh_storage_url, "SELECT version_num FROM mesh_revision") == [(schema.head(),)]
 

@@ -6,7 +6,8 @@ from typing import Any
 
 from psycopg.types.json import Jsonb
 
-from mesh_storage.schema import changes, tables
+from mesh_storage.schema import table_lookup
+from mesh_storage.schema.triggers import library_tables as library_triggers
 from tests.support import schema_helpers
 from tests.support.schema_helpers import Connection
 
@@ -174,7 +175,7 @@ _VALUES: dict[str, Any] = {
     "e\u0301": "x" * 99_999,
 }
 
-TABLES = tuple(name for name, since in tables.SINCE.items() if since == "0001")
+TABLES = tuple(name for name, since in table_lookup.SINCE.items() if since == "0001")
 _LATER = "'mesh_public_key', 'mesh_join_key_hash', 'version', 'expires_at', 'queued', 'lost_at', 'set_aside_at', 'data'"
 OTHER_TABLES = ("regions", "billing", "inventory")
 
@@ -253,7 +254,7 @@ def names(url: str, kind: str) -> set[str]:
 
 def others(url: str) -> list[tuple[Any, ...]]:
     """Return all that is not ours: tables, keys from and to them, views, triggers, functions, types, extensions."""
-    ours = ", ".join(f"'{name}'" for name in (*changes.TRIGGERS, *changes.OF_NODE_STATES))
+    ours = ", ".join(f"'{name}'" for name in (*library_triggers.TRIGGERS, *library_triggers.OF_NODE_STATES))
     beside = schema_helpers.rows(
         url,
         f"""

@@ -20,7 +20,7 @@ from sqlalchemy import Column, ForeignKey, MetaData, Table, Text
 
 from mesh_storage import ConfigurationError, ConflictError, MeshStorage, Node, SchemaMismatchError, backup, schema
 from mesh_storage.models import Base
-from mesh_storage.schema import tables
+from mesh_storage.schema import table_lookup
 from mesh_storage.testing import Databases, NodeFactory
 from tests.schema import legacy
 from tests.support.processes import ROOT
@@ -126,7 +126,7 @@ def service(mesh_storage_databases: Databases, tmp_path_factory: pytest.TempPath
         run(made, url, "alembic revision --autogenerate --rev-id 0002 -m alerts")
     for written in (made / "migrations" / "versions").glob("*.py"):
         text = written.read_text()
-        assert [name for name in tables.TABLES if f"'{name}'" in text] == [], text
+        assert [name for name in table_lookup.TABLES if f"'{name}'" in text] == [], text
     return made
 
 
@@ -236,9 +236,9 @@ def to_former(url: str, *theirs: str) -> None:
     downgrade(url, min(*rows(url, OURS)[0], "0009"))
     execute(  # at revision 0001, a downgrade leaves the name as it is
         url,
-        f"DROP TABLE IF EXISTS {tables.REVISION_TABLE}",
-        f"ALTER INDEX IF EXISTS {tables.VERSION_TABLE}_pkc RENAME TO alembic_version_pkc",
-        f"ALTER TABLE IF EXISTS {tables.VERSION_TABLE} RENAME TO alembic_version",
+        f"DROP TABLE IF EXISTS {table_lookup.REVISION_TABLE}",
+        f"ALTER INDEX IF EXISTS {table_lookup.VERSION_TABLE}_pkc RENAME TO alembic_version_pkc",
+        f"ALTER TABLE IF EXISTS {table_lookup.VERSION_TABLE} RENAME TO alembic_version",
     )
     execute(url, *(f"INSERT INTO alembic_version VALUES ('{revision}')" for revision in theirs))
 
@@ -256,7 +256,7 @@ def test_a_version_table_of_the_former_name_is_taken_over(url: str, revision: st
     schema.upgrade(url, revision)
     to_former(url, *theirs)
     with psycopg.connect(url) as connection:
-        assert tables.locate(connection).revision == revision
+        assert table_lookup.locate(connection).revision == revision
     assert run_alembic(url, "current").split()[:1] == ([] if theirs else [revision])
     schema.upgrade(url)
     assert rows(url, OURS) == [(schema.head(),)]
@@ -274,7 +274,9 @@ def test_who_could_read_the_revision_still_can(url: str, theirs: tuple[str, ...]
         schema.upgrade(url)
         with psycopg.connect(url) as connection:
             may = "SELECT has_table_privilege(%s, name, 'SELECT') FROM unnest(%s::text[]) AS name"
-            found = connection.execute(may, [reader, [tables.VERSION_TABLE, tables.REVISION_TABLE]]).fetchall()
+            found = connection.execute(
+                may, [reader, [table_lookup.VERSION_TABLE, table_lookup.REVISION_TABLE]]
+            ).fetchall()
         assert found == [(True,), (True,)]
 
 
@@ -362,6 +364,6 @@ def test_backups_leave_the_revision_of_a_service_alone(
     with pytest.raises(ConflictError, match="mesh-storage upgrade"):
         backup.restore(ours, tmp_path / "before", overwrite=True)
     schema.upgrade(url)
-    assert {*backup.backup(ours, tmp_path / "after").rows} == {*tables.SINCE, tables.VERSION_TABLE}
+    assert {*backup.backup(ours, tmp_path / "after").rows} == {*table_lookup.SINCE, table_lookup.VERSION_TABLE}
     backup.restore(ours, tmp_path / "after", overwrite=True)
     assert rows(url, THEIRS) == [("x",)]

@@ -14,7 +14,7 @@ from alembic.config import Config
 
 from mesh_storage import MeshStorage, SchemaMismatchError, schema
 from mesh_storage.models import Base
-from mesh_storage.schema import tables
+from mesh_storage.schema import table_lookup
 from tests.schema import legacy
 from tests.support.schema_helpers import execute, rows
 
@@ -88,7 +88,12 @@ def test_our_models_may_be_imported_before_alembic(mesh_storage_url: str, tmp_pa
     assert "No new upgrade operations" in compared(mesh_storage_url, tmp_path, "our Base", first)
 
 
-UNKNOWN = (*tables.LOG_TABLES, tables.REVISION_TABLE, tables.VERSION_TABLE, "mesh_consensus_log_stale")
+UNKNOWN = (
+    *table_lookup.LOG_TABLES,
+    table_lookup.REVISION_TABLE,
+    table_lookup.VERSION_TABLE,
+    "mesh_consensus_log_stale",
+)
 """Our tables that have no model."""
 STORED = "SELECT relname, reloptions FROM pg_class WHERE relkind = 'r' AND relname LIKE 'mesh%' ORDER BY 1"
 
@@ -113,7 +118,9 @@ def test_an_upgrade_knows_tables_again_that_have_no_revision(url: str, mesh_stor
         uow.state.put("kept", b"")
 
 
-@pytest.mark.parametrize("dropped", [tables.LOG, tables.EPOCH, f"{tables.LOG}, {tables.REVISION_TABLE}"])
+@pytest.mark.parametrize(
+    "dropped", [table_lookup.LOG, table_lookup.EPOCH, f"{table_lookup.LOG}, {table_lookup.REVISION_TABLE}"]
+)
 def test_a_log_of_changes_that_was_dropped_comes_back_as_the_error_says(
     url: str, mesh_storage_url: str, dropped: str
 ) -> None:

@@ -19,15 +19,21 @@ import psycopg
 import pytest
 from sqlalchemy import text
 
-from mesh_storage import Delivery, MeshStorage, MeshStorageError, Message, UnitOfWork, schema
+from mesh_storage import Delivery, MeshStorage, MeshStorageError, Message, UnitOfWork, retention, schema
 from mesh_storage.errors import InvalidInputError
+from mesh_storage.messaging.sql import claim as claim_sql
+from mesh_storage.messaging.sql import delete as delete_sql
+from mesh_storage.messaging.sql import discard as discard_sql
+from mesh_storage.messaging.sql import enqueue as enqueue_sql
+from mesh_storage.messaging.sql import settle as settle_sql
 from mesh_storage.models.base import Base
+from mesh_storage.nodes import heartbeat_sql
 from mesh_storage.postgres.statement import Statement
-from mesh_storage.schema import changes, distribution
+from mesh_storage.schema import distribution
 from mesh_storage.schema.distribution import COLUMNS, LOCAL
-from mesh_storage.statements import claiming, deleting, discarding, node_states, queueing, removal, settling
-from mesh_storage.statements.pages import Page
+from mesh_storage.schema.triggers import library_tables as library_triggers
 from mesh_storage.sync.postgres.transaction import Transaction
+from mesh_storage.tables.pagination import Page
 from tests.support.repository_calls import METHODS, REPOSITORIES, fill, message
 from tests.support.schema_helpers import execute, rows
 
@@ -46,11 +52,11 @@ ORDER = ("none", "one", "those of its rows", "all", "refused")
 REFUSED = ("messages.send to others", "messages.delete of a key of many receivers")
 """The second sends what it deletes."""
 ONE_SERVER = (
-    *(queueing.ENQUEUE[False], deleting.PURGE[False], removal.MESSAGES[False], node_states.MARK_LOST[False]),
-    *(claiming.CLAIM_OF_SEVERAL, settling.ACK_ANY[True], settling.EXTEND_UNLOCKED[True]),
-    *(claiming.CLAIM_DELIVERABLE[True], claiming.BURY_EXHAUSTED[True], discarding.RELEASE[True]),
-    *(discarding.DISCARD_EXPIRED[True], discarding.DISCARD_ORPHANED[True]),
-    *(deleting.DELETE[False], deleting.DELETE_UNDELIVERED[False]),
+    *(enqueue_sql.ENQUEUE[False], delete_sql.PURGE[False], retention.MESSAGES[False], heartbeat_sql.MARK_LOST[False]),
+    *(claim_sql.CLAIM_OF_SEVERAL, settle_sql.ACK_ANY[True], settle_sql.EXTEND_UNLOCKED[True]),
+    *(claim_sql.CLAIM_DELIVERABLE[True], claim_sql.BURY_EXHAUSTED[True], discard_sql.RELEASE[True]),
+    *(discard_sql.DISCARD_EXPIRED[True], discard_sql.DISCARD_ORPHANED[True]),
+    *(delete_sql.DELETE[False], delete_sql.DELETE_UNDELIVERED[False]),
 )
 DELIVERIES = """'"public"."mesh_deliveries"'"""
 
@@ -123,7 +129,7 @@ def test_what_an_update_sets_is_immutable_or_one_moment() -> None:
 
 def test_a_new_epoch_comes_from_a_subquery() -> None:
     """What stays on the coordinator is known to Citus too, with the same rule."""
-    for sql in changes.INVALIDATE_CURSORS:
+    for sql in library_triggers.INVALIDATE_CURSORS:
         assert not re.search(r"SET .*(?<!\(SELECT )gen_random_uuid\(", sql), sql
 
 

@@ -22,8 +22,8 @@ from psycopg.conninfo import make_conninfo
 from sqlalchemy import event
 
 from mesh_storage import MeshStorageError, StorageTimeoutError, UnavailableError, schema
-from mesh_storage.postgres.server import Server
-from mesh_storage.schema import migration, migrator
+from mesh_storage.postgres.connect.target import Server
+from mesh_storage.schema.migrations import ops, runner
 from mesh_storage.testing import Databases
 from tests.backup.helpers import SYSTEM_15, system_server
 from tests.schema import legacy
@@ -75,9 +75,9 @@ def test_of_five_at_once_one_does_the_work(legacy_url: str) -> None:
 
 
 def test_who_waits_for_its_turn_gives_up_in_time(legacy_url: str, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(migrator, "TURN_TIMEOUT_S", 0.5)
+    monkeypatch.setattr(runner, "TURN_TIMEOUT_S", 0.5)
     with (
-        migrator.migration_lock(server(legacy_url).connect),
+        runner.migration_lock(server(legacy_url).connect),
         pytest.raises(StorageTimeoutError, match="another process has been migrating"),
     ):
         schema.upgrade(legacy_url)
@@ -86,7 +86,7 @@ def test_who_waits_for_its_turn_gives_up_in_time(legacy_url: str, monkeypatch: p
 def test_who_gets_no_lock_gives_up_in_time(legacy_url: str, monkeypatch: pytest.MonkeyPatch) -> None:
     schema.upgrade(legacy_url, "0001")
     before = legacy.structure(legacy_url)
-    monkeypatch.setattr(migrator, "LOCK_PATIENCE_S", 1.0)
+    monkeypatch.setattr(runner, "LOCK_PATIENCE_S", 1.0)
     named = r"transactions that use mesh_messages .*: server process \d+ \('holder'\)"
     with psycopg.connect(legacy_url, application_name="holder") as holder:
         holder.execute("SELECT FROM mesh_messages LIMIT 1")
@@ -106,7 +106,7 @@ def test_an_upgrade_puts_back_what_an_interrupted_downgrade_has_taken(
     schema.upgrade(url)
     before = legacy.structure(url)
     schema.downgrade(revision, url)
-    monkeypatch.setattr(migrator, "LOCK_PATIENCE_S", 0.5)
+    monkeypatch.setattr(runner, "LOCK_PATIENCE_S", 0.5)
     with psycopg.connect(url) as holder:
         holder.execute(f"SELECT FROM {table}".encode())
         with pytest.raises(StorageTimeoutError, match=table):
@@ -117,7 +117,7 @@ def test_an_upgrade_puts_back_what_an_interrupted_downgrade_has_taken(
 
 
 def test_a_turn_that_was_lost_is_noticed_before_the_next_revision_counts(url: str) -> None:
-    with migrator.migration_lock(server(url).connect) as check:
+    with runner.migration_lock(server(url).connect) as check:
         check()
         execute(url, f"SELECT pg_terminate_backend(pid) {TURNS}")
         with pytest.raises(psycopg.OperationalError):
@@ -199,8 +199,8 @@ def test_no_index_is_built_beside_an_old_transaction_and_a_young_one_is_waited_f
     with new_role(legacy_url, *rights) as role:
         url = legacy_url if superuser else acting_as(legacy_url, role)
         with psycopg.connect(legacy_url, application_name="nightly report") as holder, monkeypatch.context() as patient:
-            patient.setattr(migration, "OLD_TRANSACTION_S", 1)
-            patient.setattr(migrator, "LOCK_PATIENCE_S", 0.5)
+            patient.setattr(ops, "OLD_TRANSACTION_S", 1)
+            patient.setattr(runner, "LOCK_PATIENCE_S", 0.5)
             holder.isolation_level = psycopg.IsolationLevel.REPEATABLE_READ
             holder.execute("SELECT FROM regions")
             time.sleep(1.1)
@@ -244,17 +244,17 @@ def test_a_slow_answer_to_who_is_in_the_way_ends_no_upgrade(
 ) -> None:
     """The limit on how long others are held up is for the lock alone."""
     downgrade(mesh_storage_url, "0015")
-    holders = migration._holders
+    holders = ops._holders
     with psycopg.connect(mesh_storage_url) as other:
         other.execute("SELECT FROM mesh_state")
 
         def slowly(table: str) -> str:
-            op.get_bind().exec_driver_sql(f"SELECT pg_sleep({1.5 * migrator.HOLD_UP_MS / 1000})")
+            op.get_bind().exec_driver_sql(f"SELECT pg_sleep({1.5 * runner.HOLD_UP_MS / 1000})")
             found = holders(table)
             other.rollback()
             return found
 
-        monkeypatch.setattr(migration, "_holders", slowly)
+        monkeypatch.setattr(ops, "_holders", slowly)
         schema.upgrade(mesh_storage_url)
 
 
@@ -275,7 +275,7 @@ def test_a_backend_that_was_terminated_is_said_to_be(legacy_url: str, where: str
 
 UPGRADE = """
 import runpy, sys
-import mesh_storage.schema.migration
+import mesh_storage.schema.migrations.ops
 print("ready", flush=True)
 sys.stdin.readline()
 runpy.run_module("mesh_storage", run_name="__main__", alter_sys=True)

@@ -21,8 +21,9 @@ from mesh_storage.errors import (
     SchemaMismatchError,
     StorageTimeoutError,
 )
-from mesh_storage.schema import distribution, migrator
+from mesh_storage.schema import distribution
 from mesh_storage.schema.distribution import COLUMNS, LOCAL
+from mesh_storage.schema.migrations import runner
 from tests.schema.fake_citus import Citus, Session
 from tests.support.repository_calls import message
 from tests.support.schema_helpers import acting_as, execute, new_role, rows
@@ -35,8 +36,8 @@ DELIVERIES = """'"public"."mesh_deliveries"'"""
 
 @pytest.fixture
 def citus(monkeypatch: pytest.MonkeyPatch) -> Citus:
-    made, connect = Citus(), migrator.connect
-    monkeypatch.setattr(migrator, "connect", lambda arguments: Session(made, connect(arguments)))
+    made, connect = Citus(), runner.connect
+    monkeypatch.setattr(runner, "connect", lambda arguments: Session(made, connect(arguments)))
     return made
 
 
@@ -317,12 +318,12 @@ def test_a_lock_that_is_not_free_is_tried_again(
     monkeypatch.setattr(distribution, "HOLD_UP_S", 0.01)
     with psycopg.connect(mesh_storage_url) as holder:
         holder.execute("LOCK TABLE mesh_deliveries IN ACCESS SHARE MODE")
-        monkeypatch.setattr(migrator, "LOCK_PATIENCE_S", 0.0)
+        monkeypatch.setattr(runner, "LOCK_PATIENCE_S", 0.0)
         with pytest.raises(StorageTimeoutError, match=r"ALTER TABLE .*mesh_deliveries.*which does what is left"):
             schema.distribute(mesh_storage_url)
-        monkeypatch.setattr(migrator, "LOCK_PATIENCE_S", 300.0)
+        monkeypatch.setattr(runner, "LOCK_PATIENCE_S", 300.0)
         with monkeypatch.context() as meanwhile, caplog.at_level(logging.INFO, "mesh_storage"):
-            meanwhile.setattr(migrator.time, "sleep", lambda _: holder.rollback())
+            meanwhile.setattr(runner.time, "sleep", lambda _: holder.rollback())
             schema.distribute(mesh_storage_url)
     assert [each for each in caplog.records if getattr(each, "event", None) == "retry"]
     assert {*COLUMNS} <= {*citus.methods}

@@ -16,7 +16,8 @@ from psycopg import sql
 from psycopg.conninfo import make_conninfo
 
 from mesh_storage import CompactedError, ConfigurationError, MeshStorage, Message, schema
-from mesh_storage.schema import changes, tables
+from mesh_storage.schema import table_lookup
+from mesh_storage.schema.triggers import library_tables as library_triggers
 from tests.support.postgres_servers import PostgresServer, new_server, unused_port
 from tests.support.processes import eventually
 from tests.support.roles import Service
@@ -95,7 +96,7 @@ def test_a_server_that_follows_by_logical_replication_takes_over(
         else:
             schema.upgrade(new.url)
             schema.repair(old.url)  # its numbers are above those with which the other one began
-            follow(new, old, f"TABLE {', '.join(tables.SINCE)}")
+            follow(new, old, f"TABLE {', '.join(table_lookup.SINCE)}")
         with MeshStorage.open(new.url) as after:
             assert after.health().ok
             cursor = cursor_of(after)
@@ -136,7 +137,7 @@ def test_no_number_is_given_twice_where_a_sequence_begins_anew(mesh_storage_url:
     assert len({*chain(*given)}) == 4 * 40
 
 
-@pytest.mark.parametrize("at", [1, changes.BEGUN + 1], ids=["new", "behind"])
+@pytest.mark.parametrize("at", [1, library_triggers.BEGUN + 1], ids=["new", "behind"])
 def test_keyed_messages_go_on_where_their_sequence_stands_behind_them(mesh_storage_url: str, at: int) -> None:
     """As on a new server, or on the earlier one if that takes over again."""
     with MeshStorage.open(mesh_storage_url) as storage:

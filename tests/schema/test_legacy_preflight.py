@@ -12,7 +12,7 @@ from alembic.script import ScriptDirectory
 
 from mesh_storage import schema
 from mesh_storage.errors import ConflictError
-from mesh_storage.schema import adoption
+from mesh_storage.schema.migrations import legacy_preflight
 from tests.schema import legacy
 from tests.support.schema_helpers import acting_as, downgrade, execute, new_role, rows, run_alembic
 
@@ -97,7 +97,7 @@ def test_of_many_rows_some_are_listed_and_corrected_they_are_taken_over(legacy_u
     many = "SELECT 'bad-' || n, '', 'b', '', 1 FROM generate_series(1, 1000) AS n"
     execute(legacy_url, f"INSERT INTO mesh_messages {many}")
     said = run_alembic(legacy_url, "upgrade", "head", fails=True)
-    assert said.count("- table mesh_messages, row id='bad-") == adoption.LISTED
+    assert said.count("- table mesh_messages, row id='bad-") == legacy_preflight.LISTED
     assert "990 more rows, 1000 in total: breaks mesh_messages_from_node_check" in said
     execute(legacy_url, "UPDATE mesh_messages SET from_node = 'unknown' WHERE from_node = ''")
     schema.upgrade(legacy_url)
@@ -268,14 +268,14 @@ def test_an_index_that_is_not_ours_is_reported_at_a_later_revision_as_well(legac
 
 
 def test_a_row_that_comes_meanwhile_is_reported(legacy_url: str, monkeypatch: pytest.MonkeyPatch) -> None:
-    check = adoption.check
+    check = legacy_preflight.check
 
     def then_a_row_comes(*arguments: Any, **options: Any) -> None:
         check(*arguments, **options)
         execute(legacy_url, "INSERT INTO mesh_state VALUES ('', 'late')")
 
     with monkeypatch.context() as meanwhile:
-        meanwhile.setattr(adoption, "check", then_a_row_comes)
+        meanwhile.setattr(legacy_preflight, "check", then_a_row_comes)
         with pytest.raises(ConflictError, match="table mesh_state, row key='': breaks mesh_state_key_check"):
             schema.upgrade(legacy_url)
     assert rows(legacy_url, "SELECT version_num FROM mesh_revision") == [("0004",)]

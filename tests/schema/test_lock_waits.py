@@ -14,7 +14,7 @@ import pytest
 from alembic import command
 
 from mesh_storage import StorageTimeoutError
-from mesh_storage.schema import lock_waits, migrator
+from mesh_storage.schema.migrations import app_lock_timeouts, runner
 from tests.schema.alembic_environment import Environment, engine_of
 from tests.support.processes import ROOT, eventually
 from tests.support.schema_helpers import execute, rows
@@ -83,7 +83,7 @@ def test_waiting_statement_lets_readers_pass_and_is_retried(
 def test_statement_in_autocommit_block_times_out(
     mesh_storage_url: str, environment: Environment, monkeypatch: pytest.MonkeyPatch, statement: str, message: str
 ) -> None:
-    monkeypatch.setattr(migrator, "LOCK_PATIENCE_S", 0.1)
+    monkeypatch.setattr(runner, "LOCK_PATIENCE_S", 0.1)
     environment.revise(in_autocommit_block(statement))
     with psycopg.connect(mesh_storage_url) as writer:
         writer.execute("INSERT INTO sites VALUES (1)")
@@ -113,7 +113,7 @@ def test_statement_in_autocommit_block_times_out(
     ],
 )
 def test_statements_that_get_a_single_attempt(statement: str, timeout_ms: int | None) -> None:
-    assert lock_waits.single_attempt_timeout_ms(statement) == timeout_ms
+    assert app_lock_timeouts.single_attempt_timeout_ms(statement) == timeout_ms
 
 
 @contextmanager
@@ -163,6 +163,6 @@ def test_callers_lock_timeout_limits_the_wait_for_another_migrator(
     mesh_storage_url: str, environment: Environment
 ) -> None:
     with psycopg.connect(mesh_storage_url, autocommit=True) as other:
-        other.execute("SELECT pg_advisory_lock(%s)", [migrator.ADVISORY_LOCK])
+        other.execute("SELECT pg_advisory_lock(%s)", [runner.ADVISORY_LOCK])
         with pytest.raises(StorageTimeoutError, match="another process has been migrating"):
             upgrade(environment, f"{mesh_storage_url}&options=-clock_timeout%3D100", "transaction")

@@ -16,7 +16,7 @@ import pytest
 from alembic.script import ScriptDirectory
 
 from mesh_storage import ConfigurationError, backup, schema
-from mesh_storage.schema import changes
+from mesh_storage.schema.triggers import library_tables as library_triggers
 from mesh_storage.testing import Databases
 from tests.schema import legacy
 from tests.support.schema_helpers import as_user, check, downgrade, execute, rows, run_alembic, server
@@ -100,7 +100,7 @@ def test_the_frozen_triggers_are_those_that_repair_and_restore_make(mesh_storage
     """
     migrated = rows(mesh_storage_url, definitions)
     with psycopg.connect(mesh_storage_url) as connection:
-        for statement in (*changes.all_triggers(), *changes.triggers_of_lost_nodes()):
+        for statement in (*library_triggers.all_triggers(), *library_triggers.triggers_of_lost_nodes()):
             connection.execute(statement.encode())
     assert len(migrated) > 30
     assert rows(mesh_storage_url, definitions) == migrated, "a change of a trigger needs a revision"

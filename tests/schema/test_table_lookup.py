@@ -23,12 +23,13 @@ from mesh_storage import (
     SchemaMismatchError,
     Settings,
     backup,
-    environments,
     schema,
 )
 from mesh_storage.backup.manifest import Manifest, _own_checksum
-from mesh_storage.models import Base
-from mesh_storage.schema import changes, migrator, tables
+from mesh_storage.models import Base, alembic_hooks
+from mesh_storage.schema import table_lookup
+from mesh_storage.schema.migrations import runner
+from mesh_storage.schema.triggers import library_tables as library_triggers
 from tests.schema import legacy
 from tests.support.schema_helpers import check, downgrade, execute, rows, run_alembic, server
 
@@ -53,23 +54,23 @@ def places(url: str) -> dict[str, set[str]]:
 @pytest.mark.parametrize("revision", schema.revisions())
 def test_each_revision_makes_what_is_said_of_it(url: str, revision: str) -> None:
     schema.upgrade(url, revision)
-    expected = {name for name, since in tables.SINCE.items() if since <= revision}
-    expected |= {*tables.LOG_TABLES} if revision >= changes.SINCE else set()
-    assert places(url) == {"public": expected | {tables.VERSION_TABLE, tables.REVISION_TABLE}}
+    expected = {name for name, since in table_lookup.SINCE.items() if since <= revision}
+    expected |= {*table_lookup.LOG_TABLES} if revision >= library_triggers.SINCE else set()
+    assert places(url) == {"public": expected | {table_lookup.VERSION_TABLE, table_lookup.REVISION_TABLE}}
 
 
 def test_a_fresh_database_holds_nothing_beyond_the_models(mesh_storage_url: str) -> None:
     """What `alembic check` takes for others' on a database of others would be a mistake of ours here."""
-    engine = migrator.create_engine(server(mesh_storage_url).connect)
+    engine = runner.create_engine(server(mesh_storage_url).connect)
     with engine.connect() as connection:
-        ours = MigrationContext.configure(connection, opts={environments.OURS: True})
+        ours = MigrationContext.configure(connection, opts={alembic_hooks.OURS: True})
         found = compare_metadata(ours, Base.metadata)
     # Tables without a model, and indexes by an expression, which are not compared.
     assert {item.name for _, item in found} == {
-        tables.VERSION_TABLE,
-        tables.REVISION_TABLE,
+        table_lookup.VERSION_TABLE,
+        table_lookup.REVISION_TABLE,
         "mesh_consensus_log_stale",
-        *tables.LOG_TABLES,
+        *table_lookup.LOG_TABLES,
         "mesh_state_key_c_idx",
         "mesh_runtime_config_key_c_idx",
         "nodes_created_node_id_idx",
@@ -82,7 +83,7 @@ def test_tables_of_the_go_service_behind_another_schema_are_adopted_whole(legacy
     execute(legacy_url, "CREATE SCHEMA own")
     behind = leading(legacy_url, "own,public")
     schema.upgrade(behind)
-    assert places(legacy_url) == {"public": {*tables.TABLES, *legacy.OTHER_TABLES}}
+    assert places(legacy_url) == {"public": {*table_lookup.TABLES, *legacy.OTHER_TABLES}}
     check(behind)
 
 
@@ -104,8 +105,10 @@ def test_a_schema_of_its_own_is_not_mistaken_for_that_of_another(url: str) -> No
     former, head = schema.revisions()[-2:]
     schema.upgrade(leading(url, "one"), head)
     schema.upgrade(leading(url, "two"), former)
-    assert places(url)["one"] == {*tables.TABLES}
-    assert places(url)["two"] == {*tables.TABLES} - {name for name, since in tables.SINCE.items() if since == head}
+    assert places(url)["one"] == {*table_lookup.TABLES}
+    assert places(url)["two"] == {*table_lookup.TABLES} - {
+        name for name, since in table_lookup.SINCE.items() if since == head
+    }
     with MeshStorage.open(leading(url, "one,two")) as storage, storage.begin() as uow:
         uow.state.put("k", b"one")
     # Both are on the path, and the first counts: it is the one that unqualified names lead to.
@@ -248,7 +251,7 @@ def use(url: str) -> None:
 @pytest.mark.parametrize("name", NAMES)
 def test_a_schema_of_any_name(url: str, tmp_path: Path, name: str) -> None:
     execute_with(url, [name], "CREATE SCHEMA {}")
-    there = f"{url}&{tables.parameter(name)}"
+    there = f"{url}&{table_lookup.parameter(name)}"
     schema.upgrade(there, "0009")
     schema.upgrade(there)
     use(there)
@@ -266,13 +269,13 @@ def test_a_schema_of_any_name(url: str, tmp_path: Path, name: str) -> None:
 
 def test_the_go_services_tables_in_a_schema_of_any_name(legacy_url: str) -> None:
     execute_with(legacy_url, [ANY], "ALTER SCHEMA public RENAME TO {}")
-    there = f"{legacy_url}&{tables.parameter(ANY)}"
+    there = f"{legacy_url}&{table_lookup.parameter(ANY)}"
     schema.upgrade(there)
     use(there)
 
 
 def test_sql_for_a_schema_of_any_name(url: str) -> None:
-    there = f"{url}&{tables.parameter(ANY)}"
+    there = f"{url}&{table_lookup.parameter(ANY)}"
     execute_with(url, [ANY], "CREATE SCHEMA {}")
     schema.upgrade(there, "0011")
     script = run_alembic(url, "upgrade", "0011:0019", "--sql")  # those in between build no index concurrently

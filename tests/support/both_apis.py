@@ -15,7 +15,7 @@ from pydantic import SecretStr
 
 from mesh_storage import Delivery, MeshStorage, Settings, Telemetry, UnitOfWork
 from mesh_storage.aio import AsyncLease, AsyncMeshStorage, AsyncMirror
-from mesh_storage.aio.scope import AsyncScope
+from mesh_storage.aio.unit_of_work_context import AsyncScope
 from tests.support import roles
 from tests.support.helpers import opened
 from tests.support.pgbouncer import pgbouncer

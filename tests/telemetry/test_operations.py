@@ -11,9 +11,9 @@ from opentelemetry.trace import SpanKind, StatusCode
 from sqlalchemy import Engine, event
 
 from mesh_storage import AlreadyExistsError, InvalidInputError, MeshStorage, Message, NotFoundError, UnavailableError
-from mesh_storage.postgres.server import Server
-from mesh_storage.postgres.url import parse_url
-from mesh_storage.telemetry.observed import Observed
+from mesh_storage.postgres.connect.target import Server
+from mesh_storage.postgres.connect.url import parse_url
+from mesh_storage.telemetry.pool_metrics import Observed
 from mesh_storage.testing import MeshFactory, MessageFactory, NodeFactory, RouteFactory
 from tests.support.helpers import end_session, message
 from tests.telemetry.recorder import Recorder

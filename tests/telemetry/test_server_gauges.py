@@ -15,8 +15,8 @@ import pytest
 from sqlalchemy import text
 
 from mesh_storage import MeshStorage
-from mesh_storage.sync.postgres.timed import TimedConnection
-from mesh_storage.telemetry.statistics import QUERY
+from mesh_storage.sync.postgres.deadline_connection import TimedConnection
+from mesh_storage.telemetry.server_gauges import QUERY
 from mesh_storage.testing import MessageFactory
 from tests.replicas.conftest import deployed, pause, put, resume
 from tests.support.helpers import Raw

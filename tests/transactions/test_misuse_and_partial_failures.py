@@ -27,7 +27,7 @@ from mesh_storage import (
     UnavailableError,
     UnitOfWork,
 )
-from mesh_storage.postgres.transaction_options import Isolation
+from mesh_storage.postgres.transaction.options import Isolation
 from tests.support.helpers import opened, put, stored
 from tests.support.repository_calls import Work
 from tests.support.roles import Service

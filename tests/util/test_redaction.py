@@ -16,8 +16,8 @@ from hypothesis import strategies as st
 
 from mesh_storage import MeshStorage, MeshStorageError
 from mesh_storage.cli import Exit, main
-from mesh_storage.sanitizing import Secret, hidden
 from mesh_storage.testing import Databases
+from mesh_storage.util.redaction import Secret, hidden
 
 RED = "\x1b[31m\r\u202e"
 ESCAPED = r"\x1b[31m\r\u202e"

@@ -7,8 +7,9 @@ import subprocess
 import sys
 from urllib.parse import quote, urlencode
 
-from mesh_storage import schema
 from mesh_storage.postgres.server import Server
+
+from mesh_storage import schema
 
 
 def by_the_checkout(url: str, *command: str) -> str:
