@@ -15,7 +15,7 @@ from sqlalchemy.dialects.postgresql import DOMAIN
 
 from mesh_storage import schema
 from mesh_storage.errors import MeshStorageError
-from mesh_storage.models import Base, alembic_hooks
+from mesh_storage.models import Base, alembic_hooks, table_names
 from mesh_storage.schema import deploy, table_lookup
 from mesh_storage.schema.migrations import compatibility, legacy_preflight, runner
 from mesh_storage.schema.migrations.app_env import OFFLINE, configured_url
@@ -33,7 +33,7 @@ if config.config_file_name is not None and config.file_config.has_section("logge
 NOT_REFLECTED = {
     index.name for table in Base.metadata.tables.values() for index in table.indexes if index.info.get("not_reflected")
 }
-MODELLED = table_lookup.SINCE.keys() & Base.metadata.tables.keys()
+MODELLED = table_names.SINCE.keys() & Base.metadata.tables.keys()
 """Our tables that have a model; a service's own models may use our `Base` too."""
 TIMES, CHECKS, VALIDATED, STALE, INDEXES = "0003", "0004", "0005", "0006", "0007"
 """The revisions that change the type of times, add the checks, validate them, add the stale log, and add indexes."""
@@ -69,9 +69,9 @@ def keep_releases(*, ctx: MigrationContext, heads: set[str], **_: Any) -> None:
 
 
 OPTIONS: dict[str, Any] = {
-    alembic_hooks.OURS: True,
+    alembic_hooks.LIBRARY_ENVIRONMENT: True,
     "target_metadata": Base.metadata,
-    "version_table": table_lookup.REVISION_TABLE,
+    "version_table": table_names.REVISION_TABLE,
     "on_version_apply": keep_releases,
     "transaction_per_migration": True,
     "include_object": include_object,
@@ -178,7 +178,7 @@ def migrate(connection: sqlalchemy.Connection, check_lock: Callable[[], object])
         begin_online(connection, location)
     elif location.revision == location.oldest_release and location.version_table and not location.shared:
         context.configure(**options | {"version_table": location.version_table})
-    keep = auto_grant.on_our_tables(connection)
+    keep = auto_grant.granter_for_library_tables(connection)
     connection.rollback()
     try:
         with context.begin_transaction():
@@ -203,7 +203,7 @@ def upgrade_locked(connection: sqlalchemy.Connection, after_revision: Callable[[
         in_callers_transaction=True, **OPTIONS | {"connection": connection, "on_version_apply": callbacks}
     )
     begin_online(connection, runner.enter_schema(connection, is_local=True))
-    keep = auto_grant.on_our_tables(connection)
+    keep = auto_grant.granter_for_library_tables(connection)
     context.run_migrations()
 
 
@@ -215,7 +215,7 @@ def run_in(bind: sqlalchemy.Engine | sqlalchemy.Connection) -> None:
         context.configure(in_callers_transaction=in_transaction, **options)
         if changes_revision():
             begin(schema.current(connection))
-        keep = auto_grant.on_our_tables(connection)
+        keep = auto_grant.granter_for_library_tables(connection)
         if not in_transaction:
             connection.commit()
         with context.begin_transaction():

@@ -2,6 +2,9 @@
 
 from typing import TYPE_CHECKING
 
+from mesh_storage import pickle_compat
+from mesh_storage.version import __version__ as __version__
+
 if TYPE_CHECKING:
     from mesh_storage.changefeed.types import Batch, Change
     from mesh_storage.errors import (
@@ -44,7 +47,7 @@ if TYPE_CHECKING:
     from mesh_storage.tables.pagination import Page
     from mesh_storage.telemetry import Telemetry
 
-__version__ = "0.1.0"
+pickle_compat.register_former_modules()
 
 __all__ = [
     "JSON",

@@ -1,7 +1,5 @@
 """The statements that remove what has expired and what is no longer kept, each up to a number of rows."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from datetime import timedelta
 
@@ -10,6 +8,7 @@ from mesh_storage.messaging.sql.delete import purge
 from mesh_storage.models import ConfigEntry, StateEntry
 from mesh_storage.models.base import Base
 from mesh_storage.models.inspection import table_of
+from mesh_storage.pickle_compat import FORMER_PACKAGE, pickled_in
 from mesh_storage.postgres.statement import Statement
 
 STEP = 5_000
@@ -18,6 +17,7 @@ CHANGES_KEPT = timedelta(hours=1)
 """How long changes are kept for watchers, by default."""
 
 
+@pickled_in(f"{FORMER_PACKAGE}.removal")  # The class has no public import path.
 @dataclass(frozen=True, slots=True)
 class Maintained:
     """What `maintain` removed."""
@@ -32,7 +32,7 @@ class Maintained:
     def __bool__(self) -> bool:
         return self != Maintained()
 
-    def __add__(self, other: Maintained) -> Maintained:
+    def __add__(self, other: "Maintained") -> "Maintained":
         return Maintained(self.expired + other.expired, self.changes + other.changes, self.messages + other.messages)
 
 

@@ -1,47 +1,120 @@
-"""Dependencies point one way, as docs/contributing.md says."""
+"""Every import in the package follows the layer order of docs/architecture.md, and creates no cycle.
+
+Type-only imports and imports inside functions count as well. import-linter is not used because its contracts would
+take more lines than these tests.
+"""
 
 from __future__ import annotations
 
 import ast
+import subprocess
+import sys
+from collections.abc import Iterator
+from graphlib import TopologicalSorter
 from pathlib import Path
 
 import mesh_storage
 
 PACKAGE = Path(mesh_storage.__file__).parent
-LAYERS = [
-    "sanitizing errors callables env_file variables settings environments",
-    "models",
-    "postgres",
-    "embedded",
-    "statements",
-    "cache fallback",
-    "aio.postgres",
-    "sync.postgres sync.server",
-    "schema telemetry",
-    "health backup",
-    "sync",
-    "aio",
-    "__init__",
-    "cli testing __main__",
-]
-ORDER = " ".join(LAYERS).split()
+ROOT = "__init__"
+LAYERS = """
+    version pickle_compat util.redaction errors util settings models
+    postgres.statement postgres.types postgres.transaction postgres.connect postgres.replication postgres embedded
+    tables orm kv nodes messaging raft changefeed retention cache
+    aio.concurrency aio.postgres sync.concurrency sync.postgres sync.bootstrap
+    schema telemetry health backup sync aio __init__ cli testing __main__
+"""
+"""A module may import only from its own layer and from earlier layers. The longest matching prefix names the layer."""
+ORDER = LAYERS.split()
+
+_BOTH_APIS = {
+    ("postgres.transaction", "postgres.pool"): "a transaction returns its connection to the pool that created it",
+    ("postgres.transaction", "postgres.session"): "a transaction owns the ORM session that joins it",
+}
+EXCEPTIONS = {
+    **{(f"{api}.{a}", f"{api}.{b}"): reason for api in ("aio", "sync") for (a, b), reason in _BOTH_APIS.items()},
+    ("aio.open_and_backup", "aio.storage"): "`AsyncMeshStorage.open` returns an awaitable that yields the storage",
+    ("models.inspection", "models.base"): "`Base` calls these functions, and they take its subclasses as arguments",
+    ("errors", "models.base"): "a translated database error names the mapped attribute, which is looked up on failure",
+    ("postgres.connect.target", "embedded.server"): "a connection target holds the bundled server that it started",
+}
+"""The imports that close a cycle or go against the order, with the reason for each. None runs at import time."""
 
 
-def place(module: str) -> int:
-    """Return the place of a module, or of a name in one, in the order; what the package itself exports comes late."""
+def module_name(path: Path) -> str:
+    return ".".join(path.relative_to(PACKAGE).with_suffix("").parts).removesuffix(".__init__")
+
+
+MODULES = {module_name(path): path for path in PACKAGE.rglob("*.py")}
+
+
+def imports_of(tree: ast.AST) -> Iterator[str]:
+    """Yield the dotted name of everything that a module or a block imports, at any depth."""
+    for node in ast.walk(tree):
+        if isinstance(node, ast.Import):
+            yield from (alias.name for alias in node.names)
+        elif isinstance(node, ast.ImportFrom):
+            assert node.level == 0, "imports are absolute"
+            yield from (f"{node.module}.{alias.name}" for alias in node.names)
+
+
+def own_modules(tree: ast.AST) -> Iterator[str]:
+    for name in imports_of(tree):
+        package, _, rest = name.partition(".")
+        if package == "mesh_storage":
+            yield next((each for each in (rest, rest.rpartition(".")[0]) if each in MODULES), ROOT)
+
+
+TREES = {name: ast.parse(path.read_text(encoding="utf-8")) for name, path in MODULES.items()}
+GRAPH = {name: {each for each in own_modules(tree) if (name, each) not in EXCEPTIONS} for name, tree in TREES.items()}
+
+
+def layer(module: str) -> int:
     parts = module.split(".")
-    return ORDER.index(next((name for name in (".".join(parts[:2]), parts[0]) if name in ORDER), "__init__"))
+    return next(ORDER.index(name) for name in (".".join(parts[:2]), parts[0]) if name in ORDER)
 
 
-def test_a_module_imports_only_what_comes_before_it() -> None:
-    """Not counted is what is imported for types alone, or in a function when it is first needed."""
-    assert {path.stem for path in PACKAGE.iterdir()} - {"__pycache__", "py"} <= set(ORDER)
-    for path in PACKAGE.rglob("*.py"):
-        module = ".".join(path.relative_to(PACKAGE).with_suffix("").parts)
-        imported = [
-            f"{node.module}.{alias.name}".removeprefix("mesh_storage.")
-            for node in ast.parse(path.read_text()).body
-            if isinstance(node, ast.ImportFrom) and (node.module or "").startswith("mesh_storage")
-            for alias in node.names
-        ]
-        assert [name for name in imported if place(name) > place(module)] == [], module
+def reachable(*modules: str) -> set[str]:
+    found, pending = set(), [*modules]
+    while pending:
+        if (module := pending.pop()) not in found:
+            found.add(module)
+            pending += GRAPH[module]
+    return found
+
+
+def test_every_top_level_module_has_a_layer() -> None:
+    assert {name.partition(".")[0] for name in MODULES} <= set(ORDER)
+
+
+def test_no_module_imports_from_a_later_layer() -> None:
+    assert [(name, each) for name in GRAPH for each in GRAPH[name] if layer(each) > layer(name)] == []
+
+
+def test_imports_form_no_cycle() -> None:
+    assert set(TopologicalSorter(GRAPH).static_order()) == set(MODULES)  # A CycleError lists the cycle.
+
+
+def test_every_exception_is_still_needed_and_does_not_run_at_import_time() -> None:
+    for importer, imported in EXCEPTIONS:
+        top_level = [node for node in TREES[importer].body if isinstance(node, (ast.Import, ast.ImportFrom))]
+        assert imported not in {name for node in top_level for name in own_modules(node)}, importer
+        assert imported in own_modules(TREES[importer]), importer
+        assert importer in reachable(imported) or layer(imported) > layer(importer), importer
+
+
+def test_pool_and_transactions_do_not_depend_on_the_queue_or_telemetry() -> None:
+    used = reachable(*(name for name in MODULES if name.startswith(("aio.postgres", "sync.postgres"))))
+    assert [name for name in used if name.startswith(("messaging", "telemetry"))] == []
+
+
+def test_models_do_not_depend_on_alembic() -> None:
+    imported = {name.partition(".")[0] for module in reachable("models") for name in imports_of(TREES[module])}
+    assert "alembic" not in imported
+    program = "import sys, mesh_storage.models; sys.exit('alembic' in sys.modules)"
+    subprocess.run([sys.executable, "-c", program], check=True)
+
+
+def test_every_package_has_a_docstring() -> None:
+    packages = [name for name, path in MODULES.items() if path.name == "__init__.py"]
+    assert [name for name in packages if not ast.get_docstring(TREES[name])] == []

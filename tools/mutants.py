@@ -45,7 +45,15 @@ CORE = (
     "mesh_storage/errors.py",
     "mesh_storage/postgres",
     "mesh_storage/schema/table_lookup.py",
-    "mesh_storage/statements",
+    "mesh_storage/tables",
+    "mesh_storage/orm",
+    "mesh_storage/kv",
+    "mesh_storage/nodes",
+    "mesh_storage/messaging",
+    "mesh_storage/raft",
+    "mesh_storage/changefeed",
+    "mesh_storage/retention.py",
+    "mesh_storage/util",
 )
 COPIED = ("mesh_storage", "alembic", "alembic.ini", "benchmarks", "docs", "examples", "tests", "tools", "typings")
 COPIED_TOO = ("pyproject.toml", "README.md", "CHANGELOG.md", "LICENSE", "Makefile", "properdocs.yml")

@@ -5,6 +5,7 @@ from __future__ import annotations
 import ast
 import inspect
 import re
+import sys
 import textwrap
 from collections.abc import Iterator, Sequence
 from functools import cache
@@ -15,6 +16,7 @@ from typing import Any, NamedTuple
 import mesh_storage
 from mesh_storage import backup, schema, testing
 from mesh_storage.backup.manifest import Manifest
+from mesh_storage.pickle_compat import SOURCE_MODULES
 from mesh_storage.retention import Maintained
 from mesh_storage.sync import repositories
 from mesh_storage.sync.cache import repositories as cached
@@ -129,17 +131,23 @@ def signature(name: str, function: Any, model: str) -> str:
     for each in whole.parameters.values():
         if each.kind is each.KEYWORD_ONLY and not any(part.startswith("*") for part in parts):
             parts.append("*")
-        kind = each.annotation if isinstance(each.annotation, str) else inspect.formatannotation(each.annotation)
+        kind = _annotation(each.annotation)
         default = repr(each.default).replace("Ellipsis", "...").replace("datetime.", "").replace("'", '"')
         if each.name != "self":
             star = "*" * (each.kind is each.VAR_POSITIONAL)
             parts.append(f"{star}{each.name}: {kind}{f' = {default}' * (each.default is not each.empty)}")
-    returned = re.sub(r"^Generator\[(.*?)(, None, None)?\]$", r"Iterator[\1]", str(whole.return_annotation))
+    returned = re.sub(r"^Generator\[(.*?)(, None, None)?\]$", r"Iterator[\1]", _annotation(whole.return_annotation))
     text = f"{name}({', '.join(parts)}) -> {returned}"
     if len(text) > WIDTH:
         text = "\n".join([f"{name}(", *(f"    {part}," for part in parts), f") -> {returned}"])
     text = re.sub(r"\b(Mesh|Node|Route)T\b", r"\1", text)
-    return re.sub(r"\bM\b", model, text).replace("Abstract", "").replace("builtins.", "")
+    return re.sub(r"\bM\b", model, text).replace("Abstract", "")
+
+
+def _annotation(annotation: object) -> str:
+    """Return an annotation as it would be written in a program, whether or not its evaluation was postponed."""
+    text = annotation if isinstance(annotation, str) else inspect.formatannotation(annotation)
+    return re.sub(r"\b(builtins|collections\.abc|typing)\.", "", text)
 
 
 @cache
@@ -181,8 +189,8 @@ def _ours(kind: type) -> list[type]:
 
 def attributes(kind: type) -> str:
     """List the attributes that a class documents, in its body or where it is made."""
-    (definition,) = ast.parse(textwrap.dedent(inspect.getsource(kind))).body
-    assert isinstance(definition, ast.ClassDef)
+    module = ast.parse(inspect.getsource(sys.modules[SOURCE_MODULES.get(kind, kind.__module__)]))
+    definition = next(each for each in module.body if isinstance(each, ast.ClassDef) and each.name == kind.__name__)
     made = [each.body for each in definition.body if isinstance(each, ast.FunctionDef) and each.name == "__init__"]
     lines = []
     for assignment, target, text in documented([*definition.body, *(each for body in made for each in body)]):

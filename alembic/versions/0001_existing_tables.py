@@ -136,7 +136,7 @@ def upgrade() -> None:
     An index missing on an existing table is not created: here it could not be built concurrently, and a later revision
     would drop it again.
     """
-    ops.hold_nobody_up()
+    ops.set_short_lock_timeout()
     for table, columns in TABLES.items():
         if _exists(table):
             continue

@@ -23,7 +23,7 @@ NAMES = {
 
 def upgrade() -> None:
     """Validate the constraints; this locks a table against other migrations only."""
-    ops.wait_longer()
+    ops.set_long_lock_timeout()
     for table, names in NAMES.items():
         validations = ", ".join(f"VALIDATE CONSTRAINT {table}_{name}_check" for name in names)
         op.execute(f"ALTER TABLE {table} {validations}")

@@ -26,7 +26,7 @@ DOWNGRADE_EXCEPTIONS = {"ban-drop-table": "its rows were moved back first"}
 
 def upgrade() -> None:
     """Create the table; set_aside_at is in its key, since an entry may become stale more than once."""
-    ops.hold_nobody_up()
+    ops.set_short_lock_timeout()
     op.execute(
         """
         CREATE TABLE IF NOT EXISTS mesh_consensus_log_stale (

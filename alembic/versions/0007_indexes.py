@@ -35,13 +35,13 @@ SET_ASIDE = """
 
 def upgrade() -> None:
     """Create the indexes concurrently."""
-    with ops.beside_traffic():
+    with ops.outside_transaction():
         for name, (table, columns) in INDEXES.items():
             ops.create_index(name, table, columns, unique=name == KEY, repair=SET_ASIDE if name == KEY else "")
 
 
 def downgrade() -> None:
     """Drop the indexes concurrently."""
-    with ops.beside_traffic():
+    with ops.outside_transaction():
         for name in reversed(INDEXES):
             ops.drop_index(name)

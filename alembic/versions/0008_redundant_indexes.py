@@ -23,13 +23,13 @@ INDEXES = {
 
 def upgrade() -> None:
     """Drop the indexes concurrently."""
-    with ops.beside_traffic():
+    with ops.outside_transaction():
         for name in INDEXES:
             ops.drop_index(name)
 
 
 def downgrade() -> None:
     """Create the indexes again concurrently."""
-    with ops.beside_traffic():
+    with ops.outside_transaction():
         for name, (table, columns) in INDEXES.items():
             ops.create_index(name, table, columns)

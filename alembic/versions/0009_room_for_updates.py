@@ -17,13 +17,13 @@ TABLES = ("mesh_node_state", "mesh_routing_table")
 
 def upgrade() -> None:
     """Leave half of each new page free; future updates move rows off the full pages."""
-    ops.wait_longer()
+    ops.set_long_lock_timeout()
     for table in TABLES:
         op.execute(f"ALTER TABLE {table} SET (fillfactor = 50)")
 
 
 def downgrade() -> None:
     """Reset the fillfactor to its default of 100."""
-    ops.wait_longer()
+    ops.set_long_lock_timeout()
     for table in TABLES:
         op.execute(f"ALTER TABLE {table} RESET (fillfactor)")

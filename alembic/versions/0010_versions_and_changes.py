@@ -31,7 +31,7 @@ DOWNGRADE_EXCEPTIONS = {
 
 def upgrade() -> None:
     """Add the columns, whose constant defaults rewrite no row, and the triggers."""
-    ops.hold_nobody_up()
+    ops.set_short_lock_timeout()
     ops.run_frozen(revision, "log")
     for table in WATCHED:
         ops.lock(table)

@@ -11,13 +11,13 @@ INDEXES = {f"{table}_expires_at_idx": table for table in ("mesh_state", "mesh_ru
 
 def upgrade() -> None:
     """Create the indexes concurrently; they contain only the entries that expire."""
-    with ops.beside_traffic():
+    with ops.outside_transaction():
         for name, table in INDEXES.items():
             ops.create_index(name, table, "expires_at", where="expires_at IS NOT NULL")
 
 
 def downgrade() -> None:
     """Drop the indexes concurrently."""
-    with ops.beside_traffic():
+    with ops.outside_transaction():
         for name in reversed(INDEXES):
             ops.drop_index(name)

@@ -16,14 +16,14 @@ STORAGE = {"autovacuum_vacuum_scale_factor": "0.02", "autovacuum_vacuum_threshol
 
 def upgrade() -> None:
     """Let autovacuum come after 1,000 dead rows and 2 % of the table, instead of 20 %."""
-    ops.wait_longer()
+    ops.set_long_lock_timeout()
     for name, value in STORAGE.items():
         _alter(f"SET ({name} = {value})", unless=f"split_part(option, '=', 1) = '{name}'")
 
 
 def downgrade() -> None:
     """Reset the parameters that have these values."""
-    ops.wait_longer()
+    ops.set_long_lock_timeout()
     for name, value in STORAGE.items():
         _alter(f"RESET ({name})", unless=f"split_part(option, '=', 1) = '{name}' AND option <> '{name}={value}'")
 

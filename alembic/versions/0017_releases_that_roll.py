@@ -2,8 +2,8 @@
 
 from alembic import op
 
+from mesh_storage.models.table_names import VERSION_TABLE
 from mesh_storage.schema.migrations import ops
-from mesh_storage.schema.table_lookup import VERSION_TABLE
 
 revision = "0017"
 down_revision = "0016"

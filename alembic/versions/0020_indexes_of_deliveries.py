@@ -16,13 +16,13 @@ INDEXES = {
 
 def upgrade() -> None:
     """Create the indexes concurrently."""
-    with ops.beside_traffic():
+    with ops.outside_transaction():
         for name, (columns, where) in INDEXES.items():
             ops.create_index(name, TABLE, columns, where=where)
 
 
 def downgrade() -> None:
     """Drop the indexes concurrently."""
-    with ops.beside_traffic():
+    with ops.outside_transaction():
         for name in reversed(INDEXES):
             ops.drop_index(name)

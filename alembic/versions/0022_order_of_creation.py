@@ -13,11 +13,11 @@ CREATED = "greatest(least(created, timestamptz '9999-12-31 23:59:59.999999+00'),
 
 def upgrade() -> None:
     """Create the index concurrently."""
-    with ops.beside_traffic():
+    with ops.outside_transaction():
         ops.create_index(INDEX, "nodes", f"({CREATED}), node_id")
 
 
 def downgrade() -> None:
     """Drop the index concurrently."""
-    with ops.beside_traffic():
+    with ops.outside_transaction():
         ops.drop_index(INDEX)

@@ -13,7 +13,7 @@ NAMES = {"mesh_messages": ("from_node", "to_node"), "mesh_node_state": ("node_id
 
 def upgrade() -> None:
     """Validate the constraints; this locks a table against other migrations only."""
-    ops.wait_longer()
+    ops.set_long_lock_timeout()
     for table, names in NAMES.items():
         for name in names:
             op.execute(f"ALTER TABLE {table} VALIDATE CONSTRAINT {table}_{name}_check")

@@ -13,15 +13,15 @@ BY_NAME, BY_ID = "nodes_mesh_id_node_name_idx", "nodes_mesh_id_node_id_idx"
 
 def upgrade() -> None:
     """Create the indexes concurrently, and validate the foreign key."""
-    with ops.beside_traffic():
+    with ops.outside_transaction():
         ops.create_index(BY_NAME, "nodes", "mesh_id, node_name", unique=True, nulls_distinct=False)
         ops.create_index(BY_ID, "nodes", "mesh_id, node_id", where="mesh_id IS NOT NULL")
-    ops.wait_longer()
+    ops.set_long_lock_timeout()
     op.execute("ALTER TABLE nodes VALIDATE CONSTRAINT nodes_mesh_id_fkey")
 
 
 def downgrade() -> None:
     """Drop the indexes concurrently."""
-    with ops.beside_traffic():
+    with ops.outside_transaction():
         ops.drop_index(BY_ID)
         ops.drop_index(BY_NAME)

@@ -11,11 +11,11 @@ INDEX = "mesh_deliveries_expires_at_idx"
 
 def upgrade() -> None:
     """Create the index concurrently."""
-    with ops.beside_traffic():
+    with ops.outside_transaction():
         ops.create_index(INDEX, "mesh_deliveries", "expires_at", where="expires_at IS NOT NULL")
 
 
 def downgrade() -> None:
     """Drop the index concurrently."""
-    with ops.beside_traffic():
+    with ops.outside_transaction():
         ops.drop_index(INDEX)

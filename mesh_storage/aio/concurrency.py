@@ -49,7 +49,7 @@ async def call_blocking(function: Callable[P, T], *args: P.args, **kwargs: P.kwa
 
 
 def start(owner: object, work: Callable[[*Ts], Coroutine[Any, Any, T]], *args: *Ts) -> asyncio.Task[T]:
-    """Start work that goes on whether or not anybody waits for its `outcome`, and that `finished` waits for."""
+    """Start background work that continues even if no caller awaits its result; `join_owned` waits for it."""
     task = _in_background(work(*args))
     unfinished = _unfinished.setdefault(owner, set())
     unfinished.add(task)
@@ -57,18 +57,18 @@ def start(owner: object, work: Callable[[*Ts], Coroutine[Any, Any, T]], *args: *
     return task
 
 
-async def outcome(started: asyncio.Future[T]) -> T:
+async def shielded_result(started: asyncio.Future[T]) -> T:
     """Wait for what was started; a cancellation ends only the wait."""
     return await asyncio.shield(started)
 
 
-async def finished(owner: object) -> None:
+async def join_owned(owner: object) -> None:
     """Wait for all that was started for an owner."""
     while unfinished := _unfinished.get(owner):
         await asyncio.wait(unfinished)
 
 
-async def joined(started: Sequence[asyncio.Task[Any]], *, is_interrupted: bool) -> None:
+async def join_all(started: Sequence[asyncio.Task[Any]], *, is_interrupted: bool) -> None:
     """Wait for all that was started, and raise its first error; a cancellation, now or before, reaches it."""
     for task in started if is_interrupted else ():
         task.cancel()
@@ -118,7 +118,7 @@ async def run_to_end(work: Callable[[*Ts], Coroutine[Any, Any, T]], *args: *Ts) 
     return await asyncio.shield(_in_background(work(*args)))
 
 
-async def happened(event: asyncio.Event, timeout: float | None) -> bool:
+async def wait_for_event(event: asyncio.Event, timeout: float | None) -> bool:
     """Wait until an event is set, for so many seconds at most, and return whether it is."""
     end = None if timeout is None else clock.now() + timeout
     while True:
@@ -148,10 +148,10 @@ class AsyncTurn:
 
     async def wait(self, timeout: float) -> bool:
         """Return whether it was given within so many seconds."""
-        return await happened(self._given, timeout)
+        return await wait_for_event(self._given, timeout)
 
 
-class AsyncRepeated:
+class AsyncPeriodicTask:
     """Calls a method again and again in a task.
 
     Each call returns the seconds until the next one. It ends when a call returns None, or the object is gone.

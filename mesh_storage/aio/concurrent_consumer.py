@@ -11,9 +11,9 @@ from contextlib import suppress
 from datetime import timedelta
 from typing import Any
 
-from mesh_storage.aio.concurrency import happened, joined, start
+from mesh_storage.aio.concurrency import join_all, start, wait_for_event
 from mesh_storage.aio.consumer import CLAIMING, AsyncConsumer
-from mesh_storage.aio.unit_of_work_context import AsyncLateScope
+from mesh_storage.aio.unit_of_work_context import AsyncLazyUnitOfWorkContext
 from mesh_storage.errors import ClosedError, MeshStorageError
 from mesh_storage.messaging.sql.claim import Claimed
 from mesh_storage.messaging.types import Delivery
@@ -24,21 +24,21 @@ _MANY, _GATHERING_S = 20, 0.01
 """With so many in hand, a claim waits a moment for more of them to end: it costs hardly more for many."""
 
 
-class AsyncCrowd(AsyncConsumer):
+class AsyncConcurrentConsumer(AsyncConsumer):
     """A worker with many deliveries in hand.
 
     If it dies, each has paid one attempt. One of them may be why: so those that this has happened to again and again go
     one after the other, and do not all end as dead.
     """
 
-    _handler_scope = AsyncLateScope
+    _handler_context = AsyncLazyUnitOfWorkContext
 
     async def _consume(self) -> None:
         self._has_room, self._suspects = asyncio.Event(), deque[Delivery]()
         self._suspect: Delivery | None = None
         self._running: list[Any] = []
         try:
-            while not self._over:
+            while not self._stopping:
                 await self._fill()
         except BaseException as error:
             self._end()
@@ -54,11 +54,11 @@ class AsyncCrowd(AsyncConsumer):
             ended.result()  # what a handler raises that is no `Exception` ends the worker
         try:
             if room := self._options.concurrency - len(self._leased):
-                claimed = await self._alone(CLAIMING, lambda queue: queue.claim_many(self._options, room))
+                claimed = await self._in_own_transaction(CLAIMING, lambda queue: queue.claim_many(self._options, room))
                 self._outage.over()
                 self._begin(claimed)
             if not self._leased:
-                return await self._await_news()
+                return await self._wait_for_work()
         except ClosedError:
             return self._end()
         except MeshStorageError as error:
@@ -66,7 +66,7 @@ class AsyncCrowd(AsyncConsumer):
         if self._suspects and self._suspect not in self._leased:
             self._suspect = self._suspects.popleft()
             self._running.append(start(self, self._handle_beside_others, self._suspect, False))
-        if await happened(self._has_room, self._options.poll) and len(self._leased) >= _MANY:
+        if await wait_for_event(self._has_room, self._options.poll) and len(self._leased) >= _MANY:
             await asyncio.sleep(_GATHERING_S)
         return None
 
@@ -90,6 +90,6 @@ class AsyncCrowd(AsyncConsumer):
             self._leased.difference_update(self._suspects)
             with suppress(MeshStorageError):  # their leases lapse at once, so that the next worker suspects them too
                 if suspects := [*self._suspects]:
-                    await self._alone(CLAIMING, lambda queue: queue.extend_held(suspects, timedelta(0)))
+                    await self._in_own_transaction(CLAIMING, lambda queue: queue.extend_held(suspects, timedelta(0)))
         finally:
-            await joined(self._running, is_interrupted=is_interrupted)
+            await join_all(self._running, is_interrupted=is_interrupted)

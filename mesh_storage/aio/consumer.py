@@ -11,15 +11,15 @@ from typing import TypeVar
 from weakref import WeakMethod
 
 from mesh_storage.aio.callbacks import call_handler
-from mesh_storage.aio.concurrency import AsyncRepeated, run_gracefully
-from mesh_storage.aio.postgres.commit_poller import AsyncWaiter, sleep_unless
+from mesh_storage.aio.concurrency import AsyncPeriodicTask, run_gracefully
 from mesh_storage.aio.postgres.pool import AsyncPool
-from mesh_storage.aio.postgres.transaction import AsyncTransaction
-from mesh_storage.aio.repositories.consumer_queue import AsyncWorkerDeliveries
+from mesh_storage.aio.repositories.consumer_queue import AsyncConsumerQueue
 from mesh_storage.aio.unit_of_work import AsyncUnitOfWork
-from mesh_storage.aio.unit_of_work_context import AsyncScope
+from mesh_storage.aio.unit_of_work_context import AsyncUnitOfWorkContext
+from mesh_storage.aio.waiter import AsyncWaiter, interruptible_sleep
 from mesh_storage.errors import ClosedError, ConflictError, InvalidInputError, MeshStorageError, SerializationError
 from mesh_storage.messaging.consumer_options import ConsumeOptions, log_failed, log_lost, reason_of
+from mesh_storage.messaging.current_delivery import CURRENT_DELIVERY
 from mesh_storage.messaging.types import Delivery
 from mesh_storage.postgres.transaction.options import TransactionOptions
 from mesh_storage.postgres.transaction.outage import ConsumingOutage, DependencyOutage, is_transient
@@ -45,7 +45,7 @@ _LOOKING = TransactionOptions(read_only=True)
 class AsyncConsumer:
     """One worker that consumes the deliveries of one receiver or several; see `MeshStorage.consume`."""
 
-    _handler_scope = AsyncScope
+    _handler_context = AsyncUnitOfWorkContext
 
     def __init__(
         self,
@@ -68,7 +68,7 @@ class AsyncConsumer:
 
     async def run(self) -> None:
         """Consume until it is stopped, cancelled, or the storage is closed, and then give back what is not begun."""
-        renewal = AsyncRepeated(WeakMethod(self._extend), self._extension_interval)
+        renewal = AsyncPeriodicTask(WeakMethod(self._extend), self._extension_interval)
         try:
             await run_gracefully(self._consume, self._end)
         finally:
@@ -78,17 +78,17 @@ class AsyncConsumer:
         self._ended = True
 
     @property
-    def _over(self) -> bool:
+    def _stopping(self) -> bool:
         stop = self._options.stop
         return self._ended or (stop is not None and stop.is_set()) or self._pool.closed
 
     async def _consume(self) -> None:
-        while not self._over:
+        while not self._stopping:
             try:
                 claimed = await self._claim()
                 self._outage.over()
                 if not claimed:
-                    await self._await_news()
+                    await self._wait_for_work()
             except ClosedError:
                 return
             except MeshStorageError as error:
@@ -98,64 +98,68 @@ class AsyncConsumer:
             # Of a batch, the first attempt is counted by itself: if that fails, what was claimed is still in hand.
             await self._handle_in_turn(claimed, is_counted=self._options.batch == 1)
 
-    async def _await_news(self) -> None:
+    async def _wait_for_work(self) -> None:
         """Wait until a claim may find something, for a `poll` at least."""
         waiter, pause = AsyncWaiter(self._pool, self._options.poll), self._options.poll
         while True:
             await self._sleep(pause)
-            if self._over:
+            if self._stopping:
                 return
-            if await waiter.has_news():
-                is_due, until = await self._alone(_LOOKING, lambda queue: queue.next_due(self._options.receivers))
+            if await waiter.should_query():
+                is_due, until = await self._in_own_transaction(
+                    _LOOKING, lambda queue: queue.next_due(self._options.receivers)
+                )
                 if is_due:
                     return
-                waiter.looked(until)
-            pause = waiter.pause
+                waiter.mark_valid(until)
+            pause = waiter.next_delay
 
     async def _claim(self) -> list[Delivery]:
         options = self._options
-        scope = self._scope(CLAIMING)
-        async with scope as uow:
+        context = self._context(CLAIMING)
+        async with context as uow:
             if options.batch > 1:
-                return await AsyncWorkerDeliveries(scope.transaction).claim_batch(options)
+                return await AsyncConsumerQueue(context.transaction).claim_batch(options)
             return await uow.messages.claim(options.receivers, lease=options.lease, max_attempts=options.max_attempts)
 
     async def _handle_in_turn(self, claimed: list[Delivery], *, is_counted: bool) -> None:
         """Handle deliveries one after the other; `is_counted` says whether the attempt at the first one is."""
-        left, in_hand = deque(claimed), None
+        left, current = deque(claimed), None
         try:
-            while left and not self._over:
-                in_hand = left.popleft()
-                is_counted = await self._handle_one(in_hand, left[0] if left else None, is_counted=is_counted)
-                self._leased.discard(in_hand)
-                in_hand = None
+            while left and not self._stopping:
+                current = left.popleft()
+                is_counted = await self._handle_one(current, left[0] if left else None, is_counted=is_counted)
+                self._leased.discard(current)
+                current = None
         finally:
             self._leased.difference_update(claimed)
             with suppress(MeshStorageError):  # then the leases lapse
-                if in_hand is not None:  # interrupted: that was an attempt
-                    async with self._scope(CLAIMING) as uow:
-                        await uow.messages.nack(in_hand, delay=timedelta(0))
+                if current is not None:  # interrupted: that was an attempt
+                    async with self._context(CLAIMING) as uow:
+                        await uow.messages.nack(current, delay=timedelta(0))
             with suppress(MeshStorageError):
                 if left:  # not begun, which is no attempt
-                    await self._alone(CLAIMING, lambda queue: queue.return_held(left))
+                    await self._in_own_transaction(CLAIMING, lambda queue: queue.release_unstarted(left))
 
     async def _handle_one(self, delivery: Delivery, following: Delivery | None, *, is_counted: bool) -> bool:
         """Handle a delivery, and return whether the attempt at the following one was counted along with that."""
         conflicts: Retry | None = None
         while True:
-            scope, begun, is_next_counted = self._scope(_HANDLING, self._handler_scope), False, False
+            context, begun, is_next_counted = self._context(_HANDLING, self._handler_context), False, False
             try:
-                if not is_counted and not await self._alone(CLAIMING, lambda queue: queue.attempt(delivery)):
+                if not is_counted and not await self._in_own_transaction(
+                    CLAIMING, lambda queue: queue.attempt(delivery)
+                ):
                     return False  # somebody else has it
                 is_counted = True
-                async with scope as uow:
-                    begun, transaction = True, scope.transaction
-                    transaction.in_hand = delivery  # until the handler settles it, if it does
+                async with context as uow:
+                    begun, transaction = True, context.transaction
+                    CURRENT_DELIVERY[transaction] = delivery  # until the handler settles it, if it does
                     check_done("handle", await call_handler(self._handle, uow, delivery))
-                    transaction.end_with_next()
-                    is_open = _let_go(transaction)
-                    if is_open and following is not None and not self._over:
-                        is_next_counted = await AsyncWorkerDeliveries(transaction).ack_and_attempt(delivery, following)
+                    transaction.autocommit_next_statement()
+                    is_open = CURRENT_DELIVERY.pop(transaction, None) is not None
+                    if is_open and following is not None and not self._stopping:
+                        is_next_counted = await AsyncConsumerQueue(transaction).ack_and_attempt(delivery, following)
                     elif is_open:
                         await uow.messages.ack([delivery])
             except Exception as error:  # noqa: BLE001 - `_fail` logs it
@@ -163,23 +167,23 @@ class AsyncConsumer:
                     conflicts = conflicts or Retry(self._handle, _MOST_CONFLICTS, None, None)
                     if await self._may_repeat(conflicts, error):
                         continue
-                await self._fail(delivery, error, lost=begun and scope.transaction.is_lost)
+                await self._fail(delivery, error, lost=begun and context.transaction.is_lost)
                 return False
             self._dependencies.over()
             return is_next_counted
 
     async def _may_repeat(self, conflicts: Retry, error: MeshStorageError) -> bool:
         """Return whether to call the handler again, after a pause: others were faster, which is no fault of its own."""
-        pause = None if self._over else conflicts.pause(error)
+        pause = None if self._stopping else conflicts.pause(error)
         if pause is not None:
             await self._sleep(pause)
-        return pause is not None and not self._over
+        return pause is not None and not self._stopping
 
     async def _fail(self, delivery: Delivery, error: Exception, *, lost: bool) -> None:
         """Give a delivery back, or set it aside, after an attempt that has failed."""
         if isinstance(error, ConflictError):
             # Of the handler's effects, or since the lease was lost: then it cannot be given back.
-            if await self._give_back(delivery, error):
+            if await self._retry_or_bury(delivery, error):
                 self._log(delivery, error)
             else:
                 await self._log_lost(delivery, error)
@@ -188,12 +192,12 @@ class AsyncConsumer:
         elif isinstance(error, MeshStorageError) and is_transient(error) and not (lost and error.sqlstate is None):
             logger.debug("delivery failed", exc_info=error)
             self._count(error, "retried")
-            await self._give_back(delivery, error, timedelta(seconds=self._dependencies.pause(error)))
+            await self._retry_or_bury(delivery, error, timedelta(seconds=self._dependencies.pause(error)))
         else:
             self._log(delivery, error)
-            await self._give_back(delivery, error)
+            await self._retry_or_bury(delivery, error)
 
-    async def _give_back(self, delivery: Delivery, failure: Exception, put_off: timedelta | None = None) -> bool:
+    async def _retry_or_bury(self, delivery: Delivery, failure: Exception, put_off: timedelta | None = None) -> bool:
         """Have a failed delivery tried again later, or set aside, as soon as the server is there within its lease.
 
         If it is put off, the attempt does not count.
@@ -214,7 +218,7 @@ class AsyncConsumer:
                 reason = reason.encode("ascii", "backslashreplace").decode()  # the database lacks a character of it
             except MeshStorageError as error:
                 await self._sleep(self._outage.pause(error))
-                if self._over:
+                if self._stopping:
                     break
             else:
                 self._outage.over()
@@ -222,10 +226,10 @@ class AsyncConsumer:
         return True
 
     async def _settle(self, delivery: Delivery, reason: str, put_off: timedelta | None) -> None:
-        scope = self._scope(_HANDLING)
-        async with scope as uow:
+        context = self._context(_HANDLING)
+        async with context as uow:
             if put_off is not None:
-                await AsyncWorkerDeliveries(scope.transaction).put_back(delivery, put_off)
+                await AsyncConsumerQueue(context.transaction).requeue_uncounted(delivery, put_off)
             elif delivery.attempts >= self._options.max_attempts:
                 await uow.messages.bury([delivery], reason)
             else:
@@ -237,7 +241,7 @@ class AsyncConsumer:
         if leased:
             extending = TransactionOptions(timeout=timeout, autocommit=True, overflow=True)
             try:
-                await self._alone(extending, lambda queue: queue.extend_held(leased, self._options.lease))
+                await self._in_own_transaction(extending, lambda queue: queue.extend_held(leased, self._options.lease))
             except MeshStorageError as error:
                 logger.debug("extension failed", exc_info=error)
                 return self._extension_interval / 4
@@ -246,7 +250,7 @@ class AsyncConsumer:
     async def _log_lost(self, delivery: Delivery, error: Exception) -> None:
         is_open = True
         with suppress(MeshStorageError):
-            is_open = await self._alone(_HANDLING, lambda queue: queue.is_open(delivery))
+            is_open = await self._in_own_transaction(_HANDLING, lambda queue: queue.is_open(delivery))
         log_lost(delivery, is_open=is_open)
         self._count(error, "lost")
 
@@ -256,25 +260,23 @@ class AsyncConsumer:
         self._count(error, "dead" if is_dead else "retried")
 
     def _count(self, error: Exception, outcome: str) -> None:
-        if self._pool.observed is not None:
-            self._pool.observed.count_delivery_failure(error, outcome)
+        if self._pool.observer is not None:
+            self._pool.observer.count_delivery_failure(error, outcome)
 
     async def _sleep(self, seconds: float) -> None:
-        await sleep_unless(lambda: self._over, seconds, _NOTICE_S)
+        await interruptible_sleep(lambda: self._stopping, seconds, _NOTICE_S)
 
-    async def _alone(self, options: TransactionOptions, step: Callable[[AsyncWorkerDeliveries], Awaitable[T]]) -> T:
+    async def _in_own_transaction(
+        self, options: TransactionOptions, step: Callable[[AsyncConsumerQueue], Awaitable[T]]
+    ) -> T:
         """Take a step with deliveries in a unit of work of its own."""
-        scope = self._scope(options)
-        async with scope:
-            return await step(AsyncWorkerDeliveries(scope.transaction))
+        context = self._context(options)
+        async with context:
+            return await step(AsyncConsumerQueue(context.transaction))
 
-    def _scope(self, options: TransactionOptions, kind: type[AsyncScope] = AsyncScope) -> AsyncScope:
-        scope = kind(self._storage, self._pool, options)
-        scope.handler = self._handle
-        return scope
-
-
-def _let_go(transaction: AsyncTransaction) -> bool:
-    """Take the delivery out of a handler's hand, and return whether it is still to be settled."""
-    in_hand, transaction.in_hand = transaction.in_hand, None
-    return in_hand is not None
+    def _context(
+        self, options: TransactionOptions, kind: type[AsyncUnitOfWorkContext] = AsyncUnitOfWorkContext
+    ) -> AsyncUnitOfWorkContext:
+        context = kind(self._storage, self._pool, options)
+        context.handler = self._handle
+        return context

@@ -6,19 +6,18 @@ import time
 from collections.abc import AsyncGenerator, Awaitable, Callable
 from contextlib import aclosing
 from functools import partial, update_wrapper
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
-if TYPE_CHECKING:  # OpenTelemetry is an extra
-    from mesh_storage.telemetry.spans import Operation, UnitOfWorkSpan
+from mesh_storage.postgres.pool_observer import OperationObserver, UnitOfWorkObserver
 
 STREAMS = frozenset({"stream", "with_state"})
 """The methods that yield."""
 
 
-class AsyncMeasured:
+class AsyncInstrumentedRepository:
     """Stands for a repository in one unit of work."""
 
-    def __init__(self, repository: Any, name: str, unit: UnitOfWorkSpan) -> None:
+    def __init__(self, repository: Any, name: str, unit: UnitOfWorkObserver) -> None:
         self._repository = repository
         self._name = name
         self._unit = unit
@@ -38,12 +37,17 @@ class AsyncMeasured:
         setattr(self, name, update_wrapper(measured, method))
         return measured
 
-    def _group(self, name: str) -> AsyncMeasured:
-        return AsyncMeasured(self._repository.group(name), self._name, self._unit)
+    def _group(self, name: str) -> AsyncInstrumentedRepository:
+        return AsyncInstrumentedRepository(self._repository.group(name), self._name, self._unit)
 
 
 async def _call(
-    unit: UnitOfWorkSpan, operation: Operation, method: Callable[..., Awaitable[Any]], /, *args: Any, **kwargs: Any
+    unit: UnitOfWorkObserver,
+    operation: OperationObserver,
+    method: Callable[..., Awaitable[Any]],
+    /,
+    *args: Any,
+    **kwargs: Any,
 ) -> Any:
     begun = time.perf_counter()
     span = unit.start(operation, args, kwargs)
@@ -57,8 +61,8 @@ async def _call(
 
 
 def _stream(
-    unit: UnitOfWorkSpan,
-    operation: Operation,
+    unit: UnitOfWorkObserver,
+    operation: OperationObserver,
     method: Callable[..., AsyncGenerator[Any, None]],
     /,
     *args: Any,

@@ -8,17 +8,17 @@ from contextlib import suppress
 from typing import Self
 from weakref import WeakMethod
 
-from mesh_storage.aio.concurrency import AsyncRepeated, uninterrupted
-from mesh_storage.aio.postgres.commit_poller import AsyncWaiter
+from mesh_storage.aio.concurrency import AsyncPeriodicTask, uninterrupted
 from mesh_storage.aio.postgres.pool import AsyncPool
-from mesh_storage.aio.unit_of_work_context import AsyncScope
+from mesh_storage.aio.unit_of_work_context import AsyncUnitOfWorkContext
+from mesh_storage.aio.waiter import AsyncWaiter
 from mesh_storage.errors import ClosedError, ConflictError, InvalidInputError, MeshStorageError, StorageTimeoutError
 from mesh_storage.kv.lease_timer import LeaseTerm
 from mesh_storage.models import StateEntry
 from mesh_storage.postgres.transaction.fence import Fence
 from mesh_storage.postgres.transaction.options import TransactionOptions
-from mesh_storage.postgres.transaction.outage import is_away_or_slow
-from mesh_storage.postgres.types.timestamps import LAST
+from mesh_storage.postgres.transaction.outage import is_unavailable_or_timed_out
+from mesh_storage.postgres.types.timestamps import MAX_TIME
 from mesh_storage.tables import validation
 from mesh_storage.util.clock import now
 from mesh_storage.util.durations import CENTURY_S, YEAR_S, Duration, check_duration, check_seconds
@@ -49,7 +49,7 @@ class AsyncLease:
         self._ttl = check_duration("ttl", ttl, CENTURY_S, shortest=_SHORTEST_TTL_S)
         self._wait = None if wait is None else check_seconds("wait", wait, YEAR_S, shortest=0)
         self._term: LeaseTerm | None = None
-        self._renewal: AsyncRepeated | None = None
+        self._renewal: AsyncPeriodicTask | None = None
 
     @property
     def held(self) -> bool:
@@ -98,22 +98,22 @@ class AsyncLease:
         refusal: MeshStorageError | None = None
         while True:
             try:
-                if await waiter.has_news():
+                if await waiter.should_query():
                     present = await self._attempt(end)
                     if present is None:
                         return
                     message = f"another holds the lease {self._name!r}; see `holder`"
                     refusal = ConflictError(message, actual=present.version, holder=present.value)
-                    waiter.looked(present.expires_at or LAST)
+                    waiter.mark_valid(present.expires_at or MAX_TIME)
             except MeshStorageError as error:
-                if not is_away_or_slow(error):  # what is committed here alone was given back
+                if not is_unavailable_or_timed_out(error):  # what is committed here alone was given back
                     raise
                 refusal = error
             assert refusal is not None, "the first time, there are always news"
             left = _POLL_S if end is None else end - now()
             if left <= 0:
                 raise refusal
-            await asyncio.sleep(min(waiter.pause, left))
+            await asyncio.sleep(min(waiter.next_delay, left))
 
     async def _attempt(self, end: float | None) -> StateEntry | None:
         """Acquire the lease, or return the entry of who has it."""
@@ -155,9 +155,9 @@ class AsyncLease:
         if not term.left:
             raise StorageTimeoutError("the lease expired before the server responded", retryable=True)
         self._term = term
-        self._renewal = AsyncRepeated(WeakMethod(self._renew), self._pause(term))
-        if self._pool.observed is not None:
-            self._pool.observed.leases[self] = self._name
+        self._renewal = AsyncPeriodicTask(WeakMethod(self._renew), self._pause(term))
+        if self._pool.observer is not None:
+            self._pool.observer.track_lease(self, self._name)
         logger.info("lease acquired", extra={"event": "lease", "lease": self._name, "token": term.token})
 
     async def _renew(self) -> float | None:
@@ -187,7 +187,7 @@ class AsyncLease:
         term.renew(asked)
         return self._pause(term)
 
-    async def _leave(self, term: LeaseTerm, renewal: AsyncRepeated) -> None:
+    async def _leave(self, term: LeaseTerm, renewal: AsyncPeriodicTask) -> None:
         was_lost = term.over
         term.end()
         try:
@@ -216,8 +216,8 @@ class AsyncLease:
         logger.warning(
             "lease lost", extra={"event": "lease", "lease": self._name, "token": term.token, "reason": reason}
         )
-        if self._pool.observed is not None:
-            self._pool.observed.lost_lease(self._name, reason)
+        if self._pool.observer is not None:
+            self._pool.observer.lost_lease(self._name, reason)
 
     @property
     def _request_timeout(self) -> float:
@@ -228,6 +228,8 @@ class AsyncLease:
         """Return the seconds until a third of the time is over, counted from the last request."""
         return max(0.0, term.left - self._ttl.total_seconds() * 2 / 3)
 
-    def _unit_of_work(self, timeout: float, *, read_only: bool = False, autocommit: bool = False) -> AsyncScope:
+    def _unit_of_work(
+        self, timeout: float, *, read_only: bool = False, autocommit: bool = False
+    ) -> AsyncUnitOfWorkContext:
         options = TransactionOptions(read_only=read_only, timeout=timeout, autocommit=autocommit, overflow=True)
-        return AsyncScope(self._storage, self._pool, options)
+        return AsyncUnitOfWorkContext(self._storage, self._pool, options)

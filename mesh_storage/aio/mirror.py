@@ -7,7 +7,7 @@ from collections.abc import Iterable, Mapping
 from typing import Any, Self
 from weakref import WeakKeyDictionary, WeakMethod
 
-from mesh_storage.aio.concurrency import AsyncRepeated, happened
+from mesh_storage.aio.concurrency import AsyncPeriodicTask, wait_for_event
 from mesh_storage.aio.watch import AsyncWatch
 from mesh_storage.changefeed.mirror_view import Mirrored, MirroredAggregate, Snapshot
 from mesh_storage.changefeed.types import Watchable, name_of
@@ -36,7 +36,7 @@ class AsyncMirror(Mirrored):
         """What a lookup finds: that never changes if there are several kinds, else it is replaced as well."""
         self._outage = Outage()
         self._process = Process.current
-        self._following: AsyncRepeated | None = None
+        self._following: AsyncPeriodicTask | None = None
         self._has_ended = False
         self._next_change = self._last_awaited = asyncio.Event()
         self._awaited = WeakKeyDictionary[object, asyncio.Event]()
@@ -72,7 +72,7 @@ class AsyncMirror(Mirrored):
             timeout = check_seconds("timeout", timeout, YEAR_S, shortest=0)
         self._check_open()
         waiter = asyncio.current_task()
-        changed = await happened(self._awaited.get(waiter, self._last_awaited), timeout)
+        changed = await wait_for_event(self._awaited.get(waiter, self._last_awaited), timeout)
         self._check_open()
         if changed:
             self._awaited[waiter] = self._last_awaited = self._next_change
@@ -89,7 +89,7 @@ class AsyncMirror(Mirrored):
         # From now on it goes on whatever is wrong, which may be put right meanwhile.
         self._outage = Outage(lambda error: not isinstance(error, ClosedError))
         self._last_awaited = self._next_change
-        self._following = AsyncRepeated(WeakMethod(self._follow), pause)
+        self._following = AsyncPeriodicTask(WeakMethod(self._follow), pause)
         return self
 
     async def __aexit__(self, *_: object) -> None:
@@ -111,8 +111,8 @@ class AsyncMirror(Mirrored):
 
     async def _look(self) -> float:
         """Take in what has changed, and return the seconds until the next time."""
-        if not await self._watch.has_news():
-            return self._watch.waiter.pause
+        if not await self._watch.should_query():
+            return self._watch.waiter.next_delay
         with Spool() as spool:
             try:
                 await self._watch.look(spool)
@@ -123,7 +123,7 @@ class AsyncMirror(Mirrored):
                 return self._outage.pause(error)
             self._outage.over()
             await self._take(spool)
-        return self._watch.waiter.pause
+        return self._watch.waiter.next_delay
 
     async def _take(self, spool: Spool) -> None:
         """Replace the content by one with all changes, as soon as that is complete."""

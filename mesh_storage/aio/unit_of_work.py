@@ -4,12 +4,12 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from contextlib import AbstractAsyncContextManager
-from typing import TYPE_CHECKING, Any, Generic, TypeVar, overload
+from typing import Any, Generic, TypeVar, overload
 
 from sqlalchemy.ext.asyncio import AsyncSession
 
 from mesh_storage.aio.concurrency import for_caller, uninterrupted
-from mesh_storage.aio.instrumented_repository import AsyncMeasured
+from mesh_storage.aio.instrumented_repository import AsyncInstrumentedRepository
 from mesh_storage.aio.postgres.savepoint import savepoint
 from mesh_storage.aio.postgres.session import session_of
 from mesh_storage.aio.postgres.transaction import AsyncTransaction
@@ -32,9 +32,7 @@ from mesh_storage.errors import InvalidInputError, MeshStorageError
 from mesh_storage.models import Mesh, Node, Route
 from mesh_storage.models.type_variables import MeshT, NodeT, RouteT
 from mesh_storage.orm.model_info import M, model_of
-
-if TYPE_CHECKING:  # OpenTelemetry is an extra
-    from mesh_storage.telemetry.spans import UnitOfWorkSpan
+from mesh_storage.postgres.pool_observer import UnitOfWorkObserver
 
 T = TypeVar("T")
 
@@ -59,7 +57,7 @@ class _OnFirstUse(Generic[T]):
             return self  # type: ignore[return-value]
         repository: Any = self._make(uow._transaction)  # noqa: SLF001 - a part of it
         if uow._telemetry is not None:  # noqa: SLF001 - a part of it
-            repository = AsyncMeasured(repository, self._name, uow._telemetry)  # noqa: SLF001 - a part of it
+            repository = AsyncInstrumentedRepository(repository, self._name, uow._telemetry)  # noqa: SLF001 - a part of it
         setattr(uow, self._name, repository)
         return repository  # type: ignore[no-any-return]
 
@@ -96,7 +94,7 @@ class AsyncUnitOfWork:
     """The steps of `maintain`."""
     _session: AsyncSession | None = None
 
-    def __init__(self, transaction: AsyncTransaction, telemetry: UnitOfWorkSpan | None) -> None:
+    def __init__(self, transaction: AsyncTransaction, telemetry: UnitOfWorkObserver | None) -> None:
         self._transaction = transaction
         self._telemetry = telemetry
 
@@ -120,7 +118,7 @@ class AsyncUnitOfWork:
         kind = _REPOSITORIES.get(known.mapper.base_mapper.class_, AsyncModelRepository)
         repository: Any = kind(self._transaction, known)
         if self._telemetry is not None:
-            repository = AsyncMeasured(repository, known.table.name, self._telemetry)
+            repository = AsyncInstrumentedRepository(repository, known.table.name, self._telemetry)
         return repository  # type: ignore[no-any-return]
 
     @property

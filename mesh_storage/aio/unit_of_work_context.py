@@ -8,7 +8,7 @@ from functools import partial
 from types import TracebackType
 from typing import NoReturn
 
-from mesh_storage.aio.postgres.lazy_transaction import AsyncLateTransaction
+from mesh_storage.aio.postgres.lazy_transaction import AsyncLazyTransaction
 from mesh_storage.aio.postgres.pool import AsyncPool
 from mesh_storage.aio.postgres.replicas import AsyncReplicaReader
 from mesh_storage.aio.postgres.transaction import AsyncTransaction
@@ -23,7 +23,7 @@ from mesh_storage.util.clock import now
 logger = logging.getLogger("mesh_storage")
 
 
-class AsyncScope(AbstractAsyncContextManager[AsyncUnitOfWork]):
+class AsyncUnitOfWorkContext(AbstractAsyncContextManager[AsyncUnitOfWork]):
     """The context manager of a unit of work; a class, since generator-based ones cost several times as much."""
 
     reader: AsyncReplicaReader | None = None
@@ -36,7 +36,7 @@ class AsyncScope(AbstractAsyncContextManager[AsyncUnitOfWork]):
     def __init__(self, storage: object, pool: AsyncPool, options: TransactionOptions, commits: bool = True) -> None:  # noqa: FBT001, FBT002 - by name it costs a call
         self._storage = storage  # keeps the bundled server running
         self._pool = pool
-        self._lender: AsyncPool | AsyncLateScope = pool
+        self._lender: AsyncPool | AsyncLazyUnitOfWorkContext = pool
         self._options = options
         self._commits = commits
         self._is_open = False
@@ -47,8 +47,8 @@ class AsyncScope(AbstractAsyncContextManager[AsyncUnitOfWork]):
                 "this unit of work is already open; call begin() or unit_of_work() again for another one"
             )
         self._is_open, self._begun = True, now()
-        observed = self._pool.observed
-        self._telemetry = telemetry = None if observed is None or self._options.overflow else observed.begin(self.retry)
+        observer = self._pool.observer
+        self._telemetry = telemetry = None if observer is None or self._options.overflow else observer.begin(self.retry)
         try:
             self.transaction = await (self.reader or self._lender).acquire(self._options)
         except BaseException as error:
@@ -95,7 +95,7 @@ class AsyncScope(AbstractAsyncContextManager[AsyncUnitOfWork]):
             await transaction.after_interrupt()
 
 
-class AsyncLateScope(AsyncScope):
+class AsyncLazyUnitOfWorkContext(AsyncUnitOfWorkContext):
     """The same for a unit of work that takes its connection at its first call, and counts as slow from then on."""
 
     async def __aenter__(self) -> AsyncUnitOfWork:
@@ -104,22 +104,22 @@ class AsyncLateScope(AsyncScope):
 
     async def acquire(self, options: TransactionOptions) -> AsyncTransaction:
         """Return its transaction, in place of the pool."""
-        self._late = AsyncLateTransaction(self._pool, options)
-        return self._late
+        self._lazy = AsyncLazyTransaction(self._pool, options)
+        return self._lazy
 
     async def __aexit__(
         self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
     ) -> None:
-        self._begun = self._late.connected_at or now()
-        await self._late.abandon()
+        self._begun = self._lazy.connected_at or now()
+        await self._lazy.abandon()
         await super().__aexit__(kind, error, traceback)
 
 
-def _not_opened(name: str, scope: AsyncScope) -> NoReturn:
+def _not_opened(name: str, context: AsyncUnitOfWorkContext) -> NoReturn:
     hint = f"open it by a with statement, `as uow`, and use uow.{name}"
-    raise AttributeError(f"{type(scope).__name__!r} object has no attribute {name!r}: {hint}", name=name, obj=scope)
+    raise AttributeError(f"{type(context).__name__!r} object has no attribute {name!r}: {hint}", name=name, obj=context)
 
 
 for _name in vars(AsyncUnitOfWork):  # a `__getattr__` would slow down the access to every attribute
     if not _name.startswith("_"):
-        setattr(AsyncScope, _name, property(partial(_not_opened, _name)))
+        setattr(AsyncUnitOfWorkContext, _name, property(partial(_not_opened, _name)))

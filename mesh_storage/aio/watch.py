@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from collections.abc import AsyncGenerator, Iterator
 
-from mesh_storage.aio.postgres.commit_poller import AsyncWaiter, sleep_unless
 from mesh_storage.aio.postgres.pool import AsyncPool
 from mesh_storage.aio.repositories.changes import AsyncChangeReader
+from mesh_storage.aio.waiter import AsyncWaiter, interruptible_sleep
 from mesh_storage.changefeed.cursor import BEGINNING, Cursor, decode
 from mesh_storage.changefeed.sql import LARGEST_WHOLE, ChangeQuery
 from mesh_storage.changefeed.types import Batch, Watchable, name_of
@@ -47,8 +47,8 @@ class AsyncWatch:
         self.waiter = AsyncWaiter(pool, check_seconds("poll", poll, _LONGEST_POLL_S))
         self.seen_at: float | None = None
         """The time, by `clock.now()`, up to which the caller has seen everything; None before the first look."""
-        if pool.observed is not None:
-            pool.observed.watches[self] = ",".join(sorted(set(map(name_of, aggregates))))
+        if pool.observer is not None:
+            pool.observer.track_watch(self, ",".join(sorted(set(map(name_of, aggregates)))))
 
     async def batches(self) -> AsyncGenerator[Batch, None]:
         """Yield batches until the storage is closed."""
@@ -56,10 +56,10 @@ class AsyncWatch:
         bookmark = clock.now() + _BOOKMARK_S
         self.seen_at = clock.now()
         while True:
-            if not await self.has_news() and clock.now() < bookmark:
-                await self._sleep(self.waiter.pause)
+            if not await self.should_query() and clock.now() < bookmark:
+                await self._sleep(self.waiter.next_delay)
                 continue
-            due = clock.now() + self.waiter.pause
+            due = clock.now() + self.waiter.next_delay
             with Spool() as spool:
                 try:
                     await self.look(spool)
@@ -77,11 +77,11 @@ class AsyncWatch:
                         yield batch
             await self._sleep(due - clock.now())
 
-    async def has_news(self) -> bool:
+    async def should_query(self) -> bool:
         """Return whether a look may find anything; if not, the caller has seen everything up to now."""
-        if await self.waiter.has_news():
+        if await self.waiter.should_query():
             return True
-        self.seen_at = max(self.seen_at or 0.0, self.waiter.asked_at)
+        self.seen_at = max(self.seen_at or 0.0, self.waiter.polled_at)
         return False
 
     async def look(self, spool: Spool) -> None:
@@ -102,7 +102,7 @@ class AsyncWatch:
             more = number < len(spool)
             yield Batch(query.changes(rows), before if more else str(cursor), more)
         self.cursor, self.seen_at = cursor, begun
-        self.waiter.looked()
+        self.waiter.mark_valid()
 
     async def _read(self, spool: Spool) -> tuple[ChangeQuery, Cursor]:
         """Write what changed to the spool, and return what makes changes of that, and the cursor of that moment."""
@@ -116,4 +116,4 @@ class AsyncWatch:
         return query, now
 
     async def _sleep(self, seconds: float) -> None:
-        await sleep_unless(lambda: self._pool.closed, seconds, _NOTICE_CLOSING_S)
+        await interruptible_sleep(lambda: self._pool.closed, seconds, _NOTICE_CLOSING_S)

@@ -11,13 +11,13 @@ from mesh_storage.backup.catalog import Name
 from mesh_storage.backup.dependencies import Dependencies
 from mesh_storage.backup.manifest import Manifest, SequenceState, ServicePart
 from mesh_storage.errors import ConfigurationError, ConflictError, InvalidInputError
-from mesh_storage.schema import table_lookup
+from mesh_storage.models import table_names
 from mesh_storage.schema.sql_helpers import Driver, column, oid_of, quoted, rows, value
 from mesh_storage.schema.table_lookup import Location
 
 logger = logging.getLogger("mesh_storage")
 
-_VERSION_TABLE = table_lookup.FORMER_VERSION_TABLE
+_VERSION_TABLE = table_names.FORMER_VERSION_TABLE
 """Alembic's default name, which is the service's since ours has another."""
 
 
@@ -37,7 +37,7 @@ def find(connection: Driver, location: Location, named: Collection[str]) -> Serv
     matches = rows(connection, _NAMED, list(named), location.namespace)
     if lacking := sorted({*named} - {name for name, *_ in matches}):
         raise _refused(f"there is no table {', '.join(lacking)} (one outside of {location.namespace} is SCHEMA.TABLE)")
-    known = {(location.namespace, table) for table in (*table_lookup.TABLES, *location.tables)}
+    known = {(location.namespace, table) for table in (*table_names.TABLES, *location.tables)}
     if ours := [name for _, schema, name, _ in matches if (schema, name) in known]:
         raise _refused(
             f"{', '.join(ours)} belongs to mesh_storage, and is not to be named: a backup has all that it needs of ours"
@@ -76,7 +76,7 @@ def describe(connection: Driver, service: ServiceTables, script: str) -> Service
 
 def warn_of_others(connection: Driver, namespace: str, backed_up: Iterable[int]) -> None:
     """Log which tables of the database are not in a backup, given the OIDs of those that are."""
-    known = [*table_lookup.TABLES, _VERSION_TABLE]
+    known = [*table_names.TABLES, _VERSION_TABLE]
     if others := column(connection, _OTHERS, namespace, list(backed_up), known):
         logger.warning(
             "not in the backup, since they were not named: %s",

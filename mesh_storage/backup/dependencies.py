@@ -12,7 +12,7 @@ from dataclasses import dataclass
 import psycopg
 
 from mesh_storage.backup.catalog import Name
-from mesh_storage.backup.manifest import Manifest, Need
+from mesh_storage.backup.manifest import Dependency, Manifest
 from mesh_storage.errors import InvalidInputError
 from mesh_storage.schema.sql_helpers import Driver, execute, rows, value
 
@@ -56,13 +56,13 @@ def find(connection: Driver, ours: Collection[int], of_service: Collection[int])
     )
 
 
-def definitions(connection: Driver, needed: Dependencies, script: str) -> Iterator[Need]:
+def definitions(connection: Driver, needed: Dependencies, script: str) -> Iterator[Dependency]:
     """Yield the definitions of what tables need, from all those that pg_dump has written."""
     _, *entries = _ENTRY.split(script.rpartition(_END)[0])
     for class_id, oid, definition in zip(entries[::3], entries[1::3], entries[2::3], strict=True):
         if (int(class_id), int(oid)) in needed.objects:
             ((kind, names, arguments),) = rows(connection, _ADDRESS, int(class_id), int(oid))
-            yield Need(kind=kind, names=names, arguments=arguments, definition=definition.strip())
+            yield Dependency(kind=kind, names=names, arguments=arguments, definition=definition.strip())
 
 
 def create(connection: Driver, manifest: Manifest) -> None:

@@ -26,7 +26,7 @@ from mesh_storage.schema.sql_helpers import Driver, value
 from mesh_storage.sync.postgres import engine
 
 _EXCLUSIVE = "ACCESS EXCLUSIVE"
-_HOLD_UP_S = 0.3
+_LOCK_TIMEOUT_S = 0.3
 """Seconds for which an attempt holds others up, and for which they go on before the next."""
 _ATTEMPTS = 3
 """Attempts that only find other tables in use, before there are gates."""
@@ -68,7 +68,7 @@ def take(connection: Driver, connect: Mapping[str, Any], tables: Sequence[str]) 
             with _gates(connect, order):
                 if _let_through(connection, order, min(end, time.monotonic() + _GATED_S)):
                     break
-        time.sleep(_HOLD_UP_S)
+        time.sleep(_LOCK_TIMEOUT_S)
     connection.execute(f"SET LOCAL lock_timeout = {limit}".encode())
 
 
@@ -79,8 +79,8 @@ def _try(connection: Driver, order: Sequence[str], end: float) -> str | None:
     with suppress(*IN_USE), connection.transaction():
         # This holds up no unit of work, and the server ends an autovacuum that is in its way.
         _lock(connection, first, "SHARE UPDATE EXCLUSIVE", end)
-        _lock(connection, first, _EXCLUSIVE, time.monotonic() + _HOLD_UP_S)
-        soon = time.monotonic() + _HOLD_UP_S
+        _lock(connection, first, _EXCLUSIVE, time.monotonic() + _LOCK_TIMEOUT_S)
+        soon = time.monotonic() + _LOCK_TIMEOUT_S
         while (missed := _take_free(connection, others)) is not None:
             if time.monotonic() > soon:
                 raise psycopg.errors.LockNotAvailable
@@ -121,7 +121,7 @@ def _gates(connect: Mapping[str, Any], tables: Iterable[str]) -> Generator[None]
                 stack.callback(gate.close)
                 catalog.set_up(gate)
                 gate.pgconn.send_query(f"BEGIN; {limit}; LOCK TABLE {table} IN {_EXCLUSIVE} MODE".encode())
-                stack.callback(gate.cancel_safe, timeout=_HOLD_UP_S)
+                stack.callback(gate.cancel_safe, timeout=_LOCK_TIMEOUT_S)
         yield
 
 

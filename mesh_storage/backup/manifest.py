@@ -34,7 +34,7 @@ class _Strict(BaseModel):
     model_config = ConfigDict(frozen=True, extra="forbid")
 
 
-class Need(_Strict):
+class Dependency(_Strict):
     """Something that tables need before they can be created, such as a type, a function or an extension."""
 
     kind: str
@@ -62,7 +62,7 @@ class ServicePart(_Strict):
     revisions: dict[str, list[str]]
     """The revisions in each version table of the service's, by its name in `rows`."""
     sequences: list[SequenceState]
-    needs: list[Need]
+    needs: list[Dependency]
     """In the order in which they can be created."""
 
 

@@ -14,6 +14,7 @@ from mesh_storage import schema
 from mesh_storage.backup.catalog import Name
 from mesh_storage.backup.manifest import Manifest
 from mesh_storage.errors import SchemaMismatchError
+from mesh_storage.models import table_names
 from mesh_storage.schema import table_lookup
 from mesh_storage.schema.sql_helpers import Driver, column, oid_of, quoted, rows
 from mesh_storage.schema.table_lookup import Location
@@ -25,7 +26,7 @@ _COLUMNS_ADDED_WITH_TABLES: Mapping[tuple[str, str], str] = {
     ("mesh_deliveries", "expires_at"): "0027",
 }
 """A column of each revision that added tables which an earlier release can omit from its backups."""
-_KNOWN = (*table_lookup.TABLES, table_lookup.FORMER_VERSION_TABLE)
+_KNOWN = (*table_names.TABLES, table_names.FORMER_VERSION_TABLE)
 
 
 def include(connection: Driver, location: Location, application_oids: Collection[int]) -> Location:

@@ -20,7 +20,7 @@ from mesh_storage.backup.app_tables import is_version
 from mesh_storage.backup.catalog import Name
 from mesh_storage.backup.options import Progress, Report
 from mesh_storage.errors import ConflictError, MissingReferenceError
-from mesh_storage.schema import table_lookup
+from mesh_storage.models import table_names
 from mesh_storage.schema.sql_helpers import Driver, column, execute, oid_of, quoted, rows, value
 from mesh_storage.schema.table_lookup import Location
 from mesh_storage.schema.triggers import library_tables as library_triggers
@@ -56,7 +56,7 @@ class Existing:
 def lock(existing: Existing, connect: Mapping[str, Any]) -> None:
     """Lock the tables and all that changes with them, so that units of work wait for the restore."""
     if existing.oids:
-        log = [quoted(existing.location.namespace, table) for table in table_lookup.LOG_TABLES]
+        log = [quoted(existing.location.namespace, table) for table in table_names.LOG_TABLES]
         locked = _qualified(existing.connection, _LOCKED, oids=existing.oids, log=log)
         locks.take(existing.connection, connect, [table for (table,) in locked])
 
@@ -90,7 +90,7 @@ def filling(existing: Existing, foreign_keys: _Dropped, report: Report) -> Gener
     connection, oids = existing.connection, existing.oids
     with _triggers_off(existing):
         if existing.location.tables:
-            execute(connection, f"DELETE FROM {quoted(existing.location.namespace, table_lookup.VERSION_TABLE)}")
+            execute(connection, f"DELETE FROM {quoted(existing.location.namespace, table_names.VERSION_TABLE)}")
         connection.execute("SET LOCAL default_tablespace = ''")
         keys = [*_drop(connection, _FOREIGN_KEYS_AND_NOT_VALIDATED, oids=oids), *foreign_keys]
         indexes = _drop(connection, _INDEXES, oids=oids)
@@ -135,12 +135,15 @@ def begin_log(connection: Driver, *, created: bool) -> None:
     Tables that were `created` get their triggers. The `search_path` must lead to them.
     """
     statements = [*library_triggers.all_triggers()] if created else []
-    if not oid_of(connection, table_lookup.LOG):
+    if not oid_of(connection, table_names.LOG):
         statements = [*library_triggers.install()]
     if statements and "lost_at" in column(connection, _COLUMNS, library_triggers.NODE_STATES):
         statements += library_triggers.triggers_of_lost_nodes()
     execute(
-        connection, *statements, *library_triggers.INVALIDATE_CURSORS, library_triggers.renew(library_triggers.SEQUENCE)
+        connection,
+        *statements,
+        *library_triggers.INVALIDATE_CURSORS,
+        library_triggers.advance_sequence_sql(library_triggers.SEQUENCE),
     )
 
 

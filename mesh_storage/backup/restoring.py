@@ -24,6 +24,7 @@ from mesh_storage.backup.catalog import Name
 from mesh_storage.backup.manifest import Manifest
 from mesh_storage.backup.options import JOBS, Progress, Report, check_flag, check_jobs, checked_path, checked_report
 from mesh_storage.errors import ConfigurationError, ConflictError, InvalidInputError, SchemaMismatchError
+from mesh_storage.models import table_names
 from mesh_storage.postgres.connect.target import Server
 from mesh_storage.schema import distribution, table_lookup
 from mesh_storage.schema.migrations import compatibility, runner
@@ -99,7 +100,7 @@ def read_checked(source: Path, report: Report) -> Manifest:
         )
     lacking = table_lookup.missing(manifest.revision, manifest.ours)
     if _version_table(manifest) not in manifest.ours:
-        lacking.append(table_lookup.VERSION_TABLE)
+        lacking.append(table_names.VERSION_TABLE)
     if lacking:
         raise InvalidInputError(
             f"the backup cannot be used: it lacks the tables {', '.join(lacking)}; use another one", field="path"
@@ -126,8 +127,8 @@ def restore_checked(
                 f"{table_lookup.parameter(manifest.namespace)}"
             )
         overwriting.check(existing, overwrite=overwrite)
-        if [*existing.location.tables] == [table_lookup.VERSION_TABLE]:  # left by a downgrade; the backup has its own
-            execute(connection, f"DROP TABLE {quoted(manifest.namespace, table_lookup.VERSION_TABLE)}")
+        if [*existing.location.tables] == [table_names.VERSION_TABLE]:  # left by a downgrade; the backup has its own
+            execute(connection, f"DROP TABLE {quoted(manifest.namespace, table_names.VERSION_TABLE)}")
             existing = replace(existing, location=replace(existing.location, tables={}))
         foreign_keys = overwriting.empty(existing)
         location = revision_matching.bring_to(session, connection, existing.location, manifest.revision)
@@ -141,28 +142,28 @@ def restore_checked(
     newer_tables.warn_of_mismatch(manifest, loaded.columns)
     if not location.tables and (manifest.revision, _version_table(manifest)) != (
         schema.head(),
-        table_lookup.VERSION_TABLE,
+        table_names.VERSION_TABLE,
     ):
         schema.upgrade_server(server)
 
 
-def _existing(connection: Driver, manifest: Manifest) -> refill.Existing:
+def _existing(connection: Driver, manifest: Manifest) -> overwriting.Existing:
     others = app_tables.existing(connection, manifest) | newer_tables.existing(connection, manifest)
-    return refill.Existing(connection, catalog.locate(connection), others)
+    return overwriting.Existing(connection, catalog.locate(connection), others)
 
 
 def _version_table(manifest: Manifest) -> str:
-    former = table_lookup.FORMER_VERSION_TABLE
-    return former if former in manifest.ours else table_lookup.VERSION_TABLE
+    former = table_names.FORMER_VERSION_TABLE
+    return former if former in manifest.ours else table_names.VERSION_TABLE
 
 
-def _select(existing: refill.Existing, manifest: Manifest) -> archive.Selection:
+def _select(existing: overwriting.Existing, manifest: Manifest) -> archive.Selection:
     """Select the entries of the archive to restore, and prepare what the tables it creates need."""
     connection, version_table = existing.connection, _version_table(manifest)
     here = {table: table for table in existing.location.tables}
     if here:
-        here[version_table] = table_lookup.VERSION_TABLE
-    elif version_table != table_lookup.VERSION_TABLE and oid_of(
+        here[version_table] = table_names.VERSION_TABLE
+    elif version_table != table_names.VERSION_TABLE and oid_of(
         connection, former := quoted(manifest.namespace, version_table)
     ):
         raise ConflictError(
@@ -190,13 +191,13 @@ def _select(existing: refill.Existing, manifest: Manifest) -> archive.Selection:
     )
 
 
-def _complete(session: sqlalchemy.Connection, existing: refill.Existing, manifest: Manifest) -> None:
+def _complete(session: sqlalchemy.Connection, existing: overwriting.Existing, manifest: Manifest) -> None:
     """Compare what was loaded with the manifest, and make it ready for use."""
     connection, location = existing.connection, existing.location
     ours = {table: name for table, name in manifest.ours.items() if table != _version_table(manifest)}
     counted = ours | manifest.own_tables
     version_table = quoted(
-        manifest.namespace, table_lookup.VERSION_TABLE if location.tables else _version_table(manifest)
+        manifest.namespace, table_names.VERSION_TABLE if location.tables else _version_table(manifest)
     )
     dumped = value(connection, f"SELECT version_num FROM {version_table}") or ""
     is_whole = catalog.count(connection, counted) == {table: manifest.rows[table] for table in counted}

@@ -10,6 +10,7 @@ from mesh_storage import schema
 from mesh_storage.backup import catalog
 from mesh_storage.backup.overwriting import UNCHANGED
 from mesh_storage.errors import ConflictError
+from mesh_storage.models import table_names
 from mesh_storage.schema import table_lookup
 from mesh_storage.schema.deploy import migrate
 from mesh_storage.schema.migrations import compatibility
@@ -22,7 +23,7 @@ _IN_THE_WAY = ("2B", "0A", "42")
 
 def bring_to(session: sqlalchemy.Connection, connection: Driver, location: Location, revision: str) -> Location:
     """Migrate emptied tables to the revision of a backup, or filled ones to the newest; return their location."""
-    if location.tables.keys() <= {table_lookup.VERSION_TABLE} or _fit(location, revision):
+    if location.tables.keys() <= {table_names.VERSION_TABLE} or _fit(location, revision):
         return location
     if lacking := table_lookup.missing(location.revision or "0001", location.tables):
         raise ConflictError(
@@ -68,7 +69,7 @@ def bring_to(session: sqlalchemy.Connection, connection: Driver, location: Locat
 
 def _fit(location: Location, revision: str) -> bool:
     """Return whether the rows of a release go into the tables as they are, since it can work on them."""
-    if location.version_table != table_lookup.VERSION_TABLE or not location.revision or not location.oldest_release:
+    if location.version_table != table_names.VERSION_TABLE or not location.revision or not location.oldest_release:
         return False
     return location.oldest_release <= revision <= location.revision
 

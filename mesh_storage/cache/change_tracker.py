@@ -10,7 +10,7 @@ import threading
 from datetime import UTC, datetime
 from typing import NamedTuple
 
-from mesh_storage.cache.invalidation_sql import ChangedKeys, Moment
+from mesh_storage.cache.invalidation_sql import ChangedKeys, SnapshotPosition
 from mesh_storage.util.clock import now
 
 _MOST_KEYS = 100_000
@@ -49,7 +49,7 @@ class ChangeTracker:
         self._lock = threading.Lock()
         self._latest = _Lookup(float("-inf"), datetime.max.replace(tzinfo=UTC), None)
         self._snapshot: str | None = None
-        self.moment = Moment("", 0)
+        self.moment = SnapshotPosition("", 0)
         """Up to which all changes are known."""
         self._begin(self.moment)
 
@@ -69,7 +69,7 @@ class ChangeTracker:
         with self._lock:
             self._latest = self._latest._replace(commit=None)
 
-    def update(self, changed: ChangedKeys, asked: float, commit: object) -> Moment:
+    def update(self, changed: ChangedKeys, asked: float, commit: object) -> SnapshotPosition:
         """Take in an answer that was `asked` for at a time by `now()`, after a `commit`; return its moment.
 
         Answers may overtake each other: each is about all that changed since a moment that this tracker knew already.
@@ -92,7 +92,7 @@ class ChangeTracker:
             self._forget()
         return moment
 
-    def is_still_true(self, read: CachedRead, moment: Moment) -> bool:
+    def is_still_true(self, read: CachedRead, moment: SnapshotPosition) -> bool:
         """Return whether what was read at a moment is still true at the moment of this tracker."""
         with self._lock:
             if read.key is None:
@@ -108,7 +108,7 @@ class ChangeTracker:
         # Counted from before the question, so that the clock is never behind the database's.
         return (expires_at - latest.clock).total_seconds() - (now() - latest.asked)
 
-    def _begin(self, moment: Moment) -> None:
+    def _begin(self, moment: SnapshotPosition) -> None:
         """Trust nothing that was read before a moment, since what changed before it is not known."""
         self.moment = moment
         self._floor = self._next_floor = moment.number

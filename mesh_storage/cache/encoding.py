@@ -18,7 +18,7 @@ from mesh_storage.errors import MeshStorageError
 from mesh_storage.models.inspection import deferred_names, unlisted
 from mesh_storage.postgres.types import jsonb
 from mesh_storage.tables.row_loader import M
-from mesh_storage.tables.sql import Aggregate
+from mesh_storage.tables.sql import TableStatements
 
 LAYOUT = hashlib.md5(repr([kind.names for kind in AGGREGATES.values()]).encode(), usedforsecurity=False).hexdigest()[:8]
 """Stands for the attributes, so that versions of this library with other ones do not read each other's entries."""
@@ -39,7 +39,7 @@ _TYPES: list[tuple[type[Any], Callable[[Any], str], Callable[[Any], Any]]] = [
 class Encoding(Generic[M]):
     """The encoding of one kind of aggregate, all of whose attributes come back equal and with their types."""
 
-    def __init__(self, aggregate: Aggregate[M]) -> None:
+    def __init__(self, aggregate: TableStatements[M]) -> None:
         self._aggregate = aggregate
         self._writers: list[Callable[[Any], str]] = []
         self._readers: list[tuple[int, Callable[[Any], Any]]] = []

@@ -28,7 +28,7 @@ _AGGREGATES = {EXPIRY[table]: WATCHED[table][0] for table in EXPIRY}
 _CACHED = " OR ".join(f"aggregate = '{name}'" for name in (*AGGREGATES, *_AGGREGATES))
 
 
-class Moment(NamedTuple):
+class SnapshotPosition(NamedTuple):
     """Where a snapshot is in the history of a database."""
 
     history: str
@@ -38,7 +38,7 @@ class Moment(NamedTuple):
 class ChangedKeys(NamedTuple):
     """What changed in all aggregates since a snapshot, as of the moment of another one."""
 
-    moment: Moment
+    moment: SnapshotPosition
     snapshot: str
     """The text of the `pg_snapshot` of the moment, for the next time."""
     now: datetime
@@ -83,4 +83,4 @@ def read_changes(rows: Sequence[Row], since: str | None) -> ChangedKeys:
     if kept and history == since and len(rows) <= _MOST:
         logged: list[tuple[str, str]] = [row[5:] for row in rows if row[5] is not None]
         changed = frozenset((_AGGREGATES.get(aggregate, aggregate), key) for aggregate, key in logged)
-    return ChangedKeys(Moment(history, number), snapshot, now, changed)
+    return ChangedKeys(SnapshotPosition(history, number), snapshot, now, changed)

@@ -11,7 +11,7 @@ from psycopg import sql
 from sqlalchemy import DateTime
 
 from mesh_storage.changefeed.types import AGGREGATES, Entry
-from mesh_storage.models.inspection import OURS
+from mesh_storage.models.inspection import LIBRARY_OBJECTS
 from mesh_storage.orm.model_info import model_of
 from mesh_storage.postgres.statement import Row
 from mesh_storage.postgres.types import timestamps
@@ -62,7 +62,9 @@ def ours(name: str, model: Any = None) -> Watched:
     table = AGGREGATES[name].table
     key = f"{name}.{table.primary_key.columns[0].name}"
     stored = AGGREGATES[name].stored if model is None else model_of(model).columns.values()
-    columns = {f"{name}.{quoted(each.name)}": isinstance(each.type, DateTime) and each in OURS for each in stored}
+    columns = {
+        f"{name}.{quoted(each.name)}": isinstance(each.type, DateTime) and each in LIBRARY_OBJECTS for each in stored
+    }
     live = "true"
     if name == "node_states":
         live = "node_states.lost_at IS NOT NULL"

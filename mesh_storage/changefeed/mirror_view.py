@@ -1,14 +1,14 @@
 """What a mirror shows: aggregates by key, all as of one moment, until those of a later one take their place."""
 
-from __future__ import annotations
-
 from abc import abstractmethod
 from collections.abc import ItemsView, Iterator, KeysView, Mapping, ValuesView
 from typing import TYPE_CHECKING, Any, NoReturn
 
 from mesh_storage.changefeed.types import name_of
+from mesh_storage.pickle_compat import FORMER_PACKAGE, pickled_in
 
 
+@pickled_in(f"{FORMER_PACKAGE}.mirrored")  # The class has no public import path.
 class Snapshot(dict[str, Any]):
     """What was there at one moment, for all who read it, and for other processes."""
 

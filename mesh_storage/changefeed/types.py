@@ -1,28 +1,27 @@
 """What `watch` yields: which aggregates can be watched, a change, and a batch of them."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from typing import Any, NamedTuple, TypeAlias, cast
 
 from mesh_storage.errors import InvalidInputError
 from mesh_storage.models import ConfigEntry, Mesh, Node, NodeState, Route, RoutingEntry, StateEntry
 from mesh_storage.orm.model_info import Model, model_of
-from mesh_storage.tables.sql import Aggregate
+from mesh_storage.pickle_compat import pickled_in
+from mesh_storage.tables.sql import TableStatements
 
 Entry: TypeAlias = Mesh | Node | NodeState | Route | StateEntry | ConfigEntry | RoutingEntry | dict[str, Any] | Any
 """One of ours, an object of a service's model, or a row of its table: its values by the names of the columns."""
 Watchable: TypeAlias = str | type[Any]
 """The name of a repository or of a service's own table, or a model."""
 
-AGGREGATES: dict[str, Aggregate[Any]] = {
-    "meshes": Aggregate(Mesh),
-    "nodes": Aggregate(Node),
-    "routes": Aggregate(Route),
-    "state": Aggregate(StateEntry),
-    "runtime_config": Aggregate(ConfigEntry),
-    "routing_table": Aggregate(RoutingEntry),
-    "node_states": Aggregate(NodeState),
+AGGREGATES: dict[str, TableStatements[Any]] = {
+    "meshes": TableStatements(Mesh),
+    "nodes": TableStatements(Node),
+    "routes": TableStatements(Route),
+    "state": TableStatements(StateEntry),
+    "runtime_config": TableStatements(ConfigEntry),
+    "routing_table": TableStatements(RoutingEntry),
+    "node_states": TableStatements(NodeState),
 }
 """What can be watched, by the names of the repositories; of the node states, those of lost nodes."""
 
@@ -45,6 +44,7 @@ def name_of(aggregate: Any) -> Any:
     return next((name for name, each in AGGREGATES.items() if each.table is model.table), model.table.fullname)
 
 
+@pickled_in()
 class Change(NamedTuple):
     """The last change of a key in a batch."""
 
@@ -60,6 +60,7 @@ class Change(NamedTuple):
     """The aggregate at the moment of the batch; None if it was deleted, had expired, or is a node no longer lost."""
 
 
+@pickled_in()
 @dataclass(frozen=True, slots=True)
 class Batch:
     """All keys that changed since a cursor, each with its last change, as of one moment."""

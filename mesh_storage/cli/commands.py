@@ -19,8 +19,8 @@ from typing import Any, NoReturn, TypeAlias
 from mesh_storage import backup, schema
 from mesh_storage.backup import Progress, client_tools
 from mesh_storage.backup.manifest import Manifest
-from mesh_storage.cli import Exit, show
-from mesh_storage.cli import parser as command_line
+from mesh_storage.cli.arguments import parser as command_line
+from mesh_storage.cli.output import Exit, show
 from mesh_storage.embedded import server as embedded
 from mesh_storage.errors import (
     ConfigurationError,

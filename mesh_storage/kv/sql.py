@@ -6,10 +6,10 @@ from datetime import timedelta
 
 from mesh_storage.postgres.statement import Statement
 from mesh_storage.tables.row_loader import M
-from mesh_storage.tables.sql import MOMENT, Entries
+from mesh_storage.tables.sql import CLOCK_TIMESTAMP, KeyValueStatements
 from mesh_storage.util.durations import CENTURY_S, check_duration
 
-_LIVE = f"(expires_at IS NULL OR expires_at > {MOMENT})"
+_LIVE = f"(expires_at IS NULL OR expires_at > {CLOCK_TIMESTAMP})"
 _FOUND = f"key = :key AND {_LIVE}"
 _EXPECTED = f"{_FOUND} AND version = :expected_version"
 _IN_RANGE = f'key COLLATE "C" >= :start AND key COLLATE "C" < :stop AND {_LIVE}'
@@ -17,7 +17,7 @@ _IN_RANGE = f'key COLLATE "C" >= :start AND key COLLATE "C" < :stop AND {_LIVE}'
 _HAS_EXPIRED = "entry.expires_at <= excluded.updated_at"
 
 
-class ExpiringEntries(Entries[M]):
+class ExpiringEntries(KeyValueStatements[M]):
     """The statements of a key-value table whose entries may expire, in the order of their keys by code point."""
 
     def __init__(self, model: type[M]) -> None:
@@ -54,12 +54,15 @@ class ExpiringEntries(Entries[M]):
         """Inserts an entry, or takes the place of an expired one."""
         self.put_many_expiring = self.of_many(
             f"""
-            {insert} SELECT input.key, input.value::{self._kind}, {MOMENT}, {MOMENT}, {MOMENT} + :ttl
+            {insert} SELECT input.key, input.value::{self._kind},
+                {CLOCK_TIMESTAMP}, {CLOCK_TIMESTAMP}, {CLOCK_TIMESTAMP} + :ttl
             FROM unnest(:key, :value) AS input (key, value) {self._replacing} RETURNING key, {self._generated}
             """
         )
-        update = f"UPDATE {table} SET expires_at = {MOMENT} + :ttl"
-        self.put_expected = statement(f"{update}, value = :value, updated_at = {MOMENT} WHERE {_EXPECTED} {returning}")
+        update = f"UPDATE {table} SET expires_at = {CLOCK_TIMESTAMP} + :ttl"
+        self.put_expected = statement(
+            f"{update}, value = :value, updated_at = {CLOCK_TIMESTAMP} WHERE {_EXPECTED} {returning}"
+        )
         self.touch = statement(
             f"{update} WHERE {_EXPECTED} AND (expires_at IS NOT NULL OR :ttl IS NOT NULL) RETURNING {columns}"
         )

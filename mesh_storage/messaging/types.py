@@ -1,7 +1,5 @@
 """Deliveries of messages: what a receiver gets, and the checks of what it may say about one."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from dataclasses import dataclass, field
 from datetime import datetime, timedelta
@@ -11,6 +9,7 @@ from mesh_storage.errors import InvalidInputError
 from mesh_storage.messaging import receipts
 from mesh_storage.models import Message
 from mesh_storage.models.column_types import NAME_LENGTH
+from mesh_storage.pickle_compat import pickled_in
 from mesh_storage.tables import validation
 from mesh_storage.util.durations import CENTURY_S, check_duration
 
@@ -23,6 +22,7 @@ State: TypeAlias = Literal["due", "delayed", "leased", "waiting", "dead"]
 _REASON_LENGTH = 10_000
 
 
+@pickled_in()
 @dataclass(frozen=True, slots=True)
 class Delivery:
     """A message on its way to one receiver, as it was when it was claimed or listed."""
@@ -56,6 +56,7 @@ Claims: TypeAlias = Iterable[Delivery | str] | Delivery | str
 """Deliveries that were claimed, or their receipts; or a single one."""
 
 
+@pickled_in()
 @dataclass(frozen=True, slots=True)
 class Backlog:
     """How many deliveries are open for one receiver, or for all."""

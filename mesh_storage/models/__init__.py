@@ -5,7 +5,7 @@ from mesh_storage.models.base import JSON, Base
 from mesh_storage.models.constructor import quick_constructor
 from mesh_storage.models.deferred_columns import hide_deferred
 from mesh_storage.models.infrastructure import Mesh, Node, Route
-from mesh_storage.models.inspection import OURS, table_of
+from mesh_storage.models.inspection import LIBRARY_OBJECTS, table_of
 from mesh_storage.models.messaging import DELIVERIES, LANES
 from mesh_storage.models.raft import ENTRIES, GROUPS, HARD_STATE
 from mesh_storage.models.runtime import ConfigEntry, LogEntry, Message, NodeState, RoutingEntry, StateEntry
@@ -15,7 +15,7 @@ Base.registry.configure()
 for model in (Mesh, Node, Route, Message, StateEntry, NodeState, LogEntry, RoutingEntry, ConfigEntry):
     hide_deferred(model)
     type.__setattr__(model, "__init__", quick_constructor(model))
-    OURS.update(table_of(model).columns, table_of(model).indexes, table_of(model).constraints)
+    LIBRARY_OBJECTS.update(table_of(model).columns, table_of(model).indexes, table_of(model).constraints)
 alembic_hooks.follow_alembic()
 
 __all__ = [

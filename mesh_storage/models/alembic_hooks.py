@@ -16,7 +16,11 @@ from typing import Any
 from sqlalchemy import event
 from sqlalchemy.pool import Pool
 
-OURS = "compares_mesh_storage"
+from mesh_storage.models.base import Base
+from mesh_storage.models.inspection import LIBRARY_OBJECTS
+from mesh_storage.models.table_names import GO_TABLES, TABLES
+
+LIBRARY_ENVIRONMENT = "compares_mesh_storage"
 """The option of `context.configure` by which our own environment compares our tables."""
 _ENVIRONMENT_LOCK = threading.RLock()
 # What is in a schema with our tables and has such a name, with the triggers that call it; and all of extensions.
@@ -60,7 +64,7 @@ def register() -> None:
 
     def leave_alone(context: Any, *arguments: Any) -> None:
         """Filter what the comparators after this one see, those of others included."""
-        if not context.opts.get(OURS):
+        if not context.opts.get(LIBRARY_ENVIRONMENT):
             context._object_filters.append(_filter(context.connection))  # noqa: SLF001 - see test_dependencies.py
         if "alembic.runtime.plugins" not in sys.modules:  # before 1.18, those of a dialect take the place of the others
             alembic.comparators.dispatch("schema")(context, *arguments)
@@ -102,9 +106,6 @@ def _take_turns(alembic: Any) -> None:
 
 
 def _filter(connection: Any) -> Callable[..., bool]:
-    from mesh_storage.models import Base
-    from mesh_storage.models.inspection import OURS as ours  # noqa: N811 - beside the option
-    from mesh_storage.schema.table_lookup import GO_TABLES, TABLES
 
     listed = {"tables": TABLES, "routines": [f"{table}_log" for table in GO_TABLES]}
     query = _ALONE.format(**{each: ", ".join(f"'{name}'" for name in names) for each, names in listed.items()})
@@ -114,15 +115,15 @@ def _filter(connection: Any) -> Callable[..., bool]:
         name
         for name, table in Base.metadata.tables.items()
         if name in TABLES
-        and not ours.isdisjoint(table.columns)
-        and not ours.issuperset([*table.columns, *table.indexes, *table.constraints])
+        and not LIBRARY_OBJECTS.isdisjoint(table.columns)
+        and not LIBRARY_OBJECTS.issuperset([*table.columns, *table.indexes, *table.constraints])
     }
 
     def include(item: Any, name: str, kind: str, reflected: bool, compare_to: object) -> bool:  # noqa: FBT001 - Alembic's signature
         table = item if kind == "table" else getattr(item, "table", None)
         if getattr(table, "name", None) in extended and getattr(table, "schema", None) is None:
             # Of these, only what the service's subclasses of our models have added.
-            return compare_to is not None if kind == "table" else not reflected and item not in ours
+            return compare_to is not None if kind == "table" else not reflected and item not in LIBRARY_OBJECTS
         if kind == "table" and not reflected:
             exists = (default, name) in alone
             return name not in TABLES or item.schema is not None or not (exists or item.metadata is Base.metadata)

@@ -11,7 +11,7 @@ from sqlalchemy import DateTime, MetaData
 from sqlalchemy.orm import DeclarativeBase, InstanceState, declared_attr, mapped_column
 
 from mesh_storage.models.inspection import (
-    OURS,
+    LIBRARY_OBJECTS,
     REGISTRIES,
     attribute_names,
     columns_of,
@@ -61,7 +61,7 @@ def is_new(entity: Base) -> bool:
     return written is not None and not written.stand
 
 
-class _LateState:
+class _LazyInstanceState:
     """SQLAlchemy's instance state, created when a session or an attribute change first needs it.
 
     It costs several times as much as the object itself and burdens the garbage collector; most aggregates are read or
@@ -88,7 +88,7 @@ class Base(DeclarativeBase):
 
     metadata = MetaData(naming_convention=NAMING_CONVENTION)
     type_annotation_map: ClassVar[dict[Any, Any]] = {datetime: DateTime(timezone=True)}
-    _sa_instance_state = _LateState()
+    _sa_instance_state = _LazyInstanceState()
 
     def __copy__(self) -> Self:
         copied = type(self).__new__(type(self))
@@ -198,4 +198,4 @@ def attribute_of(table: str, column: str) -> str | None:
 def is_ours(table: str, column: str | None = None) -> bool:
     """Return whether a table, or one column of it, belongs to one of this library's models."""
     columns = Base.metadata.tables[table].columns if table in Base.metadata.tables else ()
-    return any(each in OURS for each in columns if column in (None, each.name))
+    return any(each in LIBRARY_OBJECTS for each in columns if column in (None, each.name))

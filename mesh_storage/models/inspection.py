@@ -12,7 +12,7 @@ from sqlalchemy.orm import registry
 if TYPE_CHECKING:
     from mesh_storage.models.base import Base, Versioned
 
-OURS: set[Any] = set()
+LIBRARY_OBJECTS: set[Any] = set()
 """The columns, indexes and constraints of our models, to whose tables a service's subclasses may add others."""
 REGISTRIES = WeakSet[registry]()
 """The registries of the classes that have had a repository. Errors look up the names of attributes there."""

@@ -15,30 +15,30 @@ from mesh_storage.models.base import UNDONE, WRITTEN, Base, Versioned, is_new
 from mesh_storage.models.inspection import renewed_names, version_name
 
 
-class Writes:
+class UndoLog:
     """What a transaction or savepoint has written of the caller's objects, and how they were before."""
 
-    def __init__(self, outer: Writes | None = None) -> None:
+    def __init__(self, outer: UndoLog | None = None) -> None:
         self.stand = True
         """Whether the writes were not rolled back."""
         self.states: list[ref[InstanceState[Any]]] = []
         """The instance states of constructed objects that these writes have marked as persistent."""
-        self.inner: list[Writes] = []
+        self.inner: list[UndoLog] = []
         self.before: list[Callable[[], None]] = []
         """What makes the objects as they were, in the order of the writes."""
-        self._since: Writes | None = None
+        self._since: UndoLog | None = None
         if outer is not None:
             outer.inner.append(self)
             outer.before.append(self.undo)
 
     @property
-    def latest(self) -> Writes:
+    def latest(self) -> UndoLog:
         """What to add to: those since the last savepoint of the session's own, unless they were undone."""
         return self if self._since is None or not self._since.stand else self._since.latest
 
-    def split(self) -> Writes:
+    def split(self) -> UndoLog:
         """Return the writes from now on, which can be undone alone."""
-        self._since = Writes(self)
+        self._since = UndoLog(self)
         return self._since
 
     def join(self) -> None:
@@ -73,7 +73,7 @@ class Writes:
 
 
 def mark_written(
-    entity: Any, writes: Writes, generated: Iterable[str], before: Mapping[str, Any] | None = None
+    entity: Any, writes: UndoLog, generated: Iterable[str], before: Mapping[str, Any] | None = None
 ) -> None:
     """Mark an aggregate as persistent for any session it is added to, unless these writes are rolled back.
 

@@ -16,9 +16,9 @@ from mesh_storage.models.column_types import in_python
 from mesh_storage.models.inspection import table_of
 from mesh_storage.orm.criteria import Rows
 from mesh_storage.orm.internal_names import internal
-from mesh_storage.orm.keyset import LIMIT, Listing, Place
+from mesh_storage.orm.keyset import LIMIT, KeysetPosition, Listing
 from mesh_storage.orm.model_info import M, Model, model_of
-from mesh_storage.postgres.types.timestamps import FIRST, LAST
+from mesh_storage.postgres.types.timestamps import MAX_TIME, MIN_TIME
 from mesh_storage.tables import pagination, validation
 
 NODES = model_of(Node)
@@ -96,7 +96,7 @@ class NodeListing(Listing[M]):
         indexed = {"id": {"status", "region_id", "mesh_id"}, "name": {"mesh_id"}, "created": set[str]()}
         self._may_walk_far = not indexed.get(self._named or "", set(filters)).issuperset(filters)
 
-    def after(self, cursor: str) -> Place:
+    def after(self, cursor: str) -> KeysetPosition:
         """Return the place of a cursor, also of one that an earlier release has made."""
         position = pagination.decode(cursor)
         kinds, is_marked = (
@@ -108,11 +108,14 @@ class NodeListing(Listing[M]):
         if self._named == "name" and is_marked and kinds == [str, str]:
             return position[1], "z" * 11  # behind all ids
         if self._named in ("created", "last_seen") and is_marked and kinds == [str, int, str]:
-            time = FIRST + validation.integer("after", position[1], 0, (LAST - FIRST) // _MICROSECOND) * _MICROSECOND
+            time = (
+                MIN_TIME
+                + validation.integer("after", position[1], 0, (MAX_TIME - MIN_TIME) // _MICROSECOND) * _MICROSECOND
+            )
             return time.isoformat(), position[2]
         return super().after(cursor)
 
-    def _accepted_marks(self, place: Place) -> list[str]:
+    def _accepted_marks(self, place: KeysetPosition) -> list[str]:
         """Also accept the cursors that `uow.repository` of a node class returned in earlier releases."""
         return [self._mark(place), self._mark(place, self._unfiltered_order)]
 

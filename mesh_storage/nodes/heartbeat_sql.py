@@ -6,11 +6,11 @@ from mesh_storage.errors import InvalidInputError
 from mesh_storage.models import NodeState
 from mesh_storage.models.column_types import in_python
 from mesh_storage.postgres.statement import Statement
-from mesh_storage.postgres.types.timestamps import FIRST
+from mesh_storage.postgres.types.timestamps import MIN_TIME
 from mesh_storage.tables import validation
-from mesh_storage.tables.sql import MOMENT, Entries
+from mesh_storage.tables.sql import CLOCK_TIMESTAMP, KeyValueStatements
 
-NODE_STATES = Entries(NodeState, ", lost_at = NULL")
+NODE_STATES = KeyValueStatements(NodeState, ", lost_at = NULL")
 _COLUMNS = ", ".join(f"s.{column.name}" for column in NODE_STATES.stored)
 
 MERGE = Statement(
@@ -70,7 +70,7 @@ STALE_EXISTING = {False: _stale("mesh_node_state", _LATEST_OF_NODE), True: _stal
 def behind(after: object) -> dict[str, object]:
     """Return the parameters that let `STALE` begin behind a state that it returned, or at the beginning."""
     if after is None:
-        return {"time": FIRST, "key": ""}
+        return {"time": MIN_TIME, "key": ""}
     if not isinstance(after, NodeState) or after.updated_at is None:
         raise InvalidInputError("after must be a state that `stale` returned", field="after")
     return {"time": validation.time("after", after.updated_at), "key": validation.text("after", after.node_id)}
@@ -87,7 +87,7 @@ def _mark_lost(source: str, condition: str, lock: str = "") -> Statement:
         WITH silent AS MATERIALIZED (
             SELECT s.node_id FROM {source} AS s WHERE {_SILENT} AND {_NOT_LOST} AND {condition} LIMIT :limit {lock}
         )
-        UPDATE mesh_node_state AS s SET lost_at = {MOMENT} FROM silent
+        UPDATE mesh_node_state AS s SET lost_at = {CLOCK_TIMESTAMP} FROM silent
         WHERE s.node_id = silent.node_id AND {_SILENT} AND {_NOT_LOST} RETURNING {_COLUMNS}
         """,
         older_than="interval",

@@ -18,7 +18,7 @@ from sqlalchemy.orm import RelationshipProperty
 from sqlalchemy.sql import visitors
 
 from mesh_storage.errors import InvalidInputError
-from mesh_storage.models.inspection import OURS
+from mesh_storage.models.inspection import LIBRARY_OBJECTS
 from mesh_storage.orm.allowlist_types import has_fast_type
 from mesh_storage.orm.column_codecs import is_sql
 from mesh_storage.orm.column_defaults import takes_context
@@ -49,7 +49,9 @@ def _model_features(model: Model[Any]) -> Iterator[tuple[str, Sequence[str]]]:
         if not _is_row_local(expression, model.table) or not has_fast_type(expression.type):
             yield f"column_property {name}", (READS,)
     # The columns that other subclasses add to a library table must be nullable or have a server default.
-    for column in set(model.table.columns).difference(model.columns.values()) if model.ties[0] not in OURS else ():
+    for column in (
+        set(model.table.columns).difference(model.columns.values()) if model.ties[0] not in LIBRARY_OBJECTS else ()
+    ):
         yield f"unmapped column {column.name}", (WRITES,)
     if mapper.version_id_col is not None and mapper.version_id_generator and not model.counts_versions:
         yield "custom version generator", (WRITES,)

@@ -10,7 +10,7 @@ from typing import Any
 from weakref import ref
 
 from mesh_storage.models.base import WRITTEN, is_new, new_ids
-from mesh_storage.models.undo_log import Writes
+from mesh_storage.models.undo_log import UndoLog
 from mesh_storage.orm.column_defaults import Columns
 from mesh_storage.orm.model_info import Model
 from mesh_storage.orm.write_sql import Sent
@@ -57,7 +57,7 @@ class UniformBatch:
         columns |= {name: values[part] for name, values in self._generated.items()}
         return list(map(dict[str, Any], map(zip, repeat(tuple(columns)), zip(*columns.values(), strict=True))))
 
-    def take(self, entities: Sequence[Any], rows: Sequence[Row], writes: Writes) -> None:
+    def take(self, entities: Sequence[Any], rows: Sequence[Row], writes: UndoLog) -> None:
         """Give objects the other values of their stored rows; a rollback removes those that the database generated."""
         positions = {name: position for position, name in enumerate(self._model.columns) if name not in self._given}
         values_of_row, generated = itemgetter(*positions.values()), self._columns.generated - {*self._given}

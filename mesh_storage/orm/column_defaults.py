@@ -10,7 +10,7 @@ from typing import Any, TypeAlias, cast
 import sqlalchemy as sa
 
 from mesh_storage.errors import InvalidInputError
-from mesh_storage.models.inspection import OURS
+from mesh_storage.models.inspection import LIBRARY_OBJECTS
 from mesh_storage.orm.model_info import Model
 from mesh_storage.tables import validation
 
@@ -53,7 +53,7 @@ class Columns:
         def named(test: Callable[[sa.Column[Any]], object]) -> set[str]:
             return {name for name, column in columns.items() if test(column)}
 
-        self.ours = named(OURS.__contains__)
+        self.ours = named(LIBRARY_OBJECTS.__contains__)
         self.defaults = Setters({name: each.default for name, each in columns.items()})
         self.renewed = Setters({name: each.onupdate for name, each in columns.items()})
         fixed = named(lambda each: each.computed is not None or each.system or (each.identity and each.identity.always))

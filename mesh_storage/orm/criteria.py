@@ -55,7 +55,7 @@ class _Compiled(Statement):
 _statement = lru_cache(_MOST)(_Compiled)
 
 
-def kept(key: Hashable, make: Callable[[], T]) -> T:
+def cached(key: Hashable, make: Callable[[], T]) -> T:
     """Return what was made under a key; when there are too many, all are made anew."""
     known: T | None = _KEPT.get(key)
     if known is None:
@@ -135,14 +135,14 @@ class Expressions:
         )
         self.order = [_element(order_field, each, "Node.name.desc()") for each in order]
         self.criteria = [_element("criteria", each, "Node.port == 8443") for each in criteria]
-        self.form = form_of([*self.order, *self.criteria])
+        self.form = cache_key([*self.order, *self.criteria])
 
     def kept(self, purpose: Hashable, make: Callable[[], T]) -> T:
         """Return what was made for expressions of this form; anew if they have none, as with types of no `cache_ok`."""
         if self.form is None:
             return make()
         arrays = tuple(_is_uniform(each) for each in self.form.bindparams if each.expanding)
-        return kept((purpose, len(self.order), self.form.key, arrays), make)
+        return cached((purpose, len(self.order), self.form.key, arrays), make)
 
     def conditions(self, selected: sa.Select[Any]) -> list[Any]:
         """Return the criteria, for a statement about these rows.
@@ -210,7 +210,7 @@ def with_arrays(expression: Any) -> Any:
     return traverse(expression, {}, _list_as_array)
 
 
-def form_of(elements: list[Any]) -> Any:
+def cache_key(elements: list[Any]) -> Any:
     """Return SQLAlchemy's cache key: `.key` is the same whatever the values, and `.bindparams` has these."""
     return ClauseList._construct_raw(operators.comma_op, elements)._generate_cache_key()  # noqa: SLF001 # pyright: ignore[reportPrivateUsage]
 

@@ -14,7 +14,7 @@ from sqlalchemy.sql.base import ExecutableOption
 
 from mesh_storage.errors import InvalidInputError
 from mesh_storage.orm.column_codecs import NUMBER, numbered_rows
-from mesh_storage.orm.criteria import Bound, Query, kept
+from mesh_storage.orm.criteria import Bound, Query, cached
 from mesh_storage.orm.internal_names import internal
 from mesh_storage.orm.model_info import Model, model_of
 from mesh_storage.postgres.statement import Row
@@ -55,7 +55,7 @@ class Related:
             internal("key", n): [model.values[name].send(vars(each)[name]) for each in entities]
             for n, name in enumerate(model.keys)
         }
-        return kept((model, self._relationship), self._query).bound({NUMBER: list(range(len(entities))), **keys})
+        return cached((model, self._relationship), self._query).bound({NUMBER: list(range(len(entities))), **keys})
 
     def give(self, entities: Sequence[Any], rows: Sequence[Row]) -> None:
         """Give each object its related ones; what several refer to is one object."""

@@ -17,7 +17,7 @@ from sqlalchemy.sql.expression import Grouping
 
 from mesh_storage.errors import InvalidInputError
 from mesh_storage.orm.column_codecs import stored_type
-from mesh_storage.orm.criteria import Bound, Expressions, Query, Rows, form_of, with_arrays
+from mesh_storage.orm.criteria import Bound, Expressions, Query, Rows, cache_key, with_arrays
 from mesh_storage.orm.internal_names import internal
 from mesh_storage.orm.model_info import ForUpdate, M, Model
 from mesh_storage.postgres.statement import IDENTITIES, Row
@@ -25,7 +25,7 @@ from mesh_storage.tables import pagination
 
 OrderBy: TypeAlias = sa.ColumnExpressionArgument[Any] | Sequence[sa.ColumnExpressionArgument[Any]] | None
 """An attribute or an expression, such as `Node.created.desc()`, or several."""
-Place: TypeAlias = Sequence[Any]
+KeysetPosition: TypeAlias = Sequence[Any]
 
 LIMIT = sa.bindparam(internal("limit"), type_=sa.Integer)
 _CHANGING = re.compile(
@@ -118,7 +118,9 @@ class _Untyped(sa.types.UserDefinedType[Any]):
     cache_ok = True
 
 
-def _ranges(keys: Sequence[_Key], place: Place | None, *, bound: bool = False) -> Iterator[tuple[list[Any], int]]:
+def _ranges(
+    keys: Sequence[_Key], place: KeysetPosition | None, *, bound: bool = False
+) -> Iterator[tuple[list[Any], int]]:
     """Yield all that is behind a place in ranges that an index finds at once, which it would not if they were one OR.
 
     Each is its conditions, and the number of keys that are NULL in all of its rows or in none.
@@ -173,7 +175,7 @@ class Listing(Generic[M]):
             self._order += repr([each.effective_value for each in expressions.form.bindparams[:values]])
         self._is_by_text = self._width == 1 and not expressions.order and isinstance(model.ties[0].type, sa.Text)
 
-    def page(self, place: Place | None, limit: int) -> Bound:
+    def page(self, place: KeysetPosition | None, limit: int) -> Bound:
         """Return the statement of the rows behind a place, each of which ends with its own."""
         kind = self._purpose(), place and tuple(value is None for value in place)
         query = self._pages.get(kind) or self._pages.setdefault(
@@ -196,7 +198,7 @@ class Listing(Generic[M]):
         keys = self._keys(self.model.key_attributes) if is_ordered else ()
         return self._matching_entities().order_by(*(key.ordered(has_nulls=True) for key in keys))
 
-    def entity_ranges(self, place: Place | None) -> Iterator[Rows]:
+    def entity_ranges(self, place: KeysetPosition | None) -> Iterator[Rows]:
         """Yield the consecutive queries for a Session that select the objects after a place, each with its place."""
         keys = self._keys(self.model.key_attributes)
         rows = self._matching_entities().add_columns(*_places(keys))
@@ -210,14 +212,14 @@ class Listing(Generic[M]):
     def _entities(self) -> Rows:
         return self.model.entities
 
-    def place(self, row: Row) -> Place:
+    def place(self, row: Row) -> KeysetPosition:
         return row[-self._width :]
 
-    def cursor(self, place: Place) -> str:
+    def cursor(self, place: KeysetPosition) -> str:
         """Return the cursor for a place; of meshes and routes by their id, that is all."""
         return pagination.encode(place if self._is_plain() else (self._mark(place), *place))
 
-    def after(self, cursor: str) -> Place:
+    def after(self, cursor: str) -> KeysetPosition:
         position = pagination.decode(cursor)
         if self._is_plain() and [*map(type, position)] == [str]:
             return position
@@ -236,10 +238,10 @@ class Listing(Generic[M]):
     def _is_plain(self) -> bool:
         return self._is_by_text and self.model.is_binary
 
-    def _accepted_marks(self, place: Place) -> list[str]:
+    def _accepted_marks(self, place: KeysetPosition) -> list[str]:
         return [self._mark(place)]
 
-    def _mark(self, place: Place, order: str | None = None) -> str:
+    def _mark(self, place: KeysetPosition, order: str | None = None) -> str:
         """Return what stands for the order; and for the place, unless the server takes any text for it."""
         marked = (order or self._order) + ("" if self._is_by_text and place[0] is not None else repr([*place]))
         return blake2s(marked.encode(errors="surrogatepass"), digest_size=6).hexdigest()
@@ -254,14 +256,14 @@ class Listing(Generic[M]):
 
     def _describe(self) -> tuple[int, str, int, dict[object, Query]]:
         """Return the number of keys, the order in words, the number of values in it, and room for its statements."""
-        keys, form = self._keys(), self._expressions.form and form_of(self._expressions.order)
+        keys, form = self._keys(), self._expressions.form and cache_key(self._expressions.order)
         for key in keys[: len(self._expressions.order)] if self._is_paged else ():
             _check_continuable(key.element)
         self._expressions.conditions(self._selected if self.model.mapper.polymorphic_on is None else self._entities())
         words = repr([(str(key.element), key.descending, key.nulls_first) for key in keys])
         return len(keys), words, len(form.bindparams) if form else 0, {}
 
-    def _page(self, place: Place | None) -> Any:
+    def _page(self, place: KeysetPosition | None) -> Any:
         keys, conditions = self._keys(), self._expressions.conditions(self._selected)
         parts = [
             self._part(

@@ -14,12 +14,12 @@ from sqlalchemy.orm.attributes import instance_state
 from sqlalchemy.sql import visitors
 
 from mesh_storage.errors import InvalidInputError, NotFoundError
-from mesh_storage.models.inspection import OURS, REGISTRIES, deferred_names, public_name, unlisted
-from mesh_storage.models.undo_log import Writes
+from mesh_storage.models.inspection import LIBRARY_OBJECTS, REGISTRIES, deferred_names, public_name, unlisted
+from mesh_storage.models.undo_log import UndoLog
 from mesh_storage.orm import mutation_tracking
 from mesh_storage.orm.allowlist_types import has_fast_type
 from mesh_storage.orm.column_codecs import Values, reader, stored_type
-from mesh_storage.orm.criteria import Bound, Expressions, Query, Rows, kept
+from mesh_storage.orm.criteria import Bound, Expressions, Query, Rows, cached
 from mesh_storage.orm.internal_names import internal
 from mesh_storage.postgres.statement import IDENTITIES, IdentitiesOf, Identity, Row, Statement
 from mesh_storage.tables import validation
@@ -63,7 +63,7 @@ class Model(Generic[M]):
         """The attributes whose values the library can check."""
         self._keys = [_values(f"{self.name}.{name}", self.columns[name], is_key=True) for name in self.keys]
         self.documents = [
-            name for name, each in self.columns.items() if mutation_tracking.is_one(stored_type(each.type))
+            name for name, each in self.columns.items() if mutation_tracking.is_mutable_type(stored_type(each.type))
         ]
         """The attributes whose values can be changed in place."""
         self.python_defaults = {name for name, each in self.columns.items() if _has_python_default(each)}
@@ -71,7 +71,7 @@ class Model(Generic[M]):
         self.counts_versions = getattr(generator, "__module__", "").startswith("sqlalchemy.")
         """Whether the model has a version column with SQLAlchemy's own counter."""
         # Of a service's columns, the server may have other types than the model, which psycopg reads as text alone.
-        self.is_binary = not self.documents and OURS.issuperset(self._read.values())
+        self.is_binary = not self.documents and LIBRARY_OBJECTS.issuperset(self._read.values())
         self.selected: Rows = sa.select(*self._read.values()).select_from(mapper.persist_selectable)
         """All its rows."""
         self.entities: Rows = sa.select(cast("Any", model))
@@ -174,7 +174,7 @@ class Model(Generic[M]):
         )
 
     def _may_show(self, key: Sequence[Any]) -> bool:
-        return OURS.issuperset(self.ties) or all(isinstance(each, int) for each in key)
+        return LIBRARY_OBJECTS.issuperset(self.ties) or all(isinstance(each, int) for each in key)
 
     @cached_property
     def _has_plain_key(self) -> bool:
@@ -195,7 +195,7 @@ class Model(Generic[M]):
 
     def find_locked(self, for_update: ForUpdate) -> Query:
         """Return the statement that selects and locks the row of a key."""
-        return kept(
+        return cached(
             (self, "find", for_update), lambda: self.reading(self.selected.where(self.has_key), None, for_update)
         )
 
@@ -248,7 +248,7 @@ class Model(Generic[M]):
         def make() -> Query:
             return self.query(self.selected.where(*(self.columns[each] == sa.bindparam(each) for each in values)))
 
-        return kept((self, "named", *others), make).bound(values)
+        return cached((self, "named", *others), make).bound(values)
 
     def read(self, rows: Sequence[Row]) -> Sequence[Row]:
         """Return the values of the attributes in rows that begin with the `columns`."""
@@ -270,7 +270,7 @@ class Model(Generic[M]):
     def one(self, row: Row) -> M:
         return self._loader(len(row)).of_values(row) if self.is_binary else next(self.load([row]))
 
-    def note_stored(self, entity: M, writes: Writes) -> None:
+    def note_stored(self, entity: M, writes: UndoLog) -> None:
         """Note that the fast path has written an object."""
         if self.documents:
             writes.before.append(self._note_documents(entity))
@@ -298,8 +298,8 @@ class Model(Generic[M]):
         return entity
 
     def _note_documents(self, entity: M) -> Callable[[], Any]:
-        return mutation_tracking.note(
-            entity, {name: mutation_tracking.form(vars(entity).get(name)) for name in self.documents}
+        return mutation_tracking.record_fingerprints(
+            entity, {name: mutation_tracking.fingerprint(vars(entity).get(name)) for name in self.documents}
         )
 
     def _lacks_computed(self, entity: M) -> None:
@@ -347,7 +347,7 @@ def _as_in_identity_map(kind: sa.types.TypeEngine[Any], sent: Any) -> Any:
 def _values(field: str, column: sa.Column[Any], *, is_key: bool = False) -> Values:
     check = validation.of_key if is_key else validation.of_column
     is_json = isinstance(column.type, sa.JSON)
-    return Values(field, column, check(field, column) if column in OURS and not is_json else None)
+    return Values(field, column, check(field, column) if column in LIBRARY_OBJECTS and not is_json else None)
 
 
 _MODELS: dict[object, Model[Any]] = {}

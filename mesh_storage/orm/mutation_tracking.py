@@ -21,17 +21,17 @@ _STORED: dict[int, tuple[ref[Any], Mapping[str, bytes]]] = {}
 """By the `id` of each object that was read or written, and as long as it lives: the forms of its values then."""
 
 
-def is_one(kind: TypeEngine[Any]) -> bool:
+def is_mutable_type(kind: TypeEngine[Any]) -> bool:
     """Return whether the values of a type are such."""
     return isinstance(kind, (JSON, ARRAY, HSTORE))
 
 
-def note(entity: object, forms: Mapping[str, bytes]) -> Callable[[], object]:
+def record_fingerprints(entity: object, forms: Mapping[str, bytes]) -> Callable[[], object]:
     """Note how some attributes of an object are stored, and return what undoes that."""
     key = id(entity)
     reference, before = _STORED.get(key) or (ref(entity, partial(_STORED.pop, key)), {})
     _STORED[key] = reference, forms
-    return lambda: (alive := reference()) is not None and note(alive, before)
+    return lambda: (alive := reference()) is not None and record_fingerprints(alive, before)
 
 
 def changed(entity: object, names: Sequence[str]) -> list[str]:
@@ -42,15 +42,15 @@ def changed(entity: object, names: Sequence[str]) -> list[str]:
 
 
 def differs(value: Any, stored: bytes | None) -> bool:
-    """Return whether a value differs from its stored `form`. An oversized value differs, and is not expanded."""
+    """Return whether a value differs from its stored `fingerprint`. An oversized value differs, and is not expanded."""
     try:
         check_nested_size([value], "value")
     except InvalidInputError:
         return True
-    return form(value) != stored
+    return fingerprint(value) != stored
 
 
-def form(value: Any) -> bytes:
+def fingerprint(value: Any) -> bytes:
     """Return bytes that differ if a value does: 1, 1.0 and True are equal in Python."""
     with suppress(ValueError):  # not of built-in types alone
         return marshal.dumps(value, 2)  # a version that does not depend on which objects are the same

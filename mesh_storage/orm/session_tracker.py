@@ -13,14 +13,14 @@ from sqlalchemy.orm.attributes import instance_state
 from sqlalchemy.sql import visitors
 
 from mesh_storage.orm.bulk_refresh import reload_columns
-from mesh_storage.orm.mutation_tracking import differs, form, note
+from mesh_storage.orm.mutation_tracking import differs, fingerprint, record_fingerprints
 from mesh_storage.postgres.statement import IDENTITIES, Identity, Parameters, Row, Statement
 
 _FEW = 1000
 """So many objects with JSON are kept before those are let go that nobody has any more."""
 
 
-class Held:
+class SessionTracker:
     """The objects of a session that are stored."""
 
     def __init__(self, session: Session) -> None:
@@ -40,9 +40,9 @@ class Held:
         self._mappers.add(state.mapper)
         documents = {name: values[name] for name in _json_attributes(state.mapper) if values.get(name) is not None}
         if documents:
-            forms = {name: form(value) for name, value in documents.items()}
+            forms = {name: fingerprint(value) for name, value in documents.items()}
             self._documents[state] = {name: (value, forms[name]) for name, value in documents.items()}
-            note(entity, forms)  # for a repository that is given it
+            record_fingerprints(entity, forms)  # for a repository that is given it
             self._volatile_columns |= _volatile_columns(state.mapper)
             self._kept.append(entity)
             if len(self._kept) > self._most:

@@ -10,10 +10,10 @@ from zlib import crc32
 import sqlalchemy as sa
 from sqlalchemy.dialects.postgresql import insert
 
-from mesh_storage.models.inspection import OURS
+from mesh_storage.models.inspection import LIBRARY_OBJECTS
 from mesh_storage.orm.column_codecs import NUMBER, dialect, numbered_rows
 from mesh_storage.orm.column_defaults import Columns, Names
-from mesh_storage.orm.criteria import Bound, Expressions, Query, kept, with_arrays
+from mesh_storage.orm.criteria import Bound, Expressions, Query, cached, with_arrays
 from mesh_storage.orm.internal_names import internal
 from mesh_storage.orm.model_info import Model
 from mesh_storage.postgres.statement import IDENTITIES, Row, Statement
@@ -83,7 +83,7 @@ class Writing:
             # What cannot be but NULL is not asked for, so that nodes are added also on the way to their newest column.
             returned = [
                 sa.null().label(None)
-                if each in OURS and name not in values and each.server_default is None
+                if each in LIBRARY_OBJECTS and name not in values and each.server_default is None
                 else self._columns[name]
                 for name, each in self._model.columns.items()
             ]
@@ -91,7 +91,7 @@ class Writing:
                 added = added.on_conflict_do_nothing(None, [self._columns[name] for name in by] or None)
             return self._model.query(added.returning(*returned), writes=True, of_arrays=many)
 
-        query = kept((self, "insert", names, partly, many, skip_existing, by), make)
+        query = cached((self, "insert", names, partly, many, skip_existing, by), make)
         flags = {self._flag(name): [name in row for row in rows] for name in partly}
         return query.bound(self._parameters(names, rows, many=many) | flags)
 
@@ -113,7 +113,7 @@ class Writing:
         parameters = self._parameters(names, [values], many=False) | model.key(key)
         if version is not None:
             parameters[_EXPECTED] = model.values[version].send(expected)
-        return kept((self, "update", names, version), make).bound(parameters)
+        return cached((self, "update", names, version), make).bound(parameters)
 
     def update_matching(
         self, criteria: Sequence[Any], values: Sent, expressions: Mapping[str, Any], *, returns_keys: bool
@@ -148,7 +148,7 @@ class Writing:
             selected = stored.with_only_columns(*self._model.columns.values(), differs, *stored.selected_columns)
             return self._model.query(self._with_deferrable_check(selected, by), writes=True, of_arrays=True)
 
-        return kept((self, "compare", by, known, names), make).bound(self._parameters(known + names, rows, many=True))
+        return cached((self, "compare", by, known, names), make).bound(self._parameters(known + names, rows, many=True))
 
     def lock_keys(self, keys: Collection[object]) -> Bound:
         """Wait for other transactions that put rows with these values of a deferrable key."""
@@ -172,12 +172,12 @@ class Writing:
             return self._query(replaced, number, many=True)
 
         parameters = self._parameters(known + names, rows, many=True) | {IDENTITIES: model.identities(compared)}
-        return kept((self, "replace", by, known, names), make).bound(parameters)
+        return cached((self, "replace", by, known, names), make).bound(parameters)
 
     def _with_deferrable_check(self, selected: sa.Select[Any], by: Names) -> Any:
         """Add the `Deferrable` rows. The catalog decides, because a model need not declare all of its constraints."""
         table = self._model.table
-        if OURS.issuperset([*table.columns, *table.constraints]):
+        if LIBRARY_OBJECTS.issuperset([*table.columns, *table.constraints]):
             return selected
         name = sa.literal(dialect().identifier_preparer.format_table(table).replace("%%", "%"), sa.Text)
         is_of_table = _ATTRIBUTES.c.attrelid == _INDEXES.c.indrelid

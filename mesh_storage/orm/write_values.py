@@ -16,7 +16,7 @@ from sqlalchemy.orm.attributes import set_committed_value
 from mesh_storage.errors import InvalidInputError
 from mesh_storage.models.base import Base
 from mesh_storage.models.inspection import unlisted
-from mesh_storage.models.undo_log import Writes, mark_written
+from mesh_storage.models.undo_log import UndoLog, mark_written
 from mesh_storage.orm import mutation_tracking
 from mesh_storage.orm.column_codecs import is_sql
 from mesh_storage.orm.column_defaults import Columns, Names
@@ -260,7 +260,7 @@ class Objects(Generic[M]):
         state: InstanceState[Any] = sa.inspect(entity)
         return state
 
-    def take(self, entity: M, row: Sequence[Any], writes: Writes, originals: Originals, *, is_added: bool) -> None:
+    def take(self, entity: M, row: Sequence[Any], writes: UndoLog, originals: Originals, *, is_added: bool) -> None:
         """Give an object what it lacks of its stored row, and what the database has set; a rollback undoes that."""
         held, model, columns = vars(entity), self._model, self.columns
         from_row = columns.overwritten if is_added else columns.overwritten | columns.kept

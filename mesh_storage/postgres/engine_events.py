@@ -13,20 +13,20 @@ from sqlalchemy.exc import DBAPIError
 from mesh_storage.postgres.statement import Parameters
 
 
-def are_listened(engine: Any) -> bool:
+def has_listeners(engine: Any) -> bool:
     """Return whether anybody listens to the statements of an engine, or of all engines."""
     heard = engine.dispatch
     return bool(heard.before_cursor_execute or heard.after_cursor_execute or engine.dialect.dispatch.handle_error)
 
 
 @contextmanager
-def told(
+def dispatch_execute_events(
     connection: sqlalchemy.Connection, cursor: Any, sql: bytes, parameters: Parameters | None
 ) -> Generator[tuple[bytes, Parameters | None]]:
     """Tell listeners what they would hear of SQLAlchemy's own execution; the block executes what they make of it."""
     engine: Any = connection.engine
     dialect = engine.dialect
-    if not are_listened(engine):
+    if not has_listeners(engine):
         yield sql, parameters
         return
     context = dialect.execution_ctx_cls.__new__(dialect.execution_ctx_cls)

@@ -15,7 +15,7 @@ import re
 from mesh_storage.postgres.statement import Identity, Parameters, Statement
 from mesh_storage.raft.types import StoredState
 from mesh_storage.tables import validation
-from mesh_storage.tables.sql import MOMENT
+from mesh_storage.tables.sql import CLOCK_TIMESTAMP
 
 _TYPES = {
     **dict.fromkeys(("group", "vote", "text"), "text"),
@@ -78,7 +78,7 @@ SNAPSHOT = _statement(
 KEEP_SNAPSHOT = _statement(
     f"""
     UPDATE mesh_consensus_groups SET snapshot_index = :index, snapshot_term = :term, snapshot = :snapshot,
-        installed_at = {MOMENT}
+        installed_at = {CLOCK_TIMESTAMP}
     WHERE group_name = :group
     """
 )

@@ -1,11 +1,12 @@
 """What a Raft server keeps beside its log: the hard state and the latest snapshot."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from typing import NamedTuple
 
+from mesh_storage.pickle_compat import pickled_in
 
+
+@pickled_in()
 @dataclass(frozen=True, slots=True)
 class HardState:
     """The hard state of a Raft group, and the ends of its log; zeros and None at first."""
@@ -28,6 +29,7 @@ class HardState:
     """The term of that index."""
 
 
+@pickled_in()
 @dataclass(frozen=True, slots=True)
 class Snapshot:
     """The state of a state machine after it has applied all entries up to an index."""

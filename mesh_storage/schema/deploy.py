@@ -21,7 +21,7 @@ from mesh_storage.schema.privileges import required as required_privileges
 from mesh_storage.schema.sql_helpers import Connection, is_permission_denied
 from mesh_storage.sync.bootstrap import check_session, opened, require_session
 from mesh_storage.sync.postgres import engine
-from mesh_storage.util.redaction import hidden
+from mesh_storage.util.redaction import as_secret
 
 if TYPE_CHECKING:
     from alembic.config import Config
@@ -174,7 +174,7 @@ def upgrade(url: str | None = None, revision: str = "head") -> None:
         StorageTimeoutError: A lock could not be acquired, or another process takes too long to migrate.
         SchemaMismatchError: The schema is of a newer release, and this one cannot work on it.
     """
-    url = hidden(url)
+    url = as_secret(url)
     with opened(url) as server:
         upgrade_server(server, revision)
 

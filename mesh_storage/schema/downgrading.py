@@ -14,7 +14,7 @@ from mesh_storage.schema.migrations import compatibility
 from mesh_storage.schema.sql_helpers import Driver, translated, value
 from mesh_storage.sync.bootstrap import opened, require_session
 from mesh_storage.sync.postgres import engine
-from mesh_storage.util.redaction import hidden
+from mesh_storage.util.redaction import as_secret
 
 BASE = "base"
 """Before the first revision."""
@@ -41,7 +41,7 @@ def downgrade(revision: str, url: str | None = None, *, discard: bool = False) -
         StorageTimeoutError: A lock could not be acquired, or another process takes too long to migrate.
         UnavailableError: The database cannot be reached.
     """
-    url = hidden(url)
+    url = as_secret(url)
     with opened(url) as server:
         downgrade_server(revision, server, discard=discard)
 

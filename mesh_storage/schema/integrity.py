@@ -8,14 +8,15 @@ import logging
 import psycopg
 
 from mesh_storage.errors import ConfigurationError
+from mesh_storage.models import table_names
 from mesh_storage.postgres.connect.target import Server
-from mesh_storage.schema import deploy, table_lookup
+from mesh_storage.schema import deploy
 from mesh_storage.schema.migrations import runner
 from mesh_storage.schema.sql_helpers import execute, quoted, translated, value
 from mesh_storage.schema.triggers import app_tables as app_triggers
 from mesh_storage.schema.triggers import library_tables as library_triggers
 from mesh_storage.sync.bootstrap import opened, require_session
-from mesh_storage.util.redaction import hidden
+from mesh_storage.util.redaction import as_secret
 
 logger = logging.getLogger("mesh_storage")
 
@@ -33,15 +34,15 @@ _STEPS = (
     # First, since numbers may be given again until then.
     (
         f"CREATE SEQUENCE IF NOT EXISTS {library_triggers.SEQUENCE} AS bigint",
-        library_triggers.renew(library_triggers.SEQUENCE),
+        library_triggers.advance_sequence_sql(library_triggers.SEQUENCE),
     ),
-    (library_triggers.renew(library_triggers.DELIVERIES_SEQUENCE),),
+    (library_triggers.advance_sequence_sql(library_triggers.DELIVERIES_SEQUENCE),),
     tuple(library_triggers.functions()),
     *((_LOCK.format(table), *library_triggers.triggers(table)) for table in library_triggers.TRIGGERED),
     (_LOCK.format(library_triggers.NODE_STATES), *library_triggers.triggers_of_lost_nodes()),
     (app_triggers.REPAIR,),
     # Last: what was not logged until then is committed by now, since each table was locked.
-    (f"INSERT INTO {table_lookup.EPOCH} DEFAULT VALUES ON CONFLICT DO NOTHING", *library_triggers.INVALIDATE_CURSORS),
+    (f"INSERT INTO {table_names.EPOCH} DEFAULT VALUES ON CONFLICT DO NOTHING", *library_triggers.INVALIDATE_CURSORS),
 )
 """The transactions of a repair; no two tables that services write are locked at once."""
 BROKEN = f"""
@@ -52,12 +53,13 @@ BROKEN = f"""
             SELECT FROM pg_trigger WHERE tgrelid = to_regclass(relation) AND tgname = name AND tgenabled = enabled
         )
         UNION ALL SELECT 'sequence {library_triggers.SEQUENCE}' WHERE to_regclass('{library_triggers.SEQUENCE}') IS NULL
-        UNION ALL SELECT DISTINCT 'privilege of ' || quote_ident(pg_get_userbyid(proowner)) || ' on {library_triggers.SEQUENCE}'
+        UNION ALL SELECT DISTINCT
+            'privilege of ' || quote_ident(pg_get_userbyid(proowner)) || ' on {library_triggers.SEQUENCE}'
         FROM pg_trigger JOIN pg_proc ON pg_proc.oid = tgfoid
         WHERE tgrelid = to_regclass('mesh_state') AND tgname = 'mesh_state_version'
         AND NOT has_sequence_privilege(proowner, to_regclass('{library_triggers.SEQUENCE}')::oid, 'USAGE')
-        UNION ALL SELECT 'row in {table_lookup.EPOCH}'
-        WHERE NOT {library_triggers.DISTRIBUTED} AND pg_relation_size(to_regclass('{table_lookup.EPOCH}')) = 0
+        UNION ALL SELECT 'row in {table_names.EPOCH}'
+        WHERE NOT {library_triggers.DISTRIBUTED} AND pg_relation_size(to_regclass('{table_names.EPOCH}')) = 0
         UNION ALL {app_triggers.BROKEN}
         ORDER BY 1
     )
@@ -82,7 +84,7 @@ def repair(url: str | None = None) -> tuple[str, ...]:
         StorageTimeoutError: The tables could not be locked.
         UnavailableError: The database cannot be reached.
     """
-    url = hidden(url)
+    url = as_secret(url)
     with opened(url) as server:
         return repair_server(server)
 

@@ -7,16 +7,17 @@ from collections.abc import Iterable
 
 from mesh_storage.errors import InvalidInputError
 from mesh_storage.models import Base
+from mesh_storage.models.table_names import FORMER_VERSION_TABLE
 from mesh_storage.postgres.connect.target import Server
 from mesh_storage.schema import deploy
 from mesh_storage.schema.privileges import app_tables
 from mesh_storage.schema.privileges import required as required_privileges
 from mesh_storage.schema.privileges.diff import Relations, Role
 from mesh_storage.schema.sql_helpers import Driver, execute, translated
-from mesh_storage.schema.table_lookup import FORMER_VERSION_TABLE, locate
+from mesh_storage.schema.table_lookup import locate
 from mesh_storage.sync.bootstrap import opened, require_session
 from mesh_storage.sync.postgres import engine
-from mesh_storage.util.redaction import hidden
+from mesh_storage.util.redaction import as_secret
 
 logger = logging.getLogger("mesh_storage")
 
@@ -56,7 +57,7 @@ def grants(
         SchemaMismatchError: The schema is older or newer than this code requires, or missing.
         UnavailableError: The database cannot be reached.
     """
-    url = hidden(url)
+    url = as_secret(url)
     with opened(url) as server:
         return grants_on(server, service, reader, maintainer, tables, apply=apply)
 

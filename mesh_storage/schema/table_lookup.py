@@ -13,41 +13,16 @@ import sqlalchemy
 import sqlalchemy.exc
 
 from mesh_storage.errors import ConfigurationError, SchemaMismatchError
+from mesh_storage.models.table_names import (
+    FORMER_VERSION_TABLE,
+    GO_TABLES,
+    REVISION_TABLE,
+    SINCE,
+    TABLES,
+    VERSION_TABLE,
+)
 from mesh_storage.schema.sql_helpers import Connection, column, literals, quoted, rows
 
-SINCE: Mapping[str, str] = {
-    "mesh": "0001",
-    "nodes": "0001",
-    "routes": "0001",
-    "mesh_messages": "0001",
-    "mesh_state": "0001",
-    "mesh_node_state": "0001",
-    "mesh_consensus_log": "0001",
-    "mesh_routing_table": "0001",
-    "mesh_runtime_config": "0001",
-    "mesh_consensus_log_stale": "0006",
-    "mesh_deliveries": "0013",
-    "mesh_delivery_lanes": "0013",
-    "mesh_consensus_groups": "0019",
-    "mesh_consensus_state": "0019",
-    "mesh_consensus_entries": "0019",
-    "mesh_outcomes": "0027",
-}
-"""The tables and the revision that creates each; a service's own models on our `Base` are not included."""
-LOG = "mesh_changes"
-EPOCH = "mesh_changes_epoch"
-REVISION_TABLE = "mesh_revision"
-"""Alembic's version table; not its default name, which a service's own environment may use."""
-VERSION_TABLE = "mesh_alembic_version"
-"""The head of the oldest release that can work on the schema; up to revision 0014, it was Alembic's version table."""
-FORMER_VERSION_TABLE = "alembic_version"
-"""The version table up to revision 0009."""
-LOG_TABLES = (LOG, EPOCH)
-"""The log of changes, from revision 0010 on. It is in no backup: a restore begins it anew."""
-TABLES = (*SINCE, VERSION_TABLE, REVISION_TABLE, *LOG_TABLES)
-
-GO_TABLES = tuple(name for name, revision in SINCE.items() if revision == "0001")
-"""Those of the Go service."""
 FORMER_REVISIONS = tuple(f"{number:04}" for number in range(1, 10))
 """Those whose releases look for `FORMER_VERSION_TABLE`."""
 _ALONE = "0014"

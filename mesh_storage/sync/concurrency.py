@@ -45,20 +45,20 @@ def call_blocking(function: Callable[P, T], *args: P.args, **kwargs: P.kwargs) -
 
 
 def start(_owner: object, work: Callable[[*Ts], T], *args: *Ts) -> Future[T]:
-    """Start work that goes on whether or not anybody waits for its `outcome`, and that no signal interrupts."""
+    """Start work that goes on whether or not anybody waits for its `shielded_result`, and that no signal interrupts."""
     return in_thread(partial(work, *args))
 
 
-def outcome(started: Future[T]) -> T:
+def shielded_result(started: Future[T]) -> T:
     """Wait for what was started."""
     return started.result()
 
 
-def finished(_owner: object) -> None:
+def join_owned(_owner: object) -> None:
     """Wait for nothing: threads need nobody to go on, where tasks need their event loop."""
 
 
-def joined(started: Sequence[Future[Any]], *, is_interrupted: bool) -> None:
+def join_all(started: Sequence[Future[Any]], *, is_interrupted: bool) -> None:
     """Wait for all that was started, and raise its first error unless the caller was interrupted."""
     wait(started)
     for future in () if is_interrupted else started:
@@ -75,7 +75,7 @@ def run_to_end(work: Callable[[*Ts], T], *args: *Ts) -> T:
     return work(*args)
 
 
-def happened(event: threading.Event, timeout: float | None) -> bool:
+def wait_for_event(event: threading.Event, timeout: float | None) -> bool:
     """Wait until an event is set, for so many seconds at most, and return whether it is."""
     return event.wait(timeout)
 
@@ -112,7 +112,7 @@ class Turn:
         return self._lock.acquire(timeout=timeout)
 
 
-class Repeated:
+class PeriodicTask:
     """Calls a method in a thread, after the seconds that its call before returned, until that is None or it is gone."""
 
     def __init__(self, method: WeakMethod[Callable[[], float | None]], pause: float) -> None:

@@ -17,9 +17,9 @@ from typing import Any
 from mesh_storage.errors import ClosedError, MeshStorageError
 from mesh_storage.messaging.sql.claim import Claimed
 from mesh_storage.messaging.types import Delivery
-from mesh_storage.sync.concurrency import happened, joined, start
+from mesh_storage.sync.concurrency import join_all, start, wait_for_event
 from mesh_storage.sync.consumer import CLAIMING, Consumer
-from mesh_storage.sync.unit_of_work_context import LateScope
+from mesh_storage.sync.unit_of_work_context import LazyUnitOfWorkContext
 
 _SUSPECT_FROM = 3
 """From this attempt on, or at the last one, a delivery whose lease has lapsed is handled beside no other such."""
@@ -27,21 +27,21 @@ _MANY, _GATHERING_S = 20, 0.01
 """With so many in hand, a claim waits a moment for more of them to end: it costs hardly more for many."""
 
 
-class Crowd(Consumer):
+class ConcurrentConsumer(Consumer):
     """A worker with many deliveries in hand.
 
     If it dies, each has paid one attempt. One of them may be why: so those that this has happened to again and again go
     one after the other, and do not all end as dead.
     """
 
-    _handler_scope = LateScope
+    _handler_context = LazyUnitOfWorkContext
 
     def _consume(self) -> None:
         self._has_room, self._suspects = threading.Event(), deque[Delivery]()
         self._suspect: Delivery | None = None
         self._running: list[Any] = []
         try:
-            while not self._over:
+            while not self._stopping:
                 self._fill()
         except BaseException as error:
             self._end()
@@ -57,11 +57,11 @@ class Crowd(Consumer):
             ended.result()  # what a handler raises that is no `Exception` ends the worker
         try:
             if room := self._options.concurrency - len(self._leased):
-                claimed = self._alone(CLAIMING, lambda queue: queue.claim_many(self._options, room))
+                claimed = self._in_own_transaction(CLAIMING, lambda queue: queue.claim_many(self._options, room))
                 self._outage.over()
                 self._begin(claimed)
             if not self._leased:
-                return self._await_news()
+                return self._wait_for_work()
         except ClosedError:
             return self._end()
         except MeshStorageError as error:
@@ -69,7 +69,7 @@ class Crowd(Consumer):
         if self._suspects and self._suspect not in self._leased:
             self._suspect = self._suspects.popleft()
             self._running.append(start(self, self._handle_beside_others, self._suspect, False))
-        if happened(self._has_room, self._options.poll) and len(self._leased) >= _MANY:
+        if wait_for_event(self._has_room, self._options.poll) and len(self._leased) >= _MANY:
             time.sleep(_GATHERING_S)
         return None
 
@@ -93,6 +93,6 @@ class Crowd(Consumer):
             self._leased.difference_update(self._suspects)
             with suppress(MeshStorageError):  # their leases lapse at once, so that the next worker suspects them too
                 if suspects := [*self._suspects]:
-                    self._alone(CLAIMING, lambda queue: queue.extend_held(suspects, timedelta(0)))
+                    self._in_own_transaction(CLAIMING, lambda queue: queue.extend_held(suspects, timedelta(0)))
         finally:
-            joined(self._running, is_interrupted=is_interrupted)
+            join_all(self._running, is_interrupted=is_interrupted)

@@ -14,18 +14,18 @@ from weakref import WeakMethod
 
 from mesh_storage.errors import ClosedError, ConflictError, InvalidInputError, MeshStorageError, SerializationError
 from mesh_storage.messaging.consumer_options import ConsumeOptions, log_failed, log_lost, reason_of
+from mesh_storage.messaging.current_delivery import CURRENT_DELIVERY
 from mesh_storage.messaging.types import Delivery
 from mesh_storage.postgres.transaction.options import TransactionOptions
 from mesh_storage.postgres.transaction.outage import ConsumingOutage, DependencyOutage, is_transient
 from mesh_storage.postgres.transaction.retry import Retry
 from mesh_storage.sync.callbacks import call_handler
-from mesh_storage.sync.concurrency import Repeated, run_gracefully
-from mesh_storage.sync.postgres.commit_poller import Waiter, sleep_unless
+from mesh_storage.sync.concurrency import PeriodicTask, run_gracefully
 from mesh_storage.sync.postgres.pool import Pool
-from mesh_storage.sync.postgres.transaction import Transaction
-from mesh_storage.sync.repositories.consumer_queue import WorkerDeliveries
+from mesh_storage.sync.repositories.consumer_queue import ConsumerQueue
 from mesh_storage.sync.unit_of_work import UnitOfWork
-from mesh_storage.sync.unit_of_work_context import Scope
+from mesh_storage.sync.unit_of_work_context import UnitOfWorkContext
+from mesh_storage.sync.waiter import Waiter, interruptible_sleep
 from mesh_storage.util import clock
 from mesh_storage.util.callbacks import check_done
 
@@ -47,7 +47,7 @@ _LOOKING = TransactionOptions(read_only=True)
 class Consumer:
     """One worker that consumes the deliveries of one receiver or several; see `MeshStorage.consume`."""
 
-    _handler_scope = Scope
+    _handler_context = UnitOfWorkContext
 
     def __init__(
         self,
@@ -70,7 +70,7 @@ class Consumer:
 
     def run(self) -> None:
         """Consume until it is stopped, cancelled, or the storage is closed, and then give back what is not begun."""
-        renewal = Repeated(WeakMethod(self._extend), self._extension_interval)
+        renewal = PeriodicTask(WeakMethod(self._extend), self._extension_interval)
         try:
             run_gracefully(self._consume, self._end)
         finally:
@@ -80,17 +80,17 @@ class Consumer:
         self._ended = True
 
     @property
-    def _over(self) -> bool:
+    def _stopping(self) -> bool:
         stop = self._options.stop
         return self._ended or (stop is not None and stop.is_set()) or self._pool.closed
 
     def _consume(self) -> None:
-        while not self._over:
+        while not self._stopping:
             try:
                 claimed = self._claim()
                 self._outage.over()
                 if not claimed:
-                    self._await_news()
+                    self._wait_for_work()
             except ClosedError:
                 return
             except MeshStorageError as error:
@@ -100,64 +100,66 @@ class Consumer:
             # Of a batch, the first attempt is counted by itself: if that fails, what was claimed is still in hand.
             self._handle_in_turn(claimed, is_counted=self._options.batch == 1)
 
-    def _await_news(self) -> None:
+    def _wait_for_work(self) -> None:
         """Wait until a claim may find something, for a `poll` at least."""
         waiter, pause = Waiter(self._pool, self._options.poll), self._options.poll
         while True:
             self._sleep(pause)
-            if self._over:
+            if self._stopping:
                 return
-            if waiter.has_news():
-                is_due, until = self._alone(_LOOKING, lambda queue: queue.next_due(self._options.receivers))
+            if waiter.should_query():
+                is_due, until = self._in_own_transaction(
+                    _LOOKING, lambda queue: queue.next_due(self._options.receivers)
+                )
                 if is_due:
                     return
-                waiter.looked(until)
-            pause = waiter.pause
+                waiter.mark_valid(until)
+            pause = waiter.next_delay
 
     def _claim(self) -> list[Delivery]:
         options = self._options
-        scope = self._scope(CLAIMING)
-        with scope as uow:
+        context = self._context(CLAIMING)
+        with context as uow:
             if options.batch > 1:
-                return WorkerDeliveries(scope.transaction).claim_batch(options)
+                return ConsumerQueue(context.transaction).claim_batch(options)
             return uow.messages.claim(options.receivers, lease=options.lease, max_attempts=options.max_attempts)
 
     def _handle_in_turn(self, claimed: list[Delivery], *, is_counted: bool) -> None:
         """Handle deliveries one after the other; `is_counted` says whether the attempt at the first one is."""
-        left, in_hand = deque(claimed), None
+        left, current = deque(claimed), None
         try:
-            while left and not self._over:
-                in_hand = left.popleft()
-                is_counted = self._handle_one(in_hand, left[0] if left else None, is_counted=is_counted)
-                self._leased.discard(in_hand)
-                in_hand = None
+            while left and not self._stopping:
+                current = left.popleft()
+                is_counted = self._handle_one(current, left[0] if left else None, is_counted=is_counted)
+                self._leased.discard(current)
+                current = None
         finally:
             self._leased.difference_update(claimed)
             with suppress(MeshStorageError):  # then the leases lapse
-                if in_hand is not None:  # interrupted: that was an attempt
-                    with self._scope(CLAIMING) as uow:
-                        uow.messages.nack(in_hand, delay=timedelta(0))
+                if current is not None:  # interrupted: that was an attempt
+                    with self._context(CLAIMING) as uow:
+                        uow.messages.nack(current, delay=timedelta(0))
             with suppress(MeshStorageError):
                 if left:  # not begun, which is no attempt
-                    self._alone(CLAIMING, lambda queue: queue.return_held(left))
+                    self._in_own_transaction(CLAIMING, lambda queue: queue.release_unstarted(left))
 
     def _handle_one(self, delivery: Delivery, following: Delivery | None, *, is_counted: bool) -> bool:
         """Handle a delivery, and return whether the attempt at the following one was counted along with that."""
         conflicts: Retry | None = None
         while True:
-            scope, begun, is_next_counted = self._scope(_HANDLING, self._handler_scope), False, False
+            context, begun, is_next_counted = self._context(_HANDLING, self._handler_context), False, False
             try:
-                if not is_counted and not self._alone(CLAIMING, lambda queue: queue.attempt(delivery)):
+                if not is_counted and not self._in_own_transaction(CLAIMING, lambda queue: queue.attempt(delivery)):
                     return False  # somebody else has it
                 is_counted = True
-                with scope as uow:
-                    begun, transaction = True, scope.transaction
-                    transaction.in_hand = delivery  # until the handler settles it, if it does
+                with context as uow:
+                    begun, transaction = True, context.transaction
+                    CURRENT_DELIVERY[transaction] = delivery  # until the handler settles it, if it does
                     check_done("handle", call_handler(self._handle, uow, delivery))
-                    transaction.end_with_next()
-                    is_open = _let_go(transaction)
-                    if is_open and following is not None and not self._over:
-                        is_next_counted = WorkerDeliveries(transaction).ack_and_attempt(delivery, following)
+                    transaction.autocommit_next_statement()
+                    is_open = CURRENT_DELIVERY.pop(transaction, None) is not None
+                    if is_open and following is not None and not self._stopping:
+                        is_next_counted = ConsumerQueue(transaction).ack_and_attempt(delivery, following)
                     elif is_open:
                         uow.messages.ack([delivery])
             except Exception as error:  # noqa: BLE001 - `_fail` logs it
@@ -165,23 +167,23 @@ class Consumer:
                     conflicts = conflicts or Retry(self._handle, _MOST_CONFLICTS, None, None)
                     if self._may_repeat(conflicts, error):
                         continue
-                self._fail(delivery, error, lost=begun and scope.transaction.is_lost)
+                self._fail(delivery, error, lost=begun and context.transaction.is_lost)
                 return False
             self._dependencies.over()
             return is_next_counted
 
     def _may_repeat(self, conflicts: Retry, error: MeshStorageError) -> bool:
         """Return whether to call the handler again, after a pause: others were faster, which is no fault of its own."""
-        pause = None if self._over else conflicts.pause(error)
+        pause = None if self._stopping else conflicts.pause(error)
         if pause is not None:
             self._sleep(pause)
-        return pause is not None and not self._over
+        return pause is not None and not self._stopping
 
     def _fail(self, delivery: Delivery, error: Exception, *, lost: bool) -> None:
         """Give a delivery back, or set it aside, after an attempt that has failed."""
         if isinstance(error, ConflictError):
             # Of the handler's effects, or since the lease was lost: then it cannot be given back.
-            if self._give_back(delivery, error):
+            if self._retry_or_bury(delivery, error):
                 self._log(delivery, error)
             else:
                 self._log_lost(delivery, error)
@@ -190,12 +192,12 @@ class Consumer:
         elif isinstance(error, MeshStorageError) and is_transient(error) and not (lost and error.sqlstate is None):
             logger.debug("delivery failed", exc_info=error)
             self._count(error, "retried")
-            self._give_back(delivery, error, timedelta(seconds=self._dependencies.pause(error)))
+            self._retry_or_bury(delivery, error, timedelta(seconds=self._dependencies.pause(error)))
         else:
             self._log(delivery, error)
-            self._give_back(delivery, error)
+            self._retry_or_bury(delivery, error)
 
-    def _give_back(self, delivery: Delivery, failure: Exception, put_off: timedelta | None = None) -> bool:
+    def _retry_or_bury(self, delivery: Delivery, failure: Exception, put_off: timedelta | None = None) -> bool:
         """Have a failed delivery tried again later, or set aside, as soon as the server is there within its lease.
 
         If it is put off, the attempt does not count.
@@ -216,7 +218,7 @@ class Consumer:
                 reason = reason.encode("ascii", "backslashreplace").decode()  # the database lacks a character of it
             except MeshStorageError as error:
                 self._sleep(self._outage.pause(error))
-                if self._over:
+                if self._stopping:
                     break
             else:
                 self._outage.over()
@@ -224,10 +226,10 @@ class Consumer:
         return True
 
     def _settle(self, delivery: Delivery, reason: str, put_off: timedelta | None) -> None:
-        scope = self._scope(_HANDLING)
-        with scope as uow:
+        context = self._context(_HANDLING)
+        with context as uow:
             if put_off is not None:
-                WorkerDeliveries(scope.transaction).put_back(delivery, put_off)
+                ConsumerQueue(context.transaction).requeue_uncounted(delivery, put_off)
             elif delivery.attempts >= self._options.max_attempts:
                 uow.messages.bury([delivery], reason)
             else:
@@ -239,7 +241,7 @@ class Consumer:
         if leased:
             extending = TransactionOptions(timeout=timeout, autocommit=True, overflow=True)
             try:
-                self._alone(extending, lambda queue: queue.extend_held(leased, self._options.lease))
+                self._in_own_transaction(extending, lambda queue: queue.extend_held(leased, self._options.lease))
             except MeshStorageError as error:
                 logger.debug("extension failed", exc_info=error)
                 return self._extension_interval / 4
@@ -248,7 +250,7 @@ class Consumer:
     def _log_lost(self, delivery: Delivery, error: Exception) -> None:
         is_open = True
         with suppress(MeshStorageError):
-            is_open = self._alone(_HANDLING, lambda queue: queue.is_open(delivery))
+            is_open = self._in_own_transaction(_HANDLING, lambda queue: queue.is_open(delivery))
         log_lost(delivery, is_open=is_open)
         self._count(error, "lost")
 
@@ -258,25 +260,21 @@ class Consumer:
         self._count(error, "dead" if is_dead else "retried")
 
     def _count(self, error: Exception, outcome: str) -> None:
-        if self._pool.observed is not None:
-            self._pool.observed.count_delivery_failure(error, outcome)
+        if self._pool.observer is not None:
+            self._pool.observer.count_delivery_failure(error, outcome)
 
     def _sleep(self, seconds: float) -> None:
-        sleep_unless(lambda: self._over, seconds, _NOTICE_S)
+        interruptible_sleep(lambda: self._stopping, seconds, _NOTICE_S)
 
-    def _alone(self, options: TransactionOptions, step: Callable[[WorkerDeliveries], T]) -> T:
+    def _in_own_transaction(self, options: TransactionOptions, step: Callable[[ConsumerQueue], T]) -> T:
         """Take a step with deliveries in a unit of work of its own."""
-        scope = self._scope(options)
-        with scope:
-            return step(WorkerDeliveries(scope.transaction))
+        context = self._context(options)
+        with context:
+            return step(ConsumerQueue(context.transaction))
 
-    def _scope(self, options: TransactionOptions, kind: type[Scope] = Scope) -> Scope:
-        scope = kind(self._storage, self._pool, options)
-        scope.handler = self._handle
-        return scope
-
-
-def _let_go(transaction: Transaction) -> bool:
-    """Take the delivery out of a handler's hand, and return whether it is still to be settled."""
-    in_hand, transaction.in_hand = transaction.in_hand, None
-    return in_hand is not None
+    def _context(
+        self, options: TransactionOptions, kind: type[UnitOfWorkContext] = UnitOfWorkContext
+    ) -> UnitOfWorkContext:
+        context = kind(self._storage, self._pool, options)
+        context.handler = self._handle
+        return context

@@ -8,19 +8,18 @@ import time
 from collections.abc import Callable, Generator
 from contextlib import closing
 from functools import partial, update_wrapper
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
-if TYPE_CHECKING:  # OpenTelemetry is an extra
-    from mesh_storage.telemetry.spans import Operation, UnitOfWorkSpan
+from mesh_storage.postgres.pool_observer import OperationObserver, UnitOfWorkObserver
 
 STREAMS = frozenset({"stream", "with_state"})
 """The methods that yield."""
 
 
-class Measured:
+class InstrumentedRepository:
     """Stands for a repository in one unit of work."""
 
-    def __init__(self, repository: Any, name: str, unit: UnitOfWorkSpan) -> None:
+    def __init__(self, repository: Any, name: str, unit: UnitOfWorkObserver) -> None:
         self._repository = repository
         self._name = name
         self._unit = unit
@@ -40,11 +39,18 @@ class Measured:
         setattr(self, name, update_wrapper(measured, method))
         return measured
 
-    def _group(self, name: str) -> Measured:
-        return Measured(self._repository.group(name), self._name, self._unit)
+    def _group(self, name: str) -> InstrumentedRepository:
+        return InstrumentedRepository(self._repository.group(name), self._name, self._unit)
 
 
-def _call(unit: UnitOfWorkSpan, operation: Operation, method: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
+def _call(
+    unit: UnitOfWorkObserver,
+    operation: OperationObserver,
+    method: Callable[..., Any],
+    /,
+    *args: Any,
+    **kwargs: Any,
+) -> Any:
     begun = time.perf_counter()
     span = unit.start(operation, args, kwargs)
     try:
@@ -57,8 +63,8 @@ def _call(unit: UnitOfWorkSpan, operation: Operation, method: Callable[..., Any]
 
 
 def _stream(
-    unit: UnitOfWorkSpan,
-    operation: Operation,
+    unit: UnitOfWorkObserver,
+    operation: OperationObserver,
     method: Callable[..., Generator[Any, None, None]],
     /,
     *args: Any,

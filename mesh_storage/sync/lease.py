@@ -15,12 +15,12 @@ from mesh_storage.kv.lease_timer import LeaseTerm
 from mesh_storage.models import StateEntry
 from mesh_storage.postgres.transaction.fence import Fence
 from mesh_storage.postgres.transaction.options import TransactionOptions
-from mesh_storage.postgres.transaction.outage import is_away_or_slow
-from mesh_storage.postgres.types.timestamps import LAST
-from mesh_storage.sync.concurrency import Repeated, uninterrupted
-from mesh_storage.sync.postgres.commit_poller import Waiter
+from mesh_storage.postgres.transaction.outage import is_unavailable_or_timed_out
+from mesh_storage.postgres.types.timestamps import MAX_TIME
+from mesh_storage.sync.concurrency import PeriodicTask, uninterrupted
 from mesh_storage.sync.postgres.pool import Pool
-from mesh_storage.sync.unit_of_work_context import Scope
+from mesh_storage.sync.unit_of_work_context import UnitOfWorkContext
+from mesh_storage.sync.waiter import Waiter
 from mesh_storage.tables import validation
 from mesh_storage.util.clock import now
 from mesh_storage.util.durations import CENTURY_S, YEAR_S, Duration, check_duration, check_seconds
@@ -51,7 +51,7 @@ class Lease:
         self._ttl = check_duration("ttl", ttl, CENTURY_S, shortest=_SHORTEST_TTL_S)
         self._wait = None if wait is None else check_seconds("wait", wait, YEAR_S, shortest=0)
         self._term: LeaseTerm | None = None
-        self._renewal: Repeated | None = None
+        self._renewal: PeriodicTask | None = None
 
     @property
     def held(self) -> bool:
@@ -100,22 +100,22 @@ class Lease:
         refusal: MeshStorageError | None = None
         while True:
             try:
-                if waiter.has_news():
+                if waiter.should_query():
                     present = self._attempt(end)
                     if present is None:
                         return
                     message = f"another holds the lease {self._name!r}; see `holder`"
                     refusal = ConflictError(message, actual=present.version, holder=present.value)
-                    waiter.looked(present.expires_at or LAST)
+                    waiter.mark_valid(present.expires_at or MAX_TIME)
             except MeshStorageError as error:
-                if not is_away_or_slow(error):  # what is committed here alone was given back
+                if not is_unavailable_or_timed_out(error):  # what is committed here alone was given back
                     raise
                 refusal = error
             assert refusal is not None, "the first time, there are always news"
             left = _POLL_S if end is None else end - now()
             if left <= 0:
                 raise refusal
-            time.sleep(min(waiter.pause, left))
+            time.sleep(min(waiter.next_delay, left))
 
     def _attempt(self, end: float | None) -> StateEntry | None:
         """Acquire the lease, or return the entry of who has it."""
@@ -157,9 +157,9 @@ class Lease:
         if not term.left:
             raise StorageTimeoutError("the lease expired before the server responded", retryable=True)
         self._term = term
-        self._renewal = Repeated(WeakMethod(self._renew), self._pause(term))
-        if self._pool.observed is not None:
-            self._pool.observed.leases[self] = self._name
+        self._renewal = PeriodicTask(WeakMethod(self._renew), self._pause(term))
+        if self._pool.observer is not None:
+            self._pool.observer.track_lease(self, self._name)
         logger.info("lease acquired", extra={"event": "lease", "lease": self._name, "token": term.token})
 
     def _renew(self) -> float | None:
@@ -189,7 +189,7 @@ class Lease:
         term.renew(asked)
         return self._pause(term)
 
-    def _leave(self, term: LeaseTerm, renewal: Repeated) -> None:
+    def _leave(self, term: LeaseTerm, renewal: PeriodicTask) -> None:
         was_lost = term.over
         term.end()
         try:
@@ -218,8 +218,8 @@ class Lease:
         logger.warning(
             "lease lost", extra={"event": "lease", "lease": self._name, "token": term.token, "reason": reason}
         )
-        if self._pool.observed is not None:
-            self._pool.observed.lost_lease(self._name, reason)
+        if self._pool.observer is not None:
+            self._pool.observer.lost_lease(self._name, reason)
 
     @property
     def _request_timeout(self) -> float:
@@ -230,6 +230,6 @@ class Lease:
         """Return the seconds until a third of the time is over, counted from the last request."""
         return max(0.0, term.left - self._ttl.total_seconds() * 2 / 3)
 
-    def _unit_of_work(self, timeout: float, *, read_only: bool = False, autocommit: bool = False) -> Scope:
+    def _unit_of_work(self, timeout: float, *, read_only: bool = False, autocommit: bool = False) -> UnitOfWorkContext:
         options = TransactionOptions(read_only=read_only, timeout=timeout, autocommit=autocommit, overflow=True)
-        return Scope(self._storage, self._pool, options)
+        return UnitOfWorkContext(self._storage, self._pool, options)

@@ -15,7 +15,7 @@ from mesh_storage.changefeed.types import Watchable, name_of
 from mesh_storage.errors import ClosedError, CompactedError, MeshStorageError
 from mesh_storage.postgres.spool import Spool
 from mesh_storage.postgres.transaction.outage import Outage
-from mesh_storage.sync.concurrency import Repeated, happened
+from mesh_storage.sync.concurrency import PeriodicTask, wait_for_event
 from mesh_storage.sync.watch import Watch
 from mesh_storage.util import clock
 from mesh_storage.util.durations import YEAR_S, Duration, check_seconds
@@ -39,7 +39,7 @@ class Mirror(Mirrored):
         """What a lookup finds: that never changes if there are several kinds, else it is replaced as well."""
         self._outage = Outage()
         self._process = Process.current
-        self._following: Repeated | None = None
+        self._following: PeriodicTask | None = None
         self._has_ended = False
         self._next_change = self._last_awaited = threading.Event()
         self._awaited = WeakKeyDictionary[object, threading.Event]()
@@ -75,7 +75,7 @@ class Mirror(Mirrored):
             timeout = check_seconds("timeout", timeout, YEAR_S, shortest=0)
         self._check_open()
         waiter = threading.current_thread()
-        changed = happened(self._awaited.get(waiter, self._last_awaited), timeout)
+        changed = wait_for_event(self._awaited.get(waiter, self._last_awaited), timeout)
         self._check_open()
         if changed:
             self._awaited[waiter] = self._last_awaited = self._next_change
@@ -92,7 +92,7 @@ class Mirror(Mirrored):
         # From now on it goes on whatever is wrong, which may be put right meanwhile.
         self._outage = Outage(lambda error: not isinstance(error, ClosedError))
         self._last_awaited = self._next_change
-        self._following = Repeated(WeakMethod(self._follow), pause)
+        self._following = PeriodicTask(WeakMethod(self._follow), pause)
         return self
 
     def __exit__(self, *_: object) -> None:
@@ -114,8 +114,8 @@ class Mirror(Mirrored):
 
     def _look(self) -> float:
         """Take in what has changed, and return the seconds until the next time."""
-        if not self._watch.has_news():
-            return self._watch.waiter.pause
+        if not self._watch.should_query():
+            return self._watch.waiter.next_delay
         with Spool() as spool:
             try:
                 self._watch.look(spool)
@@ -126,7 +126,7 @@ class Mirror(Mirrored):
                 return self._outage.pause(error)
             self._outage.over()
             self._take(spool)
-        return self._watch.waiter.pause
+        return self._watch.waiter.next_delay
 
     def _take(self, spool: Spool) -> None:
         """Replace the content by one with all changes, as soon as that is complete."""

@@ -6,7 +6,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from contextlib import AbstractContextManager
-from typing import TYPE_CHECKING, Any, Generic, TypeVar, overload
+from typing import Any, Generic, TypeVar, overload
 
 from sqlalchemy.orm import Session
 
@@ -14,8 +14,9 @@ from mesh_storage.errors import InvalidInputError, MeshStorageError
 from mesh_storage.models import Mesh, Node, Route
 from mesh_storage.models.type_variables import MeshT, NodeT, RouteT
 from mesh_storage.orm.model_info import M, model_of
+from mesh_storage.postgres.pool_observer import UnitOfWorkObserver
 from mesh_storage.sync.concurrency import for_caller, uninterrupted
-from mesh_storage.sync.instrumented_repository import Measured
+from mesh_storage.sync.instrumented_repository import InstrumentedRepository
 from mesh_storage.sync.postgres.savepoint import savepoint
 from mesh_storage.sync.postgres.session import session_of
 from mesh_storage.sync.postgres.transaction import Transaction
@@ -34,9 +35,6 @@ from mesh_storage.sync.repositories import (
 )
 from mesh_storage.sync.repositories.maintenance import Maintenance
 from mesh_storage.sync.repositories.nodes import NodeModelRepository
-
-if TYPE_CHECKING:  # OpenTelemetry is an extra
-    from mesh_storage.telemetry.spans import UnitOfWorkSpan
 
 T = TypeVar("T")
 
@@ -61,7 +59,7 @@ class _OnFirstUse(Generic[T]):
             return self  # type: ignore[return-value]
         repository: Any = self._make(uow._transaction)  # noqa: SLF001 - a part of it
         if uow._telemetry is not None:  # noqa: SLF001 - a part of it
-            repository = Measured(repository, self._name, uow._telemetry)  # noqa: SLF001 - a part of it
+            repository = InstrumentedRepository(repository, self._name, uow._telemetry)  # noqa: SLF001 - a part of it
         setattr(uow, self._name, repository)
         return repository  # type: ignore[no-any-return]
 
@@ -98,7 +96,7 @@ class UnitOfWork:
     """The steps of `maintain`."""
     _session: Session | None = None
 
-    def __init__(self, transaction: Transaction, telemetry: UnitOfWorkSpan | None) -> None:
+    def __init__(self, transaction: Transaction, telemetry: UnitOfWorkObserver | None) -> None:
         self._transaction = transaction
         self._telemetry = telemetry
 
@@ -122,7 +120,7 @@ class UnitOfWork:
         kind = _REPOSITORIES.get(known.mapper.base_mapper.class_, ModelRepository)
         repository: Any = kind(self._transaction, known)
         if self._telemetry is not None:
-            repository = Measured(repository, known.table.name, self._telemetry)
+            repository = InstrumentedRepository(repository, known.table.name, self._telemetry)
         return repository  # type: ignore[no-any-return]
 
     @property

@@ -15,7 +15,7 @@ from mesh_storage.postgres.transaction.error_mapping import DRIVER_ERRORS
 from mesh_storage.postgres.transaction.options import TransactionOptions
 from mesh_storage.postgres.transaction.retry import Retry
 from mesh_storage.postgres.transaction.slow_log import log_slow
-from mesh_storage.sync.postgres.lazy_transaction import LateTransaction
+from mesh_storage.sync.postgres.lazy_transaction import LazyTransaction
 from mesh_storage.sync.postgres.pool import Pool
 from mesh_storage.sync.postgres.replicas import ReplicaReader
 from mesh_storage.sync.postgres.transaction import Transaction
@@ -25,7 +25,7 @@ from mesh_storage.util.clock import now
 logger = logging.getLogger("mesh_storage")
 
 
-class Scope(AbstractContextManager[UnitOfWork]):
+class UnitOfWorkContext(AbstractContextManager[UnitOfWork]):
     """The context manager of a unit of work; a class, since generator-based ones cost several times as much."""
 
     reader: ReplicaReader | None = None
@@ -38,7 +38,7 @@ class Scope(AbstractContextManager[UnitOfWork]):
     def __init__(self, storage: object, pool: Pool, options: TransactionOptions, commits: bool = True) -> None:  # noqa: FBT001, FBT002 - by name it costs a call
         self._storage = storage  # keeps the bundled server running
         self._pool = pool
-        self._lender: Pool | LateScope = pool
+        self._lender: Pool | LazyUnitOfWorkContext = pool
         self._options = options
         self._commits = commits
         self._is_open = False
@@ -49,8 +49,8 @@ class Scope(AbstractContextManager[UnitOfWork]):
                 "this unit of work is already open; call begin() or unit_of_work() again for another one"
             )
         self._is_open, self._begun = True, now()
-        observed = self._pool.observed
-        self._telemetry = telemetry = None if observed is None or self._options.overflow else observed.begin(self.retry)
+        observer = self._pool.observer
+        self._telemetry = telemetry = None if observer is None or self._options.overflow else observer.begin(self.retry)
         try:
             self.transaction = (self.reader or self._lender).acquire(self._options)
         except BaseException as error:
@@ -97,7 +97,7 @@ class Scope(AbstractContextManager[UnitOfWork]):
             transaction.after_interrupt()
 
 
-class LateScope(Scope):
+class LazyUnitOfWorkContext(UnitOfWorkContext):
     """The same for a unit of work that takes its connection at its first call, and counts as slow from then on."""
 
     def __enter__(self) -> UnitOfWork:
@@ -106,22 +106,22 @@ class LateScope(Scope):
 
     def acquire(self, options: TransactionOptions) -> Transaction:
         """Return its transaction, in place of the pool."""
-        self._late = LateTransaction(self._pool, options)
-        return self._late
+        self._lazy = LazyTransaction(self._pool, options)
+        return self._lazy
 
     def __exit__(
         self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
     ) -> None:
-        self._begun = self._late.connected_at or now()
-        self._late.abandon()
+        self._begun = self._lazy.connected_at or now()
+        self._lazy.abandon()
         super().__exit__(kind, error, traceback)
 
 
-def _not_opened(name: str, scope: Scope) -> NoReturn:
+def _not_opened(name: str, context: UnitOfWorkContext) -> NoReturn:
     hint = f"open it by a with statement, `as uow`, and use uow.{name}"
-    raise AttributeError(f"{type(scope).__name__!r} object has no attribute {name!r}: {hint}", name=name, obj=scope)
+    raise AttributeError(f"{type(context).__name__!r} object has no attribute {name!r}: {hint}", name=name, obj=context)
 
 
 for _name in vars(UnitOfWork):  # a `__getattr__` would slow down the access to every attribute
     if not _name.startswith("_"):
-        setattr(Scope, _name, property(partial(_not_opened, _name)))
+        setattr(UnitOfWorkContext, _name, property(partial(_not_opened, _name)))

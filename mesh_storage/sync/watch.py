@@ -13,9 +13,9 @@ from mesh_storage.errors import ClosedError, MeshStorageError, SchemaMismatchErr
 from mesh_storage.postgres.spool import Spool
 from mesh_storage.postgres.transaction.options import TransactionOptions
 from mesh_storage.postgres.transaction.outage import Outage
-from mesh_storage.sync.postgres.commit_poller import Waiter, sleep_unless
 from mesh_storage.sync.postgres.pool import Pool
 from mesh_storage.sync.repositories.changes import ChangeReader
+from mesh_storage.sync.waiter import Waiter, interruptible_sleep
 from mesh_storage.util import clock
 from mesh_storage.util.durations import Duration, check_seconds
 
@@ -49,8 +49,8 @@ class Watch:
         self.waiter = Waiter(pool, check_seconds("poll", poll, _LONGEST_POLL_S))
         self.seen_at: float | None = None
         """The time, by `clock.now()`, up to which the caller has seen everything; None before the first look."""
-        if pool.observed is not None:
-            pool.observed.watches[self] = ",".join(sorted(set(map(name_of, aggregates))))
+        if pool.observer is not None:
+            pool.observer.track_watch(self, ",".join(sorted(set(map(name_of, aggregates)))))
 
     def batches(self) -> Generator[Batch, None, None]:
         """Yield batches until the storage is closed."""
@@ -58,10 +58,10 @@ class Watch:
         bookmark = clock.now() + _BOOKMARK_S
         self.seen_at = clock.now()
         while True:
-            if not self.has_news() and clock.now() < bookmark:
-                self._sleep(self.waiter.pause)
+            if not self.should_query() and clock.now() < bookmark:
+                self._sleep(self.waiter.next_delay)
                 continue
-            due = clock.now() + self.waiter.pause
+            due = clock.now() + self.waiter.next_delay
             with Spool() as spool:
                 try:
                     self.look(spool)
@@ -78,11 +78,11 @@ class Watch:
                     yield from self.parts(spool)
             self._sleep(due - clock.now())
 
-    def has_news(self) -> bool:
+    def should_query(self) -> bool:
         """Return whether a look may find anything; if not, the caller has seen everything up to now."""
-        if self.waiter.has_news():
+        if self.waiter.should_query():
             return True
-        self.seen_at = max(self.seen_at or 0.0, self.waiter.asked_at)
+        self.seen_at = max(self.seen_at or 0.0, self.waiter.polled_at)
         return False
 
     def look(self, spool: Spool) -> None:
@@ -103,7 +103,7 @@ class Watch:
             more = number < len(spool)
             yield Batch(query.changes(rows), before if more else str(cursor), more)
         self.cursor, self.seen_at = cursor, begun
-        self.waiter.looked()
+        self.waiter.mark_valid()
 
     def _read(self, spool: Spool) -> tuple[ChangeQuery, Cursor]:
         """Write what changed to the spool, and return what makes changes of that, and the cursor of that moment."""
@@ -117,4 +117,4 @@ class Watch:
         return query, now
 
     def _sleep(self, seconds: float) -> None:
-        sleep_unless(lambda: self._pool.closed, seconds, _NOTICE_CLOSING_S)
+        interruptible_sleep(lambda: self._pool.closed, seconds, _NOTICE_CLOSING_S)

@@ -1,7 +1,5 @@
 """Pages of a listing, and the cursors that link them."""
 
-from __future__ import annotations
-
 import base64
 import json
 from collections.abc import Sequence
@@ -10,6 +8,7 @@ from dataclasses import dataclass
 from typing import Any, Generic, TypeAlias, TypeVar
 
 from mesh_storage.errors import InvalidInputError
+from mesh_storage.pickle_compat import pickled_in
 from mesh_storage.tables import validation
 
 T = TypeVar("T")
@@ -24,6 +23,7 @@ Position: TypeAlias = tuple[str | int, ...]
 """The sort key of a row."""
 
 
+@pickled_in()
 @dataclass(frozen=True, slots=True)
 class Page(Generic[T]):
     """A page of a listing, in key order."""

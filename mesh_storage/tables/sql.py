@@ -20,11 +20,11 @@ from mesh_storage.tables import validation
 from mesh_storage.tables.row_loader import Loader, M
 
 # Not now(), which is the start of the transaction. As a subquery it is evaluated once, and Citus accepts it in UPDATE.
-MOMENT = "(SELECT clock_timestamp())"
+CLOCK_TIMESTAMP = "(SELECT clock_timestamp())"
 _VARS = attrgetter("__dict__")
 
 
-class Aggregate(Generic[M]):
+class TableStatements(Generic[M]):
     """The statements of one kind of aggregate, and the loader of its objects."""
 
     def __init__(self, model: type[M]) -> None:
@@ -56,7 +56,7 @@ class Aggregate(Generic[M]):
         return attributes_of(self.model, field, validation.many(field, entities))
 
 
-class Entries(Aggregate[M]):
+class KeyValueStatements(TableStatements[M]):
     """The statements of a key-value table: a key, a value (bytes or JSON), and what the database gives."""
 
     def __init__(self, model: type[M], also_replaced: str = "") -> None:

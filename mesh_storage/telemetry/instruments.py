@@ -7,23 +7,19 @@ look at every pool that is open.
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence, Sized
 from functools import cache
-from typing import TYPE_CHECKING, Any, TypeAlias, TypeVar
+from typing import Any, Protocol, TypeAlias, TypeVar
 from weakref import WeakKeyDictionary, ref
 
 from opentelemetry.context import Context
 from opentelemetry.metrics import CallbackOptions, Histogram, MeterProvider, Observation, get_meter, get_meter_provider
 from opentelemetry.util.types import AttributeValue
 
-import mesh_storage
+from mesh_storage.postgres.pool_observer import PoolStatus
 from mesh_storage.telemetry.attributes import Attributes
 from mesh_storage.telemetry.server_gauges import GAUGES, Gauge
-
-if TYPE_CHECKING:  # they tell us, and we look at them
-    from mesh_storage.aio.postgres.pool import AsyncPool
-    from mesh_storage.sync.postgres.pool import Pool
-    from mesh_storage.telemetry.pool_metrics import Observed
+from mesh_storage.version import __version__
 
 K = TypeVar("K")
 V = TypeVar("V")
@@ -38,7 +34,21 @@ _STATE = "db.client.connection.state"
 
 Values: TypeAlias = Iterable[tuple[float, Attributes]]
 """What is seen of a pool, with the attributes that tell one value from another."""
-Read: TypeAlias = "Callable[[Observed, AsyncPool | Pool], Values]"
+
+
+class MetricSource(Protocol):
+    """The values of one pool that the observable instruments read at each collection."""
+
+    pool_attributes: Attributes
+
+    @property
+    def waiting(self) -> Sized: ...
+    def held_leases(self) -> Values: ...
+    def watch_lags(self) -> Values: ...
+    def statistic(self, gauge: Gauge) -> Values: ...
+
+
+Read: TypeAlias = Callable[[MetricSource, PoolStatus], Values]
 
 
 def alive(names: WeakKeyDictionary[K, V]) -> Iterator[tuple[K, V]]:
@@ -83,8 +93,8 @@ class Instruments:
     """The instruments of one meter provider, or of the global one, whenever it is set."""
 
     def __init__(self, provider: MeterProvider | None) -> None:
-        self._meter = get_meter(SCOPE, mesh_storage.__version__, meter_provider=provider)
-        self.pools: WeakKeyDictionary[AsyncPool | Pool, Observed] = WeakKeyDictionary()
+        self._meter = get_meter(SCOPE, __version__, meter_provider=provider)
+        self.pools: WeakKeyDictionary[PoolStatus, MetricSource] = WeakKeyDictionary()
         """What each collection looks at, for as long as it is open."""
         self.deferred = MeasurementQueue()
         """What is recorded at the next collection."""
@@ -128,7 +138,7 @@ class Instruments:
         )
         number(
             "db.client.connection.pending_requests",
-            self._from_all(lambda observed, _: [(len(observed.waiting), {})]),
+            self._from_all(lambda source, _: [(len(source.waiting), {})]),
             "{request}",
             "The number of current pending requests for an open connection.",
         )
@@ -148,7 +158,7 @@ class Instruments:
     def _describe_runtime(self) -> None:
         self._meter.create_observable_up_down_counter(
             "mesh_storage.lease.held",
-            self._from_all(lambda observed, _: observed.held_leases()),
+            self._from_all(lambda source, _: source.held_leases()),
             "{lease}",
             "Leases that are held, by name.",
         )
@@ -161,7 +171,7 @@ class Instruments:
         gauge = self._meter.create_observable_gauge
         gauge(
             "mesh_storage.watch.lag",
-            self._from_all(lambda observed, _: observed.watch_lags(), max),
+            self._from_all(lambda source, _: source.watch_lags(), max),
             "s",
             "How old the view of a watcher is: since the last look whose batches it has taken.",
         )
@@ -179,16 +189,16 @@ class Instruments:
         def callback(_options: CallbackOptions) -> Iterable[Observation]:
             self.deferred.flush()
             same: dict[frozenset[tuple[str, AttributeValue]], list[float]] = {}
-            for pool, observed in alive(self.pools):
-                for value, attributes in () if pool.closed else read(observed, pool):
-                    same.setdefault(frozenset((observed.pool_attributes | attributes).items()), []).append(value)
+            for pool, source in alive(self.pools):
+                for value, attributes in () if pool.closed else read(source, pool):
+                    same.setdefault(frozenset((source.pool_attributes | attributes).items()), []).append(value)
             return [Observation(combine(values), dict(attributes)) for attributes, values in same.items()]
 
         return [callback]
 
 
 def _reading(gauge: Gauge) -> Read:
-    return lambda observed, _: observed.statistic(gauge)
+    return lambda source, _: source.statistic(gauge)
 
 
 @cache

@@ -1,15 +1,14 @@
-"""One pool as its telemetry sees it: what everything that uses it tells, and what the instruments look at."""
+"""The OpenTelemetry implementation of `PoolObserver`: it turns the events of one pool into metrics and spans."""
 
 from __future__ import annotations
 
 from collections import deque
-from typing import TYPE_CHECKING
 from weakref import WeakKeyDictionary
 
 from opentelemetry.trace import get_tracer
 
-import mesh_storage
 from mesh_storage.postgres.connect.target import Server
+from mesh_storage.postgres.pool_observer import LeaseStatus, PoolStatus, WatchStatus
 from mesh_storage.postgres.replication.routing import Reason
 from mesh_storage.postgres.transaction.retry import Retry
 from mesh_storage.telemetry import Telemetry
@@ -19,14 +18,7 @@ from mesh_storage.telemetry.server_gauges import Gauge, Statistics
 from mesh_storage.telemetry.spans import Operation, UnitOfWorkSpan
 from mesh_storage.util import clock
 from mesh_storage.util.fork_safety import renew_after_fork
-
-if TYPE_CHECKING:  # they tell us, and we look at them
-    from mesh_storage.aio.lease import AsyncLease
-    from mesh_storage.aio.postgres.pool import AsyncPool
-    from mesh_storage.aio.watch import AsyncWatch
-    from mesh_storage.sync.lease import Lease
-    from mesh_storage.sync.postgres.pool import Pool
-    from mesh_storage.sync.watch import Watch
+from mesh_storage.version import __version__
 
 
 class Waiting(deque[None]):
@@ -40,28 +32,28 @@ class Waiting(deque[None]):
             self.pop()
 
 
-class Observed:
+class PoolMetrics:
     """What is known about one pool and those who use it; it keeps nothing of the storage alive."""
 
     def __init__(self, telemetry: Telemetry, server: Server, *, statistics: bool = True) -> None:
         self.instruments = instruments_of(telemetry.meter_provider)
-        self.tracer = get_tracer(SCOPE, mesh_storage.__version__, telemetry.tracer_provider)
+        self.tracer = get_tracer(SCOPE, __version__, telemetry.tracer_provider)
         self.attributes = of_database(server)
         self.pool_attributes = of_pool(self.attributes)
         self.waiting = Waiting()
-        self.leases = WeakKeyDictionary["AsyncLease | Lease", str]()
+        self.leases = WeakKeyDictionary[LeaseStatus, str]()
         """The names of those that were acquired."""
-        self.watches = WeakKeyDictionary["AsyncWatch | Watch", str]()
+        self.watches = WeakKeyDictionary[WatchStatus, str]()
         """The names of what they watch."""
         self.operations: dict[tuple[str, str], Operation] = {}
         self._telemetry = telemetry
         self._statistics = Statistics(server.connect) if statistics and telemetry.statistics else None
 
-    def of_replica(self, server: Server) -> Observed:
+    def of_replica(self, server: Server) -> PoolMetrics:
         """Return the same for the pool of a replica; the statistics are those of the primary."""
-        return Observed(self._telemetry, server, statistics=False)
+        return PoolMetrics(self._telemetry, server, statistics=False)
 
-    def open(self, pool: AsyncPool | Pool) -> None:
+    def open(self, pool: PoolStatus) -> None:
         """Begin to be looked at, as soon as there is a pool."""
         self.instruments.pools[pool] = self
         renew_after_fork(self)
@@ -97,6 +89,12 @@ class Observed:
     def fell_back(self, reason: Reason) -> None:
         """Count a unit of work that the primary answers in place of a replica."""
         self.instruments.fallbacks.add(1, self.pool_attributes | {"mesh_storage.replica.reason": reason})
+
+    def track_lease(self, lease: LeaseStatus, name: str) -> None:
+        self.leases[lease] = name
+
+    def track_watch(self, watch: WatchStatus, name: str) -> None:
+        self.watches[watch] = name
 
     def lost_lease(self, name: str, reason: str) -> None:
         attributes = {"mesh_storage.lease.name": name, "mesh_storage.lease.reason": reason}

@@ -15,7 +15,7 @@ from mesh_storage.models import ConfigEntry, LogEntry, Mesh, Message, Node, Node
 from mesh_storage.models.inspection import table_of
 from mesh_storage.postgres.connect.engine_options import connect_before
 from mesh_storage.sync.postgres import engine
-from mesh_storage.sync.postgres.deadline_connection import TimedConnection
+from mesh_storage.sync.postgres.deadline_connection import DeadlineConnection
 from mesh_storage.util import clock
 from mesh_storage.util.fork_safety import keep_for_parent
 
@@ -156,7 +156,7 @@ class Statistics:
         # Between two collections it is idle for longer than the operator may want of others.
         self._connect = {**connect, "options": f"{options} -c idle_session_timeout=0"} if options else connect
         self._lock = threading.Lock()
-        self._connection: TimedConnection | None = None
+        self._connection: DeadlineConnection | None = None
         self._process = os.getpid()
         self._sql = QUERY
         self._read: dict[Gauge, Values] = {}
@@ -190,7 +190,7 @@ class Statistics:
             self._disconnect()
         return values
 
-    def _connected(self) -> TimedConnection:
+    def _connected(self) -> DeadlineConnection:
         if self._process != os.getpid():  # in a forked child, it is the parent's
             keep_for_parent(self._connection)
             self._connection, self._process = None, os.getpid()

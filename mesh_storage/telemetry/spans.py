@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import time
 from collections.abc import Mapping, Sized
-from typing import TYPE_CHECKING, Any
+from typing import Any, Protocol
 
 from opentelemetry import context, trace
 from opentelemetry.trace import SpanKind, StatusCode
@@ -12,30 +12,38 @@ from opentelemetry.trace import SpanKind, StatusCode
 from mesh_storage.errors import MeshStorageError
 from mesh_storage.postgres.transaction.retry import Retry
 from mesh_storage.telemetry.attributes import Attributes, of_failure
+from mesh_storage.telemetry.instruments import Instruments
 from mesh_storage.telemetry.server_gauges import COLLECTIONS
-
-if TYPE_CHECKING:  # it begins each unit
-    from mesh_storage.telemetry.pool_metrics import Observed
 
 _SEVERAL = {"nodes.with_state": (COLLECTIONS["nodes"], COLLECTIONS["node_states"])}
 """The operations that concern more than the table of their repository."""
 _OUTCOMES = {"no": "rolled_back", "unknown": "unknown", "locally": "committed_locally"}
 
 
+class SpanSource(Protocol):
+    """The tracer, instruments and attributes that all spans of one pool share."""
+
+    tracer: trace.Tracer
+    instruments: Instruments
+    attributes: Attributes
+    pool_attributes: Attributes
+    operations: dict[tuple[str, str], Operation]
+
+
 class Operation:
     """A method of a repository, with the attributes of its calls."""
 
-    def __init__(self, observed: Observed, repository: str, method: str) -> None:
+    def __init__(self, source: SpanSource, repository: str, method: str) -> None:
         self.name = f"{repository}.{method}"
         of_repository = () if repository in ("changes", "maintenance") else (COLLECTIONS.get(repository, repository),)
         collections = _SEVERAL.get(self.name, of_repository)
-        self.attributes = observed.attributes | {"db.operation.name": self.name}
+        self.attributes = source.attributes | {"db.operation.name": self.name}
         if len(collections) == 1:
             self.attributes["db.collection.name"] = collections[0]
         self.summary = " ".join([self.name, *collections])
         self._is_batch = method.endswith("_many") and not method.startswith("get_")
-        self._defer = observed.instruments.deferred.add
-        self._record = observed.instruments.operation_duration.record
+        self._defer = source.instruments.deferred.add
+        self._record = source.instruments.operation_duration.record
 
     def span_attributes(self, args: tuple[Any, ...], kwargs: Mapping[str, Any]) -> Attributes:
         """Return the attributes of a span, with the size of a batch unless it is 1, which is none."""
@@ -77,23 +85,23 @@ class CallSpan:
 class UnitOfWorkSpan:
     """What is recorded of one unit of work, from its beginning on."""
 
-    def __init__(self, observed: Observed, retry: Retry | None) -> None:
+    def __init__(self, source: SpanSource, retry: Retry | None) -> None:
         self.calls: dict[str, int] = {}
         """How often each operation was called."""
         self._outcome = "rolled_back"
         """That of the last commit."""
-        self._observed = observed
+        self._source = source
         attempt, name = 1, "unit_of_work"
         if retry is not None:
             attempt += retry.failures
             qualified = getattr(retry.work, "__qualname__", type(retry.work).__qualname__)
             name += f" {qualified.rpartition('<locals>.')[2]}"
             if retry.failures:
-                observed.instruments.retries.add(1, observed.pool_attributes | {"error.type": retry.reason})
+                source.instruments.retries.add(1, source.pool_attributes | {"error.type": retry.reason})
         self._begun = time.perf_counter()
         self._begun_ns = time.time_ns()
-        self._span = observed.tracer.start_span(
-            name, attributes=observed.pool_attributes | {"mesh_storage.attempt": attempt}, start_time=self._begun_ns
+        self._span = source.tracer.start_span(
+            name, attributes=source.pool_attributes | {"mesh_storage.attempt": attempt}, start_time=self._begun_ns
         )
         self._recording = self._span.is_recording()
         self._context = trace.set_span_in_context(self._span) if self._recording else None
@@ -101,8 +109,8 @@ class UnitOfWorkSpan:
 
     def operation(self, repository: str, method: str) -> Operation:
         """Return a method of a repository, which is described once for a storage."""
-        known, key = self._observed.operations, (repository, method)
-        return known.get(key) or known.setdefault(key, Operation(self._observed, repository, method))
+        known, key = self._source.operations, (repository, method)
+        return known.get(key) or known.setdefault(key, Operation(self._source, repository, method))
 
     def note_commit(self, error: BaseException | None) -> None:
         """Note what became of a commit, by what it raised; unknown if it was interrupted."""
@@ -118,14 +126,14 @@ class UnitOfWorkSpan:
         self.calls[operation.name] = self.calls.get(operation.name, 0) + 1
         if not self._recording:
             return None
-        return CallSpan(self._observed.tracer, operation, operation.span_attributes(args, kwargs), current=current)
+        return CallSpan(self._source.tracer, operation, operation.span_attributes(args, kwargs), current=current)
 
     def end(self, error: BaseException | None) -> None:
         """Record how it ended, and with which error if one left its block."""
         seconds = time.perf_counter() - self._begun
         failure = {} if error is None else of_failure(error)
         outcome = {"mesh_storage.outcome": self._outcome}
-        instruments, attributes = self._observed.instruments, self._observed.pool_attributes | outcome | failure
+        instruments, attributes = self._source.instruments, self._source.pool_attributes | outcome | failure
         instruments.deferred.add(instruments.unit_duration.record, seconds, attributes, self._context)
         # Whoever ended it in another thread or task, as some frameworks do, has another context there.
         if self._token is not None and trace.get_current_span() is self._span:

@@ -17,7 +17,7 @@ class Secret(str):
         return "'**********'"
 
 
-def hidden(value: T) -> T | Secret:
+def as_secret(value: T) -> T | Secret:
     """Return a str as a secret, and anything else as it is, for whoever checks its type."""
     return Secret(value) if isinstance(value, str) else value
 

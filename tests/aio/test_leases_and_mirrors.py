@@ -21,7 +21,7 @@ POLL = 0.005
 
 
 def background() -> list[asyncio.Task[Any]]:
-    return [each for each in asyncio.all_tasks() if "AsyncRepeated" in repr(each.get_coro())]
+    return [each for each in asyncio.all_tasks() if "AsyncPeriodicTask" in repr(each.get_coro())]
 
 
 def leader(storage: AsyncMeshStorage) -> Any:

@@ -136,6 +136,6 @@ def test_an_ordinary_unit_of_work_takes_no_task_of_its_own_and_leaves_none(run: 
             loop.set_task_factory(None)
             assert made == []
             assert [task for task in concurrency._background if task.done()] == []
-            assert not concurrency._unfinished.get(storage._pool._slots)
+            assert not concurrency._unfinished.get(storage._pool._semaphore)
 
     run(main())

@@ -15,7 +15,7 @@ from hypothesis import strategies as st
 
 from mesh_storage import InvalidInputError, NotFoundError, backup
 from mesh_storage.backup.manifest import Manifest
-from mesh_storage.schema import table_lookup
+from mesh_storage.models import table_names
 
 CLEAN = Manifest(
     created=datetime(2026, 1, 2, 3, 4, 5, 6, tzinfo=UTC),
@@ -24,7 +24,7 @@ CLEAN = Manifest(
     server_version="15.20",
     tool_version="18.4",
     size=1 << 40,
-    rows=dict.fromkeys([*table_lookup.SINCE, table_lookup.VERSION_TABLE], 3),
+    rows=dict.fromkeys([*table_names.SINCE, table_names.VERSION_TABLE], 3),
     definitions={"public.ulid": "CREATE DOMAIN ulid AS text CHECK (VALUE ~ '\\\\d\t𐍈')"},
     references={},
 )

@@ -67,6 +67,6 @@ def test_no_maintenance_of_redis_makes_a_read_wait(connect: Callable[[str], Any]
 def test_what_a_url_says_for_other_readers_changes_no_entry(storage: MeshStorage, redis: RedisServer) -> None:
     cached = storage.cached(f"{redis.url}&decode_responses=true&encoding=utf-16&encoding_errors=none")
     assert cached.runtime_config.find("\u00e9") is None
-    with redis.client as redis_client:
-        (name,) = redis_client.keys()
-        assert redis_client.get(name)[20:] == b"[]"
+    with redis.client as client:
+        (name,) = client.keys()
+        assert client.get(name)[20:] == b"[]"

@@ -62,9 +62,9 @@ def emitted(mesh_storage_databases: Databases) -> Iterator[Emitted]:
                 pass
             with pytest.raises(AlreadyExistsError), storage.begin() as uow:
                 NodeFactory.create_batch(2, uow=uow, name="taken")
-            assert storage._pool.observed is not None
-            storage._pool.observed.count_cache_lookup("state.get", hit=True)
-            storage._pool.observed.count_delivery_failure(ValueError(), "dead")
+            assert storage._pool.observer is not None
+            storage._pool.observer.count_cache_lookup("state.get", hit=True)
+            storage._pool.observer.count_delivery_failure(ValueError(), "dead")
             storage._replicas.fall_back("behind")
             with storage.lease("leader", b"a", ttl=timedelta(seconds=0.3)) as lease:
                 with psycopg.connect(url, autocommit=True) as raw:

@@ -27,8 +27,8 @@ from mesh_storage import (
     UnitOfWork,
     testing,
 )
-from mesh_storage.aio.unit_of_work_context import AsyncScope
-from mesh_storage.sync.unit_of_work_context import Scope
+from mesh_storage.aio.unit_of_work_context import AsyncUnitOfWorkContext
+from mesh_storage.sync.unit_of_work_context import UnitOfWorkContext
 from tests.support import both_apis, reusable_database
 from tests.support.both_apis import Open
 
@@ -184,7 +184,7 @@ def test_a_member_of_an_enum_is_its_value(storage: MeshStorage) -> None:
             assert uow.runtime_config.value("k") == value
 
 
-@pytest.mark.parametrize("scope", [Scope, AsyncScope])
+@pytest.mark.parametrize("scope", [UnitOfWorkContext, AsyncUnitOfWorkContext])
 def test_a_unit_of_work_that_was_not_opened_says_how_it_is(scope: type[Any]) -> None:
     with pytest.raises(AttributeError, match=r"with statement.*uow\.nodes"):
         scope.__new__(scope).nodes  # noqa: B018

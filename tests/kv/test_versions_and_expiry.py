@@ -25,7 +25,7 @@ unchanged = both_apis.unchanged
 uow = both_apis.uow
 
 DAY = timedelta(days=1)
-MOMENT = timedelta(microseconds=1)
+CLOCK_TIMESTAMP = timedelta(microseconds=1)
 Value = Callable[[int], Any]
 
 
@@ -191,7 +191,7 @@ def test_what_has_expired_is_not_there(uow: UnitOfWork, own: Any, value: Value) 
 
 
 def test_an_expiry_is_by_the_clock_not_by_the_start_of_the_transaction(uow: UnitOfWork) -> None:
-    uow.state.put("k", b"", ttl=MOMENT)
+    uow.state.put("k", b"", ttl=CLOCK_TIMESTAMP)
     assert uow.state.find("k") is None
     uow.session.execute(text("SELECT pg_sleep(0.2)"))
     entry = uow.state.put("k", b"", ttl=timedelta(seconds=0.1), if_version=0)
@@ -254,8 +254,8 @@ def test_a_check_holds_the_version_until_the_end(
 
 def test_maintenance_removes_what_is_over(storage: MeshStorage, mesh_storage_url: str) -> None:
     with storage.begin() as uow:
-        uow.state.put_many({str(n): b"" for n in range(20)}, ttl=MOMENT)
-        uow.runtime_config.put("c", 1, ttl=MOMENT)
+        uow.state.put_many({str(n): b"" for n in range(20)}, ttl=CLOCK_TIMESTAMP)
+        uow.runtime_config.put("c", 1, ttl=CLOCK_TIMESTAMP)
         uow.state.put("kept", b"", ttl=DAY)
     made = storage.maintain()
     assert (made.expired, made.changes, made.messages) == (21, 0, 0)

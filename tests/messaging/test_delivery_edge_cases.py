@@ -12,8 +12,8 @@ import pytest
 from sqlalchemy import text
 
 from mesh_storage import AlreadyExistsError, ConflictError, MeshStorage, UnitOfWork
-from mesh_storage.postgres import scan_hints
-from mesh_storage.postgres.scan_hints import BEGINNING, LowWaterMarks
+from mesh_storage.messaging import scan_hints
+from mesh_storage.messaging.scan_hints import BEGINNING, LowWaterMarks
 from tests.support import reusable_database, sync_api
 from tests.support.helpers import Raw, claim, message, send, take
 from tests.support.keyed_repositories import entries_read

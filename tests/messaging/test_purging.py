@@ -10,7 +10,7 @@ import pytest
 from sqlalchemy import text
 
 from mesh_storage import MeshStorage, MeshStorageError, Message, retention
-from mesh_storage.postgres import scan_hints
+from mesh_storage.messaging import scan_hints
 from mesh_storage.testing import Databases
 from tests.support import sync_api
 from tests.support.helpers import undone

@@ -14,21 +14,21 @@ import psycopg
 import pytest
 from psycopg import waiting
 
-from mesh_storage.aio.postgres.deadline_connection import AsyncTimedConnection
+from mesh_storage.aio.postgres.deadline_connection import AsyncDeadlineConnection
 from mesh_storage.sync.postgres import deadline_connection
 from mesh_storage.sync.postgres.connection import ServerConnection
-from mesh_storage.sync.postgres.deadline_connection import TimedConnection
+from mesh_storage.sync.postgres.deadline_connection import DeadlineConnection
 
 
 @pytest.fixture
-def connection(mesh_storage_url: str) -> Iterator[TimedConnection]:
-    made = TimedConnection.connect(mesh_storage_url, autocommit=True)
+def connection(mesh_storage_url: str) -> Iterator[DeadlineConnection]:
+    made = DeadlineConnection.connect(mesh_storage_url, autocommit=True)
     yield made
     made.close()
 
 
 @pytest.mark.parametrize(
-    ("ours", "theirs"), [(TimedConnection, psycopg.Connection), (AsyncTimedConnection, psycopg.AsyncConnection)]
+    ("ours", "theirs"), [(DeadlineConnection, psycopg.Connection), (AsyncDeadlineConnection, psycopg.AsyncConnection)]
 )
 def test_psycopg_waits_as_it_did_when_this_was_written(ours: type, theirs: type) -> None:
     names = ["self", "gen", "interval", "timeout"]
@@ -38,7 +38,7 @@ def test_psycopg_waits_as_it_did_when_this_was_written(ours: type, theirs: type)
         assert list(inspect.signature(function).parameters) == ["gen", "fileno", "interval", "timeout"]
 
 
-def test_a_limit_of_one_answer_is_for_each_statement(connection: TimedConnection) -> None:
+def test_a_limit_of_one_answer_is_for_each_statement(connection: DeadlineConnection) -> None:
     connection.response_timeout = 0.5
     for _ in range(3):
         connection.execute("SELECT pg_sleep(0.3)")
@@ -47,7 +47,7 @@ def test_a_limit_of_one_answer_is_for_each_statement(connection: TimedConnection
 
 
 @pytest.mark.parametrize("silent", [False, True])
-def test_an_interrupt_returns_within_a_second(connection: TimedConnection, silent: bool) -> None:
+def test_an_interrupt_returns_within_a_second(connection: DeadlineConnection, silent: bool) -> None:
     def interrupt() -> None:
         active = "SELECT FROM pg_stat_activity WHERE pid = %s AND state = 'active'"
         while not observer.execute(active, [pid]).fetchall():
@@ -86,7 +86,11 @@ def test_an_interrupt_returns_within_a_second(connection: TimedConnection, silen
     ],
 )
 def test_an_answer_is_the_last_result_however_long_a_thread_waits_by_itself(
-    connection: TimedConnection, monkeypatch: pytest.MonkeyPatch, by_itself_ms: int, sql: bytes, sqlstate: bytes | None
+    connection: DeadlineConnection,
+    monkeypatch: pytest.MonkeyPatch,
+    by_itself_ms: int,
+    sql: bytes,
+    sqlstate: bytes | None,
 ) -> None:
     connection.execute("CREATE TABLE twice (number int UNIQUE INITIALLY DEFERRED)")
     monkeypatch.setattr(deadline_connection, "MAY_BLOCK_MS", by_itself_ms)
@@ -95,7 +99,7 @@ def test_an_answer_is_the_last_result_however_long_a_thread_waits_by_itself(
     assert connection.pgconn.transaction_status in (deadline_connection.IDLE, deadline_connection.LOST)
 
 
-def test_an_interrupt_cancels_the_statement_that_a_thread_waits_for_by_itself(connection: TimedConnection) -> None:
+def test_an_interrupt_cancels_the_statement_that_a_thread_waits_for_by_itself(connection: DeadlineConnection) -> None:
     class Interrupted:
         def poll(self, _: int) -> None:
             raise KeyboardInterrupt
@@ -115,7 +119,7 @@ def test_an_interrupt_cancels_the_statement_that_a_thread_waits_for_by_itself(co
 def test_our_connections_take_no_name_of_psycopg_by_accident(mesh_storage_url: str) -> None:
     with psycopg.connect(mesh_storage_url) as plain:
         theirs = {name for name in dir(plain) if not name.startswith("__")}
-    ours = {name for kind in (TimedConnection, ServerConnection) for name in vars(kind)}
-    for kind in (TimedConnection, ServerConnection):
+    ours = {name for kind in (DeadlineConnection, ServerConnection) for name in vars(kind)}
+    for kind in (DeadlineConnection, ServerConnection):
         ours |= set(re.findall(r"self\.(\w+)(?:: [^=\n]+)? = ", inspect.getsource(kind)))
     assert ours & theirs == {"_deallocate", "_start_query", "close", "cursor_factory", "wait"}

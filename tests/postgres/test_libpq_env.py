@@ -32,7 +32,7 @@ def test_opening_changes_no_variable(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 def test_c_code_sees_no_hidden_variable_and_all_others() -> None:
-    with libpq_env.hidden():
+    with libpq_env.masked_env_vars():
         assert (GETENV(b"PGTZ"), GETENV(b"PATH")) == (None, os.environ["PATH"].encode())
     assert GETENV(b"PGTZ") == b"Nowhere/Nowhere"
     assert b"PGTZ=Nowhere/Nowhere" in subprocess.run(["env"], stdout=subprocess.PIPE, check=True).stdout
@@ -40,12 +40,12 @@ def test_c_code_sees_no_hidden_variable_and_all_others() -> None:
 
 def test_a_variable_that_is_set_meanwhile_stays(monkeypatch: pytest.MonkeyPatch) -> None:
     for value in ("1", "2", None):
-        with libpq_env.hidden():
+        with libpq_env.masked_env_vars():
             if value is None:
                 monkeypatch.delenv("SET_MEANWHILE")
             else:
                 monkeypatch.setenv("SET_MEANWHILE", value)
         expected = None if value is None else value.encode()
         assert (GETENV(b"SET_MEANWHILE"), GETENV(b"PGTZ")) == (expected, b"Nowhere/Nowhere")
-        with libpq_env.hidden():
+        with libpq_env.masked_env_vars():
             assert (GETENV(b"SET_MEANWHILE"), GETENV(b"PGTZ")) == (expected, None)

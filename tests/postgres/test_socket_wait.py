@@ -16,7 +16,7 @@ import uvloop
 from psycopg.waiting import READY_W, WAIT_R, WAIT_RW, Ready, Wait
 
 from mesh_storage.aio import AsyncMeshStorage
-from mesh_storage.aio.postgres.socket_wait import AsyncReadiness
+from mesh_storage.aio.postgres.socket_wait import AsyncSocketWaiter
 from tests.postgres.conftest import Admin, sessions
 
 LOOPS = pytest.mark.parametrize("loop", [None, uvloop.new_event_loop], ids=["asyncio", "uvloop"])
@@ -42,9 +42,9 @@ def write(fileno: int, number: int) -> Generator[Wait, Ready, int]:
 
 
 @asynccontextmanager
-async def pair() -> AsyncIterator[tuple[AsyncReadiness, int, socket.socket]]:
+async def pair() -> AsyncIterator[tuple[AsyncSocketWaiter, int, socket.socket]]:
     """Yield a readiness, the socket that it is for, and the other end of that."""
-    readiness, (own, other) = AsyncReadiness(), socket.socketpair()
+    readiness, (own, other) = AsyncSocketWaiter(), socket.socketpair()
     with own, other:
         own.setblocking(False)
         yield readiness, own.fileno(), other

@@ -48,7 +48,7 @@ def test_a_connection_goes_to_the_thread_that_waits_longest(mesh_storage_url: st
         with storage.begin():
             for waiting, thread in enumerate(threads, 1):
                 thread.start()
-                assert eventually(lambda waiting=waiting: len(storage._pool._slots._waiting) == waiting)
+                assert eventually(lambda waiting=waiting: len(storage._pool._semaphore._waiting) == waiting)
         take("first again")
         for thread in threads:
             thread.join()

@@ -271,7 +271,7 @@ def test_a_read_that_waits_for_the_primary_beyond_its_unit_of_work_touches_no_co
                     await uow.state.find("k")
                     await uow._transaction.connection.close()
                     reading = asyncio.create_task(uow.state.find("k"))
-                    while not storage._pool._slots._waiting:  # noqa: ASYNC110 - nothing else tells
+                    while not storage._pool._semaphore._waiting:  # noqa: ASYNC110 - nothing else tells
                         await asyncio.sleep(0)
             with pytest.raises(UnavailableError):
                 await reading

@@ -21,8 +21,8 @@ import pytest
 from sqlalchemy import text
 
 from mesh_storage import MeshStorage, UnitOfWork
-from mesh_storage.aio.postgres.deadline_connection import AsyncTimedConnection
-from mesh_storage.sync.postgres.deadline_connection import TimedConnection
+from mesh_storage.aio.postgres.deadline_connection import AsyncDeadlineConnection
+from mesh_storage.sync.postgres.deadline_connection import DeadlineConnection
 from mesh_storage.testing import Databases
 from tests.support import reusable_database, sync_api
 from tests.support.both_apis import Open, opener
@@ -139,7 +139,7 @@ def url(mesh_storage_databases: Databases) -> Iterator[str]:
 @pytest.fixture
 def wire(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> Iterator[Wire]:
     """Trace the connections that are made."""
-    for kind in (TimedConnection, AsyncTimedConnection):
+    for kind in (DeadlineConnection, AsyncDeadlineConnection):
 
         def follow(connection: Any, *args: Any, initialize: Callable[..., None] = kind.__init__) -> None:
             initialize(connection, *args)

@@ -13,7 +13,7 @@ from tests.rolling.conftest import HEAD, PROGRAMS, Release
 pytestmark = pytest.mark.slow
 
 LONGEST_S = 10.0
-"""On a busy machine; a migration holds writers up for `HOLD_UP_MS` at a time."""
+"""On a busy machine; a migration holds writers up for `LOCK_TIMEOUT_MS` at a time."""
 
 
 def test_nobody_fails_while_it_is_upgraded_and_brought_back(

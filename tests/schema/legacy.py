@@ -6,7 +6,7 @@ from typing import Any
 
 from psycopg.types.json import Jsonb
 
-from mesh_storage.schema import table_lookup
+from mesh_storage.models import table_names
 from mesh_storage.schema.triggers import library_tables as library_triggers
 from tests.support import schema_helpers
 from tests.support.schema_helpers import Connection
@@ -175,7 +175,7 @@ _VALUES: dict[str, Any] = {
     "e\u0301": "x" * 99_999,
 }
 
-TABLES = tuple(name for name, since in table_lookup.SINCE.items() if since == "0001")
+TABLES = tuple(name for name, since in table_names.SINCE.items() if since == "0001")
 _LATER = "'mesh_public_key', 'mesh_join_key_hash', 'version', 'expires_at', 'queued', 'lost_at', 'set_aside_at', 'data'"
 OTHER_TABLES = ("regions", "billing", "inventory")
 

@@ -19,7 +19,7 @@ from alembic.migration import MigrationContext
 from sqlalchemy import Column, ForeignKey, MetaData, Table, Text
 
 from mesh_storage import ConfigurationError, ConflictError, MeshStorage, Node, SchemaMismatchError, backup, schema
-from mesh_storage.models import Base
+from mesh_storage.models import Base, table_names
 from mesh_storage.schema import table_lookup
 from mesh_storage.testing import Databases, NodeFactory
 from tests.schema import legacy
@@ -126,7 +126,7 @@ def service(mesh_storage_databases: Databases, tmp_path_factory: pytest.TempPath
         run(made, url, "alembic revision --autogenerate --rev-id 0002 -m alerts")
     for written in (made / "migrations" / "versions").glob("*.py"):
         text = written.read_text()
-        assert [name for name in table_lookup.TABLES if f"'{name}'" in text] == [], text
+        assert [name for name in table_names.TABLES if f"'{name}'" in text] == [], text
     return made
 
 
@@ -236,9 +236,9 @@ def to_former(url: str, *theirs: str) -> None:
     downgrade(url, min(*rows(url, OURS)[0], "0009"))
     execute(  # at revision 0001, a downgrade leaves the name as it is
         url,
-        f"DROP TABLE IF EXISTS {table_lookup.REVISION_TABLE}",
-        f"ALTER INDEX IF EXISTS {table_lookup.VERSION_TABLE}_pkc RENAME TO alembic_version_pkc",
-        f"ALTER TABLE IF EXISTS {table_lookup.VERSION_TABLE} RENAME TO alembic_version",
+        f"DROP TABLE IF EXISTS {table_names.REVISION_TABLE}",
+        f"ALTER INDEX IF EXISTS {table_names.VERSION_TABLE}_pkc RENAME TO alembic_version_pkc",
+        f"ALTER TABLE IF EXISTS {table_names.VERSION_TABLE} RENAME TO alembic_version",
     )
     execute(url, *(f"INSERT INTO alembic_version VALUES ('{revision}')" for revision in theirs))
 
@@ -275,7 +275,7 @@ def test_who_could_read_the_revision_still_can(url: str, theirs: tuple[str, ...]
         with psycopg.connect(url) as connection:
             may = "SELECT has_table_privilege(%s, name, 'SELECT') FROM unnest(%s::text[]) AS name"
             found = connection.execute(
-                may, [reader, [table_lookup.VERSION_TABLE, table_lookup.REVISION_TABLE]]
+                may, [reader, [table_names.VERSION_TABLE, table_names.REVISION_TABLE]]
             ).fetchall()
         assert found == [(True,), (True,)]
 
@@ -364,6 +364,6 @@ def test_backups_leave_the_revision_of_a_service_alone(
     with pytest.raises(ConflictError, match="mesh-storage upgrade"):
         backup.restore(ours, tmp_path / "before", overwrite=True)
     schema.upgrade(url)
-    assert {*backup.backup(ours, tmp_path / "after").rows} == {*table_lookup.SINCE, table_lookup.VERSION_TABLE}
+    assert {*backup.backup(ours, tmp_path / "after").rows} == {*table_names.SINCE, table_names.VERSION_TABLE}
     backup.restore(ours, tmp_path / "after", overwrite=True)
     assert rows(url, THEIRS) == [("x",)]

@@ -13,8 +13,7 @@ from alembic import command
 from alembic.config import Config
 
 from mesh_storage import MeshStorage, SchemaMismatchError, schema
-from mesh_storage.models import Base
-from mesh_storage.schema import table_lookup
+from mesh_storage.models import Base, table_names
 from tests.schema import legacy
 from tests.support.schema_helpers import execute, rows
 
@@ -89,9 +88,9 @@ def test_our_models_may_be_imported_before_alembic(mesh_storage_url: str, tmp_pa
 
 
 UNKNOWN = (
-    *table_lookup.LOG_TABLES,
-    table_lookup.REVISION_TABLE,
-    table_lookup.VERSION_TABLE,
+    *table_names.LOG_TABLES,
+    table_names.REVISION_TABLE,
+    table_names.VERSION_TABLE,
     "mesh_consensus_log_stale",
 )
 """Our tables that have no model."""
@@ -119,7 +118,7 @@ def test_an_upgrade_knows_tables_again_that_have_no_revision(url: str, mesh_stor
 
 
 @pytest.mark.parametrize(
-    "dropped", [table_lookup.LOG, table_lookup.EPOCH, f"{table_lookup.LOG}, {table_lookup.REVISION_TABLE}"]
+    "dropped", [table_names.LOG, table_names.EPOCH, f"{table_names.LOG}, {table_names.REVISION_TABLE}"]
 )
 def test_a_log_of_changes_that_was_dropped_comes_back_as_the_error_says(
     url: str, mesh_storage_url: str, dropped: str

@@ -44,7 +44,7 @@ READ = re.compile(rf"\b(?:FROM|JOIN|UPDATE|USING) (?:{TABLES})\b")
 WRITTEN = re.compile(rf"\bINSERT INTO (?:{TABLES})\b")
 PINNED = re.compile(rf"\b(?:{COLUMN}) = (?:CAST)?\(?(?:%\(\w+\)|d\.receiver\b)")
 SET = re.compile(r"\bSET (.*?)(?= FROM | WHERE | RETURNING |$)")
-MOMENT = "(SELECT clock_timestamp())"
+CLOCK_TIMESTAMP = "(SELECT clock_timestamp())"
 CHANGING = re.compile(
     r"\b(?:now|clock_timestamp|nextval|random|extract|date_part|format)\(|\bCURRENT_TIMESTAMP\b", re.IGNORECASE
 )
@@ -122,9 +122,9 @@ def test_the_rules_see_every_statement_on_a_distributed_table() -> None:
 def test_what_an_update_sets_is_immutable_or_one_moment() -> None:
     for sql in statements():
         for values in SET.findall(sql):
-            assert not CHANGING.search(values.replace(MOMENT, "")), sql
+            assert not CHANGING.search(values.replace(CLOCK_TIMESTAMP, "")), sql
             for inner in re.findall(r"CASE .*? END|\b(?:greatest|coalesce)\([^()]*(?:\([^()]*\))?[^()]*\)", values):
-                assert MOMENT not in inner, sql
+                assert CLOCK_TIMESTAMP not in inner, sql
 
 
 def test_a_new_epoch_comes_from_a_subquery() -> None:

@@ -23,7 +23,7 @@ from sqlalchemy import event
 
 from mesh_storage import MeshStorageError, StorageTimeoutError, UnavailableError, schema
 from mesh_storage.postgres.connect.target import Server
-from mesh_storage.schema.migrations import ops, runner
+from mesh_storage.schema.migrations import lock_timeouts, ops, runner
 from mesh_storage.testing import Databases
 from tests.backup.helpers import SYSTEM_15, system_server
 from tests.schema import legacy
@@ -75,7 +75,7 @@ def test_of_five_at_once_one_does_the_work(legacy_url: str) -> None:
 
 
 def test_who_waits_for_its_turn_gives_up_in_time(legacy_url: str, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(runner, "TURN_TIMEOUT_S", 0.5)
+    monkeypatch.setattr(lock_timeouts, "MIGRATION_LOCK_TIMEOUT_S", 0.5)
     with (
         runner.migration_lock(server(legacy_url).connect),
         pytest.raises(StorageTimeoutError, match="another process has been migrating"),
@@ -86,7 +86,7 @@ def test_who_waits_for_its_turn_gives_up_in_time(legacy_url: str, monkeypatch: p
 def test_who_gets_no_lock_gives_up_in_time(legacy_url: str, monkeypatch: pytest.MonkeyPatch) -> None:
     schema.upgrade(legacy_url, "0001")
     before = legacy.structure(legacy_url)
-    monkeypatch.setattr(runner, "LOCK_PATIENCE_S", 1.0)
+    monkeypatch.setattr(lock_timeouts, "RETRY_PERIOD_S", 1.0)
     named = r"transactions that use mesh_messages .*: server process \d+ \('holder'\)"
     with psycopg.connect(legacy_url, application_name="holder") as holder:
         holder.execute("SELECT FROM mesh_messages LIMIT 1")
@@ -106,7 +106,7 @@ def test_an_upgrade_puts_back_what_an_interrupted_downgrade_has_taken(
     schema.upgrade(url)
     before = legacy.structure(url)
     schema.downgrade(revision, url)
-    monkeypatch.setattr(runner, "LOCK_PATIENCE_S", 0.5)
+    monkeypatch.setattr(lock_timeouts, "RETRY_PERIOD_S", 0.5)
     with psycopg.connect(url) as holder:
         holder.execute(f"SELECT FROM {table}".encode())
         with pytest.raises(StorageTimeoutError, match=table):
@@ -200,7 +200,7 @@ def test_no_index_is_built_beside_an_old_transaction_and_a_young_one_is_waited_f
         url = legacy_url if superuser else acting_as(legacy_url, role)
         with psycopg.connect(legacy_url, application_name="nightly report") as holder, monkeypatch.context() as patient:
             patient.setattr(ops, "OLD_TRANSACTION_S", 1)
-            patient.setattr(runner, "LOCK_PATIENCE_S", 0.5)
+            patient.setattr(lock_timeouts, "RETRY_PERIOD_S", 0.5)
             holder.isolation_level = psycopg.IsolationLevel.REPEATABLE_READ
             holder.execute("SELECT FROM regions")
             time.sleep(1.1)
@@ -249,7 +249,7 @@ def test_a_slow_answer_to_who_is_in_the_way_ends_no_upgrade(
         other.execute("SELECT FROM mesh_state")
 
         def slowly(table: str) -> str:
-            op.get_bind().exec_driver_sql(f"SELECT pg_sleep({1.5 * runner.HOLD_UP_MS / 1000})")
+            op.get_bind().exec_driver_sql(f"SELECT pg_sleep({1.5 * lock_timeouts.LOCK_TIMEOUT_MS / 1000})")
             found = holders(table)
             other.rollback()
             return found

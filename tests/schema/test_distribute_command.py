@@ -23,7 +23,7 @@ from mesh_storage.errors import (
 )
 from mesh_storage.schema import distribution
 from mesh_storage.schema.distribution import COLUMNS, LOCAL
-from mesh_storage.schema.migrations import runner
+from mesh_storage.schema.migrations import lock_timeouts, runner
 from tests.schema.fake_citus import Citus, Session
 from tests.support.repository_calls import message
 from tests.support.schema_helpers import acting_as, execute, new_role, rows
@@ -315,13 +315,13 @@ def test_one_id_for_two_receivers_is_no_obstacle(mesh_storage_url: str, citus: C
 def test_a_lock_that_is_not_free_is_tried_again(
     mesh_storage_url: str, citus: Citus, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
-    monkeypatch.setattr(distribution, "HOLD_UP_S", 0.01)
+    monkeypatch.setattr(distribution, "LOCK_TIMEOUT_S", 0.01)
     with psycopg.connect(mesh_storage_url) as holder:
         holder.execute("LOCK TABLE mesh_deliveries IN ACCESS SHARE MODE")
-        monkeypatch.setattr(runner, "LOCK_PATIENCE_S", 0.0)
+        monkeypatch.setattr(lock_timeouts, "RETRY_PERIOD_S", 0.0)
         with pytest.raises(StorageTimeoutError, match=r"ALTER TABLE .*mesh_deliveries.*which does what is left"):
             schema.distribute(mesh_storage_url)
-        monkeypatch.setattr(runner, "LOCK_PATIENCE_S", 300.0)
+        monkeypatch.setattr(lock_timeouts, "RETRY_PERIOD_S", 300.0)
         with monkeypatch.context() as meanwhile, caplog.at_level(logging.INFO, "mesh_storage"):
             meanwhile.setattr(runner.time, "sleep", lambda _: holder.rollback())
             schema.distribute(mesh_storage_url)

@@ -16,7 +16,7 @@ from psycopg import sql
 from psycopg.conninfo import make_conninfo
 
 from mesh_storage import CompactedError, ConfigurationError, MeshStorage, Message, schema
-from mesh_storage.schema import table_lookup
+from mesh_storage.models import table_names
 from mesh_storage.schema.triggers import library_tables as library_triggers
 from tests.support.postgres_servers import PostgresServer, new_server, unused_port
 from tests.support.processes import eventually
@@ -96,7 +96,7 @@ def test_a_server_that_follows_by_logical_replication_takes_over(
         else:
             schema.upgrade(new.url)
             schema.repair(old.url)  # its numbers are above those with which the other one began
-            follow(new, old, f"TABLE {', '.join(table_lookup.SINCE)}")
+            follow(new, old, f"TABLE {', '.join(table_names.SINCE)}")
         with MeshStorage.open(new.url) as after:
             assert after.health().ok
             cursor = cursor_of(after)

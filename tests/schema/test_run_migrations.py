@@ -26,9 +26,9 @@ from mesh_storage import (
     UnavailableError,
     schema,
 )
-from mesh_storage.models import Base
+from mesh_storage.models import Base, table_names
 from mesh_storage.schema import table_lookup
-from mesh_storage.schema.migrations import runner
+from mesh_storage.schema.migrations import lock_timeouts
 from mesh_storage.testing import Databases, NodeFactory
 from tests.schema.alembic_environment import Environment
 from tests.support.processes import eventually
@@ -119,8 +119,8 @@ def test_nothing_is_proposed_for_our_tables_in_a_newer_or_older_database(
 def test_our_later_tables_are_known_by_their_names() -> None:
     assert [
         name
-        for name in table_lookup.TABLES
-        if name not in table_lookup.GO_TABLES and not name.startswith(table_lookup.PREFIX)
+        for name in table_names.TABLES
+        if name not in table_names.GO_TABLES and not name.startswith(table_lookup.PREFIX)
     ] == []
 
 
@@ -149,7 +149,7 @@ def test_a_revision_waits_for_its_locks_without_holding_anybody_up(
 def test_a_lock_that_is_never_free_is_a_timeout(
     mesh_storage_url: str, environment: Environment, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(runner, "LOCK_PATIENCE_S", 0.5)
+    monkeypatch.setattr(lock_timeouts, "RETRY_PERIOD_S", 0.5)
     environment.upgrade(mesh_storage_url)
     environment.revise("op.drop_table('sites')")
     with psycopg.connect(mesh_storage_url) as reading:

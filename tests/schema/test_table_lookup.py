@@ -26,7 +26,7 @@ from mesh_storage import (
     schema,
 )
 from mesh_storage.backup.manifest import Manifest, _own_checksum
-from mesh_storage.models import Base, alembic_hooks
+from mesh_storage.models import Base, alembic_hooks, table_names
 from mesh_storage.schema import table_lookup
 from mesh_storage.schema.migrations import runner
 from mesh_storage.schema.triggers import library_tables as library_triggers
@@ -54,23 +54,23 @@ def places(url: str) -> dict[str, set[str]]:
 @pytest.mark.parametrize("revision", schema.revisions())
 def test_each_revision_makes_what_is_said_of_it(url: str, revision: str) -> None:
     schema.upgrade(url, revision)
-    expected = {name for name, since in table_lookup.SINCE.items() if since <= revision}
-    expected |= {*table_lookup.LOG_TABLES} if revision >= library_triggers.SINCE else set()
-    assert places(url) == {"public": expected | {table_lookup.VERSION_TABLE, table_lookup.REVISION_TABLE}}
+    expected = {name for name, since in table_names.SINCE.items() if since <= revision}
+    expected |= {*table_names.LOG_TABLES} if revision >= library_triggers.SINCE else set()
+    assert places(url) == {"public": expected | {table_names.VERSION_TABLE, table_names.REVISION_TABLE}}
 
 
 def test_a_fresh_database_holds_nothing_beyond_the_models(mesh_storage_url: str) -> None:
     """What `alembic check` takes for others' on a database of others would be a mistake of ours here."""
     engine = runner.create_engine(server(mesh_storage_url).connect)
     with engine.connect() as connection:
-        ours = MigrationContext.configure(connection, opts={alembic_hooks.OURS: True})
+        ours = MigrationContext.configure(connection, opts={alembic_hooks.LIBRARY_ENVIRONMENT: True})
         found = compare_metadata(ours, Base.metadata)
     # Tables without a model, and indexes by an expression, which are not compared.
     assert {item.name for _, item in found} == {
-        table_lookup.VERSION_TABLE,
-        table_lookup.REVISION_TABLE,
+        table_names.VERSION_TABLE,
+        table_names.REVISION_TABLE,
         "mesh_consensus_log_stale",
-        *table_lookup.LOG_TABLES,
+        *table_names.LOG_TABLES,
         "mesh_state_key_c_idx",
         "mesh_runtime_config_key_c_idx",
         "nodes_created_node_id_idx",
@@ -83,7 +83,7 @@ def test_tables_of_the_go_service_behind_another_schema_are_adopted_whole(legacy
     execute(legacy_url, "CREATE SCHEMA own")
     behind = leading(legacy_url, "own,public")
     schema.upgrade(behind)
-    assert places(legacy_url) == {"public": {*table_lookup.TABLES, *legacy.OTHER_TABLES}}
+    assert places(legacy_url) == {"public": {*table_names.TABLES, *legacy.OTHER_TABLES}}
     check(behind)
 
 
@@ -105,9 +105,9 @@ def test_a_schema_of_its_own_is_not_mistaken_for_that_of_another(url: str) -> No
     former, head = schema.revisions()[-2:]
     schema.upgrade(leading(url, "one"), head)
     schema.upgrade(leading(url, "two"), former)
-    assert places(url)["one"] == {*table_lookup.TABLES}
-    assert places(url)["two"] == {*table_lookup.TABLES} - {
-        name for name, since in table_lookup.SINCE.items() if since == head
+    assert places(url)["one"] == {*table_names.TABLES}
+    assert places(url)["two"] == {*table_names.TABLES} - {
+        name for name, since in table_names.SINCE.items() if since == head
     }
     with MeshStorage.open(leading(url, "one,two")) as storage, storage.begin() as uow:
         uow.state.put("k", b"one")

@@ -15,7 +15,7 @@ from pydantic import SecretStr
 
 from mesh_storage import Delivery, MeshStorage, Settings, Telemetry, UnitOfWork
 from mesh_storage.aio import AsyncLease, AsyncMeshStorage, AsyncMirror
-from mesh_storage.aio.unit_of_work_context import AsyncScope
+from mesh_storage.aio.unit_of_work_context import AsyncUnitOfWorkContext
 from tests.support import roles
 from tests.support.helpers import opened
 from tests.support.pgbouncer import pgbouncer
@@ -63,7 +63,7 @@ class Blocking:
         self._wait(self._wrapped.consume(receiver, handle_in_thread, **given))
 
     def _adapt(self, value: Any) -> Any:
-        if isinstance(value, (AsyncScope, AsyncLease, AsyncMirror)):
+        if isinstance(value, (AsyncUnitOfWorkContext, AsyncLease, AsyncMirror)):
             return self._enter(value)
         if type(value).__name__.startswith("Async"):
             return Blocking(value, self._loop)

@@ -13,7 +13,7 @@ from sqlalchemy import Engine, event
 from mesh_storage import AlreadyExistsError, InvalidInputError, MeshStorage, Message, NotFoundError, UnavailableError
 from mesh_storage.postgres.connect.target import Server
 from mesh_storage.postgres.connect.url import parse_url
-from mesh_storage.telemetry.pool_metrics import Observed
+from mesh_storage.telemetry.pool_metrics import PoolMetrics
 from mesh_storage.testing import MeshFactory, MessageFactory, NodeFactory, RouteFactory
 from tests.support.helpers import end_session, message
 from tests.telemetry.recorder import Recorder
@@ -63,7 +63,7 @@ def test_call_has_a_span_and_a_duration(measured: MeshStorage, recorder: Recorde
 def test_server_attributes(
     recorder: Recorder, connect: dict[str, Any], address: str | None, port: int | None, pool: str
 ) -> None:
-    observed = Observed(recorder.telemetry(), Server({**connect, "dbname": "mesh", "password": "secret"}))
+    observed = PoolMetrics(recorder.telemetry(), Server({**connect, "dbname": "mesh", "password": "secret"}))
     assert [observed.attributes.get(f"server.{name}") for name in ("address", "port")] == [address, port]
     assert observed.attributes["db.namespace"] == pool.rpartition("/")[2]
     assert observed.pool_attributes == {"db.client.connection.pool.name": pool}

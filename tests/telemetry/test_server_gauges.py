@@ -15,7 +15,7 @@ import pytest
 from sqlalchemy import text
 
 from mesh_storage import MeshStorage
-from mesh_storage.sync.postgres.deadline_connection import TimedConnection
+from mesh_storage.sync.postgres.deadline_connection import DeadlineConnection
 from mesh_storage.telemetry.server_gauges import QUERY
 from mesh_storage.testing import MessageFactory
 from tests.replicas.conftest import deployed, pause, put, resume
@@ -51,14 +51,14 @@ def raw(mesh_storage_url: str) -> Iterator[Raw]:
 def queries(monkeypatch: pytest.MonkeyPatch) -> list[bytes]:
     """Return the queries that read statistics, as they are executed."""
     seen: list[bytes] = []
-    execute = TimedConnection.execute
+    execute = DeadlineConnection.execute
 
-    def counted(self: TimedConnection, query: Any, *args: Any, **kwargs: Any) -> Any:
+    def counted(self: DeadlineConnection, query: Any, *args: Any, **kwargs: Any) -> Any:
         if query == QUERY:
             seen.append(query)
         return execute(self, query, *args, **kwargs)
 
-    monkeypatch.setattr(TimedConnection, "execute", counted)
+    monkeypatch.setattr(DeadlineConnection, "execute", counted)
     return seen
 
 

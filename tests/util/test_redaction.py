@@ -17,7 +17,7 @@ from hypothesis import strategies as st
 from mesh_storage import MeshStorage, MeshStorageError
 from mesh_storage.cli import Exit, main
 from mesh_storage.testing import Databases
-from mesh_storage.util.redaction import Secret, hidden
+from mesh_storage.util.redaction import Secret, as_secret
 
 RED = "\x1b[31m\r\u202e"
 ESCAPED = r"\x1b[31m\r\u202e"
@@ -49,7 +49,7 @@ def test_a_log_record_is_printable_and_keeps_its_template_where_it_was(caplog: p
 
 
 def test_a_secret_is_a_text_that_does_not_show() -> None:
-    assert (hidden("abc"), f"{hidden('abc')}", hidden(None)) == ("abc", "abc", None)
+    assert (as_secret("abc"), f"{as_secret('abc')}", as_secret(None)) == ("abc", "abc", None)
     assert "abc" not in repr({"password": Secret("abc")})
 
 

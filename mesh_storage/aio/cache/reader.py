@@ -11,12 +11,12 @@ from weakref import WeakMethod
 from pydantic_core import to_json
 
 from mesh_storage.aio.cache.redis_store import AsyncEntries
-from mesh_storage.aio.concurrency import AsyncRepeated
+from mesh_storage.aio.concurrency import AsyncPeriodicTask
 from mesh_storage.aio.postgres.pool import AsyncPool
 from mesh_storage.aio.postgres.transaction import AsyncTransaction
 from mesh_storage.cache.change_tracker import CachedRead, ChangeTracker
 from mesh_storage.cache.encoding import LAYOUT, Encoding
-from mesh_storage.cache.invalidation_sql import CHANGED_KEYS, Moment, read_changes
+from mesh_storage.cache.invalidation_sql import CHANGED_KEYS, SnapshotPosition, read_changes
 from mesh_storage.errors import ClosedError, MeshStorageError, StorageTimeoutError
 from mesh_storage.postgres.transaction.options import TransactionOptions
 from mesh_storage.postgres.transaction.outage import LogThrottle
@@ -65,7 +65,7 @@ class AsyncReader:
         self._refreshing = asyncio.Lock()
         self._next_refresh = float("-inf")
         self._records = LogThrottle()
-        self._following: AsyncRepeated | None = None
+        self._following: AsyncPeriodicTask | None = None
 
     async def read(self, read: CachedRead, encoding: Encoding[M], load: Load[M]) -> list[M]:
         """Return what `load` reads, from Redis if that is as good."""
@@ -76,14 +76,14 @@ class AsyncReader:
             self._prepare()
         if self._following is None:
             async with self._refreshing:
-                self._following = self._following or AsyncRepeated(WeakMethod(self._follow), self._poll)
+                self._following = self._following or AsyncPeriodicTask(WeakMethod(self._follow), self._poll)
         entities = None
         if self._entries.is_available:
             await self._refresh(self._fresh)
             if self._changes.is_current(self._pool.last_commit, self._max_age):
                 entities = await self._find(read, encoding)
-        if self._pool.observed is not None:
-            self._pool.observed.count_cache_lookup(f"{read.aggregate}.{read.call}", hit=entities is not None)
+        if self._pool.observer is not None:
+            self._pool.observer.count_cache_lookup(f"{read.aggregate}.{read.call}", hit=entities is not None)
         return await self._load(read, encoding, load) if entities is None else entities
 
     async def close(self) -> None:
@@ -103,7 +103,7 @@ class AsyncReader:
         number, text = entry
         # Another process may have stored it from a newer snapshot: catch up before trusting it.
         await self._refresh(self._max_age, number)
-        if not self._changes.is_still_true(read, Moment(history, number)):
+        if not self._changes.is_still_true(read, SnapshotPosition(history, number)):
             return None
         try:
             entities = encoding.loads(text)
@@ -170,7 +170,7 @@ class AsyncReader:
     def _is_fresh(self, within: float, number: int) -> bool:
         return self._changes.is_current(self._pool.last_commit, within) and self._changes.moment.number >= number
 
-    async def _ask_changes(self, transaction: AsyncTransaction) -> Moment:
+    async def _ask_changes(self, transaction: AsyncTransaction) -> SnapshotPosition:
         """Ask what has changed, on a connection, and return the moment of its snapshot."""
         history, snapshot = self._changes.since
         commit, asked = self._pool.last_commit, now()

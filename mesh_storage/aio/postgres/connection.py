@@ -24,11 +24,10 @@ from psycopg.pq import ConnStatus, ExecStatus
 from psycopg.pq.abc import PGresult
 
 from mesh_storage.aio.concurrency import call_sqlalchemy
-from mesh_storage.aio.postgres.deadline_connection import ACTIVE, AsyncTimedConnection
+from mesh_storage.aio.postgres.deadline_connection import ACTIVE, AsyncDeadlineConnection
 from mesh_storage.postgres import engine_events
 from mesh_storage.postgres.prepared import CAN_CLOSE, MOST_PREPARED, Prepared, pipeline_result
 from mesh_storage.postgres.replication.wal import ServerState
-from mesh_storage.postgres.scan_hints import LowWaterMarks, PurgeProgress
 from mesh_storage.postgres.statement import Parameters, Row, Statement
 from mesh_storage.postgres.types import arrays, jsonb, timestamps
 from mesh_storage.util.clock import now
@@ -49,7 +48,7 @@ _RESET = b"""
 """
 
 
-class AsyncServerConnection(AsyncTimedConnection):
+class AsyncServerConnection(AsyncDeadlineConnection):
     """A connection to the server, used by one unit of work after another."""
 
     def __init__(self, *args: Any) -> None:
@@ -61,8 +60,6 @@ class AsyncServerConnection(AsyncTimedConnection):
         """Whether the server warned that a commit did not wait for a synchronous standby."""
         self.affected = 0
         """The number of rows that the last statement has written, if it returned none."""
-        self.low_water_marks = LowWaterMarks()
-        self.purge_progress = PurgeProgress()
         self.is_distributed: bool | None = None
         """Whether the database is distributed; None until a repository asks."""
         self.state: ServerState | None = None
@@ -118,7 +115,7 @@ class AsyncServerConnection(AsyncTimedConnection):
         """
         engine = self._engine
         # The first two are SQLAlchemy's own marks that there ever was a listener; to look at them costs no call.
-        if (engine._has_events or engine.dialect._has_events) and engine_events.are_listened(engine):  # noqa: SLF001
+        if (engine._has_events or engine.dialect._has_events) and engine_events.has_listeners(engine):  # noqa: SLF001
             if before:
                 await self.command(b"; ".join(before))
             return await self._run_with_events(statement, parameters)
@@ -171,7 +168,7 @@ class AsyncServerConnection(AsyncTimedConnection):
     ) -> list[Row]:
         """Do as `run` does by a cursor, which is what listeners to engine events are told of."""
         cursor = self._cursor
-        with engine_events.told(self.sqlalchemy, cursor, sql, parameters) as (statement, values):
+        with engine_events.dispatch_execute_events(self.sqlalchemy, cursor, sql, parameters) as (statement, values):
             await cursor.execute(statement, values, binary=binary)
         self.affected = cursor.rowcount
         if cursor.pgresult is None or cursor.pgresult.status != _ROWS:
@@ -187,7 +184,10 @@ class AsyncServerConnection(AsyncTimedConnection):
         """Execute a query; its rows are taken in parts of a size while the server goes on with the next ones."""
         at_once = size if capabilities.has_stream_chunked() else 1  # before libpq 17
         part: list[Row] = []
-        with engine_events.told(self.sqlalchemy, self._cursor, query.sql, parameters) as (statement, values):
+        with engine_events.dispatch_execute_events(self.sqlalchemy, self._cursor, query.sql, parameters) as (
+            statement,
+            values,
+        ):
             stream = self._cursor.stream(statement, values, binary=query.binary, size=at_once)
             async with aclosing(cast(AsyncGenerator[Row, None], stream)) as rows:
                 try:

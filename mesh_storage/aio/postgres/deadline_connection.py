@@ -23,7 +23,7 @@ from psycopg.rows import tuple_row
 from psycopg.types.json import set_json_dumps, set_json_loads
 
 from mesh_storage.aio.concurrency import result_within
-from mesh_storage.aio.postgres.socket_wait import MAY_BLOCK_MS, AsyncReadiness
+from mesh_storage.aio.postgres.socket_wait import MAY_BLOCK_MS, AsyncSocketWaiter
 from mesh_storage.errors import IN_FAILED_TRANSACTION, MeshStorageError, translate
 from mesh_storage.postgres.connect import multihost
 from mesh_storage.postgres.connect.engine_options import time_to_connect
@@ -46,7 +46,7 @@ _PREPARED_AFTER = 5
 """How often a cursor executes a statement before the server prepares it, where a session is ours alone."""
 
 
-class AsyncTimedConnection(psycopg.AsyncConnection[Row]):
+class AsyncDeadlineConnection(psycopg.AsyncConnection[Row]):
     """A connection that waits for the server until a deadline at most, with a limit for each response."""
 
     deadline: float | None = None
@@ -73,7 +73,7 @@ class AsyncTimedConnection(psycopg.AsyncConnection[Row]):
     def __init__(self, *args: Any) -> None:
         super().__init__(*args)
         self.cursor_factory = AsyncSessionCursor
-        self._readiness = AsyncReadiness()
+        self._socket_waiter = AsyncSocketWaiter()
         self._poll = select.poll()
         self._poll.register(self.fileno(), select.POLLIN)
         self._uses_tls = self.pgconn.ssl_in_use
@@ -104,7 +104,7 @@ class AsyncTimedConnection(psycopg.AsyncConnection[Row]):
     async def close(self) -> None:
         """Close the socket, without a wait."""
         await super().close()
-        self._readiness.close()
+        self._socket_waiter.close()
 
     @property
     def is_overdue(self) -> bool:
@@ -172,7 +172,7 @@ class AsyncTimedConnection(psycopg.AsyncConnection[Row]):
         if self._uses_tls:
             gen = reading_buffered_data(gen, partial(self._poll.poll, 0))
         try:
-            return await self._readiness.wait(gen, self.pgconn.socket, interval, limit)
+            return await self._socket_waiter.wait(gen, self.pgconn.socket, interval, limit)
         except psycopg.OperationalError as error:
             self.note(error)
             expired = limit is not None and limit != timeout and clock.now() - begun >= limit
@@ -263,7 +263,7 @@ class AsyncTimedConnection(psycopg.AsyncConnection[Row]):
         try:
             await self.cancel_statement()
             left = max(0.0, end - clock.now())
-            result = await self._readiness.wait(gen, self.pgconn.socket, interval, left)
+            result = await self._socket_waiter.wait(gen, self.pgconn.socket, interval, left)
         except Exception as error:
             # Without an answer, or while psycopg was still sending the statement, the connection is of no more use.
             if isinstance(error, psycopg.Error) and error.sqlstate is not None:

@@ -13,16 +13,16 @@ import math
 import os
 from collections import deque
 from contextlib import AbstractContextManager, nullcontext, suppress
-from typing import TYPE_CHECKING, Any, cast
+from typing import Any, cast
 
 import psycopg
 import sqlalchemy.exc
 
-from mesh_storage.aio.concurrency import call_sqlalchemy, finished, outcome, run_to_end, running_loop, start
-from mesh_storage.aio.postgres.commit_poller import AsyncPulse
+from mesh_storage.aio.concurrency import call_sqlalchemy, join_owned, run_to_end, running_loop, shielded_result, start
+from mesh_storage.aio.postgres.commit_poller import AsyncCommitPoller
 from mesh_storage.aio.postgres.connection import AsyncServerConnection
 from mesh_storage.aio.postgres.engine import create_engine
-from mesh_storage.aio.postgres.semaphore import AsyncSlots
+from mesh_storage.aio.postgres.semaphore import AsyncFairSemaphore
 from mesh_storage.aio.postgres.transaction import AsyncTransaction
 from mesh_storage.aio.postgres.transaction_setup import Pooler
 from mesh_storage.errors import MeshStorageError
@@ -31,29 +31,29 @@ from mesh_storage.postgres.connect import session_settings
 from mesh_storage.postgres.connect.engine_options import connect_before
 from mesh_storage.postgres.connect.target import Server
 from mesh_storage.postgres.connect.timeouts import check_open, exhausted, response_timeout, unreachable
+from mesh_storage.postgres.pool_observer import PoolObserver
 from mesh_storage.postgres.transaction.options import TransactionOptions
 from mesh_storage.settings import Settings
 from mesh_storage.util.clock import now
 from mesh_storage.util.fork_safety import Process, keep_for_parent, renew_after_fork, renew_pools
 
-if TYPE_CHECKING:  # OpenTelemetry is an extra
-    from mesh_storage.telemetry.pool_metrics import Observed
-
 
 class AsyncPool:
     """The connections of one storage to one database, for all threads, or for all tasks of one event loop."""
 
-    def __init__(self, settings: Settings, server: Server, observed: Observed | None, sessions: SessionFactory) -> None:
+    def __init__(
+        self, settings: Settings, server: Server, observer: PoolObserver | None, sessions: SessionFactory
+    ) -> None:
         self.sessions = sessions
         self.size = settings.pool_size
         self.slow_s = settings.slow_unit_of_work
         self.closed = False
-        self.observed = observed
+        self.observer = observer
         """Whom everything that uses the pool tells what it does; None without telemetry."""
         self.pooler = None if server.local_parameters is None else Pooler.of(settings, server.local_parameters)
         self.last_commit = object()
         """Replaced after each commit of what has a version, for caches; a number would have to be counted by a lock."""
-        self._waiting: AbstractContextManager[object] = nullcontext() if observed is None else observed.waiting
+        self._waiting: AbstractContextManager[object] = nullcontext() if observer is None else observer.waiting
         self._timeout = settings.pool_timeout
         self._response_timeout = response_timeout(settings, server)
         self._isolation = session_settings.isolation(server.connect["options"])
@@ -62,8 +62,8 @@ class AsyncPool:
         self._lost_at = -math.inf
         self._start_empty()
         renew_after_fork(self)
-        if observed is not None:
-            observed.open(self)
+        if observer is not None:
+            observer.open(self)
 
     @property
     def in_use(self) -> int:
@@ -90,8 +90,8 @@ class AsyncPool:
         if self._isolation is not None and options.isolation is None:
             options = options._replace(isolation=self._isolation)
         deadline = None if options.timeout is None else now() + options.timeout
-        begun = 0.0 if self.observed is None else now()
-        has_slot, connection, connecting = self._slots.take(), None, None
+        begun = 0.0 if self.observer is None else now()
+        has_slot, connection, connecting = self._semaphore.try_acquire(), None, None
         try:
             if not has_slot and not options.overflow:
                 has_slot = await self._wait(options.timeout, until)
@@ -101,16 +101,16 @@ class AsyncPool:
             if connection is None:
                 # Apart from the caller: a half-made connection would leak if that is interrupted, and a signal handler
                 # would wait for ever for the lock that SQLAlchemy holds during an engine's first connection.
-                connecting = start(self._slots, self._connect, until or deadline)
-                connection = await outcome(connecting)
+                connecting = start(self._semaphore, self._connect, until or deadline)
+                connection = await shielded_result(connecting)
             transaction = AsyncTransaction(self, connection, options, deadline)
-            if self.observed is not None:
-                transaction.lent_at = self.observed.lent(begun)
+            if self.observer is not None:
+                transaction.lent_at = self.observer.lent(begun)
         except BaseException:
             if connecting is None or connecting.done():
                 await self._give_up(connection, connecting, has_slot)
             else:
-                start(self._slots, self._give_up, connection, connecting, has_slot)
+                start(self._semaphore, self._give_up, connection, connecting, has_slot)
             raise
         if has_slot:
             self._lent.add(connection)
@@ -130,20 +130,20 @@ class AsyncPool:
             if transaction.closed:
                 self._lent.remove(connection)
                 self._idle.append(connection)
-                self._slots.release()
+                self._semaphore.release()
             else:
                 await run_to_end(self._clean_up, transaction)
-        if self.observed is not None:
-            self.observed.returned(transaction.lent_at)
+        if self.observer is not None:
+            self.observer.returned(transaction.lent_at)
         if self.closed:
             await self._discard_idle()
 
     async def close(self) -> None:
         """Close the idle connections; those in use are closed on release."""
         self.closed = True
-        self._slots.release()  # wakes one waiter with `ClosedError`, which in turn wakes the next
+        self._semaphore.release()  # wakes one waiter with `ClosedError`, which in turn wakes the next
         await self._discard_idle()
-        await finished(self._slots)
+        await join_owned(self._semaphore)
 
     def after_fork(self) -> None:
         """Start with no connections in a forked child, leaving the parent's open."""
@@ -155,9 +155,9 @@ class AsyncPool:
     def _start_empty(self) -> None:
         self._idle = deque[AsyncServerConnection]()
         self._lent = set[AsyncServerConnection]()
-        self._slots = AsyncSlots(self.size)
+        self._semaphore = AsyncFairSemaphore(self.size)
         """Also the owner of what is started in the background, so that a forked child waits for nothing of that."""
-        self.pulse = AsyncPulse()
+        self.commit_poller = AsyncCommitPoller()
         self._loop: object = None
 
     def _settle_in_loop(self) -> None:
@@ -172,10 +172,10 @@ class AsyncPool:
         """Wait for a slot for as long as the pool and the caller allow; return True."""
         limit = min(self._timeout, timeout or math.inf, math.inf if until is None else max(0.0, until - now()))
         with self._waiting:
-            if await self._slots.wait(limit):
+            if await self._semaphore.acquire(limit):
                 return True
-        if self.observed is not None:
-            self.observed.timed_out()
+        if self.observer is not None:
+            self.observer.timed_out()
         raise exhausted(self.size, self._timeout, timeout)
 
     async def _idle_connection(self) -> AsyncServerConnection | None:
@@ -199,8 +199,8 @@ class AsyncPool:
         else:
             connection = cast("AsyncServerConnection", wrapper.connection.driver_connection)
             connection.take_over(wrapper, self._response_timeout)
-            if self.observed is not None:
-                self.observed.connected(now() - begun)
+            if self.observer is not None:
+                self.observer.connected(now() - begun)
             return connection
         raise refused from cause
 
@@ -208,12 +208,12 @@ class AsyncPool:
         """Discard a connection that nobody waits for any more, once it is made; only then is its slot free."""
         try:
             with suppress(Exception):  # whoever waited has raised it
-                connection = connection if connecting is None else await outcome(connecting)
+                connection = connection if connecting is None else await shielded_result(connecting)
             if connection is not None:
                 await connection.discard()
         finally:
             if has_slot:
-                self._slots.release()
+                self._semaphore.release()
 
     async def _clean_up(self, transaction: AsyncTransaction) -> None:
         """Take the connection of a transaction that has left something behind, or discard it."""
@@ -231,7 +231,7 @@ class AsyncPool:
                     self._lent.remove(connection)
                     if is_fit:
                         self._idle.append(connection)
-                    self._slots.release()
+                    self._semaphore.release()
             if self.closed or transaction.is_lost:
                 await self._discard_idle()
 

@@ -128,7 +128,7 @@ async def change_in_session(
     `uow.session` is not flushed first.
     """
     transaction.options.check_writable()
-    transaction.keep_together()
+    transaction.require_transaction()
     if any(transaction.pool.sessions.by_call[WRITES]):
         session_of(transaction)  # its commit calls the listeners that process what a flush has left in `info`
     if rows is not None:

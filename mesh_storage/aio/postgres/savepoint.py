@@ -9,7 +9,7 @@ from mesh_storage.aio.concurrency import call_sqlalchemy, uninterrupted
 from mesh_storage.aio.postgres.deadline_connection import LOST
 from mesh_storage.aio.postgres.session import session_of
 from mesh_storage.aio.postgres.transaction import AsyncTransaction
-from mesh_storage.models.undo_log import Writes
+from mesh_storage.models.undo_log import UndoLog
 
 
 @asynccontextmanager
@@ -25,7 +25,7 @@ async def savepoint(transaction: AsyncTransaction) -> AsyncGenerator[None, None]
         await transaction.in_session(session.connection)
     name = b"mesh_storage_%d" % len(outer)
     await transaction.perform(_create, transaction, name)
-    transaction.savepoints = (*outer, Writes(transaction.writes))
+    transaction.savepoints = (*outer, UndoLog(transaction.writes))
     try:
         if session is not None:
             await transaction.in_session(session.enter_savepoint)
@@ -58,6 +58,5 @@ async def _roll_back(transaction: AsyncTransaction, name: bytes, error: BaseExce
         transaction.savepoints = transaction.savepoints[:-1]
         if not transaction.closed and connection.pgconn.transaction_status != LOST:
             transaction.failure = None
-            connection.purge_progress.forget()
             with connection.grace():
                 await transaction.perform(connection.command, b"ROLLBACK TO %b; RELEASE %b" % (name, name))

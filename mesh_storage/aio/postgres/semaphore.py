@@ -7,7 +7,7 @@ from collections import deque
 from mesh_storage.aio.concurrency import AsyncTurn
 
 
-class AsyncSlots:
+class AsyncFairSemaphore:
     """A fair semaphore for the connections in use: slots are acquired in the order of the requests.
 
     A semaphore of the standard library lets the releasing thread acquire again ahead of waiting ones: with more threads
@@ -19,7 +19,7 @@ class AsyncSlots:
         self._free = deque[None]([None] * number)
         self._waiting = deque[AsyncTurn]()
 
-    def take(self) -> bool:
+    def try_acquire(self) -> bool:
         """Acquire a slot, if one is free and nobody waits for it; return whether that was so."""
         if self._waiting:
             return False
@@ -29,7 +29,7 @@ class AsyncSlots:
             return False
         return True
 
-    async def wait(self, timeout: float) -> bool:
+    async def acquire(self, timeout: float) -> bool:
         """Acquire a slot; return whether one became free within so many seconds."""
         turn, queued = AsyncTurn(), False
         try:

@@ -26,7 +26,7 @@ _LONGEST_TURN_S = 0.005
 """For how long a task that never has to wait may keep the others from running."""
 
 
-class AsyncReadiness:
+class AsyncSocketWaiter:
     """Waits for one connection."""
 
     def __init__(self) -> None:

@@ -13,12 +13,12 @@ from mesh_storage.postgres.statement import Row, Statement
 from mesh_storage.tables import validation
 from mesh_storage.tables.pagination import MAX_ROWS, Page, Position, decode, encode
 from mesh_storage.tables.row_loader import M
-from mesh_storage.tables.sql import Aggregate
+from mesh_storage.tables.sql import TableStatements
 
 T = TypeVar("T")
 
 
-class AsyncListing(Generic[T]):
+class AsyncPaginator(Generic[T]):
     """A listing by keyset pagination: each page or batch is one statement that starts after the last key."""
 
     def __init__(
@@ -63,7 +63,7 @@ class AsyncListing(Generic[T]):
 class AsyncRepository(Generic[M]):
     """One kind of aggregate in the database, for the lifetime of its unit of work."""
 
-    _aggregate: Aggregate[M]
+    _aggregate: TableStatements[M]
 
     def __init__(self, transaction: AsyncTransaction) -> None:
         self._transaction = transaction
@@ -80,7 +80,7 @@ class AsyncRepository(Generic[M]):
         assert row is not None, "the statement always returns one row"
         return row[0]
 
-    async def _takes_several(self) -> bool:
+    async def _is_single_server(self) -> bool:
         """Return whether this is one server, on which a statement may be about several receivers or nodes.
 
         Asked once a connection: a distributed database refuses such a statement.
@@ -133,9 +133,9 @@ class AsyncKeyedRepository(AsyncRepository[M]):
         """Return the exact number of entries, which takes a full scan."""
         return int(await self._fetch_value(self._aggregate.count))
 
-    def _by_key(self) -> AsyncListing[M]:
+    def _by_key(self) -> AsyncPaginator[M]:
         async def fetch(after: Position | None, limit: int) -> list[Row]:
             parameters = {"after": "" if after is None else after[0], "limit": limit}
             return await self._transaction.fetch_all(self._aggregate.page, parameters)
 
-        return AsyncListing(fetch, self._aggregate.load.many)
+        return AsyncPaginator(fetch, self._aggregate.load.many)

@@ -6,19 +6,19 @@ from collections.abc import Sequence
 from dataclasses import replace
 from datetime import datetime, timedelta
 
-from mesh_storage.aio.repositories.claiming import AsyncClaiming
+from mesh_storage.aio.repositories.delivery_queue import AsyncDeliveryQueue
+from mesh_storage.messaging import scan_hints
 from mesh_storage.messaging.consumer_options import ConsumeOptions
+from mesh_storage.messaging.scan_hints import BEGINNING, queue_of
 from mesh_storage.messaging.sql import claim as claim_sql
 from mesh_storage.messaging.sql import settle as settle_sql
 from mesh_storage.messaging.sql.claim import Claimed
 from mesh_storage.messaging.types import Delivery
-from mesh_storage.postgres import scan_hints
-from mesh_storage.postgres.scan_hints import BEGINNING, queue_of
-from mesh_storage.postgres.types.timestamps import LAST
+from mesh_storage.postgres.types.timestamps import MAX_TIME
 from mesh_storage.util import clock
 
 
-class AsyncWorkerDeliveries(AsyncClaiming):
+class AsyncConsumerQueue(AsyncDeliveryQueue):
     """Deliveries that are claimed together and handled one by one.
 
     If the worker dies, only the one in hand has paid with an attempt; so a message that kills its workers ends as dead,
@@ -50,8 +50,8 @@ class AsyncWorkerDeliveries(AsyncClaiming):
     async def ack_and_attempt(self, delivery: Delivery, following: Delivery) -> bool:
         """Acknowledge a delivery as `ack` does, and do for the following one what `attempt` does."""
         several = delivery.receiver != following.receiver
-        if delivery.key is not None or (several and not await self._takes_several()):
-            self._transaction.keep_together()
+        if delivery.key is not None or (several and not await self._is_single_server()):
+            self._transaction.require_transaction()
             await self.ack([delivery])
             return await self.attempt(following)
         parameters = {
@@ -69,19 +69,19 @@ class AsyncWorkerDeliveries(AsyncClaiming):
             self._check_held([], [delivery])
         return bool(attempted)
 
-    async def put_back(self, delivery: Delivery, delay: timedelta) -> None:
+    async def requeue_uncounted(self, delivery: Delivery, delay: timedelta) -> None:
         """Give back a delivery whose attempt does not count; errors are those of `nack`."""
         await self._settle(settle_sql.PUT_BACK, [delivery], delay=delay, attempts=[delivery.attempts - 1])
 
-    async def return_held(self, deliveries: Sequence[Delivery]) -> None:
+    async def release_unstarted(self, deliveries: Sequence[Delivery]) -> None:
         """Give back those deliveries whose leases are held, as if they had not been claimed."""
-        for group in await self._together(deliveries):
+        for group in await self._group_for_statement(deliveries):
             attempts = [each.attempts - 1 for each in group]
             await self._on_leases(settle_sql.PUT_BACK, group, delay=timedelta(0), attempts=attempts)
 
     async def extend_held(self, deliveries: Sequence[Delivery], lease: timedelta) -> None:
         """Extend the leases of those deliveries that are held, and wait for none that its handler has settled."""
-        for group in await self._together(deliveries):
+        for group in await self._group_for_statement(deliveries):
             await self._on_leases(settle_sql.EXTEND_UNLOCKED, group, lease=lease)
 
     async def next_due(self, receivers: Sequence[str]) -> tuple[bool, datetime | None]:
@@ -89,9 +89,9 @@ class AsyncWorkerDeliveries(AsyncClaiming):
 
         That is None if it is not known. In a distributed database it never is, and a claim begins with this question.
         """
-        if not await self._takes_several():
+        if not await self._is_single_server():
             return True, None
-        marks, queue = self._transaction.connection.low_water_marks, queue_of(receivers)
+        marks, queue = scan_hints.low_water_marks(self._transaction.connection), queue_of(receivers)
         floor, begun = marks.of(queue), clock.now()
         ((now, due_at),) = await self._transaction.fetch_all(
             claim_sql.NEXT_DUE, {"receiver": receivers, "floor": floor}
@@ -99,7 +99,7 @@ class AsyncWorkerDeliveries(AsyncClaiming):
         is_due, seconds = due_at is not None and due_at <= now, clock.now() - begun
         if floor == BEGINNING and not is_due and seconds > scan_hints.LONG_S:
             marks.note(queue, now, floor, 0, seconds)
-        return is_due, None if is_due or floor != BEGINNING else due_at or LAST
+        return is_due, None if is_due or floor != BEGINNING else due_at or MAX_TIME
 
     async def is_open(self, delivery: Delivery) -> bool:
         """Return whether a delivery is still there, whoever has it."""

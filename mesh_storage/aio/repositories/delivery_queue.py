@@ -1,35 +1,78 @@
-"""What becomes of a delivery that was claimed: it is acknowledged, given back, extended or set aside."""
+"""The delivery queue: claim, acknowledge, requeue, extend, dead-letter and list deliveries."""
 
 from __future__ import annotations
 
+from collections.abc import Callable, Iterable
 from dataclasses import replace
 from functools import partial
-from itertools import chain, groupby
-from operator import itemgetter
+from itertools import chain, filterfalse, groupby, starmap
+from operator import attrgetter, itemgetter
+from typing import Any
 
-from mesh_storage.aio.repositories.open_deliveries import AsyncOpenDeliveries
+from mesh_storage.aio.repositories.base import AsyncKeyedRepository, AsyncPaginator
 from mesh_storage.errors import ConflictError
+from mesh_storage.messaging import scan_hints
+from mesh_storage.messaging.current_delivery import CURRENT_DELIVERY
+from mesh_storage.messaging.scan_hints import BEGINNING, queue_of
+from mesh_storage.messaging.sql import backlog as backlog_sql
 from mesh_storage.messaging.sql import claim as claim_sql
 from mesh_storage.messaging.sql import discard as discard_sql
 from mesh_storage.messaging.sql import outcomes
 from mesh_storage.messaging.sql import settle as settle_sql
+from mesh_storage.messaging.sql.claim import Claimed
+from mesh_storage.messaging.sql.outcomes import Result
+from mesh_storage.messaging.sql.store import CREATED_AT
 from mesh_storage.messaging.types import (
+    LEASE,
+    MOST_ATTEMPTS,
+    Backlog,
     Claims,
     Delivery,
+    State,
     by_receiver,
     check_delay,
     check_lease,
     check_reason,
     check_receiver,
+    check_receivers,
 )
-from mesh_storage.postgres.statement import Row
+from mesh_storage.models import Message
+from mesh_storage.postgres.statement import Parameters, Row, Statement
 from mesh_storage.tables import validation
+from mesh_storage.tables.pagination import MAX_ROWS, Page, Position
+from mesh_storage.util import clock
 from mesh_storage.util.backoff import with_jitter
 from mesh_storage.util.durations import Duration
 
+_SWEPT = 10_000
+"""The maximum number of deliveries that one sweep for expired, orphaned or exhausted deliveries examines."""
 
-class AsyncDeliveryRepository(AsyncOpenDeliveries):
-    """The deliveries of messages, each to one receiver."""
+
+class AsyncDeliveryQueue(AsyncKeyedRepository[Message]):
+    """The queue operations that the message repository, the consumer and maintenance share."""
+
+    _aggregate = claim_sql.MESSAGES
+
+    async def claim(
+        self,
+        receiver: str | Iterable[str],
+        *,
+        limit: int = 1,
+        lease: Duration = LEASE,
+        max_attempts: int = 10,
+    ) -> list[Delivery]:
+        """Claim up to `limit` (at most 10,000) deliveries that are due, those that have been due for longest first.
+
+        From the commit on, nobody else gets them until the lease is over. One that was claimed `max_attempts` times and
+        never acknowledged is set aside as dead instead. `receiver` may be up to 10,000 names, which cost one statement
+        as well; in a distributed database, one for each of them that gets something. A claim never waits for a row
+        lock: it skips the deliveries and ordering keys that other transactions have locked.
+
+        Raises:
+            InvalidInputError: An argument is invalid; names it.
+        """
+        claimed = await self._claim_for(check_receivers("receiver", receiver), limit, lease, max_attempts, (1, 1))
+        return [each.delivery for each in claimed]
 
     async def ack(self, deliveries: Claims, *, receiver: str | None = None, result: bytes | None = None) -> bool:
         """Acknowledge deliveries, which are then done; in the unit of work of their effects, so that these happen once.
@@ -47,13 +90,13 @@ class AsyncDeliveryRepository(AsyncOpenDeliveries):
             InvalidInputError: An argument is invalid; names it.
         """
         answer = None if result is None else validation.content("result", result)
-        groups, has_changed = await self._together(deliveries, receiver), False
+        groups, has_changed = await self._group_for_statement(deliveries, receiver), False
         if answer is not None:
-            self._transaction.keep_together()
+            self._transaction.require_transaction()
         for group in groups:
             held = await self._acknowledge(group)
             has_changed = has_changed or bool(held)
-            self._settled(held if answer is None else await self._answered(held, group, answer), group)
+            self._settled(held if answer is None else await self._record_results(held, group, answer), group)
         return has_changed
 
     async def nack(self, deliveries: Claims, *, delay: Duration | None = None, receiver: str | None = None) -> None:
@@ -72,7 +115,7 @@ class AsyncDeliveryRepository(AsyncOpenDeliveries):
             InvalidInputError: An argument is invalid; names it.
         """
         fixed = None if delay is None else check_delay(delay)
-        for group in await self._together(deliveries, receiver):
+        for group in await self._group_for_statement(deliveries, receiver):
             if fixed is None:
                 await self._settle(settle_sql.RETRY, group, share=[with_jitter(1.0) for _ in group])
             else:
@@ -91,11 +134,11 @@ class AsyncDeliveryRepository(AsyncOpenDeliveries):
             InvalidInputError: An argument is invalid; names it.
         """
         extended: list[Delivery] = []
-        for group in await self._together(deliveries, receiver):
+        for group in await self._group_for_statement(deliveries, receiver):
             rows = await self._on_leases(settle_sql.EXTEND, group, lease=check_lease(lease))
             self._check_held(rows, group)
             stored = {row[:3]: row[3:] for row in rows}
-            for each in await self._whole(group):
+            for each in await self._load_messages(group):
                 attempts, end, key = stored[each.receiver, each.message.id, each.token]
                 extended.append(replace(each, attempts=attempts, leased_until=end, key=key, state="leased"))
         return extended
@@ -112,10 +155,190 @@ class AsyncDeliveryRepository(AsyncOpenDeliveries):
             ConflictError: A lease was lost, as for `ack`, or a delivery does not belong to `receiver`.
             InvalidInputError: An argument is invalid; names it.
         """
-        for group in await self._together(deliveries, receiver):
+        for group in await self._group_for_statement(deliveries, receiver):
             await self._settle(settle_sql.BURY, group, reason=check_reason(reason))
 
-    async def _together(self, deliveries: Claims, receiver: str | None = None) -> list[list[Delivery]]:
+    async def deliveries(
+        self,
+        receiver: str | None = None,
+        *,
+        state: State | None = None,
+        newest_first: bool = False,
+        after: str | None = None,
+        limit: int = 100,
+    ) -> Page[Delivery]:
+        """Return up to `limit` (at most 10,000) open deliveries in the order of sending, starting after a cursor.
+
+        Args:
+            receiver: Whose; everybody's if None.
+            state: Only those that are `due`, `delayed`, `leased`, `waiting` behind another one of their key, or `dead`.
+            newest_first: Whether those that were sent last come first.
+            after: The cursor of a page in the same order.
+            limit: How many.
+
+        Raises:
+            InvalidInputError: An argument is invalid; names it.
+        """
+        begin, forms = backlog_sql.listing(state, of_one=receiver is not None, newest_first=newest_first)
+        return await self._in_order(forms, receiver, begin, backlog_sql.read_open).page(after, limit)
+
+    async def dead(self, receiver: str | None = None, *, after: str | None = None, limit: int = 100) -> Page[Delivery]:
+        """Return up to `limit` (at most 10,000) dead deliveries, by receiver and in the order of sending."""
+        forms = backlog_sql.DEAD_OF_ALL if receiver is None else backlog_sql.DEAD
+        return await self._in_order(forms, receiver, 0, claim_sql.read_delivery).page(after, limit)
+
+    async def results(self, message_id: str, *, after: str | None = None, limit: int = 100) -> Page[Result]:
+        """Return what became of a message for up to `limit` (at most 10,000) receivers, by their names.
+
+        Not listed are those who acknowledged it without a result, and cancelled deliveries; nobody if it is deleted.
+        """
+        message_id = self._aggregate.check_key.one(message_id)
+        stored = await self._transaction.fetch_one(CREATED_AT, {"id": message_id})
+
+        async def fetch(position: Position | None, number: int) -> list[Row]:
+            if stored is None:
+                return []
+            parameters = {"message_id": message_id, "after": position[0] if position else "", "limit": number}
+            # In this order, one that is settled between the two is in both.
+            rows = await self._transaction.fetch_all(outcomes.OPEN, parameters)
+            rows += await self._transaction.fetch_all(outcomes.SETTLED, {**parameters, "stored_at": stored[0]})
+            return [row for _, row in sorted({row[0]: row for row in rows}.items())][:number]
+
+        return await AsyncPaginator(fetch, lambda rows: starmap(Result, rows)).page(after, limit)
+
+    async def redrive(self, receiver: str, ids: Iterable[str] | None = None) -> int:
+        """Queue dead deliveries of a receiver anew, with no attempt made: all, or those of some messages.
+
+        Returns how many there were.
+        """
+        parameters: dict[str, object] = {"receiver": check_receiver("receiver", receiver)}
+        if ids is None:
+            return await self._transaction.execute(backlog_sql.REDRIVE_ALL, parameters)
+        parameters["id"] = self._aggregate.check_key.column(validation.many("ids", ids))
+        return await self._transaction.execute(backlog_sql.REDRIVE, parameters)
+
+    async def backlog(self, receiver: str | None = None) -> Backlog:
+        """Count the deliveries of a receiver, or of all, that are not acknowledged yet."""
+        parameters = {} if receiver is None else {"receiver": check_receiver("receiver", receiver)}
+        (row,) = await self._transaction.fetch_all(
+            backlog_sql.BACKLOG_OF_ALL if receiver is None else backlog_sql.BACKLOG, parameters
+        )
+        return backlog_sql.read_backlog(row)
+
+    async def _claim_for(
+        self, receivers: list[str], limit: int, lease: Duration, max_attempts: int, counted: tuple[int, int]
+    ) -> list[Claimed]:
+        """Claim; `counted` is what is added to the attempts of a queued delivery, and of one whose lease has lapsed."""
+        parameters = {
+            "lease": check_lease(lease),
+            "max_attempts": validation.integer("max_attempts", max_attempts, 1, MOST_ATTEMPTS),
+            "counted": counted[0],
+            "counted_again": counted[1],
+        }
+        limit = validation.integer("limit", limit, 1, MAX_ROWS)
+        if not receivers:
+            return []
+        if len(receivers) == 1 or await self._is_single_server():
+            return await self._claim(receivers, limit, parameters)
+        return await self._claim_one_by_one(receivers, limit, parameters)
+
+    async def _claim_one_by_one(self, receivers: list[str], limit: int, parameters: dict[str, Any]) -> list[Claimed]:
+        """Claim for several receivers by a statement for each that gets something."""
+        claimed: list[Claimed] = []
+        for ahead in (0, claim_sql.AHEAD, 2 * MAX_ROWS):  # others may be claiming the first ones
+            looked_at = limit + ahead
+            due = await self._transaction.fetch_all(
+                claim_sql.DUE_BY_RECEIVER, {"receiver": receivers, "limit": looked_at}
+            )
+            for name, number in due:
+                if left := min(number, limit - len(claimed)):
+                    claimed += await self._claim([name], left, parameters)
+            if len(claimed) == limit or sum(number for _, number in due) < looked_at:
+                break
+        return sorted(claimed, key=attrgetter("due_at"))
+
+    async def _claim(self, receivers: list[str], limit: int, parameters: dict[str, Any]) -> list[Claimed]:
+        """Claim with one statement for all receivers, starting at the low-water mark of this connection.
+
+        A scan that meets undeliverable deliveries removes them and is repeated. If the next scan meets more, or if
+        another transaction blocks their removal, one sweep removes all that it can, and later scans skip the rest.
+        """
+        queue, several = queue_of(receivers), len(receivers) > 1
+        statement = claim_sql.CLAIM_OF_SEVERAL if several else claim_sql.CLAIM
+        parameters["receiver"] = receivers if several else receivers[0]
+        marks, left = scan_hints.low_water_marks(self._transaction.connection), limit
+        has_discarded = has_buried = has_swept = False
+        claimed: dict[tuple[str, str], Claimed] = {}  # one whose lease lapses meanwhile is claimed again
+        while left:
+            floor, begun, asked = marks.of(queue), clock.now(), left
+            locked = await self._scan(statement, {**parameters, "limit": left, "floor": floor})
+            seconds = clock.now() - begun
+            if locked:
+                marks.note(queue, locked[0].due_at, floor, len(locked), seconds)
+            elif floor == BEGINNING and seconds > scan_hints.LONG_S:
+                before = await self._fetch_value(claim_sql.BEFORE, seconds=clock.now() - begun)
+                marks.note(queue, before, floor, 0, seconds)
+            leased = [each for each in locked if each.outcome == "leased"]
+            claimed |= {(each.delivery.receiver, each.delivery.message.id): each for each in leased}
+            left = limit - len(claimed)
+            if any(each.outcome == "dead" for each in locked):
+                if has_buried:
+                    await self._bury_exhausted(receivers, left, parameters["max_attempts"])
+                has_buried = True
+            if undeliverable := [each for each in locked if each.outcome in ("expired", "gone")]:
+                is_blocked = await self._discard_claimed(undeliverable) < len(undeliverable)
+                if (has_discarded or is_blocked) and not has_swept:
+                    if await self._sweep(receivers, undeliverable) == _SWEPT:
+                        break  # The next claim continues, which limits the duration of this one.
+                    several, parameters["receiver"] = await self._receiver_parameter(receivers)
+                    statement, has_swept = claim_sql.CLAIM_DELIVERABLE[several], True
+                has_discarded = True
+            elif len(locked) < asked and (floor == BEGINNING or not marks.restart_scan(queue)):
+                break
+        return sorted(claimed.values(), key=attrgetter("due_at"))  # a second look may have found earlier ones
+
+    async def _scan(self, statement: Statement, parameters: dict[str, Any]) -> list[Claimed]:
+        """Run a claim statement, and fetch the messages that it could not join, except those of expired deliveries."""
+        rows = await self._transaction.fetch_all(statement, parameters)
+        if lacking := claim_sql.lacking_message_ids(filterfalse(claim_sql.has_expired, rows)):
+            rows = await self._add_messages(rows, lacking)
+        return [claim_sql.read_claimed(row) for row in rows]
+
+    async def _discard_claimed(self, undeliverable: list[Claimed]) -> int:
+        """Remove the expired and orphaned deliveries that a scan has met, and return the number removed."""
+        expired = [_identity(each) for each in undeliverable if each.outcome == "expired"]
+        orphaned = {_identity(each): each.due_at for each in undeliverable if each.outcome == "gone"}
+        removed = await self._discard(discard_sql.DISCARD_ORPHANED, [*orphaned])
+        if len(removed) < len(orphaned):
+            await self._for_claims(discard_sql.RELEASE, [(*claim, due_at) for claim, due_at in orphaned.items()])
+        return len(removed) + await self._discard_expired(expired)
+
+    async def _sweep(self, receivers: list[str], met: list[Claimed]) -> int:
+        """Remove undeliverable deliveries of `receivers` in bulk, and return the number of expired ones removed.
+
+        No index finds orphaned deliveries, so the sweep searches for them only if the last scan has `met` one.
+        """
+        if any(each.outcome == "gone" for each in met):
+            several, receiver = await self._receiver_parameter(receivers)
+            parameters = {"receiver": receiver, "limit": _SWEPT}
+            orphaned = await self._transaction.fetch_all(discard_sql.FIND_ORPHANED[several], parameters)
+            await self._discard(discard_sql.DISCARD_ORPHANED, orphaned)
+        several = len(receivers) > 1
+        parameters = {"receiver": receivers if several else receivers[0], "limit": _SWEPT}
+        return await self._discard_expired(await self._transaction.fetch_all(outcomes.EXPIRED_OF[several], parameters))
+
+    async def _bury_exhausted(self, receivers: list[str], wanted: int, max_attempts: int) -> None:
+        """Dead-letter the deliveries without attempts left that precede the next `wanted` claimable deliveries."""
+        several, receiver = await self._receiver_parameter(receivers)
+        parameters = {"receiver": receiver, "limit": _SWEPT, "wanted": wanted, "max_attempts": max_attempts}
+        await self._transaction.execute(claim_sql.BURY_EXHAUSTED[several], parameters)
+
+    async def _receiver_parameter(self, receivers: list[str]) -> tuple[bool, list[str] | str]:
+        """Return the form of a statement and its `receiver`; in a distributed database, `receivers` has one name."""
+        several = await self._is_single_server()
+        return several, receivers if several else receivers[0]
+
+    async def _group_for_statement(self, deliveries: Claims, receiver: str | None = None) -> list[list[Delivery]]:
         """Return deliveries in the groups that one statement settles: all, or in a distributed database by receiver.
 
         Raises:
@@ -126,7 +349,7 @@ class AsyncDeliveryRepository(AsyncOpenDeliveries):
             problem = f"receiver {receiver!r} cannot settle another receiver's delivery"
             raise self._transaction.fail(ConflictError(f"{problem}; pass only receipts from its own claims"))
         groups = [*grouped.values()]
-        if len(groups) > 1 and await self._takes_several():
+        if len(groups) > 1 and await self._is_single_server():
             return [[*chain.from_iterable(groups)]]
         return groups
 
@@ -143,13 +366,13 @@ class AsyncDeliveryRepository(AsyncOpenDeliveries):
         elif all(each.key is None and each.message.to_node for each in group):
             held = await self._on_leases(settle_sql.ACK, group)
         if len(held) < len(group):
-            self._transaction.keep_together()  # the lanes stay locked until the next ones follow
+            self._transaction.require_transaction()  # the lanes stay locked until the next ones follow
             keyed = await self._on_leases(settle_sql.ACK_ANY, group)
             await self._advance(settle_sql.heads(keyed))
             held += keyed
         return held
 
-    async def _answered(self, held: list[Row], group: list[Delivery], result: bytes) -> list[Row]:
+    async def _record_results(self, held: list[Row], group: list[Delivery], result: bytes) -> list[Row]:
         """Keep the result of those that were held, and return them with those that had this result before."""
         names = {row[:2] for row in held}
         # Of two claims of one delivery, only the later one can have been held.
@@ -172,7 +395,7 @@ class AsyncDeliveryRepository(AsyncOpenDeliveries):
         """
         if not claims:
             return []
-        self._transaction.keep_together()  # The lanes must stay locked until their keys have advanced.
+        self._transaction.require_transaction()  # The lanes must stay locked until their keys have advanced.
         removed = await self._for_claims(forms, claims)
         await self._advance(settle_sql.heads(removed))
         return removed
@@ -181,7 +404,7 @@ class AsyncDeliveryRepository(AsyncOpenDeliveries):
         """Remove expired deliveries like `_discard`, record their outcomes, and return the number removed."""
         if not claims:
             return 0
-        self._transaction.keep_together()  # Earlier outcomes must stay locked until they are replaced.
+        self._transaction.require_transaction()  # Earlier outcomes must stay locked until they are replaced.
         writable = await self._transaction.fetch_all(outcomes.WRITABLE, settle_sql.claim_arrays(claims))
         removed = await self._discard(discard_sql.DISCARD_EXPIRED, writable)
         return await self._transaction.execute(outcomes.KEEP, outcomes.of_removed(removed)) if removed else 0
@@ -189,7 +412,7 @@ class AsyncDeliveryRepository(AsyncOpenDeliveries):
     async def _for_claims(self, forms: settle_sql.ByReceivers, claims: list[Row]) -> list[Row]:
         """Run a statement once for all `claims`, or once per receiver in a distributed database."""
         claims = sorted(claims)
-        if await self._takes_several():
+        if await self._is_single_server():
             return await self._transaction.fetch_all(forms[True], settle_sql.claim_arrays(claims))
         rows: list[Row] = []
         for receiver, group in groupby(claims, itemgetter(0)):
@@ -198,7 +421,7 @@ class AsyncDeliveryRepository(AsyncOpenDeliveries):
             )
         return rows
 
-    async def _whole(self, group: list[Delivery]) -> list[Delivery]:
+    async def _load_messages(self, group: list[Delivery]) -> list[Delivery]:
         """Return deliveries with their messages, which those of receipts lack."""
         lacking = sorted({each.message.id for each in group if not each.message.to_node})
         rows = await self._transaction.fetch_all(claim_sql.MESSAGES_OF, {"id": lacking}) if lacking else []
@@ -214,7 +437,7 @@ class AsyncDeliveryRepository(AsyncOpenDeliveries):
     async def _advance(self, heads: list[tuple[str, str, int]]) -> None:
         """Let the next message of each key follow the removed first one; its lane is locked."""
         groups = [[*group] for _, group in groupby(sorted(heads), itemgetter(0))]
-        if several := len(groups) > 1 and await self._takes_several():
+        if several := len(groups) > 1 and await self._is_single_server():
             groups = [sorted(heads)]
         for group in groups:
             receivers, keys, numbers = map(list, zip(*group, strict=True))
@@ -233,10 +456,10 @@ class AsyncDeliveryRepository(AsyncOpenDeliveries):
     def _settled(self, held: list[Row], group: list[Delivery]) -> None:
         """Check that all leases were held, and note if one is what a worker has in hand."""
         self._check_held(held, group)
-        in_hand = self._transaction.in_hand
-        if in_hand is not None and settle_sql.lease(in_hand) in map(settle_sql.lease, group):
-            self._transaction.in_hand = None
-            self._transaction.writes.before.append(partial(setattr, self._transaction, "in_hand", in_hand))
+        current = CURRENT_DELIVERY.get(self._transaction)
+        if current is not None and settle_sql.lease(current) in map(settle_sql.lease, group):
+            del CURRENT_DELIVERY[self._transaction]
+            self._transaction.writes.before.append(partial(CURRENT_DELIVERY.__setitem__, self._transaction, current))
 
     def _check_held(self, held: list[Row], group: list[Delivery]) -> None:
         """Raise unless there is a row for each delivery, which begins with its receiver and its message id."""
@@ -251,3 +474,43 @@ class AsyncDeliveryRepository(AsyncOpenDeliveries):
                     "deliveries since, or these are settled, cancelled, or deleted with their messages"
                 )
             )
+
+    def _in_order(
+        self, forms: backlog_sql.Listed, receiver: str | None, begin: int, read: Callable[[Row], Delivery]
+    ) -> AsyncPaginator[Delivery]:
+        """Return a listing that begins behind a number, without those whose messages somebody has deleted."""
+        if receiver is not None:
+            check_receiver("receiver", receiver)
+
+        async def fetch(position: Position | None, number: int) -> list[Row]:
+            name, seq = ("", begin) if position is None else position
+            listed: list[Row] = []
+            statement = forms[False]
+            while (left := number - len(listed)) > 0:
+                parameters = {"receiver": receiver or name, "seq": seq, "limit": left}
+                rows = await self._with_messages(statement, parameters)
+                listed += filter(claim_sql.has_message, rows)
+                if len(rows) < left:
+                    break
+                name, seq = backlog_sql.place(rows[-1])
+                if len(listed) < number:  # Many more messages may have been deleted, so let the server skip them.
+                    statement = forms[await self._is_single_server()]
+            return listed
+
+        return AsyncPaginator(fetch, lambda rows: map(read, rows), backlog_sql.place, (str, int))
+
+    async def _with_messages(self, statement: Statement, parameters: Parameters) -> list[Row]:
+        """Return deliveries with their messages, those that lack theirs by a second statement."""
+        rows = await self._transaction.fetch_all(statement, parameters)
+        return await self._add_messages(rows, claim_sql.lacking_message_ids(rows))
+
+    async def _add_messages(self, rows: list[Row], lacking: list[str]) -> list[Row]:
+        """Fetch the messages with the ids `lacking`, and add them to the rows of their deliveries."""
+        if lacking:
+            messages = await self._transaction.fetch_all(claim_sql.MESSAGES_OF, {"id": lacking})
+            return claim_sql.with_messages(rows, messages)
+        return rows
+
+
+def _identity(claimed: Claimed) -> Row:
+    return claimed.delivery.receiver, claimed.delivery.message.id, claimed.delivery.token

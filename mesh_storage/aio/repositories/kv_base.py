@@ -9,13 +9,13 @@ from mesh_storage.aio.repositories.base import AsyncKeyedRepository
 from mesh_storage.errors import InvalidInputError
 from mesh_storage.postgres.statement import Statement
 from mesh_storage.tables.row_loader import M
-from mesh_storage.tables.sql import Entries
+from mesh_storage.tables.sql import KeyValueStatements
 
 
 class AsyncEntryRepository(AsyncKeyedRepository[M]):
     """A kind of entry stored by key."""
 
-    _entries: Entries[M]
+    _entries: KeyValueStatements[M]
 
     async def _put(self, key: str, value: object) -> M:
         entry = await self._put_by(self._entries.put, key, value)

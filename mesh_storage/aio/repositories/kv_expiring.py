@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import AsyncGenerator, Iterable, Mapping
 from typing import Any
 
-from mesh_storage.aio.repositories.base import AsyncListing
+from mesh_storage.aio.repositories.base import AsyncPaginator
 from mesh_storage.aio.repositories.kv_base import AsyncEntryRepository
 from mesh_storage.errors import ConflictError
 from mesh_storage.kv.prefix_range import key_range
@@ -115,7 +115,7 @@ class AsyncExpiringRepository(AsyncEntryRepository[M]):
         """Return keys and values by a single statement, which sees a consistent state of the table."""
         return values_by_key(await self._transaction.fetch_all(self._expiring.all, key_range(prefix)))
 
-    def _by_prefix(self, prefix: str) -> AsyncListing[M]:
+    def _by_prefix(self, prefix: str) -> AsyncPaginator[M]:
         whole = key_range(prefix)
 
         async def fetch(after: Position | None, limit: int) -> list[Row]:
@@ -123,4 +123,4 @@ class AsyncExpiringRepository(AsyncEntryRepository[M]):
             start = prefix if after is None else max(prefix, f"{after[0]}\x01")
             return await self._transaction.fetch_all(self._aggregate.page, {**whole, "start": start, "limit": limit})
 
-        return AsyncListing(fetch, self._aggregate.load.many)
+        return AsyncPaginator(fetch, self._aggregate.load.many)

@@ -5,16 +5,16 @@ from __future__ import annotations
 from datetime import timedelta
 
 from mesh_storage import retention
-from mesh_storage.aio.repositories.delivery_queue import AsyncDeliveryRepository
+from mesh_storage.aio.repositories.delivery_queue import AsyncDeliveryQueue
+from mesh_storage.messaging.scan_hints import FIRST, MessagePosition, purge_progress
 from mesh_storage.messaging.sql import discard as discard_sql
 from mesh_storage.messaging.sql import outcomes
-from mesh_storage.postgres.scan_hints import FIRST, Place
 from mesh_storage.postgres.statement import Statement
 from mesh_storage.raft import sql as raft_sql
 from mesh_storage.retention import Maintained
 
 
-class AsyncMaintenance(AsyncDeliveryRepository):
+class AsyncMaintenance(AsyncDeliveryQueue):
     """Removes rows, up to `removal.STEP` of each kind in a unit of work."""
 
     async def step(self, changes_older_than: timedelta, messages_older_than: timedelta | None) -> Maintained:
@@ -41,8 +41,9 @@ class AsyncMaintenance(AsyncDeliveryRepository):
         It goes on where the step before has ended, and from the beginning again once no more are found there. Those
         that others have locked are passed over.
         """
-        statement = statements[not await self._takes_several()]
-        progress, number = self._transaction.connection.purge_progress, 0
+        statement = statements[not await self._is_single_server()]
+        progress, number = purge_progress(self._transaction.connection), 0
+        self._transaction.writes.before.append(progress.forget)  # A rollback brings the deleted messages back.
         behind = progress.last
         from_the_beginning = behind == FIRST
         while True:
@@ -51,8 +52,8 @@ class AsyncMaintenance(AsyncDeliveryRepository):
             ((deleted, scanned, *last),) = await self._transaction.fetch_all(statement, parameters)
             number += int(deleted)
             if scanned == left:
-                progress.note(Place(*last), behind)
-                behind = Place(*last)
+                progress.note(MessagePosition(*last), behind)
+                behind = MessagePosition(*last)
                 if deleted:
                     return number
                 continue

@@ -8,8 +8,7 @@ import secrets
 from typing import Any
 
 from mesh_storage.aio.concurrency import call_blocking
-from mesh_storage.aio.repositories.model import AsyncModelRepository
-from mesh_storage.aio.repositories.reading import Load
+from mesh_storage.aio.repositories.model import AsyncModelRepository, Load
 from mesh_storage.errors import NotFoundError
 from mesh_storage.models import Mesh
 from mesh_storage.models.type_variables import MeshT

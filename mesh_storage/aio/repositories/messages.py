@@ -1,13 +1,15 @@
-"""The repository of messages: stored once by id, listed in time order, and queued for their receivers."""
+"""The message repository: store, send, list and delete messages. `claim` and `ack` are in `delivery_queue.py`."""
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import AsyncGenerator, Iterable
+from operator import itemgetter
 from typing import Any, cast
 
-from mesh_storage.aio.repositories.claiming import AsyncClaiming
+from mesh_storage.aio.repositories.base import AsyncPaginator
+from mesh_storage.aio.repositories.delivery_queue import AsyncDeliveryQueue
 from mesh_storage.aio.repositories.maintenance import AsyncMaintenance
-from mesh_storage.aio.repositories.reading import EXPRESSIONS
+from mesh_storage.aio.repositories.model import EXPRESSIONS, AsyncRuntimeReader, Load
 from mesh_storage.errors import (
     AlreadyExistsError,
     ConflictError,
@@ -15,6 +17,7 @@ from mesh_storage.errors import (
     MeshStorageError,
     NotFoundError,
 )
+from mesh_storage.messaging.current_delivery import CURRENT_DELIVERY
 from mesh_storage.messaging.sql import delete as delete_sql
 from mesh_storage.messaging.sql import enqueue as enqueue_sql
 from mesh_storage.messaging.sql import store as store_sql
@@ -23,15 +26,101 @@ from mesh_storage.messaging.types import check_receiver, check_times
 from mesh_storage.models import Message
 from mesh_storage.models.undo_log import mark_written
 from mesh_storage.orm.criteria import Criterion
-from mesh_storage.orm.keyset import Listing, Place
+from mesh_storage.orm.keyset import KeysetPosition, Listing, OrderBy
 from mesh_storage.postgres.statement import Row, Statement
 from mesh_storage.tables import validation
-from mesh_storage.tables.pagination import MAX_ROWS
+from mesh_storage.tables.pagination import MAX_ROWS, Page, Position
 from mesh_storage.util.durations import Duration
 
 
-class AsyncMessageRepository(AsyncClaiming):
+class AsyncMessageRepository(AsyncDeliveryQueue):
     """The repository of messages, and of their deliveries."""
+
+    async def find(self, key: str | Criterion, *more: Criterion) -> Message | None:
+        """Return the message with this id, or the only one that matches these criteria, or None.
+
+        Raises:
+            ConflictError: Several match.
+        """
+        if isinstance(key, str) and not more:
+            return await super().find(key)
+        return await self._by_criteria.find(key, *more)
+
+    async def get(self, key: str | Criterion, *more: Criterion) -> Message:
+        """Return what `find` does.
+
+        Raises:
+            NotFoundError: There is none.
+        """
+        if not isinstance(key, str) or more:
+            return await self._by_criteria.get(key, *more)
+        rows = await self._transaction.fetch_all(MESSAGES.select, {"key": MESSAGES.check_key.one(key)})
+        if not rows:
+            raise NotFoundError(MESSAGES.name, key)
+        return MESSAGES.load.one(rows[0])
+
+    async def page(
+        self,
+        *criteria: Criterion,
+        to_node: str | None = None,
+        from_node: str | None = None,
+        since: int | None = None,
+        until: int | None = None,
+        newest_first: bool = False,
+        order_by: OrderBy = None,
+        load: Load = (),
+        after: str | None = None,
+        limit: int = 100,
+    ) -> Page[Message]:
+        """Return up to `limit` (at most 10,000) messages in time order, starting after the cursor `after`.
+
+        `since` (inclusive) and `until` (exclusive) are Unix times in seconds. `criteria`, `order_by` and `load` are as
+        for any model; without them, a cursor goes on in either direction.
+        """
+        if criteria or order_by is not None or load:
+            matching, order = (
+                store_sql.criteria_of(to_node, from_node, since, until),
+                store_sql.order_of(order_by, newest_first),
+            )
+            return await self._by_criteria.page(
+                *criteria, *matching, order_by=order, load=load, after=after, limit=limit
+            )
+        return await self._by_time(to_node, from_node, since, until, newest_first=newest_first).page(after, limit)
+
+    def stream(
+        self,
+        *criteria: Criterion,
+        to_node: str | None = None,
+        from_node: str | None = None,
+        since: int | None = None,
+        until: int | None = None,
+        newest_first: bool = False,
+        order_by: OrderBy = None,
+        load: Load = (),
+        batch_size: int = 1000,
+    ) -> AsyncGenerator[Message, None]:
+        """Yield all messages that `page` lists, with at most `batch_size` in memory."""
+        if criteria or order_by is not None or load:
+            matching, order = (
+                store_sql.criteria_of(to_node, from_node, since, until),
+                store_sql.order_of(order_by, newest_first),
+            )
+            return self._by_criteria.stream(*criteria, *matching, order_by=order, load=load, batch_size=batch_size)
+        return self._by_time(to_node, from_node, since, until, newest_first=newest_first).stream(batch_size)
+
+    async def count(
+        self,
+        *criteria: Criterion,
+        to_node: str | None = None,
+        from_node: str | None = None,
+        since: int | None = None,
+        until: int | None = None,
+    ) -> int:
+        """Return the exact number of messages that `page` lists, which takes an index scan over all of them."""
+        if criteria:
+            return await self._by_criteria.count(*criteria, *store_sql.criteria_of(to_node, from_node, since, until))
+        traffic, parameters = store_sql.traffic_of(to_node, from_node, since, until)
+        return int(await self._fetch_value(traffic.count, **parameters))
 
     async def store(self, message: Message) -> Message:
         """Store a message and return it with its `timestamp` and `created_at`; storing the same again has no effect.
@@ -155,7 +244,7 @@ class AsyncMessageRepository(AsyncClaiming):
             "since": validation.integer("since", since),
             "limit": validation.integer("limit", limit, 1, MAX_ROWS),
         }
-        return int(await self._fetch_value(enqueue_sql.ENQUEUE[not await self._takes_several()], **parameters))
+        return int(await self._fetch_value(enqueue_sql.ENQUEUE[not await self._is_single_server()], **parameters))
 
     async def delete(self, key: str) -> None:
         """Delete the message with this id and its deliveries, open ones as well: an `ack` of one fails then.
@@ -164,7 +253,7 @@ class AsyncMessageRepository(AsyncClaiming):
             NotFoundError: There is none.
         """
         checked = [self._aggregate.check_key.one(key)]
-        await self._ack_in_hand(checked)
+        await self._ack_current_delivery(checked)
         # One that is queued meanwhile is not deleted at first, since its deliveries are not seen.
         if not await self._delete(checked) and not await self._delete(checked):
             raise NotFoundError(self._aggregate.name, key)
@@ -186,7 +275,7 @@ class AsyncMessageRepository(AsyncClaiming):
         checked = None
         if ids is not None:
             parameters["id"] = checked = self._aggregate.check_key.column(validation.many("ids", ids))
-        acknowledged = await self._ack_in_hand(checked, receiver) if validation.flag("held", held) else 0
+        acknowledged = await self._ack_current_delivery(checked, receiver) if validation.flag("held", held) else 0
         row = await self._transaction.fetch_one(delete_sql.CANCEL[ids is not None, held], parameters)
         assert row is not None, "the statement always returns one row"
         cancelled, *heads = row
@@ -201,7 +290,7 @@ class AsyncMessageRepository(AsyncClaiming):
         if isinstance(ids, EXPRESSIONS) or criteria:
             return await self._delete_matching(ids, *criteria)
         checked = sorted(set(self._aggregate.check_key.column(validation.many("ids", cast("Iterable[str]", ids)))))
-        statement, deleted = delete_sql.DELETE_UNDELIVERED[not await self._takes_several()], 0
+        statement, deleted = delete_sql.DELETE_UNDELIVERED[not await self._is_single_server()], 0
         for _ in range(3):  # A concurrent transaction may change a delivery before this call has locked it.
             ((undelivered, settled, checked, *heads),) = await self._transaction.fetch_all(statement, {"id": checked})
             await self._follow(heads)
@@ -219,6 +308,42 @@ class AsyncMessageRepository(AsyncClaiming):
         """
         before, limit = validation.integer("before", before), validation.integer("limit", limit, 1, MAX_ROWS)
         return await AsyncMaintenance(self._transaction).remove_messages(delete_sql.PURGE, limit, before=before)
+
+    @property
+    def _by_criteria(self) -> AsyncRuntimeReader[Message]:
+        return AsyncRuntimeReader(self._transaction, store_sql.MAPPED)
+
+    def _by_time(
+        self, to_node: str | None, from_node: str | None, since: int | None, until: int | None, *, newest_first: bool
+    ) -> AsyncPaginator[Message]:
+        validation.flag("newest_first", newest_first)
+        traffic, parameters = store_sql.traffic_of(to_node, from_node, since, until)
+        by_receiver = False
+
+        async def fetch(after: Position | None, limit: int) -> list[Row]:
+            """Fetch by time and id, and by receiver as well from where an id stands for several messages.
+
+            It does so in a distributed database alone, where it shows in the rows: in one more, for the last of them.
+            """
+            nonlocal by_receiver
+            begins = after is None or (not newest_first and after[0] < parameters["time"])
+            start = {} if after is None or begins else dict(zip(store_sql.START, after, strict=False))
+            behind = not (newest_first and begins)
+            by_receiver = "receiver" in start
+            if not by_receiver:
+                page = traffic.pages[False, newest_first, behind]
+                rows = await self._transaction.fetch_all(page, {**parameters, **start, "limit": limit + 1})
+                if len(set(map(itemgetter(0), rows))) == len(rows):
+                    return rows[:limit]
+                by_receiver = True
+            page = traffic.pages[True, newest_first, behind]
+            return await self._transaction.fetch_all(page, {"receiver": None, **parameters, **start, "limit": limit})
+
+        def place(row: Row) -> Position:
+            position: Position = store_sql.PLACE[by_receiver](row)
+            return position
+
+        return AsyncPaginator(fetch, MESSAGES.load.many, place, (int, str), (int, str, str))
 
     async def _store_by(
         self, store: Statement, store_again: Statement | None, message: Message, **parameters: object
@@ -280,22 +405,22 @@ class AsyncMessageRepository(AsyncClaiming):
             raise self._transaction.fail(AlreadyExistsError(f"a different message with id {min(others)!r} exists"))
         return same
 
-    async def _ack_in_hand(self, ids: list[str] | None, receiver: str | None = None) -> int:
+    async def _ack_current_delivery(self, ids: list[str] | None, receiver: str | None = None) -> int:
         """Acknowledge what a worker has in hand if it is among those to be removed, since its lease must be held."""
-        in_hand = self._transaction.in_hand
+        current = CURRENT_DELIVERY.get(self._transaction)
         if (
-            in_hand is None
-            or (ids is not None and in_hand.message.id not in ids)
-            or receiver not in (None, in_hand.receiver)
+            current is None
+            or (ids is not None and current.message.id not in ids)
+            or receiver not in (None, current.receiver)
         ):
             return 0
-        await self.ack(in_hand)
+        await self.ack(current)
         return 1
 
     async def _delete_matching(self, *criteria: Any) -> int:
         """Delete the messages that match `criteria` in batches, fetching only their ids."""
         listing, deleted = Listing(store_sql.MAPPED, criteria, Message.timestamp, store_sql.IDS), 0
-        place: Place | None = None
+        place: KeysetPosition | None = None
         while True:
             rows = await self._transaction.fetch_all(*listing.page(place, MAX_ROWS))
             deleted += await self.delete_many([row[0] for row in rows])
@@ -304,7 +429,7 @@ class AsyncMessageRepository(AsyncClaiming):
             place = listing.place(rows[-1])
 
     async def _delete(self, ids: list[str]) -> int:
-        row = await self._transaction.fetch_one(delete_sql.DELETE[not await self._takes_several()], {"id": ids})
+        row = await self._transaction.fetch_one(delete_sql.DELETE[not await self._is_single_server()], {"id": ids})
         assert row is not None, "the statement always returns one row"
         deleted, *heads = row
         await self._follow(heads)

@@ -77,7 +77,7 @@ class AsyncNodeStateRepository(AsyncEntryRepository[NodeState]):
         }
         statement = sql.STALE
         if validation.flag("existing", existing):
-            statement = sql.STALE_EXISTING[not await self._takes_several()]
+            statement = sql.STALE_EXISTING[not await self._is_single_server()]
         return await self._fetch_all(statement, **parameters)
 
     async def mark_lost(self, older_than: Duration, *, limit: int = 1000) -> list[NodeState]:
@@ -97,4 +97,4 @@ class AsyncNodeStateRepository(AsyncEntryRepository[NodeState]):
             "older_than": check_duration("older_than", older_than, _LONGEST_AGE_S, shortest=0),
             "limit": validation.integer("limit", limit, 1, MAX_ROWS),
         }
-        return await self._fetch_all(sql.MARK_LOST[not await self._takes_several()], **parameters)
+        return await self._fetch_all(sql.MARK_LOST[not await self._is_single_server()], **parameters)

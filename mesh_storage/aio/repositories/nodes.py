@@ -8,8 +8,7 @@ from typing import Any
 
 from sqlalchemy.orm import QueryableAttribute
 
-from mesh_storage.aio.repositories.model import AsyncModelRepository
-from mesh_storage.aio.repositories.reading import AsyncRuntimeReader, Load
+from mesh_storage.aio.repositories.model import AsyncModelRepository, AsyncRuntimeReader, Load
 from mesh_storage.changefeed.types import AGGREGATES
 from mesh_storage.errors import InvalidInputError
 from mesh_storage.models import Node, NodeState
@@ -19,7 +18,7 @@ from mesh_storage.orm.criteria import Criterion
 from mesh_storage.orm.keyset import Listing, OrderBy
 from mesh_storage.orm.model_info import ForUpdate, Model, model_of
 from mesh_storage.postgres.statement import Row
-from mesh_storage.postgres.types.timestamps import FIRST
+from mesh_storage.postgres.types.timestamps import MIN_TIME
 from mesh_storage.tables import validation
 from mesh_storage.tables.pagination import MAX_ROWS, Page
 
@@ -257,4 +256,4 @@ def _joined_states(model: Model[Any], rows: Sequence[Row]) -> dict[str, NodeStat
 def _latest(by_id: NodeState | None, by_name: NodeState | None) -> NodeState | None:
     if by_id is None or by_name is None:
         return by_id or by_name
-    return max(by_id, by_name, key=lambda state: state.updated_at or FIRST)
+    return max(by_id, by_name, key=lambda state: state.updated_at or MIN_TIME)

@@ -19,7 +19,7 @@ from mesh_storage.messaging.types import Backlog, Delivery, State
 from mesh_storage.models.messaging import STATE_OF_LISTS
 from mesh_storage.postgres.statement import Row, Statement
 from mesh_storage.tables import validation
-from mesh_storage.tables.sql import MOMENT
+from mesh_storage.tables.sql import CLOCK_TIMESTAMP
 from mesh_storage.tables.validation import INT64_MAX, INT64_MIN
 
 Listed: TypeAlias = dict[bool, Statement]
@@ -88,7 +88,7 @@ def _redrive(condition: str) -> Statement:
             SELECT message_id FROM mesh_deliveries WHERE receiver = :receiver AND {condition} {LOCK_IN_ORDER}
         )
         UPDATE mesh_deliveries
-        SET state = 'queued', attempts = 0, available_at = {MOMENT}, reason = NULL, dead_at = NULL
+        SET state = 'queued', attempts = 0, available_at = {CLOCK_TIMESTAMP}, reason = NULL, dead_at = NULL
         WHERE receiver = :receiver AND message_id = ANY(ARRAY(SELECT message_id FROM dead))
         """
     )

@@ -13,7 +13,7 @@ from mesh_storage.models.inspection import columns_of
 from mesh_storage.models.messaging import STATE_OF_LISTS
 from mesh_storage.postgres.statement import Row, Statement
 from mesh_storage.tables.pagination import MAX_ROWS
-from mesh_storage.tables.sql import MOMENT, Aggregate
+from mesh_storage.tables.sql import CLOCK_TIMESTAMP, TableStatements
 
 HAS_EXPIRED = """(
     expires_at <= statement_timestamp() AND state <> 'dead'
@@ -21,7 +21,7 @@ HAS_EXPIRED = """(
 )"""
 """Whether an open delivery is handed out no more, and only waits to be removed; NULL if it never expires."""
 MESSAGE_COLUMNS = ", ".join(f"m.{column.name}" for column in columns_of(Message))
-MESSAGES = Aggregate(Message)
+MESSAGES = TableStatements(Message)
 # In a distributed database an id may stand for thousands of messages, and any one will do.
 MESSAGES.select = Statement(f"SELECT {MESSAGES.columns} FROM mesh_messages WHERE id = :key LIMIT 1")
 DELIVERY = ("receiver", "attempts", "token", "available_at", "key", "reason", "dead_at", "state", "message_id", "seq")
@@ -96,7 +96,8 @@ _CLAIMABLE = "state IN ('queued', 'leased')"
 _CLAIMABLE_OF_ALL = f"{STATE_OF_LISTS} IN ('queued', 'leased')"
 """The same for the index of all receivers."""
 _NEW_LEASE = f"""
-    {MOMENT} AS moment, {MOMENT} + :lease AS leased_until, (extract(epoch FROM {MOMENT}) * 1000000)::bigint AS number
+    {CLOCK_TIMESTAMP} AS moment, {CLOCK_TIMESTAMP} + :lease AS leased_until,
+    (extract(epoch FROM {CLOCK_TIMESTAMP}) * 1000000)::bigint AS number
 """
 
 
@@ -110,7 +111,7 @@ def _claim_of_one(also: str = "") -> Statement:
             SELECT *, {_NEW_LEASE} FROM (
                 SELECT {_COLUMNS} FROM mesh_deliveries
                 WHERE receiver = :receiver AND {_CLAIMABLE}
-                AND available_at >= :floor AND available_at <= {MOMENT} {also}
+                AND available_at >= :floor AND available_at <= {CLOCK_TIMESTAMP} {also}
                 ORDER BY available_at, seq LIMIT {MAX_ROWS} FOR UPDATE SKIP LOCKED
             ) AS free LIMIT (SELECT :limit)
         )
@@ -199,7 +200,7 @@ def _bury_exhausted(*, several: bool) -> Statement:
                 count(*) FILTER (WHERE attempts < :max_attempts) OVER (ORDER BY available_at, seq) AS claimable_before
             FROM ({first_of_each(is_due, "available_at, seq", several=several)}) AS due
         ), spent AS MATERIALIZED (
-            SELECT locked.*, {MOMENT} AS moment FROM ranked CROSS JOIN LATERAL (
+            SELECT locked.*, {CLOCK_TIMESTAMP} AS moment FROM ranked CROSS JOIN LATERAL (
                 SELECT receiver, message_id, seq FROM mesh_deliveries
                 WHERE receiver = {receiver.format("ranked")} AND message_id = ranked.message_id
                 AND {not_by_index(f"{is_due} AND attempts >= :max_attempts")} AND {_is_deliverable(several=several)}
@@ -237,7 +238,7 @@ DUE_BY_RECEIVER = statement(
     f"""
     SELECT receiver, count(*) FROM (
         SELECT receiver, available_at, seq FROM mesh_deliveries
-        WHERE receiver = ANY(:receiver) AND {_CLAIMABLE} AND {_CLAIMABLE_OF_ALL} AND available_at <= {MOMENT}
+        WHERE receiver = ANY(:receiver) AND {_CLAIMABLE} AND {_CLAIMABLE_OF_ALL} AND available_at <= {CLOCK_TIMESTAMP}
         ORDER BY available_at, seq LIMIT :limit
     ) AS due GROUP BY receiver ORDER BY min(available_at), min(seq)
     """,

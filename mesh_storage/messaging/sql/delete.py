@@ -6,7 +6,7 @@ from mesh_storage.messaging.sql.claim import HAS_EXPIRED
 from mesh_storage.messaging.sql.common import GIVEN_IDS, LANES_ARE_LOCKED, LOCK_IN_ORDER, not_by_index, statement
 from mesh_storage.models.messaging import STATE_OF_LISTS
 from mesh_storage.postgres.statement import Statement
-from mesh_storage.tables.sql import MOMENT
+from mesh_storage.tables.sql import CLOCK_TIMESTAMP
 
 # Upserting the lanes locks them until the commit. One that is created here belonged to a delivery that is gone, and is
 # deleted again with the empty ones.
@@ -75,7 +75,10 @@ DELETE = _deleting(
 
 def _cancel(condition: str, *, held: bool) -> Statement:
     # Whoever has locked a delivery is claiming or settling it, so somebody holds it.
-    free = f"AND (state <> 'leased' OR available_at <= {MOMENT}) AND {HAS_EXPIRED} IS NOT TRUE FOR UPDATE SKIP LOCKED"
+    free = (
+        f"AND (state <> 'leased' OR available_at <= {CLOCK_TIMESTAMP}) AND {HAS_EXPIRED} IS NOT TRUE "
+        "FOR UPDATE SKIP LOCKED"
+    )
     if held:
         free = LOCK_IN_ORDER
     return statement(

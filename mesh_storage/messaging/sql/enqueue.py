@@ -9,7 +9,7 @@ from mesh_storage.messaging.sql.claim import DISTRIBUTED
 from mesh_storage.messaging.sql.common import GIVEN_IDS, statement, unindexed
 from mesh_storage.messaging.types import distinct_names
 from mesh_storage.postgres.statement import Statement
-from mesh_storage.tables.sql import MOMENT
+from mesh_storage.tables.sql import CLOCK_TIMESTAMP
 
 KEY_LENGTH = 255
 NO_SUCH_KEY = "42P10"
@@ -31,10 +31,10 @@ _STORED = f"""
 """
 
 
-def _queue(values: str, source: str, *, expires: bool, more: str = "", due: str = f"{MOMENT} + :delay") -> str:
+def _queue(values: str, source: str, *, expires: bool, more: str = "", due: str = f"{CLOCK_TIMESTAMP} + :delay") -> str:
     """Return the SQL that inserts deliveries, whose `values` are the message's id, the receiver, and `more` columns."""
     if expires:
-        more, values = f"{more} expires_at,", f"{values}, {MOMENT} + :expires"
+        more, values = f"{more} expires_at,", f"{values}, {CLOCK_TIMESTAMP} + :expires"
     # Another service may have deleted an earlier message with this id, and nobody has noticed yet: then its delivery
     # becomes that of the new one, in its old place.
     return f"""
@@ -131,7 +131,7 @@ Citus locks no rows of several receivers, so it takes no SKIP LOCKED there.
 
 
 def _enqueue(oldest: str, stored: str) -> Statement:
-    queued = _queue("id, to_node", "stored ORDER BY timestamp, id", expires=False, due=MOMENT)
+    queued = _queue("id, to_node", "stored ORDER BY timestamp, id", expires=False, due=CLOCK_TIMESTAMP)
     ctes = f"found AS MATERIALIZED ({oldest}), stored AS ({stored}), queued AS ({queued})"
     return statement(f"WITH {ctes} SELECT count(*) FROM stored")
 

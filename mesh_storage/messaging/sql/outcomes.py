@@ -3,8 +3,6 @@
 A distributed database has them on its coordinator, so no statement there is about them and the queue together.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import dataclass
 from datetime import datetime
@@ -13,10 +11,12 @@ from typing import Literal
 from mesh_storage.messaging.sql.claim import HAS_EXPIRED
 from mesh_storage.messaging.sql.common import not_by_index, statement
 from mesh_storage.messaging.types import Delivery, State
+from mesh_storage.pickle_compat import pickled_in
 from mesh_storage.postgres.statement import Row
-from mesh_storage.tables.sql import MOMENT
+from mesh_storage.tables.sql import CLOCK_TIMESTAMP
 
 
+@pickled_in()
 @dataclass(frozen=True, slots=True)
 class Result:
     """What became of a message for one receiver."""
@@ -38,7 +38,7 @@ _GIVEN = "unnest(:receiver, :message_id, :token) AS given (receiver, message_id,
 KEEP = statement(
     f"""
     INSERT INTO mesh_outcomes (receiver, message_id, token, state, result, settled_at)
-    SELECT given.receiver, given.message_id, given.token, :state, :result, coalesce(given.at, {MOMENT})
+    SELECT given.receiver, given.message_id, given.token, :state, :result, coalesce(given.at, {CLOCK_TIMESTAMP})
     FROM unnest(:receiver, :message_id, :token, :at) AS given (receiver, message_id, token, at)
     ON CONFLICT (message_id, receiver) DO UPDATE SET
         token = excluded.token, state = excluded.state, result = excluded.result, settled_at = excluded.settled_at

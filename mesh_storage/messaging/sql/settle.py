@@ -12,20 +12,20 @@ from typing import TypeAlias
 from mesh_storage.messaging.sql.common import LANES_ARE_LOCKED, expecting_one, not_by_index, statement
 from mesh_storage.messaging.types import Delivery
 from mesh_storage.postgres.statement import Row, Statement
-from mesh_storage.tables.sql import MOMENT
+from mesh_storage.tables.sql import CLOCK_TIMESTAMP
 
 ByReceivers: TypeAlias = dict[bool, Statement]
 """The two forms of a statement, by whether it is about several receivers."""
 
 _FIRST_PAUSE_S, _LONGEST_PAUSE_S = 1, 300
 """Between the first two attempts, and at most."""
-_IS_HELD = f"""{not_by_index("d.state = 'leased'")} AND d.available_at > {MOMENT}"""
+_IS_HELD = f"""{not_by_index("d.state = 'leased'")} AND d.available_at > {CLOCK_TIMESTAMP}"""
 # What expires is due then at the latest, so that the next of its key follows. Citus wants the time from a SELECT.
 _DELAY = f"""
-    WITH later AS MATERIALIZED (SELECT {MOMENT} + :delay AS due_at)
+    WITH later AS MATERIALIZED (SELECT {CLOCK_TIMESTAMP} + :delay AS due_at)
     UPDATE mesh_deliveries AS d SET state = 'queued', available_at = least(d.expires_at, later.due_at)
 """
-_EXTEND = f"UPDATE mesh_deliveries AS d SET available_at = {MOMENT} + :lease"
+_EXTEND = f"UPDATE mesh_deliveries AS d SET available_at = {CLOCK_TIMESTAMP} + :lease"
 
 
 def _rows(alias: str, *names: str) -> str:
@@ -62,7 +62,7 @@ NACK = _settle(f"{_DELAY} FROM later, {{leases}} WHERE {{held}}")
 RETRY = _settle(
     f"""
     WITH lease AS MATERIALIZED (
-        SELECT lease.*, {MOMENT} + lease.share * interval '1 second'
+        SELECT lease.*, {CLOCK_TIMESTAMP} + lease.share * interval '1 second'
             * least({_LONGEST_PAUSE_S}, {_FIRST_PAUSE_S} * power(2.0, least(greatest(d.attempts, 1) - 1, 20))) AS due_at
         FROM mesh_deliveries AS d, {{leases}} WHERE {{held}}
     )
@@ -91,7 +91,7 @@ EXTEND_UNLOCKED = _settle(
 rows of a join that locks, hence the subquery."""
 BURY = _settle(
     f"""
-    UPDATE mesh_deliveries AS d SET state = 'dead', reason = :reason, dead_at = {MOMENT}
+    UPDATE mesh_deliveries AS d SET state = 'dead', reason = :reason, dead_at = {CLOCK_TIMESTAMP}
     FROM {{leases}} WHERE {{held}}
     """
 )
@@ -179,7 +179,7 @@ def _advance(*, several: bool) -> Statement:
     return statement(
         f"""
         WITH following AS MATERIALIZED (
-            SELECT lane.*, head.message_id, {MOMENT} AS moment FROM {_rows("lane", *names)} LEFT JOIN LATERAL (
+            SELECT lane.*, head.message_id, {CLOCK_TIMESTAMP} AS moment FROM {_rows("lane", *names)} LEFT JOIN LATERAL (
                 SELECT d.message_id FROM mesh_deliveries AS d
                 WHERE d.receiver = {lane} AND d.key = lane.key AND d.seq > lane.seq ORDER BY d.seq LIMIT 1
             ) AS head ON true WHERE {expecting_one("lane.seq", 0)}

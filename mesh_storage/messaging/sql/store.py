@@ -69,7 +69,7 @@ PLACE = {by_receiver: itemgetter(*map(MESSAGES.names.index, order)) for by_recei
 """Returns the place of a row, without its receiver or with it."""
 
 
-class Traffic:
+class MessageListingStatements:
     """The statements that list all messages, or those to a node, from a node, or between two nodes."""
 
     def __init__(self, *ends: str) -> None:
@@ -96,10 +96,10 @@ class Traffic:
 
 
 _TRAFFIC = {
-    (False, False): Traffic(),
-    (True, False): Traffic("to_node"),
-    (False, True): Traffic("from_node"),
-    (True, True): Traffic("from_node", "to_node"),
+    (False, False): MessageListingStatements(),
+    (True, False): MessageListingStatements("to_node"),
+    (False, True): MessageListingStatements("from_node"),
+    (True, True): MessageListingStatements("from_node", "to_node"),
 }
 
 
@@ -142,7 +142,7 @@ def is_same(stored: Message, values: dict[str, Any]) -> bool:
 
 def traffic_of(
     to_node: str | None, from_node: str | None, since: int | None, until: int | None
-) -> tuple[Traffic, dict[str, Any]]:
+) -> tuple[MessageListingStatements, dict[str, Any]]:
     """Return the statements for a filter and their parameters; ids are never empty, so ('since', '') sorts first."""
     first = validation.INT64_MIN if since is None else validation.integer("since", since)
     parameters: dict[str, Any] = {

@@ -13,7 +13,7 @@ from sqlalchemy.orm import InstanceState, Session, make_transient
 from mesh_storage.errors import InvalidInputError
 from mesh_storage.models.base import UNDONE, Versioned
 from mesh_storage.models.inspection import version_name
-from mesh_storage.models.undo_log import Writes
+from mesh_storage.models.undo_log import UndoLog
 from mesh_storage.orm.model_info import model_of
 from mesh_storage.orm.write_values import changed_relationships
 
@@ -65,7 +65,7 @@ class LentObjects:
         for snapshot in self._snapshots:
             snapshot.restore()
 
-    def note_written(self, writes: Writes, *, keep_defaults: bool) -> None:
+    def note_written(self, writes: UndoLog, *, keep_defaults: bool) -> None:
         """Let a rollback undo what the call has done to the objects, except for Python defaults if `keep_defaults`."""
         for entity, snapshot in zip(self._guests, self._snapshots, strict=True):
             is_written = id(entity) in self._given or snapshot.was_new

@@ -11,7 +11,7 @@ import sqlalchemy as sa
 from sqlalchemy import orm
 
 from mesh_storage.orm.criteria import Expressions
-from mesh_storage.orm.keyset import Listing, Place
+from mesh_storage.orm.keyset import KeysetPosition, Listing
 from mesh_storage.orm.model_info import ForUpdate, M, Model, model_of
 
 _EAGER = ("joined", "selectin", "subquery", "immediate", False)
@@ -31,7 +31,7 @@ def listed(session: orm.Session, model: Model[M], statement: Any, load: Sequence
 
 
 def page(
-    session: orm.Session, listing: Listing[Any], load: Sequence[Any], place: Place | None, limit: int
+    session: orm.Session, listing: Listing[Any], load: Sequence[Any], place: KeysetPosition | None, limit: int
 ) -> list[Any]:
     """Return up to `limit` rows after a position. Each row has an object and then its position."""
     rows: list[Any] = []

@@ -187,7 +187,7 @@ def _surroundings(arguments: Mapping[str, Any]) -> dict[str, str]:
     """
     nowhere = {**arguments, "host": os.devnull, "hostaddr": "", "port": "1", "password": "-"}
     bundled = libpq_env.overrides_environment(arguments, besides=SESSION_PARAMETERS)
-    with libpq_env.hidden() if bundled else nullcontext():
+    with libpq_env.masked_env_vars() if bundled else nullcontext():
         probe = pq.PGconn.connect_start(make_conninfo("", **nowhere).encode())
     options = {option.keyword.decode(): os.fsdecode(option.val) for option in probe.info if option.val}
     if "host" not in options:

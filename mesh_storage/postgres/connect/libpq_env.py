@@ -71,7 +71,7 @@ _changed: list[ctypes.Array[ctypes.c_void_p]] = []
 
 
 @contextmanager
-def hidden(names: Sequence[str] = _BEYOND_PARAMETERS) -> Generator[None]:
+def masked_env_vars(names: Sequence[str] = _BEYOND_PARAMETERS) -> Generator[None]:
     """Hide variables that no parameter overrides, for the microseconds of one libpq call.
 
     libpq reads the environment of the process, as other threads do meanwhile: so it is not changed, but another one

@@ -105,13 +105,13 @@ class _Asked:
         self._heard = clock.now()
         self.waits_for = select.POLLOUT
         self._hidden = hidden
-        with libpq_env.hidden(hidden):
+        with libpq_env.masked_env_vars(hidden):
             self.pgconn: PGconn = pq.PGconn.connect_start(_conninfo(place))
         self.failed = self.pgconn.status == pq.ConnStatus.BAD
 
     def proceed(self) -> bool:
         """Take the next step; return whether the connection is made."""
-        with libpq_env.hidden(self._hidden):
+        with libpq_env.masked_env_vars(self._hidden):
             status = self.pgconn.connect_poll()
         self._heard = clock.now()
         self.failed = status == pq.PollingStatus.FAILED
@@ -241,7 +241,7 @@ def _completed(parameters: Mapping[str, Any], hidden: tuple[str, ...]) -> dict[s
     explicit = {name: str(parameters[name] or "") for name in _OF_HOSTS if name in parameters}
     if len(explicit) == len(_OF_HOSTS):
         return explicit
-    with libpq_env.hidden(hidden):
+    with libpq_env.masked_env_vars(hidden):
         refused = pq.PGconn.connect_start(_conninfo({**parameters, "sslmode": "none"}))
     around = {option.keyword.decode(): os.fsdecode(option.val) for option in refused.info if option.val}
     return {name: value for name, value in around.items() if name in _OF_HOSTS} | explicit

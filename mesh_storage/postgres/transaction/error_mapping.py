@@ -28,7 +28,7 @@ _TYPE_LOOKUPS = ("getTypeInputInfo", "getTypeBinaryInputInfo")
 """The server functions that raise an internal error if the type of a parameter has been dropped."""
 
 
-def judge(
+def classify_error(
     error: Exception,
     statement: object,
     *,

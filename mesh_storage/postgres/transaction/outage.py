@@ -23,26 +23,26 @@ _OUT_OF_MEMORY = "53200"
 """Also what a transaction gets that takes more locks than there is room for, which may be due to the message."""
 
 
-def is_away(error: MeshStorageError) -> bool:
+def is_unavailable_or_locked(error: MeshStorageError) -> bool:
     """Return whether an error may pass by itself: the server is away, or something is locked."""
     return error.retryable or error.sqlstate == LOCK_NOT_AVAILABLE
 
 
-def is_away_or_slow(error: MeshStorageError) -> bool:
+def is_unavailable_or_timed_out(error: MeshStorageError) -> bool:
     """Return the same for one who goes on if the server, or its synchronous standby, does not answer in time."""
-    return is_away(error) or isinstance(error, StorageTimeoutError) or error.committed == "locally"
+    return is_unavailable_or_locked(error) or isinstance(error, StorageTimeoutError) or error.committed == "locally"
 
 
 def is_transient(error: MeshStorageError) -> bool:
     """Return whether an error says that something is unreachable or locked for a while, which no retry can cause."""
     is_own_fault = isinstance(error, (ConflictError, SerializationError)) or error.sqlstate == _OUT_OF_MEMORY
-    return is_away(error) and not is_own_fault
+    return is_unavailable_or_locked(error) and not is_own_fault
 
 
 class Outage(Backoff):
     """The outages seen by one loop that goes on for as long as the storage is open."""
 
-    def __init__(self, passes: Callable[[MeshStorageError], bool] = is_away) -> None:
+    def __init__(self, passes: Callable[[MeshStorageError], bool] = is_unavailable_or_locked) -> None:
         super().__init__(first=0.05, longest=1.0)
         self._passes = passes
         self._begun = 0.0
@@ -76,7 +76,7 @@ class ConsumingOutage(Outage):
 
     def __init__(self, receiver: str) -> None:
         # What is committed here, though perhaps not on the standby, is found to be done when it is tried again.
-        super().__init__(is_away_or_slow)
+        super().__init__(is_unavailable_or_timed_out)
         self._receiver = receiver
 
     def _log_begin(self, error: str, sqlstate: str | None) -> None:

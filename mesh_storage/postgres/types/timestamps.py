@@ -13,9 +13,9 @@ from psycopg.adapt import AdaptersMap, Loader, Transformer
 from psycopg.pq import Format
 from psycopg.pq.abc import PGresult
 
-FIRST = datetime.min.replace(tzinfo=UTC)
+MIN_TIME = datetime.min.replace(tzinfo=UTC)
 """Loaded for `-infinity` and times before the year 1."""
-LAST = datetime.max.replace(tzinfo=UTC)
+MAX_TIME = datetime.max.replace(tzinfo=UTC)
 """Loaded for `infinity` and times after the year 9999."""
 
 _TYPE = "timestamptz"
@@ -49,14 +49,14 @@ class _TextLoader(_Loader):
 
     def nearest(self, data: bytes) -> datetime | None:
         beyond = _OUT_OF_RANGE.fullmatch(data)
-        return beyond and (FIRST if beyond[1] else LAST)
+        return beyond and (MIN_TIME if beyond[1] else MAX_TIME)
 
 
 class _BinaryLoader(_Loader):
     format = Format.BINARY
 
     def nearest(self, data: bytes) -> datetime | None:
-        return FIRST if data[0] & _SIGN else LAST
+        return MIN_TIME if data[0] & _SIGN else MAX_TIME
 
 
 class _Context(NamedTuple):
@@ -74,8 +74,8 @@ def register(cursor: psycopg.Cursor[Any] | psycopg.AsyncCursor[Any]) -> None:
 
 
 def nearest(time: str, kind: str = _TYPE) -> str:
-    """Return SQL for a time, or a date, that is at least `FIRST` and at most `LAST`."""
-    first, last = (f"CAST('{limit.isoformat()}' AS {kind})" for limit in (FIRST, LAST))
+    """Return SQL for a time, or a date, that is at least `MIN_TIME` and at most `MAX_TIME`."""
+    first, last = (f"CAST('{limit.isoformat()}' AS {kind})" for limit in (MIN_TIME, MAX_TIME))
     return f"CASE WHEN {time} < {first} THEN {first} WHEN {time} > {last} THEN {last} ELSE {time} END"
 
 

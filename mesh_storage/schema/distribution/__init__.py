@@ -14,11 +14,11 @@ from mesh_storage.postgres.connect.target import Server
 from mesh_storage.schema import deploy
 from mesh_storage.schema.distribution import plan, preflight
 from mesh_storage.schema.distribution.plan import COLUMNS, LOCAL, SEQUENTIAL, Catalog
-from mesh_storage.schema.migrations import runner
+from mesh_storage.schema.migrations import lock_timeouts, runner
 from mesh_storage.schema.sql_helpers import Driver, column, execute, literals, numbers, translated, value
 from mesh_storage.schema.triggers import library_tables as library_triggers
 from mesh_storage.sync.bootstrap import opened, require_session
-from mesh_storage.util.redaction import hidden
+from mesh_storage.util.redaction import as_secret
 
 __all__ = ["CHANGES", "COLUMNS", "LOCAL", "SEQUENTIAL", "Distribution", "check_on_one_server", "distribute"]
 
@@ -35,7 +35,7 @@ CHANGES = (
 )
 """What is different afterwards; see Citus in docs/scaling.md."""
 
-HOLD_UP_S = 3
+LOCK_TIMEOUT_S = 3
 """Seconds for which others may be held up by a step that waits for its locks."""
 # "mesh_dis" as a number. It is tried, since a session that waits for it would hold up CREATE INDEX CONCURRENTLY.
 _LOCK = f"SELECT pg_try_advisory_lock({int.from_bytes(b'mesh_dis')})"
@@ -83,7 +83,7 @@ def distribute(url: str | None = None, *, apply: bool = True) -> Distribution:
         MeshStorageError: A step failed, in one of these ways or another; the message has the statement and what
             PostgreSQL says. What was done before stays done.
     """
-    url = hidden(url)
+    url = as_secret(url)
     with opened(url) as server:
         return distribute_server(server, apply=apply)
 
@@ -131,7 +131,7 @@ def _carry_out(connection: Driver, step: tuple[str, ...], catalog: Catalog) -> N
 
     def attempt() -> None:
         nonlocal statement
-        lock_timeout = runner.non_blocking_timeout_ms() / 1000 if plan.holds_up_nobody(step) else HOLD_UP_S
+        lock_timeout = lock_timeouts.non_blocking_timeout_ms() / 1000 if plan.is_non_blocking(step) else LOCK_TIMEOUT_S
         execute(connection, f"SET lock_timeout = '{lock_timeout}s'")
         with connection.transaction() if len(step) > 1 else nullcontext():
             for statement in step:

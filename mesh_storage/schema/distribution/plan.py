@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Mapping
 
+from mesh_storage.models import table_names
 from mesh_storage.schema import table_lookup
 from mesh_storage.schema.sql_helpers import Driver, literals, quoted, rows, value
 from mesh_storage.schema.triggers.library_tables import DELIVERIES, NODE_STATES, OF_NODE_STATES, SEQ_TRIGGER
@@ -11,7 +12,7 @@ from mesh_storage.schema.triggers.library_tables import DELIVERIES, NODE_STATES,
 MESSAGES, LANES = "mesh_messages", "mesh_delivery_lanes"
 COLUMNS: Mapping[str, str] = {MESSAGES: "to_node", DELIVERIES: "receiver", LANES: "receiver", NODE_STATES: "node_id"}
 """The tables that are distributed, each by this column; all others stay on the coordinator."""
-LOCAL = tuple(name for name in table_lookup.TABLES if name not in COLUMNS)
+LOCAL = tuple(name for name in table_names.TABLES if name not in COLUMNS)
 """The tables that stay on the coordinator, and are known to Citus, so that a commit is atomic over all."""
 
 # By default, Citus refuses to write what a foreign key leads to, after a call of all shards in the same unit of work.
@@ -51,7 +52,7 @@ class Catalog:
 
     def __init__(self, connection: Driver, location: table_lookup.Location) -> None:
         self.connection, self.namespace = connection, location.namespace
-        self.oids = {**dict(rows(connection, _OIDS, self.namespace, [*table_lookup.TABLES])), **location.tables}
+        self.oids = {**dict(rows(connection, _OIDS, self.namespace, [*table_names.TABLES])), **location.tables}
         self.methods = methods_of(connection)
         self.left = [table for table in COLUMNS if (self.methods or {}).get(self.oids[table]) != "h"]
         """The tables that are yet to be distributed."""
@@ -101,7 +102,7 @@ def swaps_key(step: tuple[str, ...]) -> bool:
     return any(statement.endswith(_SWAP) for statement in step)
 
 
-def holds_up_nobody(step: tuple[str, ...]) -> bool:
+def is_non_blocking(step: tuple[str, ...]) -> bool:
     """Return whether nobody waits for a step, however long it waits for others."""
     return " INDEX CONCURRENTLY " in step[0]
 

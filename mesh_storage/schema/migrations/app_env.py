@@ -17,11 +17,11 @@ import sqlalchemy.exc
 from mesh_storage.errors import ConfigurationError, InvalidInputError, MeshStorageError, StorageTimeoutError, translate
 from mesh_storage.models import alembic_hooks
 from mesh_storage.schema import deploy
-from mesh_storage.schema.migrations import caller_connection, library_upgrade, runner, statement_replay
+from mesh_storage.schema.migrations import caller_connection, library_upgrade, lock_timeouts, runner, statement_replay
 from mesh_storage.schema.privileges import app_tables, auto_grant
 from mesh_storage.schema.sql_helpers import is_permission_denied, rows
 from mesh_storage.sync.bootstrap import opened, require_session
-from mesh_storage.util.redaction import hidden
+from mesh_storage.util.redaction import as_secret
 
 IncludeObject: TypeAlias = Callable[[Any, str | None, str, bool, Any], bool]
 """Says whether Alembic compares an object: given that, its name and kind, whether it was reflected, its counterpart."""
@@ -115,7 +115,7 @@ def short_errors(config: Any) -> Generator[None]:
 
 def configured_url(config: Any) -> str | None:
     """Return the database URL in Alembic's configuration, or None if the settings of mesh_storage select it."""
-    url = hidden(config.attributes.get("url")) or _written_url(config)
+    url = as_secret(config.attributes.get("url")) or _written_url(config)
     return None if not url or url.startswith(_PLACEHOLDER) else url
 
 
@@ -191,7 +191,7 @@ class _Environment:
 
     def _run_with_lock_timeout(self, connection: sqlalchemy.Connection) -> None:
         """Make one attempt on a caller's connection that has no lock timeout. A failed attempt releases its locks."""
-        limit = {"lock_timeout": f"{runner.HOLD_UP_MS}ms"}
+        limit = {"lock_timeout": f"{lock_timeouts.LOCK_TIMEOUT_MS}ms"}
         with caller_connection.restoring_settings(connection, *limit):
             if caller_connection.in_transaction_block(connection):
                 with caller_connection.atomic(connection):
@@ -231,7 +231,7 @@ class _Environment:
     def _run_on(self, connection: sqlalchemy.Connection, *after_each: Callable[..., object]) -> None:
         """Run on a connection, and after each revision let roles keep what they need."""
         in_transaction = connection.in_transaction()
-        keep = auto_grant.on_service_tables(connection, self._names)
+        keep = auto_grant.granter_for_app_tables(connection, self._names)
         if not in_transaction:
             connection.rollback()
 
@@ -257,8 +257,8 @@ class _Environment:
 def _written_url(config: Any) -> str | None:
     """Return the URL of alembic.ini, in which a % need not be doubled."""
     with suppress(InterpolationError):  # whose message has the URL
-        return hidden(config.get_main_option("sqlalchemy.url"))
-    return hidden(config.file_config.get(config.config_ini_section, "sqlalchemy.url", raw=True))
+        return as_secret(config.get_main_option("sqlalchemy.url"))
+    return as_secret(config.file_config.get(config.config_ini_section, "sqlalchemy.url", raw=True))
 
 
 @contextmanager

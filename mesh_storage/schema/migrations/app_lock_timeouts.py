@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import re
 
-from mesh_storage.schema.migrations import runner
+from mesh_storage.schema.migrations import lock_timeouts
 
 _COMMITTING_TIMEOUT_MS = 5000
 """The lock timeout of a procedure or script that commits. It cannot be retried, but it may block other sessions."""
@@ -33,7 +33,7 @@ def single_attempt_timeout_ms(statement: str) -> int | None:
     """Return the lock timeout of a statement that is not to be retried, or None for any other statement."""
     keywords = _keywords(statement)
     if _NON_BLOCKING.match(keywords):
-        return runner.non_blocking_timeout_ms()
+        return lock_timeouts.non_blocking_timeout_ms()
     if re.match(r"DO\b", keywords, re.IGNORECASE):
         commits = _COMMITTING_BLOCK.search(keywords if "$" in keywords else statement)  # the body may be a string
     else:

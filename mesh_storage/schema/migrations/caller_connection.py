@@ -13,7 +13,7 @@ import sqlalchemy
 import sqlalchemy.util
 
 from mesh_storage.errors import StorageTimeoutError
-from mesh_storage.schema.migrations import runner
+from mesh_storage.schema.migrations import lock_timeouts, runner
 from mesh_storage.schema.sql_helpers import execute, is_autocommit, literals, rows, value
 
 _POLLS_PER_DEADLOCK_CHECK = 10
@@ -121,7 +121,11 @@ def _acquire(connection: sqlalchemy.Connection, function: str) -> None:
     for that snapshot. PostgreSQL does not detect this deadlock, because the holder uses two connections.
     """
     timeout_ms: int | None = query_value(connection, _TIMEOUT_MS)
-    timeout = min(runner.TURN_TIMEOUT_S, timeout_ms / 1000) if timeout_ms else runner.TURN_TIMEOUT_S
+    timeout = (
+        min(lock_timeouts.MIGRATION_LOCK_TIMEOUT_S, timeout_ms / 1000)
+        if timeout_ms
+        else lock_timeouts.MIGRATION_LOCK_TIMEOUT_S
+    )
     deadline = time.monotonic() + timeout
     for poll in itertools.count(1):
         # The comment keeps psycopg from preparing the query. A prepared query holds its snapshot until the next one.

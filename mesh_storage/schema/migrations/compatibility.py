@@ -15,16 +15,10 @@ from typing import TYPE_CHECKING
 
 import sqlalchemy
 
+from mesh_storage.models.table_names import FORMER_VERSION_TABLE, REVISION_TABLE, VERSION_TABLE
 from mesh_storage.schema.deploy import script_location
 from mesh_storage.schema.sql_helpers import execute, oid_of, quoted, rows
-from mesh_storage.schema.table_lookup import (
-    FORMER_REVISIONS,
-    FORMER_VERSION_TABLE,
-    REVISION_TABLE,
-    VERSION_TABLE,
-    Location,
-    locate,
-)
+from mesh_storage.schema.table_lookup import FORMER_REVISIONS, Location, locate
 
 if TYPE_CHECKING:
     from alembic.script import ScriptDirectory

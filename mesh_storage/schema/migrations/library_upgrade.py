@@ -9,15 +9,17 @@ import sqlalchemy
 import sqlalchemy.exc
 
 from mesh_storage.errors import ConfigurationError
+from mesh_storage.models import table_names
 from mesh_storage.schema import deploy, table_lookup
-from mesh_storage.schema.migrations import caller_connection, runner
+from mesh_storage.schema.migrations import caller_connection, lock_timeouts, runner
 from mesh_storage.schema.sql_helpers import is_autocommit, is_permission_denied, literals
 
 logger = logging.getLogger("mesh_storage")
 
-_LIMITS = {"lock_timeout": f"{runner.HOLD_UP_MS}ms", "statement_timeout": "0"}
+_LIMITS = {"lock_timeout": f"{lock_timeouts.LOCK_TIMEOUT_MS}ms", "statement_timeout": "0"}
 _MISSING_TABLES = f"""
-    SELECT string_agg(name, ', ') FROM unnest(ARRAY[{literals(*table_lookup.SINCE)}]) AS name WHERE to_regclass(name) IS NULL
+    SELECT string_agg(name, ', ') FROM unnest(ARRAY[{literals(*table_names.SINCE)}]) AS name
+    WHERE to_regclass(name) IS NULL
 """
 
 

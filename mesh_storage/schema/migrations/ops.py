@@ -2,9 +2,9 @@
 
 Three rules keep services running while their database is migrated:
 
-- A lock that blocks others is acquired by `lock`, for one table at a time, and given up after `HOLD_UP_MS`.
-- Statements that need only locks that do not conflict with reads and writes follow `wait_longer`.
-- Statements that cannot run in a transaction run in `beside_traffic`, and are idempotent.
+- A lock that blocks others is acquired by `lock`, for one table at a time, and given up after `LOCK_TIMEOUT_MS`.
+- Statements that need only locks that do not conflict with reads and writes follow `set_long_lock_timeout`.
+- Statements that cannot run in a transaction run in `outside_transaction`, and are idempotent.
 """
 
 from __future__ import annotations
@@ -20,20 +20,13 @@ import sqlalchemy.exc
 from alembic import op
 
 from mesh_storage.schema.deploy import script_location
-from mesh_storage.schema.migrations import runner
-from mesh_storage.schema.migrations.runner import HOLD_UP_MS, OLD_TRANSACTION_S, InUseError
+from mesh_storage.schema.migrations import lock_timeouts, runner
+from mesh_storage.schema.migrations.runner import OLD_TRANSACTION_S, InUseError
 from mesh_storage.schema.privileges.auto_grant import granted_by_upgrade
 from mesh_storage.schema.sql_helpers import column, execute, oid_of, rows
 from mesh_storage.schema.triggers.library_tables import DISTRIBUTED
 
 logger = logging.getLogger("mesh_storage")
-HARMLESS_WAIT_S = 5
-"""Seconds that a migration waits for a lock that blocks no one else while it waits.
-
-More than `deadlock_timeout`, after which the server cancels an autovacuum that holds a conflicting lock.
-"""
-_MOMENT_MS = 50
-"""Milliseconds for which a table is locked at first, in the hope that nobody uses it for longer."""
 _REPAIRS = 100
 _GRANTS = """
     SELECT concat('GRANT ', string_agg(privilege, ', ' ORDER BY privilege), ' ON ', id::regclass,
@@ -106,7 +99,7 @@ def lock(table: str, referring: str | None = None) -> None:
 
     At first, nobody is held up for longer than a moment. If the table is in use, others get time to finish what they
     have begun, so that none is held up by one table after the other; then all transactions that use it get
-    `HOLD_UP_MS` to end, again and again.
+    `LOCK_TIMEOUT_MS` to end, again and again.
 
     A foreign key alone needs the `referring` table at the same time. Those who have one and wait for the other are let
     pass, and both are asked for again at once, before they come back; with each attempt, the other one is first.
@@ -115,7 +108,7 @@ def lock(table: str, referring: str | None = None) -> None:
         InUseError: They did not end in time.
         StorageTimeoutError: One of them is prepared, and ends only by a statement.
     """
-    limits = chain([_MOMENT_MS], repeat(HOLD_UP_MS))
+    limits = chain([lock_timeouts.FIRST_ATTEMPT_TIMEOUT_MS], repeat(lock_timeouts.LOCK_TIMEOUT_MS))
     orders = cycle([(table,)] if referring is None else [(table, referring), (referring, table)])
 
     def attempt() -> None:
@@ -150,7 +143,7 @@ def _lock(tables: tuple[str, ...], limit_ms: int) -> None:
     oids: list[Any] = [] if offline else [oid_of(op.get_bind(), table) for table in tables]
     if not all(oids):
         return
-    wait_longer()
+    set_long_lock_timeout()
     table = tables[0]
     try:
         with nullcontext() if offline else op.get_bind().begin_nested():
@@ -164,7 +157,7 @@ def _lock(tables: tuple[str, ...], limit_ms: int) -> None:
             raise
         runner.refuse_prepared_transactions(op.get_bind(), oids)
         raise InUseError(f"transactions that use {table} did not end in time: {_holders(table)}") from error
-    op.execute(f"SET LOCAL lock_timeout TO '{HOLD_UP_MS}ms'")
+    op.execute(f"SET LOCAL lock_timeout TO '{lock_timeouts.LOCK_TIMEOUT_MS}ms'")
 
 
 def _end_transaction() -> None:
@@ -189,26 +182,26 @@ def _holders(table: str) -> str:
     return ", ".join(_process(*holder) for holder in _ask(_HOLDERS, table)) or "different ones each time"
 
 
-def hold_nobody_up() -> None:
+def set_short_lock_timeout() -> None:
     """Set for SQL in offline mode the limits that connections of migrations have; for any statement."""
-    op.execute(f"SET LOCAL lock_timeout TO '{HOLD_UP_MS}ms'")
+    op.execute(f"SET LOCAL lock_timeout TO '{lock_timeouts.LOCK_TIMEOUT_MS}ms'")
     op.execute("SET LOCAL statement_timeout TO 0")
 
 
-def wait_longer() -> None:
+def set_long_lock_timeout() -> None:
     """Allow the statements of a revision a longer wait for locks that block no one: at most SHARE UPDATE EXCLUSIVE."""
-    op.execute(f"SET LOCAL lock_timeout TO '{HARMLESS_WAIT_S}s'")
+    op.execute(f"SET LOCAL lock_timeout TO '{lock_timeouts.NON_BLOCKING_TIMEOUT_S}s'")
     op.execute("SET LOCAL statement_timeout TO 0")
 
 
 @contextmanager
-def beside_traffic() -> Generator[None]:
+def outside_transaction() -> Generator[None]:
     """Run statements outside a transaction, with a longer wait for other transactions, since no one waits for them."""
     if _in_callers_transaction():
         yield
         return
     with op.get_context().autocommit_block():
-        op.execute(f"SET lock_timeout TO '{HARMLESS_WAIT_S}s'")
+        op.execute(f"SET lock_timeout TO '{lock_timeouts.NON_BLOCKING_TIMEOUT_S}s'")
         op.execute("SET statement_timeout TO 0")
         yield
         op.execute("RESET statement_timeout")
@@ -227,8 +220,8 @@ def create_index(
 ) -> None:
     """Create an index concurrently; an invalid one left by an interrupted migration is rebuilt.
 
-    Must run in `beside_traffic()`. For a unique index, `repair` is a statement that removes duplicates; it is repeated
-    if a service has inserted another one in the meantime.
+    Must run in `outside_transaction()`. For a unique index, `repair` is a statement that removes duplicates; it is
+    repeated if a service has inserted another one in the meantime.
 
     Raises:
         InUseError: A long-running transaction of a service would keep the index from being completed.
@@ -278,7 +271,7 @@ def announce_lost_grants(*names: str) -> None:
 
 
 def drop_index(name: str) -> None:
-    """Drop an index concurrently; must run in `beside_traffic()`."""
+    """Drop an index concurrently; must run in `outside_transaction()`."""
     op.execute(f"DROP INDEX {'' if _in_callers_transaction() else 'CONCURRENTLY '}IF EXISTS {name}")
 
 

@@ -16,24 +16,15 @@ import sqlalchemy.exc
 from mesh_storage.errors import StorageTimeoutError
 from mesh_storage.postgres.connect import session_settings
 from mesh_storage.schema import table_lookup
+from mesh_storage.schema.migrations import lock_timeouts
 from mesh_storage.schema.sql_helpers import Driver, execute, numbers, quoted, rows, value
 from mesh_storage.schema.table_lookup import Location
 from mesh_storage.sync.postgres import engine
 from mesh_storage.util.backoff import with_jitter
 
 logger = logging.getLogger("mesh_storage")
-HOLD_UP_MS = 500
-"""Milliseconds for which others may be blocked by a migration that waits for its locks.
-
-Less than PostgreSQL's `deadlock_timeout` of 1 s, so that in a deadlock with a service the migration gives way, before
-the server chooses a victim.
-"""
 IN_USE = (psycopg.errors.LockNotAvailable, psycopg.errors.DeadlockDetected)
 """How PostgreSQL says that a lock was not acquired in time."""
-LOCK_PATIENCE_S = 300.0
-"""Seconds for which a migration that could not acquire its locks is retried."""
-TURN_TIMEOUT_S = 900.0
-"""Seconds to wait for another process that is migrating the same database."""
 POLL_INTERVAL_S = 0.2
 """Seconds between two attempts to acquire the migration lock."""
 OLD_TRANSACTION_S = 5
@@ -42,7 +33,7 @@ ADVISORY_LOCK = int.from_bytes(b"mesh_sto")
 # The server detects within half a minute that the migrator's machine is gone, however idle the connection is, and
 # within a second that its process is, however busy the connection is; no other limit ends either session.
 _OPTIONS = (
-    f"-c lock_timeout={HOLD_UP_MS} -c statement_timeout=0 -c idle_in_transaction_session_timeout=0 "
+    f"-c lock_timeout={lock_timeouts.LOCK_TIMEOUT_MS} -c statement_timeout=0 -c idle_in_transaction_session_timeout=0 "
     "-c idle_session_timeout=0 -c client_connection_check_interval=1s "
     "-c tcp_keepalives_idle=10 -c tcp_keepalives_interval=5 -c tcp_keepalives_count=3"
 )
@@ -105,10 +96,10 @@ def migration_lock(arguments: dict[str, Any]) -> Generator[Callable[[], object]]
     connection, and so the lock, was lost.
     """
     with connect(arguments) as connection:
-        deadline = time.monotonic() + TURN_TIMEOUT_S
+        deadline = time.monotonic() + lock_timeouts.MIGRATION_LOCK_TIMEOUT_S
         while not value(connection, "SELECT pg_try_advisory_lock(%s)", ADVISORY_LOCK):
             if time.monotonic() > deadline:
-                raise turn_timed_out(TURN_TIMEOUT_S)
+                raise turn_timed_out(lock_timeouts.MIGRATION_LOCK_TIMEOUT_S)
             time.sleep(POLL_INTERVAL_S)
         yield lambda: connection.execute("SELECT")
 
@@ -117,11 +108,6 @@ def turn_timed_out(seconds: float) -> StorageTimeoutError:
     return StorageTimeoutError(
         f"another process has been migrating this database for over {seconds:.0f} s; retry when it has finished"
     )
-
-
-def non_blocking_timeout_ms() -> int:
-    """Return the lock timeout for a statement whose wait blocks no reader or writer, such as a concurrent build."""
-    return max(HOLD_UP_MS, round(LOCK_PATIENCE_S * 1000))
 
 
 def run(migrating: sqlalchemy.Engine, work: Callable[[sqlalchemy.Connection], None]) -> None:
@@ -142,8 +128,8 @@ def run(migrating: sqlalchemy.Engine, work: Callable[[sqlalchemy.Connection], No
 
 def retry_while_locked(work: Callable[[], None]) -> None:
     """Retry work until it acquires its locks, with pauses in which blocked transactions can proceed."""
-    deadline = time.monotonic() + LOCK_PATIENCE_S
-    pause = 2 * HOLD_UP_MS / 1000
+    deadline = time.monotonic() + lock_timeouts.RETRY_PERIOD_S
+    pause = 2 * lock_timeouts.LOCK_TIMEOUT_MS / 1000
     while True:
         try:
             return work()

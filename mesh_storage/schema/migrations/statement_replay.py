@@ -18,7 +18,7 @@ import sqlalchemy.event
 from psycopg.pq import TransactionStatus
 
 from mesh_storage.errors import StorageTimeoutError
-from mesh_storage.schema.migrations import app_lock_timeouts, runner
+from mesh_storage.schema.migrations import app_lock_timeouts, lock_timeouts, runner
 from mesh_storage.schema.sql_helpers import is_autocommit
 
 
@@ -40,7 +40,7 @@ class StatementReplay:
     def begin(self, connection: sqlalchemy.Connection) -> None:
         self._committed = is_autocommit(connection) or (self._committed and not self._applied)
         self._applied, self._done, self._has_read = False, [], False
-        connection.exec_driver_sql(f"SET lock_timeout TO '{runner.HOLD_UP_MS}ms'")
+        connection.exec_driver_sql(f"SET lock_timeout TO '{lock_timeouts.LOCK_TIMEOUT_MS}ms'")
 
     def execute(self, method: str, cursor: Any, statement: str, parameters: Any) -> bool:
         """Execute a statement and return True, or return False to leave it to SQLAlchemy."""
@@ -72,7 +72,8 @@ class StatementReplay:
         except runner.IN_USE as error:
             self._rollback()
             raise StorageTimeoutError(
-                f"a statement in an autocommit block timed out waiting for a lock: {app_lock_timeouts.summary(statement)}. "
+                f"a statement in an autocommit block timed out waiting for a lock: "
+                f"{app_lock_timeouts.summary(statement)}. "
                 "It is not retried because it may have committed part of its work, such as an invalid index. End the "
                 "blocking transactions, undo the committed part of the revision, and run the migration again"
             ) from error
@@ -84,14 +85,14 @@ class StatementReplay:
         change = (
             "SELECT set_config(name, '{1}', false) FROM pg_settings WHERE name = 'lock_timeout' AND setting = '{0}'"
         )
-        cursor.execute(change.format(runner.HOLD_UP_MS, milliseconds))
+        cursor.execute(change.format(lock_timeouts.LOCK_TIMEOUT_MS, milliseconds))
         is_changed = bool(cursor.fetchall())
         try:
             yield
         finally:
             with suppress(psycopg.Error):  # If the connection was lost, the statement's error reports that.
                 if is_changed:
-                    cursor.execute(change.format(milliseconds, runner.HOLD_UP_MS))
+                    cursor.execute(change.format(milliseconds, lock_timeouts.LOCK_TIMEOUT_MS))
                 cursor.close()
 
     def _replay(self, cursor: Any) -> None:

@@ -7,9 +7,9 @@ from dataclasses import dataclass, field
 
 import sqlalchemy
 
+from mesh_storage.models.table_names import FORMER_VERSION_TABLE, TABLES
 from mesh_storage.schema.privileges.required import ALL, Grants
 from mesh_storage.schema.sql_helpers import Connection, column, rows
-from mesh_storage.schema.table_lookup import FORMER_VERSION_TABLE, TABLES
 
 
 @dataclass(frozen=True, slots=True)

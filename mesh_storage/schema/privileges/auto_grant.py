@@ -7,10 +7,10 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Sequence
 
+from mesh_storage.models.table_names import FORMER_VERSION_TABLE, GO_TABLES, TABLES, VERSION_TABLE
 from mesh_storage.schema.privileges.app_tables import ServiceTables, schemas
 from mesh_storage.schema.privileges.required import READER, SEQUENCES, SERVICE, Grants, clauses
 from mesh_storage.schema.sql_helpers import Connection, column, execute, literals, quoted, rows
-from mesh_storage.schema.table_lookup import FORMER_VERSION_TABLE, GO_TABLES, TABLES, VERSION_TABLE
 
 _OUR_TABLES_AND_COLUMNS = f"""
     SELECT unnest(ARRAY[relname::text, concat(relname, '.', attname)])
@@ -45,7 +45,7 @@ _ROLES_ON = """
 """
 
 
-def on_our_tables(connection: Connection) -> Callable[[], None]:
+def granter_for_library_tables(connection: Connection) -> Callable[[], None]:
     """Return what grants the roles of services and readers what they need on all that is new, after each revision."""
     known = {*column(connection, _OUR_TABLES_AND_COLUMNS)}
 
@@ -62,7 +62,7 @@ def on_our_tables(connection: Connection) -> Callable[[], None]:
     return keep
 
 
-def on_service_tables(connection: Connection, names: Sequence[str]) -> Callable[[], None]:
+def granter_for_app_tables(connection: Connection, names: Sequence[str]) -> Callable[[], None]:
     """Return what grants on new tables, after each revision, what roles have on those of these names before.
 
     On the first ones, it is what roles have on ours: SELECT if they read, and all if a service writes. If several

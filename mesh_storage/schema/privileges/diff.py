@@ -7,10 +7,10 @@ from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import dataclass
 
 from mesh_storage.errors import ConfigurationError
+from mesh_storage.models.table_names import FORMER_VERSION_TABLE, TABLES, VERSION_TABLE
 from mesh_storage.schema.privileges.app_tables import ServiceTables, named, schemas
 from mesh_storage.schema.privileges.required import BECOME, SEQUENCES, Grants, by_table, clauses, is_among, missing
 from mesh_storage.schema.sql_helpers import Connection, column, quoted, rows, value
-from mesh_storage.schema.table_lookup import FORMER_VERSION_TABLE, TABLES, VERSION_TABLE
 
 logger = logging.getLogger("mesh_storage")
 

@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import Iterable, Mapping, Sequence
 from typing import TypeAlias
 
+from mesh_storage.models.table_names import EPOCH, LOG, REVISION_TABLE, SINCE, TABLES, VERSION_TABLE
 from mesh_storage.schema.sql_helpers import Connection, literals, rows
-from mesh_storage.schema.table_lookup import EPOCH, LOG, REVISION_TABLE, SINCE, TABLES, VERSION_TABLE
 
 Grants: TypeAlias = Mapping[str, tuple[str, ...]]
 """The privileges on each table or sequence, in the words of GRANT; one on a single column is like `UPDATE (queued)`."""

@@ -28,8 +28,8 @@ from mesh_storage.changefeed.log_format import (
     key_text,
 )
 from mesh_storage.errors import ConfigurationError, InvalidInputError, MeshStorageError, SchemaMismatchError
+from mesh_storage.models.table_names import TABLES
 from mesh_storage.schema.sql_helpers import literals
-from mesh_storage.schema.table_lookup import TABLES
 
 
 class Operations(Protocol):

@@ -16,7 +16,7 @@ from __future__ import annotations
 from collections.abc import Iterator, Mapping
 
 from mesh_storage.changefeed.log_format import EXPIRING, EXPIRY, WATCHED
-from mesh_storage.schema.table_lookup import EPOCH, LOG
+from mesh_storage.models.table_names import EPOCH, LOG
 
 DELIVERIES, NODE_STATES = "mesh_deliveries", "mesh_node_state"
 DELIVERIES_SEQUENCE = "mesh_deliveries_seq_seq"
@@ -57,7 +57,7 @@ INVALIDATE_CURSORS = (
 )
 
 
-def renew(sequence: str) -> str:
+def advance_sequence_sql(sequence: str) -> str:
     """Return the statement that advances a sequence past every number that this database or another copy of it had.
 
     As etcd's `--bump-revision`: a restored database must not give out versions that clients have already seen. The Unix
@@ -69,7 +69,7 @@ def renew(sequence: str) -> str:
 def install() -> Iterator[str]:
     """Yield the statements that create the log and the triggers, in the current schema."""
     yield f"CREATE SEQUENCE IF NOT EXISTS {SEQUENCE} AS bigint"
-    yield renew(SEQUENCE)
+    yield advance_sequence_sql(SEQUENCE)
     yield f"""
         CREATE TABLE IF NOT EXISTS {LOG} (
             xid bigint NOT NULL DEFAULT pg_current_xact_id()::text::bigint,
@@ -236,7 +236,8 @@ def _draw_number(above: str) -> str:
     """Return the statements that draw a number that is larger than all of `above`.
 
     If it is not, the sequence stands behind the rows: it began anew, or they were copied without it. Then it goes on at
-    the time, as in `renew`. One session at a time puts it there, lest another sets it back; the others try again.
+    the time, as in `advance_sequence_sql`. One session at a time advances the sequence, so that no session
+    sets it back; the other sessions retry.
     """
     draw = "drawn := pg_catalog.nextval({sequence});"
     above = f"greatest({BEGUN}, {above})"

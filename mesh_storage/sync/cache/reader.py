@@ -14,12 +14,12 @@ from pydantic_core import to_json
 
 from mesh_storage.cache.change_tracker import CachedRead, ChangeTracker
 from mesh_storage.cache.encoding import LAYOUT, Encoding
-from mesh_storage.cache.invalidation_sql import CHANGED_KEYS, Moment, read_changes
+from mesh_storage.cache.invalidation_sql import CHANGED_KEYS, SnapshotPosition, read_changes
 from mesh_storage.errors import ClosedError, MeshStorageError, StorageTimeoutError
 from mesh_storage.postgres.transaction.options import TransactionOptions
 from mesh_storage.postgres.transaction.outage import LogThrottle
 from mesh_storage.sync.cache.redis_store import Entries
-from mesh_storage.sync.concurrency import Repeated
+from mesh_storage.sync.concurrency import PeriodicTask
 from mesh_storage.sync.postgres.pool import Pool
 from mesh_storage.sync.postgres.transaction import Transaction
 from mesh_storage.tables.row_loader import M
@@ -67,7 +67,7 @@ class Reader:
         self._refreshing = threading.Lock()
         self._next_refresh = float("-inf")
         self._records = LogThrottle()
-        self._following: Repeated | None = None
+        self._following: PeriodicTask | None = None
 
     def read(self, read: CachedRead, encoding: Encoding[M], load: Load[M]) -> list[M]:
         """Return what `load` reads, from Redis if that is as good."""
@@ -78,14 +78,14 @@ class Reader:
             self._prepare()
         if self._following is None:
             with self._refreshing:
-                self._following = self._following or Repeated(WeakMethod(self._follow), self._poll)
+                self._following = self._following or PeriodicTask(WeakMethod(self._follow), self._poll)
         entities = None
         if self._entries.is_available:
             self._refresh(self._fresh)
             if self._changes.is_current(self._pool.last_commit, self._max_age):
                 entities = self._find(read, encoding)
-        if self._pool.observed is not None:
-            self._pool.observed.count_cache_lookup(f"{read.aggregate}.{read.call}", hit=entities is not None)
+        if self._pool.observer is not None:
+            self._pool.observer.count_cache_lookup(f"{read.aggregate}.{read.call}", hit=entities is not None)
         return self._load(read, encoding, load) if entities is None else entities
 
     def close(self) -> None:
@@ -105,7 +105,7 @@ class Reader:
         number, text = entry
         # Another process may have stored it from a newer snapshot: catch up before trusting it.
         self._refresh(self._max_age, number)
-        if not self._changes.is_still_true(read, Moment(history, number)):
+        if not self._changes.is_still_true(read, SnapshotPosition(history, number)):
             return None
         try:
             entities = encoding.loads(text)
@@ -172,7 +172,7 @@ class Reader:
     def _is_fresh(self, within: float, number: int) -> bool:
         return self._changes.is_current(self._pool.last_commit, within) and self._changes.moment.number >= number
 
-    def _ask_changes(self, transaction: Transaction) -> Moment:
+    def _ask_changes(self, transaction: Transaction) -> SnapshotPosition:
         """Ask what has changed, on a connection, and return the moment of its snapshot."""
         history, snapshot = self._changes.since
         commit, asked = self._pool.last_commit, now()

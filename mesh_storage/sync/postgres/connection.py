@@ -28,11 +28,10 @@ from psycopg.pq.abc import PGresult
 from mesh_storage.postgres import engine_events
 from mesh_storage.postgres.prepared import CAN_CLOSE, MOST_PREPARED, Prepared, pipeline_result
 from mesh_storage.postgres.replication.wal import ServerState
-from mesh_storage.postgres.scan_hints import LowWaterMarks, PurgeProgress
 from mesh_storage.postgres.statement import Parameters, Row, Statement
 from mesh_storage.postgres.types import arrays, jsonb, timestamps
 from mesh_storage.sync.concurrency import call_sqlalchemy
-from mesh_storage.sync.postgres.deadline_connection import ACTIVE, TimedConnection
+from mesh_storage.sync.postgres.deadline_connection import ACTIVE, DeadlineConnection
 from mesh_storage.util.clock import now
 
 logger = logging.getLogger("mesh_storage")
@@ -51,7 +50,7 @@ _RESET = b"""
 """
 
 
-class ServerConnection(TimedConnection):
+class ServerConnection(DeadlineConnection):
     """A connection to the server, used by one unit of work after another."""
 
     def __init__(self, *args: Any) -> None:
@@ -63,8 +62,6 @@ class ServerConnection(TimedConnection):
         """Whether the server warned that a commit did not wait for a synchronous standby."""
         self.affected = 0
         """The number of rows that the last statement has written, if it returned none."""
-        self.low_water_marks = LowWaterMarks()
-        self.purge_progress = PurgeProgress()
         self.is_distributed: bool | None = None
         """Whether the database is distributed; None until a repository asks."""
         self.state: ServerState | None = None
@@ -120,7 +117,7 @@ class ServerConnection(TimedConnection):
         """
         engine = self._engine
         # The first two are SQLAlchemy's own marks that there ever was a listener; to look at them costs no call.
-        if (engine._has_events or engine.dialect._has_events) and engine_events.are_listened(engine):  # noqa: SLF001
+        if (engine._has_events or engine.dialect._has_events) and engine_events.has_listeners(engine):  # noqa: SLF001
             if before:
                 self.command(b"; ".join(before))
             return self._run_with_events(statement, parameters)
@@ -171,7 +168,7 @@ class ServerConnection(TimedConnection):
     def run_by_cursor(self, sql: bytes, parameters: Parameters | None = None, *, binary: bool = True) -> list[Row]:
         """Do as `run` does by a cursor, which is what listeners to engine events are told of."""
         cursor = self._cursor
-        with engine_events.told(self.sqlalchemy, cursor, sql, parameters) as (statement, values):
+        with engine_events.dispatch_execute_events(self.sqlalchemy, cursor, sql, parameters) as (statement, values):
             cursor.execute(statement, values, binary=binary)
         self.affected = cursor.rowcount
         if cursor.pgresult is None or cursor.pgresult.status != _ROWS:
@@ -185,7 +182,10 @@ class ServerConnection(TimedConnection):
         """Execute a query; its rows are taken in parts of a size while the server goes on with the next ones."""
         at_once = size if capabilities.has_stream_chunked() else 1  # before libpq 17
         part: list[Row] = []
-        with engine_events.told(self.sqlalchemy, self._cursor, query.sql, parameters) as (statement, values):
+        with engine_events.dispatch_execute_events(self.sqlalchemy, self._cursor, query.sql, parameters) as (
+            statement,
+            values,
+        ):
             stream = self._cursor.stream(statement, values, binary=query.binary, size=at_once)
             with closing(cast(Generator[Row, None, None], stream)) as rows:
                 try:

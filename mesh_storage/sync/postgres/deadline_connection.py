@@ -33,7 +33,7 @@ from mesh_storage.postgres.statement import Row, check_parameter_count
 from mesh_storage.postgres.tls_buffer import reading_buffered_data
 from mesh_storage.postgres.types import jsonb
 from mesh_storage.sync.concurrency import result_within
-from mesh_storage.sync.postgres.socket_wait import MAY_BLOCK_MS, Readiness
+from mesh_storage.sync.postgres.socket_wait import MAY_BLOCK_MS, SocketWaiter
 from mesh_storage.util import clock
 
 T = TypeVar("T")
@@ -48,7 +48,7 @@ _PREPARED_AFTER = 5
 """How often a cursor executes a statement before the server prepares it, where a session is ours alone."""
 
 
-class TimedConnection(psycopg.Connection[Row]):
+class DeadlineConnection(psycopg.Connection[Row]):
     """A connection that waits for the server until a deadline at most, with a limit for each response."""
 
     deadline: float | None = None
@@ -75,7 +75,7 @@ class TimedConnection(psycopg.Connection[Row]):
     def __init__(self, *args: Any) -> None:
         super().__init__(*args)
         self.cursor_factory = SessionCursor
-        self._readiness = Readiness()
+        self._socket_waiter = SocketWaiter()
         self._poll = select.poll()
         self._poll.register(self.fileno(), select.POLLIN)
         self._uses_tls = self.pgconn.ssl_in_use
@@ -106,7 +106,7 @@ class TimedConnection(psycopg.Connection[Row]):
     def close(self) -> None:
         """Close the socket, without a wait."""
         super().close()
-        self._readiness.close()
+        self._socket_waiter.close()
 
     @property
     def is_overdue(self) -> bool:
@@ -174,7 +174,7 @@ class TimedConnection(psycopg.Connection[Row]):
         if self._uses_tls:
             gen = reading_buffered_data(gen, partial(self._poll.poll, 0))
         try:
-            return self._readiness.wait(gen, self.pgconn.socket, interval, limit)
+            return self._socket_waiter.wait(gen, self.pgconn.socket, interval, limit)
         except psycopg.OperationalError as error:
             self.note(error)
             expired = limit is not None and limit != timeout and clock.now() - begun >= limit
@@ -265,7 +265,7 @@ class TimedConnection(psycopg.Connection[Row]):
         try:
             self.cancel_statement()
             left = max(0.0, end - clock.now())
-            result = self._readiness.wait(gen, self.pgconn.socket, interval, left)
+            result = self._socket_waiter.wait(gen, self.pgconn.socket, interval, left)
         except Exception as error:
             # Without an answer, or while psycopg was still sending the statement, the connection is of no more use.
             if isinstance(error, psycopg.Error) and error.sqlstate is not None:

@@ -12,17 +12,17 @@ from sqlalchemy import event
 
 from mesh_storage.errors import connection_refused
 from mesh_storage.postgres.connect.engine_options import engine_arguments
-from mesh_storage.sync.postgres.deadline_connection import TimedConnection
+from mesh_storage.sync.postgres.deadline_connection import DeadlineConnection
 
 
-def connect(arguments: Mapping[str, Any]) -> TimedConnection:
+def connect(arguments: Mapping[str, Any]) -> DeadlineConnection:
     """Open a connection outside the pool, in autocommit mode.
 
     Raises:
         UnavailableError: The server cannot be reached, or rejects the connection.
     """
     try:
-        connection = TimedConnection.open(arguments)
+        connection = DeadlineConnection.open(arguments)
     except psycopg.Error as error:
         refused, cause = connection_refused(error)
     else:
@@ -32,7 +32,7 @@ def connect(arguments: Mapping[str, Any]) -> TimedConnection:
     raise refused from cause
 
 
-def create_engine(connect: dict[str, Any], kind: type[TimedConnection] = TimedConnection) -> sqlalchemy.Engine:
+def create_engine(connect: dict[str, Any], kind: type[DeadlineConnection] = DeadlineConnection) -> sqlalchemy.Engine:
     """Create an engine that makes connections of a kind, with one time limit for all hosts together."""
     engine = sqlalchemy.create_engine(**engine_arguments(connect), creator=partial(kind.open, connect))
 

@@ -9,7 +9,6 @@ from types import SimpleNamespace
 from typing import Any, TypeVar, TypeVarTuple
 
 from mesh_storage.errors import MeshStorageError
-from mesh_storage.postgres.scan_hints import LowWaterMarks, PurgeProgress
 from mesh_storage.postgres.statement import Parameters, Row, Statement
 from mesh_storage.postgres.transaction.options import TransactionOptions
 from mesh_storage.sync.concurrency import call_sqlalchemy
@@ -22,18 +21,20 @@ Ts = TypeVarTuple("Ts")
 T = TypeVar("T")
 
 
-class LateTransaction(Transaction):
-    """Until then it has what answers like an idle connection to those who look at it without a statement."""
+class _IdleConnection:
+    """A stub that reports the state of an idle connection to code that inspects it without running a statement."""
+
+    pgconn = SimpleNamespace(transaction_status=IDLE)
+    is_distributed = is_shared = cancelled = aborted_by = silent = is_overdue = None
+
+
+class LazyTransaction(Transaction):
+    """A transaction whose `connection` is a stub until the first statement acquires a real connection."""
 
     connected_at: float | None = None
 
     def __init__(self, pool: Pool, options: TransactionOptions) -> None:
-        idle: Any = SimpleNamespace(
-            pgconn=SimpleNamespace(transaction_status=IDLE),
-            low_water_marks=LowWaterMarks(),
-            purge_progress=PurgeProgress(),
-            **dict.fromkeys(("is_distributed", "is_shared", "cancelled", "aborted_by", "silent", "is_overdue")),
-        )
+        idle: Any = _IdleConnection()
         super().__init__(pool, idle, options, None)
 
     def connect(self) -> None:

@@ -76,9 +76,9 @@ class Replicas:
         self.timeout = settings.replica_timeout
         self.positions = PrimaryPositions()
         self._in_order = server.replicas_in_order
-        settings, observed = replica_settings(settings), primary.observed
+        settings, observer = replica_settings(settings), primary.observer
         self.all = [
-            Replica(Pool(settings, each, observed and observed.of_replica(each), primary.sessions), each)
+            Replica(Pool(settings, each, observer and observer.of_replica(each), primary.sessions), each)
             for each in server.replicas
         ]
         self._records = defaultdict[Reason, LogThrottle](LogThrottle)
@@ -105,8 +105,8 @@ class Replicas:
                 "the primary answers in place of a replica",
                 extra={"event": "replica", "reason": reason, "number": number},
             )
-        if self.primary.observed is not None:
-            self.primary.observed.fell_back(reason)
+        if self.primary.observer is not None:
+            self.primary.observer.fell_back(reason)
 
     def locate_primary(self, oldest: float, until: float) -> None:
         """Ask the primary where it stands, unless that is known from no more than `oldest` seconds ago.

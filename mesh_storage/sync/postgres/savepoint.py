@@ -7,7 +7,7 @@ from __future__ import annotations
 from collections.abc import Generator
 from contextlib import contextmanager
 
-from mesh_storage.models.undo_log import Writes
+from mesh_storage.models.undo_log import UndoLog
 from mesh_storage.sync.concurrency import call_sqlalchemy, uninterrupted
 from mesh_storage.sync.postgres.deadline_connection import LOST
 from mesh_storage.sync.postgres.session import session_of
@@ -27,7 +27,7 @@ def savepoint(transaction: Transaction) -> Generator[None, None, None]:
         transaction.in_session(session.connection)
     name = b"mesh_storage_%d" % len(outer)
     transaction.perform(_create, transaction, name)
-    transaction.savepoints = (*outer, Writes(transaction.writes))
+    transaction.savepoints = (*outer, UndoLog(transaction.writes))
     try:
         if session is not None:
             transaction.in_session(session.enter_savepoint)
@@ -60,6 +60,5 @@ def _roll_back(transaction: Transaction, name: bytes, error: BaseException) -> N
         transaction.savepoints = transaction.savepoints[:-1]
         if not transaction.closed and connection.pgconn.transaction_status != LOST:
             transaction.failure = None
-            connection.purge_progress.forget()
             with connection.grace():
                 transaction.perform(connection.command, b"ROLLBACK TO %b; RELEASE %b" % (name, name))

@@ -9,7 +9,7 @@ from collections import deque
 from mesh_storage.sync.concurrency import Turn
 
 
-class Slots:
+class FairSemaphore:
     """A fair semaphore for the connections in use: slots are acquired in the order of the requests.
 
     A semaphore of the standard library lets the releasing thread acquire again ahead of waiting ones: with more threads
@@ -21,7 +21,7 @@ class Slots:
         self._free = deque[None]([None] * number)
         self._waiting = deque[Turn]()
 
-    def take(self) -> bool:
+    def try_acquire(self) -> bool:
         """Acquire a slot, if one is free and nobody waits for it; return whether that was so."""
         if self._waiting:
             return False
@@ -31,7 +31,7 @@ class Slots:
             return False
         return True
 
-    def wait(self, timeout: float) -> bool:
+    def acquire(self, timeout: float) -> bool:
         """Acquire a slot; return whether one became free within so many seconds."""
         turn, queued = Turn(), False
         try:

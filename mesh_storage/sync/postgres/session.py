@@ -22,9 +22,9 @@ from sqlalchemy.orm.attributes import flag_modified
 from sqlalchemy.orm.exc import FlushError, StaleDataError
 
 from mesh_storage.errors import InvalidInputError, MeshStorageError, StaleVersionError
-from mesh_storage.models.undo_log import Writes
+from mesh_storage.models.undo_log import UndoLog
 from mesh_storage.orm.session_class import SESSION_EVENTS
-from mesh_storage.orm.session_tracker import Held
+from mesh_storage.orm.session_tracker import SessionTracker
 from mesh_storage.postgres.statement import Parameters, Row, Statement
 from mesh_storage.postgres.transaction.error_mapping import DRIVER_ERRORS
 from mesh_storage.sync.concurrency import call_back
@@ -78,10 +78,10 @@ class JoinedSession(Session):
         self._written = WeakSet[InstanceState[Any]]()
         self._followed: dict[int, SessionTransaction] = {}
         """Its own savepoint for each of the unit of work, by how deep that is."""
-        self._splits: dict[SessionTransaction, tuple[Writes, Writes]] = {}
+        self._splits: dict[SessionTransaction, tuple[UndoLog, UndoLog]] = {}
         """For each savepoint that the caller has made by it, the writes before it and since."""
         self._following_rollback = False
-        self._held = Held(self)
+        self._held = SessionTracker(self)
 
     def application_state(self) -> dict[str, Any]:
         """Return the attributes that the application has set on the session, such as a tenant for its listeners."""

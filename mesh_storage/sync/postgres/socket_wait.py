@@ -8,7 +8,7 @@ MAY_BLOCK_MS = 5
 """For how long a thread waits for an answer before it looks at a deadline."""
 
 
-class Readiness:
+class SocketWaiter:
     """Waits for one connection."""
 
     wait = staticmethod(waiting.wait)

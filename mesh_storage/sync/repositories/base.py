@@ -15,12 +15,12 @@ from mesh_storage.sync.postgres.transaction import Transaction
 from mesh_storage.tables import validation
 from mesh_storage.tables.pagination import MAX_ROWS, Page, Position, decode, encode
 from mesh_storage.tables.row_loader import M
-from mesh_storage.tables.sql import Aggregate
+from mesh_storage.tables.sql import TableStatements
 
 T = TypeVar("T")
 
 
-class Listing(Generic[T]):
+class Paginator(Generic[T]):
     """A listing by keyset pagination: each page or batch is one statement that starts after the last key."""
 
     def __init__(
@@ -64,7 +64,7 @@ class Listing(Generic[T]):
 class Repository(Generic[M]):
     """One kind of aggregate in the database, for the lifetime of its unit of work."""
 
-    _aggregate: Aggregate[M]
+    _aggregate: TableStatements[M]
 
     def __init__(self, transaction: Transaction) -> None:
         self._transaction = transaction
@@ -81,7 +81,7 @@ class Repository(Generic[M]):
         assert row is not None, "the statement always returns one row"
         return row[0]
 
-    def _takes_several(self) -> bool:
+    def _is_single_server(self) -> bool:
         """Return whether this is one server, on which a statement may be about several receivers or nodes.
 
         Asked once a connection: a distributed database refuses such a statement.
@@ -134,9 +134,9 @@ class KeyedRepository(Repository[M]):
         """Return the exact number of entries, which takes a full scan."""
         return int(self._fetch_value(self._aggregate.count))
 
-    def _by_key(self) -> Listing[M]:
+    def _by_key(self) -> Paginator[M]:
         def fetch(after: Position | None, limit: int) -> list[Row]:
             parameters = {"after": "" if after is None else after[0], "limit": limit}
             return self._transaction.fetch_all(self._aggregate.page, parameters)
 
-        return Listing(fetch, self._aggregate.load.many)
+        return Paginator(fetch, self._aggregate.load.many)

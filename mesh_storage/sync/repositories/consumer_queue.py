@@ -8,19 +8,19 @@ from collections.abc import Sequence
 from dataclasses import replace
 from datetime import datetime, timedelta
 
+from mesh_storage.messaging import scan_hints
 from mesh_storage.messaging.consumer_options import ConsumeOptions
+from mesh_storage.messaging.scan_hints import BEGINNING, queue_of
 from mesh_storage.messaging.sql import claim as claim_sql
 from mesh_storage.messaging.sql import settle as settle_sql
 from mesh_storage.messaging.sql.claim import Claimed
 from mesh_storage.messaging.types import Delivery
-from mesh_storage.postgres import scan_hints
-from mesh_storage.postgres.scan_hints import BEGINNING, queue_of
-from mesh_storage.postgres.types.timestamps import LAST
-from mesh_storage.sync.repositories.claiming import Claiming
+from mesh_storage.postgres.types.timestamps import MAX_TIME
+from mesh_storage.sync.repositories.delivery_queue import DeliveryQueue
 from mesh_storage.util import clock
 
 
-class WorkerDeliveries(Claiming):
+class ConsumerQueue(DeliveryQueue):
     """Deliveries that are claimed together and handled one by one.
 
     If the worker dies, only the one in hand has paid with an attempt; so a message that kills its workers ends as dead,
@@ -50,8 +50,8 @@ class WorkerDeliveries(Claiming):
     def ack_and_attempt(self, delivery: Delivery, following: Delivery) -> bool:
         """Acknowledge a delivery as `ack` does, and do for the following one what `attempt` does."""
         several = delivery.receiver != following.receiver
-        if delivery.key is not None or (several and not self._takes_several()):
-            self._transaction.keep_together()
+        if delivery.key is not None or (several and not self._is_single_server()):
+            self._transaction.require_transaction()
             self.ack([delivery])
             return self.attempt(following)
         parameters = {
@@ -69,19 +69,19 @@ class WorkerDeliveries(Claiming):
             self._check_held([], [delivery])
         return bool(attempted)
 
-    def put_back(self, delivery: Delivery, delay: timedelta) -> None:
+    def requeue_uncounted(self, delivery: Delivery, delay: timedelta) -> None:
         """Give back a delivery whose attempt does not count; errors are those of `nack`."""
         self._settle(settle_sql.PUT_BACK, [delivery], delay=delay, attempts=[delivery.attempts - 1])
 
-    def return_held(self, deliveries: Sequence[Delivery]) -> None:
+    def release_unstarted(self, deliveries: Sequence[Delivery]) -> None:
         """Give back those deliveries whose leases are held, as if they had not been claimed."""
-        for group in self._together(deliveries):
+        for group in self._group_for_statement(deliveries):
             attempts = [each.attempts - 1 for each in group]
             self._on_leases(settle_sql.PUT_BACK, group, delay=timedelta(0), attempts=attempts)
 
     def extend_held(self, deliveries: Sequence[Delivery], lease: timedelta) -> None:
         """Extend the leases of those deliveries that are held, and wait for none that its handler has settled."""
-        for group in self._together(deliveries):
+        for group in self._group_for_statement(deliveries):
             self._on_leases(settle_sql.EXTEND_UNLOCKED, group, lease=lease)
 
     def next_due(self, receivers: Sequence[str]) -> tuple[bool, datetime | None]:
@@ -89,15 +89,15 @@ class WorkerDeliveries(Claiming):
 
         That is None if it is not known. In a distributed database it never is, and a claim begins with this question.
         """
-        if not self._takes_several():
+        if not self._is_single_server():
             return True, None
-        marks, queue = self._transaction.connection.low_water_marks, queue_of(receivers)
+        marks, queue = scan_hints.low_water_marks(self._transaction.connection), queue_of(receivers)
         floor, begun = marks.of(queue), clock.now()
         ((now, due_at),) = self._transaction.fetch_all(claim_sql.NEXT_DUE, {"receiver": receivers, "floor": floor})
         is_due, seconds = due_at is not None and due_at <= now, clock.now() - begun
         if floor == BEGINNING and not is_due and seconds > scan_hints.LONG_S:
             marks.note(queue, now, floor, 0, seconds)
-        return is_due, None if is_due or floor != BEGINNING else due_at or LAST
+        return is_due, None if is_due or floor != BEGINNING else due_at or MAX_TIME
 
     def is_open(self, delivery: Delivery) -> bool:
         """Return whether a delivery is still there, whoever has it."""

@@ -11,7 +11,7 @@ from mesh_storage.errors import ConflictError
 from mesh_storage.kv.prefix_range import key_range
 from mesh_storage.kv.sql import ExpiringEntries, check_ttl
 from mesh_storage.postgres.statement import Row
-from mesh_storage.sync.repositories.base import Listing
+from mesh_storage.sync.repositories.base import Paginator
 from mesh_storage.sync.repositories.kv_base import EntryRepository
 from mesh_storage.tables import validation
 from mesh_storage.tables.pagination import Page, Position
@@ -115,7 +115,7 @@ class ExpiringRepository(EntryRepository[M]):
         """Return keys and values by a single statement, which sees a consistent state of the table."""
         return values_by_key(self._transaction.fetch_all(self._expiring.all, key_range(prefix)))
 
-    def _by_prefix(self, prefix: str) -> Listing[M]:
+    def _by_prefix(self, prefix: str) -> Paginator[M]:
         whole = key_range(prefix)
 
         def fetch(after: Position | None, limit: int) -> list[Row]:
@@ -123,4 +123,4 @@ class ExpiringRepository(EntryRepository[M]):
             start = prefix if after is None else max(prefix, f"{after[0]}\x01")
             return self._transaction.fetch_all(self._aggregate.page, {**whole, "start": start, "limit": limit})
 
-        return Listing(fetch, self._aggregate.load.many)
+        return Paginator(fetch, self._aggregate.load.many)

@@ -17,8 +17,7 @@ from mesh_storage.orm.listeners import WRITES
 from mesh_storage.orm.model_info import Model, model_of
 from mesh_storage.postgres.statement import Statement
 from mesh_storage.sync.concurrency import call_blocking
-from mesh_storage.sync.repositories.model import ModelRepository
-from mesh_storage.sync.repositories.reading import Load
+from mesh_storage.sync.repositories.model import Load, ModelRepository
 from mesh_storage.tables import validation
 
 _MESHES = model_of(Mesh)

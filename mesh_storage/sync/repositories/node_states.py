@@ -79,7 +79,7 @@ class NodeStateRepository(EntryRepository[NodeState]):
         }
         statement = sql.STALE
         if validation.flag("existing", existing):
-            statement = sql.STALE_EXISTING[not self._takes_several()]
+            statement = sql.STALE_EXISTING[not self._is_single_server()]
         return self._fetch_all(statement, **parameters)
 
     def mark_lost(self, older_than: Duration, *, limit: int = 1000) -> list[NodeState]:
@@ -99,4 +99,4 @@ class NodeStateRepository(EntryRepository[NodeState]):
             "older_than": check_duration("older_than", older_than, _LONGEST_AGE_S, shortest=0),
             "limit": validation.integer("limit", limit, 1, MAX_ROWS),
         }
-        return self._fetch_all(sql.MARK_LOST[not self._takes_several()], **parameters)
+        return self._fetch_all(sql.MARK_LOST[not self._is_single_server()], **parameters)

@@ -19,9 +19,8 @@ from mesh_storage.orm.criteria import Criterion
 from mesh_storage.orm.keyset import Listing, OrderBy
 from mesh_storage.orm.model_info import ForUpdate, Model, model_of
 from mesh_storage.postgres.statement import Row
-from mesh_storage.postgres.types.timestamps import FIRST
-from mesh_storage.sync.repositories.model import ModelRepository
-from mesh_storage.sync.repositories.reading import Load, RuntimeReader
+from mesh_storage.postgres.types.timestamps import MIN_TIME
+from mesh_storage.sync.repositories.model import Load, ModelRepository, RuntimeReader
 from mesh_storage.tables import validation
 from mesh_storage.tables.pagination import MAX_ROWS, Page
 
@@ -255,4 +254,4 @@ def _joined_states(model: Model[Any], rows: Sequence[Row]) -> dict[str, NodeStat
 def _latest(by_id: NodeState | None, by_name: NodeState | None) -> NodeState | None:
     if by_id is None or by_name is None:
         return by_id or by_name
-    return max(by_id, by_name, key=lambda state: state.updated_at or FIRST)
+    return max(by_id, by_name, key=lambda state: state.updated_at or MIN_TIME)

@@ -9,9 +9,9 @@ from collections.abc import Mapping
 from mesh_storage.models import JSON, RoutingEntry
 from mesh_storage.postgres.statement import Statement
 from mesh_storage.sync.repositories.kv_base import EntryRepository
-from mesh_storage.tables.sql import Entries, values_by_key
+from mesh_storage.tables.sql import KeyValueStatements, values_by_key
 
-_ROUTING_TABLE = Entries(RoutingEntry)
+_ROUTING_TABLE = KeyValueStatements(RoutingEntry)
 
 # A single statement, which sees a consistent state of the table.
 _ALL = Statement("SELECT destination, route FROM mesh_routing_table ORDER BY destination")

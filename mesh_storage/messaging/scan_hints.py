@@ -10,6 +10,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from datetime import UTC, datetime
 from typing import NamedTuple
+from weakref import WeakKeyDictionary
 
 from mesh_storage.util import clock
 
@@ -23,14 +24,14 @@ _MOST = 1_000
 _REMOVING_S = 10.0
 
 
-class Place(NamedTuple):
+class MessagePosition(NamedTuple):
     """Where a message is in the order of time."""
 
     timestamp: int = -(2**63)
     id: str = ""
 
 
-FIRST = Place()
+FIRST = MessagePosition()
 
 
 @dataclass(slots=True)
@@ -88,7 +89,7 @@ class LowWaterMarks:
         mark.not_before = now + mark.pause
         mark.rescan_at = max(mark.not_before, now + _FROM_THE_BEGINNING_S)
 
-    def begin_anew(self, queue: str | int) -> bool:
+    def restart_scan(self, queue: str | int) -> bool:
         """Start the next scan at the beginning, unless one took long a moment ago; return whether it does."""
         mark = self._known.get(queue)
         if mark is not None:
@@ -106,11 +107,11 @@ class PurgeProgress:
         self._until = 0.0
 
     @property
-    def last(self) -> Place:
+    def last(self) -> MessagePosition:
         """The last one that was scanned; `FIRST` if that was a while ago, for what was committed late."""
         return self._last if clock.now() < self._until else FIRST
 
-    def note(self, last: Place, begun: Place) -> None:
+    def note(self, last: MessagePosition, begun: MessagePosition) -> None:
         """Note the last one that a scan found, and behind which that scan had started."""
         self._last = last
         if begun == FIRST:
@@ -119,3 +120,17 @@ class PurgeProgress:
     def forget(self) -> None:
         """Start the next scan at the beginning."""
         self._last = FIRST
+
+
+_MARKS = WeakKeyDictionary[object, LowWaterMarks]()
+_PURGES = WeakKeyDictionary[object, PurgeProgress]()
+
+
+def low_water_marks(connection: object) -> LowWaterMarks:
+    """Return the low-water marks of a connection. They need no lock, because a connection has one user at a time."""
+    return _MARKS.get(connection) or _MARKS.setdefault(connection, LowWaterMarks())
+
+
+def purge_progress(connection: object) -> PurgeProgress:
+    """Return the purge progress of a connection."""
+    return _PURGES.get(connection) or _PURGES.setdefault(connection, PurgeProgress())

@@ -1,0 +1,67 @@
+"""Decide when a polling loop (a watch, mirror, lease or consumer) must query again, and sleep until then."""
+
+from __future__ import annotations
+
+import asyncio
+import math
+from collections.abc import Callable
+from datetime import datetime
+
+from mesh_storage.aio.postgres.commit_poller import PollResult
+from mesh_storage.aio.postgres.pool import AsyncPool
+from mesh_storage.postgres.types.timestamps import MAX_TIME
+from mesh_storage.util import clock
+
+_BUSY_THRESHOLD, _POLLS_SKIPPED_WHEN_BUSY = 3, 15
+"""After 3 changed snapshots in a row, skip the next 15 polls: on a busy server, polling saves no queries."""
+
+
+class AsyncWaiter:
+    """Tells one polling loop, every `interval` seconds, whether it needs to run its query again."""
+
+    def __init__(self, pool: AsyncPool, interval: float) -> None:
+        self._pool, self._interval = pool, interval
+        self._result = PollResult(-math.inf)
+        self._valid_until: datetime | None = None
+        self._last_snapshot: str | None = None
+        self._consecutive_changes = self._polls_to_skip = 0
+
+    @property
+    def polled_at(self) -> float:
+        """The time of the last poll, from `clock.now()`."""
+        return self._result.polled_at
+
+    @property
+    def next_delay(self) -> float:
+        """Seconds until the next poll. Counted from the shared poll, so waiters with equal intervals wake together."""
+        return max(0.0, self._result.polled_at + self._interval - clock.now())
+
+    async def should_query(self) -> bool:
+        """Return whether the caller's last result may be stale. Keeps returning True until `mark_valid` is called."""
+        until, self._valid_until = self._valid_until, None
+        if until is None or self._polls_to_skip or self._pool.closed:
+            self._result, self._polls_to_skip = PollResult(clock.now()), max(0, self._polls_to_skip - 1)
+            return True
+        self._result = result = await self._pool.commit_poller.poll(self._pool.acquire, self._interval / 2)
+        previous, self._last_snapshot = self._last_snapshot, result.snapshot
+        self._consecutive_changes = (
+            self._consecutive_changes + 1 if result.snapshot is None or result.snapshot != previous else 0
+        )
+        self._polls_to_skip = _POLLS_SKIPPED_WHEN_BUSY if self._consecutive_changes >= _BUSY_THRESHOLD else 0
+        if self._consecutive_changes or result.server_time >= until:
+            return True
+        self._valid_until = until
+        return False
+
+    def mark_valid(self, until: datetime | None = MAX_TIME) -> None:
+        """Record that the caller's result is valid until the server time `until` or the next commit (None: unknown)."""
+        self._valid_until = until
+
+
+async def interruptible_sleep(should_stop: Callable[[], bool], seconds: float, check_interval: float) -> None:
+    """Sleep for `seconds`, or until `should_stop()` is true; it is checked every `check_interval` seconds."""
+    deadline = clock.now() + seconds
+    while (remaining := deadline - clock.now()) > 0:
+        await asyncio.sleep(min(remaining, check_interval))
+        if should_stop():
+            return

@@ -1,0 +1,24 @@
+"""How long migrations wait for locks. The lock timeout of a running service is a setting, in `settings/`."""
+
+LOCK_TIMEOUT_MS = 500
+"""The longest time for which a migration that waits for a lock may block other sessions.
+
+This is less than PostgreSQL's default `deadlock_timeout` of 1 s. In a deadlock with a service, the migration therefore
+gives up before the server chooses a victim.
+"""
+FIRST_ATTEMPT_TIMEOUT_MS = 50
+"""The lock timeout of the first attempt to lock a table, which is enough unless a long transaction uses the table."""
+NON_BLOCKING_TIMEOUT_S = 5
+"""How long a revision waits for a lock whose wait blocks no reader or writer.
+
+This is more than `deadlock_timeout`, after which the server cancels an autovacuum that holds a conflicting lock.
+"""
+RETRY_PERIOD_S = 300.0
+"""How long a migration keeps retrying after it hits a lock timeout."""
+MIGRATION_LOCK_TIMEOUT_S = 900.0
+"""How long a migration waits for another process that is migrating the same database."""
+
+
+def non_blocking_timeout_ms() -> int:
+    """Return the lock timeout of a non-blocking statement that cannot be retried, such as a concurrent index build."""
+    return max(LOCK_TIMEOUT_MS, round(RETRY_PERIOD_S * 1000))

@@ -1,0 +1,60 @@
+"""Pickles name classes by paths that both this release and the previous release can import."""
+
+from __future__ import annotations
+
+import pickle
+import subprocess
+import sys
+import typing
+
+import pytest
+from pydantic import TypeAdapter
+
+import mesh_storage
+from mesh_storage.changefeed.mirror_view import Snapshot
+from mesh_storage.retention import Maintained
+
+FORMER_MODULES = {
+    "Backlog": "deliveries",
+    "Batch": "changes",
+    "Change": "changes",
+    "Delivery": "deliveries",
+    "HardState": "hard_state",
+    "Page": "pages",
+    "Result": "outcomes",
+    "Snapshot": "hard_state",
+}
+
+
+def reference(module: str, name: str) -> bytes:
+    """Return the pickle of a class, in protocol 0."""
+    return f"c{module}\n{name}\n.".encode()
+
+
+def named_class(value: object) -> list[bytes]:
+    return pickle.dumps(value, protocol=0).split(b"\n")[:2]
+
+
+@pytest.mark.parametrize(("name", "former"), FORMER_MODULES.items())
+def test_public_type_is_pickled_under_its_public_path_and_loads_from_its_former_path(name: str, former: str) -> None:
+    cls = getattr(mesh_storage, name)
+    assert named_class(cls) == [b"cmesh_storage", name.encode()]
+    assert pickle.loads(reference(f"mesh_storage.statements.{former}", name)) is cls  # noqa: S301 - the test's own data
+    assert typing.get_type_hints(cls)
+
+
+@pytest.mark.parametrize(("value", "former"), [(Maintained(1, 2, 3), "removal"), (Snapshot(a=1), "mirrored")])
+def test_type_without_a_public_path_keeps_its_former_path(value: object, former: str) -> None:
+    assert named_class(type(value))[0] == f"cmesh_storage.statements.{former}".encode()
+    assert pickle.loads(pickle.dumps(value)) == value  # noqa: S301 - the test's own data
+
+
+def test_former_path_loads_in_a_process_that_has_not_imported_the_package() -> None:
+    data = reference("mesh_storage.statements.pages", "Page")
+    program = f"import pickle; print(pickle.loads({data!r}).__name__)"
+    assert subprocess.run([sys.executable, "-c", program], check=True, capture_output=True).stdout == b"Page\n"
+
+
+def test_pydantic_resolves_the_annotations_of_a_public_type() -> None:
+    page = TypeAdapter(mesh_storage.Page[int]).validate_python({"items": ["1"], "next": None})
+    assert page == mesh_storage.Page([1], None)
