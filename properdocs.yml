@@ -33,6 +33,7 @@ nav:
       - Telemetry: telemetry.md
       - Bundled server: bundled-server.md
   - Changes: CHANGELOG.md
+  - Architecture: architecture.md
   - Contributing: contributing.md
   - Reference:
       - Overview: reference/README.md
