@@ -9,7 +9,7 @@ from mesh_storage import schema
 from mesh_storage.errors import FREEZE, ConfigurationError, MeshStorageError, UnavailableError
 from mesh_storage.postgres.replication.wal import ServerState
 from mesh_storage.postgres.statement import Statement
-from mesh_storage.schema.integrity import BROKEN
+from mesh_storage.schema.repairing import BROKEN
 
 TIMEOUT_S = 1.5
 """Timeout of a health check in seconds; with the grace period for an unresponsive server, it takes at most 2."""

@@ -23,7 +23,7 @@ _FORMER_MODULES = {
     "mirrored": ("changefeed.mirror_view", "Snapshot"),
     "outcomes": ("messaging.sql.outcomes", "Result"),
     "pages": ("tables.pagination", "Page"),
-    "removal": ("retention", "Maintained"),
+    "removal": ("retention_sql", "Maintained"),
 }
 """For each former module, the current module and the classes that pickles may name."""
 SOURCE_MODULES: dict[type, str] = {}

@@ -52,7 +52,7 @@ CORE = (
     "mesh_storage/messaging",
     "mesh_storage/raft",
     "mesh_storage/changefeed",
-    "mesh_storage/retention.py",
+    "mesh_storage/retention_sql.py",
     "mesh_storage/util",
 )
 COPIED = ("mesh_storage", "alembic", "alembic.ini", "benchmarks", "docs", "examples", "tests", "tools", "typings")

@@ -17,7 +17,7 @@ import mesh_storage
 from mesh_storage import backup, schema, testing
 from mesh_storage.backup.manifest import Manifest
 from mesh_storage.pickle_compat import SOURCE_MODULES
-from mesh_storage.retention import Maintained
+from mesh_storage.retention_sql import Maintained
 from mesh_storage.sync import repositories
 from mesh_storage.sync.cache import repositories as cached
 

@@ -13,7 +13,7 @@ from sqlalchemy.ext.asyncio import AsyncSession
 from sqlalchemy.orm import Session
 from sqlalchemy.util import await_only, greenlet_spawn
 
-from mesh_storage.postgres.connect.timeouts import GRACE_S
+from mesh_storage.postgres.connect.client_timeouts import GRACE_S
 from mesh_storage.util import clock
 
 P = ParamSpec("P")

@@ -32,7 +32,7 @@ from mesh_storage.errors import InvalidInputError, MeshStorageError
 from mesh_storage.models import Mesh, Node, Route
 from mesh_storage.models.type_variables import MeshT, NodeT, RouteT
 from mesh_storage.orm.model_info import M, model_of
-from mesh_storage.postgres.pool_observer import UnitOfWorkObserver
+from mesh_storage.postgres.observer_protocols import UnitOfWorkObserver
 
 T = TypeVar("T")
 

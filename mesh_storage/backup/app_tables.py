@@ -6,10 +6,10 @@ import logging
 from collections.abc import Collection, Iterable, Mapping
 from dataclasses import dataclass
 
-from mesh_storage.backup import catalog, dependencies
+from mesh_storage.backup import catalog, table_prerequisites
 from mesh_storage.backup.catalog import Name
-from mesh_storage.backup.dependencies import Dependencies
 from mesh_storage.backup.manifest import Manifest, SequenceState, ServicePart
+from mesh_storage.backup.table_prerequisites import Dependencies
 from mesh_storage.errors import ConfigurationError, ConflictError, InvalidInputError
 from mesh_storage.models import table_names
 from mesh_storage.schema.sql_helpers import Driver, column, oid_of, quoted, rows, value
@@ -51,7 +51,7 @@ def find(connection: Driver, location: Location, named: Collection[str]) -> Serv
     }
     if odd := catalog.odd_kinds(connection, [*oids.values()]):
         raise _refused(f"only ordinary tables can be backed up, not {odd}")
-    needed = dependencies.find(connection, location.tables.values(), oids.values())
+    needed = table_prerequisites.find(connection, location.tables.values(), oids.values())
     if grants := column(connection, _LACKING, [*oids.values(), *needed.sequences.values()]):
         raise ConfigurationError(
             "this role may not read all of the service's own tables; run as their owner or a superuser: "
@@ -70,7 +70,7 @@ def describe(connection: Driver, service: ServiceTables, script: str) -> Service
             for name in service.needed.sequences
             for last, is_called in rows(connection, f"SELECT last_value, is_called FROM {quoted(*name)}")
         ],
-        needs=[*dependencies.definitions(connection, service.needed, script)],
+        needs=[*table_prerequisites.definitions(connection, service.needed, script)],
     )
 
 

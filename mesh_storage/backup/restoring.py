@@ -15,10 +15,10 @@ from mesh_storage.backup import (
     archive,
     catalog,
     client_tools,
-    dependencies,
+    migrate_for_restore,
     newer_tables,
     overwriting,
-    revision_matching,
+    table_prerequisites,
 )
 from mesh_storage.backup.catalog import Name
 from mesh_storage.backup.manifest import Manifest
@@ -131,7 +131,7 @@ def restore_checked(
             execute(connection, f"DROP TABLE {quoted(manifest.namespace, table_names.VERSION_TABLE)}")
             existing = replace(existing, location=replace(existing.location, tables={}))
         foreign_keys = overwriting.empty(existing)
-        location = revision_matching.bring_to(session, connection, existing.location, manifest.revision)
+        location = migrate_for_restore.bring_to(session, connection, existing.location, manifest.revision)
         existing = replace(existing, location=location)
         selection = _select(existing, manifest)
         rows(connection, _PARALLEL, jobs=jobs)
@@ -177,7 +177,7 @@ def _select(existing: overwriting.Existing, manifest: Manifest) -> archive.Selec
     to_create = [name for name in (*manifest.ours.values(), *manifest.own_tables.values()) if name not in to_refill]
     if to_create or new_sequences:
         with archive.surroundings():
-            dependencies.create(connection, manifest)
+            table_prerequisites.create(connection, manifest)
 
     def as_dumped(name: Name) -> str:
         return str(value(connection, "SELECT format('%%I.%%I', %s::text, %s::text)", *name))
@@ -211,6 +211,6 @@ def _complete(session: sqlalchemy.Connection, existing: overwriting.Existing, ma
         if manifest.revision >= library_triggers.SINCE:
             overwriting.begin_log(connection, created=not manifest.ours.keys() <= location.tables.keys())
         if location.tables:  # whoever waits for the tables finds those that they know
-            revision_matching.bring_to(session, connection, catalog.locate(connection), schema.head())
+            migrate_for_restore.bring_to(session, connection, catalog.locate(connection), schema.head())
     # Before the commit, after which nothing may fail.
     execute(connection, f"ANALYZE {', '.join(quoted(*name) for name in counted.values())}")

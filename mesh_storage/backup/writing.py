@@ -11,7 +11,7 @@ from collections.abc import Callable, Iterable, Sequence
 from pathlib import Path
 
 from mesh_storage import schema
-from mesh_storage.backup import app_tables, catalog, client_tools, dependencies, newer_tables, verifying
+from mesh_storage.backup import app_tables, catalog, client_tools, newer_tables, table_prerequisites, verifying
 from mesh_storage.backup.app_tables import ServiceTables
 from mesh_storage.backup.catalog import Name
 from mesh_storage.backup.client_tools import ClientTools
@@ -154,7 +154,9 @@ def _dump(connection: Driver, directory: Path, named: Sequence[str], jobs: int, 
         tools = _choose(suitable, lambda tools: script(tools, *selecting, "--schema-only"), version)
         manifest = catalog.describe(connection, location, _names(location, service), [*oids.values()], tools.version)
         if named:
-            described = app_tables.describe(connection, service, script(tools, *dependencies.DUMP_OPTIONS).decode())
+            described = app_tables.describe(
+                connection, service, script(tools, *table_prerequisites.DUMP_OPTIONS).decode()
+            )
             manifest = manifest.model_copy(update={"format": FORMAT_WITH_OWN, "own": described})
         app_tables.warn_of_others(connection, location.namespace, oids.values())
         output = ["--format=directory", f"--file={directory / DUMP}", f"--jobs={jobs}"]

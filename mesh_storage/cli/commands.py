@@ -32,7 +32,7 @@ from mesh_storage.errors import (
 )
 from mesh_storage.health import Health, ReplicaHealth
 from mesh_storage.postgres.connect.target import Server
-from mesh_storage.schema import distribution, downgrading, integrity, roles
+from mesh_storage.schema import distribution, downgrading, repairing, roles
 from mesh_storage.settings import Settings
 from mesh_storage.sync.bootstrap import opened
 from mesh_storage.sync.postgres import engine
@@ -163,7 +163,7 @@ def _roles(options: argparse.Namespace, server: Server) -> Answer:
 
 
 def _repair(_options: argparse.Namespace, server: Server) -> Answer:
-    broken = integrity.repair_server(server)
+    broken = repairing.repair_server(server)
     mended = f"put right: {', '.join(broken)}" if broken else "nothing was missing or disabled"
     text = f"{mended}; numbers go on above all others, and who watches or caches begins anew"
     return Exit.OK, {"broken": list(broken)}, text

@@ -3,11 +3,11 @@
 from mesh_storage.models import alembic_hooks
 from mesh_storage.models.base import JSON, Base
 from mesh_storage.models.constructor import quick_constructor
-from mesh_storage.models.deferred_columns import hide_deferred
+from mesh_storage.models.delivery_tables import DELIVERIES, LANES
+from mesh_storage.models.hidden_attributes import hide_deferred
 from mesh_storage.models.infrastructure import Mesh, Node, Route
 from mesh_storage.models.inspection import LIBRARY_OBJECTS, table_of
-from mesh_storage.models.messaging import DELIVERIES, LANES
-from mesh_storage.models.raft import ENTRIES, GROUPS, HARD_STATE
+from mesh_storage.models.raft_tables import ENTRIES, GROUPS, HARD_STATE
 from mesh_storage.models.runtime import ConfigEntry, LogEntry, Message, NodeState, RoutingEntry, StateEntry
 
 # Entities bypass the ORM's constructor and loading, so the mappers must be configured up front.

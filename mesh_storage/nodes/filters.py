@@ -14,10 +14,10 @@ from mesh_storage.errors import InvalidInputError
 from mesh_storage.models import Node, NodeState
 from mesh_storage.models.column_types import in_python
 from mesh_storage.models.inspection import table_of
-from mesh_storage.orm.criteria import Rows
-from mesh_storage.orm.internal_names import internal
+from mesh_storage.orm.criteria_cache import Rows
 from mesh_storage.orm.keyset import LIMIT, KeysetPosition, Listing
 from mesh_storage.orm.model_info import M, Model, model_of
+from mesh_storage.orm.sql_aliases import internal
 from mesh_storage.postgres.types.timestamps import MAX_TIME, MIN_TIME
 from mesh_storage.tables import pagination, validation
 

@@ -24,7 +24,7 @@ from sqlalchemy.dialects import postgresql as pg
 from sqlalchemy.types import TypeEngine
 
 from mesh_storage.errors import InvalidInputError
-from mesh_storage.orm.internal_names import internal
+from mesh_storage.orm.sql_aliases import internal
 from mesh_storage.postgres.types import jsonb
 from mesh_storage.postgres.types.value_size import check_nested_size
 from mesh_storage.tables import validation

@@ -14,9 +14,9 @@ from sqlalchemy.sql.base import ExecutableOption
 
 from mesh_storage.errors import InvalidInputError
 from mesh_storage.orm.column_codecs import NUMBER, numbered_rows
-from mesh_storage.orm.criteria import Bound, Query, cached
-from mesh_storage.orm.internal_names import internal
+from mesh_storage.orm.criteria_cache import Bound, Query, cached
 from mesh_storage.orm.model_info import Model, model_of
+from mesh_storage.orm.sql_aliases import internal
 from mesh_storage.postgres.statement import Row
 from mesh_storage.tables import validation
 

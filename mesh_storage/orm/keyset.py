@@ -17,9 +17,9 @@ from sqlalchemy.sql.expression import Grouping
 
 from mesh_storage.errors import InvalidInputError
 from mesh_storage.orm.column_codecs import stored_type
-from mesh_storage.orm.criteria import Bound, Expressions, Query, Rows, cache_key, with_arrays
-from mesh_storage.orm.internal_names import internal
+from mesh_storage.orm.criteria_cache import Bound, Expressions, Query, Rows, cache_key, with_arrays
 from mesh_storage.orm.model_info import ForUpdate, M, Model
+from mesh_storage.orm.sql_aliases import internal
 from mesh_storage.postgres.statement import IDENTITIES, Row
 from mesh_storage.tables import pagination
 

@@ -19,8 +19,8 @@ from mesh_storage.models.undo_log import UndoLog
 from mesh_storage.orm import mutation_tracking
 from mesh_storage.orm.allowlist_types import has_fast_type
 from mesh_storage.orm.column_codecs import Values, reader, stored_type
-from mesh_storage.orm.criteria import Bound, Expressions, Query, Rows, cached
-from mesh_storage.orm.internal_names import internal
+from mesh_storage.orm.criteria_cache import Bound, Expressions, Query, Rows, cached
+from mesh_storage.orm.sql_aliases import internal
 from mesh_storage.postgres.statement import IDENTITIES, IdentitiesOf, Identity, Row, Statement
 from mesh_storage.tables import validation
 from mesh_storage.tables.row_loader import Loader

@@ -13,9 +13,9 @@ from sqlalchemy.dialects.postgresql import insert
 from mesh_storage.models.inspection import LIBRARY_OBJECTS
 from mesh_storage.orm.column_codecs import NUMBER, dialect, numbered_rows
 from mesh_storage.orm.column_defaults import Columns, Names
-from mesh_storage.orm.criteria import Bound, Expressions, Query, cached, with_arrays
-from mesh_storage.orm.internal_names import internal
+from mesh_storage.orm.criteria_cache import Bound, Expressions, Query, cached, with_arrays
 from mesh_storage.orm.model_info import Model
+from mesh_storage.orm.sql_aliases import internal
 from mesh_storage.postgres.statement import IDENTITIES, Row, Statement
 
 Sent: TypeAlias = dict[str, Any]

@@ -15,8 +15,8 @@ from mesh_storage.schema.deploy import (
 )
 from mesh_storage.schema.distribution import Distribution, distribute
 from mesh_storage.schema.downgrading import downgrade
-from mesh_storage.schema.integrity import repair
 from mesh_storage.schema.migrations.app_env import run_migrations
+from mesh_storage.schema.repairing import repair
 from mesh_storage.schema.roles import grants
 from mesh_storage.schema.table_lookup import include_object
 from mesh_storage.schema.triggers.app_tables import unwatch_table, watch_table

@@ -10,7 +10,7 @@ from contextlib import closing
 from functools import partial, update_wrapper
 from typing import Any
 
-from mesh_storage.postgres.pool_observer import OperationObserver, UnitOfWorkObserver
+from mesh_storage.postgres.observer_protocols import OperationObserver, UnitOfWorkObserver
 
 STREAMS = frozenset({"stream", "with_state"})
 """The methods that yield."""

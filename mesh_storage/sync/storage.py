@@ -19,14 +19,14 @@ from mesh_storage.health import Health
 from mesh_storage.messaging.consumer_options import ConsumeOptions, Stop
 from mesh_storage.messaging.types import LEASE, Delivery
 from mesh_storage.orm.session_class import SessionClass, SessionFactory
+from mesh_storage.postgres.connect.client_timeouts import check_open
 from mesh_storage.postgres.connect.conninfo import login
 from mesh_storage.postgres.connect.target import Server
-from mesh_storage.postgres.connect.timeouts import check_open
 from mesh_storage.postgres.connect.url import as_url
 from mesh_storage.postgres.replication.routing import ReplicaRequirements
 from mesh_storage.postgres.transaction.options import USUAL, Durability, Isolation, TransactionOptions
 from mesh_storage.postgres.transaction.retry import Retry
-from mesh_storage.retention import CHANGES_KEPT, Maintained
+from mesh_storage.retention_sql import CHANGES_KEPT, Maintained
 from mesh_storage.settings import Settings, settings_of
 from mesh_storage.sync.callbacks import call_work, check_handler, check_work
 from mesh_storage.sync.concurrency import call_blocking, run_to_end

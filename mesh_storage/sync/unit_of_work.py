@@ -14,7 +14,7 @@ from mesh_storage.errors import InvalidInputError, MeshStorageError
 from mesh_storage.models import Mesh, Node, Route
 from mesh_storage.models.type_variables import MeshT, NodeT, RouteT
 from mesh_storage.orm.model_info import M, model_of
-from mesh_storage.postgres.pool_observer import UnitOfWorkObserver
+from mesh_storage.postgres.observer_protocols import UnitOfWorkObserver
 from mesh_storage.sync.concurrency import for_caller, uninterrupted
 from mesh_storage.sync.instrumented_repository import InstrumentedRepository
 from mesh_storage.sync.postgres.savepoint import savepoint

@@ -14,7 +14,7 @@ from typing import Any, TypeVar
 from sqlalchemy import BigInteger, Boolean, Column, DateTime, Integer, LargeBinary, Numeric, String
 
 from mesh_storage.errors import InvalidInputError
-from mesh_storage.models.deferred_columns import StandIn
+from mesh_storage.models.hidden_attributes import StandIn
 from mesh_storage.postgres.types.jsonb import check_text
 from mesh_storage.postgres.types.value_size import MAX_STATEMENT_BYTES, check_statement_size
 

@@ -16,7 +16,7 @@ from opentelemetry.context import Context
 from opentelemetry.metrics import CallbackOptions, Histogram, MeterProvider, Observation, get_meter, get_meter_provider
 from opentelemetry.util.types import AttributeValue
 
-from mesh_storage.postgres.pool_observer import PoolStatus
+from mesh_storage.postgres.observer_protocols import PoolStatus
 from mesh_storage.telemetry.attributes import Attributes
 from mesh_storage.telemetry.server_gauges import GAUGES, Gauge
 from mesh_storage.version import __version__

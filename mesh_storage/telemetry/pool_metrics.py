@@ -8,7 +8,7 @@ from weakref import WeakKeyDictionary
 from opentelemetry.trace import get_tracer
 
 from mesh_storage.postgres.connect.target import Server
-from mesh_storage.postgres.pool_observer import LeaseStatus, PoolStatus, WatchStatus
+from mesh_storage.postgres.observer_protocols import LeaseStatus, PoolStatus, WatchStatus
 from mesh_storage.postgres.replication.routing import Reason
 from mesh_storage.postgres.transaction.retry import Retry
 from mesh_storage.telemetry import Telemetry

@@ -9,7 +9,7 @@ import psycopg
 import pytest
 from sqlalchemy import text
 
-from mesh_storage import MeshStorage, MeshStorageError, Message, retention
+from mesh_storage import MeshStorage, MeshStorageError, Message, retention_sql
 from mesh_storage.messaging import scan_hints
 from mesh_storage.testing import Databases
 from tests.support import sync_api
@@ -105,7 +105,7 @@ def test_after_a_while_it_begins_with_the_oldest_again(storage: MeshStorage, mon
 
 
 def test_maintain_removes_all_steps(storage: MeshStorage, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(retention, "STEP", 7)
+    monkeypatch.setattr(retention_sql, "STEP", 7)
     store(storage, *[5] * 50, *range(10, 40))
     storage.run(lambda uow: uow.messages.send(message(5000, 3)))
     assert storage.maintain(messages_older_than=timedelta(0)).messages == 80

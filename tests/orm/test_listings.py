@@ -13,7 +13,6 @@ from hypothesis import strategies as st
 from sqlalchemy import desc, func, insert, or_, select, text, tuple_
 
 from mesh_storage import InvalidInputError, MeshStorage, Message, Node, Route, UnitOfWork
-from mesh_storage.orm import criteria as queries
 from mesh_storage.postgres.prepared import MOST_PREPARED
 from mesh_storage.testing import NodeFactory, RouteFactory
 from tests.orm.models import GUESTS, Person, Team
@@ -249,7 +248,7 @@ def test_values_make_no_new_statement_and_statements_are_kept_in_bounds(url: str
         for number in range(1200):
             assert people.count(text(f"id = -{number}")) == 0
         assert uow.session.scalar(prepared) <= MOST_PREPARED
-    assert len(queries._KEPT) <= 1000
+    assert len(criteria_cache._KEPT) <= 1000
 
 
 @pytest.mark.one_server

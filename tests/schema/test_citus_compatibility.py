@@ -19,7 +19,7 @@ import psycopg
 import pytest
 from sqlalchemy import text
 
-from mesh_storage import Delivery, MeshStorage, MeshStorageError, Message, UnitOfWork, retention, schema
+from mesh_storage import Delivery, MeshStorage, MeshStorageError, Message, UnitOfWork, retention_sql, schema
 from mesh_storage.errors import InvalidInputError
 from mesh_storage.messaging.sql import claim as claim_sql
 from mesh_storage.messaging.sql import delete as delete_sql
@@ -52,7 +52,12 @@ ORDER = ("none", "one", "those of its rows", "all", "refused")
 REFUSED = ("messages.send to others", "messages.delete of a key of many receivers")
 """The second sends what it deletes."""
 ONE_SERVER = (
-    *(enqueue_sql.ENQUEUE[False], delete_sql.PURGE[False], retention.MESSAGES[False], heartbeat_sql.MARK_LOST[False]),
+    *(
+        enqueue_sql.ENQUEUE[False],
+        delete_sql.PURGE[False],
+        retention_sql.MESSAGES[False],
+        heartbeat_sql.MARK_LOST[False],
+    ),
     *(claim_sql.CLAIM_OF_SEVERAL, settle_sql.ACK_ANY[True], settle_sql.EXTEND_UNLOCKED[True]),
     *(claim_sql.CLAIM_DELIVERABLE[True], claim_sql.BURY_EXHAUSTED[True], discard_sql.RELEASE[True]),
     *(discard_sql.DISCARD_EXPIRED[True], discard_sql.DISCARD_ORPHANED[True]),

@@ -12,7 +12,7 @@ from pydantic import TypeAdapter
 
 import mesh_storage
 from mesh_storage.changefeed.mirror_view import Snapshot
-from mesh_storage.retention import Maintained
+from mesh_storage.retention_sql import Maintained
 
 FORMER_MODULES = {
     "Backlog": "deliveries",

@@ -25,7 +25,7 @@ from psycopg.pq.abc import PGresult
 
 from mesh_storage.aio.concurrency import call_sqlalchemy
 from mesh_storage.aio.postgres.deadline_connection import ACTIVE, AsyncDeadlineConnection
-from mesh_storage.postgres import engine_events
+from mesh_storage.postgres import engine_event_dispatch
 from mesh_storage.postgres.prepared import CAN_CLOSE, MOST_PREPARED, Prepared, pipeline_result
 from mesh_storage.postgres.replication.wal import ServerState
 from mesh_storage.postgres.statement import Parameters, Row, Statement
@@ -115,7 +115,7 @@ class AsyncServerConnection(AsyncDeadlineConnection):
         """
         engine = self._engine
         # The first two are SQLAlchemy's own marks that there ever was a listener; to look at them costs no call.
-        if (engine._has_events or engine.dialect._has_events) and engine_events.has_listeners(engine):  # noqa: SLF001
+        if (engine._has_events or engine.dialect._has_events) and engine_event_dispatch.has_listeners(engine):  # noqa: SLF001
             if before:
                 await self.command(b"; ".join(before))
             return await self._run_with_events(statement, parameters)
@@ -168,7 +168,10 @@ class AsyncServerConnection(AsyncDeadlineConnection):
     ) -> list[Row]:
         """Do as `run` does by a cursor, which is what listeners to engine events are told of."""
         cursor = self._cursor
-        with engine_events.dispatch_execute_events(self.sqlalchemy, cursor, sql, parameters) as (statement, values):
+        with engine_event_dispatch.dispatch_execute_events(self.sqlalchemy, cursor, sql, parameters) as (
+            statement,
+            values,
+        ):
             await cursor.execute(statement, values, binary=binary)
         self.affected = cursor.rowcount
         if cursor.pgresult is None or cursor.pgresult.status != _ROWS:
@@ -184,7 +187,7 @@ class AsyncServerConnection(AsyncDeadlineConnection):
         """Execute a query; its rows are taken in parts of a size while the server goes on with the next ones."""
         at_once = size if capabilities.has_stream_chunked() else 1  # before libpq 17
         part: list[Row] = []
-        with engine_events.dispatch_execute_events(self.sqlalchemy, self._cursor, query.sql, parameters) as (
+        with engine_event_dispatch.dispatch_execute_events(self.sqlalchemy, self._cursor, query.sql, parameters) as (
             statement,
             values,
         ):

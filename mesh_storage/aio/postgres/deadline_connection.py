@@ -26,8 +26,8 @@ from mesh_storage.aio.concurrency import result_within
 from mesh_storage.aio.postgres.socket_wait import MAY_BLOCK_MS, AsyncSocketWaiter
 from mesh_storage.errors import IN_FAILED_TRANSACTION, MeshStorageError, translate
 from mesh_storage.postgres.connect import multihost
+from mesh_storage.postgres.connect.client_timeouts import GRACE_S, POLL_S
 from mesh_storage.postgres.connect.engine_options import time_to_connect
-from mesh_storage.postgres.connect.timeouts import GRACE_S, POLL_S
 from mesh_storage.postgres.large_sends import Send, sending_in_thread, until_large_send
 from mesh_storage.postgres.statement import Row, check_parameter_count
 from mesh_storage.postgres.tls_buffer import reading_buffered_data

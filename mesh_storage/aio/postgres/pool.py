@@ -28,10 +28,10 @@ from mesh_storage.aio.postgres.transaction_setup import Pooler
 from mesh_storage.errors import MeshStorageError
 from mesh_storage.orm.session_class import SessionFactory
 from mesh_storage.postgres.connect import session_settings
+from mesh_storage.postgres.connect.client_timeouts import check_open, exhausted, response_timeout, unreachable
 from mesh_storage.postgres.connect.engine_options import connect_before
 from mesh_storage.postgres.connect.target import Server
-from mesh_storage.postgres.connect.timeouts import check_open, exhausted, response_timeout, unreachable
-from mesh_storage.postgres.pool_observer import PoolObserver
+from mesh_storage.postgres.observer_protocols import PoolObserver
 from mesh_storage.postgres.transaction.options import TransactionOptions
 from mesh_storage.settings import Settings
 from mesh_storage.util.clock import now

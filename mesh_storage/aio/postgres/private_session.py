@@ -20,11 +20,11 @@ from mesh_storage.aio.concurrency import call_back, call_sqlalchemy
 from mesh_storage.aio.postgres.session import flush_until_clean, session_of
 from mesh_storage.aio.postgres.transaction import AsyncTransaction
 from mesh_storage.errors import InvalidInputError, MeshStorageError
+from mesh_storage.orm.error_field_lookup import with_field
 from mesh_storage.orm.fallback.caller_objects import LentObjects
 from mesh_storage.orm.fallback.writing import Writer
 from mesh_storage.orm.listeners import WRITES
 from mesh_storage.orm.model_info import Model
-from mesh_storage.orm.rejected_values import with_field
 from mesh_storage.orm.session_class import SESSION_EVENTS
 from mesh_storage.orm.write_sql import Sent
 from mesh_storage.postgres.statement import IDENTITIES, Parameters, Statement

@@ -15,7 +15,7 @@ from psycopg import waiting
 from psycopg.abc import PQGen
 from psycopg.waiting import READY_R, READY_W, WAIT_R, WAIT_W, Ready, Wait
 
-from mesh_storage.postgres.connect.timeouts import POLL_S
+from mesh_storage.postgres.connect.client_timeouts import POLL_S
 from mesh_storage.util import clock
 
 T = TypeVar("T")

@@ -14,7 +14,7 @@ from mesh_storage.errors import InvalidInputError
 from mesh_storage.models import Node, NodeState
 from mesh_storage.models.type_variables import NodeT
 from mesh_storage.nodes.filters import NODES, NodeListing, NodeOrder, with_states
-from mesh_storage.orm.criteria import Criterion
+from mesh_storage.orm.criteria_cache import Criterion
 from mesh_storage.orm.keyset import Listing, OrderBy
 from mesh_storage.orm.model_info import ForUpdate, Model, model_of
 from mesh_storage.postgres.statement import Row

@@ -10,7 +10,7 @@ import sqlalchemy as sa
 from mesh_storage.aio.repositories.model import AsyncModelRepository
 from mesh_storage.models import Route
 from mesh_storage.models.type_variables import RouteT
-from mesh_storage.orm.criteria import Query
+from mesh_storage.orm.criteria_cache import Query
 from mesh_storage.orm.listeners import READS
 from mesh_storage.orm.model_info import Model, model_of
 from mesh_storage.tables import validation

@@ -16,7 +16,7 @@ from mesh_storage.messaging.sql.claim import (
 )
 from mesh_storage.messaging.sql.common import GIVEN_IDS, LOCK_IN_ORDER, not_by_index, statement, unindexed
 from mesh_storage.messaging.types import Backlog, Delivery, State
-from mesh_storage.models.messaging import STATE_OF_LISTS
+from mesh_storage.models.delivery_tables import STATE_OF_LISTS
 from mesh_storage.postgres.statement import Row, Statement
 from mesh_storage.tables import validation
 from mesh_storage.tables.sql import CLOCK_TIMESTAMP

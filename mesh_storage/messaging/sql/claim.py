@@ -9,8 +9,8 @@ from typing import NamedTuple
 from mesh_storage.messaging.sql.common import expecting_one, not_by_index, statement, unindexed
 from mesh_storage.messaging.types import Delivery, State
 from mesh_storage.models import Message
+from mesh_storage.models.delivery_tables import STATE_OF_LISTS
 from mesh_storage.models.inspection import columns_of
-from mesh_storage.models.messaging import STATE_OF_LISTS
 from mesh_storage.postgres.statement import Row, Statement
 from mesh_storage.tables.pagination import MAX_ROWS
 from mesh_storage.tables.sql import CLOCK_TIMESTAMP, TableStatements

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from mesh_storage.messaging.sql.claim import HAS_EXPIRED
 from mesh_storage.messaging.sql.common import GIVEN_IDS, LANES_ARE_LOCKED, LOCK_IN_ORDER, not_by_index, statement
-from mesh_storage.models.messaging import STATE_OF_LISTS
+from mesh_storage.models.delivery_tables import STATE_OF_LISTS
 from mesh_storage.postgres.statement import Statement
 from mesh_storage.tables.sql import CLOCK_TIMESTAMP
 

@@ -17,7 +17,7 @@ from collections.abc import Callable
 from mesh_storage.messaging.sql.claim import HAS_EXPIRED, first_of_each, message_exists
 from mesh_storage.messaging.sql.common import not_by_index, statement
 from mesh_storage.messaging.sql.settle import REMOVED, is_of_lease, lease_rows
-from mesh_storage.models.messaging import STATE_OF_LISTS
+from mesh_storage.models.delivery_tables import STATE_OF_LISTS
 from mesh_storage.postgres.statement import Statement
 
 

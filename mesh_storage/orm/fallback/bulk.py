@@ -10,7 +10,7 @@ from sqlalchemy.orm import MANYTOONE, Session
 from sqlalchemy.orm.attributes import set_committed_value
 
 from mesh_storage.orm.column_codecs import is_sql
-from mesh_storage.orm.criteria import Expressions
+from mesh_storage.orm.criteria_cache import Expressions
 from mesh_storage.orm.fallback import reading
 from mesh_storage.orm.model_info import Model
 from mesh_storage.orm.write_values import objects_of

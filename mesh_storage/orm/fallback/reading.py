@@ -10,7 +10,7 @@ from typing import Any
 import sqlalchemy as sa
 from sqlalchemy import orm
 
-from mesh_storage.orm.criteria import Expressions
+from mesh_storage.orm.criteria_cache import Expressions
 from mesh_storage.orm.keyset import KeysetPosition, Listing
 from mesh_storage.orm.model_info import ForUpdate, M, Model, model_of
 

@@ -16,7 +16,7 @@ from sqlalchemy.orm.attributes import flag_modified, instance_dict, set_committe
 from sqlalchemy.orm.exc import StaleDataError
 
 from mesh_storage.errors import AlreadyExistsError, InvalidInputError
-from mesh_storage.models.deferred_columns import StandIn
+from mesh_storage.models.hidden_attributes import StandIn
 from mesh_storage.orm.bulk_refresh import reload_columns
 from mesh_storage.orm.column_codecs import is_sql, stored_type
 from mesh_storage.orm.column_defaults import Names

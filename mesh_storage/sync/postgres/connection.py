@@ -25,7 +25,7 @@ from psycopg.abc import Buffer
 from psycopg.pq import ConnStatus, ExecStatus
 from psycopg.pq.abc import PGresult
 
-from mesh_storage.postgres import engine_events
+from mesh_storage.postgres import engine_event_dispatch
 from mesh_storage.postgres.prepared import CAN_CLOSE, MOST_PREPARED, Prepared, pipeline_result
 from mesh_storage.postgres.replication.wal import ServerState
 from mesh_storage.postgres.statement import Parameters, Row, Statement
@@ -117,7 +117,7 @@ class ServerConnection(DeadlineConnection):
         """
         engine = self._engine
         # The first two are SQLAlchemy's own marks that there ever was a listener; to look at them costs no call.
-        if (engine._has_events or engine.dialect._has_events) and engine_events.has_listeners(engine):  # noqa: SLF001
+        if (engine._has_events or engine.dialect._has_events) and engine_event_dispatch.has_listeners(engine):  # noqa: SLF001
             if before:
                 self.command(b"; ".join(before))
             return self._run_with_events(statement, parameters)
@@ -168,7 +168,10 @@ class ServerConnection(DeadlineConnection):
     def run_by_cursor(self, sql: bytes, parameters: Parameters | None = None, *, binary: bool = True) -> list[Row]:
         """Do as `run` does by a cursor, which is what listeners to engine events are told of."""
         cursor = self._cursor
-        with engine_events.dispatch_execute_events(self.sqlalchemy, cursor, sql, parameters) as (statement, values):
+        with engine_event_dispatch.dispatch_execute_events(self.sqlalchemy, cursor, sql, parameters) as (
+            statement,
+            values,
+        ):
             cursor.execute(statement, values, binary=binary)
         self.affected = cursor.rowcount
         if cursor.pgresult is None or cursor.pgresult.status != _ROWS:
@@ -182,7 +185,7 @@ class ServerConnection(DeadlineConnection):
         """Execute a query; its rows are taken in parts of a size while the server goes on with the next ones."""
         at_once = size if capabilities.has_stream_chunked() else 1  # before libpq 17
         part: list[Row] = []
-        with engine_events.dispatch_execute_events(self.sqlalchemy, self._cursor, query.sql, parameters) as (
+        with engine_event_dispatch.dispatch_execute_events(self.sqlalchemy, self._cursor, query.sql, parameters) as (
             statement,
             values,
         ):

@@ -23,10 +23,10 @@ import sqlalchemy.exc
 from mesh_storage.errors import MeshStorageError
 from mesh_storage.orm.session_class import SessionFactory
 from mesh_storage.postgres.connect import session_settings
+from mesh_storage.postgres.connect.client_timeouts import check_open, exhausted, response_timeout, unreachable
 from mesh_storage.postgres.connect.engine_options import connect_before
 from mesh_storage.postgres.connect.target import Server
-from mesh_storage.postgres.connect.timeouts import check_open, exhausted, response_timeout, unreachable
-from mesh_storage.postgres.pool_observer import PoolObserver
+from mesh_storage.postgres.observer_protocols import PoolObserver
 from mesh_storage.postgres.transaction.options import TransactionOptions
 from mesh_storage.settings import Settings
 from mesh_storage.sync.concurrency import call_sqlalchemy, join_owned, run_to_end, running_loop, shielded_result, start

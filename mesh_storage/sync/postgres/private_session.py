@@ -19,11 +19,11 @@ from sqlalchemy.orm import Session
 from sqlalchemy.orm.exc import ObjectDeletedError, StaleDataError
 
 from mesh_storage.errors import InvalidInputError, MeshStorageError
+from mesh_storage.orm.error_field_lookup import with_field
 from mesh_storage.orm.fallback.caller_objects import LentObjects
 from mesh_storage.orm.fallback.writing import Writer
 from mesh_storage.orm.listeners import WRITES
 from mesh_storage.orm.model_info import Model
-from mesh_storage.orm.rejected_values import with_field
 from mesh_storage.orm.session_class import SESSION_EVENTS
 from mesh_storage.orm.write_sql import Sent
 from mesh_storage.postgres.statement import IDENTITIES, Parameters, Statement

@@ -6,13 +6,13 @@ from __future__ import annotations
 
 from datetime import timedelta
 
-from mesh_storage import retention
+from mesh_storage import retention_sql
 from mesh_storage.messaging.scan_hints import FIRST, MessagePosition, purge_progress
 from mesh_storage.messaging.sql import discard as discard_sql
 from mesh_storage.messaging.sql import outcomes
 from mesh_storage.postgres.statement import Statement
 from mesh_storage.raft import sql as raft_sql
-from mesh_storage.retention import Maintained
+from mesh_storage.retention_sql import Maintained
 from mesh_storage.sync.repositories.delivery_queue import DeliveryQueue
 
 
@@ -24,17 +24,17 @@ class Maintenance(DeliveryQueue):
         for log in (raft_sql.SEED, raft_sql.GROUPS):  # first, while each statement is still a transaction of its own
             while self._transaction.execute(log.clean, {"limit": raft_sql.STEP}):
                 pass
-        parameters = {"limit": retention.STEP, "older_than": changes_older_than}
-        ((expired, changes, distributed),) = self._transaction.fetch_all(retention.OUTDATED, parameters)
+        parameters = {"limit": retention_sql.STEP, "older_than": changes_older_than}
+        ((expired, changes, distributed),) = self._transaction.fetch_all(retention_sql.OUTDATED, parameters)
         self._transaction.connection.is_distributed = distributed  # so that the next statement need not ask
-        step = {"limit": retention.STEP}
+        step = {"limit": retention_sql.STEP}
         abandoned = self._transaction.fetch_all(discard_sql.FIND_ABANDONED[not distributed], step)
         self._discard(discard_sql.DISCARD_ORPHANED, abandoned)
         expired += self._discard_expired(self._transaction.fetch_all(outcomes.EXPIRED, step))
         self._forget_outcomes()
         messages = 0
         if messages_older_than is not None:
-            messages = self.remove_messages(retention.MESSAGES, retention.STEP, older_than=messages_older_than)
+            messages = self.remove_messages(retention_sql.MESSAGES, retention_sql.STEP, older_than=messages_older_than)
         return Maintained(expired, changes, messages)
 
     def remove_messages(self, statements: dict[bool, Statement], limit: int, **parameters: object) -> int:

@@ -23,7 +23,7 @@ from mesh_storage.messaging.sql.claim import MESSAGES
 from mesh_storage.messaging.types import check_receiver, check_times
 from mesh_storage.models import Message
 from mesh_storage.models.undo_log import mark_written
-from mesh_storage.orm.criteria import Criterion
+from mesh_storage.orm.criteria_cache import Criterion
 from mesh_storage.orm.keyset import KeysetPosition, Listing, OrderBy
 from mesh_storage.postgres.statement import Row, Statement
 from mesh_storage.sync.repositories.base import Paginator

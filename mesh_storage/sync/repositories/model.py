@@ -17,20 +17,20 @@ from sqlalchemy.sql.base import ExecutableOption
 
 from mesh_storage.errors import ConflictError, InvalidInputError, MeshStorageError, NotFoundError
 from mesh_storage.models.base import UNDONE, Base
-from mesh_storage.models.deferred_columns import differ_unlisted
+from mesh_storage.models.hidden_attributes import differ_unlisted
 from mesh_storage.orm.allowlist import allowlist_of, allows_load
 from mesh_storage.orm.bulk_add import SMALLEST, UniformBatch
 from mesh_storage.orm.column_codecs import is_sql
 from mesh_storage.orm.column_defaults import Names
-from mesh_storage.orm.criteria import Bound, Criterion
+from mesh_storage.orm.criteria_cache import Bound, Criterion
 from mesh_storage.orm.eager_loading import Related, checked_load
+from mesh_storage.orm.error_field_lookup import with_field
 from mesh_storage.orm.fallback import bulk
 from mesh_storage.orm.fallback import reading as fallback
 from mesh_storage.orm.fallback.writing import Writer
 from mesh_storage.orm.keyset import KeysetPosition, Listing, OrderBy
 from mesh_storage.orm.listeners import ALL_CALLS, DELETES, READS, WRITES
 from mesh_storage.orm.model_info import ForUpdate, M, Model, model_of
-from mesh_storage.orm.rejected_values import with_field
 from mesh_storage.orm.write_sql import Deferrable, Sent
 from mesh_storage.orm.write_values import DefaultNeedsSessionError, Originals, objects_of
 from mesh_storage.postgres.statement import Parameters, Row
