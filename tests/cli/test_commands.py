@@ -21,6 +21,7 @@ from alembic import command as alembic
 import mesh_storage
 from mesh_storage import MeshStorage, Message, schema
 from mesh_storage.cli import Exit, main
+from mesh_storage.pickle_compat import FORMER_PACKAGE
 from mesh_storage.settings import Settings
 from mesh_storage.sync.bootstrap import open_server
 from mesh_storage.testing import Databases
@@ -238,7 +239,9 @@ def test_help_imports_nothing_but_the_command_line(arguments: list[str]) -> None
     )
     done = subprocess.run([sys.executable, "-c", program, *arguments], capture_output=True, text=True, check=True)
     modules = set(done.stderr.split())
-    assert {name for name in modules if name.startswith("mesh_storage")} == {"mesh_storage", "mesh_storage.cli"}
+    own = {name for name in modules if name.startswith("mesh_storage.") and not name.startswith(FORMER_PACKAGE)}
+    light = ("cli", "cli.arguments", "cli.output", "pickle_compat", "version")
+    assert own == {f"mesh_storage.{name}" for name in light}
     assert not modules & {"alembic", "asyncio", "psycopg", "pydantic", "shtab", "sqlalchemy"}
 
 
