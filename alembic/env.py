@@ -1,4 +1,4 @@
-"""Alembic's environment: connects by the settings of mesh_storage, with one migrator at a time."""
+"""The library's Alembic environment. It connects using the mesh_storage settings and runs one migration at a time."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ from mesh_storage.schema.sql_helpers import is_permission_denied
 from mesh_storage.sync.bootstrap import opened, require_session
 
 config = context.config
-# A service's own alembic.ini may leave the logging configuration to the service.
+# An application's alembic.ini may have no logging section, if the application configures logging itself.
 if config.config_file_name is not None and config.file_config.has_section("loggers"):
     fileConfig(config.config_file_name, disable_existing_loggers=False)
 
@@ -34,36 +34,38 @@ NOT_REFLECTED = {
     index.name for table in Base.metadata.tables.values() for index in table.indexes if index.info.get("not_reflected")
 }
 MODELLED = table_names.SINCE.keys() & Base.metadata.tables.keys()
-"""Our tables that have a model; a service's own models may use our `Base` too."""
+"""The library tables that have a model. `Base.metadata` may also contain application models."""
 TIMES, CHECKS, VALIDATED, STALE, INDEXES = "0003", "0004", "0005", "0006", "0007"
-"""The revisions that change the type of times, add the checks, validate them, add the stale log, and add indexes."""
+"""The revisions that change the timestamp types, add the checks, validate them, add the stale log table, and add
+indexes."""
 
 
 def include_object(item: Any, name: str | None, kind: str, reflected: bool, compare_to: Any) -> bool:  # noqa: FBT001 - Alembic's signature
-    """Exclude other tables, whichever metadata they are in, and the objects that others have added to ours."""
+    """Limit autogenerate to the library tables, and exclude user-defined objects on those tables."""
     if kind == "table":
         return name in MODELLED and item.schema is None
     if kind == "index" and name in NOT_REFLECTED:
         return False
-    if kind == "column" and item.identity is not None:  # Alembic fails to compare it beside `compare_server_default`
+    # Alembic fails to compare identity columns when `compare_server_default` is set.
+    if kind == "column" and item.identity is not None:
         return False
     return not reflected or compare_to is not None
 
 
 def compare_type(_context: Any, _column: Any, _metadata_column: Any, inspected: Any, _metadata: Any) -> bool | None:
-    """Treat the earlier Go service's domain for ids as equal to text."""
+    """Treat the legacy Go service's `ulid` domain as equal to text."""
     return False if isinstance(inspected, DOMAIN) and inspected.name == "ulid" else None
 
 
 def compare_server_default(
     _context: Any, _column: Any, _metadata_column: Any, inspected: str | None, *_: Any
 ) -> bool | None:
-    """Ignore the earlier Go service's default for ids."""
+    """Ignore the legacy Go service's `generate_ulid()` default on ID columns."""
     return False if inspected is not None and "generate_ulid(" in inspected else None
 
 
 def keep_releases(*, ctx: MigrationContext, heads: set[str], **_: Any) -> None:
-    """Say in the database which releases can work on it from now on, in the transaction of the revision."""
+    """Record the oldest compatible release in the database, in the same transaction as the revision."""
     for statement in compatibility.write_oldest_release(max(heads, default=None)):
         ctx.execute(statement)
 
@@ -91,9 +93,10 @@ def upgrades() -> bool:
 
 
 def is_of_newer_release(location: table_lookup.Location) -> bool:
-    """Return whether the schema has all that this release could upgrade it to, and more.
+    """Return whether the schema is at a revision newer than this release's head, so there is nothing to upgrade.
 
-    Raises `SchemaMismatchError` if this release cannot work on it, or is to revert what it does not know.
+    Raises `SchemaMismatchError` if that schema is not compatible with this release, or if the command is not an
+    upgrade.
     """
     if location.revision in (None, *schema.revisions()):
         return False
@@ -102,7 +105,7 @@ def is_of_newer_release(location: table_lookup.Location) -> bool:
 
 
 def begin(revision: str | None) -> None:
-    """Let Alembic begin at the revision that the database is at, whichever release migrated it."""
+    """Write the database's revision to Alembic's version table, which an older release may not have updated."""
     for statement in compatibility.write_revision(revision):
         context.execute(statement)
 
@@ -114,7 +117,7 @@ def commit(connection: sqlalchemy.Connection) -> None:
 
 
 def check_before_upgrade(connection: sqlalchemy.Connection) -> None:
-    """Find everything that would make an upgrade fail halfway, before it changes anything."""
+    """Check for problems that would make an upgrade fail partway, before anything is changed."""
     if not upgrades():
         return
     current = schema.current(connection) or ""
@@ -134,7 +137,10 @@ def check_before_upgrade(connection: sqlalchemy.Connection) -> None:
 
 
 def begin_online(connection: sqlalchemy.Connection, location: table_lookup.Location) -> None:
-    """Let Alembic begin where the database is: before the revision in which a downgrade was interrupted."""
+    """Set Alembic's starting revision.
+
+    After an interrupted downgrade, an upgrade reapplies the partly reverted revision.
+    """
     revision = location.revision
     if revision and upgrades() and connection.exec_driver_sql(compatibility.HALF_REVERTED).scalar():
         revision = compatibility.module(revision).down_revision
@@ -152,7 +158,8 @@ def begin_online(connection: sqlalchemy.Connection, location: table_lookup.Locat
 
 def run_offline() -> None:
     context.configure(**OFFLINE, **OPTIONS)
-    for revision in context.get_context().get_current_heads():  # as the command says
+    # In offline mode, the starting revision comes from the command line.
+    for revision in context.get_context().get_current_heads():
         context.execute("BEGIN")
         begin(revision)
         context.execute("COMMIT")
@@ -161,13 +168,13 @@ def run_offline() -> None:
 
 
 def run_online(connect: dict[str, Any]) -> None:
-    """Run the migrations; one that cannot get its locks in time is rolled back and retried, to not block traffic."""
+    """Run the migrations. A revision that hits the lock timeout is rolled back and retried, so traffic can proceed."""
     with runner.migration_lock(connect) as check_lock:
         runner.run(runner.create_engine(connect), lambda connection: migrate(connection, check_lock))
 
 
 def migrate(connection: sqlalchemy.Connection, check_lock: Callable[[], object]) -> None:
-    callbacks = (keep_releases, lambda **_: check_lock(), lambda **_: keep())
+    callbacks = (keep_releases, lambda **_: check_lock(), lambda **_: grant_new())
     options = OPTIONS | {"connection": connection, "on_version_apply": callbacks}
     context.configure(**options)
     location = runner.enter_schema(connection)
@@ -178,13 +185,13 @@ def migrate(connection: sqlalchemy.Connection, check_lock: Callable[[], object])
         begin_online(connection, location)
     elif location.revision == location.oldest_release and location.version_table and not location.shared:
         context.configure(**options | {"version_table": location.version_table})
-    keep = auto_grant.granter_for_library_tables(connection)
+    grant_new = auto_grant.granter_for_library_tables(connection)
     connection.rollback()
     try:
         with context.begin_transaction():
             context.run_migrations()
     except sqlalchemy.exc.IntegrityError:
-        # A service inserted an invalid row after the check, which reports it when repeated.
+        # A service inserted an invalid row after the preflight check. Run the check again to report that row.
         connection.rollback()
         check_before_upgrade(connection)
         raise
@@ -198,24 +205,24 @@ def upgrade_locked(connection: sqlalchemy.Connection, after_revision: Callable[[
     if not connection.in_transaction():
         migrate(connection, after_revision)
         return
-    callbacks = (keep_releases, lambda **_: after_revision(), lambda **_: keep())
+    callbacks = (keep_releases, lambda **_: after_revision(), lambda **_: grant_new())
     context.configure(
         in_callers_transaction=True, **OPTIONS | {"connection": connection, "on_version_apply": callbacks}
     )
     begin_online(connection, runner.enter_schema(connection, is_local=True))
-    keep = auto_grant.granter_for_library_tables(connection)
+    grant_new = auto_grant.granter_for_library_tables(connection)
     context.run_migrations()
 
 
 def run_in(bind: sqlalchemy.Engine | sqlalchemy.Connection) -> None:
-    """Run on the connection of a test, possibly in its transaction; the test ensures that no one else migrates."""
+    """Run on a connection supplied by a test or a restore, which must ensure that no other process is migrating."""
     with connection_of(bind) as connection:
         in_transaction = connection.in_transaction()
-        options = OPTIONS | {"connection": connection, "on_version_apply": (keep_releases, lambda **_: keep())}
+        options = OPTIONS | {"connection": connection, "on_version_apply": (keep_releases, lambda **_: grant_new())}
         context.configure(in_callers_transaction=in_transaction, **options)
         if changes_revision():
             begin(schema.current(connection))
-        keep = auto_grant.granter_for_library_tables(connection)
+        grant_new = auto_grant.granter_for_library_tables(connection)
         if not in_transaction:
             connection.commit()
         with context.begin_transaction():
@@ -235,7 +242,7 @@ else:
         with opened(configured_url(config)) as server:
             require_session(server)
             run_online(server.connect)
-    except MeshStorageError as error:  # an operator needs no traceback
+    except MeshStorageError as error:  # Report the error to the operator without a traceback.
         raise CommandError(str(error)) from error
     except sqlalchemy.exc.DBAPIError as error:
         if not is_permission_denied(error):

@@ -1,4 +1,4 @@
-"""The authentication keys of a mesh, and a default for the timestamp of messages."""
+"""Add authentication key columns to `mesh`, and a default for `mesh_messages.timestamp`."""
 
 from alembic import op
 
@@ -8,15 +8,15 @@ revision = "0002"
 down_revision = "0001"
 oldest_release = "0002"
 
-_AS_ASKED = "the downgrade drops what the upgrade added"
+_DOWNGRADE_REASON = "the downgrade drops what the upgrade added"
 LOST_BY_DOWNGRADE = {
     "keys of meshes": "SELECT count(*) FROM mesh WHERE mesh_public_key <> '' OR mesh_join_key_hash IS NOT NULL"
 }
-DOWNGRADE_EXCEPTIONS = {"ban-drop-column": _AS_ASKED, "ban-drop-default": _AS_ASKED}
+DOWNGRADE_EXCEPTIONS = {"ban-drop-column": _DOWNGRADE_REASON, "ban-drop-default": _DOWNGRADE_REASON}
 
 
 def upgrade() -> None:
-    """Add the columns; a constant default does not rewrite the table."""
+    """Add the columns and the default. Adding a column with a constant default does not rewrite the table."""
     ops.lock("mesh_messages")
     op.execute("ALTER TABLE mesh_messages ALTER COLUMN timestamp SET DEFAULT EXTRACT(epoch FROM now())::bigint")
     ops.lock("mesh")

@@ -1,7 +1,7 @@
-"""timestamptz for the times of the infrastructure tables; existing values are taken as UTC.
+"""Change the timestamps of `mesh`, `nodes` and `routes` to timestamptz, interpreting existing values as UTC.
 
-With the session time zone UTC, both types have the same representation, and PostgreSQL changes the type without
-rewriting the table (release notes of PostgreSQL 12).
+When the session time zone is UTC, both types have the same representation, so PostgreSQL changes the type without
+rewriting the table (see the PostgreSQL 12 release notes).
 """
 
 from alembic import op
@@ -12,7 +12,7 @@ revision = "0003"
 down_revision = "0002"
 oldest_release = "0003"
 
-EXCEPTIONS = {"changing-column-type": "no rewrite with time zone UTC, as a test verifies"}
+EXCEPTIONS = {"changing-column-type": "the table is not rewritten when the time zone is UTC, which a test verifies"}
 DOWNGRADE_EXCEPTIONS = {
     **EXCEPTIONS,
     "prefer-timestamp-tz": "the downgrade restores the Go service's type",

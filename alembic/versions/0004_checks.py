@@ -1,6 +1,7 @@
-"""Check constraints, NOT VALID at first; the next revision validates the existing rows.
+"""Add check constraints as NOT VALID. The next revision validates the existing rows.
 
-Existing keys get our constraint names, by which errors are classified.
+Existing primary key, unique and foreign key constraints are renamed to the names that the library uses to classify
+errors.
 """
 
 from alembic import op
@@ -11,7 +12,7 @@ revision = "0004"
 down_revision = "0003"
 oldest_release = "0004"
 
-EXCEPTIONS = {"ban-drop-constraint": "the same statement adds it again, or it never existed"}
+EXCEPTIONS = {"ban-drop-constraint": "the same statement recreates the constraint, or the constraint never existed"}
 DOWNGRADE_EXCEPTIONS = {"ban-drop-constraint": "the downgrade drops what the upgrade added"}
 
 _ULID = "~ '^[a-z]{2,10}_[0-9A-HJKMNP-TV-Z]{26}$'"
@@ -42,8 +43,8 @@ CHECKS = {
     "mesh_runtime_config": {"key": "key <> ''"},
 }
 
-# The keys of the first revision exist under some name. Ours are PostgreSQL's default names, so on most databases there
-# is nothing to do. Renaming a constraint renames its index too.
+# Existing key constraints may have any name. The library uses PostgreSQL's default names, so most databases need no
+# change. Renaming a constraint also renames its index.
 RENAME_KEYS = """
     DO $$
     DECLARE key record;
@@ -71,7 +72,7 @@ RENAME_KEYS = """
 
 
 def upgrade() -> None:
-    """Add the check constraints; that of an id may exist since the first revision."""
+    """Add the check constraints, replacing any ID check that the first revision created."""
     for table, checks in CHECKS.items():
         ops.lock(table)
         changes = [f"DROP CONSTRAINT IF EXISTS {table}_{name}_check" for name in checks]
@@ -81,9 +82,9 @@ def upgrade() -> None:
 
 
 def downgrade() -> None:
-    """Drop the check constraints, except those of ids that the first revision created, without the domain for ids.
+    """Drop the check constraints. The ID checks are kept if the first revision created them (no `ulid` domain exists).
 
-    Former names of keys are not restored: nothing depends on them.
+    The key constraints keep their new names, because nothing depends on the old names.
     """
     for table, checks in CHECKS.items():
         ops.lock(table)

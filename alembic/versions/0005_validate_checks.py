@@ -1,4 +1,4 @@
-"""Validation of the check constraints for existing rows, without blocking traffic."""
+"""Validate the check constraints against existing rows, without blocking reads or writes."""
 
 from alembic import op
 
@@ -22,7 +22,7 @@ NAMES = {
 
 
 def upgrade() -> None:
-    """Validate the constraints; this locks a table against other migrations only."""
+    """Validate the constraints. The table lock that this takes does not block reads or writes."""
     ops.set_long_lock_timeout()
     for table, names in NAMES.items():
         validations = ", ".join(f"VALIDATE CONSTRAINT {table}_{name}_check" for name in names)
@@ -30,4 +30,4 @@ def upgrade() -> None:
 
 
 def downgrade() -> None:
-    """Do nothing: a validated constraint need not be invalidated."""
+    """Do nothing, because the constraints can remain validated."""

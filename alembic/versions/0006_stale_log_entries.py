@@ -1,7 +1,8 @@
-"""A table for stale entries of the consensus log: of two entries with one index, the one of the lower term.
+"""Add a table for stale consensus log entries, which were superseded by a higher term at the same index.
 
-A leader of a higher term overwrites what an earlier one left at the same index (Raft, section 5.3). The table of the Go
-service kept both. The next revision moves stale entries here, so that they are not lost.
+A leader with a higher term overwrites an earlier leader's entry at the same index (Raft paper, section 5.3), but the
+legacy Go service's table kept both entries. The next revision moves the stale entries to this table, so that they are
+not lost.
 """
 
 from alembic import op
@@ -13,7 +14,7 @@ down_revision = "0005"
 oldest_release = "0006"
 
 LOST_BY_DOWNGRADE = {
-    "stale log entries that are there twice": """
+    "duplicate stale log entries": """
         SELECT count(*) FROM mesh_consensus_log_stale AS stale
         WHERE EXISTS (SELECT FROM mesh_consensus_log WHERE (term, index) = (stale.term, stale.index)) OR EXISTS (
             SELECT FROM mesh_consensus_log_stale AS later
@@ -21,11 +22,11 @@ LOST_BY_DOWNGRADE = {
         )
     """
 }
-DOWNGRADE_EXCEPTIONS = {"ban-drop-table": "its rows were moved back first"}
+DOWNGRADE_EXCEPTIONS = {"ban-drop-table": "the table's rows are moved back to the log first"}
 
 
 def upgrade() -> None:
-    """Create the table; set_aside_at is in its key, since an entry may become stale more than once."""
+    """Create the table. `set_aside_at` is part of the primary key, because an entry can become stale more than once."""
     ops.set_short_lock_timeout()
     op.execute(
         """
@@ -42,7 +43,7 @@ def upgrade() -> None:
 
 
 def downgrade() -> None:
-    """Move the entries back; of several with the same term and index, only the latest, since the key allows one."""
+    """Move the stale entries back to the log, keeping only the latest for each term and index, and drop the table."""
     ops.lock("mesh_consensus_log_stale")
     op.execute(
         "INSERT INTO mesh_consensus_log (term, index, entry, created_at) "

@@ -1,4 +1,4 @@
-"""A unique index of the consensus log, and indexes for the queries of the repositories."""
+"""Add a unique index on the consensus log's `index` column, and indexes for the repository queries."""
 
 from mesh_storage.schema.migrations import ops
 
@@ -21,7 +21,8 @@ INDEXES = {
     "mesh_runtime_config_key_c_idx": ("mesh_runtime_config", 'key COLLATE "C"'),
 }
 
-# One statement, so that at no time an entry is in neither table or in both. The entry that stays is not rewritten.
+# Move the stale entries in one statement, so that each entry is always in exactly one table. The entry that is kept is
+# not rewritten.
 SET_ASIDE = """
     WITH stale AS (
         DELETE FROM mesh_consensus_log AS entry

@@ -1,4 +1,4 @@
-"""Removal of redundant indexes of the Go service, each of which slows down every write."""
+"""Drop the legacy Go service's redundant indexes, which slow down every write."""
 
 from mesh_storage.schema.migrations import ops
 
@@ -29,7 +29,7 @@ def upgrade() -> None:
 
 
 def downgrade() -> None:
-    """Create the indexes again concurrently."""
+    """Recreate the indexes concurrently."""
     with ops.outside_transaction():
         for name, (table, columns) in INDEXES.items():
             ops.create_index(name, table, columns)

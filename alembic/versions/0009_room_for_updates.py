@@ -1,7 +1,7 @@
-"""A lower fillfactor for tables that are often updated as a whole, so that the updates are HOT.
+"""Lower the fillfactor of tables whose rows are often all updated together, so that those updates are HOT.
 
-A HOT update needs free space on the page of the row (PostgreSQL manual, 66.7). A statement that updates all rows of a
-page needs as much space as they occupy, since no old version can be pruned before its commit.
+A HOT update needs free space on the row's page (PostgreSQL manual, 66.7). A statement that updates all rows on a page
+needs as much free space as those rows occupy, because old row versions cannot be pruned until it commits.
 """
 
 from alembic import op
@@ -16,7 +16,7 @@ TABLES = ("mesh_node_state", "mesh_routing_table")
 
 
 def upgrade() -> None:
-    """Leave half of each new page free; future updates move rows off the full pages."""
+    """Set the fillfactor to 50, which leaves half of each new page free. Later updates move rows off the full pages."""
     ops.set_long_lock_timeout()
     for table in TABLES:
         op.execute(f"ALTER TABLE {table} SET (fillfactor = 50)")

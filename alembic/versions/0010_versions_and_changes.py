@@ -1,4 +1,4 @@
-"""Versions, expiry, and a log of changes, kept by triggers, so that every writer takes part."""
+"""Add row versions, expiry times and the change log. Triggers maintain the versions and the log for every writer."""
 
 from alembic import op
 
@@ -11,7 +11,8 @@ oldest_release = "0010"
 WATCHED = ("mesh", "nodes", "routes", "mesh_state", "mesh_runtime_config", "mesh_routing_table")
 EXPIRING = ("mesh_state", "mesh_runtime_config")
 LOST_BY_DOWNGRADE = {
-    f"times when entries of {table} expire": f"SELECT count(*) FROM {table} WHERE expires_at > clock_timestamp()"  # noqa: S608 - our own names
+    # constant names
+    f"expiry times of entries in {table}": f"SELECT count(*) FROM {table} WHERE expires_at > clock_timestamp()"  # noqa: S608
     for table in EXPIRING
 }
 EXPIRE = """
@@ -22,15 +23,15 @@ EXPIRE = """
     END $$
 """
 DOWNGRADE_EXCEPTIONS = {
-    "ban-drop-column": "versions and expiry mean nothing to the earlier revision",
-    "ban-drop-table": "the log means nothing to the earlier revision",
-    "ban-drop-function": "the triggers that call it are dropped before",
-    "ban-drop-sequence": "no version is given any more",
+    "ban-drop-column": "the previous revision does not use versions or expiry times",
+    "ban-drop-table": "the previous revision does not use the change log",
+    "ban-drop-function": "the triggers that call the function are dropped first",
+    "ban-drop-sequence": "versions are no longer allocated",
 }
 
 
 def upgrade() -> None:
-    """Add the columns, whose constant defaults rewrite no row, and the triggers."""
+    """Add the columns and the triggers. The columns have constant defaults, so no table is rewritten."""
     ops.set_short_lock_timeout()
     ops.run_frozen(revision, "log")
     for table in WATCHED:
@@ -42,7 +43,7 @@ def upgrade() -> None:
 
 
 def downgrade() -> None:
-    """Drop the triggers and the columns; what has expired but is still there goes first."""
+    """Drop the triggers, the columns and the change log. Expired entries are deleted first."""
     for table in WATCHED:
         ops.lock(table)
         for kind in ("version", "log", "truncate"):

@@ -1,4 +1,4 @@
-"""Indexes of the entries that expire, by which `maintain` finds those that have."""
+"""Add indexes on `expires_at`, which `maintain` uses to find expired entries."""
 
 from mesh_storage.schema.migrations import ops
 
@@ -10,7 +10,7 @@ INDEXES = {f"{table}_expires_at_idx": table for table in ("mesh_state", "mesh_ru
 
 
 def upgrade() -> None:
-    """Create the indexes concurrently; they contain only the entries that expire."""
+    """Create the indexes concurrently. They are partial indexes that cover only entries with an expiry time."""
     with ops.outside_transaction():
         for name, table in INDEXES.items():
             ops.create_index(name, table, "expires_at", where="expires_at IS NOT NULL")

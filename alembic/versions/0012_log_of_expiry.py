@@ -1,4 +1,4 @@
-"""A log of what was given a new expiry and nothing else, which a cache must know."""
+"""Log updates that change only an entry's expiry time, because caches need to see them."""
 
 from mesh_storage.schema.migrations import ops
 
@@ -8,10 +8,10 @@ oldest_release = "0012"
 
 
 def upgrade() -> None:
-    """Replace the functions of the triggers, which locks no table."""
+    """Replace the trigger functions. This does not lock any table."""
     ops.run_frozen(revision, "upgrade")
 
 
 def downgrade() -> None:
-    """Put the earlier functions back."""
+    """Restore the previous trigger functions."""
     ops.run_frozen(revision, "downgrade")

@@ -1,6 +1,7 @@
-"""Deliveries of messages to their receivers, in narrow tables beside the messages.
+"""Add the delivery queue, as narrow tables that are separate from `mesh_messages`.
 
-Every claim of a delivery writes its row anew, so vacuum comes early and does not pause.
+Every claim writes a new version of a delivery's row, so autovacuum is configured to start early and run without cost
+delay.
 """
 
 from alembic import op
@@ -19,13 +20,13 @@ STORAGE = """
 """
 LOST_BY_DOWNGRADE = {"open deliveries": "SELECT count(*) FROM mesh_deliveries"}
 DOWNGRADE_EXCEPTIONS = {
-    "ban-drop-table": "deliveries mean nothing to the earlier revision",
-    "ban-drop-column": "likewise whether a message was queued",
+    "ban-drop-table": "the previous revision does not use deliveries",
+    "ban-drop-column": "the previous revision does not record whether a message was queued",
 }
 
 
 def upgrade() -> None:
-    """Create the tables, and add a column whose constant default rewrites no row."""
+    """Create the tables and add `mesh_messages.queued`. Its constant default does not rewrite the table."""
     ops.lock("mesh_messages")
     op.execute("ALTER TABLE mesh_messages ADD COLUMN IF NOT EXISTS queued boolean NOT NULL DEFAULT false")
     op.execute(
@@ -73,7 +74,7 @@ def upgrade() -> None:
 
 
 def downgrade() -> None:
-    """Drop the tables and the column; the messages stay."""
+    """Drop the delivery tables and the `queued` column. The messages are kept."""
     ops.lock("mesh_messages")
     ops.announce_lost_grants(*TABLES)
     for table in reversed(TABLES):

@@ -1,6 +1,6 @@
-"""Earlier vacuum of the messages, since a listing from the beginning reads over all that were removed there.
+"""Make autovacuum process `mesh_messages` sooner, because listing the oldest messages must skip all deleted rows.
 
-The parameters that the owner of the table has set stay.
+Storage parameters that the table owner has already set are not changed.
 """
 
 from alembic import op
@@ -15,14 +15,14 @@ STORAGE = {"autovacuum_vacuum_scale_factor": "0.02", "autovacuum_vacuum_threshol
 
 
 def upgrade() -> None:
-    """Let autovacuum come after 1,000 dead rows and 2 % of the table, instead of 20 %."""
+    """Trigger autovacuum when dead rows exceed 1,000 plus 2% of the table, instead of the default 20%."""
     ops.set_long_lock_timeout()
     for name, value in STORAGE.items():
         _alter(f"SET ({name} = {value})", unless=f"split_part(option, '=', 1) = '{name}'")
 
 
 def downgrade() -> None:
-    """Reset the parameters that have these values."""
+    """Reset the storage parameters, unless they have values other than the ones that the upgrade sets."""
     ops.set_long_lock_timeout()
     for name, value in STORAGE.items():
         _alter(f"RESET ({name})", unless=f"split_part(option, '=', 1) = '{name}' AND option <> '{name}={value}'")

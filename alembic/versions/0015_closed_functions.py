@@ -1,4 +1,4 @@
-"""The functions of the triggers run as the owner of the tables, so nobody else may execute them."""
+"""Revoke EXECUTE on the trigger functions from all other roles, because the functions run as the table owner."""
 
 from alembic import op
 
@@ -11,7 +11,8 @@ down_revision = "0014"
 oldest_release = "0014"
 
 
-# Who deployed the schema as a superuser may have given away the tables alone.
+# If a superuser deployed the schema and then transferred only the tables, the functions and the sequence have a
+# different owner.
 KEPT = """
     SELECT format('ALTER SEQUENCE %s OWNER TO %I', pg_class.oid::regclass, current_user) FROM pg_class
     WHERE relnamespace = quote_ident(current_schema())::regnamespace AND relname = 'mesh_version_seq'
@@ -31,19 +32,19 @@ KEPT = """
 
 
 def upgrade() -> None:
-    """Replace the functions, which locks no table, and take the privilege to execute them from everybody.
+    """Replace the trigger functions and revoke EXECUTE from all roles except the owner. No table is locked.
 
     Raises:
-        ConfigurationError: They are owned by somebody else.
+        ConfigurationError: The trigger functions or the version sequence are owned by another role.
     """
     if not op.get_context().as_sql:
         kept = op.get_bind().exec_driver_sql(KEPT, execution_options=AS_IT_IS).scalars().all()
         if kept:
             raise ConfigurationError(
-                f"the functions and the sequence of the triggers have another owner, who must run: {'; '.join(kept)}"
+                f"the trigger functions and their sequence have another owner, who must run: {'; '.join(kept)}"
             )
     ops.run_frozen(revision, "functions")
 
 
 def downgrade() -> None:
-    """Leave the functions as they are: they do the same for the earlier revision."""
+    """Do nothing, because the new functions also work with the previous revision."""

@@ -1,4 +1,4 @@
-"""Triggers that fire for a subscription as well, and numbers that go on where a sequence stands behind the rows."""
+"""Make the triggers fire for logical replication too, and advance sequences that have fallen behind the rows."""
 
 from alembic import op
 
@@ -10,11 +10,11 @@ oldest_release = "0014"
 
 WATCHED = ("mesh", "nodes", "routes", "mesh_state", "mesh_runtime_config", "mesh_routing_table")
 FUNCTIONS = ("mesh_delivery_seq", "mesh_changes_begin", "mesh_changes_keep")
-DOWNGRADE_EXCEPTIONS = {"ban-drop-function": "the triggers that call it are dropped before"}
+DOWNGRADE_EXCEPTIONS = {"ban-drop-function": "the triggers that call the function are dropped first"}
 
 
 def upgrade() -> None:
-    """Replace the functions, which locks no table, and then the triggers, which reads no row."""
+    """Replace the trigger functions, which locks no table, and then the triggers, which needs no table scan."""
     ops.run_frozen(revision, "functions")
     for table in tables():
         ops.lock(table)
@@ -22,7 +22,7 @@ def upgrade() -> None:
 
 
 def downgrade() -> None:
-    """Let the triggers fire for ordinary sessions only, and put the earlier functions back."""
+    """Stop the triggers from firing for logical replication, and restore the previous trigger functions."""
     for table in tables():
         ops.lock(table)
         ops.run_frozen(revision, f"ordinary {table}")
@@ -32,6 +32,6 @@ def downgrade() -> None:
 
 
 def tables() -> tuple[str, ...]:
-    """Return the tables whose triggers change: not the deliveries if Citus has distributed these."""
-    ours = (*WATCHED, "mesh_changes_epoch", "mesh_changes")
-    return ours if ops.is_distributed() else (*ours, "mesh_deliveries")
+    """Return the tables whose triggers change, excluding `mesh_deliveries` if Citus distributes it."""
+    always = (*WATCHED, "mesh_changes_epoch", "mesh_changes")
+    return always if ops.is_distributed() else (*always, "mesh_deliveries")

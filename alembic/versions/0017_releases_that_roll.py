@@ -1,4 +1,4 @@
-"""The release of revision 0014 may work on later schemas, and so must not revert what it does not know."""
+"""Prevent the release with head 0014, which can run on later schemas, from downgrading those schemas."""
 
 from alembic import op
 
@@ -11,20 +11,20 @@ oldest_release = "0014"
 
 CONSTRAINT = f"{VERSION_TABLE}_downgrade_by_newer_release_check"
 EXCEPTIONS = {
-    "ban-drop-constraint": "it is made anew, since a backup may have come with it",
+    "ban-drop-constraint": "the constraint is recreated, because a restored backup may already contain it",
     "constraint-missing-not-valid": "the table has a single row",
 }
 DOWNGRADE_EXCEPTIONS = {"ban-drop-constraint": "the downgrade drops what the upgrade added"}
 
 
 def upgrade() -> None:
-    """Refuse what that release writes when it begins to downgrade, or to restore a backup of an earlier revision."""
+    """Reject revision 0013, which that release writes when it starts a downgrade or restores an older backup."""
     ops.lock(VERSION_TABLE)
     op.execute(f"ALTER TABLE {VERSION_TABLE} DROP CONSTRAINT IF EXISTS {CONSTRAINT}")
     op.execute(f"ALTER TABLE {VERSION_TABLE} ADD CONSTRAINT {CONSTRAINT} CHECK (version_num <> '0013')")
 
 
 def downgrade() -> None:
-    """Allow it again."""
+    """Drop the constraint that rejects revision 0013."""
     ops.lock(VERSION_TABLE)
     op.execute(f"ALTER TABLE {VERSION_TABLE} DROP CONSTRAINT {CONSTRAINT}")

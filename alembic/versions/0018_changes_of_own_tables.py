@@ -1,4 +1,4 @@
-"""A function that logs the changes of a service's own tables, once the service asks for that."""
+"""Add `mesh_log_change`, the function that logs changes to application tables after `watch_table` is called."""
 
 from functools import partial
 
@@ -13,17 +13,17 @@ down_revision = "0017"
 oldest_release = "0014"
 
 LOST_BY_DOWNGRADE = {
-    "watched tables of services": f"SELECT count(*) FROM ({app_triggers.NAMES}) AS names"  # noqa: S608 - our own text
+    "watched application tables": f"SELECT count(*) FROM ({app_triggers.NAMES}) AS names"  # noqa: S608 - constant SQL
 }
 
 
 def upgrade() -> None:
-    """Create the function, which locks no table."""
+    """Create the function. This does not lock any table."""
     ops.run_frozen(revision, "upgrade")
 
 
 def downgrade() -> None:
-    """Drop the triggers that call it, of one table after the other, and then the function."""
+    """Drop the triggers on the watched application tables, one table at a time, and then drop the function."""
     if not op.get_context().as_sql:
         for name in op.get_bind().exec_driver_sql(app_triggers.NAMES, execution_options=AS_IT_IS).scalars().all():
             ops.begin_with(partial(app_triggers.unwatch_table, op, name))

@@ -1,6 +1,7 @@
-"""Raft's hard state, the boundary of a compacted log, and the logs of further groups.
+"""Add tables for Raft hard state, log compaction boundaries, and the logs of named Raft groups.
 
-The log of the group "" stays `mesh_consensus_log`, with the statements of those who know nothing of groups.
+The log of the unnamed group ("") remains in `mesh_consensus_log`, so SQL from clients that do not use groups still
+works.
 """
 
 from alembic import op
@@ -12,7 +13,7 @@ down_revision = "0018"
 oldest_release = "0014"
 
 TABLES = ("mesh_consensus_groups", "mesh_consensus_state", "mesh_consensus_entries")
-# Every append writes the row of its group anew.
+# Every append writes a new state row for its group, so autovacuum must run often.
 STORAGE = """
     autovacuum_vacuum_threshold = 1000, autovacuum_vacuum_scale_factor = 0.01, autovacuum_vacuum_cost_delay = 0
 """
@@ -21,17 +22,17 @@ LOST_BY_DOWNGRADE = {
         SELECT count(*) FROM mesh_consensus_state WHERE vote IS NOT NULL OR commit_index > 0
     """,
     "snapshots of Raft groups": "SELECT count(*) FROM mesh_consensus_groups WHERE snapshot IS NOT NULL",
-    "log entries of further Raft groups": "SELECT count(*) FROM mesh_consensus_entries",
-    "log entries of bytes": "SELECT count(*) FROM mesh_consensus_log WHERE data IS NOT NULL",
+    "log entries of named Raft groups": "SELECT count(*) FROM mesh_consensus_entries",
+    "binary log entries": "SELECT count(*) FROM mesh_consensus_log WHERE data IS NOT NULL",
 }
 DOWNGRADE_EXCEPTIONS = {
-    "ban-drop-table": "the earlier revision knows one group, without its hard state",
-    "ban-drop-column": "the earlier revision knows no entries of bytes",
+    "ban-drop-table": "the previous revision supports only one group and stores no hard state",
+    "ban-drop-column": "the previous revision does not support binary log entries",
 }
 
 
 def upgrade() -> None:
-    """Create the tables, and add a column without a default, which rewrites no row."""
+    """Create the tables and add `mesh_consensus_log.data`. The column has no default, so the table is not rewritten."""
     ops.lock("mesh_consensus_log")
     op.execute("ALTER TABLE mesh_consensus_log ADD COLUMN IF NOT EXISTS data bytea")
     op.execute(
@@ -86,7 +87,7 @@ def upgrade() -> None:
 
 
 def downgrade() -> None:
-    """Drop the tables and the column; the log of the group "" stays, entries of bytes as null."""
+    """Drop the tables and the `data` column. The unnamed group's log is kept, but its binary entries become null."""
     ops.lock("mesh_consensus_log")
     ops.announce_lost_grants(*TABLES)
     for table in TABLES:

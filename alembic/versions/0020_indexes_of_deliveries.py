@@ -1,4 +1,4 @@
-"""Indexes of the deliveries: by which one claim finds what is due for many, and those that are open are listed."""
+"""Add indexes on `mesh_deliveries` for claiming across many receivers and for listing unacknowledged deliveries."""
 
 from mesh_storage.schema.migrations import ops
 

@@ -1,4 +1,4 @@
-"""When a node was found lost, and triggers that log who is lost and who is back."""
+"""Add `mesh_node_state.lost_at`, and triggers that log when a node is marked as lost or comes back."""
 
 from alembic import op
 
@@ -9,22 +9,22 @@ down_revision = "0020"
 oldest_release = "0014"
 
 LOST_BY_DOWNGRADE = {
-    "marks of lost nodes": "SELECT count(*) FROM mesh_node_state WHERE lost_at IS NOT NULL",
+    "lost-node markers": "SELECT count(*) FROM mesh_node_state WHERE lost_at IS NOT NULL",
 }
 DOWNGRADE_EXCEPTIONS = {
-    "ban-drop-column": "who is lost means nothing to the earlier revision",
-    "ban-drop-function": "the triggers that call it are dropped before",
+    "ban-drop-column": "the previous revision does not track lost nodes",
+    "ban-drop-function": "the triggers that call the function are dropped first",
 }
 
 
 def lock() -> None:
-    """Lock the table, unless Citus has distributed it."""
+    """Lock `mesh_node_state`, unless Citus has distributed it."""
     if not ops.is_distributed():
         ops.lock("mesh_node_state")
 
 
 def upgrade() -> None:
-    """Add the column, which rewrites no row, and the triggers."""
+    """Add the column and the triggers. The table is not rewritten."""
     lock()
     op.execute("ALTER TABLE mesh_node_state ADD COLUMN IF NOT EXISTS lost_at timestamptz")
     ops.run_frozen(revision, "upgrade")

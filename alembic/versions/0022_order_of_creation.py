@@ -1,4 +1,4 @@
-"""An index of the nodes in the order in which they were created."""
+"""Add an index for listing nodes by creation time."""
 
 from mesh_storage.schema.migrations import ops
 
@@ -8,7 +8,7 @@ oldest_release = "0014"
 
 INDEX = "nodes_created_node_id_idx"
 CREATED = "greatest(least(created, timestamptz '9999-12-31 23:59:59.999999+00'), timestamptz '0001-01-01 00:00:00+00')"
-"""The time, within the years that Python has."""
+"""The creation time, clamped to the range of Python's `datetime`."""
 
 
 def upgrade() -> None:

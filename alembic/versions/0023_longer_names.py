@@ -1,8 +1,8 @@
-"""Room for the names of nodes, such as host names of clouds, wherever something is addressed to one.
+"""Widen the node name columns of messages and node states to 255 characters, to fit names such as cloud host names.
 
-A longer varchar changes the catalog only. The checks depend on the type and would be verified anew under the lock, so
-they are added without that, and the next revision validates them. Citus distributes two of the tables by these columns,
-whose types it does not change; there they stay as they are.
+Widening a varchar column changes only the catalog. PostgreSQL would revalidate the columns' check constraints while
+holding the lock, so they are recreated as NOT VALID, and the next revision validates them. In a distributed database
+the columns are not changed, because Citus cannot change the type of a distribution column.
 """
 
 from alembic import context, op
@@ -14,9 +14,9 @@ down_revision = "0022"
 oldest_release = "0014"
 
 EXCEPTIONS = {
-    "ban-drop-constraint": "the same statement adds it again",
-    "changing-column-type": "a longer varchar rewrites neither the table nor its indexes",
-    "prefer-text-field": "they are as long as the name of a node, which has this type",
+    "ban-drop-constraint": "the same statement recreates the constraint",
+    "changing-column-type": "widening a varchar column rewrites neither the table nor its indexes",
+    "prefer-text-field": "the columns must have the same type and length as a node name",
 }
 
 COLUMNS = {"mesh_messages": ("from_node", "to_node"), "mesh_node_state": ("node_id",)}
@@ -33,18 +33,19 @@ LOST_BY_DOWNGRADE = {
     "deliveries to names of more than 64 characters": (
         "SELECT count(*) FROM mesh_deliveries WHERE char_length(receiver) > 64"
     ),
-    "states of nodes under names of more than 64 characters": (
+    "node states with names of more than 64 characters": (
         "SELECT count(*) FROM mesh_node_state WHERE char_length(node_id) > 64"
     ),
 }
 
 
 def upgrade() -> None:
-    """Let the columns be as long as the names of nodes, unless they are since before a downgrade."""
+    """Widen the columns to 255 characters, unless they are still wide after an earlier downgrade."""
     if not op.get_context().as_sql:
         if ops.is_distributed() or not op.get_bind().exec_driver_sql(SHORTER).scalar():
             return
-        if "connection" not in context.config.attributes:  # a restore has the tables to itself, so it may take long
+        # Skip this check in a restore, which has exclusive access to the tables and can afford a slow change.
+        if "connection" not in context.config.attributes:
             legacy_preflight.check_dependents(op.get_bind(), COLUMNS)
     for table, columns in COLUMNS.items():
         ops.lock(table)
@@ -56,7 +57,7 @@ def upgrade() -> None:
 
 
 def downgrade() -> None:
-    """Delete what the earlier revision cannot hold; the columns stay as long, since less would rewrite the tables."""
+    """Delete the rows with names that are too long. The columns stay wide, because narrowing rewrites the tables."""
     for query in LOST_BY_DOWNGRADE.values():
         op.execute(query.replace("SELECT count(*)", "DELETE"))
     op.execute("DELETE FROM mesh_delivery_lanes WHERE char_length(receiver) > 64")

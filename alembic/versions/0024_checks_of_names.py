@@ -1,4 +1,4 @@
-"""Validation of the checks of the longer columns, without blocking traffic."""
+"""Validate the check constraints on the widened columns, without blocking reads or writes."""
 
 from alembic import op
 
@@ -12,7 +12,7 @@ NAMES = {"mesh_messages": ("from_node", "to_node"), "mesh_node_state": ("node_id
 
 
 def upgrade() -> None:
-    """Validate the constraints; this locks a table against other migrations only."""
+    """Validate the constraints. The table lock that this takes does not block reads or writes."""
     ops.set_long_lock_timeout()
     for table, names in NAMES.items():
         for name in names:
@@ -20,4 +20,4 @@ def upgrade() -> None:
 
 
 def downgrade() -> None:
-    """Do nothing: a validated constraint need not be invalidated."""
+    """Do nothing, because the constraints can remain validated."""

@@ -1,4 +1,4 @@
-"""The mesh of a node. Its foreign key holds for new rows at once, and the next revision validates it."""
+"""Add `nodes.mesh_id` with a NOT VALID foreign key, which the next revision validates for existing rows."""
 
 from alembic import op
 
@@ -8,13 +8,13 @@ revision = "0025"
 down_revision = "0024"
 oldest_release = "0014"
 
-EXCEPTIONS = {"ban-drop-constraint": "the same statement adds it again"}
+EXCEPTIONS = {"ban-drop-constraint": "the same statement recreates the constraint"}
 LOST_BY_DOWNGRADE = {"memberships of nodes in meshes": "SELECT count(*) FROM nodes WHERE mesh_id IS NOT NULL"}
-DOWNGRADE_EXCEPTIONS = {"ban-drop-column": "the earlier revision knows no mesh of a node"}
+DOWNGRADE_EXCEPTIONS = {"ban-drop-column": "the previous revision does not assign nodes to meshes"}
 
 
 def upgrade() -> None:
-    """Add the column, which rewrites no row, and then its key."""
+    """Add the column, which does not rewrite the table, and then add its foreign key."""
     ops.lock("nodes")
     op.execute("ALTER TABLE nodes ADD COLUMN IF NOT EXISTS mesh_id text")
     ops.lock("mesh", "nodes")
@@ -25,6 +25,6 @@ def upgrade() -> None:
 
 
 def downgrade() -> None:
-    """Drop the column, and with it the key."""
+    """Drop the column, which also drops its foreign key."""
     ops.lock("mesh", "nodes")
     op.execute("ALTER TABLE nodes DROP COLUMN IF EXISTS mesh_id")

@@ -1,4 +1,4 @@
-"""The indexes of the nodes of a mesh. Names stay unique among all nodes too, which the release before relies on."""
+"""Index the nodes by mesh. Node names also remain globally unique, because the previous release relies on that."""
 
 from alembic import op
 

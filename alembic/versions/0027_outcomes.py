@@ -1,6 +1,7 @@
-"""When a delivery expires, and what became of those that were answered or have expired.
+"""Add delivery expiry times, and a table for the outcomes of completed and expired deliveries.
 
-Outcomes are kept for as long as their messages, so they are no rows of the queue, which vacuum reads often.
+Outcomes are kept as long as their messages. They are stored in a separate table so that they do not enlarge the
+delivery queue, which is vacuumed often.
 """
 
 from alembic import op
@@ -13,16 +14,16 @@ oldest_release = "0014"
 
 LOST_BY_DOWNGRADE = {
     "results and other outcomes of deliveries": "SELECT count(*) FROM mesh_outcomes",
-    "times when deliveries expire": "SELECT count(*) FROM mesh_deliveries WHERE expires_at IS NOT NULL",
+    "expiry times of deliveries": "SELECT count(*) FROM mesh_deliveries WHERE expires_at IS NOT NULL",
 }
 DOWNGRADE_EXCEPTIONS = {
-    "ban-drop-table": "the earlier revision keeps no outcomes",
-    "ban-drop-column": "in the earlier revision, no delivery expires",
+    "ban-drop-table": "the previous revision does not store outcomes",
+    "ban-drop-column": "deliveries do not expire in the previous revision",
 }
 
 
 def upgrade() -> None:
-    """Add the column, which rewrites no row, and create the table."""
+    """Add `mesh_deliveries.expires_at`, which does not rewrite the table, and create `mesh_outcomes`."""
     ops.lock("mesh_deliveries")
     op.execute("ALTER TABLE mesh_deliveries ADD COLUMN IF NOT EXISTS expires_at timestamptz")
     op.execute(

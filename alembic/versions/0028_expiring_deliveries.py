@@ -1,4 +1,4 @@
-"""An index of the deliveries that expire, by which `maintain` finds those that nobody has come for."""
+"""Add an index on `mesh_deliveries.expires_at`, which `maintain` uses to find expired, unclaimed deliveries."""
 
 from mesh_storage.schema.migrations import ops
 

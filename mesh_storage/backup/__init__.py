@@ -1,9 +1,10 @@
-"""Backup and restore of this library's tables and of those of a service's own, by pg_dump and pg_restore.
+"""Back up and restore the library tables and application tables with pg_dump and pg_restore.
 
-A backup is a directory with `dump/`, in pg_dump's directory format, and `manifest.json`. A restore is a single
-transaction on one connection: pg_restore generates the SQL, `archive` executes it, and the rows are counted before the
-commit. So it is all or nothing, however the process ends. Existing tables are emptied and refilled, see `refill`. The
-only parallelism within one transaction is that of index builds, which the server distributes among its own processes.
+A backup is a directory that contains `manifest.json` and `dump/`, which is in pg_dump's directory format. A restore is
+a single transaction on one connection: pg_restore generates the SQL, the `archive` module executes it, and the rows are
+counted before the commit. A restore is therefore atomic, even if the process is killed. Existing tables are emptied and
+reloaded (see the `overwriting` module). Within one transaction, only index builds can run in parallel, using the
+server's parallel workers.
 """
 
 from mesh_storage.backup.options import JOBS, Progress, Report, check_jobs, checked_report

@@ -1,4 +1,4 @@
-"""The tables of a service's own in a backup: which ones are meant, and whether they can be backed up and restored."""
+"""Select the application tables for a backup, and check that they can be backed up and restored."""
 
 from __future__ import annotations
 
@@ -18,12 +18,13 @@ from mesh_storage.schema.table_lookup import Location
 logger = logging.getLogger("mesh_storage")
 
 _VERSION_TABLE = table_names.FORMER_VERSION_TABLE
-"""Alembic's default name, which is the service's since ours has another."""
+"""Alembic's default version table name. This table belongs to the application, because the library uses another name.
+"""
 
 
 @dataclass(frozen=True, slots=True)
 class ServiceTables:
-    """Tables of a service's own, by the names that a manifest gives them."""
+    """The application tables of a backup, keyed by their names in the manifest."""
 
     names: Mapping[str, Name]
     oids: Mapping[str, int]
@@ -31,16 +32,19 @@ class ServiceTables:
 
 
 def find(connection: Driver, location: Location, named: Collection[str]) -> ServiceTables:
-    """Return the tables that are named, with the version table of the service's Alembic environment."""
+    """Look up the named application tables, and add the version table of the application's Alembic environment."""
     if not named:
         return ServiceTables({}, {}, Dependencies(frozenset(), {}))
     matches = rows(connection, _NAMED, list(named), location.namespace)
-    if lacking := sorted({*named} - {name for name, *_ in matches}):
-        raise _refused(f"there is no table {', '.join(lacking)} (one outside of {location.namespace} is SCHEMA.TABLE)")
+    if not_found := sorted({*named} - {name for name, *_ in matches}):
+        raise _invalid_tables_error(
+            f"there is no table {', '.join(not_found)} (write SCHEMA.TABLE for a table outside {location.namespace})"
+        )
     known = {(location.namespace, table) for table in (*table_names.TABLES, *location.tables)}
-    if ours := [name for _, schema, name, _ in matches if (schema, name) in known]:
-        raise _refused(
-            f"{', '.join(ours)} belongs to mesh_storage, and is not to be named: a backup has all that it needs of ours"
+    if library_names := [name for _, schema, name, _ in matches if (schema, name) in known]:
+        raise _invalid_tables_error(
+            f"{', '.join(library_names)} belongs to mesh_storage and must not be listed: library tables are backed up "
+            "automatically"
         )
     schemas = [schema for _, schema, _, _ in matches]
     versions = rows(connection, _VERSIONS, schemas, location.namespace, list(location.tables.values()))
@@ -49,19 +53,19 @@ def find(connection: Driver, location: Location, named: Collection[str]) -> Serv
         name if schema == location.namespace and "." not in name else f"{schema}.{name}": (schema, name)
         for schema, name in oids
     }
-    if odd := catalog.odd_kinds(connection, [*oids.values()]):
-        raise _refused(f"only ordinary tables can be backed up, not {odd}")
+    if unsupported := catalog.odd_kinds(connection, [*oids.values()]):
+        raise _invalid_tables_error(f"only ordinary tables can be backed up, not {unsupported}")
     needed = table_prerequisites.find(connection, location.tables.values(), oids.values())
-    if grants := column(connection, _LACKING, [*oids.values(), *needed.sequences.values()]):
+    if grants := column(connection, _MISSING_GRANTS, [*oids.values(), *needed.sequences.values()]):
         raise ConfigurationError(
-            "this role may not read all of the service's own tables; run as their owner or a superuser: "
+            "this role may not read all of the application tables; run as their owner or a superuser: "
             + "; ".join(grants)
         )
     return ServiceTables(names, {table: oids[name] for table, name in names.items()}, needed)
 
 
 def describe(connection: Driver, service: ServiceTables, script: str) -> ServicePart:
-    """Return what the manifest says of the tables, given all definitions that pg_dump has written."""
+    """Build the manifest section for the application tables. `script` is the schema SQL written by pg_dump."""
     return ServicePart(
         tables=dict(service.names),
         revisions={table: _revisions(connection, name) for table, name in service.names.items() if is_version(name)},
@@ -75,40 +79,44 @@ def describe(connection: Driver, service: ServiceTables, script: str) -> Service
 
 
 def warn_of_others(connection: Driver, namespace: str, backed_up: Iterable[int]) -> None:
-    """Log which tables of the database are not in a backup, given the OIDs of those that are."""
+    """Log a warning that lists the tables that are not in the backup. `backed_up` holds the included tables' OIDs."""
     known = [*table_names.TABLES, _VERSION_TABLE]
-    if others := column(connection, _OTHERS, namespace, list(backed_up), known):
+    if omitted := column(connection, _OMITTED_TABLES, namespace, list(backed_up), known):
         logger.warning(
-            "not in the backup, since they were not named: %s",
-            ", ".join(others),
-            extra={"event": "backup", "left_out": others},
+            "these tables are not in the backup, because they were not specified: %s",
+            ", ".join(omitted),
+            extra={"event": "backup", "left_out": omitted},
         )
 
 
 def existing(connection: Driver, manifest: Manifest) -> dict[Name, int]:
-    """Return those of a backup that exist here, with their OIDs; raise if they are at another revision."""
+    """Return the OIDs of the backup's application tables that exist in the target database.
+
+    Raises `ConflictError` if the application's Alembic revision in the database differs from the revision in the
+    backup.
+    """
     oids = {name: oid_of(connection, quoted(*name)) for name in manifest.own_tables.values()}
     for table, backed_up in manifest.own.revisions.items() if manifest.own else ():
         name = manifest.own_tables[table]
-        here = _revisions(connection, name) if oids[name] else []
-        if here and here != backed_up:
+        current = _revisions(connection, name) if oids[name] else []
+        if current and current != backed_up:
             raise ConflictError(
-                f"the service's own tables are at the revision {', '.join(here)} of its own here ({table}), and at "
-                f"{', '.join(backed_up) or 'none'} in the backup; nothing was changed. Bring them there with the "
-                "service's migrations and back after the restore, or drop them and that table"
+                f"the application tables are at revision {', '.join(current)} in this database ({table}), but at "
+                f"{', '.join(backed_up) or 'none'} in the backup; nothing was changed. Migrate them to the backup's "
+                "revision and migrate them back after the restore, or drop them together with that version table"
             )
     return {name: oid for name, oid in oids.items() if oid}
 
 
 def advance_sequences(connection: Driver, manifest: Manifest) -> None:
-    """Let the sequences go on behind the last number of the backup, or where they are if that is further."""
+    """Advance each application sequence to its value in the backup, unless the sequence is already past that value."""
     for each in manifest.own.sequences if manifest.own else ():
         name = quoted(*each.name)
         value(connection, _ADVANCE.format(name), name, each.last, each.given, name)
 
 
 def is_version(name: Name) -> bool:
-    """Return whether a table of the service's has the revision of its own."""
+    """Return whether a table is the application's Alembic version table."""
     return name[1] == _VERSION_TABLE
 
 
@@ -116,12 +124,12 @@ def _revisions(connection: Driver, name: Name) -> list[str]:
     return column(connection, f"SELECT version_num FROM {quoted(*name)} ORDER BY 1")
 
 
-def _refused(reason: str) -> InvalidInputError:
+def _invalid_tables_error(reason: str) -> InvalidInputError:
     return InvalidInputError(f"{reason}; no backup was written", field="tables")
 
 
-# Those of extensions come with these; a partition goes with its table.
-_OTHERS = """
+# Skip tables that belong to an extension, and partitions, which are represented by their parent table.
+_OMITTED_TABLES = """
     SELECT CASE nspname WHEN %s THEN relname::text ELSE nspname || '.' || relname END
     FROM pg_class JOIN pg_namespace ON pg_namespace.oid = relnamespace
     WHERE relkind IN ('r', 'p') AND NOT relispartition AND relpersistence <> 't' AND pg_class.oid >= 16384
@@ -138,7 +146,7 @@ _NAMED = """
          OR nspname = %s AND given IN (relname, quote_ident(relname)))
     ORDER BY 1, 2, 3
 """
-_LACKING = """
+_MISSING_GRANTS = """
     WITH needed AS (
         SELECT pg_class.oid, nspname, relname, relnamespace
         FROM pg_class JOIN pg_namespace ON pg_namespace.oid = relnamespace WHERE pg_class.oid = ANY(%s::oid[])
@@ -151,14 +159,16 @@ _LACKING = """
     UNION ALL
     SELECT DISTINCT format('ALTER ROLE %%I BYPASSRLS', current_user) FROM needed WHERE row_security_active(oid)
 """
-# That in the schema of a table is meant, or else that beside ours.
+# Prefer the version table in the application table's schema, and fall back to the version table in the library's
+# schema.
 _VERSIONS = f"""
     SELECT DISTINCT ON (schema) '', nspname::text, relname::text, pg_class.oid::bigint
     FROM unnest(%s::text[]) AS schema, pg_class JOIN pg_namespace ON pg_namespace.oid = relnamespace
     WHERE relname = '{_VERSION_TABLE}' AND relkind = 'r' AND nspname IN (schema, %s) AND pg_class.oid <> ALL(%s::oid[])
     ORDER BY schema, nspname = schema DESC
 """
-# A number that was given must not be given again: neither to a row that was deleted before the backup, nor after it.
+# Never reuse a sequence value, whether it was allocated before the backup (for a row since deleted) or after the
+# backup.
 _ADVANCE = """
     SELECT setval(%s, last, given) FROM (
         SELECT %s::bigint AS last, %s::boolean AS given UNION ALL SELECT last_value, is_called FROM {}

@@ -1,4 +1,4 @@
-"""The archive of a backup: the SQL that pg_restore generates from it, and its execution in our transaction."""
+"""Generate SQL from a backup archive with pg_restore, and execute that SQL in the restore transaction."""
 
 from __future__ import annotations
 
@@ -21,17 +21,17 @@ from mesh_storage.schema.triggers import library_tables as library_triggers
 
 logger = logging.getLogger("mesh_storage")
 
-# Less than the capacity of the pipe from pg_restore, so that it can continue while a block is sent to the server.
+# The block size is smaller than the pipe buffer, so pg_restore can keep writing while a block is sent to the server.
 _BLOCK = 1 << 16
 _REPORT = 1 << 20
-"""Bytes of rows between two progress reports."""
-# A line of pg_restore's list: dump id; catalog OID and OID, type, schema, names, owner.
+"""The number of bytes of row data to load between progress reports."""
+# A line of `pg_restore --list` has these fields: dump ID; catalog OID, object OID, type, schema, names, owner.
 _INDEX = re.compile(r"\d+; \d+ \d+ (?:INDEX|(?:FK )?CONSTRAINT) ")
 _ATTACHED = re.compile(r"\d+; \d+ \d+ (?:TRIGGER|RULE|POLICY|ROW SECURITY) ")
-_OURS = re.compile(rf" (?:{'|'.join(library_triggers.TRIGGERS)}) ")
-# The comment at the start of each entry in the SQL.
+_LIBRARY_TRIGGER = re.compile(rf" (?:{'|'.join(library_triggers.TRIGGERS)}) ")
+# Matches the header comment at the start of each entry in pg_restore's SQL output.
 _HEADER = re.compile(rb"-- Name: (?P<name>.*); Type: (?P<kind>[A-Z ]+); ")
-# Commands of psql only.
+# Matches psql meta-commands, which the server cannot execute.
 _FOR_PSQL = re.compile(rb"\\(?:un)?restrict ")
 _COMPRESSION = re.compile(rb"ALTER TABLE ONLY .* ALTER COLUMN .* SET COMPRESSION lz4;$")
 _CREATED = re.compile(rb'^CREATE (?:UNLOGGED )?(?:TABLE|SEQUENCE) ((?:"(?:[^"]|"")*"|[^\s("])+)', re.MULTILINE)
@@ -39,9 +39,9 @@ _COPY = re.compile(rb'COPY ((?:"(?:[^"]|"")*"|[^\s"])+) \((.*)\) FROM stdin;$')
 _NAME = re.compile(rb'"(?:[^"]|"")*"|[^\s,"]+')
 _PART_OF_NAME = re.compile(rb'"(?:[^"]|"")*"|[^."]+')
 _CONSTRAINT = re.compile(rb'ADD CONSTRAINT ("(?:[^"]|"")*"|\S+) FOREIGN KEY')
-# Errors meaning that the server lacks something a definition needs: an object, function, table, schema, extension
-# file, build option, setting or encoding.
-_LACKING = (
+# These errors mean that the server is missing something that a definition needs: an object, function, table, schema,
+# extension file, build option, setting or encoding.
+_MISSING_PREREQUISITE_ERRORS = (
     psycopg.errors.UndefinedObject,
     psycopg.errors.UndefinedFunction,
     psycopg.errors.UndefinedTable,
@@ -55,22 +55,22 @@ _LACKING = (
     psycopg.errors.UntranslatableCharacter,
 )
 _NO_TABLE = (psycopg.errors.UndefinedTable.sqlstate, psycopg.errors.InvalidSchemaName.sqlstate)
-# At the top of the SQL; pg_restore knows more settings than an older server.
+# Matches a SET statement at the top of the script. pg_restore may emit settings that an older server does not support.
 _SETTING = re.compile(rb"SET (\w+) = ")
 
 
 @dataclass(frozen=True, slots=True)
 class Selection:
-    """The selection of entries to restore."""
+    """The archive entries to restore."""
 
     of_service: Collection[Name]
-    """The tables of the service's own, which come back with their triggers, rules and policies."""
+    """The application tables, which are restored together with their triggers, rules and policies."""
     to_create: Collection[str] | None
-    """The tables and sequences, by qualified name, that the archive creates; None for all."""
+    """The qualified names of the tables and sequences to create from the archive, or None to create all of them."""
     to_refill: Mapping[str, str]
-    """The existing tables that it fills: their names here, by their names in the archive."""
+    """The existing tables to load rows into. Maps each name in the archive to the name in the target database."""
     rows: int
-    """How many rows the archive has."""
+    """The total number of rows in the archive."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -80,11 +80,11 @@ class Loaded:
     columns: Mapping[Name, Collection[str]]
     """The columns of each table in the archive."""
     add_foreign_keys: Callable[[], None]
-    """Adds the foreign keys of the created tables. Call it when all tables have their indexes."""
+    """Adds the foreign keys of the newly created tables. Call this function after all tables have their indexes."""
 
 
 def load(connection: Driver, program: Path, dump: Path, selection: Selection, report: Report) -> Loaded:
-    """Run the SQL of the selected entries."""
+    """Execute the SQL of the selected archive entries."""
     entries = [*_entries(program, dump, selection)]
     script = _Script(connection, selection, report, indexes=sum(bool(_INDEX.match(line)) for line in entries))
     with client_tools.file_with(entries) as chosen:
@@ -95,32 +95,34 @@ def load(connection: Driver, program: Path, dump: Path, selection: Selection, re
 
 
 def _entries(program: Path, dump: Path, selection: Selection) -> Iterator[str]:
-    """Yield the entries of an archive's list, without objects that other systems added to our tables."""
+    """Yield the archive's list entries, except the triggers, rules and policies on library tables."""
     with client_tools.output([program, "--list", dump], path=dump) as listing:
         lines = listing.read().decode().splitlines(keepends=True)
     of_service = tuple(f"{namespace} {table} " for namespace, table in selection.of_service)
     created = [f" {table.rpartition('.')[2]} " for table in selection.to_create or ()]
-    left_out: list[str] = []
+    skipped: list[str] = []
     for line in lines:
         attached = _ATTACHED.match(line)
         if attached is None or line.startswith(of_service, attached.end()):
             yield line
-        elif (selection.to_create is None or any(table in line for table in created)) and not _OURS.search(line):
-            left_out.append(line.split(" ", 3)[3].rsplit(" ", 1)[0])
-    if left_out:
+        elif (selection.to_create is None or any(table in line for table in created)) and not _LIBRARY_TRIGGER.search(
+            line
+        ):
+            skipped.append(line.split(" ", 3)[3].rsplit(" ", 1)[0])
+    if skipped:
         logger.warning(
-            "skipped, since other systems added it to the tables: %s",
-            ", ".join(left_out),
-            extra={"event": "restore", "left_out": left_out},
+            "skipped these objects, which other systems added to the library tables: %s",
+            ", ".join(skipped),
+            extra={"event": "restore", "left_out": skipped},
         )
 
 
 @contextmanager
 def surroundings() -> Generator[None]:
-    """Translate errors that mean the server lacks something the backup needs, as opposed to a broken backup."""
+    """Raise `ConfigurationError` for errors that mean the server is missing something that the backup needs."""
     try:
         yield
-    except _LACKING as error:
+    except _MISSING_PREREQUISITE_ERRORS as error:
         raise ConfigurationError(
             f"this server lacks something that the backup needs: PostgreSQL reports {error.diag.message_primary!r} "
             f"(SQLSTATE {error.sqlstate}); install or create it first, or restore on a server that has it",
@@ -129,18 +131,18 @@ def surroundings() -> Generator[None]:
 
 
 class _Script:
-    """The SQL of an archive, executed entry by entry in the transaction of a connection."""
+    """Executes an archive's SQL script, one entry at a time, in a connection's transaction."""
 
     def __init__(self, connection: Driver, selection: Selection, report: Report, indexes: int) -> None:
         self._connection = connection
         self._to_create = None if selection.to_create is None else [name.encode() for name in selection.to_create]
-        self._to_refill = {name.encode(): here for name, here in selection.to_refill.items()}
+        self._to_refill = {name.encode(): target_name for name, target_name in selection.to_refill.items()}
         self._report = report
         self._rows, self._loaded = selection.rows, 0
         self._indexes, self._built = indexes, 0
         self._entry: list[bytes] = []
         self._name = self._kind = b""
-        """What the header of the entry says; the top of the script has none."""
+        """The name and type from the current entry's header. Both are empty in the preamble of the script."""
         self._foreign_keys: list[bytes] = []
         self.columns: dict[Name, list[str]] = {}
         self._settings = {*column(connection, "SELECT name FROM pg_settings")}
@@ -156,12 +158,12 @@ class _Script:
             elif line.startswith(b"COPY ") and line.endswith(b" FROM stdin;\n"):
                 self._execute()
                 self._copy(line, script)
-            elif not self._for_others(line):
+            elif not self._should_skip(line):
                 self._entry.append(line)
         self._execute()
 
-    def _for_others(self, line: bytes) -> bool:
-        """Return whether a line is for psql only, lifts the limit of locks, or uses what this server lacks."""
+    def _should_skip(self, line: bytes) -> bool:
+        """Return whether to skip a line: a psql command, `SET lock_timeout`, or a feature this server is missing."""
         if _FOR_PSQL.match(line):
             return True
         if not self._kind and (setting := _SETTING.match(line)):
@@ -187,7 +189,7 @@ class _Script:
             self._note_built()
 
     def add_foreign_keys(self) -> None:
-        """Add the foreign keys of the created tables, but for those to tables that do not exist."""
+        """Add the foreign keys of the newly created tables, skipping any whose referenced table does not exist."""
         missing: list[str] = []
         for entry in self._foreign_keys:
             try:
@@ -208,7 +210,7 @@ class _Script:
 
     @contextmanager
     def _for_roles(self, policy: str) -> Generator[None]:
-        """Skip a policy for a role that does not exist here: its table is then closed to that role."""
+        """Skip a policy if its role does not exist on this server. That role then has no access to the table's rows."""
         try:
             with self._connection.transaction():
                 yield
@@ -221,7 +223,8 @@ class _Script:
 
     def _note_built(self) -> None:
         self._built += 1
-        if self._to_create is None:  # else those that are refilled report theirs
+        # When existing tables are reloaded, the `overwriting` module reports the index progress instead.
+        if self._to_create is None:
             self._report(Progress("index", self._built, self._indexes))
 
     def _creates(self, entry: bytes) -> bool:
@@ -233,7 +236,7 @@ class _Script:
         return any(re.search(rb'(?<![\w."])' + re.escape(name) + rb'(?![\w"])', entry) for name in self._to_create)
 
     def _copy(self, statement: bytes, script: IO[bytes]) -> None:
-        """Copy the rows of a table, if it is selected."""
+        """Load a table's rows with COPY, or discard them if the table is not selected."""
         header = _COPY.match(statement)
         if header is None:
             raise InvalidInputError("the format of the rows in the backup is unknown", field="path")
@@ -242,9 +245,9 @@ class _Script:
         columns = self.columns[namespace, name] = [_unquoted(each) for each in _NAME.findall(header[2])]
         blocks = _blocks_of_rows(script)
         if table in self._to_refill:
-            here = self._to_refill[table]
-            overwriting.check_columns(self._connection, here, columns)
-            statement = b"COPY %s (%s) FROM stdin;" % (here.encode(), header[2])
+            target_name = self._to_refill[table]
+            overwriting.check_columns(self._connection, target_name, columns)
+            statement = b"COPY %s (%s) FROM stdin;" % (target_name.encode(), header[2])
         elif self._to_create is not None and table not in self._to_create:
             for _ in blocks:
                 pass
@@ -262,7 +265,10 @@ class _Script:
 
 
 def _blocks_of_rows(script: IO[bytes]) -> Iterator[tuple[list[bytes], int]]:
-    """Yield rows and their size, up to the end-of-data line, which no row can equal, since COPY doubles backslashes."""
+    """Yield blocks of rows with their size in bytes, up to the end-of-data marker.
+
+    No row can equal the marker, because COPY escapes backslashes.
+    """
     rows, size = list[bytes](), 0
     for row in script:
         if row == b"\\.\n":

@@ -1,4 +1,4 @@
-"""The connections of backups and restores, and what they ask the system catalogs about the tables."""
+"""Open the connections for backups and restores, and query the system catalogs about the tables."""
 
 from __future__ import annotations
 
@@ -21,15 +21,15 @@ from mesh_storage.schema.table_lookup import Location
 from mesh_storage.sync.postgres import engine
 
 Name: TypeAlias = tuple[str, str]
-"""The PostgreSQL schema of a table, and its own name."""
+"""A `(schema name, table name)` pair."""
 
 _STALL_MS = 600_000
-"""Milliseconds for which a server may take no more rows, as when its disk is busy, until it is given up."""
+"""The TCP timeout in milliseconds. It is long because a server with a busy disk may stop accepting rows for a while."""
 
 
 @contextmanager
 def connected(server: Server) -> Generator[Driver]:
-    """Connect for long-running work, with no limit except lock_timeout."""
+    """Open a connection for long-running work, with all timeouts disabled except `lock_timeout`."""
     with translated(), engine.connect(server.connect) as connection:
         set_up(connection)
         yield connection
@@ -37,7 +37,7 @@ def connected(server: Server) -> Generator[Driver]:
 
 @contextmanager
 def transaction(server: Server) -> Generator[tuple[sqlalchemy.Connection, Driver]]:
-    """Run the block in a transaction for long-running work, in which migrations can take part."""
+    """Run the block in a transaction for long-running work. Migrations can run in the same transaction."""
     with translated(), _connect({**server.connect, "tcp_user_timeout": _STALL_MS}) as session, session.begin():
         connection: Driver | None = session.connection.driver_connection
         assert connection is not None, "connected above"
@@ -54,14 +54,14 @@ def _connect(arguments: dict[str, Any]) -> sqlalchemy.Connection:
 
 
 def set_up(connection: Driver) -> None:
-    """Set the session parameters that work on the tables relies on."""
+    """Set the session parameters that backups and restores rely on."""
     connection.execute(session_settings.OF_MIGRATIONS)
     connection.execute(_SETTINGS)
 
 
 @contextmanager
 def searching(connection: Driver, path: str) -> Generator[None]:
-    """Use a `search_path` in the block, which is in a transaction."""
+    """Set `search_path` for the duration of the block. The connection must be in a transaction."""
     before: str = value(connection, "SELECT current_setting('search_path')")
     connection.execute("SELECT set_config('search_path', %s, true)", [path])
     yield
@@ -69,18 +69,18 @@ def searching(connection: Driver, path: str) -> Generator[None]:
 
 
 def locate(connection: Driver) -> Location:
-    """Locate the tables; raise if a backup of them would be ambiguous."""
+    """Locate the library tables. Raise an error if their version table is shared with another Alembic environment."""
     location = table_lookup.locate(connection)
     if location.shared:
         raise ConflictError(
-            f"{location.namespace}.{location.version_table} also contains revisions of others; run: mesh-storage "
-            "upgrade, which gives mesh_storage a version table of its own"
+            f"{location.namespace}.{location.version_table} also contains revisions of other applications; run: "
+            "mesh-storage upgrade, which moves mesh_storage to a separate version table"
         )
     return location
 
 
 def only(names: Iterable[Name]) -> str:
-    """Return a list of tables as SQL, each with ONLY, to exclude inheriting tables."""
+    """Format tables as an SQL list, prefixing each with ONLY to exclude child tables."""
     return ", ".join(f"ONLY {quoted(*name)}" for name in names)
 
 
@@ -89,25 +89,27 @@ def count(connection: Driver, names: Mapping[str, Name]) -> dict[str, int]:
 
 
 def describe(connection: Driver, location: Location, names: Mapping[str, Name], oids: list[int], tool: str) -> Manifest:
-    """Return the manifest for the snapshot of this transaction; raise if a backup of the tables would lack anything."""
-    revision, ours = location.revision, [*location.tables.values()]
+    """Build the manifest from this transaction's snapshot. Raise an error if the backup would be incomplete."""
+    revision, library_oids = location.revision, [*location.tables.values()]
     if revision is None or revision not in deploy.revisions():
         deploy.check(revision, location.oldest_release)
-        revision = deploy.head()  # This release can restore the backup; see later_tables.py.
+        # Record the head revision, because this release can restore the backup (see `newer_tables`).
+        revision = deploy.head()
     if location.missing:
         raise SchemaMismatchError(
             f"the database is at revision {revision}, but lacks the tables {', '.join(location.missing)} in schema "
             f"{location.namespace}; a backup of the rest would be incomplete"
         )
     check_kinds(connection, oids)
-    heirs = column(connection, _HEIRS, oids, oids)
-    if full := [name for name in heirs if value(connection, f"SELECT EXISTS (SELECT FROM {name})")]:
+    children = column(connection, _CHILD_TABLES, oids, oids)
+    if full := [name for name in children if value(connection, f"SELECT EXISTS (SELECT FROM {name})")]:
         raise ConflictError(
-            f"tables that inherit from those of the backup contain rows, which it would not include: "
-            f"{', '.join(full)}; end the inheritance, or empty them"
+            "tables that inherit from the backed-up tables contain rows, which the backup would not include: "
+            f"{', '.join(full)}; remove the inheritance, or empty these tables"
         )
     _check_sizes(connection, oids)
-    connection.execute("SET LOCAL search_path = ''")  # so that all names are written with their schema
+    # An empty `search_path` makes PostgreSQL schema-qualify all names in the definitions.
+    connection.execute("SET LOCAL search_path = ''")
     return Manifest(
         created=value(connection, "SELECT now()"),
         revision=revision,
@@ -116,7 +118,9 @@ def describe(connection: Driver, location: Location, names: Mapping[str, Name], 
         tool_version=tool,
         size=value(connection, "SELECT sum(pg_total_relation_size(oid))::bigint FROM unnest(%s::oid[]) AS oid", oids),
         rows=count(connection, names),
-        definitions={name: definition for name, definition, _ in rows(connection, _DEFINITIONS, ours, ours)},
+        definitions={
+            name: definition for name, definition, _ in rows(connection, _DEFINITIONS, library_oids, library_oids)
+        },
         references=dict(rows(connection, _REFERENCES, oids, oids)),
     )
 
@@ -127,13 +131,13 @@ def sequences(connection: Driver, oids: list[int]) -> list[str]:
 
 
 def copied(connection: Driver, oids: Mapping[str, int], expected: Mapping[str, int]) -> Callable[[], int]:
-    """Return a function that asks the server how many rows other connections have copied out of the tables."""
+    """Return a function that queries how many rows other connections have copied out of the tables so far."""
     known, done = {oid: table for table, oid in oids.items()}, dict[str, int]()
 
     def ask() -> int:
         connection.execute("SELECT pg_stat_clear_snapshot()")
         copying = {known[oid]: copied for oid, copied in rows(connection, _COPYING, list(known))}
-        # A table no longer being copied is done.
+        # A table that is no longer being copied is complete.
         done.update({table: expected[table] for table in done if table not in copying})
         done.update(copying)
         return min(sum(done.values()), sum(expected.values()))
@@ -142,21 +146,23 @@ def copied(connection: Driver, oids: Mapping[str, int], expected: Mapping[str, i
 
 
 def odd_kinds(connection: Driver, oids: list[int]) -> str:
-    """List the relations that are no ordinary tables, each with what it is."""
+    """Return a comma-separated list of the relations that are not ordinary tables, each with its kind."""
     return ", ".join(f"{name} ({kind})" for name, kind in rows(connection, _KINDS, oids))
 
 
 def check_kinds(connection: Driver, oids: list[int]) -> None:
-    """Raise if a relation with the name of one of the tables is not an ordinary table, which pg_dump would dump."""
-    if odd := odd_kinds(connection, oids):
-        raise SchemaMismatchError(f"these are not ordinary tables: {odd}; they can be neither backed up nor restored")
+    """Raise an error if any relation is not an ordinary table, because only ordinary tables can be backed up."""
+    if unsupported := odd_kinds(connection, oids):
+        raise SchemaMismatchError(
+            f"these are not ordinary tables: {unsupported}; they can be neither backed up nor restored"
+        )
 
 
 def _check_sizes(connection: Driver, oids: list[int]) -> None:
-    """Raise if a row is longer than the server can output as text: 1 GB, where a bytea value takes twice its size."""
-    for namespace, table, key_text, bound in rows(connection, _BOUNDS, oids, _LONGEST_STORED):
+    """Raise an error if a row exceeds the server's 1 GB limit for text output, where bytea takes twice its size."""
+    for namespace, table, key_text, bound in rows(connection, _BOUNDS, oids, _MIN_TOAST_BYTES_TO_CHECK):
         name = only([(namespace, table)])
-        query = f"SELECT ctid::text, {key_text} FROM {name} WHERE {bound} > {_LONGEST_LINE}"
+        query = f"SELECT ctid::text, {key_text} FROM {name} WHERE {bound} > {_MAX_LINE_BYTES}"
         for place, key in rows(connection, query):
             statement = f"COPY (SELECT * FROM {name} WHERE ctid = '{place}') TO STDOUT".encode()
             try:
@@ -172,8 +178,8 @@ def _check_sizes(connection: Driver, oids: list[int]) -> None:
                 ) from error
 
 
-# With row_security off, the server raises an error where a policy would hide rows. The output format of definitions is
-# fixed.
+# With `row_security` off, the server raises an error instead of hiding rows. The last two settings fix the output
+# format of definitions.
 _SETTINGS = """
     SET statement_timeout = 0; SET idle_in_transaction_session_timeout = 0; SET idle_session_timeout = 0;
     SET row_security = off; SET standard_conforming_strings = on; SET quote_all_identifiers = off
@@ -182,7 +188,7 @@ _COPYING = """
     SELECT relid, tuples_processed FROM pg_stat_progress_copy
     WHERE datname = current_database() AND command = 'COPY TO' AND relid = ANY(%s::oid[])
 """
-# Domains first, since functions may use them.
+# List domains first, because functions may use them.
 _DEFINITIONS = """
     SELECT DISTINCT t.oid::regtype::text, format(
         'CREATE DOMAIN %%s AS %%s%%s%%s%%s', t.oid::regtype, format_type(t.typbasetype, t.typtypmod),
@@ -215,16 +221,16 @@ _KINDS = """
         WHEN 'f' THEN 'a foreign table' WHEN 'r' THEN 'a partition' ELSE 'of kind ' || relkind::text END
     FROM pg_class WHERE oid = ANY(%s::oid[]) AND (relkind <> 'r' OR relispartition) ORDER BY 1
 """
-_HEIRS = """
+_CHILD_TABLES = """
     SELECT format('%%I.%%I', nspname, relname)
     FROM pg_inherits JOIN pg_class AS c ON c.oid = inhrelid JOIN pg_namespace AS n ON n.oid = relnamespace
     WHERE inhparent = ANY(%s::oid[]) AND inhrelid <> ALL(%s::oid[]) ORDER BY 1
 """
-_LONGEST_LINE = 1_000_000_000
-"""Bytes of a row in text format that the server can certainly output."""
-_LONGEST_STORED = 1 << 20
-"""Stored size below which no value can be that long as text, however well it is compressed."""
-# For each table with large values, its key and an upper bound of a row's size as text.
+_MAX_LINE_BYTES = 1_000_000_000
+"""The row size in text format, in bytes, that the server is certain to be able to output."""
+_MIN_TOAST_BYTES_TO_CHECK = 1 << 20
+"""If a TOAST table is smaller than this, none of its values can exceed the output limit, however well they compress."""
+# For each table with large values, select SQL expressions for its key and for an upper bound on a row's text size.
 _BOUNDS = """
     SELECT (SELECT nspname FROM pg_namespace WHERE oid = relnamespace), relname,
         coalesce((SELECT string_agg(format('%%I::text', attname), $$ || ', ' || $$ ORDER BY attnum)

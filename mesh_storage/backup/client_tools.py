@@ -1,4 +1,4 @@
-"""PostgreSQL's pg_dump and pg_restore: which ones to use, with which connection, and how failures are reported."""
+"""Find suitable versions of pg_dump and pg_restore, pass them the connection parameters, and report their failures."""
 
 from __future__ import annotations
 
@@ -25,29 +25,29 @@ from mesh_storage.schema.sql_helpers import Driver
 from mesh_storage.util.redaction import Secret
 
 _PLACES = ("usr/lib/postgresql/*/bin", "usr/pgsql-*/bin")
-"""Where the packages of Debian and Red Hat install them."""
+"""The directories in which Debian and Red Hat packages install the client tools."""
 _BUNDLED = ("18", "16")
 _VERSION = re.compile(r"\d+(\.\d+|[a-z]+\d*)?")
 # Minor releases of all major versions are published together: 15.20, 16.16, 17.12, 18.6 and 19.1, for example.
 _RELEASES_BEFORE = {15: 0, 16: 4, 17: 8, 18: 14, 19: 19}
-"""The number of minor releases of 15 when each major version was first released; extrapolated for future ones."""
+"""The minor version of PostgreSQL 15 when each major version was first released. Future versions are extrapolated."""
 _YEARLY = 4
 _TICK_S = 0.2
 _PIPE = 1 << 20
-# libpq's messages, which are in English under LC_ALL=C, whatever the server's language.
+# These libpq messages are always in English under LC_ALL=C, regardless of the server's language.
 _NO_CONNECTION = ("connection to server ", "server closed the connection unexpectedly")
-# Parameters that have no environment variable in libpq, and are not secret.
+# These connection parameters have no libpq environment variable and are not secret.
 _PUBLIC = (b"keepalives", b"keepalives_idle", b"keepalives_interval", b"keepalives_count", b"tcp_user_timeout")
 _UNIMPORTANT = (b"fallback_application_name", b"replication")
 
 
 @dataclass(frozen=True, slots=True)
 class ClientTools:
-    """A directory with pg_dump and pg_restore."""
+    """A directory that contains pg_dump and pg_restore."""
 
     directory: Path
     version: str
-    """For example `18.4` or `19beta1`."""
+    """The version of the client tools, such as `18.4` or `19beta1`."""
 
     @property
     def major(self) -> int:
@@ -55,7 +55,7 @@ class ClientTools:
 
     @property
     def release(self) -> int:
-        """The chronological rank of the release; anything but a release, such as a beta, is older than all."""
+        """A number that orders releases by date. A prerelease, such as a beta, sorts before all releases."""
         minor = self.version.partition(".")[2]
         if not minor:
             return -1
@@ -73,14 +73,15 @@ def find(at_least: int) -> ClientTools:
 
 
 def suitable(at_least: int, *, server: str = "", tls: bool = False) -> list[ClientTools]:
-    """Return the tools that are new enough, best first: those of the system, those on PATH, and the bundled ones.
+    """Return the client tools of major version `at_least` or newer, best first.
 
-    Best are those of the major version with the newest release, preferably the server's own version. The bundled ones
-    do not support TLS.
+    The system directories, PATH and the bundled server are searched. The major version with the most recent release is
+    preferred and, within that major version, the server's exact version. The bundled tools do not support TLS, so they
+    are skipped if `tls` is True.
     """
     installed = list(_found(tls=tls))
-    fitting = [tools for tools in installed if tools.major >= at_least]
-    if not fitting:
+    compatible = [tools for tools in installed if tools.major >= at_least]
+    if not compatible:
         versions = ", ".join(sorted({tools.version for tools in installed}))
         instead = f"only found {versions}" if versions else "none found"
         bundled = "" if tls or at_least > int(_BUNDLED[0]) else ", or mesh-storage[embedded]"
@@ -90,14 +91,14 @@ def suitable(at_least: int, *, server: str = "", tls: bool = False) -> list[Clie
         )
 
     def order(tools: ClientTools) -> tuple[int, int, bool, int]:
-        newest = max(other.release for other in fitting if other.major == tools.major)
+        newest = max(other.release for other in compatible if other.major == tools.major)
         return newest, tools.major, tools.version == server, tools.release
 
-    return sorted(fitting, key=order, reverse=True)
+    return sorted(compatible, key=order, reverse=True)
 
 
 def _found(*, tls: bool) -> Generator[ClientTools]:
-    directories = [path for place in _PLACES for path in Path("/").glob(place)]
+    directories = [path for pattern in _PLACES for path in Path("/").glob(pattern)]
     if on_path := shutil.which("pg_dump"):
         directories.append(Path(on_path).parent)
     if not tls:
@@ -108,7 +109,7 @@ def _found(*, tls: bool) -> Generator[ClientTools]:
 
 
 def _examine(directory: Path) -> ClientTools | None:
-    """Return the tools in a directory if it has both programs, in the same version."""
+    """Return the client tools in a directory, or None unless pg_dump and pg_restore exist and have the same version."""
     programs = [directory / name for name in ("pg_dump", "pg_restore")]
     try:
         versions = {_version(program, program.stat().st_mtime_ns) for program in programs}
@@ -120,17 +121,21 @@ def _examine(directory: Path) -> ClientTools | None:
 
 @functools.lru_cache(maxsize=64)
 def _version(program: Path, _changed: int) -> str | None:
-    """Return the version that a program says it has; it is asked again after an update."""
-    asked = subprocess.run([program, "--version"], capture_output=True, timeout=30, check=True)
-    version = _VERSION.search(asked.stdout.decode(errors="replace"))
+    """Return the version that a client tool reports.
+
+    The result is cached until the file's modification time changes.
+    """
+    result = subprocess.run([program, "--version"], capture_output=True, timeout=30, check=True)
+    version = _VERSION.search(result.stdout.decode(errors="replace"))
     return version and version[0]
 
 
 def same_server(connection: Driver) -> tuple[dict[str, str], str]:
-    """Return the environment and connection string that connect a tool to the same server as the same user.
+    """Return the environment and connection string that connect a client tool to the same server as the same user.
 
-    The password is in the environment, never in the string, which other users can see. With several hosts, it is the
-    one of the connection, since snapshots are not shared between servers.
+    The password is passed in the environment, never in the connection string, which other users can see. If several
+    hosts are configured, the tool uses the host that `connection` is connected to, because snapshots cannot be shared
+    between servers.
     """
     environment, public, unsafe = _parameters(connection)
     if unsafe:
@@ -139,24 +144,25 @@ def same_server(connection: Driver) -> tuple[dict[str, str], str]:
 
 
 def _parameters(connection: Driver) -> tuple[dict[str, str], list[str], list[str]]:
-    """Return the parameters that go by the environment, those that anybody may see, and the names of all others.
+    """Split the connection parameters into environment variables, non-secret parameters and unsafe parameter names.
 
-    It raises nothing, since its frame holds the password as it is.
+    This function must not raise, because its local variables hold the plaintext password and could appear in a
+    traceback.
     """
     environment: dict[str, str] = {}
     info = connection.info
-    here = {b"host": info.host.encode(), b"port": str(info.port).encode(), b"password": info.password.encode()}
-    here |= dict.fromkeys((b"service", b"target_session_attrs", b"load_balance_hosts"), b"")
+    overrides = {b"host": info.host.encode(), b"port": str(info.port).encode(), b"password": info.password.encode()}
+    overrides |= dict.fromkeys((b"service", b"target_session_attrs", b"load_balance_hosts"), b"")
     if info.host.startswith(("/", "@")):
         # A Unix-domain socket never uses TLS, whatever the settings.
-        here |= {b"hostaddr": b"", b"sslmode": b""}
+        overrides |= {b"hostaddr": b"", b"sslmode": b""}
     else:
-        here[b"hostaddr"] = info.hostaddr.encode()
+        overrides[b"hostaddr"] = info.hostaddr.encode()
     public: list[str] = []
     unsafe: list[str] = []
     for option in connection.pgconn.info:
-        value = here.get(option.keyword, option.val)
-        if not value or (value == option.compiled and option.keyword not in here):
+        value = overrides.get(option.keyword, option.val)
+        if not value or (value == option.compiled and option.keyword not in overrides):
             continue
         if option.envvar:
             environment[option.envvar.decode()] = Secret(os.fsdecode(value))
@@ -168,7 +174,7 @@ def _parameters(connection: Driver) -> tuple[dict[str, str], list[str], list[str
 
 
 def run(arguments: Sequence[str | Path], *, environment: dict[str, str], path: Path, tick: Callable[[], None]) -> None:
-    """Run a tool that writes to a path, calling `tick` regularly; an exception raised by `tick` terminates the tool."""
+    """Run a client tool that writes to `path`, and call `tick` periodically. If `tick` raises, terminate the tool."""
     with _started(arguments, path=path, environment=environment, stdout=subprocess.DEVNULL) as process:
         while True:
             with suppress(subprocess.TimeoutExpired):
@@ -181,12 +187,13 @@ def run(arguments: Sequence[str | Path], *, environment: dict[str, str], path: P
 def output(
     arguments: Sequence[str | Path], *, path: Path, environment: dict[str, str] | None = None
 ) -> Generator[IO[bytes]]:
-    """Yield the output of a tool that reads a path; its exit status is checked at the end of the block."""
+    """Yield the stdout of a client tool that reads `path`. The exit status is checked at the end of the block."""
     environment = environment or for_programs() | {"LC_ALL": "C"}
     with _started(arguments, path=path, environment=environment, stdout=subprocess.PIPE) as process:
         assert process.stdout is not None, "stdout is a pipe"
         if sys.platform == "linux":
-            # A larger pipe lets the tool continue while its output is processed; a per-user limit only makes it slower.
+            # A larger pipe lets the tool keep writing while its output is processed. If a per-user limit prevents
+            # resizing, the restore is only slower.
             with suppress(OSError):
                 fcntl.fcntl(process.stdout, fcntl.F_SETPIPE_SZ, _PIPE)
         yield process.stdout
@@ -215,7 +222,7 @@ def _started(
                 )
             )
         except OSError as error:
-            # Without the frames of subprocess, which hold the password in the environment.
+            # Drop the traceback, because the `subprocess` frames hold the environment with the password.
             raise UnavailableError(f"{name} cannot be started: {error.strerror}") from error.with_traceback(None)
         try:
             yield process
@@ -229,7 +236,7 @@ def _started(
 
 @contextmanager
 def file_with(lines: Iterable[str]) -> Generator[str]:
-    """Yield the path of a temporary file with these lines."""
+    """Yield the path of a temporary file that contains `lines`."""
     with ExitStack() as stack:
         try:
             file = stack.enter_context(tempfile.NamedTemporaryFile("w", encoding="utf-8"))
@@ -242,13 +249,13 @@ def file_with(lines: Iterable[str]) -> Generator[str]:
 
 def _failure(name: str, status: int, stderr: str, path: Path) -> MeshStorageError:
     if status < 0:
-        return UnavailableError(f"{name} was ended from outside, by {signal.Signals(-status).name}")
+        return UnavailableError(f"{name} was terminated by the signal {signal.Signals(-status).name}")
     if any(os.strerror(number) in stderr for number in DISK_FULL):
         return disk_full(path)
-    # Only the first line, since later ones may quote stored values.
+    # Report only the first error line, because later lines may quote stored values.
     first = next((line for line in stderr.splitlines() if "error:" in line), f"exit status {status}")
     message = f"{name} failed: {first.split('error: ', 1)[-1][:500]}"
-    if any(sign in first for sign in _NO_CONNECTION):
+    if any(text in first for text in _NO_CONNECTION):
         return UnavailableError(
             f"{message}; it opens one connection per job plus one, so fewer jobs need fewer connections"
         )

@@ -1,12 +1,15 @@
-"""Locks on all tables at once, beside units of work that use the tables in any order.
+"""Lock all tables exclusively while concurrent units of work access them in any order.
 
-Whoever holds one lock and waits for the next may meet a deadlock, so this waits only while it holds none that others
-wait for: for the table that it missed last, and takes the others if they are free soon after.
+Holding one lock while waiting for the next can deadlock. This module therefore waits only while it holds no lock that
+blocks other sessions. It waits for the table that it most recently failed to lock, and then takes the remaining locks
+if they become free shortly afterwards.
 
-Under steady traffic in different orders there is no such moment. Then the tables get gates: sessions that wait for one
-table each, behind which units of work queue up when they begin. Those that have begun are let through: they wait for a
-gate, the gate for us, and we for them, and the server breaks such a circle by changing the order of a queue, in which
-nobody fails (PostgreSQL's source, storage/lmgr/README). It looks for circles `deadlock_timeout` after a wait began.
+Under steady traffic, the tables may never all be free at the same time. The module then opens one "gate" per table: an
+extra session that waits for an exclusive lock, so that new units of work queue behind it. Units of work that have
+already started can still finish. Such a unit of work waits for a gate, the gate waits for the restore, and the restore
+waits for the unit of work. PostgreSQL resolves this cycle by reordering the wait queue, without aborting any
+transaction (see storage/lmgr/README in the PostgreSQL source). The server checks for cycles after a wait has lasted
+`deadlock_timeout`.
 """
 
 from __future__ import annotations
@@ -27,16 +30,17 @@ from mesh_storage.sync.postgres import engine
 
 _EXCLUSIVE = "ACCESS EXCLUSIVE"
 _LOCK_TIMEOUT_S = 0.3
-"""Seconds for which an attempt holds others up, and for which they go on before the next."""
+"""The time, in seconds, for which each wait of an attempt may block other sessions. Also the delay between attempts."""
 _ATTEMPTS = 3
-"""Attempts that only find other tables in use, before there are gates."""
+"""Gate sessions are opened after this many attempts that locked the first table but not the remaining tables."""
 _GATED_S = 8.0
-"""Seconds for which gates hold others up."""
-_AT_ONCE_MS = 1
-"""Milliseconds to wait for what is free: NOWAIT would refuse it behind a gate."""
+"""The longest time, in seconds, for which the gate sessions block other sessions."""
+_MIN_LOCK_TIMEOUT_MS = 1
+"""The lock timeout, in milliseconds, for a table expected to be free. NOWAIT would fail whenever a gate is queued."""
 _MILLISECONDS = "SELECT setting::int FROM pg_settings WHERE name = %s"
-# Whoever may set it (a superuser, or by GRANT SET ON PARAMETER) lets the others through sooner.
-_LOOK_SOON = """
+# A shorter `deadlock_timeout` lets running units of work pass the gates sooner. Setting it requires a superuser or
+# GRANT SET ON PARAMETER.
+_SHORTEN_DEADLOCK_TIMEOUT = """
     SELECT set_config('deadlock_timeout', '20ms', true) WHERE has_parameter_privilege('deadlock_timeout', 'SET')
 """
 _HOLDERS = """
@@ -47,24 +51,27 @@ _HOLDERS = """
 
 
 def take(connection: Driver, connect: Mapping[str, Any], tables: Sequence[str]) -> None:
-    """Lock tables exclusively to the end of the transaction, within `lock_timeout`; gates connect by `connect`."""
+    """Lock the tables exclusively until the transaction ends, waiting at most `lock_timeout`.
+
+    `connect` holds the connection arguments for the gate sessions.
+    """
     limit: int = value(connection, _MILLISECONDS, "lock_timeout")
     end = time.monotonic() + (limit / 1000 or math.inf)
-    # Only another exclusive lock conflicts with it, and it is what the gates will wait for.
+    # ACCESS SHARE conflicts only with ACCESS EXCLUSIVE. It blocks no unit of work, but makes the gate sessions wait.
     _lock(connection, ", ".join(tables), "ACCESS SHARE", end)
-    order, crowded = [*tables], 0
-    while (missed := _try(connection, order, end)) is not None:
+    order, contended_attempts = [*tables], 0
+    while (busy_table := _try(connection, order, end)) is not None:
         if time.monotonic() > end:
-            table = missed.removeprefix("ONLY ")
-            holders = value(connection, _HOLDERS, table) or "others each time"
+            table = busy_table.removeprefix("ONLY ")
+            holders = value(connection, _HOLDERS, table) or "different sessions on each attempt"
             raise StorageTimeoutError(
-                f"the table {table} was in use for longer than lock_timeout ({limit / 1000:g} s), by {holders}; "
+                f"the table {table} was locked for longer than lock_timeout ({limit / 1000:g} s), by {holders}; "
                 "nothing was changed"
             )
-        crowded += missed != order[0]
-        order.sort(key=missed.__ne__)
-        if crowded == _ATTEMPTS:
-            crowded = 0
+        contended_attempts += busy_table != order[0]
+        order.sort(key=busy_table.__ne__)
+        if contended_attempts == _ATTEMPTS:
+            contended_attempts = 0
             with _gates(connect, order):
                 if _let_through(connection, order, min(end, time.monotonic() + _GATED_S)):
                     break
@@ -73,22 +80,22 @@ def take(connection: Driver, connect: Mapping[str, Any], tables: Sequence[str]) 
 
 
 def _try(connection: Driver, order: Sequence[str], end: float) -> str | None:
-    """Wait for the first table, and lock all if the others are free soon after; return one that was not."""
-    first, *others = order
-    missed: str | None = first
+    """Wait for the first table, then briefly for the rest. Return a table that could not be locked, or None."""
+    first, *remaining = order
+    busy_table: str | None = first
     with suppress(*IN_USE), connection.transaction():
-        # This holds up no unit of work, and the server ends an autovacuum that is in its way.
+        # This lock mode blocks no unit of work, and the server cancels any autovacuum that holds a conflicting lock.
         _lock(connection, first, "SHARE UPDATE EXCLUSIVE", end)
         _lock(connection, first, _EXCLUSIVE, time.monotonic() + _LOCK_TIMEOUT_S)
         soon = time.monotonic() + _LOCK_TIMEOUT_S
-        while (missed := _take_free(connection, others)) is not None:
+        while (busy_table := _take_free(connection, remaining)) is not None:
             if time.monotonic() > soon:
                 raise psycopg.errors.LockNotAvailable
-    return missed
+    return busy_table
 
 
 def _take_free(connection: Driver, tables: Iterable[str]) -> str | None:
-    """Lock all tables if they are free; return one that is not."""
+    """Lock all tables without waiting. Return the first table that could not be locked, or None on success."""
     each = None
     with suppress(*IN_USE), connection.transaction():
         for each in tables:
@@ -98,21 +105,21 @@ def _take_free(connection: Driver, tables: Iterable[str]) -> str | None:
 
 
 def _let_through(connection: Driver, tables: Sequence[str], end: float) -> bool:
-    """Wait behind gates for those who use the tables, and lock all; return whether they ended in time."""
-    value(connection, _LOOK_SOON)
-    looked: float = value(connection, _MILLISECONDS, "deadlock_timeout") / 1000
+    """With the gates open, wait for running transactions and lock all tables. Return False on timeout."""
+    value(connection, _SHORTEN_DEADLOCK_TIMEOUT)
+    deadlock_timeout: float = value(connection, _MILLISECONDS, "deadlock_timeout") / 1000
     while _take_free(connection, tables) is not None:
         if time.monotonic() > end:
             return False
         for table in tables:
             with suppress(*IN_USE), connection.transaction(force_rollback=True):
-                _lock(connection, table, _EXCLUSIVE, min(end, time.monotonic() + 2 * looked))
+                _lock(connection, table, _EXCLUSIVE, min(end, time.monotonic() + 2 * deadlock_timeout))
     return True
 
 
 @contextmanager
 def _gates(connect: Mapping[str, Any], tables: Iterable[str]) -> Generator[None]:
-    """Let a session wait for each table during the block, or for some, if the server takes no more sessions."""
+    """Keep one session waiting for each table's lock during the block, or as many as the server accepts."""
     limit = f"SET LOCAL lock_timeout = '{2 * _GATED_S}s'"
     with ExitStack() as stack:
         with suppress(UnavailableError):
@@ -126,5 +133,5 @@ def _gates(connect: Mapping[str, Any], tables: Iterable[str]) -> Generator[None]
 
 
 def _lock(connection: Driver, tables: str, mode: str, end: float) -> None:
-    left = 0 if end == math.inf else max(_AT_ONCE_MS, round((end - time.monotonic()) * 1000))
-    connection.execute(f"SET LOCAL lock_timeout = {left}; LOCK TABLE {tables} IN {mode} MODE".encode())
+    remaining_ms = 0 if end == math.inf else max(_MIN_LOCK_TIMEOUT_MS, round((end - time.monotonic()) * 1000))
+    connection.execute(f"SET LOCAL lock_timeout = {remaining_ms}; LOCK TABLE {tables} IN {mode} MODE".encode())

@@ -21,10 +21,10 @@ from mesh_storage.errors import InvalidInputError, NotFoundError
 
 FORMAT = 1
 FORMAT_WITH_OWN = 2
-"""That of a backup with tables of a service's own, which earlier releases refuse by this number."""
+"""The format number of a backup that includes application tables. Earlier releases reject this format number."""
 _NAME = "manifest.json"
-_LONGEST = 16 << 20
-"""Bytes of a manifest; one of ours has a few thousand, and more with a service's own functions."""
+_MAX_BYTES = 16 << 20
+"""The maximum manifest size in bytes. A typical manifest has a few kilobytes, or more with application functions."""
 
 Version = Annotated[str, Field(pattern="^[0-9]{1,4}")]
 Number = Annotated[int, Field(ge=0, lt=1 << 63)]
@@ -35,35 +35,35 @@ class _Strict(BaseModel):
 
 
 class Dependency(_Strict):
-    """Something that tables need before they can be created, such as a type, a function or an extension."""
+    """An object that must exist before the tables can be created, such as a type, a function or an extension."""
 
     kind: str
     names: list[str]
     arguments: list[str]
-    """With `kind` and `names`, what PostgreSQL's `pg_get_object_address` finds it by."""
+    """Together with `kind` and `names`, identifies the object for PostgreSQL's `pg_get_object_address`."""
     definition: str
 
 
 class SequenceState(_Strict):
-    """How far a sequence of a service's own tables had come."""
+    """The state of an application table's sequence at the time of the backup."""
 
     name: tuple[str, str]
-    """Its PostgreSQL schema, and its own name."""
+    """The sequence's schema name and sequence name."""
     last: int
     given: bool
-    """Whether `last` was given to a row; otherwise, it is the next one."""
+    """True if `last` has already been used (PostgreSQL's `is_called`). If False, `last` is the next value."""
 
 
 class ServicePart(_Strict):
-    """What a backup has of the tables of a service's own."""
+    """The manifest section that describes the application tables."""
 
     tables: dict[str, tuple[str, str]]
-    """The PostgreSQL schema and the name of each, by its name in `rows`."""
+    """Maps each application table's key in `rows` to its schema name and table name."""
     revisions: dict[str, list[str]]
-    """The revisions in each version table of the service's, by its name in `rows`."""
+    """Maps each application version table's key in `rows` to the Alembic revisions that the table contains."""
     sequences: list[SequenceState]
     needs: list[Dependency]
-    """In the order in which they can be created."""
+    """The objects that the application tables depend on, in creation order."""
 
 
 class Manifest(_Strict):
@@ -72,7 +72,7 @@ class Manifest(_Strict):
     format: int = FORMAT
     """The version of the backup format."""
     created: datetime
-    """The time of its snapshot, by the database's clock."""
+    """The time of the backup's snapshot, according to the database server's clock."""
     revision: Annotated[str, Field(pattern=r"^\w+$")]
     """The schema revision."""
     namespace: str
@@ -83,30 +83,30 @@ class Manifest(_Strict):
     size: Number
     """The total size of the tables and indexes in the database, in bytes."""
     rows: dict[str, Number]
-    """The number of rows of each table; one outside of `namespace` is called `SCHEMA.TABLE`."""
+    """The row count of each table. A table outside `namespace` has the key `SCHEMA.TABLE`."""
     definitions: dict[str, str]
     """The definitions of the domains and functions that the tables need."""
     references: dict[str, str]
-    """The foreign keys to other systems' tables, with those tables."""
+    """Maps each foreign key that references a table outside the backup to the referenced table."""
     own: ServicePart | None = None
     files: dict[str, str] = {}
-    """The SHA-256 of each file, by its path in the backup."""
+    """The SHA-256 checksum of each file, keyed by its path within the backup."""
     sha256: str = ""
-    """The SHA-256 of the rest of this manifest."""
+    """The SHA-256 checksum of all other fields of this manifest."""
 
     @property
     def own_tables(self) -> dict[str, tuple[str, str]]:
-        """The PostgreSQL schema and the name of each table of the service's own, by its name in `rows`."""
+        """Maps each application table's key in `rows` to its schema name and table name."""
         return self.own.tables if self.own else {}
 
     @property
     def ours(self) -> dict[str, tuple[str, str]]:
-        """Those of each table of this library."""
+        """Maps each library table's key in `rows` to its schema name and table name."""
         return {table: (self.namespace, table) for table in self.rows if table not in self.own_tables}
 
     @property
     def tool_major(self) -> int:
-        """The major version of pg_dump; pg_restore must be as new."""
+        """The major version of pg_dump that wrote the backup. pg_restore must be at least this version."""
         return major(self.tool_version)
 
     @classmethod
@@ -115,34 +115,35 @@ class Manifest(_Strict):
 
         Raises:
             NotFoundError: No backup was found.
-            InvalidInputError: It cannot be read, was altered, or has a newer format than this code supports.
+            InvalidInputError: The manifest cannot be read, was altered, or has a newer format than this release
+                supports.
         """
         with path_errors(backup):
             try:
                 (backup / _NAME).lstat()
                 with _open(backup, _NAME) as file:
-                    content = file.read(_LONGEST + 1)
+                    content = file.read(_MAX_BYTES + 1)
             except (FileNotFoundError, NotADirectoryError):
                 raise NotFoundError("Backup", str(backup), message=f"no backup found at {str(backup)!r}") from None
-        if len(content) > _LONGEST:
-            raise _damaged(backup, f"its manifest is longer than {_LONGEST >> 20} MB")
+        if len(content) > _MAX_BYTES:
+            raise _unusable_error(backup, f"its manifest is longer than {_MAX_BYTES >> 20} MB")
         try:
-            # Reads what editors and shells make of it too: another encoding of Unicode, with or without its mark.
+            # Parsing bytes also accepts UTF-16, UTF-32 and a byte order mark, which editors and shells may produce.
             fields: object = json.loads(content)
         except (ValueError, RecursionError):
-            raise _damaged(backup, "its manifest was altered: it is no JSON of ours") from None
+            raise _unusable_error(backup, "its manifest was altered: it is not valid JSON") from None
         number: object = cast("dict[str, object]", fields).get("format") if isinstance(fields, dict) else None
         if isinstance(number, int) and number not in (FORMAT, FORMAT_WITH_OWN):
             known = f"this mesh_storage supports formats {FORMAT} and {FORMAT_WITH_OWN}"
-            raise _damaged(backup, f"its format is {str(number)[:20]}; {known}")
-        with suppress(ValueError):  # pydantic's errors too
+            raise _unusable_error(backup, f"its format is {str(number)[:20]}; {known}")
+        with suppress(ValueError):  # pydantic's `ValidationError` is a subclass of `ValueError`.
             manifest = cls.model_validate(fields)
             if manifest.sha256 == _own_checksum(manifest):
                 return manifest
-        raise _damaged(backup, "its manifest was altered")
+        raise _unusable_error(backup, "its manifest was altered")
 
     def write(self, backup: Path, progress: Callable[[int, int], None]) -> Self:
-        """Add the checksums of a backup's files to the manifest, and write it next to them."""
+        """Add the checksums of the backup's files to the manifest, and write the manifest into the backup directory."""
         names, files = sorted(_files(backup)), dict[str, str]()
         for name in names:
             files[name] = _checksum(backup, name)
@@ -165,15 +166,15 @@ class Manifest(_Strict):
             names = set(_files(backup)) - {_NAME}
             if names != self.files.keys():
                 different = ", ".join(map(repr, sorted(names ^ self.files.keys())))
-                raise _damaged(backup, f"files are missing or were added: {different}")
+                raise _unusable_error(backup, f"files are missing or were added: {different}")
             for number, name in enumerate(sorted(names), 1):
                 if _checksum(backup, name) != self.files[name]:
-                    raise _damaged(backup, f"the file {name!r} was truncated or altered")
+                    raise _unusable_error(backup, f"the file {name!r} was truncated or altered")
                 progress(number, len(names))
 
 
 def _own_checksum(manifest: Manifest) -> str:
-    # Without tables of a service's own, it is what earlier releases read and write.
+    # Omitting None fields keeps the checksum compatible with earlier releases if the backup has no application tables.
     rest = manifest.model_copy(update={"sha256": ""}).model_dump_json(exclude_none=True)
     return hashlib.sha256(rest.encode()).hexdigest()
 
@@ -188,16 +189,16 @@ def _checksum(backup: Path, name: str) -> str:
 
 
 def _open(backup: Path, name: str) -> BufferedReader:
-    """Open a file of a backup, which may be a link to one; anything else could keep the reader waiting for ever."""
+    """Open a regular file of a backup, following symlinks. Reject other file types, which could block indefinitely."""
     path = backup / name
     try:
-        plain = stat.S_ISREG(path.stat().st_mode)
+        is_regular = stat.S_ISREG(path.stat().st_mode)
     except FileNotFoundError:
-        raise _damaged(backup, f"{name!r} is a link to a file that is not there") from None
-    if not plain:
-        raise _damaged(backup, f"{name!r} is no plain file")
+        raise _unusable_error(backup, f"{name!r} is a link to a file that does not exist") from None
+    if not is_regular:
+        raise _unusable_error(backup, f"{name!r} is not a regular file")
     return path.open("rb")
 
 
-def _damaged(backup: Path, reason: str) -> InvalidInputError:
+def _unusable_error(backup: Path, reason: str) -> InvalidInputError:
     return InvalidInputError(f"the backup {str(backup)!r} cannot be used: {reason}", field="path")

@@ -1,4 +1,4 @@
-"""Migrates existing tables to the revision of a backup and back, without losing what others have added to them."""
+"""Migrate existing tables to a backup's revision and back, without losing user-defined objects on those tables."""
 
 from __future__ import annotations
 
@@ -17,37 +17,37 @@ from mesh_storage.schema.migrations import compatibility
 from mesh_storage.schema.sql_helpers import Driver, column, quoted, value
 from mesh_storage.schema.table_lookup import Location
 
-# Another object depends on what is to change (2B), or does not allow it (0A, 42).
-_IN_THE_WAY = ("2B", "0A", "42")
+# These SQLSTATE classes mean that another object depends on the migrated object (2B) or prevents the change (0A, 42).
+_BLOCKING_SQLSTATE_CLASSES = ("2B", "0A", "42")
 
 
 def bring_to(session: sqlalchemy.Connection, connection: Driver, location: Location, revision: str) -> Location:
-    """Migrate emptied tables to the revision of a backup, or filled ones to the newest; return their location."""
+    """Migrate emptied tables to a backup's revision, or restored tables to the head, and return their location."""
     if location.tables.keys() <= {table_names.VERSION_TABLE} or _fit(location, revision):
         return location
-    if lacking := table_lookup.missing(location.revision or "0001", location.tables):
+    if absent := table_lookup.missing(location.revision or "0001", location.tables):
         raise ConflictError(
             f"the tables {', '.join(sorted(location.tables))} exist at revision {location.revision or 'none'}, but "
-            f"not {', '.join(lacking)}, so they cannot be migrated to {revision}, as in the backup; {UNCHANGED}. "
+            f"not {', '.join(absent)}, so they cannot be migrated to {revision}, as in the backup; {UNCHANGED}. "
             "Restore a backup of the same revision, or drop or rename the existing tables"
         )
     oids = list(location.tables.values())
     lock_timeout: str = value(connection, "SHOW lock_timeout")
     compatibility.rename_version_table(session, location)
     before = _granted(connection, oids)
-    # Of an older schema, the newest one may do without something of ours.
+    # Compare attached objects only at the head revision, because upgrading an older schema may drop library objects.
     attached = _attached(connection, oids) if location.revision == schema.head() else set[str]()
     try:
         with catalog.searching(connection, quoted(location.namespace)):
             migrate(session, revision)
     except sqlalchemy.exc.DBAPIError as error:
         refusal = error.orig
-        if not isinstance(refusal, psycopg.Error) or (refusal.sqlstate or "")[:2] not in _IN_THE_WAY:
+        if not isinstance(refusal, psycopg.Error) or (refusal.sqlstate or "")[:2] not in _BLOCKING_SQLSTATE_CLASSES:
             raise
         raise ConflictError(
-            f"the tables cannot be migrated to revision {revision}, that of the backup, with what others have added "
-            f"to them: {refusal.diag.message_primary}: {refusal.diag.message_detail}; {UNCHANGED}. Drop it and "
-            "recreate it after the restore",
+            f"the tables cannot be migrated to revision {revision}, the backup's revision, because of a user-defined "
+            f"object: {refusal.diag.message_primary}: {refusal.diag.message_detail}; {UNCHANGED}. Drop that object "
+            "and recreate it after the restore",
             sqlstate=refusal.sqlstate,
         ) from error
     lost, gone = before - _granted(connection, oids), attached - _attached(connection, oids)
@@ -57,10 +57,10 @@ def bring_to(session: sqlalchemy.Connection, connection: Driver, location: Locat
             lost = set[str]()
         if refused := sorted(lost | (gone - attached_again)):
             raise ConflictError(
-                f"the backup is of revision {revision}, which would not keep what others have added to the tables: "
-                f"{', '.join(refused)}; {UNCHANGED}. Remove it and add it again after the restore"
+                f"migrating to revision {revision}, the backup's revision, would lose these user-defined objects or "
+                f"grants: {', '.join(refused)}; {UNCHANGED}. Remove them, and add them again after the restore"
             )
-    # The migrations set their own values for the rest of the transaction.
+    # Reset the timeouts, because the migrations changed them for the rest of the transaction.
     connection.execute(
         "SELECT set_config('lock_timeout', %s, true), set_config('statement_timeout', '0', true)", [lock_timeout]
     )
@@ -68,14 +68,14 @@ def bring_to(session: sqlalchemy.Connection, connection: Driver, location: Locat
 
 
 def _fit(location: Location, revision: str) -> bool:
-    """Return whether the rows of a release go into the tables as they are, since it can work on them."""
+    """Return whether rows from `revision` can be loaded without a migration, because the schema is compatible."""
     if location.version_table != table_names.VERSION_TABLE or not location.revision or not location.oldest_release:
         return False
     return location.oldest_release <= revision <= location.revision
 
 
 def _at_head(session: sqlalchemy.Connection, connection: Driver, location: Location) -> tuple[set[str], set[str]]:
-    """Return what is on the same tables at the newest revision, whose migrations grant roles what they need."""
+    """Return the grants and objects that the tables would have after an upgrade to head, which is rolled back."""
     connection.execute("SAVEPOINT older")
     try:
         with catalog.searching(connection, quoted(location.namespace)):
@@ -91,7 +91,7 @@ def _granted(connection: Driver, oids: list[int]) -> set[str]:
 
 
 def _attached(connection: Driver, oids: list[int]) -> set[str]:
-    """Return all that goes with the tables when they are dropped, ours and what others have added."""
+    """Return all objects, library or user-defined, that would be dropped together with the tables."""
     return {*column(connection, _ATTACHED, oids=oids)}
 
 
@@ -111,8 +111,8 @@ _ATTACHED = """
     SELECT 'the comment on ' || pg_describe_object(classoid, objoid, objsubid) FROM pg_description
     WHERE classoid = 'pg_class'::regclass AND objoid = ANY(%(oids)s::oid[])
 """
-# What others have granted on or attached to a table or column, and is lost with it. An owner's own privileges are not
-# included.
+# Select the grants, policies, publications and statistics objects that would be lost with a table or column. The
+# owner's own privileges are not included.
 _GRANTED = """
     SELECT format('%%s on %%s to %%s', privilege_type, relname, coalesce(nullif(grantee, 0)::regrole::text, 'PUBLIC'))
     FROM pg_class, aclexplode(relacl)

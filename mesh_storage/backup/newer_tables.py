@@ -1,4 +1,4 @@
-"""Handle library tables of revisions later than the head of the release that takes or restores a backup.
+"""Handle library tables that were added after the head revision of the release that takes or restores a backup.
 
 During a rolling release, the previous release can take a backup of the upgraded schema. The manifest then records the
 previous release's head revision, although the dump has the columns and tables of a later revision.
@@ -25,15 +25,15 @@ _COLUMNS_ADDED_WITH_TABLES: Mapping[tuple[str, str], str] = {
     ("mesh_consensus_log", "data"): "0019",
     ("mesh_deliveries", "expires_at"): "0027",
 }
-"""A column of each revision that added tables which an earlier release can omit from its backups."""
+"""Columns that identify a revision whose new tables may be missing from a backup taken by an earlier release."""
 _KNOWN = (*table_names.TABLES, table_names.FORMER_VERSION_TABLE)
 
 
 def include(connection: Driver, location: Location, application_oids: Collection[int]) -> Location:
-    """Return the location with the tables that a later release has added, which the reserved prefix identifies.
+    """Extend `location` with the tables that a later release added, which are identified by the reserved name prefix.
 
     Raises:
-        SchemaMismatchError: Such a table needs a type or a sequence that the backup would not contain.
+        SchemaMismatchError: A table from a later release needs a type or a sequence that the backup would not contain.
     """
     if location.revision in schema.revisions():
         return location
@@ -47,13 +47,13 @@ def include(connection: Driver, location: Location, application_oids: Collection
 
 
 def existing(connection: Driver, manifest: Manifest) -> dict[Name, int]:
-    """Return the OIDs of the backup's library tables that this release does not know and that exist in the database."""
+    """Return the OIDs of the backup's library tables that exist in the database but are unknown to this release."""
     unknown = (name for table, name in manifest.ours.items() if table not in _KNOWN)
     return {name: oid for name in unknown if (oid := oid_of(connection, quoted(*name)))}
 
 
 def warn_of_mismatch(manifest: Manifest, columns: Mapping[Name, Collection[str]]) -> None:
-    """Log a warning if a backup lacks tables of the revision that its columns show, or has tables of a later one."""
+    """Warn if a backup is missing tables for the revision that its columns imply, or has unknown library tables."""
     shown = (
         revision
         for (table, name), revision in _COLUMNS_ADDED_WITH_TABLES.items()
@@ -86,7 +86,7 @@ _UNKNOWN = """
     )
     ORDER BY 1
 """
-# The manifest has definitions for domains, and pg_dump includes the sequences that the tables own.
+# Skip domains, which the manifest defines, and sequences owned by the tables, which pg_dump includes.
 _DEPENDENCIES = """
     SELECT format('type %%s', atttypid::regtype) FROM pg_attribute JOIN pg_type ON pg_type.oid = atttypid
     WHERE attrelid = ANY(%(oids)s::oid[]) AND NOT attisdropped AND atttypid >= 16384 AND typtype <> 'd'

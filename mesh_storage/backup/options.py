@@ -1,4 +1,4 @@
-"""What backup, restore and verification are given: a path, a number of jobs, and whom to tell the progress."""
+"""Validate the arguments of backup, restore and verify: the path, the number of jobs and the progress callback."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from mesh_storage.errors import InvalidInputError, UnavailableError
 
 JOBS = 4
 """Default number of parallel jobs."""
-_MOST_JOBS = 64
+_MAX_JOBS = 64
 DISK_FULL = (errno.ENOSPC, errno.EDQUOT, errno.EFBIG)
 
 
@@ -23,32 +23,33 @@ class Progress:
     """The progress of a backup or restore."""
 
     step: str
-    """`dump` and `load` count rows, `sum` and `check` count files, `index` counts indexes and constraints."""
+    """The current step. `dump` and `load` count rows, `sum` and `check` count files, and `index` counts indexes and
+    constraints."""
     done: int
-    """How many there are already."""
+    """The number of items (rows, files or indexes) completed so far in this step."""
     total: int
-    """How many there will be at the end of the step."""
+    """The total number of items (rows, files or indexes) in this step."""
 
 
 Report: TypeAlias = Callable[[Progress], None]
-"""What is told the progress; an error that it raises ends the work."""
+"""A progress callback. If the callback raises an exception, the backup or restore is aborted."""
 
 
 def check_jobs(jobs: int) -> None:
     """Validate the number of jobs.
 
     Raises:
-        InvalidInputError: It is out of range.
+        InvalidInputError: `jobs` is not an integer from 1 to 64.
     """
-    if not isinstance(jobs, int) or isinstance(jobs, bool) or not 1 <= jobs <= _MOST_JOBS:
-        raise InvalidInputError(f"jobs must be from 1 to {_MOST_JOBS}", field="jobs")
+    if not isinstance(jobs, int) or isinstance(jobs, bool) or not 1 <= jobs <= _MAX_JOBS:
+        raise InvalidInputError(f"jobs must be from 1 to {_MAX_JOBS}", field="jobs")
 
 
 def checked_report(progress: Report | None) -> Report:
-    """Return what is called with the progress.
+    """Validate the progress callback and return it, or return a no-op callback if `progress` is None.
 
     Raises:
-        InvalidInputError: It cannot be called.
+        InvalidInputError: `progress` is not callable.
     """
     if progress is None:
         return lambda _progress: None
@@ -65,7 +66,7 @@ def check_flag(field: str, value: object) -> None:
 
 
 def checked_path(path: str | os.PathLike[str]) -> Path:
-    """Return the absolute path of a backup, if the file system can store it."""
+    """Validate a backup path and return it as an absolute path."""
     try:
         absolute = Path(path).absolute()
         name = os.fsencode(absolute)
@@ -78,7 +79,7 @@ def checked_path(path: str | os.PathLike[str]) -> Path:
 
 @contextmanager
 def path_errors(path: Path) -> Generator[None]:
-    """Translate the errors of files during a block."""
+    """Translate an `OSError` raised in the block into a library exception that names `path`."""
     try:
         yield
     except OSError as error:
@@ -88,7 +89,7 @@ def path_errors(path: Path) -> Generator[None]:
 
 
 def disk_full(path: Path) -> UnavailableError:
-    """Return the error for a path on a full disk; not retryable, since a retry would fail again."""
+    """Return the error for a full disk. It is not marked as retryable, because a retry would fail the same way."""
     return UnavailableError(
         f"the disk is full, or a file size limit was reached, at {str(path)!r}; all files were removed", retryable=False
     )

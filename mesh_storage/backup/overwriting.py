@@ -1,7 +1,7 @@
-"""Refilling of existing tables during a restore, keeping the objects that others have added to them.
+"""Truncate and reload existing tables during a restore, preserving the user-defined objects on those tables.
 
-Whatever would interfere or be slow is removed and recreated in the same transaction: foreign keys, constraints that are
-not validated, and indexes without dependents; triggers are disabled meanwhile.
+Objects that would block or slow down the load are dropped and recreated in the same transaction: foreign keys, NOT
+VALID constraints, and indexes that have no dependents. Triggers are disabled during the load.
 """
 
 from __future__ import annotations
@@ -29,16 +29,16 @@ logger = logging.getLogger("mesh_storage")
 
 UNCHANGED = "nothing was changed"
 _Dropped: TypeAlias = list[tuple[str, str]]
-"""The names of dropped objects, each with the statements that recreate it."""
+"""The names of dropped objects, each paired with the SQL that recreates the object."""
 
 
 @dataclass(frozen=True, slots=True)
 class Existing:
-    """The tables of a backup that exist in a database."""
+    """The tables of a backup that already exist in the target database."""
 
     connection: Driver
     location: Location
-    """Ours."""
+    """The location of the library tables."""
     of_service: Mapping[Name, int]
     """The application tables, and the library tables that this release does not know, with their OIDs."""
 
@@ -48,13 +48,13 @@ class Existing:
 
     @property
     def names(self) -> list[Name]:
-        """All but our version table."""
-        ours = self.location.tables.keys() - {self.location.version_table}
-        return [*((self.location.namespace, table) for table in ours), *self.of_service]
+        """The names of all existing tables except the library's version table."""
+        library_tables = self.location.tables.keys() - {self.location.version_table}
+        return [*((self.location.namespace, table) for table in library_tables), *self.of_service]
 
 
 def lock(existing: Existing, connect: Mapping[str, Any]) -> None:
-    """Lock the tables and all that changes with them, so that units of work wait for the restore."""
+    """Lock the tables and all related tables that the restore changes, so that units of work wait for the restore."""
     if existing.oids:
         log = [quoted(existing.location.namespace, table) for table in table_names.LOG_TABLES]
         locked = _qualified(existing.connection, _LOCKED, oids=existing.oids, log=log)
@@ -62,7 +62,7 @@ def lock(existing: Existing, connect: Mapping[str, Any]) -> None:
 
 
 def check(existing: Existing, *, overwrite: bool) -> None:
-    """Raise if the tables may not be emptied; nor may they if this code does not know all that their revision has."""
+    """Raise an error if the tables must not be emptied, for example because their revision is too new."""
     location = existing.location
     catalog.check_kinds(existing.connection, existing.oids)
     if location.tables and location.revision is not None and location.revision not in schema.revisions():
@@ -70,14 +70,15 @@ def check(existing: Existing, *, overwrite: bool) -> None:
     for name in () if overwrite else existing.names:
         if not is_version(name) and value(existing.connection, f"SELECT EXISTS (SELECT FROM {catalog.only([name])})"):
             raise ConflictError(
-                f"the table {name[1]} contains rows; restore with overwrite (--overwrite) to replace those of all"
+                f"the table {name[1]} contains rows; restore with overwrite (--overwrite) to replace the rows of all "
+                "tables in the backup"
             )
 
 
 def empty(existing: Existing) -> _Dropped:
-    """Empty the tables, and return the foreign keys to them but for those of ours, to be recreated afterwards."""
-    ours = [*existing.location.tables.values()]
-    foreign_keys = _drop(existing.connection, _FOREIGN_KEYS_OF_OTHERS, oids=existing.oids, ours=ours)
+    """Truncate the tables. Drop the foreign keys from non-library tables first, and return them for recreation."""
+    library_tables = [*existing.location.tables.values()]
+    foreign_keys = _drop(existing.connection, _FOREIGN_KEYS_OF_OTHERS, oids=existing.oids, ours=library_tables)
     if existing.names:
         with _triggers_off(existing):
             execute(existing.connection, f"TRUNCATE {catalog.only(existing.names)}")
@@ -86,7 +87,7 @@ def empty(existing: Existing) -> _Dropped:
 
 @contextmanager
 def filling(existing: Existing, foreign_keys: _Dropped, report: Report) -> Generator[None]:
-    """Prepare the emptied tables for their rows, and recreate everything after the block, and these foreign keys."""
+    """Prepare the emptied tables for loading. After the block, recreate the dropped objects and `foreign_keys`."""
     connection, oids = existing.connection, existing.oids
     with _triggers_off(existing):
         if existing.location.tables:
@@ -96,7 +97,7 @@ def filling(existing: Existing, foreign_keys: _Dropped, report: Report) -> Gener
         indexes = _drop(connection, _INDEXES, oids=oids)
         try:
             yield
-            # The archive sets the parameters of its original server.
+            # Reset the session parameters, because the archive's script has changed them.
             catalog.set_up(connection)
             for number, (_, create) in enumerate(indexes, 1):
                 execute(connection, create)
@@ -105,24 +106,24 @@ def filling(existing: Existing, foreign_keys: _Dropped, report: Report) -> Gener
             if not oids or isinstance(error, psycopg.errors.ForeignKeyViolation):
                 raise
             raise _does_not_fit(error) from error
-    refused: dict[str, psycopg.Error] = {}
+    violations: dict[str, psycopg.Error] = {}
     for number, (name, create) in enumerate(keys, len(indexes) + 1):
         try:
             with connection.transaction():
                 execute(connection, create)
         except psycopg.errors.ForeignKeyViolation as error:
-            refused[name] = error
+            violations[name] = error
         except (psycopg.errors.UndefinedColumn, psycopg.errors.InvalidForeignKey) as error:
             raise ConflictError(
-                f"{name} refers to what the revision of the backup has not, PostgreSQL says "
-                f"{error.diag.message_primary!r}; {UNCHANGED}. Drop that and create it anew after the restore",
+                f"{name} refers to a column or key that does not exist at the backup's revision, PostgreSQL reports "
+                f"{error.diag.message_primary!r}; {UNCHANGED}. Drop the constraint and recreate it after the restore",
                 sqlstate=error.sqlstate,
             ) from error
         report(Progress("index", number, len(indexes) + len(keys)))
-    if refused:
-        first = next(iter(refused.values()))
+    if violations:
+        first = next(iter(violations.values()))
         raise MissingReferenceError(
-            f"the rows of the backup would violate these foreign keys: {', '.join(refused)}; {UNCHANGED}. "
+            f"the rows of the backup would violate these foreign keys: {', '.join(violations)}; {UNCHANGED}. "
             "Delete or change the referencing rows, or drop the foreign keys",
             sqlstate=first.sqlstate,
             constraint=first.diag.constraint_name,
@@ -130,9 +131,10 @@ def filling(existing: Existing, foreign_keys: _Dropped, report: Report) -> Gener
 
 
 def begin_log(connection: Driver, *, created: bool) -> None:
-    """Begin the log of changes anew, so that no cursor from before leads into it, and no version is given twice.
+    """Reset the change log and advance the version sequence, so that old cursors are invalid and no version is reused.
 
-    Tables that were `created` get their triggers. The `search_path` must lead to them.
+    If `created` is True, the restore created tables, and their triggers are installed too. The library's schema must be
+    on the `search_path`.
     """
     statements = [*library_triggers.all_triggers()] if created else []
     if not oid_of(connection, table_names.LOG):
@@ -148,11 +150,11 @@ def begin_log(connection: Driver, *, created: bool) -> None:
 
 
 def check_columns(connection: Driver, table: str, backed_up: Sequence[str]) -> None:
-    """Raise if a table lacks columns that the backup contains."""
+    """Raise an error if the backup contains columns that the existing table does not have."""
     columns = column(connection, _COLUMNS, table)
-    if gone := [f"{table}.{name}" for name in backed_up if name not in columns]:
+    if absent := [f"{table}.{name}" for name in backed_up if name not in columns]:
         raise ConflictError(
-            f"the backup has columns that the tables lack: {', '.join(gone)}; {UNCHANGED}. Add them, or restore "
+            f"the backup has columns that the tables lack: {', '.join(absent)}; {UNCHANGED}. Add them, or restore "
             "into another database"
         )
     if new := [f"{table}.{name}" for name in columns if name not in backed_up]:
@@ -165,24 +167,24 @@ def check_columns(connection: Driver, table: str, backed_up: Sequence[str]) -> N
 
 @contextmanager
 def fitting(table: str) -> Generator[None]:
-    """Say by name that values of the backup do not go into the columns of a table; the server might quote them."""
+    """Report a data error during the load by table name only, because the server's message may quote stored values."""
     try:
         yield
     except psycopg.DataError as error:
         raise ConflictError(
-            f"the rows of the backup do not go into the columns of {table} as they are here (SQLSTATE "
-            f"{error.sqlstate}); {UNCHANGED}. Give the columns the types and lengths that they had, or restore into "
-            "another database",
+            f"the rows of the backup do not fit the column types of the existing table {table} (SQLSTATE "
+            f"{error.sqlstate}); {UNCHANGED}. Change the columns back to the types and lengths in the backup, or "
+            "restore into another database",
             sqlstate=error.sqlstate,
         ) from error
 
 
 def _does_not_fit(error: psycopg.Error) -> ConflictError:
     diagnosis = error.diag
-    place = f" of {diagnosis.schema_name}.{diagnosis.table_name}" if diagnosis.table_name else ""
+    table_suffix = f" of {diagnosis.schema_name}.{diagnosis.table_name}" if diagnosis.table_name else ""
     what = diagnosis.constraint_name or (diagnosis.column_name and f"column {diagnosis.column_name}") or "a constraint"
     return ConflictError(
-        f"the rows of the backup violate {what}{place}, PostgreSQL reports {diagnosis.message_primary!r}; "
+        f"the rows of the backup violate {what}{table_suffix}, PostgreSQL reports {diagnosis.message_primary!r}; "
         f"{UNCHANGED}. Drop it, or restore into another database",
         sqlstate=error.sqlstate,
         constraint=diagnosis.constraint_name,
@@ -197,7 +199,7 @@ def _drop(connection: Driver, query: str, **oids: list[int]) -> _Dropped:
 
 @contextmanager
 def _triggers_off(existing: Existing) -> Generator[None]:
-    """Disable the triggers of others during the block, so that the rows are restored unchanged."""
+    """Disable all non-internal triggers on the tables during the block, so that the rows are restored unchanged."""
     triggers = _qualified(existing.connection, _TRIGGERS, oids=existing.oids)
     execute(existing.connection, *(disable for disable, _ in triggers))
     yield
@@ -205,18 +207,19 @@ def _triggers_off(existing: Existing) -> Generator[None]:
 
 
 def _qualified(connection: Driver, query: str, **parameters: object) -> list[Any]:
-    """Query definitions with all names qualified."""
+    """Run a catalog query with an empty `search_path`, so that all names in the results are schema-qualified."""
     with catalog.searching(connection, ""):
         return rows(connection, query, **parameters)
 
 
 def advance_sequences(connection: Driver, names: Iterable[Name]) -> None:
-    """Advance the sequences of columns past the restored values; setval is not undone if the transaction fails."""
+    """Advance the tables' sequences past the restored values. A rollback does not undo `setval`."""
     for (statement,) in _qualified(connection, _SEQUENCES, tables=[quoted(*name) for name in names]):
         execute(connection, statement)
 
 
-# All that a restore changes: our tables, the log of changes, and tables of others that foreign keys connect with ours.
+# Select every table that a restore changes: the restored tables, the change log, and tables linked to them by foreign
+# keys.
 _LOCKED = """
     SELECT 'ONLY ' || oid::regclass FROM unnest(%(oids)s::oid[]) AS oid
     UNION
@@ -227,7 +230,7 @@ _LOCKED = """
     WHERE contype = 'f' AND one = ANY(%(oids)s::oid[]) AND other <> ALL(%(oids)s::oid[])
     AND has_table_privilege(other, 'UPDATE, DELETE, TRUNCATE')
 """
-# The constraints of partitions follow those of their parent tables.
+# Skip constraints on partitions, which are dropped and recreated with the parent table's constraint.
 _CONSTRAINTS = """
     SELECT format('%%I of %%s', conname, conrelid::regclass),
         format('ALTER TABLE %%s DROP CONSTRAINT %%I', conrelid::regclass, conname),
@@ -240,11 +243,11 @@ _FOREIGN_KEYS_OF_OTHERS = f"""
     {_CONSTRAINTS} AND contype = 'f' AND confrelid = ANY(%(oids)s::oid[]) AND conrelid <> ALL(%(ours)s::oid[])
     ORDER BY 1
 """
-# What is not validated may be violated by existing rows, which may be those of the backup.
+# Also drop NOT VALID constraints, because the rows in the backup may violate them.
 _FOREIGN_KEYS_AND_NOT_VALIDATED = f"""
     {_CONSTRAINTS} AND (contype = 'f' OR NOT convalidated) AND conrelid = ANY(%(oids)s::oid[]) ORDER BY 1
 """
-# Only indexes that are fully described by their definition and have no dependents.
+# Select only indexes that can be fully recreated from their definition and have no dependents.
 _INDEXES = """
     SELECT indexrelid::regclass::text, format('DROP INDEX %%s', indexrelid::regclass),
         pg_get_indexdef(indexrelid) || ';' || coalesce(format('COMMENT ON INDEX %%s IS %%L', indexrelid::regclass,

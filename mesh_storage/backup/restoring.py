@@ -1,4 +1,4 @@
-"""Restores a backup in one transaction."""
+"""Restore a backup in one transaction."""
 
 from __future__ import annotations
 
@@ -35,8 +35,8 @@ from mesh_storage.sync.bootstrap import require_session
 logger = logging.getLogger("mesh_storage")
 
 DUMP = "dump"
-"""The directory of the dump in that of a backup."""
-# Each process that builds an index gets 64 MB; with less, the server uses fewer of them.
+"""The name of the backup's subdirectory that contains the pg_dump output."""
+# Allow 64 MB for each process that builds an index. With too little memory, the server starts fewer parallel workers.
 _PARALLEL = """
     SELECT set_config('max_parallel_maintenance_workers', (%(jobs)s - 1)::text, true), set_config(
         'maintenance_work_mem',
@@ -53,31 +53,36 @@ def restore(
     jobs: int = JOBS,
     progress: Report | None = None,
 ) -> Manifest:
-    """Restore a backup in one transaction: either all of it is restored, or the database is unchanged.
+    """Restore a backup in one transaction: either the whole backup is restored, or the database is unchanged.
 
-    The backup is verified first, and its rows are counted before the commit. Missing tables are created, with the
-    domains and functions they need; a foreign key to another system's table is restored if that table exists. Existing
-    tables are emptied and refilled, keeping the objects others have added to them; their triggers do not fire. A backup
-    of an older schema is upgraded: in the same transaction if there were tables, else after the commit.
+    The backup's checksums are verified first, and the restored rows are counted before the commit. Missing tables are
+    created, together with the domains and functions that they need. A foreign key to a table outside the backup is
+    restored only if that table exists.
+
+    Existing tables are truncated and reloaded without firing their triggers, and user-defined objects on them are
+    preserved. A backup with an older schema is upgraded to the head revision. The upgrade runs in the restore
+    transaction if the library tables already existed, and after the commit otherwise.
 
     Args:
-        server: The server of the database.
-        path: The backup.
-        overwrite: Replace the rows of the tables; otherwise they must be missing or empty.
-        jobs: The number of server processes that build an index, with 64 MB of memory each.
-        progress: Called regularly; an exception it raises aborts the restore, and the database is unchanged.
+        server: The server that hosts the target database.
+        path: The backup directory.
+        overwrite: If True, replace the rows in existing tables. If False, the tables must be missing or empty.
+        jobs: The number of server processes that build each index. Each process gets 64 MB of memory.
+        progress: A callback that is called periodically. If it raises an exception, the restore is aborted and the
+            database is unchanged.
 
     Raises:
         NotFoundError: No backup was found at the path.
         InvalidInputError: The backup was truncated or altered, or cannot be read.
-        SchemaMismatchError: The backup or the database has a newer schema than this code, or the name of one of our
-            tables belongs to another kind of relation.
-        ConflictError: The tables contain rows and `overwrite` was not given, or the rows violate a constraint that
-            others added to the tables, or an object of others cannot be kept.
-        MissingReferenceError: Foreign keys of or to other tables would be violated.
-        ConfigurationError: The database is distributed, pg_restore is missing or too old, the server lacks something
-            the tables need, this user may not change the tables, or `transaction_pooling` is set.
-        StorageTimeoutError: A table was in use for longer than `lock_timeout`.
+        SchemaMismatchError: The backup or the database has a newer schema than this release, or a relation with a
+            library table's name is not an ordinary table.
+        ConflictError: The tables contain rows and `overwrite` is False, the restored rows violate a user-defined
+            constraint, or a user-defined object cannot be preserved.
+        MissingReferenceError: The restored rows would violate a foreign key from or to a table outside the backup.
+        ConfigurationError: The database is distributed, pg_restore is missing or too old, the server is missing
+            something that the tables need, the current role cannot modify the tables, or `transaction_pooling` is
+            enabled.
+        StorageTimeoutError: A table was locked for longer than `lock_timeout`.
         UnavailableError: The database cannot be reached, or its disk is full.
     """
     source, report = checked_path(path), checked_report(progress)
@@ -91,7 +96,7 @@ def restore(
 
 
 def read_checked(source: Path, report: Report) -> Manifest:
-    """Return the manifest of a backup that is whole, and that this code can restore."""
+    """Read a backup's manifest, and check that the backup is intact and that this release can restore it."""
     manifest = Manifest.read(source)
     if manifest.revision not in schema.revisions():
         raise SchemaMismatchError(
@@ -103,7 +108,7 @@ def read_checked(source: Path, report: Report) -> Manifest:
         lacking.append(table_names.VERSION_TABLE)
     if lacking:
         raise InvalidInputError(
-            f"the backup cannot be used: it lacks the tables {', '.join(lacking)}; use another one", field="path"
+            f"the backup cannot be used: it lacks the tables {', '.join(lacking)}; use another backup", field="path"
         )
     manifest.verify_files(source, lambda done, total: report(Progress("check", done, total)))
     return manifest
@@ -112,14 +117,15 @@ def read_checked(source: Path, report: Report) -> Manifest:
 def restore_checked(
     server: Server, manifest: Manifest, source: Path, report: Report, *, overwrite: bool, jobs: int
 ) -> None:
-    if not overwrite:  # before anybody is held up
+    if not overwrite:  # Fail early on non-empty tables, before taking locks that block other sessions.
         with catalog.transaction(server) as (_, connection):
             overwriting.check(_existing(connection, manifest), overwrite=False)
     with runner.migration_lock(server.connect), catalog.transaction(server) as (session, connection):
         distribution.check_on_one_server(connection)
         tools = client_tools.find(max(manifest.tool_major, client_tools.server_major(connection)))
         overwriting.lock(_existing(connection, manifest), server.connect)
-        existing = _existing(connection, manifest)  # by now nobody else changes them
+        # Look up the tables again, now that no other session can change them.
+        existing = _existing(connection, manifest)
         if existing.location.namespace != manifest.namespace:
             raise ConfigurationError(
                 f"the tables of the backup are in schema {manifest.namespace}, but the connection selects "
@@ -127,7 +133,8 @@ def restore_checked(
                 f"{table_lookup.parameter(manifest.namespace)}"
             )
         overwriting.check(existing, overwrite=overwrite)
-        if [*existing.location.tables] == [table_names.VERSION_TABLE]:  # left by a downgrade; the backup has its own
+        # A downgrade left only the version table. The backup contains its own version table.
+        if [*existing.location.tables] == [table_names.VERSION_TABLE]:
             execute(connection, f"DROP TABLE {quoted(manifest.namespace, table_names.VERSION_TABLE)}")
             existing = replace(existing, location=replace(existing.location, tables={}))
         foreign_keys = overwriting.empty(existing)
@@ -148,8 +155,8 @@ def restore_checked(
 
 
 def _existing(connection: Driver, manifest: Manifest) -> overwriting.Existing:
-    others = app_tables.existing(connection, manifest) | newer_tables.existing(connection, manifest)
-    return overwriting.Existing(connection, catalog.locate(connection), others)
+    other_tables = app_tables.existing(connection, manifest) | newer_tables.existing(connection, manifest)
+    return overwriting.Existing(connection, catalog.locate(connection), other_tables)
 
 
 def _version_table(manifest: Manifest) -> str:
@@ -158,11 +165,11 @@ def _version_table(manifest: Manifest) -> str:
 
 
 def _select(existing: overwriting.Existing, manifest: Manifest) -> archive.Selection:
-    """Select the entries of the archive to restore, and prepare what the tables it creates need."""
+    """Select the archive entries to restore, and create the prerequisites of the tables that do not exist yet."""
     connection, version_table = existing.connection, _version_table(manifest)
-    here = {table: table for table in existing.location.tables}
-    if here:
-        here[version_table] = table_names.VERSION_TABLE
+    target_names = {table: table for table in existing.location.tables}
+    if target_names:
+        target_names[version_table] = table_names.VERSION_TABLE
     elif version_table != table_names.VERSION_TABLE and oid_of(
         connection, former := quoted(manifest.namespace, version_table)
     ):
@@ -170,7 +177,7 @@ def _select(existing: overwriting.Existing, manifest: Manifest) -> archive.Selec
             f"the version table of the backup is named {former}, which another service uses here; restore it into a "
             "separate database, and take a new backup there"
         )
-    to_refill = {name: (name[0], here[table]) for table, name in manifest.ours.items() if table in here}
+    to_refill = {name: (name[0], target_names[table]) for table, name in manifest.ours.items() if table in target_names}
     to_refill |= {name: name for name in existing.of_service}
     sequences = [each.name for each in manifest.own.sequences] if manifest.own else []
     new_sequences = [name for name in sequences if not oid_of(connection, quoted(*name))]
@@ -192,25 +199,26 @@ def _select(existing: overwriting.Existing, manifest: Manifest) -> archive.Selec
 
 
 def _complete(session: sqlalchemy.Connection, existing: overwriting.Existing, manifest: Manifest) -> None:
-    """Compare what was loaded with the manifest, and make it ready for use."""
+    """Check the loaded rows against the manifest, then update the sequences, change log, schema and statistics."""
     connection, location = existing.connection, existing.location
-    ours = {table: name for table, name in manifest.ours.items() if table != _version_table(manifest)}
-    counted = ours | manifest.own_tables
+    library_tables = {table: name for table, name in manifest.ours.items() if table != _version_table(manifest)}
+    counted = library_tables | manifest.own_tables
     version_table = quoted(
         manifest.namespace, table_names.VERSION_TABLE if location.tables else _version_table(manifest)
     )
     dumped = value(connection, f"SELECT version_num FROM {version_table}") or ""
-    is_whole = catalog.count(connection, counted) == {table: manifest.rows[table] for table in counted}
-    if not is_whole or not compatibility.oldest_release(manifest.revision) <= dumped <= manifest.revision:
+    counts_match = catalog.count(connection, counted) == {table: manifest.rows[table] for table in counted}
+    if not counts_match or not compatibility.oldest_release(manifest.revision) <= dumped <= manifest.revision:
         raise InvalidInputError("the dump does not match its manifest; nothing was restored", field="path")
-    overwriting.advance_sequences(connection, ours.values())
+    overwriting.advance_sequences(connection, library_tables.values())
     app_tables.advance_sequences(connection, manifest)
     with catalog.searching(connection, quoted(manifest.namespace)):
         if location.revision is None:
             execute(connection, *compatibility.write_revision(manifest.revision))
         if manifest.revision >= library_triggers.SINCE:
             overwriting.begin_log(connection, created=not manifest.ours.keys() <= location.tables.keys())
-        if location.tables:  # whoever waits for the tables finds those that they know
+        # Upgrade before the commit, so that sessions waiting for the tables find the schema that they expect.
+        if location.tables:
             migrate_for_restore.bring_to(session, connection, catalog.locate(connection), schema.head())
-    # Before the commit, after which nothing may fail.
+    # Run ANALYZE before the commit, so that it cannot fail after the restore has been committed.
     execute(connection, f"ANALYZE {', '.join(quoted(*name) for name in counted.values())}")

@@ -1,6 +1,7 @@
-"""What tables of a service's own need before they can be created: types, functions, schemas, extensions, sequences.
+"""Find and create the prerequisites of application tables: types, functions, schemas, extensions and sequences.
 
-PostgreSQL knows what depends on what, and pg_dump writes definitions in an order in which they can be created.
+The dependencies come from PostgreSQL's catalogs. The definitions come from pg_dump, which writes them in creation
+order.
 """
 
 from __future__ import annotations
@@ -17,7 +18,8 @@ from mesh_storage.errors import InvalidInputError
 from mesh_storage.schema.sql_helpers import Driver, execute, rows, value
 
 DUMP_OPTIONS = ("--schema-only", "--exclude-table=*.*", "--verbose")
-"""Let pg_dump write the definitions of everything but tables, each with the object that it is of."""
+"""Options that make pg_dump write all definitions except tables, each preceded by the object's catalog class and OID.
+"""
 _ENTRY = re.compile(r"^--\n-- TOC entry \d+ \(class (\d+) OID (\d+)\)\n(?:-- .*\n)*--\n", re.MULTILINE)
 _END = "\n-- Completed on "
 _UNKNOWN = (
@@ -30,24 +32,26 @@ _UNKNOWN = (
 
 @dataclass(frozen=True, slots=True)
 class Dependencies:
-    """What tables need."""
+    """The database objects that a set of tables depends on."""
 
     objects: Collection[tuple[int, int]]
-    """The class and OID of each in the catalogs."""
+    """The catalog class OID and object OID of each object."""
     sequences: Mapping[Name, int]
-    """The sequences that defaults and identity columns draw from, with their OIDs."""
+    """The sequences that column defaults and identity columns use, with their OIDs."""
 
 
 def find(connection: Driver, ours: Collection[int], of_service: Collection[int]) -> Dependencies:
-    """Return what tables need, given their OIDs.
+    """Return the dependencies of the library tables `ours` and the application tables `of_service`, given as OIDs.
 
-    Triggers, rules and policies count for the service's own only, since ours are restored without those of others.
+    Triggers, rules and policies are considered only for application tables, because library tables are restored without
+    user-defined triggers, rules and policies.
     """
     dependencies = rows(connection, _NEEDED, list(ours), list(of_service))
-    # Neither a sequence nor a composite type.
+    # The backup cannot supply a required relation unless it is a sequence or a composite type.
     if others := sorted({f"{by} needs {what}" for *_, kind, what, by in dependencies if kind and kind not in "Sc"}):
         raise InvalidInputError(
-            f"the tables need what is not in the backup: {', '.join(others)}; name that as well, or drop what needs it",
+            f"the tables depend on relations that are not in the backup: {', '.join(others)}; add those tables to the "
+            "backup, or drop the dependent objects",
             field="tables",
         )
     return Dependencies(
@@ -57,7 +61,7 @@ def find(connection: Driver, ours: Collection[int], of_service: Collection[int])
 
 
 def definitions(connection: Driver, needed: Dependencies, script: str) -> Iterator[Dependency]:
-    """Yield the definitions of what tables need, from all those that pg_dump has written."""
+    """Yield the definitions of the required objects, extracted from the pg_dump output in `script`."""
     _, *entries = _ENTRY.split(script.rpartition(_END)[0])
     for class_id, oid, definition in zip(entries[::3], entries[1::3], entries[2::3], strict=True):
         if (int(class_id), int(oid)) in needed.objects:
@@ -66,7 +70,7 @@ def definitions(connection: Driver, needed: Dependencies, script: str) -> Iterat
 
 
 def create(connection: Driver, manifest: Manifest) -> None:
-    """Create what the tables of a backup need and does not exist; function bodies are not checked."""
+    """Create any missing objects that the backup's tables depend on. Function bodies are not validated."""
     connection.execute("SET LOCAL check_function_bodies = off")
     for need in manifest.own.needs if manifest.own else ():
         try:
@@ -81,8 +85,8 @@ def create(connection: Driver, manifest: Manifest) -> None:
 
 _ADDRESS = "SELECT type, object_names, object_args FROM pg_identify_object_as_address(%s::oid, %s::oid, 0)"
 _EXISTS = "SELECT pg_get_object_address(%s, %s::text[], %s::text[])"
-# First the tables and what belongs to them, then all that these need, but for the tables that foreign keys refer to.
-# Other tables are where it ends.
+# Collect the tables and their own objects, then everything that these depend on, except the targets of foreign keys.
+# The recursion stops at tables outside the backup.
 _NEEDED = """
     WITH RECURSIVE given (ours, own) AS (
         VALUES (%s::oid[], %s::oid[])

@@ -1,4 +1,4 @@
-"""Verifies a backup by restoring it into a temporary server."""
+"""Verify a backup by restoring it into a temporary server."""
 
 from __future__ import annotations
 
@@ -25,21 +25,22 @@ from mesh_storage.settings import Settings
 from mesh_storage.sync.bootstrap import open_server
 
 _CONNECT_S = 30.0
-"""Seconds for connecting to the temporary server."""
+"""The timeout, in seconds, for connecting to the temporary server."""
 NOT_VERIFIED = (ConfigurationError, SchemaMismatchError, StorageTimeoutError, UnavailableError)
-"""The errors of a verification that say nothing about the backup."""
+"""Errors that prevent verification but do not mean that the backup is corrupt."""
 
 
 def verify(path: str | os.PathLike[str], *, jobs: int = JOBS, progress: Report | None = None) -> Manifest:
-    """Verify a backup by restoring it into a temporary bundled server, in RAM if it fits there, else on disk.
+    """Verify a backup by restoring it into a temporary bundled server, which runs in RAM if there is enough space.
 
     Raises:
         NotFoundError: No backup was found at the path.
-        InvalidInputError: The backup is broken: truncated, altered, or inconsistent with its manifest.
-        ConfigurationError: The backup could not be verified here: the extra `embedded` is not installed, or the bundled
-            server lacks something the tables need, such as an extension. It may still restore where that exists.
-        SchemaMismatchError: It has a newer schema than this code, so it could not be verified here.
-        UnavailableError: It could not be verified here: the bundled server does not start, or a disk is full.
+        InvalidInputError: The backup is corrupt: truncated, altered, or inconsistent with its manifest.
+        ConfigurationError: The backup could not be verified, because the `embedded` extra is not installed or the
+            bundled server is missing something that the tables need, such as an extension. The backup may still be
+            restorable on another server.
+        SchemaMismatchError: The backup could not be verified, because its schema is newer than this release.
+        UnavailableError: The backup could not be verified, because the bundled server did not start or a disk is full.
     """
     check_jobs(jobs)
     source, report = checked_path(path), checked_report(progress)
@@ -60,7 +61,7 @@ def reworded(error: MeshStorageError, message: str) -> MeshStorageError:
 
 
 def _with_namespace(server: Server, namespace: str) -> Server:
-    """Return the server with connections that use a PostgreSQL schema."""
+    """Create the schema `namespace` if needed, and return a `Server` whose connections have it as `search_path`."""
     with catalog.connected(server) as connection:
         execute(connection, f"CREATE SCHEMA IF NOT EXISTS {quoted(namespace)}")
     options = f"{server.connect['options']} {table_lookup.selecting(namespace)}"
@@ -68,7 +69,7 @@ def _with_namespace(server: Server, namespace: str) -> Server:
 
 
 def _temporary() -> Settings:
-    """Return the settings of the temporary server; those of the environment are for the server of the service."""
+    """Return the settings for the temporary server, ignoring the environment, which configures the real server."""
     return Settings.model_construct(
         url=SecretStr("memory:"),
         connect_timeout=_CONNECT_S,

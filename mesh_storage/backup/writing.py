@@ -1,4 +1,4 @@
-"""Writes a backup: a dump by pg_dump, and what is in it."""
+"""Write a backup, which consists of a pg_dump archive and a manifest."""
 
 from __future__ import annotations
 
@@ -37,11 +37,11 @@ from mesh_storage.tables import validation
 
 logger = logging.getLogger("mesh_storage")
 
-# PostgreSQL's own (its manual, ALTER TABLE). No extension adds any to columns, as it may to indexes; but a server may
-# mark them with more, which only a pg_dump of its own version leaves out.
-_OF_COLUMNS = {"n_distinct", "n_distinct_inherited"}
-_WORDS = re.compile(r"""--[^\n]*|"(?:[^"]|"")*"|'(?:[^']|'')*'""")
-"""Comments, quoted names and string literals, which may contain anything."""
+# These are PostgreSQL's standard column options (see ALTER TABLE in the manual). Extensions cannot add column options,
+# but a particular server may set others, which only a pg_dump of the same version omits.
+_STANDARD_COLUMN_OPTIONS = {"n_distinct", "n_distinct_inherited"}
+_QUOTED_OR_COMMENT = re.compile(r"""--[^\n]*|"(?:[^"]|"")*"|'(?:[^']|'')*'""")
+"""Matches SQL comments, quoted identifiers and string literals, which can contain arbitrary text."""
 _NO_BRACKETS = str.maketrans("", "", "()")
 _SET = re.compile(r"^ALTER .*? ALTER COLUMN .*? SET \(([^()]+)\)", re.MULTILINE)
 
@@ -55,33 +55,37 @@ def backup(
     verify: bool = False,
     progress: Report | None = None,
 ) -> Manifest:
-    """Write a consistent backup to a path, which must not exist, without blocking writers.
+    """Write a consistent backup to a new directory, without blocking writers.
 
-    It is written to a temporary directory next to the path and renamed when complete. The schema may be an older one,
-    or a newer one that this release can use. The backup includes the library tables that a newer schema has added.
+    The backup is written to a temporary directory next to `path`, which is renamed when the backup is complete. The
+    database schema may be older than this release, or newer if it is compatible. Library tables added by a newer schema
+    are included.
 
-    With `verify`, what is at the path afterwards has been verified. A backup that could not be verified here stays next
-    to it, as `PATH.unverified` (or `PATH.unverified-2`, ...); the error says so, and why.
+    With `verify`, a backup appears at `path` only after it has been verified. If verification is not possible on this
+    machine, the backup is kept as `PATH.unverified` (or `PATH.unverified-2`, and so on), and the raised error gives
+    that path and the reason.
 
     Args:
-        server: The server of the database.
-        path: The directory to create.
-        tables: The names of tables of the service's own that go into the same snapshot, with the types, functions and
-            sequences that they need, and the service's `alembic_version`. One outside of our PostgreSQL schema is
-            `SCHEMA.TABLE`.
-        jobs: The number of tables that pg_dump reads in parallel, with a connection each.
-        verify: Test-restore it into a temporary server before it is renamed; one that is broken is removed.
-        progress: Called regularly; an exception it raises aborts the backup, and all its files are removed.
+        server: The server that hosts the database.
+        path: The backup directory to create. It must not exist.
+        tables: The names of application tables to include in the same snapshot. The types, functions and sequences that
+            they need are also included, as is the application's `alembic_version` table. Write `SCHEMA.TABLE` for a
+            table outside the library's PostgreSQL schema.
+        jobs: The number of tables that pg_dump reads in parallel. Each job uses one connection.
+        verify: If True, test-restore the backup into a temporary server before renaming it. A corrupt backup is
+            deleted.
+        progress: A callback that is called periodically. If it raises an exception, the backup is aborted and its files
+            are deleted.
 
     Raises:
-        AlreadyExistsError: The path exists.
-        InvalidInputError: The path cannot be written; or one of `tables` does not exist, is ours, is no ordinary table,
-            or needs others that are not named.
-        ConfigurationError: The database is distributed; pg_dump is missing or too old, or no available one produces
-            a backup that restores on other servers; or this user may not read the tables, or `transaction_pooling` is
-            set.
-        SchemaMismatchError: The database has no schema of mesh_storage, or a newer one that this release cannot use or
-            cannot back up completely.
+        AlreadyExistsError: `path` already exists.
+        InvalidInputError: `path` is not writable, or a table in `tables` does not exist, is a library table, is not an
+            ordinary table, or depends on a table that is not listed.
+        ConfigurationError: The database is distributed, pg_dump is missing or too old, no installed pg_dump can write a
+            backup that restores on other servers, the current role cannot read the tables, or `transaction_pooling` is
+            enabled.
+        SchemaMismatchError: The database has no mesh_storage schema, or has a newer schema that this release cannot use
+            or cannot back up completely.
         StorageTimeoutError: A table was locked for longer than `lock_timeout`.
         UnavailableError: The disk is full, or the database cannot be reached.
     """
@@ -91,7 +95,7 @@ def backup(
     check_flag("verify", verify)
     if os.path.lexists(target):
         raise _already_exists(target)
-    # Named before it is made, so that it is removed at whatever moment a signal comes.
+    # Choose the name before creating the directory, so that the `finally` block removes it whenever a signal arrives.
     unfinished = target.with_name(f".{target.name}-{secrets.token_urlsafe(6)}.part")
     try:
         with path_errors(target):
@@ -113,7 +117,7 @@ def backup(
 
 
 def _verify_finished(unfinished: Path, target: Path, jobs: int, report: Report) -> None:
-    """Test-restore a finished backup; if that cannot be done here, keep it under a name that says so."""
+    """Test-restore a finished backup. If verification is not possible, keep the backup as `PATH.unverified`."""
     try:
         verifying.verify(unfinished, jobs=jobs, progress=report)
     except verifying.NOT_VERIFIED as error:
@@ -122,7 +126,7 @@ def _verify_finished(unfinished: Path, target: Path, jobs: int, report: Report) 
         with path_errors(kept):
             _rename(unfinished, kept)
         logger.warning("backup written, but not verified: %s", kept, extra={"event": "backup", "path": str(kept)})
-        raise verifying.reworded(error, f"{error}; it is complete, and kept at {str(kept)!r}") from error
+        raise verifying.reworded(error, f"{error}; the backup is complete, and kept at {str(kept)!r}") from error
 
 
 def _dump(connection: Driver, directory: Path, named: Sequence[str], jobs: int, report: Report) -> Manifest:
@@ -181,16 +185,17 @@ def _find_tables(connection: Driver, named: Sequence[str]) -> tuple[Location, Se
 
 
 def _selecting(connection: Driver, location: Location, service: ServiceTables) -> list[str]:
-    """Return the options of pg_dump that select the tables, with sequences but without their state."""
+    """Return the pg_dump options that select the tables and the sequence definitions, without sequence values."""
     sequences = [quoted(*name) for name in service.needed.sequences]
     tables = [quoted(*name) for name in _names(location, service).values()]
-    # That of ours is that of the rows, and reading it would take a privilege of its own; the manifest has the others'.
+    # Library sequences are advanced from the restored rows, and reading them would need an extra privilege. The
+    # manifest stores the values of the application sequences.
     stateless = [*catalog.sequences(connection, [*location.tables.values()]), *sequences]
     return [f"--table={name}" for name in tables + sequences] + [f"--exclude-table-data={name}" for name in stateless]
 
 
 def _choose(suitable: list[ClientTools], dump_schema: Callable[[ClientTools], bytes], server: str) -> ClientTools:
-    """Return the first tools whose dump of the schema contains nothing that other servers do not support."""
+    """Return the first client tools whose schema dump contains no column options that other servers would reject."""
     failure: MeshStorageError | None = None
     refused: dict[str, set[str]] = {}
     for tools in suitable:
@@ -206,25 +211,28 @@ def _choose(suitable: list[ClientTools], dump_schema: Callable[[ClientTools], by
         raise failure
     listed = ", ".join(sorted({mark for marks in refused.values() for mark in marks}))
     raise ConfigurationError(
-        f"a backup by pg_dump {' or '.join(refused)} would not restore on other servers, since this one marks columns "
-        f"with {listed}; install postgresql-client-{client_tools.major(server)} of the server's version {server}"
+        f"a backup by pg_dump {' or '.join(refused)} would not restore on other servers, because this server sets the "
+        f"nonstandard column options {listed}; install postgresql-client-{client_tools.major(server)} in the server's "
+        f"version {server}"
     )
 
 
 def _unportable(script: str) -> set[str]:
-    """Return what a dump would set for columns and other servers refuse."""
-    bare = _WORDS.sub(lambda word: word[0].translate(_NO_BRACKETS) if word[0].startswith('"') else "", script)
+    """Return the nonstandard column options in a schema dump, which other servers would reject."""
+    bare = _QUOTED_OR_COMMENT.sub(
+        lambda word: word[0].translate(_NO_BRACKETS) if word[0].startswith('"') else "", script
+    )
     options = {option.partition("=")[0].strip() for match in _SET.finditer(bare) for option in match[1].split(",")}
-    return options - _OF_COLUMNS
+    return options - _STANDARD_COLUMN_OPTIONS
 
 
 def _names(location: Location, service: ServiceTables) -> dict[str, Name]:
-    """Return the tables of a backup by the names that its manifest gives them."""
+    """Return the tables of a backup, keyed by their names in the manifest."""
     return {**{table: (location.namespace, table) for table in location.tables}, **service.names}
 
 
 def _rename(unfinished: Path, target: Path) -> None:
-    """Rename a finished backup into place durably."""
+    """Rename a finished backup to its final path, and fsync the parent directory."""
     try:
         unfinished.rename(target)
     except OSError as error:
@@ -238,7 +246,7 @@ def _rename(unfinished: Path, target: Path) -> None:
         finally:
             os.close(directory)
     except OSError as error:
-        # The backup is complete, whether or not the directory can be synced.
+        # Only warn, because the backup is complete even if the directory cannot be synced.
         logger.warning(
             "the backup is at %s, but the rename may be lost in a crash of the machine: the directory cannot be "
             "synced, %s",

@@ -1,6 +1,7 @@
 """The `mesh-storage` command: its entry point, argument parser, commands and output.
 
-Nothing heavy is imported until a command runs, so that `--help` and `--version` answer at once; `commands` runs them.
+Slow imports are deferred until a command runs, so that `--help` and `--version` return quickly. The commands are
+implemented in the `commands` module.
 """
 
 from __future__ import annotations
@@ -19,32 +20,33 @@ from mesh_storage.cli.output import Exit, show
 
 def main(arguments: Sequence[str] | None = None) -> int:
     """Run a command and return its exit code."""
-    # Before anything slow: the kernel lets process 1 of a container ignore a signal that it does not handle.
+    # Install the SIGTERM handler before any slow step. In a container, PID 1 ignores signals that it has no handler
+    # for.
     signal.signal(signal.SIGTERM, _terminate)
-    # Python would look for garbage in all that is left at the end, which takes longer than most commands.
+    # Skip Python's garbage collection at exit, which takes longer than most commands.
     atexit.register(gc.freeze)
-    line = parser()
-    options, unknown = line.parse_known_args(arguments)
-    if unknown:  # of what follows an option, nothing is repeated: it may be a URL with a password
+    argument_parser = parser()
+    options, unknown = argument_parser.parse_known_args(arguments)
+    if unknown:  # Report only the option names, because an option's value may be a URL that contains a password.
         named = [each.partition("=")[0] for each in unknown if each.startswith("-")] or unknown
-        line.error(f"unrecognized arguments: {' '.join(named)}")
+        argument_parser.error(f"unrecognized arguments: {' '.join(named)}")
     if options.url is not None and not options.on_server:
-        line.error(f"{options.command} does not use a database; omit --url")
+        argument_parser.error(f"{options.command} does not use a database; omit --url")
     try:
-        return _answer(options)
+        return _run_command(options)
     except KeyboardInterrupt:
         return _fail(options, Exit.INTERRUPTED, "KeyboardInterrupt", "interrupted")
 
 
-def _answer(options: argparse.Namespace) -> int:
+def _run_command(options: argparse.Namespace) -> int:
     from mesh_storage.cli import commands
     from mesh_storage.errors import MeshStorageError
 
     try:
-        status, facts, text = commands.run(options)
+        status, fields, text = commands.run(options)
     except MeshStorageError as error:
         return _fail(options, commands.exit_of(error), type(error).__name__, str(error))
-    show(json.dumps(facts) if options.json else text)
+    show(json.dumps(fields) if options.json else text)
     return status
 
 
@@ -57,5 +59,5 @@ def _fail(options: argparse.Namespace, status: Exit, error: str, message: str) -
 
 
 def _terminate(number: int, _frame: object) -> NoReturn:
-    """Exit by an exception, so that everything is cleaned up."""
+    """Handle SIGTERM by raising `SystemExit`, so that cleanup code runs."""
     raise SystemExit(128 + number)

@@ -1,4 +1,4 @@
-"""The argument parser of the command line, with all commands, flags and help texts."""
+"""The command-line argument parser, which defines all commands, flags and help messages."""
 
 from __future__ import annotations
 
@@ -7,14 +7,14 @@ from typing import NoReturn
 
 from mesh_storage.version import __version__
 
-_JOBS = 4
-_CHANGES_S = 3600
+_DEFAULT_JOBS = 4
+_DEFAULT_CHANGE_RETENTION_S = 3600
 _CENTURY_S = 3_153_600_000
 _SHELLS = ("bash", "zsh", "tcsh", "fish", "powershell")
 
 
 class _Parser(argparse.ArgumentParser):
-    """A parser that repeats what was typed as printable text."""
+    """An argument parser that escapes unprintable characters in its error messages."""
 
     def error(self, message: str) -> NoReturn:
         from mesh_storage.util.redaction import printable
@@ -23,7 +23,7 @@ class _Parser(argparse.ArgumentParser):
 
 
 def parser(*, directories: object = None) -> argparse.ArgumentParser:
-    """Return the parser; `directories` is what shtab completes the path of a directory with."""
+    """Build the argument parser. `directories` is the shtab completer to use for directory arguments."""
     common = _Parser(add_help=False)
     with_url = _Parser(add_help=False)
     top = _Parser(
@@ -34,12 +34,13 @@ def parser(*, directories: object = None) -> argparse.ArgumentParser:
         "5 configuration error; 6 database unavailable; 130 interrupted; 143 terminated.",
     )
     top.add_argument("--version", action="version", version=f"%(prog)s {__version__}")
-    # Both are accepted before and after the command, where a default would override what was given before.
-    where = "database URL; put a password in MESH_STORAGE_URL, not on the command line"
-    top.add_argument("--url", type=_secret, help=where)
-    with_url.add_argument("--url", type=_secret, default=argparse.SUPPRESS, help=where)
-    for place, default in ((top, False), (common, argparse.SUPPRESS)):
-        place.add_argument("--json", action="store_true", default=default, help="print one JSON object")
+    # `--url` and `--json` are accepted before or after the command. The subparsers must not define defaults for them,
+    # because a default would override a value given before the command.
+    url_help = "database URL; put a password in MESH_STORAGE_URL, not on the command line"
+    top.add_argument("--url", type=_secret, help=url_help)
+    with_url.add_argument("--url", type=_secret, default=argparse.SUPPRESS, help=url_help)
+    for target, default in ((top, False), (common, argparse.SUPPRESS)):
+        target.add_argument("--json", action="store_true", default=default, help="print one JSON object")
     commands = top.add_subparsers(dest="command", required=True, metavar="COMMAND")
 
     def add(name: str, text: str, *, on_server: bool = True) -> argparse.ArgumentParser:
@@ -49,51 +50,85 @@ def parser(*, directories: object = None) -> argparse.ArgumentParser:
         return command
 
     def add_table(command: argparse.ArgumentParser, text: str) -> None:
-        command.add_argument("--table", metavar="NAME", action="append", default=[], help=f"{text}; again for more")
+        command.add_argument("--table", metavar="NAME", action="append", default=[], help=f"{text}; may be repeated")
 
-    add("health", "check that the database responds, accepts writes and has a schema that fits")
+    add("health", "check that the database responds, accepts writes and has a compatible schema")
     add("schema", "show the current, head and pending schema revisions")
     add("upgrade", "upgrade the schema to the head revision")
-    downgrade = add("downgrade", "bring the schema back to an earlier revision, unless anything would be lost")
-    downgrade.add_argument("revision", metavar="REVISION", help="such as the head of the release before")
-    downgrade.add_argument("--discard", action="store_true", help="lose what the earlier schema cannot hold")
-    roles = add("roles", "print what to grant to the roles of a service and of a reader, or grant it")
-    roles.add_argument("--service", metavar="NAME", help="a role that uses the repositories")
-    roles.add_argument("--reader", metavar="NAME", help="a role that reads, and takes backups")
-    roles.add_argument("--maintainer", metavar="NAME", help="the role that runs maintain, if not the service's")
-    add_table(roles, "a table of the service's own")
-    roles.add_argument("--apply", action="store_true", help="grant it, all or nothing, as the owner of the tables")
-    add("repair", "put numbers, triggers and watchers right after rows were copied in by other means than restore")
-    distribute = add("distribute", "distribute what grows over the workers of Citus, beside other sessions")
-    distribute.add_argument("--dry-run", action="store_true", help="only show what it changes, lacks and does")
-    maintain = add("maintain", "remove what has expired and what is no longer kept, in steps that hold nobody up")
+    downgrade = add("downgrade", "downgrade the schema to an earlier revision, unless that would delete data")
+    downgrade.add_argument(
+        "revision", metavar="REVISION", help="target revision, such as the head revision of the previous release"
+    )
+    downgrade.add_argument(
+        "--discard",
+        action="store_true",
+        help="downgrade even if this deletes data that the target revision cannot store",
+    )
+    roles = add("roles", "print or apply the GRANT statements for a service role and a read-only role")
+    roles.add_argument(
+        "--service", metavar="NAME", help="role that the service uses to read and write through the repositories"
+    )
+    roles.add_argument("--reader", metavar="NAME", help="read-only role, which can also take backups")
+    roles.add_argument(
+        "--maintainer", metavar="NAME", help="role that runs the maintain command (default: the service role)"
+    )
+    add_table(roles, "application table to grant privileges on")
+    roles.add_argument(
+        "--apply", action="store_true", help="run the statements in one transaction; connect as the table owner"
+    )
+    add(
+        "repair",
+        "advance sequences, restore triggers and invalidate watch cursors after loading rows by any means other "
+        "than restore",
+    )
+    distribute = add(
+        "distribute",
+        "shard the message, delivery and node state tables across Citus workers, while services keep running",
+    )
+    distribute.add_argument(
+        "--dry-run",
+        action="store_true",
+        help="print the behavior changes, unmet prerequisites and SQL statements without applying them",
+    )
+    maintain = add(
+        "maintain",
+        "delete expired rows and rows past their retention period, in small batches that do not block other sessions",
+    )
     maintain.add_argument(
-        "--every", type=_interval, metavar="SECONDS", help="stay, and repeat it after so many seconds"
+        "--every", type=_interval, metavar="SECONDS", help="keep running, and wait SECONDS between runs"
     )
     maintain.add_argument(
         "--changes-older-than",
         type=_seconds,
-        default=_CHANGES_S,
+        default=_DEFAULT_CHANGE_RETENTION_S,
         metavar="SECONDS",
-        help="age of the changes that are no longer kept for watchers (%(default)s)",
+        help="delete change log entries older than SECONDS (default: %(default)s)",
     )
     maintain.add_argument(
         "--messages-older-than",
         type=_seconds,
         metavar="SECONDS",
-        help="age of the messages to remove; none if not given",
+        help="delete messages older than SECONDS (default: keep all messages)",
     )
-    verify_log = add("verify-log", "check that the Raft logs have no gap, no falling term and all committed entries")
-    verify_log.add_argument("--group", metavar="NAME", help="the log of this group alone; '' is the unnamed one")
+    verify_log = add(
+        "verify-log", "check that each Raft log has no gaps, no decreasing terms and no missing committed entries"
+    )
+    verify_log.add_argument(
+        "--group", metavar="NAME", help="check only the log of this Raft group; use '' for the unnamed group"
+    )
     backup = add("backup", "take a backup without blocking reads or writes")
     backup.add_argument(
-        "--verify", action="store_true", help="test-restore it into a temporary server before it is renamed into place"
+        "--verify",
+        action="store_true",
+        help="test-restore the backup into a temporary server before moving it to its final path",
     )
-    add_table(backup, "a table of the service's own that goes into it too")
+    add_table(backup, "application table to include in the backup")
     psql = add("psql", "start psql on the database")
-    psql.add_argument("arguments", nargs="*", help="arguments of psql; put options after --")
+    psql.add_argument("arguments", nargs="*", help="arguments to pass to psql; put psql options after --")
     restore = add("restore", "restore a backup in one transaction")
-    restore.add_argument("--overwrite", action="store_true", help="replace the rows in the tables")
+    restore.add_argument(
+        "--overwrite", action="store_true", help="replace the existing rows in the tables with the rows from the backup"
+    )
     verify = add("verify", "verify a backup by restoring it into a temporary server", on_server=False)
     for command in (backup, restore, verify):
         path = command.add_argument(
@@ -102,7 +137,7 @@ def parser(*, directories: object = None) -> argparse.ArgumentParser:
         if directories is not None:
             vars(path)["complete"] = directories
         command.add_argument(
-            "--jobs", type=_jobs, default=_JOBS, metavar="N", help="number of parallel processes (%(default)s)"
+            "--jobs", type=_jobs, default=_DEFAULT_JOBS, metavar="N", help="number of parallel processes (%(default)s)"
         )
     add("completion", "print a completion script for a shell", on_server=False).add_argument("shell", choices=_SHELLS)
     return top
@@ -141,5 +176,5 @@ def _seconds(text: str) -> float:
 def _interval(text: str) -> float:
     seconds = _seconds(text)
     if not seconds:
-        raise argparse.ArgumentTypeError("must be more than 0, or the database would have no rest")
+        raise argparse.ArgumentTypeError("must be more than 0 seconds, so that there is a delay between runs")
     return seconds

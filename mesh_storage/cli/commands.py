@@ -1,4 +1,4 @@
-"""The commands of `mesh-storage`; imported only when one runs."""
+"""Implementations of the `mesh-storage` commands. This module is imported only when a command runs."""
 
 from __future__ import annotations
 
@@ -39,10 +39,10 @@ from mesh_storage.sync.postgres import engine
 from mesh_storage.sync.storage import MeshStorage
 
 Answer: TypeAlias = tuple[Exit, dict[str, Any], str]
-"""Exit code of a command, its result as JSON fields, and the same result as text."""
+"""A command's result: the exit code, the fields for JSON output, and the text for plain output."""
 
 _BAR_WIDTH = 30
-_BAR_PAUSE_S = 0.1
+_BAR_REDRAW_INTERVAL_S = 0.1
 
 
 def run(options: argparse.Namespace) -> Answer:
@@ -61,7 +61,7 @@ def exit_of(error: MeshStorageError) -> Exit:
 
 
 def _storage(server: Server) -> MeshStorage:
-    """Return a storage that deploys no schema, which opening one may do, and leaves the server open."""
+    """Create a `MeshStorage` that does not deploy the schema (as `open` may do) and does not close the server."""
     return MeshStorage(Settings(), replace(server, embedded=None))
 
 
@@ -76,7 +76,7 @@ def _reachable_health(server: Server) -> Health:
 def _health(_options: argparse.Namespace, server: Server) -> Answer:
     with _storage(server) as storage:
         health = storage.health()
-    facts = {
+    fields = {
         "ok": health.ok,
         "connected": health.connected,
         "writable": health.writable,
@@ -94,29 +94,32 @@ def _health(_options: argparse.Namespace, server: Server) -> Answer:
         "error": None,
         "message": None,
     }
-    lacking = f"this role lacks {'; '.join(health.missing_privileges)} (see Roles and grants in docs/operations.md)"
+    missing_text = (
+        f"this role is missing privileges: {'; '.join(health.missing_privileges)} (see Roles and grants in "
+        "docs/operations.md)"
+    )
     error = health.error
     if error is None and not health.writable:
-        is_worn = health.transactions_left is not None and health.transactions_left <= 0
-        text = health.advice[0] if is_worn else "the database does not accept writes: it is a standby, or read-only"
-        return Exit.UNHEALTHY, {**facts, "message": text}, text
+        out_of_xids = health.transactions_left is not None and health.transactions_left <= 0
+        text = health.advice[0] if out_of_xids else "the database does not accept writes: it is a standby, or read-only"
+        return Exit.UNHEALTHY, {**fields, "message": text}, text
     try:
         if error is not None:
             raise error
         schema.check(health.revision, health.oldest_release)
         if health.silent_workers:
-            raise UnavailableError(f"workers do not answer: {', '.join(health.silent_workers)}")
+            raise UnavailableError(f"Citus workers are not responding: {', '.join(health.silent_workers)}")
         if health.broken or health.changed_collations:
             raise ConfigurationError("; ".join(health.advice))
         if not health.ok:
-            raise ConfigurationError(lacking)
+            raise ConfigurationError(missing_text)
     except MeshStorageError as wrong:
-        return exit_of(wrong), {**facts, "error": type(wrong).__name__, "message": str(wrong)}, str(wrong)
-    text = f"healthy: schema {health.revision}, answered in {health.round_trip_ms:.1f} ms"
+        return exit_of(wrong), {**fields, "error": type(wrong).__name__, "message": str(wrong)}, str(wrong)
+    text = f"healthy: schema {health.revision}, responded in {health.round_trip_ms:.1f} ms"
     for each in health.replicas:
         lag = "lag unknown" if each.lag_bytes is None else f"{each.lag_bytes} bytes behind"
         text += f"; replica {each.address}: {each.error or lag}"
-    return Exit.OK, facts, "; ".join([text, *([lacking] if health.missing_privileges else []), *health.advice])
+    return Exit.OK, fields, "; ".join([text, *([missing_text] if health.missing_privileges else []), *health.advice])
 
 
 def _replica(health: ReplicaHealth) -> dict[str, object]:
@@ -134,23 +137,25 @@ def _schema(_options: argparse.Namespace, server: Server) -> Answer:
     known = schema.revisions()
     current, head = health.revision, health.head
     pending = known[known.index(current) + 1 :] if current in known else known if current is None else ()
-    facts = {"current": current, "head": head, "pending": list(pending)}
+    fields = {"current": current, "head": head, "pending": list(pending)}
     text = f"current {current or 'none'}, head {head}, pending {', '.join(pending) or 'none'}"
-    return Exit.OK if schema.fits(current, health.oldest_release) else Exit.SCHEMA_MISMATCH, facts, text
+    return Exit.OK if schema.fits(current, health.oldest_release) else Exit.SCHEMA_MISMATCH, fields, text
 
 
 def _upgrade(_options: argparse.Namespace, server: Server) -> Answer:
     before = _reachable_health(server).revision
     schema.upgrade_server(server)
     newer = before if before not in schema.revisions() else None
-    return _moved(before, newer or schema.head())
+    return _revision_result(before, newer or schema.head())
 
 
 def _downgrade(options: argparse.Namespace, server: Server) -> Answer:
-    return _moved(downgrading.downgrade_server(options.revision, server, discard=options.discard), options.revision)
+    return _revision_result(
+        downgrading.downgrade_server(options.revision, server, discard=options.discard), options.revision
+    )
 
 
-def _moved(before: str | None, current: str) -> Answer:
+def _revision_result(before: str | None, current: str) -> Answer:
     return Exit.OK, {"before": before, "current": current}, f"the schema is at {current} (it was at {before or 'none'})"
 
 
@@ -164,23 +169,23 @@ def _roles(options: argparse.Namespace, server: Server) -> Answer:
 
 def _repair(_options: argparse.Namespace, server: Server) -> Answer:
     broken = repairing.repair_server(server)
-    mended = f"put right: {', '.join(broken)}" if broken else "nothing was missing or disabled"
-    text = f"{mended}; numbers go on above all others, and who watches or caches begins anew"
+    summary = f"repaired: {', '.join(broken)}" if broken else "nothing was missing or disabled"
+    text = f"{summary}; sequences were advanced past all used values, and watchers and caches will reload"
     return Exit.OK, {"broken": list(broken)}, text
 
 
 def _distribute(options: argparse.Namespace, server: Server) -> Answer:
     planned = distribution.distribute_server(server, apply=False)
-    facts = {"applied": not options.dry_run, **asdict(planned)}
+    fields = {"applied": not options.dry_run, **asdict(planned)}
     parts = {"changes": planned.changes, "lacking": planned.lacking, "statements": planned.statements}
     text = "\n".join(f"{name}:\n" + "".join(f"  {each}\n" for each in part) for name, part in parts.items() if part)
     text = text.rstrip() or "nothing is left to do"
     if options.dry_run:
-        return Exit.CONFIGURATION if planned.lacking else Exit.OK, facts, text
+        return Exit.CONFIGURATION if planned.lacking else Exit.OK, fields, text
     if not options.json:
         show(text)
     distribution.distribute_server(server, apply=True)
-    return Exit.OK, facts, f"distributed: {', '.join(distribution.COLUMNS)}"
+    return Exit.OK, fields, f"distributed: {', '.join(distribution.COLUMNS)}"
 
 
 def _backup(options: argparse.Namespace, server: Server) -> Answer:
@@ -188,7 +193,7 @@ def _backup(options: argparse.Namespace, server: Server) -> Answer:
         manifest = backup.backup(
             server, options.path, tables=options.table, jobs=options.jobs, verify=options.verify, progress=progress
         )
-    return _about("written and verified" if options.verify else "written", options.path, manifest)
+    return _backup_result("written and verified" if options.verify else "written", options.path, manifest)
 
 
 def _restore(options: argparse.Namespace, server: Server) -> Answer:
@@ -197,11 +202,14 @@ def _restore(options: argparse.Namespace, server: Server) -> Answer:
             server, options.path, overwrite=options.overwrite, jobs=options.jobs, progress=progress
         )
     upgraded = "" if manifest.revision == schema.head() else f", upgraded to {schema.head()}"
-    return _about("restored", options.path, manifest, upgraded)
+    return _backup_result("restored", options.path, manifest, upgraded)
 
 
 def _maintain(options: argparse.Namespace, server: Server) -> Answer:
-    """Remove what is to be removed, once, or with `--every` until a signal; an outage or a lock then ends nothing."""
+    """Run maintenance once, or repeatedly with `--every`.
+
+    When repeating, log transient errors and timeouts and continue.
+    """
     messages = None if options.messages_older_than is None else timedelta(seconds=options.messages_older_than)
     with _storage(server) as storage:
         while True:
@@ -214,11 +222,11 @@ def _maintain(options: argparse.Namespace, server: Server) -> Answer:
                     raise
                 show(f"mesh-storage: {error}", error=True)
             else:
-                facts = asdict(removed)
-                text = "removed: {expired:,} expired, {changes:,} changes, {messages:,} messages".format(**facts)
+                fields = asdict(removed)
+                text = "removed: {expired:,} expired, {changes:,} changes, {messages:,} messages".format(**fields)
                 if options.every is None:
-                    return Exit.OK, facts, text
-                show(json.dumps(facts) if options.json else text)
+                    return Exit.OK, fields, text
+                show(json.dumps(fields) if options.json else text)
             time.sleep(options.every)
 
 
@@ -231,7 +239,7 @@ def _verify_log(options: argparse.Namespace, server: Server) -> Answer:
             names = [options.group]
         logs = {name: uow.consensus_log.group(name).verify() for name in names}
     wrong = [f"group {name!r}: {each}" for name, broken in logs.items() for each in broken]
-    text = "\n".join(wrong) or f"sound: {len(logs)} {'log' if len(logs) == 1 else 'logs'}"
+    text = "\n".join(wrong) or f"no problems found in {len(logs)} Raft {'log' if len(logs) == 1 else 'logs'}"
     return Exit.FAILED if wrong else Exit.OK, {"broken": logs}, text
 
 
@@ -239,24 +247,25 @@ def _psql(options: argparse.Namespace, server: Server) -> NoReturn:
     with engine.connect(server.connect) as connection:
         environment, public = client_tools.same_server(connection)
     program = shutil.which("psql") or embedded.programs() / "psql"
-    signal.signal(signal.SIGINT, lambda _number, _frame: None)  # psql receives Ctrl-C as well, and handles it
-    # An operator's psql has the rest of their environment too: pager, editor, variables for its scripts.
-    others = {name: value for name, value in os.environ.items() if not name.startswith("PG")}
+    # Ignore Ctrl-C in this process, because psql also receives the signal and handles it.
+    signal.signal(signal.SIGINT, lambda _number, _frame: None)
+    # Pass the user's other environment variables to psql, such as the pager, the editor and variables for scripts.
+    inherited = {name: value for name, value in os.environ.items() if not name.startswith("PG")}
     command = [program, f"--dbname={public}", *options.arguments]
-    raise SystemExit(subprocess.call(command, env=others | environment))
+    raise SystemExit(subprocess.call(command, env=inherited | environment))
 
 
 def _verify(options: argparse.Namespace) -> Answer:
     with _progress_bar() as progress:
         manifest = backup.verify(options.path, jobs=options.jobs, progress=progress)
-    return _about("verified", options.path, manifest)
+    return _backup_result("verified", options.path, manifest)
 
 
-def _about(done: str, path: str, manifest: Manifest, more: str = "") -> Answer:
-    facts = {"path": path, "created": manifest.created.isoformat()}
-    facts |= manifest.model_dump(include={"revision", "server_version", "tool_version", "rows"})
+def _backup_result(done: str, path: str, manifest: Manifest, more: str = "") -> Answer:
+    fields = {"path": path, "created": manifest.created.isoformat()}
+    fields |= manifest.model_dump(include={"revision", "server_version", "tool_version", "rows"})
     rows, taken = sum(manifest.rows.values()), f"{manifest.created:%Y-%m-%d %H:%M:%S %Z}"
-    return Exit.OK, facts, f"{done}: {path} ({rows:,} rows, schema {manifest.revision}, taken {taken}{more})"
+    return Exit.OK, fields, f"{done}: {path} ({rows:,} rows, schema {manifest.revision}, taken {taken}{more})"
 
 
 @contextmanager
@@ -269,7 +278,11 @@ def _progress_bar() -> Generator[Callable[[Progress], None] | None]:
 
     def draw(progress: Progress) -> None:
         nonlocal drawn, step
-        if progress.step == step and progress.done < progress.total and time.monotonic() - drawn < _BAR_PAUSE_S:
+        if (
+            progress.step == step
+            and progress.done < progress.total
+            and time.monotonic() - drawn < _BAR_REDRAW_INTERVAL_S
+        ):
             return
         drawn, step = time.monotonic(), progress.step
         part = progress.done / progress.total if progress.total else 1.0
@@ -288,7 +301,9 @@ def _completion(options: argparse.Namespace) -> Answer:
     try:
         import shtab
     except ImportError as error:
-        raise ConfigurationError("completion needs the extra completion: install mesh-storage[completion]") from error
+        raise ConfigurationError(
+            "shell completion requires the completion extra: install mesh-storage[completion]"
+        ) from error
     script = shtab.complete(command_line(directories=shtab.DIRECTORY), shell=options.shell)
     return Exit.OK, {"shell": options.shell, "script": script}, script
 

@@ -8,18 +8,18 @@ from enum import IntEnum
 
 
 class Exit(IntEnum):
-    """The exit codes; 2 is argparse's for a usage error, 130 and 143 are a shell's for Ctrl-C and SIGTERM."""
+    """Exit codes. 2 follows argparse (usage error); 130 and 143 follow the shell convention for Ctrl-C and SIGTERM."""
 
     OK = 0
     FAILED = 1
-    """Any other error; see the message."""
+    """An error that has no specific exit code; the error message gives the cause."""
     USAGE = 2
     UNHEALTHY = 3
     """The database responds but does not accept writes."""
     SCHEMA_MISMATCH = 4
     """The schema of the database or backup is older or newer than required, or missing."""
     CONFIGURATION = 5
-    """A setting is invalid, or a program is missing."""
+    """A setting is invalid, or a required client tool is missing."""
     UNAVAILABLE = 6
     """The database cannot be reached or does not respond in time, or a disk is full."""
     INTERRUPTED = 130
@@ -27,12 +27,13 @@ class Exit(IntEnum):
 
 
 def show(text: str, *, error: bool = False) -> None:
-    """Print a text, whatever is in it, in the encoding of the terminal."""
+    """Print a string, escaping characters that are unprintable or that the terminal's encoding cannot represent."""
     from mesh_storage.util.redaction import printable
 
     stream = sys.stderr if error else sys.stdout
     encoding = stream.encoding or "utf-8"
     try:
         print(printable(text).encode(encoding, "backslashreplace").decode(encoding), file=stream, flush=True)
-    except BrokenPipeError:  # nobody reads on, as behind `| head`: what was done stays done
+    # The reader closed the pipe, as `| head` does. Discard further output instead of failing the command.
+    except BrokenPipeError:
         os.dup2(os.open(os.devnull, os.O_WRONLY), stream.fileno())

@@ -1,4 +1,4 @@
-"""The schema of a database: its revision, the one this code requires, and its deployment."""
+"""Read a database's schema revision, check that it is compatible with this release, and run the migrations."""
 
 from __future__ import annotations
 
@@ -36,20 +36,20 @@ _UPGRADE = (
 
 @functools.cache
 def script_location() -> Path:
-    """Return the directory of the migrations: in the installed package, or next to it in a checkout."""
+    """Return the migrations directory, which is inside the installed package or next to the package in a checkout."""
     package = Path(__file__).parent.parent
     return next(path for path in (package / "alembic", package.parent / "alembic") if (path / "env.py").exists())
 
 
 @functools.cache
 def revisions() -> tuple[str, ...]:
-    """Return the revisions of the migrations in order, which is that of their file names."""
+    """Return the IDs of all migration revisions, oldest first (sorted by file name)."""
     files = (script_location() / "versions").glob("[0-9]*_*.py")
     return tuple(sorted(file.name.split("_", 1)[0] for file in files))
 
 
 def head() -> str:
-    """Return the revision that this code requires."""
+    """Return the head revision, which is the schema revision that this release requires."""
     return revisions()[-1]
 
 
@@ -59,33 +59,35 @@ def current(connection: sqlalchemy.Connection) -> str | None:
 
 
 def examine(connection: sqlalchemy.Connection) -> tuple[str | None, tuple[str, ...]]:
-    """Return the revision of a database, and the privileges on its tables that a service needs and this role lacks."""
+    """Return the schema revision, and the table privileges that a service needs but the current role does not have."""
     location, missing = locate(connection)
     return location.revision, missing
 
 
 def locate(connection: sqlalchemy.Connection) -> tuple[table_lookup.Location, tuple[str, ...]]:
-    """Return where the tables are, and the privileges on them that a service needs and this role lacks."""
+    """Return the library tables' location, and the privileges that a service needs but the current role is missing."""
     location = table_lookup.locate(connection)
     return location, required_privileges.missing(connection, location.tables)
 
 
 def fits(revision: str | None, oldest_release: str | None = None) -> bool:
-    """Return whether this code can work on the schema of a database.
+    """Return whether this release is compatible with a database's schema.
 
     Args:
-        revision: The revision of the database.
-        oldest_release: The head of the oldest release that can work on it, as the database says. Without it, only the
-            revision that this code requires will do, as for whoever changes the schema.
+        revision: The database's schema revision.
+        oldest_release: The head revision of the oldest release that is compatible with the schema, as recorded in the
+            database. If omitted, only this release's head revision is accepted, which is the check that operations that
+            change the schema need.
     """
     return revision == head() or (revision not in revisions() and oldest_release in revisions())
 
 
 def check(revision: str | None, oldest_release: str | None = None) -> None:
-    """Raise unless this code can work on the schema of a database; the arguments are those of `fits`.
+    """Raise an error unless this release is compatible with a database's schema. Takes the same arguments as `fits`.
 
     Raises:
-        SchemaMismatchError: It is too old, too new or missing; the message says what to upgrade.
+        SchemaMismatchError: The schema is too old, too new or missing. The message says whether to upgrade the schema
+            or the library.
     """
     if fits(revision, oldest_release):
         return
@@ -96,15 +98,15 @@ def check(revision: str | None, oldest_release: str | None = None) -> None:
             f"the schema is out of date: the database is at revision {revision}, this mesh_storage requires {head()}; "
             + _UPGRADE
         )
-    enough = f", at {oldest_release} or later" if oldest_release else ""
+    minimum_hint = f", at {oldest_release} or later" if oldest_release else ""
     raise SchemaMismatchError(
         f"the schema is too new: the database is at revision {revision}, which this mesh_storage (at {head()}) "
-        f"does not know; use a newer mesh_storage{enough}"
+        f"does not know; use a newer mesh_storage{minimum_hint}"
     )
 
 
 def locate_complete(connection: Connection) -> table_lookup.Location:
-    """Return where the tables are; raise `SchemaMismatchError` unless all of them are there, at the head revision."""
+    """Locate the library tables. Raise `SchemaMismatchError` unless all of them exist and are at the head revision."""
     location = table_lookup.locate(connection)
     check(location.revision)
     if location.missing:
@@ -113,13 +115,15 @@ def locate_complete(connection: Connection) -> table_lookup.Location:
 
 
 def ensure(server: Server) -> Server:
-    """Deploy the schema on a bundled server; on any other, check that it exists.
+    """Deploy or upgrade the schema on a bundled server. On any other server, only check that the schema is compatible.
 
-    Returns the server, with commits that wait for the disk whatever is preset.
+    Returns the server, configured so that commits wait for the disk flush even if `synchronous_commit` is off by
+    default.
 
     Raises:
-        ConfigurationError: The server does not check foreign keys for this role, or a pooler gives no session.
-        SchemaMismatchError: It is older or newer than this code requires, or missing.
+        ConfigurationError: `session_replication_role` disables foreign key checks for this role, or a connection pooler
+            does not preserve session state.
+        SchemaMismatchError: The schema is missing, or is older or newer than this release supports.
         UnavailableError: The database cannot be reached.
     """
     try:
@@ -129,27 +133,28 @@ def ensure(server: Server) -> Server:
                 connection.execute(b"; ".join(begin))
             else:
                 check_session(connection, server)
-            wrong = {name for (name,) in connection.execute(session_settings.UNSAFE)}
+            unsafe_settings = {name for (name,) in connection.execute(session_settings.UNSAFE)}
             location = table_lookup.locate(connection)
     except psycopg.Error as error:
         translated = translate(error)
-        if isinstance(error, psycopg.errors.QueryCanceled):  # by a server that stood still, or by its operator
+        # The query was canceled because the server stalled, or by an administrator.
+        if isinstance(error, psycopg.errors.QueryCanceled):
             translated = UnavailableError(*translated.args, sqlstate=translated.sqlstate)
         raise translated from error
-    if "session_replication_role" in wrong:
+    if "session_replication_role" in unsafe_settings:
         raise ConfigurationError(
-            "session_replication_role is preset to 'replica' for this role, database or server, so that no foreign "
-            "key is checked; take that back, as by ALTER ROLE ... RESET session_replication_role"
+            "session_replication_role defaults to 'replica' for this role, database or server, which disables "
+            "foreign key checks; reset it, for example with ALTER ROLE ... RESET session_replication_role"
         )
     if server.embedded is not None and location.revision in (None, *revisions()[:-1]):
         upgrade_server(server)
     else:
         check(location.revision, location.oldest_release)
-    return server.with_synchronous_commit() if "synchronous_commit" in wrong else server
+    return server.with_synchronous_commit() if "synchronous_commit" in unsafe_settings else server
 
 
 def alembic_config(connect: dict[str, object] | None = None) -> Config:
-    """Return Alembic's configuration for the packaged migrations and the database of these connect arguments."""
+    """Return an Alembic `Config` that runs the packaged migrations with the connection arguments in `connect`."""
     from alembic.config import Config
 
     alembic_hooks.register()
@@ -161,18 +166,18 @@ def alembic_config(connect: dict[str, object] | None = None) -> Config:
 
 
 def upgrade(url: str | None = None, revision: str = "head") -> None:
-    """Upgrade the library's schema, like `mesh-storage upgrade`, from Python.
+    """Upgrade the library's schema from Python, like `mesh-storage upgrade`.
 
-    Without a URL, the settings come from the environment. Safe to call from many processes and threads at once: one
-    migrates, and the others wait for it.
+    If `url` is omitted, the settings are read from the environment. Many processes and threads can call this function
+    concurrently: one runs the migrations while the others wait.
 
     Raises:
-        ConflictError: The database contains rows that cannot be adopted; nothing was changed, and the message lists
-            them.
-        ConfigurationError: The URL or another setting is invalid, including `transaction_pooling`.
+        ConflictError: The existing tables contain rows that are not valid in the new schema. The message lists the
+            rows, and nothing was changed.
+        ConfigurationError: The URL or another setting is invalid, or `transaction_pooling` is enabled.
         UnavailableError: The database cannot be reached.
-        StorageTimeoutError: A lock could not be acquired, or another process takes too long to migrate.
-        SchemaMismatchError: The schema is of a newer release, and this one cannot work on it.
+        StorageTimeoutError: A lock could not be acquired, or waiting for another process's migration timed out.
+        SchemaMismatchError: The schema was deployed by a newer release and is not compatible with this release.
     """
     url = as_secret(url)
     with opened(url) as server:
@@ -185,7 +190,7 @@ def upgrade_server(server: Server, revision: str = "head") -> None:
 
 
 def run(name: Literal["upgrade", "downgrade"], server: Server, revision: str) -> None:
-    """Run a command of Alembic that brings the schema on a server to a revision."""
+    """Run Alembic's `upgrade` or `downgrade` command to migrate the schema on `server` to `revision`."""
     from alembic import command
     from alembic.util import CommandError
 
@@ -202,7 +207,10 @@ def run(name: Literal["upgrade", "downgrade"], server: Server, revision: str) ->
 
 
 def migration_error(error: Exception) -> MeshStorageError:
-    """Translate an error of the library's migrations. They need the table owner, not the grants of an application."""
+    """Translate an error raised by the library's migrations.
+
+    A permission error gets a hint to run as the table owner.
+    """
     translated = translate(error)
     if not isinstance(error, sqlalchemy.exc.DBAPIError) or not is_permission_denied(error):
         return translated
@@ -214,7 +222,7 @@ def migration_error(error: Exception) -> MeshStorageError:
 
 
 def migrate(connection: sqlalchemy.Connection, revision: str) -> None:
-    """Upgrade or downgrade the schema to a revision, in the transaction of a connection."""
+    """Upgrade or downgrade the schema to `revision`, inside the connection's current transaction."""
     from alembic import command
 
     config = alembic_config()

@@ -1,4 +1,4 @@
-"""The way back to an earlier schema, unless rows would be lost by it."""
+"""Downgrade the schema to an earlier revision, after checking that no data would be lost."""
 
 from __future__ import annotations
 
@@ -17,28 +17,30 @@ from mesh_storage.sync.postgres import engine
 from mesh_storage.util.redaction import as_secret
 
 BASE = "base"
-"""Before the first revision."""
+"""Alembic's name for the state before the first revision."""
 
 
 def downgrade(revision: str, url: str | None = None, *, discard: bool = False) -> None:
-    """Bring the schema of a database back to an earlier revision, such as the head of the release before.
+    """Downgrade the schema to an earlier revision, such as the head revision of the previous release.
 
-    Every row stays that the earlier schema can hold. Whether there is anything else is asked first. Without a URL, the
-    settings come from the environment. Call it from the release that has upgraded the database, when no process of that
-    release uses it any more. The timeouts are those of an upgrade.
+    All rows that the target revision can store are kept. The function first checks whether the database contains data
+    that the target revision cannot store. Call it from the release that upgraded the database, after all processes of
+    that release have stopped using the database. If `url` is omitted, the settings are read from the environment. A
+    downgrade uses the same timeouts as an upgrade.
 
     Args:
-        revision: The revision, or `base` for none, which drops the tables unless the earlier Go service made them.
-        url: The URL of the database.
-        discard: Whether what the earlier schema cannot hold may be lost.
+        revision: The target revision. `base` reverts all revisions, which drops the tables unless the legacy Go service
+            created them.
+        url: The database URL.
+        discard: If True, downgrade even if this deletes data that the target revision cannot store.
 
     Raises:
-        ConflictError: The earlier schema cannot hold everything, and `discard` was not given; the message lists what,
-            and nothing was changed.
-        ConfigurationError: The URL or another setting is invalid, including `transaction_pooling`.
-        InvalidInputError: There is no such revision, or it is later than that of the database.
-        SchemaMismatchError: There is no schema, or a newer one than this code knows.
-        StorageTimeoutError: A lock could not be acquired, or another process takes too long to migrate.
+        ConflictError: The database contains data that the target revision cannot store, and `discard` is False. The
+            message lists the data, and nothing was changed.
+        ConfigurationError: The URL or another setting is invalid, or `transaction_pooling` is enabled.
+        InvalidInputError: `revision` does not exist, or is newer than the database's revision.
+        SchemaMismatchError: The schema is missing, or is at a revision that is newer than this release's head revision.
+        StorageTimeoutError: A lock could not be acquired, or waiting for another process's migration timed out.
         UnavailableError: The database cannot be reached.
     """
     url = as_secret(url)
@@ -47,34 +49,39 @@ def downgrade(revision: str, url: str | None = None, *, discard: bool = False) -
 
 
 def downgrade_server(revision: str, server: Server, *, discard: bool) -> str:
-    """Bring back the schema on a server that is already open, and return the revision that it was at."""
+    """Downgrade the schema on a server that is already open, and return the revision before the downgrade."""
     require_session(server)
     known = deploy.revisions()
     if revision not in (BASE, *known):
-        raise InvalidInputError(f"there is no revision {revision!r}, only {', '.join(known)}, {BASE}", field="revision")
+        raise InvalidInputError(
+            f"there is no revision {revision!r}; choose one of {', '.join(known)}, {BASE}", field="revision"
+        )
     with translated(), engine.connect(server.connect) as connection:
         current = table_lookup.locate(connection).revision
         if current not in known:
             deploy.check(current)
-        assert current is not None, "no schema does not fit"
+        assert current is not None, "deploy.check() raises if the schema is missing"
         if revision != BASE and revision > current:
-            raise InvalidInputError(f"the database is at revision {current}, before {revision}", field="revision")
+            raise InvalidInputError(
+                f"cannot downgrade to {revision}: the database is at revision {current}, which is older",
+                field="revision",
+            )
         reverted = known[0 if revision == BASE else known.index(revision) + 1 : known.index(current) + 1]
         lost = [] if discard else [*_lost(connection, reverted)]
     if lost:
         raise ConflictError(
-            f"the schema of revision {revision} cannot hold {', '.join(lost)}; nothing was changed. Remove that, or "
-            "let it be lost: mesh-storage downgrade --discard, or discard=True"
+            f"the schema of revision {revision} cannot store {', '.join(lost)}; nothing was changed. Delete that data "
+            "first, or let the downgrade delete it: mesh-storage downgrade --discard, or discard=True"
         )
     deploy.run("downgrade", server, revision)
     return current
 
 
 def _lost(connection: Driver, reverted: Sequence[str]) -> Iterator[str]:
-    """Yield what a database has that it has not without these revisions, with the number of each."""
+    """Yield each kind of data that reverting these revisions would delete, with its row count."""
     for revision in reversed(reverted):
         for name, query in compatibility.lost_by_downgrade(revision).items():
-            # A downgrade may have been interrupted after it had dropped that.
+            # An interrupted downgrade may already have dropped the table or column.
             with suppress(psycopg.errors.UndefinedTable, psycopg.errors.UndefinedColumn):
                 if number := value(connection, query):
                     yield f"{name} ({number:,})"

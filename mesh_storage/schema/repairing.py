@@ -1,4 +1,4 @@
-"""What versions, the order of deliveries and the log of changes rely on: how it is found missing, and its repair."""
+"""Detect and repair the triggers and sequences that row versions, delivery order and the change log depend on."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ _EXPECTED = ", ".join(
 )
 _LOCK = "LOCK TABLE {} IN SHARE ROW EXCLUSIVE MODE"
 _STEPS = (
-    # First, since numbers may be given again until then.
+    # Advance the sequences first, because until then they can return values that are already in use.
     (
         f"CREATE SEQUENCE IF NOT EXISTS {library_triggers.SEQUENCE} AS bigint",
         library_triggers.advance_sequence_sql(library_triggers.SEQUENCE),
@@ -41,10 +41,10 @@ _STEPS = (
     *((_LOCK.format(table), *library_triggers.triggers(table)) for table in library_triggers.TRIGGERED),
     (_LOCK.format(library_triggers.NODE_STATES), *library_triggers.triggers_of_lost_nodes()),
     (app_triggers.REPAIR,),
-    # Last: what was not logged until then is committed by now, since each table was locked.
+    # Invalidate the watch cursors last. Each table has been locked by now, so all unlogged writes have committed.
     (f"INSERT INTO {table_names.EPOCH} DEFAULT VALUES ON CONFLICT DO NOTHING", *library_triggers.INVALIDATE_CURSORS),
 )
-"""The transactions of a repair; no two tables that services write are locked at once."""
+"""The repair steps, one transaction each. No step locks more than one table that services write to."""
 BROKEN = f"""
     ARRAY(
         SELECT concat('trigger ', name, ' on ', relation)
@@ -64,23 +64,26 @@ BROKEN = f"""
         ORDER BY 1
     )
 """
-"""What is missing or disabled, as an SQL expression that any role may evaluate, and that reads the catalog alone."""
+"""An SQL expression that lists missing or disabled objects. It reads only the catalogs, so any role can evaluate it."""
 
 
 def repair(url: str | None = None) -> tuple[str, ...]:
-    """Put right what rows that were copied into the database, by other means than `restore`, have left out of order.
+    """Repair sequences, triggers and watch cursors after rows were loaded by any means other than `restore`.
 
-    Versions, fencing tokens and the places of deliveries go on above all that were ever given; triggers that are
-    missing or disabled are back; and who watches or caches begins anew, since changes may not have been logged. Nothing
-    else is changed, so it may be done at any time. Connect as the owner of the tables. Without a URL, the settings come
-    from the environment; the timeouts are those of migrations.
+    The sequences for row versions, fencing tokens and delivery order are advanced past every value used so far. Missing
+    or disabled triggers are recreated. Watchers and caches are made to reload, because some changes may be missing from
+    the change log. Nothing else is changed, so a repair is safe to run at any time.
+
+    Connect as the table owner. If `url` is omitted, the settings are read from the environment. A repair uses the same
+    timeouts as a migration.
 
     Returns:
-        What was missing or disabled, as `Health.broken` has it.
+        The objects that were missing or disabled, in the format of `Health.broken`.
 
     Raises:
-        ConfigurationError: A setting is invalid, or this role does not own the tables.
-        SchemaMismatchError: The schema is older or newer than this code requires, or missing, or one of its tables is.
+        ConfigurationError: A setting is invalid, or the current role does not own the tables.
+        SchemaMismatchError: The schema or one of its tables is missing, or the schema is not at this release's head
+            revision.
         StorageTimeoutError: The tables could not be locked.
         UnavailableError: The database cannot be reached.
     """
@@ -104,7 +107,7 @@ def repair_server(server: Server) -> tuple[str, ...]:
                 runner.retry_while_locked(functools.partial(carry_out, step))
         except psycopg.errors.InsufficientPrivilege as error:
             raise ConfigurationError(
-                "only the owner of the tables may repair them, who must own their sequences too: connect by that role"
+                "only the owner of the tables and their sequences may repair them: connect as that role"
             ) from error
     logger.info("repaired", extra={"event": "repair", "broken": list(broken)})
     return broken

@@ -1,4 +1,4 @@
-"""The grants for the roles of a service, of a reader and of maintenance: as statements, or carried out."""
+"""Generate and optionally apply the GRANT statements for the service, reader and maintainer roles."""
 
 from __future__ import annotations
 
@@ -21,9 +21,9 @@ from mesh_storage.util.redaction import as_secret
 
 logger = logging.getLogger("mesh_storage")
 
-_LONGEST_NAME_BYTES = 63
-_EVERYBODY = ("public", "none")
-"""No names of roles, not even in quotes (PostgreSQL's gram.y, RoleSpec)."""
+_MAX_NAME_BYTES = 63
+_RESERVED_ROLE_NAMES = ("public", "none")
+"""Reserved words that cannot be role names, even when quoted (see RoleSpec in PostgreSQL's gram.y)."""
 
 
 def grants(
@@ -35,26 +35,30 @@ def grants(
     tables: Iterable[str] = (),
     apply: bool = False,
 ) -> tuple[str, ...]:
-    """Return the statements that give roles what they need and nothing else, and with `apply`, carry them out.
+    """Return the SQL statements that give each role exactly the privileges it needs, and run them if `apply` is True.
 
-    The service may do all that this library does but migrate; the reader may read all tables, and take backups. They
-    keep it in later versions. On tables of the service's own, which are on `models.Base` or named here, the service may
-    read and write all rows, and the reader reads them; `run_migrations` gives them the same on later ones. Tables of
-    others are left alone. Connect as the owner of the tables. Without a URL, the settings come from the environment.
+    The service role can use every library feature except migrations. The reader role can read all library tables and
+    take backups. Both roles keep these abilities after schema upgrades.
+
+    On application tables (those mapped on `models.Base` or listed in `tables`), the service role can read and write all
+    rows, and the reader role can read them. `run_migrations` grants the same privileges on application tables that are
+    created later. Privileges on any other table are not changed.
+
+    Connect as the table owner. If `url` is omitted, the settings are read from the environment.
 
     Args:
-        url: The URL of the database.
-        service: The name of the role of a service.
-        reader: The name of a role that only reads.
-        maintainer: The name of the role that runs `maintain`, if it is not that of the service.
-        tables: The names of tables of the service's own that are not on `models.Base` in this process.
-        apply: Whether to carry them out, in one transaction.
+        url: The database URL.
+        service: The name of the role that the service connects as.
+        reader: The name of a read-only role.
+        maintainer: The name of the role that runs `maintain`. Defaults to the service role.
+        tables: The names of application tables that are not mapped on `models.Base` in this process.
+        apply: If True, run the statements in one transaction.
 
     Raises:
-        ConfigurationError: A role or table does not exist, a role owns the tables, or lacks something that is not for
-            this one to grant.
-        InvalidInputError: No role is named, or a name is invalid.
-        SchemaMismatchError: The schema is older or newer than this code requires, or missing.
+        ConfigurationError: A role or table does not exist, one of the given roles owns the tables, or a role is missing
+            a privilege that the current role cannot grant.
+        InvalidInputError: No role was given, or a name is invalid.
+        SchemaMismatchError: The schema is missing or is not at this release's head revision.
         UnavailableError: The database cannot be reached.
     """
     url = as_secret(url)
@@ -75,9 +79,9 @@ def grants_on(
     named = {"service": service, "reader": reader, "maintainer": maintainer}
     names = list(dict.fromkeys(_checked(field, name) for field, name in named.items() if name is not None))
     if not names:
-        raise InvalidInputError("name the role of a service, of a reader, or of maintenance", field="service")
+        raise InvalidInputError("specify at least one role: service, reader or maintainer", field="service")
     if service is not None and service == reader:
-        raise InvalidInputError("a service and a reader need roles of their own", field="reader")
+        raise InvalidInputError("service and reader must be different roles", field="reader")
     kinds = (
         (required_privileges.SERVICE, service),
         (required_privileges.READER, reader),
@@ -109,26 +113,27 @@ def _apply(connection: Driver, names: list[str], roles: list[Role], statements: 
     logger.info("granted", extra={"event": "grant", "roles": names})
     if revoked := [statement for statement in statements if "REVOKE" in statement]:
         logger.warning(
-            "taken back what was granted before: %s. Name a service's own tables by --table, and the role that runs "
-            "maintain by --maintainer",
+            "revoked privileges that were granted earlier: %s. Specify application tables with --table, and the role "
+            "that runs maintain with --maintainer",
             "; ".join(revoked),
             extra={"event": "grant", "revoked": revoked},
         )
     if left:
         logger.warning(
-            "default privileges of an earlier version have given more, which stays, since these may be tables of the "
-            "service's own. If they are not, run: %s",
+            "default privileges set by an earlier release granted additional privileges, which were kept because the "
+            "tables may be application tables. If they are not application tables, run: %s",
             "; ".join(left),
             extra={"event": "grant", "left": left},
         )
 
 
 def _warn_of_unnamed_tables(connection: Driver, service: str) -> None:
-    """Log that there are migrations of the service's own, but nobody has said on which tables it needs something."""
+    """Log a warning if the application has its own Alembic version table but no application tables were specified."""
     for _, name, oid, _ in app_tables.named(connection, [FORMER_VERSION_TABLE]):
         if required_privileges.missing(connection, {name: oid}, {name: ("SELECT",)}, service):
             logger.warning(
-                "%s was granted nothing on tables of the service's own, whose revision is in %s: name them by --table",
+                "%s was granted no privileges on application tables, although %s shows that the application has "
+                "migrations: specify the tables with --table",
                 service,
                 name,
                 extra={"event": "grant", "roles": [service]},
@@ -138,9 +143,9 @@ def _warn_of_unnamed_tables(connection: Driver, service: str) -> None:
 def _checked(field: str, name: object) -> str:
     if (
         not isinstance(name, str)
-        or not 0 < len(name.encode(errors="replace")) <= _LONGEST_NAME_BYTES
+        or not 0 < len(name.encode(errors="replace")) <= _MAX_NAME_BYTES
         or not name.isprintable()
-        or name in _EVERYBODY
+        or name in _RESERVED_ROLE_NAMES
     ):
-        raise InvalidInputError(f"{field} must be the name of a role, of 1 to {_LONGEST_NAME_BYTES} bytes", field=field)
+        raise InvalidInputError(f"{field} must be the name of a role, of 1 to {_MAX_NAME_BYTES} bytes", field=field)
     return name

@@ -1,6 +1,7 @@
-"""Queries of the catalogs and changes of the schema, on a connection of psycopg or of SQLAlchemy alike.
+"""Helpers that run catalog queries and DDL on either a psycopg or a SQLAlchemy connection.
 
-Parameters are psycopg's, `%s` or `%(name)s`. Without any, a query is sent as it is, whatever names are in it.
+Placeholders use psycopg's syntax, `%s` or `%(name)s`. A query without parameters is sent unchanged, so identifiers in
+it may contain `%`.
 """
 
 from __future__ import annotations
@@ -29,7 +30,7 @@ def column(connection: Connection, query: str, /, *parameters: object, **named: 
 
 
 def value(connection: Connection, query: str, /, *parameters: object, **named: object) -> Any:
-    """Return the first column of the first row, or None if there is none."""
+    """Return the first column of the first row, or None if the query returns no rows."""
     return next(iter(column(connection, query, *parameters, **named)), None)
 
 
@@ -39,7 +40,7 @@ def execute(connection: Connection, *statements: str) -> None:
 
 
 def oid_of(connection: Connection, relation: str) -> int | None:
-    """Return the OID of what has this name in SQL, if anything has."""
+    """Return the OID of the relation with the given SQL name, or None if it does not exist."""
     oid: int | None = value(connection, "SELECT to_regclass(%s)::oid::bigint", relation)
     return oid
 
@@ -49,12 +50,12 @@ def is_autocommit(connection: sqlalchemy.Connection) -> bool:
 
 
 def is_permission_denied(error: sqlalchemy.exc.DBAPIError) -> bool:
-    """Return whether an error of psycopg or psycopg2 reports a missing privilege."""
+    """Return whether a psycopg or psycopg2 error reports a missing privilege."""
     return getattr(getattr(error.orig, "diag", None), "sqlstate", None) == psycopg.errors.InsufficientPrivilege.sqlstate
 
 
 def quoted(*name: str) -> str:
-    """Return a name as SQL; with its schema, if that comes first."""
+    """Return a quoted SQL identifier. Pass the schema name first to get a schema-qualified identifier."""
     return sql.Identifier(*name).as_string()
 
 
@@ -63,13 +64,13 @@ def literals(*texts: str) -> str:
 
 
 def numbers(oids: Iterable[int]) -> str:
-    """Return what stands between the brackets of IN."""
+    """Format OIDs as the contents of an SQL `IN (...)` list, or as `NULL` if there are none."""
     return ", ".join(map(str, oids)) or "NULL"
 
 
 @contextmanager
 def translated() -> Generator[None]:
-    """Raise our errors in place of those of the database."""
+    """Translate psycopg and SQLAlchemy database errors into the library's exceptions."""
     try:
         yield
     except (psycopg.Error, sqlalchemy.exc.DBAPIError) as error:

@@ -1,4 +1,4 @@
-"""The tables of this library, and the PostgreSQL schema they are in."""
+"""Find the library tables and the PostgreSQL schema that contains them."""
 
 from __future__ import annotations
 
@@ -24,65 +24,68 @@ from mesh_storage.models.table_names import (
 from mesh_storage.schema.sql_helpers import Connection, column, literals, quoted, rows
 
 FORMER_REVISIONS = tuple(f"{number:04}" for number in range(1, 10))
-"""Those whose releases look for `FORMER_VERSION_TABLE`."""
-_ALONE = "0014"
-"""The last revision that `VERSION_TABLE` has by itself: the head of a release that knows no other table."""
+"""The revisions whose releases store the schema revision in `FORMER_VERSION_TABLE`."""
+_LAST_SINGLE_TABLE_REVISION = "0014"
+"""The last revision stored only in `VERSION_TABLE`. The release with this head does not read `REVISION_TABLE`."""
 AS_IT_IS = {"no_parameters": True}
-"""For revisions, the execution options of a statement with names in it: psycopg would look for parameters."""
+"""Execution options that stop psycopg from parsing placeholders, for migration statements that contain identifiers."""
 PREFIX = "mesh_"
-"""How the names of all tables since the first revision begin, so that each version knows those of later ones."""
+"""The name prefix of all tables added after the first revision. It lets a release recognize tables of later releases.
+"""
 
 _Path: TypeAlias = Mapping[str, Mapping[str, int]]
-"""The schemas of the `search_path`, each with its relations that have the names of our tables, and their OIDs."""
+"""Maps each schema on the `search_path` to the names and OIDs of its relations that are named like library tables."""
 
 
 @dataclass(frozen=True, slots=True)
 class Location:
-    """The location of the tables in a database, and which of them exist."""
+    """The location of the library tables in a database, and which of them exist."""
 
     namespace: str
-    """The PostgreSQL schema."""
+    """The name of the PostgreSQL schema that contains the library tables."""
     tables: Mapping[str, int]
     """The existing tables with their OIDs, including `VERSION_TABLE` or `FORMER_VERSION_TABLE`."""
     version_table: str | None
-    """`VERSION_TABLE` or, up to revision 0009, `FORMER_VERSION_TABLE`; None if there is none."""
+    """`VERSION_TABLE`, or `FORMER_VERSION_TABLE` up to revision 0009. None if no version table exists."""
     revision: str | None
-    """None before the first deployment."""
+    """The schema revision, or None if the schema has not been deployed yet."""
     oldest_release: str | None
-    """The head of the oldest release that can work on the schema."""
+    """The head revision of the oldest release that is compatible with the schema."""
     shared: bool = False
-    """Whether the version table, under its former name, also contains revisions of others."""
+    """Whether `FORMER_VERSION_TABLE` also contains revisions from other Alembic environments."""
 
     @property
     def missing(self) -> list[str]:
-        """The tables that belong to the revision but do not exist."""
+        """The tables that should exist at this revision but do not."""
         return missing(self.revision, self.tables)
 
 
 def missing(revision: str | None, existing: Collection[str]) -> list[str]:
-    """Return the tables that belong to a revision but are not among those that exist."""
+    """Return the tables that should exist at `revision` but are not in `existing`."""
     return [
         name for name, since in SINCE.items() if revision is not None and since <= revision and name not in existing
     ]
 
 
 def locate(connection: Connection) -> Location:
-    """Locate the tables in the schemas of the `search_path`, as unqualified names resolve.
+    """Locate the library tables on the `search_path`, the same way PostgreSQL resolves unqualified names.
 
-    They are in the schema of the version table. Without one, they are where the tables of the first revision are: in
-    the current schema, or all of them in another one. Otherwise they are to be created in the current schema, that is,
-    the first existing one of the `search_path`.
+    The tables are in the schema that contains the version table. If there is no version table, the tables of the first
+    revision determine the schema: they must be in the current schema, or all be in one other schema. If no library
+    table exists, the result is the current schema (the first existing schema on the `search_path`), where the tables
+    will be created.
 
     Raises:
-        ConfigurationError: The `search_path` contains no existing schema, or finds tables in several.
-        SchemaMismatchError: The version table contains several revisions.
+        ConfigurationError: The `search_path` contains no existing schema, or resolves library tables to more than one
+            schema.
+        SchemaMismatchError: The version table contains more than one revision.
     """
     try:
         return _locate(connection)
     except (psycopg.Error, sqlalchemy.exc.DBAPIError) as error:
         if not isinstance(getattr(error, "orig", error), psycopg.errors.UndefinedTable):
             raise
-    return _locate(connection)  # an upgrade by others has renamed the version table meanwhile
+    return _locate(connection)  # Retry, because a concurrent upgrade renamed the version table during the lookup.
 
 
 def _locate(connection: Connection) -> Location:
@@ -94,40 +97,45 @@ def _locate(connection: Connection) -> Location:
         )
     marked = next((namespace for namespace, relations in path.items() if VERSION_TABLE in relations), None)
     namespace = marked or _unmarked(path)
-    ours = {name: oid for name, oid in path[namespace].items() if name in SINCE or name == VERSION_TABLE}
+    library_entries = {name: oid for name, oid in path[namespace].items() if name in SINCE or name == VERSION_TABLE}
     if marked:
-        location = Location(namespace, ours, VERSION_TABLE, *_revision(connection, namespace, path[namespace]))
+        location = Location(
+            namespace, library_entries, VERSION_TABLE, *_revision(connection, namespace, path[namespace])
+        )
         _check_marked(path, location)
         return location
-    if not {*GO_TABLES} <= ours.keys():
-        return Location(namespace, ours, None, None, None)
-    return _former(connection, path, namespace, ours)
+    if not {*GO_TABLES} <= library_entries.keys():
+        return Location(namespace, library_entries, None, None, None)
+    return _former(connection, path, namespace, library_entries)
 
 
 def selecting(namespace: str) -> str:
-    """Return libpq's option that selects a schema; a backslash escapes white space and backslashes."""
+    """Return the libpq option that sets `search_path` to a schema, with whitespace and backslashes escaped."""
     plain = re.fullmatch("[a-z_][a-z0-9_]*", namespace)
     name = namespace if plain else quoted(namespace)
     return "-csearch_path=" + re.sub(r"([\\\s])", r"\\\1", name)
 
 
 def parameter(namespace: str) -> str:
-    """Return the parameter of a URL that selects a schema."""
+    """Return the URL query parameter that sets `search_path` to a schema."""
     return f"options={quote(selecting(namespace), '')}"
 
 
 def include_object(item: Any, name: str | None, kind: str, reflected: bool, compare_to: Any) -> bool:  # noqa: FBT001 - Alembic's signature
-    """Return whether an object is not one of mesh_storage's tables, for a service's own Alembic environment.
+    """Alembic `include_object` hook that excludes the library tables from an application's autogenerated migrations.
 
-    An environment that imports `mesh_storage.models` leaves them alone by itself. For others, pass it to
-    `context.configure(include_object=...)`, combined with the service's own function, if any, by `and`. Alembic ignores
-    the columns, indexes and constraints of excluded tables, in the metadata and in the database. A table of the service
-    with the same name as one of ours is included if its metadata has a schema.
+    An Alembic environment that imports `mesh_storage.models` excludes the library tables automatically. In any other
+    environment, pass this function to `context.configure(include_object=...)`. If the application has its own hook,
+    combine the two results with `and`.
+
+    Alembic ignores the columns, indexes and constraints of excluded tables, both in the metadata and in the database.
+    An application table with the same name as a library table is included if its metadata specifies a schema.
     """
     del compare_to
     if kind != "table":
         return True
-    if reflected:  # without a model: a later version, which this one does not know, may have created it
+    # Also match by prefix, because a later release may have created tables that this release has no model for.
+    if reflected:
         return name not in TABLES and not (name or "").startswith(PREFIX)
     return name not in TABLES or item.schema is not None
 
@@ -149,7 +157,7 @@ def _search_path(connection: Connection) -> _Path:
 
 
 def _revision(connection: Connection, namespace: str, existing: Collection[str]) -> tuple[str | None, str | None]:
-    """Return the revision, and the head of the oldest release that can work on it."""
+    """Return the schema revision and the head revision of the oldest compatible release."""
     listed = [table for table in (VERSION_TABLE, REVISION_TABLE) if table in existing]
     query = " UNION ALL ".join(f"SELECT '{table}', version_num FROM {quoted(namespace, table)}" for table in listed)
     stored = rows(connection, query)
@@ -157,28 +165,28 @@ def _revision(connection: Connection, namespace: str, existing: Collection[str])
         if len(revisions := [revision for name, revision in stored if name == table]) > 1:
             raise _ambiguous(f"{namespace}.{table}", revisions)
     oldest, revision = map(dict(stored).get, (VERSION_TABLE, REVISION_TABLE))
-    # The second table is out of date if a release that knows the first one alone has migrated the database since.
-    known = oldest is not None and revision is not None and _ALONE <= oldest < revision
+    # `REVISION_TABLE` is stale if the database was last migrated by a release that only updates `VERSION_TABLE`.
+    known = oldest is not None and revision is not None and _LAST_SINGLE_TABLE_REVISION <= oldest < revision
     return (revision if known else oldest), oldest
 
 
 def _resolved(path: _Path) -> dict[str, str]:
     """Return the schema that each unqualified name resolves to."""
-    places = {name: [namespace for namespace in path if name in path[namespace]] for name in TABLES}
-    return {name: namespaces[0] for name, namespaces in places.items() if namespaces}
+    candidates = {name: [namespace for namespace in path if name in path[namespace]] for name in TABLES}
+    return {name: namespaces[0] for name, namespaces in candidates.items() if namespaces}
 
 
 def _check_marked(path: _Path, location: Location) -> None:
-    """Raise if a name resolves to another schema than that of the version table."""
+    """Raise an error if a library table name resolves to a schema other than the version table's schema."""
     order = list(path)
-    astray = {
+    misplaced = {
         name: namespace
         for name, namespace in _resolved(path).items()
         if order.index(namespace) < order.index(location.namespace)
         or (namespace != location.namespace and name in location.missing)
     }
-    if astray:
-        listed = ", ".join(f"{namespace}.{name}" for name, namespace in astray.items())
+    if misplaced:
+        listed = ", ".join(f"{namespace}.{name}" for name, namespace in misplaced.items())
         raise ConfigurationError(
             f"mesh_storage is deployed in schema {location.namespace}, with its {VERSION_TABLE}, but the "
             f"search_path ({', '.join(path)}) finds {listed}; {_schema_hint(location.namespace)}"
@@ -186,7 +194,7 @@ def _check_marked(path: _Path, location: Location) -> None:
 
 
 def _unmarked(path: _Path) -> str:
-    """Return the schema of the tables if there is no version table."""
+    """Return the schema that contains the library tables when there is no version table."""
     current, *_ = path
     resolved = _resolved(path)
     namespaces = {*resolved.values()}
@@ -204,38 +212,41 @@ def _unmarked(path: _Path) -> str:
 
 
 def _schema_hint(namespace: str) -> str:
-    return f"select the schema with the URL parameter {parameter(namespace)}, or another one"
+    return f"select that schema with the URL parameter {parameter(namespace)}, or select another schema the same way"
 
 
 def _former(connection: Connection, path: _Path, namespace: str, oids: Mapping[str, int]) -> Location:
-    """Locate a version table under the former name, which others may use for their revisions too."""
+    """Look for the revision in `FORMER_VERSION_TABLE`, which other Alembic environments may also use."""
     revisions = _possible_revisions(connection, oids)
     for other, relations in path.items():
         if FORMER_VERSION_TABLE not in relations:
             continue
         stored = column(connection, f"SELECT version_num FROM {quoted(other, FORMER_VERSION_TABLE)}")
-        ours = [revision for revision in stored if revision in revisions]
-        if len(ours) > 1:
+        library_entries = [revision for revision in stored if revision in revisions]
+        if len(library_entries) > 1:
             raise _ambiguous(f"{other}.{FORMER_VERSION_TABLE}", stored)
-        if ours and other != namespace:
+        if library_entries and other != namespace:
             raise ConfigurationError(
                 f"the tables of mesh_storage are in schema {namespace}, but their {FORMER_VERSION_TABLE} is in "
                 f"{other}; move it to the same schema: ALTER TABLE {quoted(other, FORMER_VERSION_TABLE)} SET SCHEMA "
                 f"{quoted(namespace)}"
             )
-        if ours:
+        if library_entries:
             tables = {**oids, FORMER_VERSION_TABLE: relations[FORMER_VERSION_TABLE]}
-            return Location(namespace, tables, FORMER_VERSION_TABLE, ours[0], ours[0], shared=len(stored) > 1)
-    # Made by `Base.metadata.create_all`, or another environment has dropped what it did not know. All that follows the
-    # first revision that they may be of can be run again.
+            return Location(
+                namespace, tables, FORMER_VERSION_TABLE, library_entries[0], library_entries[0], shared=len(stored) > 1
+            )
+    # No revision is recorded: `Base.metadata.create_all` created the tables, or another Alembic environment dropped the
+    # version table. Assume the earliest matching revision, because the revisions after it are safe to run again.
     return Location(namespace, oids, None, next(iter(revisions), None), None)
 
 
 def _possible_revisions(connection: Connection, oids: Mapping[str, int]) -> list[str]:
-    """Return the revisions up to 0009 that are consistent with the shape of the tables.
+    """Return the revisions up to 0009 that match the current structure of the tables.
 
-    A service's own revision may have the same name as one of ours. The Go service's tables look the same at revision
-    0001 and before; they count as before, since the first revision does not change them.
+    This check is needed because an application revision may have the same ID as a library revision. The legacy Go
+    service's tables look the same before and after revision 0001, which does not change them, so they are treated as
+    not yet migrated.
     """
     query = f"""
         SELECT EXISTS (SELECT FROM pg_constraint WHERE conrelid = {oids["mesh"]} AND conname = 'mesh_mesh_id_check'),
@@ -246,17 +257,19 @@ def _possible_revisions(connection: Connection, oids: Mapping[str, int]) -> list
             EXISTS (SELECT FROM pg_constraint
                     WHERE conrelid = {oids["mesh_state"]} AND conname = 'mesh_state_key_check')
     """
-    ((created_by_us, keys, zones, checks),) = rows(connection, query)
+    ((created_by_library, keys, zones, checks),) = rows(connection, query)
     marks = {"0002": keys, "0003": zones, "0004": checks, "0006": "mesh_consensus_log_stale" in oids}
     return [
         revision
         for revision in FORMER_REVISIONS
-        if all(holds == (mark <= revision) for mark, holds in marks.items()) and (created_by_us or revision != "0001")
+        if all(holds == (mark <= revision) for mark, holds in marks.items())
+        and (created_by_library or revision != "0001")
     ]
 
 
 def _ambiguous(table: str, revisions: Iterable[str]) -> SchemaMismatchError:
     listed = ", ".join(sorted(revisions))
     return SchemaMismatchError(
-        f"{table} has several rows that may be the revision of mesh_storage: {listed}; delete the others, and try again"
+        f"{table} has several rows that may be the revision of mesh_storage: {listed}; delete all but the correct "
+        "row, and retry"
     )

@@ -6,13 +6,16 @@ from typing import TYPE_CHECKING
 
 from mesh_storage.errors import ConfigurationError, InvalidInputError
 
-if TYPE_CHECKING:  # OpenTelemetry is an extra
+if TYPE_CHECKING:  # OpenTelemetry is an optional dependency.
     from opentelemetry.metrics import MeterProvider
     from opentelemetry.trace import TracerProvider
 
 
 class Telemetry:
-    """Where storages send their spans and metrics, as an argument of `open`; several storages may share it."""
+    """The OpenTelemetry providers for a storage's spans and metrics.
+
+    Pass it to `open`; storages can share one instance.
+    """
 
     def __init__(
         self,
@@ -21,17 +24,17 @@ class Telemetry:
         *,
         statistics: bool = True,
     ) -> None:
-        """Choose the providers.
+        """Configure the OpenTelemetry providers.
 
         Args:
-            meter_provider: Gets the metrics; OpenTelemetry's global one if None.
-            tracer_provider: Gets the spans; OpenTelemetry's global one if None.
-            statistics: Whether each collection of the metrics reads the server's statistics by one query, on a
-                connection of its own.
+            meter_provider: The provider that receives the metrics. Defaults to OpenTelemetry's global meter provider.
+            tracer_provider: The provider that receives the spans. Defaults to OpenTelemetry's global tracer provider.
+            statistics: If True, each metrics collection also reads the server's statistics, with one query on a
+                dedicated connection.
 
         Raises:
-            ConfigurationError: The extra `otel` is not installed.
-            InvalidInputError: An argument is not of its type.
+            ConfigurationError: The `otel` extra is not installed.
+            InvalidInputError: `meter_provider` or `tracer_provider` has the wrong type.
         """
         try:
             from opentelemetry import metrics, trace
@@ -44,8 +47,8 @@ class Telemetry:
             if provider is not None and not isinstance(provider, kind):
                 raise InvalidInputError(f"{name} must be a {kind.__name__}, not {type(provider).__name__}", field=name)
         self.meter_provider = meter_provider
-        """Gets the metrics; the global one if None."""
+        """The provider that receives the metrics, or None for the global meter provider."""
         self.tracer_provider = tracer_provider
-        """Gets the spans; the global one if None."""
+        """The provider that receives the spans, or None for the global tracer provider."""
         self.statistics = statistics
-        """Whether the server's statistics are read."""
+        """Whether each metrics collection also reads the server's statistics."""

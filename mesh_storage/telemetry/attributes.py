@@ -1,4 +1,4 @@
-"""The attributes of spans and metrics: what the configuration tells of the database, and what an error tells."""
+"""Build span and metric attributes from the connection settings and from errors."""
 
 from __future__ import annotations
 
@@ -13,11 +13,11 @@ Attributes = dict[str, AttributeValue]
 
 
 def of_database(server: Server) -> Attributes:
-    """Return the attributes of a database, without asking the server."""
+    """Return the attributes that identify a database, using only the connection settings."""
     attributes: Attributes = {"db.system.name": "postgresql"}
     if server.connect.get("dbname"):
         path = session_settings.in_options(str(server.connect.get("options") or "")).get("search_path", "")
-        schema = path.partition(",")[0].strip(' "')  # of a tenant, beside others in the same database
+        schema = path.partition(",")[0].strip(' "')  # Include the schema to distinguish tenants that share a database.
         attributes["db.namespace"] = ".".join(filter(None, (str(server.connect["dbname"]), schema)))
     hosts = str(server.connect.get("host") or server.connect.get("hostaddr") or "").split(",")
     if not all(hosts):
@@ -26,8 +26,8 @@ def of_database(server: Server) -> Attributes:
     if len(ports) == 1:
         ports *= len(hosts)
     if len(set(ports)) > 1:
-        places = [f"[{host}]" if ":" in host else host for host in hosts]
-        hosts = [f"{place}:{port}" for place, port in zip(places, ports, strict=True)]
+        bracketed = [f"[{host}]" if ":" in host else host for host in hosts]
+        hosts = [f"{address}:{port}" for address, port in zip(bracketed, ports, strict=True)]
     elif ports[0] != _DEFAULT_PORT:
         attributes["server.port"] = int(ports[0])
     attributes["server.address"] = ",".join(hosts)
@@ -35,14 +35,14 @@ def of_database(server: Server) -> Attributes:
 
 
 def of_pool(database: Attributes) -> Attributes:
-    """Return the attribute of a pool: the name that the semantic conventions propose for one that has none."""
-    place = ":".join(str(database[name]) for name in ("server.address", "server.port") if name in database)
-    name = "/".join(filter(None, [place, str(database.get("db.namespace", ""))]))
+    """Return the pool name attribute, in the format that the semantic conventions suggest for unnamed pools."""
+    address = ":".join(str(database[name]) for name in ("server.address", "server.port") if name in database)
+    name = "/".join(filter(None, [address, str(database.get("db.namespace", ""))]))
     return {"db.client.connection.pool.name": name or "postgresql"}
 
 
 def of_failure(error: BaseException) -> Attributes:
-    """Return the attributes of an error: its class and SQLSTATE, but no message, which may quote a key."""
+    """Return an error's class and SQLSTATE as attributes. The message is omitted because it may contain a key."""
     attributes: Attributes = {"error.type": type(error).__qualname__}
     sqlstate = getattr(error, "sqlstate", None)
     if isinstance(sqlstate, str):

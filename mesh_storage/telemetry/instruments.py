@@ -1,7 +1,7 @@
-"""The instruments of OpenTelemetry, which all storages that report to the same meter provider share.
+"""The OpenTelemetry instruments, shared by all storages that report to the same meter provider.
 
-A meter ignores the callbacks of an instrument that it already has, so the observable instruments are created once, and
-look at every pool that is open.
+A meter ignores the callbacks of an instrument that is already registered. Each observable instrument is therefore
+created only once, and its callback reads all open pools.
 """
 
 from __future__ import annotations
@@ -27,13 +27,15 @@ V = TypeVar("V")
 SCOPE = "mesh_storage"
 """The name of the meter and of the tracer."""
 _BUCKETS_S = (0.001, 0.005, 0.01, 0.05, 0.1, 0.5, 1, 5, 10)
-"""What the semantic conventions advise for `db.client.operation.duration`; those of pools advise nothing."""
-_MOST_WAITING = 1000
-"""If more measurements wait, because nobody collects them so often, each one that is added records two."""
+"""The histogram buckets that the semantic conventions recommend for `db.client.operation.duration`, also used for pool
+metrics."""
+_MAX_QUEUED = 1000
+"""When more measurements than this are queued because collections are rare, each `add` records two queued measurements.
+"""
 _STATE = "db.client.connection.state"
 
 Values: TypeAlias = Iterable[tuple[float, Attributes]]
-"""What is seen of a pool, with the attributes that tell one value from another."""
+"""The values observed for one pool, each paired with the attributes that identify it."""
 
 
 class MetricSource(Protocol):
@@ -52,7 +54,7 @@ Read: TypeAlias = Callable[[MetricSource, PoolStatus], Values]
 
 
 def alive(names: WeakKeyDictionary[K, V]) -> Iterator[tuple[K, V]]:
-    """Yield what still exists, even if other threads add more meanwhile."""
+    """Yield the live entries of a weak dictionary. Safe while other threads add entries."""
     for reference in names.keyrefs():
         key = reference()
         if key is not None:
@@ -60,10 +62,10 @@ def alive(names: WeakKeyDictionary[K, V]) -> Iterator[tuple[K, V]]:
 
 
 class MeasurementQueue:
-    """Measurements of any thread that wait until the metrics are collected, and are then recorded in their order.
+    """A thread-safe queue that holds measurements until the next metrics collection, and then records them in order.
 
-    Recording a duration takes OpenTelemetry's SDK longer than all else that telemetry adds to a call, and locks. Many
-    in a row take less of the CPU than each in the middle of other work.
+    Recording a duration in the OpenTelemetry SDK takes a lock, and costs more than all other telemetry overhead of a
+    call. Recording many measurements in a batch uses less CPU than recording each one between other work.
     """
 
     def __init__(self) -> None:
@@ -72,9 +74,9 @@ class MeasurementQueue:
     def add(
         self, record: Callable[..., Any], value: float, attributes: Attributes, context: Context | None = None
     ) -> None:
-        """Call an instrument's `record` or `add` with these arguments later; the context is that of the span."""
+        """Queue a call to an instrument's `record` or `add` method. `context` is the related span's context."""
         self._waiting.append((record, value, attributes, context))
-        if len(self._waiting) > _MOST_WAITING:
+        if len(self._waiting) > _MAX_QUEUED:
             self._record(2)
 
     def flush(self) -> None:
@@ -84,20 +86,20 @@ class MeasurementQueue:
         for _ in range(number):
             try:
                 record, value, attributes, context = self._waiting.popleft()
-            except IndexError:  # another thread was faster
+            except IndexError:  # Another thread has emptied the queue.
                 return
             record(value, attributes, context)
 
 
 class Instruments:
-    """The instruments of one meter provider, or of the global one, whenever it is set."""
+    """The instruments of one meter provider, or of the global provider, even if that is configured later."""
 
     def __init__(self, provider: MeterProvider | None) -> None:
         self._meter = get_meter(SCOPE, __version__, meter_provider=provider)
         self.pools: WeakKeyDictionary[PoolStatus, MetricSource] = WeakKeyDictionary()
-        """What each collection looks at, for as long as it is open."""
+        """The pools that each metrics collection reads, as long as they are open."""
         self.deferred = MeasurementQueue()
-        """What is recorded at the next collection."""
+        """The measurements that will be recorded at the next metrics collection."""
         self._describe_calls()
         self._describe_pool()
         self._describe_runtime()
@@ -111,15 +113,15 @@ class Instruments:
             "mesh_storage.unit_of_work.duration", "Duration of units of work, including the wait for a connection."
         )
         self.retries = count(
-            "mesh_storage.unit_of_work.retries", "{retry}", "Units of work that `run` tried again, by the error before."
+            "mesh_storage.unit_of_work.retries",
+            "{retry}",
+            "Units of work that `run` retried, by the error that caused the retry.",
         )
-        self.cache_lookups = count(
-            "mesh_storage.cache.lookups", "{lookup}", "Reads that a cache was asked for, by whether it had the answer."
-        )
+        self.cache_lookups = count("mesh_storage.cache.lookups", "{lookup}", "Cache lookups, by result (hit or miss).")
         self.fallbacks = count(
             "mesh_storage.replica.fallbacks",
             "{unit_of_work}",
-            "Units of work that the primary answered in place of a replica, by the reason.",
+            "Units of work that ran on the primary instead of a replica, by reason.",
         )
 
     def _describe_pool(self) -> None:
@@ -160,20 +162,20 @@ class Instruments:
             "mesh_storage.lease.held",
             self._from_all(lambda source, _: source.held_leases()),
             "{lease}",
-            "Leases that are held, by name.",
+            "Leases that are currently held, by name.",
         )
         self.lost_leases = self._meter.create_counter(
-            "mesh_storage.lease.lost", "{lease}", "Leases that were lost before they were given back."
+            "mesh_storage.lease.lost", "{lease}", "Leases that were lost before they were released."
         )
         self.failed_deliveries = self._meter.create_counter(
-            "mesh_storage.delivery.failures", "{delivery}", "Deliveries that `consume` could not have handled."
+            "mesh_storage.delivery.failures", "{delivery}", "Deliveries that `consume` failed to handle."
         )
         gauge = self._meter.create_observable_gauge
         gauge(
             "mesh_storage.watch.lag",
             self._from_all(lambda source, _: source.watch_lags(), max),
             "s",
-            "How old the view of a watcher is: since the last look whose batches it has taken.",
+            "Time since the last poll whose changes the watcher has consumed.",
         )
         for statistic in GAUGES:
             gauge(statistic.name, self._from_all(_reading(statistic), max), statistic.unit, statistic.description)
@@ -184,15 +186,18 @@ class Instruments:
     def _from_all(
         self, read: Read, combine: Callable[[list[float]], float] = sum
     ) -> Sequence[Callable[[CallbackOptions], Iterable[Observation]]]:
-        """Return what observes all pools; of values with the same attributes, the SDK would keep only the last."""
+        """Return a callback that observes all pools and combines values that have the same attributes.
+
+        Without combining, the SDK would keep only the last of those values.
+        """
 
         def callback(_options: CallbackOptions) -> Iterable[Observation]:
             self.deferred.flush()
-            same: dict[frozenset[tuple[str, AttributeValue]], list[float]] = {}
+            by_attributes: dict[frozenset[tuple[str, AttributeValue]], list[float]] = {}
             for pool, source in alive(self.pools):
                 for value, attributes in () if pool.closed else read(source, pool):
-                    same.setdefault(frozenset((source.pool_attributes | attributes).items()), []).append(value)
-            return [Observation(combine(values), dict(attributes)) for attributes, values in same.items()]
+                    by_attributes.setdefault(frozenset((source.pool_attributes | attributes).items()), []).append(value)
+            return [Observation(combine(values), dict(attributes)) for attributes, values in by_attributes.items()]
 
         return [callback]
 
@@ -206,7 +211,7 @@ def _of_global_provider() -> Instruments:
     return Instruments(None)
 
 
-# A provider keeps its instruments alive, by their callbacks.
+# Weak references are enough, because a provider keeps its instruments alive through their callbacks.
 _of_providers = WeakKeyDictionary[MeterProvider, ref[Instruments]]()
 
 

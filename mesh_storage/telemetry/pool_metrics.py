@@ -22,18 +22,18 @@ from mesh_storage.version import __version__
 
 
 class Waiting(deque[None]):
-    """Who waits for a connection: one for each block that it is the context manager of, in any thread or task."""
+    """Counts the threads and tasks waiting for a connection. Its length is the number of active `with` blocks."""
 
     def __enter__(self) -> None:
         self.append(None)
 
     def __exit__(self, *_: object) -> None:
-        if self:  # not in a child that was forked in the block
+        if self:  # The deque is empty in a child process that was forked inside the block.
             self.pop()
 
 
 class PoolMetrics:
-    """What is known about one pool and those who use it; it keeps nothing of the storage alive."""
+    """Metrics for one connection pool and its leases and watches. Holds no strong reference to the storage."""
 
     def __init__(self, telemetry: Telemetry, server: Server, *, statistics: bool = True) -> None:
         self.instruments = instruments_of(telemetry.meter_provider)
@@ -42,19 +42,19 @@ class PoolMetrics:
         self.pool_attributes = of_pool(self.attributes)
         self.waiting = Waiting()
         self.leases = WeakKeyDictionary[LeaseStatus, str]()
-        """The names of those that were acquired."""
+        """Maps each acquired lease to its name."""
         self.watches = WeakKeyDictionary[WatchStatus, str]()
-        """The names of what they watch."""
+        """Maps each watch to the names of the repositories or tables that it watches."""
         self.operations: dict[tuple[str, str], Operation] = {}
         self._telemetry = telemetry
         self._statistics = Statistics(server.connect) if statistics and telemetry.statistics else None
 
     def of_replica(self, server: Server) -> PoolMetrics:
-        """Return the same for the pool of a replica; the statistics are those of the primary."""
+        """Return a `PoolMetrics` for a replica's pool. Server statistics are read only from the primary."""
         return PoolMetrics(self._telemetry, server, statistics=False)
 
     def open(self, pool: PoolStatus) -> None:
-        """Begin to be looked at, as soon as there is a pool."""
+        """Register a newly created pool, so that metrics collections include it."""
         self.instruments.pools[pool] = self
         renew_after_fork(self)
 
@@ -63,15 +63,18 @@ class PoolMetrics:
             self._statistics.close()
 
     def after_fork(self) -> None:
-        """Forget in a forked child who waits for connections of the parent."""
+        """Reset the waiter count in a forked child, because the waiters belong to the parent process."""
         self.waiting.clear()
 
     def begin(self, retry: Retry | None) -> UnitOfWorkSpan:
-        """Begin to record a unit of work; `retry` says which attempt of which function it is."""
+        """Start the span for a unit of work. `retry` identifies the function being run and its attempt number."""
         return UnitOfWorkSpan(self, retry)
 
     def lent(self, begun: float) -> float:
-        """Record how long a connection was waited for, since a moment by `clock.now()`, and return the present one."""
+        """Record the time spent waiting for a connection since `begun` (a `clock.now()` value).
+
+        Return the current time.
+        """
         now = clock.now()
         self.instruments.deferred.add(self.instruments.wait_time.record, now - begun, self.pool_attributes)
         return now
@@ -83,11 +86,11 @@ class PoolMetrics:
         self.instruments.create_time.record(seconds, self.pool_attributes)
 
     def timed_out(self) -> None:
-        """Count a wait for a connection that was in vain."""
+        """Count a wait for a connection that timed out."""
         self.instruments.timeouts.add(1, self.pool_attributes)
 
     def fell_back(self, reason: Reason) -> None:
-        """Count a unit of work that the primary answers in place of a replica."""
+        """Count a unit of work that ran on the primary instead of a replica."""
         self.instruments.fallbacks.add(1, self.pool_attributes | {"mesh_storage.replica.reason": reason})
 
     def track_lease(self, lease: LeaseStatus, name: str) -> None:
@@ -101,12 +104,12 @@ class PoolMetrics:
         self.instruments.lost_leases.add(1, self.pool_attributes | attributes)
 
     def count_cache_lookup(self, operation: str, *, hit: bool) -> None:
-        """Count a read, such as `state.get`, that a cache could answer or could not."""
+        """Count a cache hit or miss for a read operation such as `state.get`."""
         attributes = {"db.operation.name": operation, "mesh_storage.cache.result": "hit" if hit else "miss"}
         self.instruments.deferred.add(self.instruments.cache_lookups.add, 1, self.pool_attributes | attributes)
 
     def count_delivery_failure(self, error: BaseException, outcome: str) -> None:
-        """Count a delivery that was not handled: it will be `retried`, is `dead`, or its lease was `lost`."""
+        """Count a failed delivery. `outcome` is `retried`, `dead` (dead-lettered) or `lost` (its lease was lost)."""
         attributes = {"error.type": type(error).__qualname__, "mesh_storage.delivery.outcome": outcome}
         self.instruments.failed_deliveries.add(1, self.pool_attributes | attributes)
 
@@ -114,7 +117,7 @@ class PoolMetrics:
         return [(int(lease.held), {"mesh_storage.lease.name": name}) for lease, name in alive(self.leases)]
 
     def watch_lags(self) -> Values:
-        """Return the seconds by which each watch that has begun lags, by what it watches."""
+        """Return the lag in seconds of each watch that has started, labeled with the names that it watches."""
         return [
             (clock.now() - watch.seen_at, {"mesh_storage.watch.aggregates": name})
             for watch, name in alive(self.watches)

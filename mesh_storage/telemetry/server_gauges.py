@@ -1,4 +1,4 @@
-"""The server's statistics: gauges that a single cheap query fills at each collection."""
+"""Gauges for the server's statistics, all read with one inexpensive query per metrics collection."""
 
 from __future__ import annotations
 
@@ -21,9 +21,9 @@ from mesh_storage.util.fork_safety import keep_for_parent
 
 logger = logging.getLogger("mesh_storage")
 
-_MOST_RECEIVERS = 10_000
+_MAX_RECEIVERS = 10_000
 _TIMEOUT_S = 2.0
-"""Longest time that one collection waits for the server, connecting included."""
+"""The maximum time, in seconds, that one metrics collection waits for the server, including connecting."""
 
 COLLECTIONS = {
     "meshes": table_of(Mesh).name,
@@ -36,66 +36,66 @@ COLLECTIONS = {
     "routing_table": table_of(RoutingEntry).name,
     "runtime_config": table_of(ConfigEntry).name,
 }
-"""The tables, by the names of the repositories that concern one."""
+"""Maps the name of each single-table repository to its table."""
 _HOT = ("state", "node_states", "routing_table", "runtime_config")
-"""The repositories that update the same rows all the time."""
+"""The repositories that update the same rows frequently."""
 _TABLES = f"unnest(ARRAY[{', '.join(repr(COLLECTIONS[name]) for name in _HOT)}]) AS name, to_regclass(name) AS id"
 
 _CLAIMABLE = "SELECT receiver, available_at FROM mesh_deliveries WHERE state IN ('queued', 'leased')"
-# From receiver to receiver by the index of claims, whose first row of each is the one that was due first.
+# Skip-scan the claim index one receiver at a time. Each receiver's first index entry is its earliest due delivery.
 _FIRST_DUE = f"""
     WITH RECURSIVE first (receiver, due, number) AS (
         (SELECT *, 1 FROM ({_CLAIMABLE} ORDER BY receiver, available_at LIMIT 1) AS one)
         UNION ALL
         SELECT next.*, number + 1 FROM first, LATERAL (
             {_CLAIMABLE} AND mesh_deliveries.receiver > first.receiver ORDER BY receiver, available_at LIMIT 1
-        ) AS next WHERE number < {_MOST_RECEIVERS}
+        ) AS next WHERE number < {_MAX_RECEIVERS}
     ) SELECT due FROM first
-"""  # noqa: S608 - our own names
+"""  # noqa: S608 - constant names
 
 
 class Gauge(NamedTuple):
-    """A value of the server, or one for each label."""
+    """The definition of a server statistic, which has either a single value or one value per label."""
 
     name: str
     unit: str
     description: str
     sql: str
-    """Selects labels and values; a label may be null."""
+    """A query that returns `(label, value)` rows. The label may be NULL."""
     attribute: str = ""
-    """What the label is; empty if there is none."""
+    """The name of the attribute that holds the label, or an empty string if the gauge has no labels."""
 
 
 GAUGES = (
     Gauge(
         "mesh_storage.changes.length",
         "{change}",
-        "Changes that are kept for watchers, estimated.",
+        "Estimated number of entries in the change log.",
         "SELECT NULL, pg_stat_get_live_tuples(to_regclass('mesh_changes'))",
     ),
     Gauge(
         "mesh_storage.delivery.backlog",
         "{delivery}",
-        "Deliveries that are not acknowledged yet, dead ones too, estimated.",
+        "Estimated number of unacknowledged deliveries, including dead-lettered deliveries.",
         "SELECT NULL, pg_stat_get_live_tuples(to_regclass('mesh_deliveries'))",
     ),
     Gauge(
         "mesh_storage.delivery.oldest_age",
         "s",
-        "How long the delivery has been due that was due first; 0 if none is.",
+        "Time since the oldest due delivery became due; 0 if no delivery is due.",
         f"SELECT NULL, greatest(0, extract(epoch FROM clock_timestamp() - min(due))) FROM ({_FIRST_DUE}) AS first",  # noqa: S608
     ),
     Gauge(
         "mesh_storage.table.dead_rows",
         "{row}",
-        "Row versions that vacuum has not removed yet, estimated.",
-        f"SELECT name, pg_stat_get_dead_tuples(id) FROM {_TABLES}",  # noqa: S608 - our own names
+        "Estimated number of dead row versions that vacuum has not removed yet.",
+        f"SELECT name, pg_stat_get_dead_tuples(id) FROM {_TABLES}",  # noqa: S608 - constant names
         "db.collection.name",
     ),
     Gauge(
         "mesh_storage.table.hot_ratio",
         "1",
-        "Share of updates that changed no index, since the statistics were reset.",
+        "Fraction of updates that were HOT (changed no index) since the statistics were reset.",
         "SELECT name, pg_stat_get_tuples_hot_updated(id)::float8 / nullif(pg_stat_get_tuples_updated(id), 0) "  # noqa: S608
         f"FROM {_TABLES}",
         "db.collection.name",
@@ -107,7 +107,8 @@ GAUGES = (
         "SELECT NULL, coalesce(extract(epoch FROM clock_timestamp() - min(begun)), 0) FROM ("
         "SELECT xact_start AS begun FROM pg_stat_activity"
         " WHERE datname = current_database() AND pid <> pg_backend_pid()"
-        # A vacuum may take hours and delays nobody: others do not see its transaction as running.
+        # Ignore VACUUM, which can run for hours but delays nothing, because other sessions' snapshots exclude its
+        # transaction.
         " AND coalesce(leader_pid, pid) NOT IN (SELECT pid FROM pg_stat_progress_vacuum)"
         " UNION ALL SELECT prepared FROM pg_prepared_xacts WHERE database = current_database()) AS open",
     ),
@@ -122,15 +123,15 @@ GAUGES = (
         "mesh_storage.replica",
     ),
 )
-"""Another one is an entry here: all are parts of one query."""
+"""All server gauges. To add a gauge, add an entry here; the entries are combined into one query."""
 
-# What a distributed database has is in other tables than those of these names, also on the coordinator.
-_OF_TABLES = ("mesh_storage.changes.", "mesh_storage.delivery.", "mesh_storage.table.")
+# These gauges do not work in a distributed database, where rows are stored in shard tables, even on the coordinator.
+_TABLE_GAUGE_PREFIXES = ("mesh_storage.changes.", "mesh_storage.delivery.", "mesh_storage.table.")
 
 
 def _query(without: tuple[str, ...] = ()) -> bytes:
     return " UNION ALL ".join(
-        f"SELECT {number}, label::text, value::float8 "  # noqa: S608 - our own statements
+        f"SELECT {number}, label::text, value::float8 "  # noqa: S608 - constant SQL
         f"FROM ({gauge.sql}) AS _ (label, value) WHERE value IS NOT NULL"
         for number, gauge in enumerate(GAUGES)
         if not gauge.name.startswith(without)
@@ -138,22 +139,23 @@ def _query(without: tuple[str, ...] = ()) -> bytes:
 
 
 QUERY = _query()
-"""All gauges: the number, the label and the value of each."""
-WITHOUT_TABLES = _query(_OF_TABLES)
-"""The same without those of tables, for a distributed database, which refuses `QUERY`."""
+"""The query for all gauges. Each row contains the gauge's index in `GAUGES`, a label and a value."""
+WITHOUT_TABLES = _query(_TABLE_GAUGE_PREFIXES)
+"""The query without the table gauges, for a distributed database, where Citus rejects `QUERY`."""
 
 Values = list[tuple[str | None, float]]
 
 
 class Statistics:
-    """Reads all gauges at once, and gives each value out once, so that a collection takes one query.
+    """Reads all gauges with one query and returns each result once, so that a metrics collection needs one query.
 
-    It has a blocking connection of its own, since a collection may run in any thread, also in that of an event loop.
+    It uses a dedicated sync connection, because a collection can run in any thread, including an event loop's thread.
     """
 
     def __init__(self, connect: Mapping[str, Any]) -> None:
-        options = connect.get("options")  # behind a pooler there are none
-        # Between two collections it is idle for longer than the operator may want of others.
+        options = connect.get("options")  # There are no startup options behind a connection pooler.
+        # Disable `idle_session_timeout`, because the connection is idle between collections and could exceed the
+        # server's limit.
         self._connect = {**connect, "options": f"{options} -c idle_session_timeout=0"} if options else connect
         self._lock = threading.Lock()
         self._connection: DeadlineConnection | None = None
@@ -163,7 +165,10 @@ class Statistics:
         self._closed = False
 
     def take(self, gauge: Gauge) -> Values:
-        """Return the labels and values of a gauge, read anew if they were given out before; none without a server."""
+        """Return a gauge's labels and values, querying again if they were already returned.
+
+        Empty if the query fails.
+        """
         with self._lock:
             if gauge not in self._read and not self._closed:
                 self._read = self._query()
@@ -181,17 +186,18 @@ class Statistics:
             try:
                 rows = connection.execute(self._sql).fetchall()
             except psycopg.errors.FeatureNotSupported:
-                self._sql = WITHOUT_TABLES  # from now on, so that the server logs no error at each collection
+                # Keep using this query, so that the server does not log an error at every collection.
+                self._sql = WITHOUT_TABLES
                 rows = connection.execute(self._sql).fetchall()
             for number, label, value in rows:
                 values[GAUGES[number]].append((label, value))
         except (MeshStorageError, psycopg.Error) as error:
-            logger.debug("no statistics", exc_info=error)
+            logger.debug("could not read the server statistics", exc_info=error)
             self._disconnect()
         return values
 
     def _connected(self) -> DeadlineConnection:
-        if self._process != os.getpid():  # in a forked child, it is the parent's
+        if self._process != os.getpid():  # This is a forked child, and the connection belongs to the parent process.
             keep_for_parent(self._connection)
             self._connection, self._process = None, os.getpid()
         deadline = clock.now() + _TIMEOUT_S

@@ -1,4 +1,4 @@
-"""What is recorded of a unit of work and of the calls in it: a span and a duration each."""
+"""Record a span and a duration metric for each unit of work and for each repository call in it."""
 
 from __future__ import annotations
 
@@ -15,8 +15,8 @@ from mesh_storage.telemetry.attributes import Attributes, of_failure
 from mesh_storage.telemetry.instruments import Instruments
 from mesh_storage.telemetry.server_gauges import COLLECTIONS
 
-_SEVERAL = {"nodes.with_state": (COLLECTIONS["nodes"], COLLECTIONS["node_states"])}
-"""The operations that concern more than the table of their repository."""
+_MULTI_TABLE_OPERATIONS = {"nodes.with_state": (COLLECTIONS["nodes"], COLLECTIONS["node_states"])}
+"""The operations that access more than one table, with the tables that they access."""
 _OUTCOMES = {"no": "rolled_back", "unknown": "unknown", "locally": "committed_locally"}
 
 
@@ -31,12 +31,12 @@ class SpanSource(Protocol):
 
 
 class Operation:
-    """A method of a repository, with the attributes of its calls."""
+    """A repository method, with the telemetry attributes of its calls."""
 
     def __init__(self, source: SpanSource, repository: str, method: str) -> None:
         self.name = f"{repository}.{method}"
         of_repository = () if repository in ("changes", "maintenance") else (COLLECTIONS.get(repository, repository),)
-        collections = _SEVERAL.get(self.name, of_repository)
+        collections = _MULTI_TABLE_OPERATIONS.get(self.name, of_repository)
         self.attributes = source.attributes | {"db.operation.name": self.name}
         if len(collections) == 1:
             self.attributes["db.collection.name"] = collections[0]
@@ -46,7 +46,7 @@ class Operation:
         self._record = source.instruments.operation_duration.record
 
     def span_attributes(self, args: tuple[Any, ...], kwargs: Mapping[str, Any]) -> Attributes:
-        """Return the attributes of a span, with the size of a batch unless it is 1, which is none."""
+        """Return a call's span attributes. The batch size is included unless it is 1, which is not a batch."""
         attributes = self.attributes | {"db.query.summary": self.summary}
         if self._is_batch:
             sizes = [len(value) for value in (*args, *kwargs.values()) if isinstance(value, Sized)]
@@ -55,14 +55,17 @@ class Operation:
         return attributes
 
     def end(self, begun: float, span: CallSpan | None, error: BaseException | None) -> None:
-        """Record a call that began at a moment by `time.perf_counter`, and what it raised."""
+        """Record the duration and error of a call that started at `begun` (a `time.perf_counter` value)."""
         seconds, failure = time.perf_counter() - begun, None if error is None else of_failure(error)
         attributes = self.attributes if failure is None else self.attributes | failure
         self._defer(self._record, seconds, attributes, None if span is None else span.end(seconds, failure))
 
 
 class CallSpan:
-    """The span of one call, in which the spans of its statements are; not those of a stream's consumer."""
+    """The span of one repository call.
+
+    It is the parent of the call's statement spans, but not of a stream consumer's.
+    """
 
     def __init__(self, tracer: trace.Tracer, operation: Operation, attributes: Attributes, *, current: bool) -> None:
         self._begun = time.time_ns()
@@ -73,7 +76,7 @@ class CallSpan:
         self._token = context.attach(self._context) if current else None
 
     def end(self, seconds: float, failure: Attributes | None) -> context.Context:
-        """End it after as long as the call took, so that span and metric agree; return its context."""
+        """End the span with the measured duration, so that the span and the metric agree. Return its context."""
         if self._token is not None:
             context.detach(self._token)
         if failure is not None:
@@ -83,13 +86,13 @@ class CallSpan:
 
 
 class UnitOfWorkSpan:
-    """What is recorded of one unit of work, from its beginning on."""
+    """Records the span and metrics of one unit of work."""
 
     def __init__(self, source: SpanSource, retry: Retry | None) -> None:
         self.calls: dict[str, int] = {}
-        """How often each operation was called."""
+        """The number of calls to each operation."""
         self._outcome = "rolled_back"
-        """That of the last commit."""
+        """The outcome of the most recent commit."""
         self._source = source
         attempt, name = 1, "unit_of_work"
         if retry is not None:
@@ -108,12 +111,12 @@ class UnitOfWorkSpan:
         self._token = None if self._context is None else context.attach(self._context)
 
     def operation(self, repository: str, method: str) -> Operation:
-        """Return a method of a repository, which is described once for a storage."""
+        """Return the `Operation` for a repository method. It is created once per storage and then cached."""
         known, key = self._source.operations, (repository, method)
         return known.get(key) or known.setdefault(key, Operation(self._source, repository, method))
 
     def note_commit(self, error: BaseException | None) -> None:
-        """Note what became of a commit, by what it raised; unknown if it was interrupted."""
+        """Record a commit's outcome, based on the error it raised. An interrupted commit's outcome is unknown."""
         if isinstance(error, MeshStorageError):
             self._outcome = _OUTCOMES[error.committed]
         else:
@@ -122,20 +125,20 @@ class UnitOfWorkSpan:
     def start(
         self, operation: Operation, args: tuple[Any, ...], kwargs: Mapping[str, Any], *, current: bool = True
     ) -> CallSpan | None:
-        """Count a call, and begin its span if this unit of work is recorded."""
+        """Count a call, and start its span if the unit of work's span is being recorded."""
         self.calls[operation.name] = self.calls.get(operation.name, 0) + 1
         if not self._recording:
             return None
         return CallSpan(self._source.tracer, operation, operation.span_attributes(args, kwargs), current=current)
 
     def end(self, error: BaseException | None) -> None:
-        """Record how it ended, and with which error if one left its block."""
+        """End the unit of work's span, recording its duration, its outcome and any exception from its block."""
         seconds = time.perf_counter() - self._begun
         failure = {} if error is None else of_failure(error)
         outcome = {"mesh_storage.outcome": self._outcome}
         instruments, attributes = self._source.instruments, self._source.pool_attributes | outcome | failure
         instruments.deferred.add(instruments.unit_duration.record, seconds, attributes, self._context)
-        # Whoever ended it in another thread or task, as some frameworks do, has another context there.
+        # Some frameworks end a unit of work in another thread or task, where the context token cannot be detached.
         if self._token is not None and trace.get_current_span() is self._span:
             context.detach(self._token)
         self._span.set_attributes(outcome)

@@ -1,10 +1,12 @@
-"""Support for a service's own tests: pytest fixtures for a fresh, real database per test, and factories of aggregates.
+"""Test support for applications: pytest fixtures that give each test a new PostgreSQL database, and model factories.
 
-Put `pytest_plugins = ["mesh_storage.testing"]` into the top-level `conftest.py`. Then `mesh_storage` is an open storage
-and `mesh_storage_url` the URL of its database. A service with tables of its own overrides `mesh_storage_prepare`. The
-databases are created from a template database on a temporary server in RAM, or on the server of `MESH_STORAGE_TEST_URL`
-(as a role with CREATEDB). With `MESH_STORAGE_TEST_DISTRIBUTE=1`, each is distributed on this server alone, which must
-have Citus (as a superuser).
+Add `pytest_plugins = ["mesh_storage.testing"]` to the top-level `conftest.py`. The `mesh_storage` fixture is then an
+open storage, and the `mesh_storage_url` fixture is the URL of its database. An application that has its own tables
+overrides the `mesh_storage_prepare` fixture to create them.
+
+The databases are copied from a template database on a temporary server in RAM. To use an existing server, set
+`MESH_STORAGE_TEST_URL` to a URL whose role has CREATEDB. With `MESH_STORAGE_TEST_DISTRIBUTE=1`, each database is
+distributed as a single-node Citus cluster, which requires Citus on the server and a superuser role.
 """
 
 from __future__ import annotations
@@ -51,14 +53,15 @@ __all__ = [
 
 @pytest.fixture(scope="session")
 def mesh_storage_prepare() -> Prepare | None:
-    """Return what is called with the URL of the template of all databases; a service's tests override it."""
+    """Override this fixture to return a function that prepares the template database, given its URL."""
     return None
 
 
 class _Template:
-    """How the template of all databases is prepared.
+    """Holds the function that prepares the template database.
 
-    It is no parameter of the next fixture, which some test suites import without the one above.
+    `mesh_storage_databases` does not depend on `mesh_storage_prepare` directly, because some test suites import only
+    the former.
     """
 
     prepare: Prepare | None = None
@@ -71,14 +74,14 @@ def _mesh_storage_template(mesh_storage_prepare: Prepare | None) -> None:
 
 @pytest.fixture(scope="session")
 def mesh_storage_databases() -> Iterator[Databases]:
-    """Yield the factory of databases, for the whole test session."""
+    """Yield the `Databases` object that creates test databases for the whole test session."""
     with databases(_Template.prepare) as factory:
         yield factory
 
 
 @pytest.fixture
 def mesh_storage_url(mesh_storage_databases: Databases) -> Iterator[str]:
-    """Yield the URL of a new database that has the schema."""
+    """Yield the URL of a new database with the library's schema deployed."""
     with mesh_storage_databases.fresh() as url:
         yield url
 

@@ -1,4 +1,4 @@
-"""Factories of aggregates, which build them in memory or store them through a unit of work of either side."""
+"""Model factories that build objects in memory or store them through a sync or async unit of work."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ from mesh_storage.models import (
 from mesh_storage.models.base import new_id
 from mesh_storage.sync.unit_of_work import UnitOfWork
 
-if TYPE_CHECKING:  # mesh_storage.aio needs an extra
+if TYPE_CHECKING:  # `mesh_storage.aio` requires the optional `async` extra.
     from typing_extensions import TypeIs
 
     from mesh_storage.aio import AsyncUnitOfWork
@@ -30,13 +30,13 @@ if TYPE_CHECKING:  # mesh_storage.aio needs an extra
 M = TypeVar("M")
 
 Steps: TypeAlias = Generator[Any, Any, Any]
-"""Repository calls, sync or asyncio: each is yielded, and its result is sent back."""
+"""A generator that yields sync or async repository calls and receives the result of each call."""
 
 
 class AggregateFactory(factory.Factory[M]):
-    """Builds aggregates: `build()` in memory, `create(uow=uow)` stored through the unit of work.
+    """Base class for model factories. `build()` returns an object in memory, and `create(uow=uow)` also stores it.
 
-    With an `AsyncUnitOfWork`, await `create` and `create_batch`.
+    With an `AsyncUnitOfWork`, `create` and `create_batch` must be awaited.
     """
 
     @overload
@@ -47,7 +47,7 @@ class AggregateFactory(factory.Factory[M]):
     def create(cls, *, uow: AsyncUnitOfWork, **attributes: Any) -> Coroutine[Any, Any, M]: ...
     @classmethod
     def create(cls, *, uow: UnitOfWork | AsyncUnitOfWork, **attributes: Any) -> M | Coroutine[Any, Any, M]:
-        """Build an aggregate and store it."""
+        """Build an object and store it through the unit of work."""
         stored: M | Coroutine[Any, Any, M] = super().create(uow=uow, **attributes)
         return stored
 
@@ -61,13 +61,13 @@ class AggregateFactory(factory.Factory[M]):
     def create_batch(
         cls, size: int, *, uow: UnitOfWork | AsyncUnitOfWork, **attributes: Any
     ) -> list[M] | Coroutine[Any, Any, list[M]]:
-        """Build aggregates and store them."""
+        """Build `size` objects and store them through the unit of work."""
         if _is_async(uow):
-            return cls._create_in_turn(size, uow, attributes)
+            return cls._create_sequentially(size, uow, attributes)
         return [cls.create(uow=uow, **attributes) for _ in range(size)]
 
     @classmethod
-    async def _create_in_turn(cls, size: int, uow: AsyncUnitOfWork, attributes: dict[str, Any]) -> list[M]:
+    async def _create_sequentially(cls, size: int, uow: AsyncUnitOfWork, attributes: dict[str, Any]) -> list[M]:
         return [await cls.create(uow=uow, **attributes) for _ in range(size)]
 
     @classmethod
@@ -75,7 +75,7 @@ class AggregateFactory(factory.Factory[M]):
         cls, model_class: type[M], *args: Any, uow: UnitOfWork | AsyncUnitOfWork, **kwargs: Any
     ) -> M | Coroutine[Any, Any, M]:
         steps = cls.store(uow, model_class(*args, **kwargs))
-        stored: M | Coroutine[Any, Any, M] = _take_async(steps) if _is_async(uow) else _take(steps)
+        stored: M | Coroutine[Any, Any, M] = _run_steps_async(steps) if _is_async(uow) else _run_steps(steps)
         return stored
 
     @classmethod
@@ -85,7 +85,7 @@ class AggregateFactory(factory.Factory[M]):
 
     @classmethod
     def store(cls, uow: Any, entity: M) -> Steps:
-        """Store an aggregate through its repository."""
+        """Store an object through its repository. Subclasses implement this as a generator of repository calls."""
         raise NotImplementedError
 
 
@@ -93,7 +93,7 @@ def _is_async(uow: UnitOfWork | AsyncUnitOfWork) -> TypeIs[AsyncUnitOfWork]:
     return inspect.iscoroutinefunction(uow.commit)
 
 
-def _take(steps: Steps) -> Any:
+def _run_steps(steps: Steps) -> Any:
     result = None
     try:
         while True:
@@ -102,7 +102,7 @@ def _take(steps: Steps) -> Any:
         return end.value
 
 
-async def _take_async(steps: Steps) -> Any:
+async def _run_steps_async(steps: Steps) -> Any:
     result = None
     try:
         while True:
@@ -112,7 +112,7 @@ async def _take_async(steps: Steps) -> Any:
 
 
 class MeshFactory(AggregateFactory[Mesh]):
-    """Builds meshes."""
+    """Builds `Mesh` objects."""
 
     class Meta:
         model = Mesh
@@ -123,12 +123,12 @@ class MeshFactory(AggregateFactory[Mesh]):
 
     @classmethod
     def store(cls, uow: Any, entity: Mesh) -> Steps:
-        """Add the mesh."""
+        """Store the mesh with `uow.meshes.add`."""
         return (yield uow.meshes.add(entity))
 
 
 class NodeFactory(AggregateFactory[Node]):
-    """Builds nodes."""
+    """Builds `Node` objects."""
 
     class Meta:
         model = Node
@@ -139,12 +139,12 @@ class NodeFactory(AggregateFactory[Node]):
 
     @classmethod
     def store(cls, uow: Any, entity: Node) -> Steps:
-        """Add the node."""
+        """Store the node with `uow.nodes.add`."""
         return (yield uow.nodes.add(entity))
 
 
 class RouteFactory(AggregateFactory[Route]):
-    """Builds routes; `create` also creates the nodes at both ends unless they exist."""
+    """Builds `Route` objects. `create` also creates the source and target nodes if they do not exist."""
 
     class Meta:
         model = Route
@@ -158,7 +158,7 @@ class RouteFactory(AggregateFactory[Route]):
 
     @classmethod
     def store(cls, uow: Any, entity: Route) -> Steps:
-        """Add the route, and its nodes if they do not exist."""
+        """Store the route with `uow.routes.add`, first adding its source and target nodes if they do not exist."""
         for node_id in (entity.source_node_id, entity.target_node_id):
             if (yield uow.nodes.find(node_id)) is None:
                 yield uow.nodes.add(NodeFactory.build(id=node_id))
@@ -166,7 +166,7 @@ class RouteFactory(AggregateFactory[Route]):
 
 
 class MessageFactory(AggregateFactory[Message]):
-    """Builds messages."""
+    """Builds `Message` objects."""
 
     class Meta:
         model = Message
@@ -179,12 +179,12 @@ class MessageFactory(AggregateFactory[Message]):
 
     @classmethod
     def store(cls, uow: Any, entity: Message) -> Steps:
-        """Store the message."""
+        """Store the message with `uow.messages.store`."""
         return (yield uow.messages.store(entity))
 
 
 class StateEntryFactory(AggregateFactory[StateEntry]):
-    """Builds entries of the shared state."""
+    """Builds `StateEntry` objects for the shared key-value state."""
 
     class Meta:
         model = StateEntry
@@ -194,12 +194,12 @@ class StateEntryFactory(AggregateFactory[StateEntry]):
 
     @classmethod
     def store(cls, uow: Any, entity: StateEntry) -> Steps:
-        """Put the entry."""
+        """Store the entry with `uow.state.put`."""
         return (yield uow.state.put(entity.key, entity.value))
 
 
 class NodeStateFactory(AggregateFactory[NodeState]):
-    """Builds node states."""
+    """Builds `NodeState` objects."""
 
     class Meta:
         model = NodeState
@@ -209,12 +209,12 @@ class NodeStateFactory(AggregateFactory[NodeState]):
 
     @classmethod
     def store(cls, uow: Any, entity: NodeState) -> Steps:
-        """Put the state."""
+        """Store the node state with `uow.node_states.put`."""
         return (yield uow.node_states.put(entity.node_id, entity.state))
 
 
 class LogEntryFactory(AggregateFactory[LogEntry]):
-    """Builds entries of the consensus log with indexes from 1; `create` appends after the last entry."""
+    """Builds consensus log entries with indexes starting at 1. `create` appends the entry to the end of the log."""
 
     class Meta:
         model = LogEntry
@@ -225,13 +225,13 @@ class LogEntryFactory(AggregateFactory[LogEntry]):
 
     @classmethod
     def store(cls, uow: Any, entity: LogEntry) -> Steps:
-        """Append the entry after the last one, whatever its own index."""
+        """Append the entry to the end of the consensus log, ignoring the entry's own index."""
         last_index = yield uow.consensus_log.last_index()
         return (yield uow.consensus_log.append(entity.term, last_index + 1, entity.entry))
 
 
 class RoutingEntryFactory(AggregateFactory[RoutingEntry]):
-    """Builds entries of the routing table."""
+    """Builds `RoutingEntry` objects for the routing table."""
 
     class Meta:
         model = RoutingEntry
@@ -241,12 +241,12 @@ class RoutingEntryFactory(AggregateFactory[RoutingEntry]):
 
     @classmethod
     def store(cls, uow: Any, entity: RoutingEntry) -> Steps:
-        """Put the route."""
+        """Store the routing entry with `uow.routing_table.put`."""
         return (yield uow.routing_table.put(entity.destination, entity.route))
 
 
 class ConfigEntryFactory(AggregateFactory[ConfigEntry]):
-    """Builds entries of the runtime configuration."""
+    """Builds `ConfigEntry` objects for the runtime configuration."""
 
     class Meta:
         model = ConfigEntry
@@ -256,5 +256,5 @@ class ConfigEntryFactory(AggregateFactory[ConfigEntry]):
 
     @classmethod
     def store(cls, uow: Any, entity: ConfigEntry) -> Steps:
-        """Put the setting."""
+        """Store the configuration entry with `uow.runtime_config.put`."""
         return (yield uow.runtime_config.put(entity.key, entity.value))

@@ -1,4 +1,4 @@
-"""The databases of tests: made from a template database on a temporary server, or one that is given."""
+"""Create test databases by copying a template database, on a temporary server or on an existing server."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ from mesh_storage.schema import distribution
 from mesh_storage.schema.sql_helpers import column, execute, quoted, rows, value
 from mesh_storage.sync.postgres import engine
 
-_NAMES = "mesh_storage_test_"
+_NAME_PREFIX = "mesh_storage_test_"
 _NUMBER = re.compile("[0-9a-f]{12}")
 _VACATING_TIMEOUT_S = 30.0
 _ENDING_TIMEOUT_S = 1.0
@@ -31,40 +31,47 @@ _ONE_NODE = (
     "SELECT citus_set_coordinator_host('localhost', current_setting('port')::int)",
     "SELECT citus_set_node_property('localhost', current_setting('port')::int, 'shouldhaveshards', true)",
 )
-# One at a time, since Citus gives its replication slots the same names in every database. "mesh_tst" as a number.
-_TURN = int.from_bytes(b"mesh_tst")
+# This advisory lock ("mesh_tst" as an integer) lets only one database be distributed at a time, because Citus uses the
+# same replication slot names in every database.
+_DISTRIBUTE_LOCK = int.from_bytes(b"mesh_tst")
 _MARKED = "SELECT (classid::bigint << 32) | objid::bigint FROM pg_locks WHERE locktype = 'advisory' AND objsubid = 1"
 _OWNED = "SELECT datname FROM pg_database WHERE starts_with(datname, %s) AND pg_get_userbyid(datdba) = current_user"
-_OTHERS = """
+_SESSIONS = """
     SELECT pid, usename, application_name FROM pg_stat_activity
     WHERE datname = %s
     AND (coalesce(backend_type, 'client backend') = 'client backend' OR starts_with(backend_type, 'Citus'))
 """
 
 Prepare: TypeAlias = Callable[[str], object]
-"""Puts what a service's tests need into the database of a URL: its own tables, by its migrations, and rows."""
+"""A function that takes a database URL and sets up an application's test data, for example by running its migrations.
+"""
 
 
 class Databases:
-    """Creates databases on one server, from a template database that has the schema.
+    """Creates test databases on one server by copying a template database that has the library's schema.
 
-    As long as it is open, it holds an advisory lock on the number in the names of its databases. What a run without its
-    lock has left, because it was killed, is dropped by the next one.
+    While open, the instance holds an advisory lock on the random number in its database names. If a test run is killed,
+    its lock is released, and the next run drops the databases that it left behind.
     """
 
     def __init__(self, connect: dict[str, Any], prepare: Prepare | None = None, *, distribute: bool = False) -> None:
-        """Initialize with the arguments of a connection, and whether to distribute what has the schema by Citus."""
+        """Create the template database, using the connection arguments in `connect`.
+
+        If `distribute` is True, the template is distributed with Citus. `prepare` is then called with the template's
+        URL.
+        """
         self._connect = {"client_encoding": "UTF8", **connect}
         self._distributes = distribute
         self._admin = engine.connect(self._connect)
-        # Random rather than a process id, since several machines may share a server.
+        # Use a random number instead of the process ID, because several machines may share a server.
         mark = secrets.randbits(48)
-        self._prefix = f"{_NAMES}{mark:012x}"
+        self._prefix = f"{_NAME_PREFIX}{mark:012x}"
         self._numbers = itertools.count(1)
         self._template = f"{self._prefix}_template"
         self._admin.execute("SET idle_session_timeout = 0")
         self._admin.execute("SELECT pg_advisory_lock(%s)", [mark])
-        # Copying files is faster, but takes two checkpoints, which nobody else on a server of their own should notice.
+        # FILE_COPY is faster but forces two checkpoints, so use it only with `fsync` off, where other users of the
+        # server are not affected.
         self._strategy = "FILE_COPY" if value(self._admin, "SHOW fsync") == "off" else "WAL_LOG"
         try:
             self._drop_stale()
@@ -82,28 +89,29 @@ class Databases:
 
     @contextmanager
     def fresh(self, *, with_schema: bool = True) -> Generator[str]:
-        """Create a database for a block and yield its URL; drop it afterwards, even with sessions connected."""
+        """Create a database and yield its URL. Drop the database afterwards, even if sessions are still connected."""
         name = f"{self._prefix}_{next(self._numbers)}"
         template = self._template if with_schema else "template0"
         self._execute(f"CREATE DATABASE {{}} TEMPLATE {{}} STRATEGY {self._strategy}", name, template)
         try:
-            if self._distributes:  # which a copy does not have of its template
+            if self._distributes:  # A new database does not inherit its template's `ALTER DATABASE` settings.
                 self._execute(f"ALTER DATABASE {{}} {distribution.SEQUENTIAL}", name)
             yield self._url(name)
         finally:
-            # Without sessions, since FORCE looks only every 100 ms whether those that it has terminated are gone.
+            # Terminate the sessions first, because WITH (FORCE) checks only every 100 ms whether they have exited.
             self._end_sessions(name, timeout=_ENDING_TIMEOUT_S)
             self._execute("DROP DATABASE {} WITH (FORCE)", name)
 
     def _distribute(self, name: str) -> None:
-        """Distribute a database over one server, which is its coordinator and its worker."""
+        """Distribute a database on a single server that acts as both the Citus coordinator and its only worker."""
         server = Server({**self._connect, "dbname": name})
         with engine.connect(server.connect) as connection:
             execute(connection, *_ONE_NODE)
         with self._admin.transaction():
-            self._admin.execute("SELECT pg_advisory_xact_lock(%s)", [_TURN])
+            self._admin.execute("SELECT pg_advisory_xact_lock(%s)", [_DISTRIBUTE_LOCK])
             distribution.distribute_server(server, apply=True)
-        with engine.connect(server.connect) as connection:  # so that nothing is removed later, in each copy
+        # Clean up once in the template, so that Citus does not have to clean up in every copy.
+        with engine.connect(server.connect) as connection:
             connection.execute("CALL citus_cleanup_orphaned_resources()")
 
     def close(self) -> None:
@@ -113,26 +121,27 @@ class Databases:
 
     def _drop_stale(self) -> None:
         marks = column(self._admin, _MARKED)
-        for name in column(self._admin, _OWNED, _NAMES):
-            number = name.removeprefix(_NAMES).partition("_")[0]
+        for name in column(self._admin, _OWNED, _NAME_PREFIX):
+            number = name.removeprefix(_NAME_PREFIX).partition("_")[0]
             if _NUMBER.fullmatch(number) and int(number, 16) not in marks:
-                with suppress(psycopg.Error):  # somebody who may not be disconnected uses it
+                # The database is in use by a session that this role is not allowed to terminate.
+                with suppress(psycopg.Error):
                     self._execute("DROP DATABASE IF EXISTS {} WITH (FORCE)", name)
 
     def _vacate_template(self) -> None:
-        """Keep monitors and the like out of the template, which cannot be copied while anybody is connected to it."""
+        """Disconnect all sessions, such as monitoring tools, from the template, which cannot be copied while in use."""
         self._execute("ALTER DATABASE {} WITH ALLOW_CONNECTIONS false", self._template)
-        if others := self._end_sessions(self._template, timeout=_VACATING_TIMEOUT_S):
-            listed = ", ".join(f"{name!r} of {user}" for _, user, name in others)
-            raise UnavailableError(f"the template database {self._template} stays in use by {listed}")
+        if sessions := self._end_sessions(self._template, timeout=_VACATING_TIMEOUT_S):
+            listed = ", ".join(f"{name!r} of {user}" for _, user, name in sessions)
+            raise UnavailableError(f"the template database {self._template} is still in use by {listed}")
 
     def _end_sessions(self, database: str, *, timeout: float) -> list[tuple[int, str, str]]:
-        """Terminate the sessions of a database, and return those that are still there after the timeout."""
+        """Terminate a database's sessions, and return any that are still connected after the timeout."""
         deadline = time.monotonic() + timeout
-        while others := rows(self._admin, _OTHERS, database):
+        while sessions := rows(self._admin, _SESSIONS, database):
             if time.monotonic() > deadline:
-                return others
-            for pid, _, _ in others:
+                return sessions
+            for pid, _, _ in sessions:
                 with suppress(psycopg.errors.InsufficientPrivilege):
                     self._admin.execute("SELECT pg_terminate_backend(%s::int)", [pid])
             time.sleep(0.002)
@@ -142,15 +151,16 @@ class Databases:
         execute(self._admin, statement.format(*map(quoted, names)))
 
     def _url(self, name: str) -> str:
-        # Whoever opens it says the encoding, and not every driver knows this parameter.
+        # Omit `client_encoding`: each client sets its own encoding, and not every driver accepts this parameter.
         return as_url({key: self._connect[key] for key in self._connect if key != "client_encoding"} | {"dbname": name})
 
 
 @contextmanager
 def databases(prepare: Prepare | None = None) -> Generator[Databases]:
-    """Yield the factory of databases, on a temporary server or the one of `MESH_STORAGE_TEST_URL`.
+    """Yield a `Databases` object for the server at `MESH_STORAGE_TEST_URL`, or for a temporary server if that is unset.
 
-    `prepare(url)` is called once, for the template: each database with the schema then has what it has put there.
+    `prepare(url)` is called once, on the template database. Every database copied from the template contains the tables
+    and rows that `prepare` created.
     """
     distribute = os.environ.get("MESH_STORAGE_TEST_DISTRIBUTE") == "1"
     with _server() as connect, closing(Databases(connect, prepare, distribute=distribute)) as factory:

@@ -1,4 +1,4 @@
-"""The distribution of a database over the workers of Citus, carried out in steps that may be taken up again."""
+"""Shard a database across Citus workers, in steps that can be resumed after a failure."""
 
 from __future__ import annotations
 
@@ -25,63 +25,69 @@ __all__ = ["CHANGES", "COLUMNS", "LOCAL", "SEQUENTIAL", "Distribution", "check_o
 logger = logging.getLogger("mesh_storage")
 
 CHANGES = (
-    "the id of a message becomes unique for each receiver, and no longer among all messages",
-    "a message can be sent to its to_node only, not to other receivers",
-    "purge, enqueue and the removal of old messages wait for whoever has locked one of these, rather than pass it over",
-    "the earlier Go service cannot write any more",
-    "backups and restores are refused",
-    "a snapshot and serializability hold on each worker, not over several",
-    "there is no way back but to copy the rows into a new database, with the services stopped",
+    "message ids are unique only per receiver, no longer across all messages",
+    "a message can be sent only to its to_node, not to other receivers",
+    "purge, enqueue and the deletion of old messages wait for locked rows instead of skipping them",
+    "the legacy Go service can no longer write",
+    "backup and restore are no longer supported",
+    "snapshots and serializable isolation apply within each worker, not across workers",
+    "distribution can be undone only by stopping the services and copying the rows into a new database",
 )
-"""What is different afterwards; see Citus in docs/scaling.md."""
+"""The behavior changes that distribution causes; see docs/citus.md."""
 
 LOCK_TIMEOUT_S = 3
-"""Seconds for which others may be held up by a step that waits for its locks."""
-# "mesh_dis" as a number. It is tried, since a session that waits for it would hold up CREATE INDEX CONCURRENTLY.
+"""The longest time, in seconds, that a step may block other sessions while it waits for a lock."""
+# The advisory lock key is "mesh_dis" as an integer. The lock is requested without waiting, because a session that
+# waited for it would block CREATE INDEX CONCURRENTLY.
 _LOCK = f"SELECT pg_try_advisory_lock({int.from_bytes(b'mesh_dis')})"
 
 
 @dataclass(frozen=True, slots=True)
 class Distribution:
-    """What there is to do to distribute a database."""
+    """The plan for distributing a database across Citus workers."""
 
     steps: tuple[tuple[str, ...], ...]
-    """The statements, in order; those of one step are one transaction. Empty if nothing is left to do."""
+    """The remaining steps in order, each a tuple of statements for one transaction. Empty if distribution is complete.
+    """
     lacking: tuple[str, ...]
-    """What stands against them: what the servers lack, and what is in the database."""
+    """The unmet prerequisites: missing server configuration, and database objects or rows that prevent distribution."""
     changes: tuple[str, ...]
-    """What is different for a service once they are done."""
+    """The behavior changes that services will see after the database is distributed."""
 
     @property
     def statements(self) -> tuple[str, ...]:
-        """The statements of all steps."""
+        """The SQL statements of all steps, in execution order."""
         return tuple(statement for step in self.steps for statement in step)
 
 
 def distribute(url: str | None = None, *, apply: bool = True) -> Distribution:
-    """Distribute what grows over the workers of Citus: the messages with their deliveries, and the node states.
+    """Shard the message, delivery and node state tables across the Citus workers.
 
-    It goes step by step, beside other sessions, and does what is left to do: after a failure, call it again. Connect to
-    the coordinator as the owner of the tables. Without a URL, the settings come from the environment; their timeouts
-    are those of services, and do not apply. A step waits for at most 3 s for a lock that others then wait for, and is
-    tried again for up to five minutes.
+    The work is done in steps while other sessions keep running. Completed steps are skipped, so after a failure you can
+    call this function again to resume. Connect to the coordinator as the table owner.
+
+    If `url` is omitted, the settings are read from the environment. The timeouts in the settings are meant for services
+    and do not apply here. A step waits at most 3 s for a lock if the wait blocks other sessions, and is retried for up
+    to five minutes.
 
     Args:
-        url: The URL of the database.
-        apply: Whether to do it, rather than only to say what there is to do.
+        url: The database URL.
+        apply: If False, only return the plan, without changing the database.
 
     Returns:
-        What there was to do.
+        The distribution plan as it was before any step ran.
 
     Raises:
-        ConfigurationError: The server lacks something, or the database holds what cannot be distributed; the message
-            says all of it. Nothing was changed, except for a new index if somebody has sent to others meanwhile.
-        ConflictError: Another process is distributing it.
-        SchemaMismatchError: The schema is older or newer than this code requires, or missing, or one of its tables is.
-        StorageTimeoutError: A step could not get its locks.
+        ConfigurationError: A server is not configured for distribution, or the database contains objects or rows that
+            cannot be distributed. The message lists every problem. Nothing was changed, except that a new index remains
+            if a message was sent to a receiver other than its `to_node` during the run.
+        ConflictError: Another process is distributing the database.
+        SchemaMismatchError: The schema or one of its tables is missing, or the schema is not at this release's head
+            revision.
+        StorageTimeoutError: A step could not acquire its locks.
         UnavailableError: The database cannot be reached.
-        MeshStorageError: A step failed, in one of these ways or another; the message has the statement and what
-            PostgreSQL says. What was done before stays done.
+        MeshStorageError: A step failed for any other reason. The message of a failed step contains the statement and
+            PostgreSQL's error. Earlier steps remain committed.
     """
     url = as_secret(url)
     with opened(url) as server:
@@ -98,15 +104,15 @@ def distribute_server(server: Server, *, apply: bool) -> Distribution:
             return Distribution((), (), ())
         lacking = tuple(preflight.obstacles_of(catalog))
         if apply:
-            _check_none(lacking)
+            _raise_if_any(lacking)
             for step in steps:
                 logger.info("distributing", extra={"event": "distribute", "statement": step[-1]})
-                _carry_out(connection, step, catalog)
+                _run_step(connection, step, catalog)
         return Distribution(steps, lacking, CHANGES)
 
 
 def check_on_one_server(connection: Driver) -> None:
-    """Raise if a backup or restore would not have all rows of one moment, or would not restore."""
+    """Raise an error if the database is fully or partly distributed, which rules out backup and restore."""
     oids = numbers(oid for oid, method in (plan.methods_of(connection) or {}).items() if method == "h")
     query = f"SELECT oid::regclass::text FROM pg_class WHERE oid IN ({oids}) AND relname IN ({literals(*COLUMNS)})"
     if listed := ", ".join(column(connection, f"{query} ORDER BY 1")):
@@ -116,17 +122,17 @@ def check_on_one_server(connection: Driver) -> None:
         )
     if value(connection, f"SELECT {library_triggers.DISTRIBUTED}"):
         raise ConfigurationError(
-            "mesh_messages: it is being distributed, and by now an id may stand for several messages; run: "
-            "mesh-storage distribute, which does what is left"
+            "mesh_messages: the table is being distributed, so message ids may no longer be unique; to finish, run: "
+            "mesh-storage distribute"
         )
 
 
-def _check_none(lacking: Iterable[str]) -> None:
-    if said := "; ".join(lacking):
-        raise ConfigurationError(f"this database cannot be distributed: {said}")
+def _raise_if_any(lacking: Iterable[str]) -> None:
+    if problems := "; ".join(lacking):
+        raise ConfigurationError(f"this database cannot be distributed: {problems}")
 
 
-def _carry_out(connection: Driver, step: tuple[str, ...], catalog: Catalog) -> None:
+def _run_step(connection: Driver, step: tuple[str, ...], catalog: Catalog) -> None:
     statement = step[0]
 
     def attempt() -> None:
@@ -138,8 +144,10 @@ def _carry_out(connection: Driver, step: tuple[str, ...], catalog: Catalog) -> N
                 execute(connection, statement)
             if plan.swaps_key(
                 step
-            ):  # until it had its lock, somebody may have sent to others, whom purge would overlook
-                _check_none(preflight.to_others(catalog))
+                # Check again under the table lock. Until now, a message could be sent to a receiver other than its
+                # `to_node`, and `purge` would miss that delivery.
+            ):
+                _raise_if_any(preflight.to_others(catalog))
 
     try:
         runner.retry_while_locked(attempt)
@@ -147,6 +155,6 @@ def _carry_out(connection: Driver, step: tuple[str, ...], catalog: Catalog) -> N
         failure = translate(error)
         detail = f" ({error.diag.message_detail})" if error.diag.message_detail else ""
         raise type(failure)(
-            f"{statement}: {failure}{detail}. Remove the cause, and distribute it again, which does what is left",
+            f"{statement}: {failure}{detail}. Fix the cause, then run distribute again to resume",
             sqlstate=failure.sqlstate,
         ) from error

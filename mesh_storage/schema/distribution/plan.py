@@ -1,4 +1,4 @@
-"""What is distributed, how far a database has come, and the steps that are left."""
+"""Define which tables are distributed, read a database's distribution state, and plan the remaining steps."""
 
 from __future__ import annotations
 
@@ -11,11 +11,13 @@ from mesh_storage.schema.triggers.library_tables import DELIVERIES, NODE_STATES,
 
 MESSAGES, LANES = "mesh_messages", "mesh_delivery_lanes"
 COLUMNS: Mapping[str, str] = {MESSAGES: "to_node", DELIVERIES: "receiver", LANES: "receiver", NODE_STATES: "node_id"}
-"""The tables that are distributed, each by this column; all others stay on the coordinator."""
+"""The distributed tables and their distribution columns. All other tables stay on the coordinator."""
 LOCAL = tuple(name for name in table_names.TABLES if name not in COLUMNS)
-"""The tables that stay on the coordinator, and are known to Citus, so that a commit is atomic over all."""
+"""The tables that stay on the coordinator. They are added to the Citus metadata so that commits are atomic across all
+tables."""
 
-# By default, Citus refuses to write what a foreign key leads to, after a call of all shards in the same unit of work.
+# In its default mode, Citus rejects a write to a table referenced by a foreign key if the same transaction has already
+# run a multi-shard statement.
 SEQUENTIAL = "SET citus.multi_shard_modify_mode = 'sequential'"
 _MODE = """
     SELECT datname, current_setting('citus.multi_shard_modify_mode', true) = 'sequential', pg_get_userbyid(datdba),
@@ -30,7 +32,7 @@ _OLD_KEY = """
     SELECT relname FROM pg_index JOIN pg_class ON pg_class.oid = indexrelid
     WHERE indrelid = {}::oid AND indisprimary AND indnkeyatts = 1
 """
-# Citus keeps two tables in the same places only if these columns have the same type and collation.
+# Citus can colocate two tables only if their distribution columns have the same type and collation.
 _TYPES = """
     SELECT relname, concat(
         format_type(atttypid, NULL),
@@ -48,25 +50,25 @@ _INDEXES = """
 
 
 class Catalog:
-    """The tables in a database, and how far they are distributed."""
+    """The library tables in a database and their current distribution state."""
 
     def __init__(self, connection: Driver, location: table_lookup.Location) -> None:
         self.connection, self.namespace = connection, location.namespace
         self.oids = {**dict(rows(connection, _OIDS, self.namespace, [*table_names.TABLES])), **location.tables}
         self.methods = methods_of(connection)
         self.left = [table for table in COLUMNS if (self.methods or {}).get(self.oids[table]) != "h"]
-        """The tables that are yet to be distributed."""
+        """The tables that have not been distributed yet."""
         self.old_key: str | None = value(connection, _OLD_KEY.format(self.oids[MESSAGES]))
-        """The name of the primary key of the messages, if that is not yet one for each receiver."""
+        """The name of the `mesh_messages` primary key, or None if the key already includes the receiver."""
         types = dict(rows(connection, _TYPES.format(self.columns([MESSAGES, DELIVERIES, LANES]))))
         self.receiver_type = types[MESSAGES]
         self.retyped = [table for table in (DELIVERIES, LANES) if types[table] != self.receiver_type]
-        """The tables whose receiver is yet to get the type that it has in the messages."""
+        """The tables whose `receiver` column must still be changed to the type of `mesh_messages.to_node`."""
         ((database, self.is_sequential, self.owner, self.may_set),) = rows(connection, _MODE)
         self.make_sequential = f"ALTER DATABASE {quoted(database)} {SEQUENTIAL}"
 
     def columns(self, names: Iterable[str]) -> str:
-        """Return the OIDs of some tables with the columns they are distributed by, as a list of rows."""
+        """Return an SQL list of `(table OID, distribution column)` rows for the given tables."""
         return ", ".join(f"({self.oids[table]}::oid, '{COLUMNS[table]}')" for table in names) or "(NULL, NULL)"
 
     def name(self, relation: str) -> str:
@@ -74,7 +76,7 @@ class Catalog:
 
 
 def methods_of(connection: Driver) -> dict[int, str] | None:
-    """Return how each table known to Citus is spread, by OID: `h` by hash, `n` not; None where there is no Citus."""
+    """Map each Citus table's OID to its distribution method: `h` (hash) or `n` (none). Return None without Citus."""
     if not rows(connection, "SELECT FROM pg_extension WHERE extname = 'citus'"):
         return None
     return dict(
@@ -83,41 +85,42 @@ def methods_of(connection: Driver) -> dict[int, str] | None:
 
 
 def steps_of(catalog: Catalog) -> Iterable[tuple[str, ...]]:
-    """Yield the statements, in order; those of one step are one transaction."""
+    """Yield the remaining steps in order. Each step is a tuple of statements that run in one transaction."""
     yield from _keys(catalog)
     if not catalog.is_sequential:
         yield (catalog.make_sequential,)
     for table in LOCAL:
         if table in catalog.oids and catalog.oids[table] not in (catalog.methods or {}):
             yield (_add_local(catalog.name(table)),)
-    yield from _spread(catalog)
+    yield from _distribution_steps(catalog)
     for table in COLUMNS:
-        # What a distributed table has on the coordinator itself is what it had before.
+        # After a table is distributed, its original rows remain on the coordinator and must be truncated.
         if table in catalog.left or value(catalog.connection, f"SELECT pg_relation_size({catalog.oids[table]}::oid)"):
             yield (f"SELECT truncate_local_data_after_distributing_table({literals(catalog.name(table))})",)
 
 
 def swaps_key(step: tuple[str, ...]) -> bool:
-    """Return whether a step swaps the primary key, from which on nobody sends to others than the `to_node`."""
+    """Return whether a step replaces the primary key. After that step, messages can be sent only to their `to_node`."""
     return any(statement.endswith(_SWAP) for statement in step)
 
 
 def is_non_blocking(step: tuple[str, ...]) -> bool:
-    """Return whether nobody waits for a step, however long it waits for others."""
+    """Return whether a step can wait for its locks without blocking other sessions."""
     return " INDEX CONCURRENTLY " in step[0]
 
 
 def _keys(catalog: Catalog) -> Iterable[tuple[str, ...]]:
-    """Yield the steps to a primary key that contains the receiver; the old one serves until it is swapped."""
+    """Yield the steps that add the receiver to the `mesh_messages` primary key. The old key is used until the swap."""
     messages = catalog.name(MESSAGES)
     valid = dict(rows(catalog.connection, _INDEXES.format(catalog.oids[MESSAGES])))
     for name in (_NEW_KEY, _ID_INDEX):
-        if valid.get(name) is False:  # what a CREATE INDEX CONCURRENTLY that failed has left
+        if valid.get(name) is False:  # A failed CREATE INDEX CONCURRENTLY left an invalid index.
             yield (f"DROP INDEX CONCURRENTLY {catalog.name(name)}",)
     old = catalog.old_key
     if old is not None and not valid.get(_NEW_KEY):
         yield (f"CREATE UNIQUE INDEX CONCURRENTLY {_NEW_KEY} ON {messages} (to_node, id)",)
-    if not valid.get(_ID_INDEX):  # before the key is swapped, when messages are looked for while others wait
+    # Build this index before the key swap, which looks up messages by id while it blocks other sessions.
+    if not valid.get(_ID_INDEX):
         yield (f"CREATE INDEX CONCURRENTLY {_ID_INDEX} ON {messages} (id)",)
     if old is not None:
         yield (
@@ -126,19 +129,20 @@ def _keys(catalog: Catalog) -> Iterable[tuple[str, ...]]:
         )
 
 
-def _spread(catalog: Catalog) -> Iterable[tuple[str, ...]]:
-    """Yield the steps that distribute the tables that are left."""
+def _distribution_steps(catalog: Catalog) -> Iterable[tuple[str, ...]]:
+    """Yield the steps that distribute the remaining tables."""
     name = catalog.name
-    for table in catalog.retyped:  # it rewrites no row
+    for table in catalog.retyped:  # This type change does not rewrite the table.
         yield (f"ALTER TABLE {name(table)} ALTER COLUMN receiver TYPE {catalog.receiver_type}",)
-    # The deliveries come first: Citus updates them beside messages on the coordinator, but not the other way round.
-    beside = "none" if MESSAGES in catalog.left else name(MESSAGES)
+    # Distribute the deliveries first. Citus can update distributed deliveries joined to local messages, but not the
+    # reverse.
+    colocate_with = "none" if MESSAGES in catalog.left else name(MESSAGES)
     if calls := [
-        _create("create_distributed_table", name(table), "receiver", others)
-        for table, others in ((DELIVERIES, beside), (LANES, name(DELIVERIES)))
+        _create("create_distributed_table", name(table), "receiver", colocated)
+        for table, colocated in ((DELIVERIES, colocate_with), (LANES, name(DELIVERIES)))
         if table in catalog.left
     ]:
-        # Citus takes no triggers on what it distributes.
+        # Citus does not allow triggers on distributed tables.
         yield (f"DROP TRIGGER IF EXISTS {SEQ_TRIGGER} ON {name(DELIVERIES)}", *calls)
     if NODE_STATES in catalog.left:
         dropped = (f"DROP TRIGGER IF EXISTS {trigger} ON {name(NODE_STATES)}" for trigger in OF_NODE_STATES)
@@ -152,7 +156,7 @@ def _create(function: str, table: str, column: str, colocated: str) -> str:
 
 
 def _add_local(table: str) -> str:
-    # With those that it has foreign keys to or from; one of them may have been added by now.
+    # The call also adds tables linked by foreign keys, so an earlier call may already have added this table.
     return (
         f"SELECT citus_add_local_table_to_metadata({literals(table)}, cascade_via_foreign_keys => true) "
         f"WHERE NOT EXISTS (SELECT FROM pg_catalog.pg_dist_partition WHERE logicalrelid = {literals(table)}::regclass)"

@@ -1,4 +1,4 @@
-"""What stands against the distribution of a database: what its servers lack, and what is in it."""
+"""Check the prerequisites for Citus distribution: server configuration, database objects and existing rows."""
 
 from __future__ import annotations
 
@@ -9,10 +9,10 @@ from mesh_storage.schema.privileges.required import BECOME
 from mesh_storage.schema.sql_helpers import column, literals, numbers, rows, value
 from mesh_storage.schema.triggers.library_tables import DELIVERIES, OF_NODE_STATES, SEQ_TRIGGER
 
-# A role that may not read a parameter does not see it here.
+# `pg_settings` omits parameters that the current role is not allowed to read.
 _PARAMETERS = "SELECT name, setting FROM pg_settings WHERE name IN ('wal_level', 'output_plugin_libraries')"
-# Citus logs in to the workers as the role of the session, and as the owner of the extension. Who may do what everybody
-# may need not be a service.
+# Citus connects to the workers as the session's role and as the extension owner. A role that has only the privileges
+# granted to PUBLIC is not assumed to be a service role.
 _ROLES = f"""
     SELECT rolname FROM pg_roles WHERE pg_has_role(session_user, oid, {BECOME}) AND (
         rolname = current_user OR oid = (SELECT extowner FROM pg_extension WHERE extname = 'citus')
@@ -22,16 +22,17 @@ _ROLES = f"""
         )
     ) ORDER BY rolname
 """
-# An argument is evaluated before the call, so it is made by this role, with this limit.
+# The `set_config` calls in the argument are evaluated first, so `run_command_on_workers` connects with that role and
+# connection timeout.
 _REFUSED = """
     SELECT concat(nodename, ':', nodeport), string_agg(name, ', ' ORDER BY name)
     FROM unnest(ARRAY[{}]) AS role (name) CROSS JOIN LATERAL run_command_on_workers(
         'SELECT ' || length(set_config('role', name, true) || set_config('citus.node_connection_timeout', '5s', true))
     ) WHERE NOT success GROUP BY 1 ORDER BY 1
 """
-# Each obstacle in words, with the query whose rows fill them in; `_listed` says what the queries name.
-_OF_ROLE = {
-    "{0} owns {1}: run it as {0}": """
+# Maps each problem's message template to the query whose rows fill it in. `_listed` supplies the queries' placeholders.
+_ROLE_CHECKS = {
+    "{0} owns {1}: run distribute as {0}": """
         SELECT pg_get_userbyid(relowner), string_agg(oid::regclass::text, ', ' ORDER BY relname) FROM pg_class
         WHERE oid IN ({all}) AND NOT pg_has_role(relowner, 'USAGE') GROUP BY relowner ORDER BY 1
     """,
@@ -43,7 +44,7 @@ _OF_ROLE = {
         SELECT oid::regclass::text FROM pg_class WHERE oid IN ({all}) AND row_security_active(oid) ORDER BY 1
     """,
 }
-_ADDED_BY_OTHERS = {
+_USER_OBJECT_CHECKS = {
     "{} has the foreign key or trigger {}, which cannot be distributed: drop it": """
         SELECT conrelid::regclass::text, conname FROM pg_constraint
         WHERE contype = 'f' AND (conrelid IN ({spread}) OR confrelid IN ({spread}))
@@ -67,12 +68,12 @@ _ADDED_BY_OTHERS = {
         SELECT {messages}::oid::regclass::text
         WHERE NOT EXISTS (SELECT FROM pg_index WHERE indrelid = {messages}::oid AND indisprimary)
     """,
-    "{} has the policy {} with a subquery, which Citus does not take: drop it": """
+    "{} has the policy {} with a subquery, which Citus does not support: drop it": """
         SELECT polrelid::regclass::text, polname FROM pg_policy
         JOIN pg_attribute ON attrelid = polrelid AND (attrelid, attname) IN ({columns_left})
         WHERE concat(polqual, polwithcheck) LIKE '%{{SUBLINK%' ORDER BY 1, 2
     """,
-    "{}.{} has a nondeterministic collation, by which nothing can be distributed: change it": """
+    "{}.{} has a nondeterministic collation, which a distribution column cannot have: change the collation": """
         SELECT attrelid::regclass::text, attname FROM pg_attribute JOIN pg_collation ON pg_collation.oid = attcollation
         WHERE NOT collisdeterministic AND (attrelid, attname) IN ({columns_left}) ORDER BY 1
     """,
@@ -80,12 +81,12 @@ _ADDED_BY_OTHERS = {
         SELECT {messages_name} FROM pg_class
         WHERE oid = {messages}::oid AND (oid, 'to_node') IN ({columns_left}) AND relreplident IN ('n', 'i')
     """,
-    "{} depends on the primary key of mesh_messages, which changes: drop it, and make it again": """
+    "{} depends on the primary key of mesh_messages, which will change: drop it, and recreate it afterwards": """
         SELECT DISTINCT pg_describe_object(classid, objid, objsubid)
         FROM pg_depend JOIN pg_constraint ON pg_constraint.oid = refobjid AND refclassid = 'pg_constraint'::regclass
         WHERE conrelid = {messages}::oid AND contype = 'p' AND cardinality(conkey) = 1 AND deptype = 'n' ORDER BY 1
     """,
-    "{1} depends on {0}.receiver, whose type changes: drop it, and make it again afterwards": """
+    "{1} depends on {0}.receiver, whose type will change: drop it, and recreate it afterwards": """
         SELECT DISTINCT attrelid::regclass::text, pg_describe_object(classid, objid, objsubid)
         FROM pg_depend JOIN pg_attribute
             ON attrelid = refobjid AND refclassid = 'pg_class'::regclass AND attnum = refobjsubid
@@ -107,30 +108,31 @@ _TO_OTHERS = """
 
 
 def obstacles_of(catalog: Catalog) -> Iterable[str]:
-    """Yield what stands against the distribution, each with what to do."""
-    yield from _of_servers(catalog)
-    of_role = tuple(_listed(catalog, _OF_ROLE))
-    yield from of_role
-    yield from _listed(catalog, _ADDED_BY_OTHERS)
-    if DELIVERIES in catalog.left and MESSAGES in catalog.left and not of_role:  # who may not read all rows cannot tell
+    """Yield a message for each unmet prerequisite, including how to fix it."""
+    yield from _server_problems(catalog)
+    role_problems = tuple(_listed(catalog, _ROLE_CHECKS))
+    yield from role_problems
+    yield from _listed(catalog, _USER_OBJECT_CHECKS)
+    # This check is reliable only if the current role can read all rows.
+    if DELIVERIES in catalog.left and MESSAGES in catalog.left and not role_problems:
         yield from to_others(catalog)
 
 
 def to_others(catalog: Catalog) -> Iterable[str]:
-    """Yield that there are deliveries to others than the `to_node` of their message, if there are."""
+    """Yield a message if any delivery has a receiver other than its message's `to_node`."""
     query = _TO_OTHERS.format(deliveries=catalog.name(DELIVERIES), messages=catalog.name(MESSAGES))
     if value(catalog.connection, query):
         yield (
-            "there are deliveries to others than the to_node of their message: let the open ones be consumed "
-            "first, and delete the dead ones"
+            "some deliveries have a receiver other than the to_node of their message: wait until the unacknowledged "
+            "deliveries are consumed, and delete the dead-lettered deliveries"
         )
 
 
-def _of_servers(catalog: Catalog) -> Iterable[str]:
+def _server_problems(catalog: Catalog) -> Iterable[str]:
     if catalog.methods is None:
         yield (
-            "the extension citus is not there: preload it (shared_preload_libraries) and CREATE EXTENSION citus, on "
-            "all servers"
+            "the citus extension is not installed: add it to shared_preload_libraries and run CREATE EXTENSION "
+            "citus, on all servers"
         )
     else:
         nodes = rows(catalog.connection, "SELECT groupid, shouldhaveshards FROM pg_catalog.pg_dist_node WHERE isactive")
@@ -138,20 +140,23 @@ def _of_servers(catalog: Catalog) -> Iterable[str]:
             yield "Citus does not know the coordinator's address: SELECT citus_set_coordinator_host(...)"
         if not any(takes_shards for _, takes_shards in nodes):
             yield "there is no worker: SELECT citus_add_node(...)"
-        yield from _of_logins(catalog)
+        yield from _login_problems(catalog)
     parameters = dict(rows(catalog.connection, _PARAMETERS))
     if MESSAGES in catalog.left:
         if (level := parameters["wal_level"]) != "logical":
             yield f"wal_level must be logical on the coordinator, not {level}"
         plugins = parameters.get("output_plugin_libraries")
         if plugins is not None and "citus" not in [each.strip(" '\"") for each in plugins.split(",")]:
-            yield f"output_plugin_libraries must contain citus on the coordinator, not {plugins!r} alone"
+            yield f"output_plugin_libraries must contain citus on the coordinator, but is {plugins!r}"
     if not catalog.is_sequential and not catalog.may_set:
-        yield f"{catalog.owner}, who owns the database, must run: {catalog.make_sequential}"
+        yield f"the database owner, {catalog.owner}, must run: {catalog.make_sequential}"
 
 
-def _of_logins(catalog: Catalog) -> Iterable[str]:
-    """Yield the workers that cannot be reached by all roles that will need it, as far as this one may become them."""
+def _login_problems(catalog: Catalog) -> Iterable[str]:
+    """Yield a message for each worker that a required role cannot connect to.
+
+    Only roles available to SET ROLE are tested.
+    """
     oids = numbers(catalog.oids[table] for table in COLUMNS)
     roles = literals(
         *column(catalog.connection, _ROLES.format(oids=oids, privileges="'SELECT, INSERT, UPDATE, DELETE'"))
@@ -174,5 +179,5 @@ def _listed(catalog: Catalog, obstacles: Mapping[str, str]) -> Iterable[str]:
         "namespace": literals(catalog.namespace),
         "our_triggers": literals(SEQ_TRIGGER, *OF_NODE_STATES),
     }
-    for words, query in obstacles.items():
-        yield from (words.format(*row) for row in rows(catalog.connection, query.format(**names)))
+    for template, query in obstacles.items():
+        yield from (template.format(*row) for row in rows(catalog.connection, query.format(**names)))

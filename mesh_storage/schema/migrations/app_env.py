@@ -24,11 +24,11 @@ from mesh_storage.sync.bootstrap import opened, require_session
 from mesh_storage.util.redaction import as_secret
 
 IncludeObject: TypeAlias = Callable[[Any, str | None, str, bool, Any], bool]
-"""Says whether Alembic compares an object: given that, its name and kind, whether it was reflected, its counterpart."""
+"""Alembic's `include_object` hook: `(object, name, type, reflected, compare_to)` -> whether to compare the object."""
 
 OFFLINE: dict[str, Any] = {"dialect_name": "postgresql", "literal_binds": True, "dialect_opts": {"paramstyle": "named"}}
 _PLACEHOLDER = "driver://"
-"""How the URL begins that `alembic init` writes into alembic.ini."""
+"""The prefix of the placeholder URL that `alembic init` writes into alembic.ini."""
 _OFFLINE_NOTICE = (
     "-- This script contains only the application's revisions. Before you run it, upgrade the schema of mesh_storage\n"
     "-- to revision {} or a compatible later one: mesh-storage upgrade"
@@ -53,30 +53,32 @@ def run_migrations(
     schema of mesh_storage, except on the bundled server, where it is always deployed first. With `--sql`, the script
     contains only the application's revisions.
 
-    The database is `sqlalchemy.url` in Alembic's configuration or, without that option, the one in the settings of
-    mesh_storage. From Python, `Config("alembic.ini", attributes={"url": url})` selects another database. The attribute
-    `"connection"` supplies an engine or a connection instead. If that connection is in a transaction, all revisions
-    run in that transaction.
+    The database URL is taken from `sqlalchemy.url` in Alembic's configuration or, if that option is not set, from the
+    mesh_storage settings. From Python, `Config("alembic.ini", attributes={"url": url})` selects another database. The
+    attribute `"connection"` supplies an engine or a connection instead. If that connection is in a transaction, all
+    revisions run in that transaction.
 
     One process migrates at a time, and other processes wait for it. Each revision runs in a separate transaction. A
-    revision that waits 0.5 s for a lock is rolled back and retried, for up to 5 minutes. A `lock_timeout` on a supplied
-    connection replaces this rule for the application's revisions. Roles get the same privileges on new tables as on the
-    application's existing tables.
+    revision that waits 0.5 s for a lock is rolled back and retried, for up to 5 minutes. If a supplied connection has
+    its own `lock_timeout`, the application's revisions use that timeout and are not retried. Roles get the same
+    privileges on new tables as on the application's existing tables.
 
     Args:
         context: The module `alembic.context`.
-        metadata: That of the service's models, such as `Base.metadata`. Tables of mesh_storage in it are left out.
-        include_object: Returns whether to compare an object, to leave out the tables of others in the same database.
+        metadata: The metadata of the application models, such as `Base.metadata`. Library tables in the metadata are
+            ignored.
+        include_object: An Alembic hook that returns whether autogenerate should compare an object. Use it to exclude
+            other applications' tables in the same database.
 
     Raises:
-        InvalidInputError: `metadata` is something else.
-        ConfigurationError: The URL or another setting is invalid, including `transaction_pooling`; or this role may
-            not upgrade the schema of mesh_storage.
+        InvalidInputError: `metadata` is not a `MetaData` object or a non-empty list or tuple of `MetaData` objects.
+        ConfigurationError: The URL or another setting is invalid, `transaction_pooling` is enabled, or the current role
+            is not allowed to upgrade the schema of mesh_storage.
         ConflictError: The database contains rows or objects that the schema of mesh_storage does not allow.
         SchemaMismatchError: The schema of mesh_storage is too new for this release.
         UnavailableError: The database cannot be reached.
-        StorageTimeoutError: A lock could not be acquired, or another process takes too long to migrate.
-        alembic.util.CommandError: One of these, on the command line.
+        StorageTimeoutError: A lock could not be acquired, or waiting for another process's migration timed out.
+        alembic.util.CommandError: Raised instead of the errors above when Alembic is run from the command line.
     """
     alembic_hooks.register()
     config = context.config
@@ -87,8 +89,8 @@ def run_migrations(
         environment = _Environment(context, metadata, include_object)
         if context.is_offline_mode():
             environment.run_offline()
-        elif (callers := config.attributes.get("connection")) is not None:
-            environment.run_for_caller(callers)
+        elif (caller_bind := config.attributes.get("connection")) is not None:
+            environment.run_for_caller(caller_bind)
         else:
             environment.run_on_server()
 
@@ -114,19 +116,19 @@ def short_errors(config: Any) -> Generator[None]:
 
 
 def configured_url(config: Any) -> str | None:
-    """Return the database URL in Alembic's configuration, or None if the settings of mesh_storage select it."""
+    """Return the database URL from Alembic's configuration, or None to use the mesh_storage settings instead."""
     url = as_secret(config.attributes.get("url")) or _written_url(config)
     return None if not url or url.startswith(_PLACEHOLDER) else url
 
 
 class _Environment:
-    """Runs the migrations of a service in each of the ways that Alembic may be called."""
+    """Runs an application's migrations offline, on the caller's connection, or on new connections."""
 
     def __init__(self, context: ModuleType, metadata: Any, include_object: IncludeObject | None) -> None:
         listed: list[Any] = [*metadata] if isinstance(metadata, (list, tuple)) else [metadata]
         if not listed or not all(isinstance(each, sqlalchemy.MetaData) for each in listed):
             raise InvalidInputError(
-                "metadata must be that of the service's models, as in Base.metadata", field="metadata"
+                "metadata must be the MetaData of the application models, such as Base.metadata", field="metadata"
             )
         self._context = context
         self._names = [*app_tables.names_in(*listed)]
@@ -149,7 +151,7 @@ class _Environment:
             self._context.run_migrations()
 
     def run_for_caller(self, bind: sqlalchemy.Engine | sqlalchemy.Connection) -> None:
-        """Run on the caller's connection, and in its transaction if it has one."""
+        """Run the migrations on the caller's connection, inside its transaction if one is open."""
         with caller_connection.connection_of(bind) as connection:
             if not caller_connection.in_transaction_block(connection) and not caller_connection.has_session(connection):
                 self._run_through_pooler(connection)
@@ -157,14 +159,15 @@ class _Environment:
             with caller_connection.migration_lock(connection):
                 self._upgrade_library(connection)
                 is_limited = caller_connection.query_value(connection, "SHOW lock_timeout") != "0"
-                if is_limited or connection.dialect.driver != "psycopg":  # Retries depend on psycopg's errors.
+                # Retrying requires psycopg's exception classes.
+                if is_limited or connection.dialect.driver != "psycopg":
                     self._run_on(connection)
                 else:
                     with _translated_timeouts():
                         runner.retry_while_locked(lambda: self._run_with_lock_timeout(connection))
 
     def run_on_server(self) -> None:
-        """Run on new connections to the database of Alembic's configuration or of the settings."""
+        """Run the migrations on new connections, using the URL from Alembic's configuration or the settings."""
         with opened(configured_url(self._context.config)) as server:
             require_session(server)
             if server.embedded is not None:
@@ -181,7 +184,7 @@ class _Environment:
                 runner.run(engine, run)
 
     def _run_through_pooler(self, connection: sqlalchemy.Connection) -> None:
-        """Run without session-level locks and settings, which the pooler could pass on to its other clients."""
+        """Migrate without session-level locks or settings, which a pooler could leak to its other clients."""
         if self._needs_library_upgrade(connection):
             raise ConfigurationError(
                 "the mesh_storage schema must be upgraded, but the supplied connection goes through a pooler and is "
@@ -190,7 +193,7 @@ class _Environment:
         self._run_on(connection)
 
     def _run_with_lock_timeout(self, connection: sqlalchemy.Connection) -> None:
-        """Make one attempt on a caller's connection that has no lock timeout. A failed attempt releases its locks."""
+        """Attempt the migrations once with a temporary lock timeout. A failed attempt releases its locks."""
         limit = {"lock_timeout": f"{lock_timeouts.LOCK_TIMEOUT_MS}ms"}
         with caller_connection.restoring_settings(connection, *limit):
             if caller_connection.in_transaction_block(connection):
@@ -212,7 +215,8 @@ class _Environment:
             return False
         target = self._environment.context_opts.get("destination_rev")
         if isinstance(target, str) and not _RELATIVE_REVISION.search(target):
-            self._context.script.get_revisions(target)  # An unknown target fails here, before anything is deployed.
+            # An unknown target revision fails here, before anything is deployed.
+            self._context.script.get_revisions(target)
         return library_upgrade.is_needed(connection)
 
     def _is_upgrade(self) -> bool:
@@ -229,14 +233,14 @@ class _Environment:
         return self._context.get_context().environment_context
 
     def _run_on(self, connection: sqlalchemy.Connection, *after_each: Callable[..., object]) -> None:
-        """Run on a connection, and after each revision let roles keep what they need."""
+        """Run the migrations on a connection, and grant privileges on new tables after each revision."""
         in_transaction = connection.in_transaction()
-        keep = auto_grant.granter_for_app_tables(connection, self._names)
+        grant_new = auto_grant.granter_for_app_tables(connection, self._names)
         if not in_transaction:
             connection.rollback()
 
         def applied(**_: Any) -> None:
-            for call in (*after_each, keep):
+            for call in (*after_each, grant_new):
                 call()
 
         self._context.configure(connection=connection, on_version_apply=applied, **self._options)
@@ -244,7 +248,7 @@ class _Environment:
             self._context.run_migrations()
 
     def _includes_name(self, name: str | None, kind: str, parents: Mapping[str, str | None]) -> bool:
-        """Leave out the schemas of others, and partitions, which belong to their table."""
+        """Exclude schemas that have no application models, and partitions that have no model, from autogenerate."""
         if kind == "schema":
             return name in self._schemas
         return kind != "table" or (parents["schema_name"], name) not in self._partitions
@@ -255,8 +259,8 @@ class _Environment:
 
 
 def _written_url(config: Any) -> str | None:
-    """Return the URL of alembic.ini, in which a % need not be doubled."""
-    with suppress(InterpolationError):  # whose message has the URL
+    """Return the URL from alembic.ini, accepting a `%` that is not escaped as `%%`."""
+    with suppress(InterpolationError):  # Do not propagate this error, because its message contains the URL.
         return as_secret(config.get_main_option("sqlalchemy.url"))
     return as_secret(config.file_config.get(config.config_ini_section, "sqlalchemy.url", raw=True))
 

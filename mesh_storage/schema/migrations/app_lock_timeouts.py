@@ -11,7 +11,8 @@ import re
 from mesh_storage.schema.migrations import lock_timeouts
 
 _COMMITTING_TIMEOUT_MS = 5000
-"""The lock timeout of a procedure or script that commits. It cannot be retried, but it may block other sessions."""
+"""The lock timeout for a procedure or script that commits. Such a statement cannot be retried, but can block other
+sessions."""
 _SUMMARY_LENGTH = 100
 _QUOTED_OR_COMMENT = re.compile(r"""(?P<quoted>"(?:[^"]|"")*"|'(?:[^']|'')*')|--[^\n]*|/\*.*?\*/""", re.DOTALL)
 # These statements wait for SHARE UPDATE EXCLUSIVE locks or for other transactions, which blocks no reader or writer.
@@ -30,12 +31,13 @@ _COMMITTING_SCRIPT = re.compile(r"(^|;) ?(CALL|COMMIT|END)\b", re.IGNORECASE)
 
 
 def single_attempt_timeout_ms(statement: str) -> int | None:
-    """Return the lock timeout of a statement that is not to be retried, or None for any other statement."""
+    """Return the lock timeout for a statement that must not be retried, or None for any other statement."""
     keywords = _keywords(statement)
     if _NON_BLOCKING.match(keywords):
         return lock_timeouts.non_blocking_timeout_ms()
     if re.match(r"DO\b", keywords, re.IGNORECASE):
-        commits = _COMMITTING_BLOCK.search(keywords if "$" in keywords else statement)  # the body may be a string
+        # Without dollar quoting, the body of the DO block is a string literal.
+        commits = _COMMITTING_BLOCK.search(keywords if "$" in keywords else statement)
     else:
         commits = _COMMITTING_SCRIPT.search(keywords)
     return _COMMITTING_TIMEOUT_MS if commits else None

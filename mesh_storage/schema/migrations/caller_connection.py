@@ -46,7 +46,10 @@ def query_value(connection: sqlalchemy.Connection, query: str) -> Any:
 
 
 def has_session(connection: sqlalchemy.Connection) -> bool:
-    """Return whether session-level locks and settings are safe to use. A pooler reports a false backend process ID."""
+    """Return whether session-level locks and settings are safe to use, that is, whether no pooler is detected.
+
+    A pooler is detected by comparing the backend process ID reported at connection time with `pg_backend_pid()`.
+    """
     reported = getattr(getattr(connection.connection.driver_connection, "info", None), "backend_pid", None)
     return reported is None or reported == query_value(connection, "SELECT pg_backend_pid()")
 
@@ -115,7 +118,7 @@ def migration_lock(connection: sqlalchemy.Connection) -> Generator[None]:
 
 
 def _acquire(connection: sqlalchemy.Connection, function: str) -> None:
-    """Poll for the lock, within the connection's own timeouts.
+    """Poll for the migration lock, for no longer than the connection's lock and statement timeouts.
 
     A statement that waited for the lock would hold a snapshot, and the lock holder's concurrent index build would wait
     for that snapshot. PostgreSQL does not detect this deadlock, because the holder uses two connections.
@@ -128,7 +131,8 @@ def _acquire(connection: sqlalchemy.Connection, function: str) -> None:
     )
     deadline = time.monotonic() + timeout
     for poll in itertools.count(1):
-        # The comment keeps psycopg from preparing the query. A prepared query holds its snapshot until the next one.
+        # A unique SQL comment stops psycopg from preparing the query. A prepared query would hold its snapshot until
+        # the next query.
         comment = f"-- poll {poll}"
         if query_value(connection, f"SELECT {function}({runner.ADVISORY_LOCK}) {comment}"):
             return

@@ -1,8 +1,9 @@
-"""Which releases can work on a schema: each revision declares it, and the database says it to each release.
+"""Record which releases are compatible with the schema, so that older releases keep running after an upgrade.
 
-A release is known by its head. That of revision 0014 opens a database if `mesh_alembic_version` has exactly this
-revision. So this table has the head of the oldest release that can work on the schema, and the revision itself is in
-`mesh_revision`, which is Alembic's.
+A release is identified by its head revision. Each revision declares the oldest release that is compatible with it. The
+release with head 0014 opens a database only if `mesh_alembic_version` contains exactly 0014. That table therefore
+stores the head revision of the oldest compatible release. The actual schema revision is stored in `mesh_revision`,
+which Alembic uses as its version table.
 """
 
 from __future__ import annotations
@@ -30,7 +31,7 @@ _CREATE = """
         version_num varchar(32) NOT NULL, CONSTRAINT {table}_pkc PRIMARY KEY (version_num)
     )
 """
-# Who may read the one may read the other, however the schema is upgraded.
+# Grant SELECT on `mesh_revision` to every role that can read `mesh_alembic_version`, however the upgrade is run.
 _GRANT = f"""
     DO $do$ DECLARE reader text; BEGIN
         FOR reader IN
@@ -48,10 +49,10 @@ _GRANTEES = """
     FROM pg_class, aclexplode(relacl) WHERE pg_class.oid = %s
 """
 REVERTING = f"COMMENT ON TABLE {REVISION_TABLE} IS 'a downgrade has begun'"
-"""Marks a database until the downgrade is complete: its revision may lack some of what it adds."""
+"""Marks the database while a downgrade is in progress, because its current revision may be partly reverted."""
 REVERTED = f"COMMENT ON TABLE {REVISION_TABLE} IS NULL"
 HALF_REVERTED = f"SELECT obj_description(to_regclass('{REVISION_TABLE}'), 'pg_class') IS NOT NULL"
-"""Selects whether there is this mark."""
+"""A query that returns whether the database is marked as having an incomplete downgrade."""
 
 
 @functools.cache
@@ -62,22 +63,22 @@ def _scripts() -> ScriptDirectory:
 
 
 def module(revision: str) -> ModuleType:
-    """Return the file of a revision, which declares all that follows."""
+    """Return a revision's Python module, which declares `oldest_release` and optionally `LOST_BY_DOWNGRADE`."""
     return _scripts().get_revision(revision).module
 
 
 def oldest_release(revision: str) -> str:
-    """Return the head of the oldest release that can work on the schema of a revision."""
+    """Return the head revision of the oldest release that is compatible with the schema at `revision`."""
     return str(module(revision).oldest_release)
 
 
 def lost_by_downgrade(revision: str) -> Mapping[str, str]:
-    """Return what is lost by reverting a revision: its name, and a query for the number."""
+    """Map each kind of data that is lost by reverting `revision` to a query that counts the affected rows."""
     return getattr(module(revision), "LOST_BY_DOWNGRADE", {})
 
 
 def write_revision(revision: str | None) -> Iterator[str]:
-    """Yield the statements that give Alembic its version table, with the revision of the database."""
+    """Yield the statements that create Alembic's version table if needed and store `revision` in it."""
     yield _CREATE.format(table=REVISION_TABLE)
     yield _GRANT
     yield f"DELETE FROM {REVISION_TABLE}"
@@ -86,7 +87,7 @@ def write_revision(revision: str | None) -> Iterator[str]:
 
 
 def write_oldest_release(revision: str | None) -> Iterator[str]:
-    """Yield the statements that say which releases can work on a schema that is now at a revision."""
+    """Yield the statements that record the oldest release that is compatible with the schema at `revision`."""
     yield _CREATE.format(table=VERSION_TABLE)
     yield f"DELETE FROM {VERSION_TABLE}"
     if revision is not None:
@@ -94,38 +95,39 @@ def write_oldest_release(revision: str | None) -> Iterator[str]:
 
 
 def rename_version_table(connection: sqlalchemy.Connection, location: Location) -> None:
-    """Rename a version table of the former name; if it also has rows of others, move our row to a new table.
+    """Rename `FORMER_VERSION_TABLE` to `VERSION_TABLE`, preserving its privileges so that services keep their access.
 
-    Services keep their access: privileges and the owner are preserved.
+    If other Alembic environments also have rows in the table, only the library's row is moved, to a new table.
     """
     if location.version_table != FORMER_VERSION_TABLE:
         return
-    former, ours = quoted(location.namespace, FORMER_VERSION_TABLE), quoted(location.namespace, VERSION_TABLE)
+    former, version_table = quoted(location.namespace, FORMER_VERSION_TABLE), quoted(location.namespace, VERSION_TABLE)
     execute(connection, f"LOCK TABLE {former} IN ACCESS EXCLUSIVE MODE")
     if location.shared:
         execute(
             connection,
-            f"CREATE TABLE {ours} (LIKE {former})",
-            f"ALTER TABLE {ours} ADD CONSTRAINT {VERSION_TABLE}_pkc PRIMARY KEY (version_num)",
+            f"CREATE TABLE {version_table} (LIKE {former})",
+            f"ALTER TABLE {version_table} ADD CONSTRAINT {VERSION_TABLE}_pkc PRIMARY KEY (version_num)",
             f"DELETE FROM {former} WHERE version_num = '{location.revision}'",
-            f"INSERT INTO {ours} VALUES ('{location.revision}')",
+            f"INSERT INTO {version_table} VALUES ('{location.revision}')",
         )
         for privilege, role, grantable in rows(connection, _GRANTEES, location.tables[FORMER_VERSION_TABLE]):
-            execute(connection, f"GRANT {privilege} ON {ours} TO {role}{grantable}")
+            execute(connection, f"GRANT {privilege} ON {version_table} TO {role}{grantable}")
     else:
         _rename(connection, location.namespace, FORMER_VERSION_TABLE, VERSION_TABLE)
     logger.info(
         "the version table is now %s",
-        ours,
+        version_table,
         extra={"event": "deploy", "version_table": VERSION_TABLE, "revision": location.revision},
     )
 
 
 def restore_former_name(connection: sqlalchemy.Connection) -> None:
-    """Give the version table its former name again after a downgrade to where releases look for that.
+    """Rename the version table back to `FORMER_VERSION_TABLE` after a downgrade to a release that expects that name.
 
-    If the service has a table of this name, it stays the service's. At the first revision, that of no release, the
-    earlier Go service's tables could not be told from those that were never migrated.
+    The table is not renamed if the application already has a table with that name. It is also not renamed at revision
+    0001, which no release uses: the legacy Go service's tables would then be indistinguishable from tables that were
+    never migrated.
     """
     location = locate(connection)
     is_former = location.version_table == VERSION_TABLE and location.revision in FORMER_REVISIONS[1:]

@@ -1,4 +1,4 @@
-"""Pre-flight checks of the migrations on a database of the earlier Go service, before anything is changed."""
+"""Check that a database of the legacy Go service can be migrated, before anything is changed."""
 
 from __future__ import annotations
 
@@ -15,14 +15,14 @@ from mesh_storage.errors import ConflictError
 from mesh_storage.schema.sql_helpers import column, execute, rows
 
 Tables: TypeAlias = Mapping[str, Mapping[str, str]]
-"""The columns of each table with their definitions, as in `CREATE TABLE`; `PRIMARY KEY` may be among them."""
+"""Maps each table to its column definitions in `CREATE TABLE` syntax, which may include a `PRIMARY KEY` entry."""
 Checks: TypeAlias = Mapping[str, Mapping[str, str]]
-"""The check constraints of each table: column name and condition."""
+"""Maps each table to its check constraints, given as column name and SQL condition."""
 Indexes: TypeAlias = Mapping[str, tuple[str, str, bool]]
-"""The table of each index, its columns, and whether it is unique."""
+"""Maps each index name to its table, its columns, and whether the index is unique."""
 
 LISTED = 10
-"""Maximum number of rows listed per violated rule; the count includes all."""
+"""Maximum number of rows listed for each violated rule. The reported total counts all violating rows."""
 
 _TYPES = {
     "timestamp": "timestamp without time zone",
@@ -31,7 +31,7 @@ _TYPES = {
 }
 _TEXT = ("text", "character varying", "character")
 
-# The kinds of relations are those of pg_class.relkind.
+# See `pg_class.relkind` for the meaning of the relation kinds.
 _UNSUITABLE = """
     SELECT name, reason FROM unnest(%(names)s::text[]) AS name JOIN pg_class ON pg_class.oid = to_regclass(name),
     LATERAL (VALUES
@@ -64,7 +64,7 @@ _ON_DELETE = """
     WHERE ev_class = to_regclass('mesh_consensus_log') AND ev_type = '4' AND ev_enabled IN ('O', 'A')
     ORDER BY name
 """
-# For a domain, compare its base type.
+# For a column with a domain type, compare the domain's base type.
 _COLUMNS = """
     SELECT attname, CASE typtype WHEN 'd' THEN format_type(typbasetype, typtypmod)
                                  ELSE format_type(atttypid, atttypmod) END,
@@ -106,15 +106,19 @@ _INDEXES = """
     LEFT JOIN pg_index ON indexrelid = pg_class.oid
     ORDER BY name
 """
-# One statement per command tag, which event triggers filter by; each requires the previous one.
+# Event triggers filter by command tag, so there is one trial statement per tag. Each statement depends on the previous
+# statement.
 _TRIALS = {
     "CREATE TABLE": "CREATE TABLE mesh_storage_trial (trial integer)",
     "ALTER TABLE": "ALTER TABLE mesh_storage_trial ALTER COLUMN trial SET DEFAULT 1",
     "CREATE INDEX": "CREATE INDEX mesh_storage_trial_idx ON mesh_storage_trial (trial)",
     "DROP INDEX": "DROP INDEX IF EXISTS mesh_storage_trial_idx",
 }
-_LONGER = {(name, "character varying(64)", "character varying(255)") for name in ("from_node", "to_node", "node_id")}
-"""The columns that a migration makes longer, or has made before a downgrade was interrupted, with both types."""
+_WIDENED_COLUMNS = {
+    (name, "character varying(64)", "character varying(255)") for name in ("from_node", "to_node", "node_id")
+}
+"""Columns that a migration widens, with their old and new types. They may still be wide after an interrupted downgrade.
+"""
 
 
 class _Column(NamedTuple):
@@ -133,28 +137,30 @@ def check(
     shape: bool,
     times: bool,
 ) -> None:
-    """Find everything that would make the migrations fail, without changing anything.
+    """Find all problems that would make the migrations fail, without changing the database.
 
     Args:
         connection: A connection to the database.
-        tables: The expected tables of the first revision.
+        tables: The table definitions that the first revision expects.
         checks: The check constraints that later revisions add.
-        indexes: The indexes to be created; an existing one must be identical, but may be invalid.
-        new_tables: The tables to be created.
-        shape: Whether the tables were never migrated, and so must match `tables`.
-        times: Whether the types of `created` and `updated` are yet to be changed.
+        indexes: The indexes that the migrations create. An existing index with the same name must have the same
+            definition, but may be invalid.
+        new_tables: The tables that the migrations create.
+        shape: True if the tables have never been migrated, in which case they must match `tables`.
+        times: True if the types of the `created` and `updated` columns still have to be changed.
 
     Raises:
-        ConflictError: There are problems; the message lists them by table, key and reason.
+        ConflictError: Problems were found. The message lists each problem with its table, row key and reason.
     """
-    problems = [*_surroundings(connection, [*tables])]
+    problems = [*_environment_problems(connection, [*tables])]
     for table, definitions in tables.items():
         if columns := _columns(connection, table):
             if shape:
                 problems += _shape(connection, table, definitions, columns)
             rules = _rules(table, definitions, checks.get(table, {}), columns)
             problems += _broken_rows(connection, table, rules, definitions)
-    # What may interfere with moving stale log entries: row-level only if any exist, statement-level always.
+    # Find DELETE triggers and rules that would fire when stale log entries are moved. Row-level triggers matter only if
+    # there are stale entries.
     if new_tables and _columns(connection, "mesh_consensus_log").keys() >= {"term", "index"}:
         problems += [
             f"table mesh_consensus_log: {name} fires on DELETE, which moves stale entries; disable it for the upgrade"
@@ -165,7 +171,7 @@ def check(
         problems += _dependents(connection, with_times)
     problems += _other_indexes(connection, indexes)
     for table in new_tables:
-        # An interrupted downgrade leaves our own, which has this column.
+        # An interrupted downgrade can leave the library's own table behind, which is recognized by this column.
         if (columns := _columns(connection, table)) and "set_aside_at" not in columns:
             problems.append(f"table {table}: it already exists")
     if problems:
@@ -177,14 +183,19 @@ def check(
 
 
 def check_dependents(connection: sqlalchemy.Connection, columns: Mapping[str, Sequence[str]]) -> None:
-    """Raise if something keeps the types of some columns from being changed, in `migration.without_policies`."""
+    """Raise an error if other objects prevent changing the types of these columns.
+
+    Policies on the same table are ignored, because `ops.without_policies` drops and recreates them.
+    """
     if problems := _dependents(connection, columns, but_policies=True):
         listed = "\n".join(f"- {problem}" for problem in problems)
-        raise ConflictError(f"drop the following, run the same command again, and create it anew afterwards:\n{listed}")
+        raise ConflictError(
+            f"drop the following objects, run the same command again, and recreate them afterwards:\n{listed}"
+        )
 
 
-def _surroundings(connection: sqlalchemy.Connection, tables: list[str]) -> Iterator[str]:
-    """Yield what the migrations cannot be applied to, and the privileges that this role lacks."""
+def _environment_problems(connection: sqlalchemy.Connection, tables: list[str]) -> Iterator[str]:
+    """Yield the tables that cannot be migrated, the current role's missing privileges, and event trigger rejections."""
     yield from (f"table {table}: {reason}" for table, reason in rows(connection, _UNSUITABLE, names=tables))
     query = "SELECT current_schema(), current_user, has_schema_privilege(current_schema(), 'CREATE')"
     ((namespace, role, may_create),) = rows(connection, query)
@@ -195,7 +206,7 @@ def _surroundings(connection: sqlalchemy.Connection, tables: list[str]) -> Itera
 
 
 def _event_triggers(connection: sqlalchemy.Connection) -> Iterator[str]:
-    """Run the kinds of statements used by the migrations on a scratch table, as event triggers may reject them."""
+    """Try each kind of migration statement on a scratch table, to find out whether an event trigger rejects it."""
     query = "SELECT evtname FROM pg_event_trigger WHERE evtenabled IN ('O', 'A') AND evtevent <> 'login' ORDER BY 1"
     triggers = ", ".join(column(connection, query))
     if not triggers:
@@ -241,7 +252,7 @@ def _key(definitions: Mapping[str, str]) -> list[str]:
 def _shape(
     connection: sqlalchemy.Connection, table: str, definitions: Mapping[str, str], columns: Mapping[str, _Column]
 ) -> Iterator[str]:
-    """Compare a table with its definition, as far as the migrations will not change it."""
+    """Yield the differences between a table and its expected definition that the migrations will not fix."""
     constraints = [f"PRIMARY KEY ({', '.join(_key(definitions))})"]
     for name, definition in definitions.items():
         if name == "PRIMARY KEY":
@@ -249,7 +260,7 @@ def _shape(
         expected = _type(definition)
         if name not in columns:
             yield f"table {table}: column {name} ({expected}) is missing"
-        elif columns[name].type != expected and (name, expected, columns[name].type) not in _LONGER:
+        elif columns[name].type != expected and (name, expected, columns[name].type) not in _WIDENED_COLUMNS:
             yield f"table {table}: column {name} is of type {columns[name].type}, not {expected}"
         elif columns[name].not_null != (_is_not_null(definition) or name in _key(definitions)):
             yield f"table {table}: column {name} is {'' if columns[name].not_null else 'not '}NOT NULL"
@@ -269,7 +280,7 @@ def _rules(
     table: str, definitions: Mapping[str, str], checks: Mapping[str, str], columns: Mapping[str, _Column]
 ) -> dict[str, str]:
     """Return the rules that each row must satisfy, except those that PostgreSQL enforces or cannot evaluate."""
-    rules = {f"breaks {table}_{name}_check, {rule}": rule for name, rule in checks.items()}
+    rules = {f"violates {table}_{name}_check, {rule}": rule for name, rule in checks.items()}
     for name, definition in definitions.items():
         if name not in columns:
             continue
@@ -318,10 +329,10 @@ def _broken_rows(
 def _dependents(
     connection: sqlalchemy.Connection, columns: Mapping[str, Sequence[str]], *, but_policies: bool = False
 ) -> list[str]:
-    """Return the objects that prevent changing the type of a column: views, rules, policies, triggers, functions.
+    """Return the objects that prevent changing a column's type: views, rules, policies, triggers and functions.
 
-    Also generated columns and indexes on expressions of it: those of a time would depend on the session's time zone,
-    and others be built anew under the lock.
+    Generated columns and expression indexes that use the column are also returned. An expression on a timestamp would
+    come to depend on the session's time zone, and other expressions would be rebuilt while the table is locked.
     """
     names = [*{*chain.from_iterable(columns.values())}]
     dependents = rows(connection, _DEPENDENTS, names=[*columns], columns=names, but_policies=but_policies)
@@ -331,9 +342,10 @@ def _dependents(
 
 
 def _other_indexes(connection: sqlalchemy.Connection, indexes: Indexes) -> Iterator[str]:
-    """Yield objects that the migrations would take for one of our indexes, with its name but another definition."""
+    """Yield existing objects that have the name of a library index but a different definition."""
     for name, definition in rows(connection, _INDEXES, names=[*indexes]):
         table, columns, unique = indexes[name]
-        ours = f"{'UNIQUE ' if unique else ''}INDEX ON {table} USING btree ({columns})"
-        if definition.replace('"', "") != ours.replace('"', ""):  # PostgreSQL quotes some names
-            yield f"table {table}: {name} already exists as {definition}, not as {ours}"
+        expected = f"{'UNIQUE ' if unique else ''}INDEX ON {table} USING btree ({columns})"
+        # PostgreSQL quotes some identifiers, so ignore the quotes.
+        if definition.replace('"', "") != expected.replace('"', ""):
+            yield f"table {table}: {name} already exists as {definition}, not as {expected}"

@@ -79,7 +79,7 @@ def run(connection: sqlalchemy.Connection, check_lock: Callable[[], object] = la
 
 
 def _check_without_revision(connection: sqlalchemy.Connection) -> None:
-    """Check the tables instead of the revision: a role that only migrates application tables may not have access."""
+    """Check that the library tables exist, for a role that is not allowed to read the schema revision."""
     if missing := caller_connection.query_value(connection, _MISSING_TABLES):
         raise ConfigurationError(
             f"the mesh_storage schema is out of date (missing tables: {missing}), and this role lacks the privileges "

@@ -1,4 +1,4 @@
-"""How long migrations wait for locks. The lock timeout of a running service is a setting, in `settings/`."""
+"""Lock timeouts for migrations. The lock timeout of a running service is configured separately, in `settings/`."""
 
 LOCK_TIMEOUT_MS = 500
 """The longest time for which a migration that waits for a lock may block other sessions.
@@ -7,16 +7,16 @@ This is less than PostgreSQL's default `deadlock_timeout` of 1 s. In a deadlock 
 gives up before the server chooses a victim.
 """
 FIRST_ATTEMPT_TIMEOUT_MS = 50
-"""The lock timeout of the first attempt to lock a table, which is enough unless a long transaction uses the table."""
+"""The lock timeout for the first attempt to lock a table. It is enough unless a long transaction is using the table."""
 NON_BLOCKING_TIMEOUT_S = 5
-"""How long a revision waits for a lock whose wait blocks no reader or writer.
+"""The lock timeout, in seconds, for locks that a revision can wait for without blocking readers or writers.
 
 This is more than `deadlock_timeout`, after which the server cancels an autovacuum that holds a conflicting lock.
 """
 RETRY_PERIOD_S = 300.0
-"""How long a migration keeps retrying after it hits a lock timeout."""
+"""The time, in seconds, for which a migration keeps retrying after it hits a lock timeout."""
 MIGRATION_LOCK_TIMEOUT_S = 900.0
-"""How long a migration waits for another process that is migrating the same database."""
+"""The time, in seconds, that a migration waits for another process that is migrating the same database."""
 
 
 def non_blocking_timeout_ms() -> int:

@@ -1,9 +1,9 @@
-"""What the revisions call: short locks, and concurrent index builds.
+"""Helpers for the library's revisions: locking with short timeouts, and concurrent index builds.
 
 Three rules keep services running while their database is migrated:
 
-- A lock that blocks others is acquired by `lock`, for one table at a time, and given up after `LOCK_TIMEOUT_MS`.
-- Statements that need only locks that do not conflict with reads and writes follow `set_long_lock_timeout`.
+- Locks that block other sessions are acquired with `lock`, one table at a time, and time out after `LOCK_TIMEOUT_MS`.
+- Statements whose locks do not conflict with reads and writes run after `set_long_lock_timeout`.
 - Statements that cannot run in a transaction run in `outside_transaction`, and are idempotent.
 """
 
@@ -73,40 +73,43 @@ _OTHER_TRANSACTIONS = """
 
 
 def run_frozen(revision: str, part: str) -> None:
-    """Execute a part of what alembic/sql has for a revision: triggers as they were then, whatever they are today."""
+    """Execute one named part of a revision's file in alembic/sql, which holds the triggers as of that revision."""
     _, *statements = (script_location() / "sql" / f"{revision}.sql").read_text(encoding="utf-8").split("\n-- part: ")
     for name, _, statement in (each.partition("\n") for each in statements):
         if name == part:
             op.execute(statement)
 
 
-def _ask(query: str, *parameters: object) -> list[Any]:
-    """Return the rows of a query; none if SQL is only written."""
+def _query(query: str, *parameters: object) -> list[Any]:
+    """Return the rows of a query, or an empty list in offline (`--sql`) mode."""
     return [] if op.get_context().as_sql else rows(op.get_bind(), query, *parameters)
 
 
 def is_distributed() -> bool:
-    """Return whether Citus has the messages and the node states; never if SQL is only written."""
-    return _ask(f"SELECT {DISTRIBUTED}") == [(True,)]
+    """Return whether Citus distributes the message and node state tables. Always False in offline (`--sql`) mode."""
+    return _query(f"SELECT {DISTRIBUTED}") == [(True,)]
 
 
 def lock(table: str, referring: str | None = None) -> None:
-    """Lock one table exclusively for the statements that follow, up to the next call, or the end of the revision.
+    """Lock one table exclusively until the next call to `lock` or the end of the revision.
 
-    Services use the tables in an order of their own. One that has what is locked next, and waits for what is locked
-    already, does not end, so two tables of a busy database are hardly ever free at once. Therefore each is changed in a
-    transaction of its own: what was done before is committed, and must be repeatable. So the table may be gone.
+    Services access the tables in any order. A service transaction that holds the next table and waits for a table that
+    the migration has already locked cannot finish, so on a busy database it is rarely possible to lock two tables
+    together. Each table is therefore changed in a separate transaction. Earlier work is committed and must be safe to
+    repeat, and a table that no longer exists is skipped.
 
-    At first, nobody is held up for longer than a moment. If the table is in use, others get time to finish what they
-    have begun, so that none is held up by one table after the other; then all transactions that use it get
-    `LOCK_TIMEOUT_MS` to end, again and again.
+    The first attempt uses a very short lock timeout, so other sessions are blocked only briefly. If that attempt fails,
+    a delay lets other transactions finish, so that they are not blocked on one table after another. Each later attempt
+    waits up to `LOCK_TIMEOUT_MS` for the transactions that use the table to end.
 
-    A foreign key alone needs the `referring` table at the same time. Those who have one and wait for the other are let
-    pass, and both are asked for again at once, before they come back; with each attempt, the other one is first.
+    Only a foreign key change needs the `referring` table to be locked at the same time. If a transaction holds one of
+    the two tables and waits for the other, the migration releases its lock and immediately requests both locks again.
+    Each attempt reverses the order in which the two tables are locked.
 
     Raises:
-        InUseError: They did not end in time.
-        StorageTimeoutError: One of them is prepared, and ends only by a statement.
+        InUseError: The transactions that use the table did not end in time.
+        StorageTimeoutError: A prepared transaction holds a lock on the table, and must be committed or rolled back
+            manually.
     """
     limits = chain([lock_timeouts.FIRST_ATTEMPT_TIMEOUT_MS], repeat(lock_timeouts.LOCK_TIMEOUT_MS))
     orders = cycle([(table,)] if referring is None else [(table, referring), (referring, table)])
@@ -122,14 +125,14 @@ def lock(table: str, referring: str | None = None) -> None:
 
 
 def begin_with(work: Callable[[], None]) -> None:
-    """Commit what was done so far, and begin the next transaction with work that is repeated until it has its locks."""
+    """Commit the work done so far, then start a new transaction with `work`, retrying it until it gets its locks."""
     _end_transaction()
 
     def attempt() -> None:
         try:
             work()
         except (InUseError, sqlalchemy.exc.DBAPIError):
-            _end_transaction()  # so that nobody waits for this one while it pauses
+            _end_transaction()  # Release the locks, so that no other session is blocked during the retry delay.
             raise
 
     if op.get_context().as_sql or _in_callers_transaction():
@@ -147,7 +150,8 @@ def _lock(tables: tuple[str, ...], limit_ms: int) -> None:
     table = tables[0]
     try:
         with nullcontext() if offline else op.get_bind().begin_nested():
-            # First only against other migrations and vacuum, which may take a while and blocks no service.
+            # First take a weaker lock, which conflicts with other migrations and vacuum. This wait may be long, but
+            # blocks no service.
             op.execute(f"LOCK TABLE {', '.join(tables)} IN SHARE UPDATE EXCLUSIVE MODE")
             for table, wait_ms in zip(tables, (limit_ms, limit_ms // 3), strict=False):
                 op.execute(f"SET LOCAL lock_timeout TO '{wait_ms}ms'")
@@ -156,12 +160,14 @@ def _lock(tables: tuple[str, ...], limit_ms: int) -> None:
         if not isinstance(error.orig, runner.IN_USE):
             raise
         runner.refuse_prepared_transactions(op.get_bind(), oids)
-        raise InUseError(f"transactions that use {table} did not end in time: {_holders(table)}") from error
+        raise InUseError(
+            f"could not lock {table}, because the transactions that use it did not end in time: {_holders(table)}"
+        ) from error
     op.execute(f"SET LOCAL lock_timeout TO '{lock_timeouts.LOCK_TIMEOUT_MS}ms'")
 
 
 def _end_transaction() -> None:
-    """Commit what was done so far, and begin another transaction; that of a caller goes on."""
+    """Commit the work done so far and begin a new transaction. Do nothing inside a caller's transaction."""
     if not _in_callers_transaction():
         with op.get_context().autocommit_block():
             pass
@@ -169,8 +175,8 @@ def _end_transaction() -> None:
 
 @contextmanager
 def without_policies(table: str) -> Generator[None]:
-    """Drop the policies of a locked table for a block, since PostgreSQL changes no type that one refers to."""
-    policies = _ask(_POLICIES, table)
+    """Drop a locked table's policies during the block: PostgreSQL cannot retype a column that a policy uses."""
+    policies = _query(_POLICIES, table)
     for drop, _ in policies:
         execute(op.get_bind(), drop)
     yield
@@ -179,24 +185,26 @@ def without_policies(table: str) -> Generator[None]:
 
 
 def _holders(table: str) -> str:
-    return ", ".join(_process(*holder) for holder in _ask(_HOLDERS, table)) or "different ones each time"
+    return (
+        ", ".join(_process(*holder) for holder in _query(_HOLDERS, table)) or "different transactions on each attempt"
+    )
 
 
 def set_short_lock_timeout() -> None:
-    """Set for SQL in offline mode the limits that connections of migrations have; for any statement."""
+    """Set the short migration lock timeout and disable the statement timeout, so that offline SQL has them too."""
     op.execute(f"SET LOCAL lock_timeout TO '{lock_timeouts.LOCK_TIMEOUT_MS}ms'")
     op.execute("SET LOCAL statement_timeout TO 0")
 
 
 def set_long_lock_timeout() -> None:
-    """Allow the statements of a revision a longer wait for locks that block no one: at most SHARE UPDATE EXCLUSIVE."""
+    """Set a longer lock timeout, for statements that take at most SHARE UPDATE EXCLUSIVE and so block no service."""
     op.execute(f"SET LOCAL lock_timeout TO '{lock_timeouts.NON_BLOCKING_TIMEOUT_S}s'")
     op.execute("SET LOCAL statement_timeout TO 0")
 
 
 @contextmanager
 def outside_transaction() -> Generator[None]:
-    """Run statements outside a transaction, with a longer wait for other transactions, since no one waits for them."""
+    """Run the block in autocommit mode with a longer lock timeout, for statements that block no other session."""
     if _in_callers_transaction():
         yield
         return
@@ -218,16 +226,16 @@ def create_index(
     nulls_distinct: bool = True,
     repair: str = "",
 ) -> None:
-    """Create an index concurrently; an invalid one left by an interrupted migration is rebuilt.
+    """Create an index concurrently. If an interrupted migration left an invalid index, rebuild it.
 
-    Must run in `outside_transaction()`. For a unique index, `repair` is a statement that removes duplicates; it is
-    repeated if a service has inserted another one in the meantime.
+    Must be called inside `outside_transaction()`. For a unique index, `repair` is a statement that removes duplicates.
+    That statement is repeated if a service inserts another duplicate during the build.
 
     Raises:
-        InUseError: A long-running transaction of a service would keep the index from being completed.
+        InUseError: A long-running transaction would prevent the index build from finishing.
     """
     online = not op.get_context().as_sql
-    if _ask("SELECT 1 FROM pg_index WHERE indexrelid = to_regclass(%s) AND indisvalid", name):
+    if _query("SELECT 1 FROM pg_index WHERE indexrelid = to_regclass(%s) AND indisvalid", name):
         return
     concurrently = "" if _in_callers_transaction() else "CONCURRENTLY "
     if online and concurrently:
@@ -251,7 +259,7 @@ def create_index(
 
 
 def announce_lost_grants(*names: str) -> None:
-    """Log the privileges on tables that a downgrade drops; as a warning those that the next upgrade does not grant."""
+    """Log the privileges on tables that a downgrade drops. Warn about any that the next upgrade will not restore."""
     if op.get_context().as_sql:
         return
     existing = [name for name in names if oid_of(op.get_bind(), name)]
@@ -259,7 +267,8 @@ def announce_lost_grants(*names: str) -> None:
     restored = [grant for grant in column(op.get_bind(), _GRANTS, existing, []) if grant not in lost]
     if restored:
         logger.info(
-            "the downgrade drops tables with privileges that the next upgrade grants again by itself",
+            "the downgrade drops tables and their privileges; the next upgrade grants these privileges again "
+            "automatically",
             extra={"event": "downgrade", "grants": restored},
         )
     if lost:
@@ -271,7 +280,7 @@ def announce_lost_grants(*names: str) -> None:
 
 
 def drop_index(name: str) -> None:
-    """Drop an index concurrently; must run in `outside_transaction()`."""
+    """Drop an index concurrently. Must be called inside `outside_transaction()`."""
     op.execute(f"DROP INDEX {'' if _in_callers_transaction() else 'CONCURRENTLY '}IF EXISTS {name}")
 
 
@@ -280,22 +289,25 @@ def _in_callers_transaction() -> bool:
 
 
 def _await_old_transactions() -> None:
-    """Raise if a long-running transaction would make a concurrent build time out at its end.
+    """Raise an error if a long-running transaction would make a concurrent index build time out in its final phase.
 
-    Roles without pg_monitor see the transactions of others but not their start time. Those still open after the same
-    time are considered long-running.
+    A role without `pg_monitor` can see other roles' transactions, but not their start times. Such a transaction is
+    considered long-running if it is still open after `OLD_TRANSACTION_S` seconds.
     """
     deadline = time.monotonic() + OLD_TRANSACTION_S
     young: set[Any] | None = None
     while True:
-        others = op.get_bind().exec_driver_sql(_OTHER_TRANSACTIONS.format(seconds=OLD_TRANSACTION_S)).fetchall()
-        old = next((each for each in others if each.is_old), None)
-        unknown = {each for each in others if not each.is_old}
+        transactions = op.get_bind().exec_driver_sql(_OTHER_TRANSACTIONS.format(seconds=OLD_TRANSACTION_S)).fetchall()
+        old = next((each for each in transactions if each.is_old), None)
+        unknown = {each for each in transactions if not each.is_old}
         young = unknown if young is None else young & unknown
         if old is None and time.monotonic() > deadline:
             old = min(young, default=None)
         if old is not None:
-            raise InUseError(f"a transaction does not end: {_process(old.pid, old.application_name)}")
+            raise InUseError(
+                "a long-running transaction blocks the concurrent index build: "
+                f"{_process(old.pid, old.application_name)}"
+            )
         if not young:
             return
         time.sleep(0.2)

@@ -1,4 +1,4 @@
-"""Whoever migrates a database: one at a time, on connections of its own, and again while the tables are in use."""
+"""Run migrations one process at a time, on dedicated connections, and retry them while tables are locked."""
 
 from __future__ import annotations
 
@@ -24,21 +24,22 @@ from mesh_storage.util.backoff import with_jitter
 
 logger = logging.getLogger("mesh_storage")
 IN_USE = (psycopg.errors.LockNotAvailable, psycopg.errors.DeadlockDetected)
-"""How PostgreSQL says that a lock was not acquired in time."""
+"""The errors that PostgreSQL raises when a lock cannot be acquired: lock timeout and deadlock."""
 POLL_INTERVAL_S = 0.2
 """Seconds between two attempts to acquire the migration lock."""
 OLD_TRANSACTION_S = 5
-# "mesh_sto" as a number: the advisory lock of all migrators of a database.
+# The key of the advisory lock that serializes migrations of a database: "mesh_sto" as an integer.
 ADVISORY_LOCK = int.from_bytes(b"mesh_sto")
-# The server detects within half a minute that the migrator's machine is gone, however idle the connection is, and
-# within a second that its process is, however busy the connection is; no other limit ends either session.
+# With these options, the server detects a lost client machine within 30 s, even on an idle connection, and a dead
+# client process within 1 s, even during a statement. The statement and idle timeouts are disabled.
 _OPTIONS = (
     f"-c lock_timeout={lock_timeouts.LOCK_TIMEOUT_MS} -c statement_timeout=0 -c idle_in_transaction_session_timeout=0 "
     "-c idle_session_timeout=0 -c client_connection_check_interval=1s "
     "-c tcp_keepalives_idle=10 -c tcp_keepalives_interval=5 -c tcp_keepalives_count=3"
 )
-# Whatever new tables are preset to be, unless the URL says it: ours are updated.
-_STORED = "-c default_table_access_method=heap"
+# Create heap tables regardless of the server's default access method, because the library updates its rows. An option
+# in the URL overrides this.
+_HEAP_OPTION = "-c default_table_access_method=heap"
 _PREPARED_TRANSACTIONS = """
     SELECT DISTINCT gid, owner::text, prepared
     FROM pg_prepared_xacts JOIN pg_locks AS own ON own.transactionid = transaction
@@ -51,34 +52,34 @@ _PREPARED_TRANSACTIONS = """
 
 
 class InUseError(StorageTimeoutError):
-    """The tables are in use; the migration was rolled back and may be retried."""
+    """A migration could not lock its tables. It was rolled back and can be retried."""
 
 
 def create_engine(connect: dict[str, Any]) -> sqlalchemy.Engine:
-    """Create the engine for migrations; its limits are connection options, so they apply from the first statement."""
-    migrating = engine.create_engine(_with_options(connect))
+    """Create the migration engine. Its timeouts are connection options, so they apply from the first statement."""
+    migration_engine = engine.create_engine(_with_options(connect))
 
-    @sqlalchemy.event.listens_for(migrating, "connect")
+    @sqlalchemy.event.listens_for(migration_engine, "connect")
     def lift(connection: Any, _record: Any) -> None:
         connection.execute(session_settings.OF_MIGRATIONS)
         connection.commit()
 
-    return migrating
+    return migration_engine
 
 
 def connect(arguments: Mapping[str, Any]) -> Driver:
-    """Open a connection in autocommit mode with the limits of migrations."""
+    """Open an autocommit connection with the timeouts used for migrations."""
     connection = engine.connect(_with_options(arguments))
     connection.execute(session_settings.OF_MIGRATIONS)
     return connection
 
 
 def _with_options(arguments: Mapping[str, Any]) -> dict[str, Any]:
-    return {**arguments, "options": f"{_STORED} {arguments.get('options', '')} {_OPTIONS}"}
+    return {**arguments, "options": f"{_HEAP_OPTION} {arguments.get('options', '')} {_OPTIONS}"}
 
 
 def enter_schema(connection: sqlalchemy.Connection, *, is_local: bool = False) -> Location:
-    """Locate the tables, and put their schema first in the `search_path` of the session, or only of the transaction."""
+    """Locate the library tables and put their schema first on the `search_path` of the session or transaction."""
     location = table_lookup.locate(connection)
     path = dict.fromkeys([location.namespace, *value(connection, "SELECT current_schemas(false)")])
     execute(connection, f"SET {'LOCAL' if is_local else 'SESSION'} search_path TO {', '.join(map(quoted, path))}")
@@ -89,11 +90,11 @@ def enter_schema(connection: sqlalchemy.Connection, *, is_local: bool = False) -
 
 @contextmanager
 def migration_lock(arguments: dict[str, Any]) -> Generator[Callable[[], object]]:
-    """Hold the migration lock of this database during the block, waiting for other processes that hold it.
+    """Hold the database's migration lock during the block, first waiting for any other process that holds it.
 
-    The advisory lock is held by a separate connection without a transaction, so that it neither ends with one nor
-    blocks a concurrent index build; the server releases it if this process dies. Yields a function that raises if that
-    connection, and so the lock, was lost.
+    The advisory lock is held on a separate autocommit connection, so it outlives transactions and does not block
+    concurrent index builds. The server releases the lock if this process dies. Yields a function that raises an error
+    if that connection, and therefore the lock, has been lost.
     """
     with connect(arguments) as connection:
         deadline = time.monotonic() + lock_timeouts.MIGRATION_LOCK_TIMEOUT_S
@@ -111,14 +112,15 @@ def turn_timed_out(seconds: float) -> StorageTimeoutError:
 
 
 def run(migrating: sqlalchemy.Engine, work: Callable[[sqlalchemy.Connection], None]) -> None:
-    """Run work on a connection, and again on a new one for as long as it misses its locks."""
+    """Run `work` on a connection, and retry on a new connection whenever it hits a lock timeout."""
 
     def attempt() -> None:
         with migrating.connect() as connection:
             try:
                 work(connection)
             except sqlalchemy.exc.PendingRollbackError as error:
-                cause: BaseException = error  # SQLAlchemy's message about its state hides what ended the transaction
+                # Raise the error that ended the transaction, which SQLAlchemy's `PendingRollbackError` would hide.
+                cause: BaseException = error
                 while isinstance(cause, sqlalchemy.exc.PendingRollbackError) and cause.__context__ is not None:
                     cause = cause.__context__
                 raise cause from error
@@ -127,9 +129,9 @@ def run(migrating: sqlalchemy.Engine, work: Callable[[sqlalchemy.Connection], No
 
 
 def retry_while_locked(work: Callable[[], None]) -> None:
-    """Retry work until it acquires its locks, with pauses in which blocked transactions can proceed."""
+    """Retry `work` until it acquires its locks, with delays that let blocked transactions proceed."""
     deadline = time.monotonic() + lock_timeouts.RETRY_PERIOD_S
-    pause = 2 * lock_timeouts.LOCK_TIMEOUT_MS / 1000
+    delay = 2 * lock_timeouts.LOCK_TIMEOUT_MS / 1000
     while True:
         try:
             return work()
@@ -137,13 +139,13 @@ def retry_while_locked(work: Callable[[], None]) -> None:
             original = error.orig if isinstance(error, sqlalchemy.exc.DBAPIError) else error
             if not isinstance(original, (InUseError, *IN_USE)) or time.monotonic() > deadline:
                 raise
-        logger.info("waiting to retry: the tables are locked", extra={"event": "retry", "pause": pause})
-        time.sleep(with_jitter(pause))
-        pause = min(5.0, pause * 1.5)
+        logger.info("waiting to retry: the tables are locked", extra={"event": "retry", "pause": delay})
+        time.sleep(with_jitter(delay))
+        delay = min(5.0, delay * 1.5)
 
 
 def refuse_prepared_transactions(connection: sqlalchemy.Connection, oids: Iterable[int]) -> None:
-    """Raise if a prepared transaction, which ends only by a statement, has locked one of these tables for long."""
+    """Raise an error if an old prepared transaction holds a lock on one of these tables, because waiting is futile."""
     prepared = rows(connection, _PREPARED_TRANSACTIONS.format(oids=numbers(oids), seconds=OLD_TRANSACTION_S))
     if prepared:
         listed = ", ".join(f"{gid!r} of {owner} since {since:%Y-%m-%d %H:%M:%S %Z}" for gid, owner, since in prepared)

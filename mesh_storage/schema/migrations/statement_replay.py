@@ -23,7 +23,7 @@ from mesh_storage.schema.sql_helpers import is_autocommit
 
 
 class StatementReplay:
-    """Executes the statements of one connection in SQLAlchemy's place, once the current revision has committed."""
+    """Executes a connection's statements instead of SQLAlchemy after the current revision has committed some work."""
 
     def __init__(self, connection: sqlalchemy.Connection) -> None:
         self._connection = connection
@@ -43,7 +43,7 @@ class StatementReplay:
         connection.exec_driver_sql(f"SET lock_timeout TO '{lock_timeouts.LOCK_TIMEOUT_MS}ms'")
 
     def execute(self, method: str, cursor: Any, statement: str, parameters: Any) -> bool:
-        """Execute a statement and return True, or return False to leave it to SQLAlchemy."""
+        """Execute a statement and return True, or return False to let SQLAlchemy execute it."""
         if not self._committed:
             return False
         if self._is_idle() and (timeout_ms := app_lock_timeouts.single_attempt_timeout_ms(statement)) is not None:
@@ -80,7 +80,7 @@ class StatementReplay:
 
     @contextmanager
     def _lock_timeout(self, milliseconds: int) -> Generator[None]:
-        """Raise `lock_timeout` for one statement, unless the revision has set its own value."""
+        """Increase `lock_timeout` for one statement, unless the revision has set its own value."""
         cursor = self._connection.connection.cursor()
         change = (
             "SELECT set_config(name, '{1}', false) FROM pg_settings WHERE name = 'lock_timeout' AND setting = '{0}'"
@@ -100,7 +100,7 @@ class StatementReplay:
             for method, statement, parameters in self._done:
                 getattr(cursor, method)(statement, parameters)
         except psycopg.Error:
-            self._rollback()  # This releases the transaction's locks for the delay before the next attempt.
+            self._rollback()  # Release the transaction's locks during the delay before the next attempt.
             raise
 
     def _is_idle(self) -> bool:
@@ -118,7 +118,8 @@ _replays: dict[sqlalchemy.Connection, StatementReplay] = {}
 @contextmanager
 def replaying(connection: sqlalchemy.Connection) -> Generator[StatementReplay]:
     """Limit the lock waits of a psycopg connection during the block, and replay statements after a lock timeout."""
-    # SQLAlchemy has these events only per engine. The listeners stay, because other threads may be calling them.
+    # SQLAlchemy supports these events only per engine. The listeners are never removed, because other threads may be
+    # calling them.
     for event, listener in _LISTENERS.items():
         if not sqlalchemy.event.contains(connection.engine, event, listener):
             sqlalchemy.event.listen(connection.engine, event, listener)

@@ -1,4 +1,4 @@
-"""A service's own tables: which they are, and what roles need on them."""
+"""Find the application tables, and the privileges that roles need on them."""
 
 from __future__ import annotations
 
@@ -14,32 +14,33 @@ from mesh_storage.schema.sql_helpers import Connection, column, rows
 
 @dataclass(frozen=True, slots=True)
 class ServiceTables:
-    """The relations of a service's own, by their qualified names, quoted where needed, with their OIDs."""
+    """The application's relations. Each field maps schema-qualified names (quoted where needed) to OIDs."""
 
     tables: Mapping[str, int] = field(default_factory=dict[str, int])
-    """Those that have a model, or are named; views too."""
+    """The tables and views that have a model or were specified by name."""
     partitions: Mapping[str, int] = field(default_factory=dict[str, int])
-    """Those of the tables: who may use a table needs nothing on them, but `pg_dump` reads them one by one."""
+    """The partitions of the tables. Queries through the parent need no privileges on them, but `pg_dump` reads each
+    partition."""
     sequences: Mapping[str, int] = field(default_factory=dict[str, int])
-    """What the columns of the tables draw from, and those that are named."""
+    """The sequences that the tables' columns use, and sequences that were specified by name."""
     versions: Mapping[str, int] = field(default_factory=dict[str, int])
-    """The version table of the service's Alembic environment, if there is one and there are tables."""
+    """The application's Alembic version table, if it exists and there is at least one application table."""
 
     @classmethod
     def find(cls, connection: Connection, names: Iterable[str]) -> ServiceTables:
-        """Return those that are in the database, and for the role of the connection to grant."""
+        """Return the named relations that exist and that the connection's role can grant privileges on."""
         relations = named(connection, names)
         sequences = {name: oid for _, name, oid, kind in relations if kind == "S"}
         tables = {name: oid for _, name, oid, kind in relations if kind != "S"}
         if not tables:
             return cls(sequences=sequences)
         partitions = dict(rows(connection, _PARTITIONS, [*tables.values()]))
-        drawn = rows(connection, _DRAWN, [*tables.values(), *partitions.values()])
+        used_sequences = rows(connection, _USED_SEQUENCES, [*tables.values(), *partitions.values()])
         versions = {name: oid for _, name, oid, _ in named(connection, [FORMER_VERSION_TABLE])}
-        return cls(tables, partitions, sequences | dict(drawn), versions)
+        return cls(tables, partitions, sequences | dict(used_sequences), versions)
 
     def since(self, before: ServiceTables) -> ServiceTables:
-        """Return what was not there before; the version table is as old as the first table."""
+        """Return the relations that are not in `before`. The version table counts as new with the first table."""
         return ServiceTables(
             dict(self.tables.items() - before.tables.items()),
             dict(self.partitions.items() - before.partitions.items()),
@@ -48,7 +49,7 @@ class ServiceTables:
         )
 
     def needed(self, *, writes: bool) -> Grants:
-        """Return what a role needs that reads and writes all rows, or that reads and takes backups."""
+        """Return the privileges that a read-write role needs or, if `writes` is False, that a reader needs."""
         return {
             **dict.fromkeys(self.versions, ("SELECT",)),
             **dict.fromkeys(sorted(self.tables), ALL if writes else ("SELECT",)),
@@ -58,7 +59,7 @@ class ServiceTables:
 
 
 def names_in(*metadata: sqlalchemy.MetaData) -> Iterator[str]:
-    """Yield the names of the tables in some metadata that are not ours, and of the sequences that they name."""
+    """Yield the names of the non-library tables in the metadata, and of the sequences that their columns declare."""
     for name, table in (item for each in metadata for item in each.tables.items()):
         if name not in TABLES:
             yield name
@@ -68,16 +69,16 @@ def names_in(*metadata: sqlalchemy.MetaData) -> Iterator[str]:
 
 
 def named(connection: Connection, names: Iterable[str]) -> list[tuple[str, str, int, str]]:
-    """Return each name with the qualified name, OID and kind of what has it and is for this role to grant."""
+    """Return `(name, qualified name, OID, relkind)` for each named relation that the current role can grant on."""
     return rows(connection, _NAMED, [*names])
 
 
 def schemas(connection: Connection, relations: Iterable[str], *, closed_to: str | None = None) -> list[str]:
-    """Return the schemas of some relations; or only those that a role may not use."""
+    """Return the schemas of the given relations. With `closed_to`, return only schemas that this role cannot use."""
     return column(connection, _SCHEMAS, [*relations], closed_to)
 
 
-# Those of PostgreSQL itself have OIDs below 16384.
+# OIDs below 16384 belong to PostgreSQL's built-in relations.
 _NAMED = """
     SELECT given, name, pg_class.oid::bigint, relkind::text FROM unnest(%s::text[]) AS given, pg_class
     JOIN pg_namespace ON pg_namespace.oid = relnamespace, format('%%I.%%I', nspname, relname) AS name
@@ -90,8 +91,8 @@ _PARTITIONS = """
     JOIN pg_class ON pg_class.oid = relid JOIN pg_namespace ON pg_namespace.oid = relnamespace
     WHERE relid <> own::oid AND pg_has_role(relowner, 'USAGE')
 """
-# The sequences of serial and identity columns, and others that a default draws from.
-_DRAWN = """
+# Select the sequences of serial and identity columns, and any other sequence that a column default uses.
+_USED_SEQUENCES = """
     SELECT DISTINCT format('%%I.%%I', nspname, relname), pg_class.oid::bigint
     FROM pg_depend LEFT JOIN pg_attrdef ON classid = 'pg_attrdef'::regclass AND pg_attrdef.oid = objid
     JOIN pg_class ON relkind = 'S' AND pg_class.oid IN (objid, refobjid)

@@ -1,6 +1,6 @@
-"""Roles keep what they need in later versions: a migration grants it on the tables and columns that it adds.
+"""Automatically grant existing roles the privileges they need on the tables and columns that a migration adds.
 
-That belongs into the transaction of each revision, so that nobody is without it for a moment.
+The grants run in the same transaction as each revision, so a role never sees a new table without its privileges.
 """
 
 from __future__ import annotations
@@ -12,13 +12,13 @@ from mesh_storage.schema.privileges.app_tables import ServiceTables, schemas
 from mesh_storage.schema.privileges.required import READER, SEQUENCES, SERVICE, Grants, clauses
 from mesh_storage.schema.sql_helpers import Connection, column, execute, literals, quoted, rows
 
-_OUR_TABLES_AND_COLUMNS = f"""
+_LIBRARY_TABLES_AND_COLUMNS = f"""
     SELECT unnest(ARRAY[relname::text, concat(relname, '.', attname)])
     FROM pg_class LEFT JOIN pg_attribute ON attrelid = pg_class.oid AND NOT attisdropped
     WHERE relnamespace = quote_ident(current_schema())::regnamespace AND relname IN ({literals(*TABLES, *SEQUENCES)})
 """
-# Who has been granted to read all tables of the first revision, and to write all of them, or none.
-_ROLES_ON_OURS = f"""
+# Select the roles that have SELECT on all tables of the first revision, and INSERT on either all or none of them.
+_ROLES_ON_LIBRARY_TABLES = f"""
     SELECT rolname, count(*) FILTER (WHERE privilege_type = 'INSERT') > 0
     FROM pg_class, aclexplode(relacl) JOIN pg_roles ON pg_roles.oid = grantee
     WHERE relnamespace = quote_ident(current_schema())::regnamespace AND relname IN ({literals(*GO_TABLES)})
@@ -26,8 +26,8 @@ _ROLES_ON_OURS = f"""
     HAVING count(*) FILTER (WHERE privilege_type = 'SELECT') = {len(GO_TABLES)}
     AND count(*) FILTER (WHERE privilege_type = 'INSERT') IN (0, {len(GO_TABLES)})
 """
-# Those for this role to grant, without Alembic's own and what belongs to an extension.
-_SERVICE_TABLES = f"""
+# Select the tables that the current role can grant on, except Alembic's version table and tables of extensions.
+_APP_TABLES = f"""
     SELECT concat(nspname, '.', relname), pg_class.oid::bigint
     FROM pg_class JOIN pg_namespace ON pg_namespace.oid = relnamespace
     WHERE relkind IN ('r', 'p') AND NOT relispartition AND relpersistence <> 't' AND pg_class.oid >= 16384
@@ -35,7 +35,7 @@ _SERVICE_TABLES = f"""
         SELECT FROM pg_depend WHERE classid = 'pg_class'::regclass AND objid = pg_class.oid AND deptype = 'e'
     )
 """
-# Who has been granted to read all of these tables, and whether to write any.
+# Select the roles that have SELECT on all of the given tables, and whether each role has INSERT on any of them.
 _ROLES_ON = """
     WITH known AS (SELECT to_regclass(name) AS id FROM unnest(%s::text[]) AS name)
     SELECT rolname, bool_or(privilege_type = 'INSERT')
@@ -46,12 +46,12 @@ _ROLES_ON = """
 
 
 def granter_for_library_tables(connection: Connection) -> Callable[[], None]:
-    """Return what grants the roles of services and readers what they need on all that is new, after each revision."""
-    known = {*column(connection, _OUR_TABLES_AND_COLUMNS)}
+    """Return a callback that grants service and reader roles their privileges on objects that a revision added."""
+    known = {*column(connection, _LIBRARY_TABLES_AND_COLUMNS)}
 
     def keep() -> None:
         nonlocal known
-        before, known = known, {*column(connection, _OUR_TABLES_AND_COLUMNS)}
+        before, known = known, {*column(connection, _LIBRARY_TABLES_AND_COLUMNS)}
         if known <= before:
             return
         for role, needed in _roles(connection):
@@ -63,10 +63,11 @@ def granter_for_library_tables(connection: Connection) -> Callable[[], None]:
 
 
 def granter_for_app_tables(connection: Connection, names: Sequence[str]) -> Callable[[], None]:
-    """Return what grants on new tables, after each revision, what roles have on those of these names before.
+    """Return a callback that, after each revision, gives roles the same access to new tables as to the named tables.
 
-    On the first ones, it is what roles have on ours: SELECT if they read, and all if a service writes. If several
-    services write ours, it cannot be known whose these are, so none gets anything.
+    For the first application tables, access is copied from the library tables: readers get SELECT, and the service role
+    gets read and write access. If several service roles write to the library tables, it is unknown which service the
+    new tables belong to, so no service role is granted anything.
     """
 
     def look() -> tuple[ServiceTables, dict[str, bool]]:
@@ -77,12 +78,12 @@ def granter_for_app_tables(connection: Connection, names: Sequence[str]) -> Call
         return existing, roles
 
     before, roles = look()
-    known = {*rows(connection, _SERVICE_TABLES)}
+    known = {*rows(connection, _APP_TABLES)}
 
     def keep() -> None:
         nonlocal before, roles, known
-        now = {*rows(connection, _SERVICE_TABLES)}
-        created = [name for name, _ in now - known]  # with a model or without one
+        now = {*rows(connection, _APP_TABLES)}
+        created = [name for name, _ in now - known]  # Include new tables whether or not they have a model.
         new = ServiceTables.find(connection, [*names, *created]).since(before)
         for role, writes in roles.items():
             needed = new.needed(writes=writes)
@@ -94,13 +95,13 @@ def granter_for_app_tables(connection: Connection, names: Sequence[str]) -> Call
 
 
 def granted_by_upgrade(connection: Connection) -> Iterator[str]:
-    """Yield what an upgrade grants on new tables by itself, as in `SELECT ON nodes TO mesh_reader`."""
+    """Yield the privileges that an upgrade grants automatically, in the form `SELECT ON nodes TO mesh_reader`."""
     for role, needed in _roles(connection):
         yield from (f"{each} ON {table} TO {role}" for table, privileges in needed.items() for each in privileges)
 
 
 def _roles(connection: Connection) -> list[tuple[str, Grants]]:
-    return [(role, SERVICE if writes else READER) for role, writes in rows(connection, _ROLES_ON_OURS)]
+    return [(role, SERVICE if writes else READER) for role, writes in rows(connection, _ROLES_ON_LIBRARY_TABLES)]
 
 
 def _column_of(table: str, privilege: str) -> str:

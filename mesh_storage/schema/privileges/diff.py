@@ -1,4 +1,4 @@
-"""What a role was granted on the tables, and the statements from there to what it needs."""
+"""Compare a role's privileges with the privileges it needs, and generate the GRANT and REVOKE statements."""
 
 from __future__ import annotations
 
@@ -17,30 +17,35 @@ logger = logging.getLogger("mesh_storage")
 
 @dataclass(frozen=True, slots=True)
 class Relations:
-    """The tables and sequences that privileges are granted on, by their qualified names, quoted where needed."""
+    """The tables and sequences to grant privileges on, identified by schema-qualified names (quoted where needed)."""
 
     ours: Mapping[str, str]
-    """These names of our tables and sequences, by the plain ones."""
+    """Maps the unqualified name of each library table and sequence to its qualified name."""
     of_service: ServiceTables
 
     @classmethod
     def find(cls, connection: Connection, namespace: str, models: Iterable[str], required: list[str]) -> Relations:
-        """Return those of a database, given the names of the service's own tables and sequences.
+        """Look up the library's relations and the named application tables and sequences in the database.
 
-        Of `models`, those are left out that do not exist, or that somebody else owns, such as the role of the service
-        itself. For one of `required`, that is a `ConfigurationError`.
+        A name in `models` is skipped if the relation does not exist or is owned by another role, such as the service
+        role. For a name in `required`, either case raises `ConfigurationError`.
         """
-        ours = dict(rows(connection, _OURS, namespace, [*TABLES, *SEQUENCES]))
-        existing = {name for name, qualified, *_ in named(connection, required) if qualified not in ours.values()}
-        if lacking := ", ".join(sorted({*required} - existing)):
-            raise ConfigurationError(f"there is no table {lacking} of the service's own that is for this role to grant")
-        return cls(ours, ServiceTables.find(connection, [*models, *required]))
+        library_relations = dict(rows(connection, _LIBRARY_RELATIONS, namespace, [*TABLES, *SEQUENCES]))
+        existing = {
+            name for name, qualified, *_ in named(connection, required) if qualified not in library_relations.values()
+        }
+        if not_found := ", ".join(sorted({*required} - existing)):
+            raise ConfigurationError(
+                f"there is no table {not_found} among the application tables that this role can grant privileges on"
+            )
+        return cls(library_relations, ServiceTables.find(connection, [*models, *required]))
 
 
 class Role:
-    """A role that exists and does not own the tables, whose triggers run by the privileges of their owner.
+    """A role to grant privileges to. It must exist and must not own the tables, whose triggers run as their owner.
 
-    It needs `on_ours`; `writes` says whether it writes the service's own tables or reads them, and is None for neither.
+    `on_ours` lists the privileges that the role needs on the library tables. `writes` is True if the role writes the
+    application tables, False if it only reads them, and None if it does not use them.
     """
 
     def __init__(
@@ -61,67 +66,71 @@ class Role:
         self._by_default = column(connection, _BY_DEFAULT, self._anchor, name)
 
     def statements(self) -> Iterator[str]:
-        """Yield the statements that give it what it needs, and take what else it was granted on the same tables."""
+        """Yield the statements that grant the required privileges and revoke any others on the same tables."""
         connection, needed, grantee = self._connection, self._needed, self._grantee
-        ((database, namespace, owner),) = rows(connection, _PLACE, self._anchor)
+        ((database, namespace, owner),) = rows(connection, _DATABASE_SCHEMA_OWNER, self._anchor)
         yield f"GRANT CONNECT ON DATABASE {database} TO {grantee}"
         yield f"GRANT USAGE ON SCHEMA {', '.join(schemas(connection, needed))} TO {grantee}"
         if self._by_default:
             yield f"ALTER DEFAULT PRIVILEGES FOR ROLE {owner} IN SCHEMA {namespace} REVOKE ALL ON TABLES FROM {grantee}"
-        beyond, optional = list[tuple[str, str]](), list[tuple[str, str]]()
+        excess, optional = list[tuple[str, str]](), list[tuple[str, str]]()
         for table, privilege, grantable in rows(connection, _GRANTED, [*{*self._ours, *needed}], self._name):
             if not is_among(privilege, needed.get(table, ())):
-                beyond.append((table, privilege))
+                excess.append((table, privilege))
             elif grantable:
                 optional.append((table, privilege))
-        yield from (f"REVOKE {clause} FROM {grantee} CASCADE" for clause in clauses(by_table(beyond)))
+        yield from (f"REVOKE {clause} FROM {grantee} CASCADE" for clause in clauses(by_table(excess)))
         yield from (f"REVOKE GRANT OPTION FOR {each} FROM {grantee} CASCADE" for each in clauses(by_table(optional)))
         yield from (f"GRANT {clause} TO {grantee}" for clause in clauses(needed))
 
     def left_by_default(self) -> Iterator[str]:
-        """Yield the statement that takes what default privileges gave on tables that may not be the service's own."""
+        """Yield a REVOKE for privileges that default privileges granted on tables not known to be the application's."""
         known, privileges = [*self._ours, *self._relations.of_service.tables], self._by_default
         if privileges and (
-            theirs := column(self._connection, _SO_GIVEN, self._name, self._anchor, known, privileges, known)
+            other_tables := column(
+                self._connection, _GRANTED_BY_DEFAULT, self._name, self._anchor, known, privileges, known
+            )
         ):
-            yield f"REVOKE {', '.join(privileges)} ON {', '.join(theirs)} FROM {self._grantee}"
+            yield f"REVOKE {', '.join(privileges)} ON {', '.join(other_tables)} FROM {self._grantee}"
 
     def check_granted(self) -> None:
-        """Raise if something could not be granted, of which PostgreSQL only warns; log what could not be taken."""
+        """Raise an error if a GRANT had no effect (PostgreSQL only warns), and log any excess privileges."""
         connection, needed, role = self._connection, self._needed, self._name
-        ((connects, creates),) = rows(connection, _ENTERS, role=role, table=self._anchor)
-        lacking = [
+        ((connects, creates),) = rows(connection, _CONNECT_AND_CREATE, role=role, table=self._anchor)
+        not_found = [
             *([] if connects else ["CONNECT ON the database"]),
             *(f"USAGE ON the schema {closed}" for closed in schemas(connection, needed, closed_to=role)),
             *missing(connection, dict(rows(connection, _OIDS, [*needed])), needed, role),
         ]
-        if lacking:
+        if not_found:
             raise ConfigurationError(
-                f"{role} would still lack {'; '.join(lacking)}: nothing was granted, since this is for the owners of "
-                "these to grant"
+                f"{role} would still lack {'; '.join(not_found)}: nothing was granted, because only the owners of "
+                "these objects can grant these privileges"
             )
         if self._is_superuser:
-            beyond = ["everything, as a superuser"]
+            excess = ["everything, as a superuser"]
         else:
             wanted = [f"{privilege} {table}" for table in needed for privilege in needed[table]]
-            beyond = clauses(by_table(rows(connection, _MAY, tables=self._ours, role=role, wanted=wanted)))
-            beyond += ["CREATE ON the schema"] if creates else []
-        if beyond:
+            excess = clauses(
+                by_table(rows(connection, _EXCESS_PRIVILEGES, tables=self._ours, role=role, wanted=wanted))
+            )
+            excess += ["CREATE ON the schema"] if creates else []
+        if excess:
             logger.warning(
-                "%s may do more than it needs, by what was granted to everybody, to a role that it is a member of, or "
-                "by others than the owner: %s",
+                "%s has more privileges than it needs, through grants to PUBLIC, grants to a role that it is a "
+                "member of, or grants made by a role other than the owner: %s",
                 role,
-                "; ".join(beyond),
-                extra={"event": "grant", "roles": [role], "privileges": beyond},
+                "; ".join(excess),
+                extra={"event": "grant", "roles": [role], "privileges": excess},
             )
 
 
-_OURS = """
+_LIBRARY_RELATIONS = """
     SELECT relname, format('%%I.%%I', nspname, relname)
     FROM pg_class JOIN pg_namespace ON pg_namespace.oid = relnamespace
     WHERE nspname = %s AND relname = ANY(%s) AND relkind IN ('r', 'p', 'S')
 """
-_PLACE = """
+_DATABASE_SCHEMA_OWNER = """
     SELECT quote_ident(current_database()), quote_ident(nspname), quote_ident(pg_get_userbyid(relowner))
     FROM pg_class JOIN pg_namespace ON pg_namespace.oid = relnamespace WHERE pg_class.oid = %s::regclass
 """
@@ -131,8 +140,9 @@ _BY_DEFAULT = """
     aclexplode(defaclacl) JOIN pg_roles ON pg_roles.oid = grantee
     WHERE pg_class.oid = %s::regclass AND rolname = %s
 """
-# What refers to our tables, or is the version table of a service, may be the service's own without being named.
-_SO_GIVEN = f"""
+# Skip `alembic_version` and tables with a foreign key to a known table, because they may be application tables that
+# were not specified.
+_GRANTED_BY_DEFAULT = f"""
     SELECT name FROM pg_roles, pg_class AS ours JOIN pg_class AS theirs USING (relnamespace, relowner)
     JOIN pg_namespace ON pg_namespace.oid = relnamespace, format('%%I.%%I', nspname, theirs.relname) AS name
     WHERE rolname = %s AND ours.oid = %s::regclass AND name <> ALL(%s) AND theirs.relkind IN ('r', 'p', 'v', 'm', 'f')
@@ -166,7 +176,7 @@ _ASSUMABLE = f"""
         OR creates_roles AND NOT other.rolsuper AND current_setting('server_version_num')::int < 160000
     )
 """
-_MAY = f"""
+_EXCESS_PRIVILEGES = f"""
     {_ASSUMABLE}
     SELECT name, privilege FROM unnest(%(tables)s::text[]) AS name, unnest(
         '{{SELECT, INSERT, UPDATE, DELETE, TRUNCATE, REFERENCES, TRIGGER}}'::text[]
@@ -176,7 +186,7 @@ _MAY = f"""
     AND concat(privilege, ' ', name) <> ALL(%(wanted)s) ORDER BY name
 """
 _OWNERS = "SELECT pg_get_userbyid(relowner) FROM pg_class WHERE oid = ANY(%s::text[]::regclass[]::oid[])"
-_ENTERS = f"""
+_CONNECT_AND_CREATE = f"""
     {_ASSUMABLE}
     SELECT has_database_privilege(%(role)s, current_database(), 'CONNECT'),
         EXISTS (SELECT FROM assumable WHERE has_schema_privilege(assumable.oid, relnamespace, 'CREATE'))

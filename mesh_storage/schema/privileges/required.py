@@ -1,4 +1,4 @@
-"""What the roles of a service, of a reader and of maintenance need on our tables, and which of it one lacks."""
+"""Define the privileges that service, reader and maintainer roles need on library tables, and find missing ones."""
 
 from __future__ import annotations
 
@@ -9,31 +9,32 @@ from mesh_storage.models.table_names import EPOCH, LOG, REVISION_TABLE, SINCE, T
 from mesh_storage.schema.sql_helpers import Connection, literals, rows
 
 Grants: TypeAlias = Mapping[str, tuple[str, ...]]
-"""The privileges on each table or sequence, in the words of GRANT; one on a single column is like `UPDATE (queued)`."""
+"""Maps each table or sequence to its privileges in GRANT syntax. A column privilege looks like `UPDATE (queued)`."""
 
 BECOME = "CASE WHEN current_setting('server_version_num')::int < 160000 THEN 'MEMBER' ELSE 'SET' END"
-"""SQL for the membership by which a role may become another one. Who made a role is its member, and may not."""
+"""SQL for the `pg_has_role` privilege that allows SET ROLE. From PostgreSQL 16 on, membership alone is not enough."""
 SEQUENCES = ("mesh_version_seq", "mesh_deliveries_seq_seq")
-"""What draws numbers for our tables. Nobody needs it for that: the first by triggers, the second as an identity."""
+"""The library's sequences. Writers need no privileges on them: one is used by triggers, the other by an identity
+column."""
 _STALE = "mesh_consensus_log_stale"
-"""Written by migrations and read by backups only."""
+"""This table is written only by migrations and read only by backups."""
 ALL = ("SELECT", "INSERT", "UPDATE", "DELETE")
-"""What a service needs on a table of its own."""
+"""The privileges that a service needs on an application table."""
 _NEVER_UPDATED = ("mesh_messages", "mesh_consensus_log", "mesh_consensus_entries")
 _NEEDED = {
     table: ("SELECT", "INSERT", "DELETE") if table in _NEVER_UPDATED else ALL for table in SINCE if table != _STALE
 }
-"""What the units of work of a service need."""
+"""The privileges that a service needs to run units of work."""
 SERVICE: Grants = {
     **_NEEDED,
-    # A column that may be updated is what FOR UPDATE needs.
+    # SELECT ... FOR UPDATE requires the UPDATE privilege on at least one column.
     "mesh_messages": ("SELECT", "INSERT", "UPDATE (queued)", "DELETE"),
     LOG: ("SELECT",),
     EPOCH: ("SELECT",),
     VERSION_TABLE: ("SELECT",),
     REVISION_TABLE: ("SELECT",),
 }
-"""What a service needs that also watches, and queues or removes messages of others."""
+"""The privileges of a service role, which also cover watching for changes and enqueuing or deleting stored messages."""
 MAINTAINER: Grants = {
     "mesh_state": ("SELECT", "UPDATE (expires_at)", "DELETE"),
     "mesh_runtime_config": ("SELECT", "UPDATE (expires_at)", "DELETE"),
@@ -49,13 +50,13 @@ MAINTAINER: Grants = {
     VERSION_TABLE: ("SELECT",),
     REVISION_TABLE: ("SELECT",),
 }
-"""What `maintain` needs, which decides what watchers can no longer go back to."""
+"""The privileges needed by `maintain`, which also limits how far back in the change log a watcher can resume."""
 READER: Grants = dict.fromkeys((*TABLES, *SEQUENCES), ("SELECT",))
-"""What reads and backups need, `pg_dump` included."""
+"""The privileges needed for reads and backups, including `pg_dump`."""
 
 
 def together(*kinds: Grants) -> Grants:
-    """Return what a role needs that is all of these."""
+    """Merge several sets of privileges, for a role that has more than one purpose."""
     needed: dict[str, tuple[str, ...]] = {}
     for kind in kinds:
         for name, wanted in kind.items():
@@ -65,12 +66,12 @@ def together(*kinds: Grants) -> Grants:
 
 
 def is_among(privilege: str, others: Sequence[str]) -> bool:
-    """Return whether a privilege is one of some, or is on a column of one that is."""
+    """Return whether `privilege` is in `others`, or is a column privilege covered by a table privilege in `others`."""
     return privilege in others or privilege.partition(" ")[0] in others
 
 
 def by_table(pairs: Iterable[Sequence[str]]) -> Grants:
-    """Return the privileges on each table, given pairs of a table and a privilege."""
+    """Group `(table, privilege)` pairs by table."""
     grants: dict[str, tuple[str, ...]] = {}
     for table, privilege in pairs:
         grants[table] = (*grants.get(table, ()), privilege)
@@ -78,7 +79,7 @@ def by_table(pairs: Iterable[Sequence[str]]) -> Grants:
 
 
 def clauses(grants: Grants) -> list[str]:
-    """Return what stands between GRANT and TO, with the tables together that have the same privileges."""
+    """Return `privileges ON tables` clauses for GRANT or REVOKE, grouping tables that have the same privileges."""
     tables = by_table((", ".join(privileges), table) for table, privileges in grants.items())
     return [f"{privileges} ON {', '.join(names)}" for privileges, names in tables.items()]
 
@@ -86,21 +87,22 @@ def clauses(grants: Grants) -> list[str]:
 def missing(
     connection: Connection, oids: Mapping[str, int], needed: Grants = _NEEDED, role: str = ""
 ) -> tuple[str, ...]:
-    """Return what a role, by default that of the connection, lacks on existing tables, as in `INSERT ON nodes`.
+    """Return the privileges that a role is missing on existing tables, in the form `INSERT ON nodes`.
 
-    A privilege on a single column counts as granted: which columns a service needs depends on what it does.
+    `role` defaults to the connection's current role. A privilege on any one column counts as granted, because the
+    columns that a service needs depend on the features it uses.
     """
     pairs = [(table, privilege) for table in needed if table in oids for privilege in needed[table]]
     if not pairs:
         return ()
     listed = ", ".join(f"({oids[pair[0]]}, {literals(*pair, pair[1].partition(' ')[0])})" for pair in pairs)
-    who = literals(role) if role else "current_user"
+    role_sql = literals(role) if role else "current_user"
     query = f"""
         SELECT name, words FROM (VALUES {listed}) AS needed (id, name, words, privilege)
-        WHERE NOT CASE privilege WHEN 'DELETE' THEN has_table_privilege({who}, id::oid, privilege)
-            WHEN 'USAGE' THEN has_sequence_privilege({who}, id::oid, privilege)
-            ELSE has_any_column_privilege({who}, id::oid, privilege) END
+        WHERE NOT CASE privilege WHEN 'DELETE' THEN has_table_privilege({role_sql}, id::oid, privilege)
+            WHEN 'USAGE' THEN has_sequence_privilege({role_sql}, id::oid, privilege)
+            ELSE has_any_column_privilege({role_sql}, id::oid, privilege) END
     """
-    refused = rows(connection, query)
-    lacking = by_table(pair for pair in pairs if pair in refused)
-    return tuple(f"{', '.join(privileges)} ON {table}" for table, privileges in lacking.items())
+    denied = rows(connection, query)
+    missing_grants = by_table(pair for pair in pairs if pair in denied)
+    return tuple(f"{', '.join(privileges)} ON {table}" for table, privileges in missing_grants.items())

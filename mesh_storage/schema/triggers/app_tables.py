@@ -1,12 +1,14 @@
-"""The triggers that log the changes of a service's own tables, as those of changes.py do for ours.
+"""The triggers that write changes of application tables to the change log. See `library_tables` for library tables.
 
-Each table has a function of its own, which knows the columns of its key: a common one would have to turn whole rows
-into JSON. It belongs to whoever migrates the service's tables, and hands no more than the text of a key on to
-`mesh_log_change`, which belongs to the owner of the log. So neither runs what the other has written.
+Each table gets its own trigger function with the key columns hard-coded, because a generic function would have to
+convert whole rows to JSON. The trigger function is owned by the role that migrates the application tables. It passes
+only the key, as text, to `mesh_log_change`, which is owned by the owner of the change log. As a result, code written by
+one role never runs with the other role's privileges.
 
-In the log, a table is its OID, so nobody can make up a change of ours there. Behind it is what stands for the names and
-types of the key's columns, so that no key is ever read as one of another type. The OID alone says that everything may
-have changed: the table was truncated, or its changes are logged in another way from there on.
+The change log identifies an application table by its OID, so these entries cannot be mistaken for changes to a library
+table. The OID is followed by a signature of the key columns' names and types, so that a key is never parsed as the
+wrong type. An entry with an OID but no signature means that any row may have changed: the table was truncated, or its
+triggers were replaced or removed.
 """
 
 from __future__ import annotations
@@ -33,54 +35,60 @@ from mesh_storage.schema.sql_helpers import literals
 
 
 class Operations(Protocol):
-    """Alembic's `op`."""
+    """The part of Alembic's `op` interface that this module uses."""
 
     def execute(self, sqltext: str, /) -> None:
-        """Execute a statement, or write it down."""
+        """Execute a statement, or write it to the SQL script in offline mode."""
         ...
 
 
 def watch_table(op: Operations, table: str) -> None:
-    """Log all changes of a service's own table from now on, so that `watch` and `changes.since` take its name.
+    """Start logging all changes to an application table, so that `watch` and `changes.since` accept the table's name.
 
-    Call it in a migration of the service, with `--sql` too. It reads no row, and waits for transactions that write the
-    table: 5 seconds, or as the migration's `lock_timeout` says. A migration that changes the primary key, a name or a
-    type of its columns must call it again: otherwise writes fail, or watches.
+    Call this function in an application migration; it also works with `--sql`. It reads no rows, but waits for
+    transactions that are writing to the table, for up to the migration's `lock_timeout` (5 seconds if none is set). A
+    migration that changes the primary key, or the name or type of a key column, must call this function again.
+    Otherwise, writes or watches will fail.
 
     Args:
         op: Alembic's `op`.
-        table: The name as in `Base.metadata.tables`: `sites`, or `app.sites` if its model names a schema.
+        table: The table's key in `Base.metadata.tables`, such as `sites`, or `app.sites` if its model specifies a
+            schema.
 
     Raises:
-        InvalidInputError: There is no such table, it is one of ours or a partition, or it has no primary key, or one of
-            a type whose text is not the same in every session, such as float, bytea, interval or money.
-        ConfigurationError: This role may not log changes; says what to run.
-        SchemaMismatchError: The schema of mesh_storage is older than this version, or not in the `search_path`.
+        InvalidInputError: The table does not exist, is a library table or a partition, or has no primary key. Also
+            raised if a key column has a type whose text format depends on session settings, such as float, bytea,
+            interval or money.
+        ConfigurationError: The current role is not allowed to write to the change log. The message contains the GRANT
+            statement to run.
+        SchemaMismatchError: The mesh_storage schema is too old to watch application tables, or is not on the
+            `search_path`.
     """
     if table in REPOSITORIES:
         raise InvalidInputError(
-            f"{table} is a repository of mesh_storage; if a table of your own is called so, name its schema too, as in "
-            f"app.{table}",
+            f"{table} is a repository of mesh_storage; if an application table has the same name, qualify it with its "
+            f"schema, as in app.{table}",
             field="table",
         )
-    _execute(op, table, "SHARE ROW EXCLUSIVE", _CHECK, _MAKE)
+    _execute(op, table, "SHARE ROW EXCLUSIVE", _CHECK, _CREATE)
 
 
 def unwatch_table(op: Operations, table: str) -> None:
-    """Log the changes of a table no longer. Whoever watches it gets an error.
+    """Stop logging changes to an application table. Active watches on the table get an error.
 
     Args:
         op: Alembic's `op`.
-        table: The name, as for `watch_table`. It need not be watched.
+        table: The table name, in the same form as for `watch_table`. It is not an error if the table is not being
+            watched.
 
     Raises:
-        InvalidInputError: There is no such table.
+        InvalidInputError: The table does not exist.
     """
     _execute(op, table, "ACCESS EXCLUSIVE", "", _DROP)
 
 
 def _execute(op: Operations, table: object, lock: str, check: str, change: str) -> None:
-    """Execute one statement, which changes everything or nothing, also where the SQL of a migration is only written."""
+    """Apply the change as a single DO block, so that it is atomic and also works in offline (`--sql`) mode."""
     if not isinstance(table, str) or not table:
         raise InvalidInputError("table must be the name of a table", field="table")
     statement = f"""
@@ -131,28 +139,28 @@ def _execute(op: Operations, table: object, lock: str, check: str, change: str) 
     try:
         op.execute(statement)
     except sqlalchemy.exc.DBAPIError as error:
-        refused = error.orig
+        driver_error = error.orig
         if (
-            not isinstance(refused, psycopg.Error)
-            or refused.diag.source_function != "exec_stmt_raise"
-            or refused.sqlstate not in _REFUSALS
+            not isinstance(driver_error, psycopg.Error)
+            or driver_error.diag.source_function != "exec_stmt_raise"
+            or driver_error.sqlstate not in _ERRORS_BY_SQLSTATE
         ):
             raise
-        raise _REFUSALS[refused.sqlstate](refused.diag.message_primary) from error
+        raise _ERRORS_BY_SQLSTATE[driver_error.sqlstate](driver_error.diag.message_primary) from error
 
 
 def _literal(text: str) -> str:
-    """Return text as SQL in which nobody, such as SQLAlchemy, finds a parameter or a quote."""
+    """Return an escaped SQL string literal that contains nothing SQLAlchemy could parse as a parameter or quote."""
     return f"""E'{re.sub(r"[^A-Za-z0-9_. -]", lambda match: f"{chr(92)}U{ord(match[0]):08X}", text)}'"""
 
 
 _LOCK_TIMEOUT = "5s"
-_REFUSALS: dict[str, type[MeshStorageError]] = {
+_ERRORS_BY_SQLSTATE: dict[str, type[MeshStorageError]] = {
     "22023": InvalidInputError,  # invalid_parameter_value
     "42501": ConfigurationError,  # insufficient_privilege
     "42883": SchemaMismatchError,  # undefined_function
 }
-"""What the statements raise themselves."""
+"""Maps the SQLSTATEs that the DO block raises explicitly to library exceptions."""
 _CHECK = f"""
     IF log_change IS NULL THEN
         RAISE undefined_function USING MESSAGE =
@@ -194,10 +202,11 @@ _ATTACH = f"""
     EXECUTE 'ALTER TABLE ' || relation::regclass
         || ' ENABLE ALWAYS TRIGGER ' || step || ', ENABLE ALWAYS TRIGGER {TRUNCATE}';
 """
-"""Puts the triggers on the table `relation`, given the function `routine` and what stands for the key."""
-# A partition fires the triggers of its table, which is what the log and its readers know. A number is assigned, though
-# nobody reads it, since PERFORM would take longer.
-_MAKE = f"""
+"""PL/pgSQL that creates the triggers on the table `relation`, using the function `routine` and the key's `signature`.
+"""
+# A partition fires its parent's triggers, and the change is logged under the root table, which is the table that
+# watchers use. The result is assigned to the unused variable `number` because PERFORM would be slower.
+_CREATE = f"""
     SELECT {SIGNATURE}, {key_text("OLD")}, {key_text("NEW")} INTO signature, before, after
     FROM {key("relation")} AS part;
     logs := 'number := ' || log_change::regproc || (
@@ -245,14 +254,14 @@ _DROP = """
         EXECUTE step;
     END LOOP;
 """
-_HOME = "(SELECT relnamespace FROM pg_class WHERE oid = to_regclass('mesh_changes'))"
-# Those of the log in this schema, each with the names of its triggers that fire for every writer.
+_LIBRARY_SCHEMA = "(SELECT relnamespace FROM pg_class WHERE oid = to_regclass('mesh_changes'))"
+# Select the tables that write to this schema's change log, each with the names of its ENABLE ALWAYS triggers.
 _WATCHED = f"""(
     SELECT tgrelid, tgfoid, encode(btrim(tgargs, '\\x00'), 'escape') AS signature,
         array_agg(replace(tgname, '{OF_PARTITIONS}', '{ROWS}')) FILTER (WHERE tgenabled = 'A') AS firing
     FROM pg_trigger JOIN pg_proc ON pg_proc.oid = tgfoid
     WHERE tgname IN ('{ROWS}', '{OF_PARTITIONS}', '{TRUNCATE}') AND tgparentid = 0 AND strpos(
-        prosrc, (SELECT quote_ident(nspname) FROM pg_namespace WHERE oid = {_HOME}) || '.mesh_log_change('
+        prosrc, (SELECT quote_ident(nspname) FROM pg_namespace WHERE oid = {_LIBRARY_SCHEMA}) || '.mesh_log_change('
     ) > 0
     GROUP BY tgrelid, tgfoid, tgargs
 )"""
@@ -261,7 +270,7 @@ BROKEN = f"""
     FROM {_WATCHED} AS watched CROSS JOIN (VALUES ('{ROWS}'), ('{TRUNCATE}')) AS expected (name)
     WHERE name <> ALL(coalesce(firing, '{{}}'))
 """
-"""Selects the triggers that are missing or disabled; a table that has neither counts as not watched."""
+"""Selects the triggers that are missing or disabled. A table that has neither trigger is treated as not watched."""
 REPAIR = f"""
     DO $do$
     DECLARE relation oid; routine text; signature text; step text;
@@ -272,9 +281,9 @@ REPAIR = f"""
         LOOP {_ATTACH} END LOOP;
     END $do$
 """
-"""Puts these right."""
+"""Recreates and enables the missing or disabled triggers of watched application tables."""
 NAMES = f"""
     SELECT DISTINCT nspname || '.' || relname FROM {_WATCHED} AS watched
     JOIN pg_class ON pg_class.oid = tgrelid JOIN pg_namespace ON pg_namespace.oid = relnamespace ORDER BY 1
 """
-"""Selects the names of the tables, as `unwatch_table` takes them."""
+"""Selects the names of the watched application tables, in the form that `unwatch_table` accepts."""

@@ -1,14 +1,16 @@
-"""The triggers that give each row its version and log each change, whoever writes.
+"""The triggers that assign row versions and write the change log for the library tables, for every writer.
 
-A version is drawn in a BEFORE trigger: for an update with the row locked, so it only grows for one key; for an insert
-before the key is looked up, so another that writes and deletes it meanwhile may have a larger one. The log has the
-transaction id of each change: a reader takes what its snapshot sees and the snapshot of its cursor did not.
+A BEFORE trigger allocates the version. For an update, the row is already locked, so the version of a key only
+increases. For an insert, the version is allocated before the key is checked for uniqueness, so a concurrent transaction
+that inserts and deletes the same key may use a larger version. The change log stores the transaction ID of each change.
+A reader returns the changes that are visible in its current snapshot but were not visible in its cursor's snapshot.
 
-All of them fire for rows that a subscription writes as well. Such a row gets a version of this database, larger than
-the one that it came with; the log and its epoch are each database's own, and not taken over from another.
+The triggers also fire for rows written by a logical replication subscription. A replicated row gets a new local version
+that is larger than the version it arrived with. The change log and its epoch are local to each database and are never
+replicated from another database.
 
-This is what `repair` and `restore` make, in the current schema. Revisions have their own copies in alembic/sql, so a
-change here needs one.
+`repair` and `restore` create the triggers from this module, in the current schema. Revisions use frozen copies in
+alembic/sql, so any change here also needs a new revision.
 """
 
 from __future__ import annotations
@@ -23,13 +25,15 @@ DELIVERIES_SEQUENCE = "mesh_deliveries_seq_seq"
 SEQ_TRIGGER = "mesh_deliveries_seq"
 SEQUENCE = "mesh_version_seq"
 SINCE = "0010"
-"""The revision that creates the log and the triggers."""
+"""The revision that creates the change log and the triggers."""
 _EQUALS = "OPERATOR(pg_catalog.=)"
 _TIME = "(extract(epoch FROM clock_timestamp()) * 1000000)::bigint"
 BEGUN = 10**15
-"""What is smaller was drawn from a sequence that began anew: the time in microseconds has been larger since 2001."""
-_MOST = 2**52
-"""Up to here, which is the year 2112, the version that a row comes with counts: anybody may write anything there."""
+"""A smaller value means that the sequence was reset. The Unix time in microseconds has exceeded this value since 2001.
+"""
+_MAX_SUPPLIED_VERSION = 2**52
+"""The cap on a version supplied by a writer, which can be any value. As a time in microseconds, the cap is in the year
+2112."""
 _LOCK = int.from_bytes(b"mesh_seq")
 ALWAYS: Mapping[str, str] = {
     **{f"{table}_{kind}": table for table in WATCHED for kind in ("version", "log", "truncate")},
@@ -37,20 +41,20 @@ ALWAYS: Mapping[str, str] = {
     f"{EPOCH}_kept": EPOCH,
     SEQ_TRIGGER: DELIVERIES,
 }
-"""The triggers that fire for every writer, with the table of each."""
+"""Maps each trigger that fires for every writer (ENABLE ALWAYS) to its table."""
 REPLICA: Mapping[str, str] = {f"{LOG}_own": LOG}
-"""The trigger that fires for a subscription only, likewise."""
+"""Maps the trigger that fires only for logical replication (ENABLE REPLICA) to its table."""
 TRIGGERED = (*WATCHED, EPOCH, LOG, DELIVERIES)
-"""The tables of all these triggers."""
+"""The tables that have a trigger in `ALWAYS` or `REPLICA`."""
 OF_NODE_STATES: Mapping[str, str] = {f"{NODE_STATES}_{kind}": NODE_STATES for kind in ("lost", "delete", "truncate")}
-"""Those for lost nodes, which fire for every writer, likewise."""
+"""Maps the triggers that log lost nodes to their table. These triggers fire for every writer."""
 TRIGGERS = frozenset((*ALWAYS, *REPLICA, *OF_NODE_STATES))
 """The names of all triggers."""
 DISTRIBUTED = """EXISTS (
     SELECT FROM pg_index WHERE indrelid = to_regclass('mesh_messages') AND indisprimary AND indnkeyatts > 1
 )"""
-"""Whether Citus has the deliveries, or is about to."""
-# As a subquery, Citus accepts it.
+"""An SQL condition that is true if Citus distributes the deliveries, or if distribution has started."""
+# Citus accepts the call to `gen_random_uuid()` only inside a subquery.
 INVALIDATE_CURSORS = (
     f"TRUNCATE {LOG}",
     f"UPDATE {EPOCH} SET epoch = (SELECT gen_random_uuid())",
@@ -58,16 +62,17 @@ INVALIDATE_CURSORS = (
 
 
 def advance_sequence_sql(sequence: str) -> str:
-    """Return the statement that advances a sequence past every number that this database or another copy of it had.
+    """Return a statement that advances a sequence past every value used by this database or any copy of it.
 
-    As etcd's `--bump-revision`: a restored database must not give out versions that clients have already seen. The Unix
-    time in microseconds is ahead of them, since each takes longer than a microsecond to be drawn.
+    This serves the same purpose as etcd's `--bump-revision`: a restored database must not reuse versions that clients
+    have already seen. The sequence is set to at least the Unix time in microseconds, which is larger than all used
+    values because allocating a value takes more than a microsecond.
     """
     return f"SELECT setval('{sequence}', greatest(last_value, {_TIME})) FROM {sequence}"
 
 
 def install() -> Iterator[str]:
-    """Yield the statements that create the log and the triggers, in the current schema."""
+    """Yield the statements that create the change log and the triggers in the current schema."""
     yield f"CREATE SEQUENCE IF NOT EXISTS {SEQUENCE} AS bigint"
     yield advance_sequence_sql(SEQUENCE)
     yield f"""
@@ -94,14 +99,14 @@ def install() -> Iterator[str]:
 
 
 def all_triggers() -> Iterator[str]:
-    """Yield the statements that create or replace all triggers with their functions, whatever there is of them."""
+    """Yield the statements that create or replace all triggers and their functions."""
     yield from functions()
     for table in TRIGGERED:
         yield from triggers(table)
 
 
 def triggers(table: str) -> Iterator[str]:
-    """Yield the statements that create or replace the triggers of one table, whose functions are there."""
+    """Yield the statements that create or replace the triggers of one table. The functions must already exist."""
     if table == DELIVERIES:
         yield _trigger_of_deliveries()
         return
@@ -124,13 +129,13 @@ def triggers(table: str) -> Iterator[str]:
 
 
 def _trigger_of_deliveries() -> str:
-    # Only one that waits for others needs a larger number than they have.
-    event, behind = f"BEFORE INSERT ON {DELIVERIES}", f"NEW.seq < {BEGUN} OR NEW.state = 'waiting'"
-    # A backup of an earlier revision has no deliveries, and Citus takes no triggers on what it distributes.
+    # Only a waiting delivery needs a sequence number larger than those of the deliveries that it waits for.
+    event, needs_new_seq = f"BEFORE INSERT ON {DELIVERIES}", f"NEW.seq < {BEGUN} OR NEW.state = 'waiting'"
+    # A backup of an early revision has no deliveries table, and Citus does not allow triggers on distributed tables.
     return f"""
         DO $do$ BEGIN
             IF to_regclass('{DELIVERIES}') IS NOT NULL AND NOT {DISTRIBUTED} THEN
-                {_trigger(SEQ_TRIGGER, event, "ROW", "mesh_delivery_seq", when=behind)};
+                {_trigger(SEQ_TRIGGER, event, "ROW", "mesh_delivery_seq", when=needs_new_seq)};
                 ALTER TABLE {DELIVERIES} ENABLE ALWAYS TRIGGER {SEQ_TRIGGER};
             END IF;
         END $do$
@@ -138,11 +143,11 @@ def _trigger_of_deliveries() -> str:
 
 
 def triggers_of_lost_nodes() -> Iterator[str]:
-    """Yield the statements that create or replace the triggers that log which nodes are lost, and which are back.
+    """Yield the statements that create or replace the triggers that log when a node is lost or comes back.
 
-    They log no other heartbeat, which pays for the comparison of two columns with NULL alone. Whoever writes it, the
-    state is no longer lost: what the earlier Go service and earlier versions leave there is cleared. A distributed
-    database has none of these triggers.
+    Ordinary heartbeats are not logged, and cost only two NULL checks. A heartbeat from any writer ends the lost state:
+    the trigger clears the stale `lost_at` that the legacy Go service and earlier releases leave in the row. A
+    distributed database has none of these triggers.
     """
     yield _function(
         "mesh_node_lost",
@@ -174,10 +179,12 @@ def triggers_of_lost_nodes() -> Iterator[str]:
 
 
 def functions() -> Iterator[str]:
-    """Yield the statements that create or replace all functions of the triggers."""
-    draw = f"{_draw_number(f'OLD.version, least(NEW.version, {_MOST})')} NEW.version := drawn; RETURN NEW;"
+    """Yield the statements that create or replace all trigger functions."""
+    draw = (
+        f"{_draw_number(f'OLD.version, least(NEW.version, {_MAX_SUPPLIED_VERSION})')} NEW.version := drawn; RETURN NEW;"
+    )
     yield _function("mesh_version", draw)
-    # A new expiry alone is not a change: the renewal of a lease keeps its version.
+    # Changing only the expiry time does not assign a new version, so a lease keeps its version when it is renewed.
     yield _function(
         "mesh_entry_version",
         f"""
@@ -200,7 +207,7 @@ def functions() -> Iterator[str]:
 
 
 def _functions_of_copies() -> Iterator[str]:
-    """Yield the functions for rows that come from another database, or to a sequence that did not come with them."""
+    """Yield the trigger functions that handle rows copied from another database, possibly without their sequence."""
     yield _function("mesh_changes_keep", "RETURN NULL;")
     yield _function(
         "mesh_changes_begin",
@@ -213,7 +220,8 @@ def _functions_of_copies() -> Iterator[str]:
         SELECT seq FROM {{schema}}.{DELIVERIES} WHERE receiver {_EQUALS} NEW.receiver AND key {_EQUALS} NEW.key
         ORDER BY seq DESC LIMIT 1
     )"""
-    # A row that was copied keeps its place: only who draws a number in this session has it as the current one.
+    # A copied row keeps its sequence number. It is recognized because `currval` matches only a number that this session
+    # allocated.
     yield _function(
         "mesh_delivery_seq",
         f"""
@@ -226,18 +234,18 @@ def _functions_of_copies() -> Iterator[str]:
             NEW.seq := drawn; RETURN NEW;
         """,
         DELIVERIES_SEQUENCE,
-        # A session plans this once, perhaps while the queue is empty, and then sends a hundred thousand. So only the
-        # index that has them in this order will do.
+        # A session plans this query once, possibly while the queue is empty, and may then send 100,000 messages.
+        # Disabling sorts forces the plan to use the index that returns deliveries in the required order.
         "SET enable_sort = off ",
     )
 
 
 def _draw_number(above: str) -> str:
-    """Return the statements that draw a number that is larger than all of `above`.
+    """Return PL/pgSQL that allocates a sequence value larger than every expression in `above`.
 
-    If it is not, the sequence stands behind the rows: it began anew, or they were copied without it. Then it goes on at
-    the time, as in `advance_sequence_sql`. One session at a time advances the sequence, so that no session
-    sets it back; the other sessions retry.
+    If `nextval` returns a value that is too small, the sequence was reset or the rows were copied without it. The
+    sequence is then advanced to at least the current time, as in `advance_sequence_sql`. Only one session at a time
+    advances the sequence, so that no session moves it backward; the other sessions retry.
     """
     draw = "drawn := pg_catalog.nextval({sequence});"
     above = f"greatest({BEGUN}, {above})"
@@ -255,7 +263,7 @@ def _draw_number(above: str) -> str:
 
 
 def _log_change() -> str:
-    """Return the statement that creates the function by which the triggers of own tables log; see own_changes.py."""
+    """Return the statement that creates `mesh_log_change`, which the triggers on application tables call."""
     return _function(
         "mesh_log_change",
         f"""
@@ -271,7 +279,7 @@ def _log_change() -> str:
 def _log(table: str) -> str:
     """Return the statement that creates or replaces the function that logs the changes of one table.
 
-    It logs a new expiry alone as well, under another name.
+    An update of only the expiry time is also logged, under the separate name given in `EXPIRY`.
     """
     aggregate, key = WATCHED[table]
     draw, insert = _draw_number("OLD.version"), f"INSERT INTO {{schema}}.{LOG} (number, aggregate, key) VALUES"
@@ -300,17 +308,20 @@ def _log(table: str) -> str:
 
 
 def _function(name: str, body: str, sequence: str = SEQUENCE, settings: str = "", *, takes: str | None = None) -> str:
-    """Return the statement that creates or replaces a trigger function, or one that takes these types of parameters.
+    """Return the statement that creates or replaces a trigger function, or a function with the parameter types `takes`.
 
-    It runs with the privileges of its owner, so that whoever may write a table needs no privilege on the log. So nobody
-    else may choose what it does (PostgreSQL manual, CREATE FUNCTION, "Writing SECURITY DEFINER Functions Safely"):
+    The function is SECURITY DEFINER, so roles that write to a table need no privileges on the change log. Callers must
+    therefore be unable to influence what it does (see "Writing SECURITY DEFINER Functions Safely" in the PostgreSQL
+    manual):
 
-    - All names in it are qualified, those of operators too, and no `search_path` of a caller counts.
-    - Nobody but the owner may execute it, that is, put it on a table of their own, whose columns
-      may have types with casts of their own. A trigger that is there fires without that privilege.
-    - If the privilege is granted again, by `GRANT EXECUTE ON ALL FUNCTIONS`, it still refuses the tables of others.
+    - Names and operators are schema-qualified or resolved with a fixed `search_path`, never with the caller's.
+    - Only the owner has EXECUTE. Other roles therefore cannot attach the function to their own tables, whose column
+      types could have custom casts. Existing triggers fire without that privilege.
+    - If EXECUTE is granted again, for example by `GRANT EXECUTE ON ALL FUNCTIONS`, the function still rejects tables in
+      other schemas.
 
-    What is no trigger function is closed when it is created, and then for whom its owner grants it.
+    For a function that is not a trigger function, EXECUTE is revoked only when the function is first created, so later
+    grants by its owner are kept.
     """
     guard, function, returns = "", f"{name}({takes or ''})", "bigint" if takes else "trigger"
     settings += "SET search_path = pg_catalog, pg_temp "
@@ -351,7 +362,7 @@ _CLOSE = """
                 EXECUTE 'REVOKE ALL ON FUNCTION {function} FROM '::text || others || ' CASCADE'::text;
             END LOOP;
 """
-"""Takes the privilege from everybody but the owner, whom default privileges may have given it by name."""
+"""Revokes EXECUTE from every grantee except the owner, including roles that received it through default privileges."""
 
 
 def _trigger(name: str, event: str, level: str, function: str, *, when: str = "") -> str:
