@@ -1,4 +1,4 @@
-"""The data layer of a distributed mesh service: the public API."""
+"""The public API of mesh_storage, the data layer of a distributed mesh service."""
 
 from typing import TYPE_CHECKING
 
@@ -92,7 +92,7 @@ __all__ = [
     "UnitOfWork",
 ]
 
-if not TYPE_CHECKING:  # A checker would take it for a promise of any name.
+if not TYPE_CHECKING:  # A type checker that saw a module-level `__getattr__` would accept any attribute name.
     _MODULES = ("errors", "models", "settings", "health", "telemetry", "schema")
     _OF = {
         "Backlog": "messaging.types",
@@ -111,7 +111,7 @@ if not TYPE_CHECKING:  # A checker would take it for a promise of any name.
     }
 
     def __getattr__(name: str) -> object:
-        """Import a public name when it is first asked for: `mesh-storage --help` need not wait for all of them."""
+        """Import a public name lazily on first access, so that `mesh-storage --help` starts quickly."""
         from importlib import import_module
 
         if name in _MODULES:
@@ -125,5 +125,5 @@ if not TYPE_CHECKING:  # A checker would take it for a promise of any name.
         raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
 
     def __dir__() -> list[str]:
-        """List the public names, those not yet imported as well."""
+        """List the public names, including those that have not been imported yet."""
         return sorted({*globals(), *__all__})

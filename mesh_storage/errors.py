@@ -35,8 +35,11 @@ class MeshStorageError(Exception):
     retryable: bool = False
     """Whether the same work may succeed if retried in a new unit of work."""
     committed: Committed = "no"
-    """`no`; `unknown` if the connection was lost during COMMIT, or that to a worker of a distributed database;
-    `locally` if the wait for a synchronous standby was cut short."""
+    """Whether the transaction was committed despite the error: `no`, `unknown` or `locally`.
+
+    The value is `unknown` if the connection to the server, or to a worker of a distributed database, was lost during
+    COMMIT. It is `locally` if the wait for a synchronous standby was interrupted.
+    """
 
     def __init__(
         self,
@@ -59,21 +62,21 @@ class MeshStorageError(Exception):
 
 
 class NotFoundError(MeshStorageError):
-    """No aggregate has this key."""
+    """No object has this key."""
 
     def __init__(self, entity: str, key: object, *, by_name: bool = False, message: str | None = None) -> None:
         super().__init__(entity, key)
         self._message = message
         self._is_by_id = entity in ("Mesh", "Node") and not by_name
         self.entity = entity
-        """The class name of the aggregate."""
+        """The class name of the model that was queried."""
         self.key = key
         """The key that was looked up."""
 
     def __str__(self) -> str:
         hint = ""
         if self._is_by_id and isinstance(self.key, str) and not _ID.fullmatch(self.key):
-            hint = "; it is looked up by its id, and by its name with get_by_name()"
+            hint = "; this lookup is by id, so use get_by_name() to look up a name"
         return self._message or f"there is no {self.entity} under {self.key!r}{hint}"
 
 
@@ -98,9 +101,11 @@ class ConflictError(MeshStorageError):
         self.actual = actual
         """The stored version, 0 if there is no entry; None if no version was compared."""
         self.holder = holder
-        """Who holds the lease, if it is about one that was not obtained or is no longer held; None if nobody does."""
+        """The current holder, if the error concerns a lease that was not acquired or was lost. None if it has no
+        holder."""
         self.compared = compared
-        """What was expected of which aggregate, if versions were compared: what expects the same again fails again."""
+        """Identifies the object and expected version in a version conflict. A retry that expects the same version fails
+        again."""
 
 
 class InvalidInputError(MeshStorageError, ValueError):
@@ -126,14 +131,14 @@ class UnavailableError(MeshStorageError):
     """The database cannot be reached, or the connection to it was lost."""
 
     retryable = True
-    """True: the database may be back by then."""
+    """Always True, because the database may be available again on a retry."""
 
 
 class SerializationError(MeshStorageError):
     """A serialization failure or deadlock with a concurrent transaction; retry the unit of work."""
 
     retryable = True
-    """True: the others may be done by then."""
+    """Always True, because the conflicting transactions may have finished before a retry."""
 
 
 class StorageTimeoutError(MeshStorageError):
@@ -141,11 +146,11 @@ class StorageTimeoutError(MeshStorageError):
 
 
 class CompactedError(MeshStorageError):
-    """The changes behind this cursor are no longer kept, or it belongs to another database; begin anew without one."""
+    """The changes after this cursor are no longer kept, or it belongs to another database; restart without a cursor."""
 
 
 class SchemaMismatchError(MeshStorageError):
-    """This version of mesh_storage cannot work on the schema of the database."""
+    """The database schema is not compatible with this version of mesh_storage."""
 
 
 class ConfigurationError(MeshStorageError):
@@ -157,7 +162,7 @@ class ClosedError(MeshStorageError):
 
 
 class StaleVersionError(sqlalchemy.orm.exc.StaleDataError):
-    """SQLAlchemy's error for a row of another version, with the versions that a session expected."""
+    """SQLAlchemy's `StaleDataError`, extended with the row versions that the session expected."""
 
     def __init__(self, message: str, compared: object) -> None:
         super().__init__(message)
@@ -180,7 +185,7 @@ _BY_SQLSTATE: dict[str, type[MeshStorageError]] = {
     "55P03": StorageTimeoutError,  # lock_not_available
     "57014": StorageTimeoutError,  # query_canceled
     "2200H": UnavailableError,  # sequence_generator_limit_exceeded
-    "53400": MeshStorageError,  # configuration_limit_exceeded, which the same work exceeds again
+    "53400": MeshStorageError,  # configuration_limit_exceeded: a retry would fail again
     "54000": InvalidInputError,  # program_limit_exceeded, but see _WRAPAROUND
     "54001": InvalidInputError,  # statement_too_complex: a value is nested too deeply
     "40002": InvalidInputError,  # transaction_integrity_constraint_violation
@@ -200,53 +205,53 @@ _BY_CLASS: dict[str, type[MeshStorageError]] = {
 
 
 _MISSING = (
-    "A table or column is missing: if it is one of mesh_storage's, run: mesh-storage upgrade; if it is your own, run "
-    "your service's migrations."
+    "A table or column is missing. If it belongs to mesh_storage, run: mesh-storage upgrade; if it belongs to your "
+    "application, run your service's migrations."
 )
 _LOG_MISSING = (
-    "The log of changes is missing: run mesh-storage upgrade. If that does not bring it back, somebody has dropped it: "
-    "as the owner, DROP TABLE IF EXISTS mesh_changes, mesh_changes_epoch, mesh_revision, mesh_alembic_version; and "
-    "upgrade again, which keeps all aggregates."
+    "The change log is missing: run mesh-storage upgrade. If that does not recreate it, it was dropped manually: as "
+    "the owner, run DROP TABLE IF EXISTS mesh_changes, mesh_changes_epoch, mesh_revision, mesh_alembic_version; and "
+    "upgrade again, which keeps all other data."
 )
-_DAMAGED = "The server found damaged data: look at its log, and restore a backup."
+_CORRUPT = "The server found corrupt data: check the server log, and restore a backup."
 _ADVICE = {
-    "0A000": "The server cannot do this; if the database is distributed, docs/scaling.md says what it refuses.",
-    "42501": "The database role lacks a privilege; mesh-storage roles grants it, as docs/operations.md describes.",
+    "0A000": "The server does not support this operation; for the limits of a distributed database, see docs/citus.md.",
+    "42501": "The database role lacks a privilege; grant it with mesh-storage roles (see docs/operations.md).",
     "42703": _MISSING,
     "42P01": _MISSING,
-    "2200H": "A sequence has no numbers left, so the server refuses new rows: let it and its column be bigint.",
-    "25006": "the server is read-only: a standby, a demoted primary, or default_transaction_read_only is preset.",
-    "25P03": "The unit of work did nothing for longer than idle_in_transaction_timeout, so the server ended it.",
-    "53100": "A disk of the server is full, so it refuses to write more: make room on it.",
-    "53200": "The server lacks memory, or room for locks (max_locks_per_transaction): do less in a unit of work.",
-    "53400": "A limit that is set on the server was exceeded, such as temp_file_limit.",
+    "2200H": "A sequence is exhausted, so the server refuses new rows: change it and its column to bigint.",
+    "25006": "the server is read-only: it is a standby or a demoted primary, or default_transaction_read_only is on.",
+    "25P03": "The unit of work was idle for longer than idle_in_transaction_timeout, so the server ended it.",
+    "53100": "A disk of the server is full, so the server refuses writes: free some disk space.",
+    "53200": "The server is out of memory or lock slots (max_locks_per_transaction): use smaller units of work.",
+    "53400": "A configured server limit, such as temp_file_limit, was exceeded.",
     "55P03": "A lock was not available within lock_timeout: another transaction holds it, perhaps one of yours.",
-    "XX001": _DAMAGED,
-    "XX002": _DAMAGED,
+    "XX001": _CORRUPT,
+    "XX002": _CORRUPT,
 }
-"""What to do, where the class of an error does not say it."""
+"""Advice by SQLSTATE, for errors whose exception class does not make the remedy clear."""
 
-# 54000 (program_limit_exceeded) is also that of values that are too large; raised by these server functions, it means
-# that no number is given to a new transaction any more.
+# SQLSTATE 54000 (program_limit_exceeded) is also used for oversized values. From these server functions, it means that
+# the server has stopped assigning transaction IDs to prevent wraparound.
 _WRAPAROUND = {("54000", "GetNewTransactionId"), ("54000", "GetNewMultiXactId")}
 FREEZE = (
-    "end old transactions, prepared transactions and replication slots that are not used any more, and run VACUUM in "
-    "each database of the server (PostgreSQL manual, 'Preventing Transaction ID Wraparound Failures')"
+    "end old transactions, remove unused prepared transactions and replication slots, and run VACUUM in each "
+    "database of the server (PostgreSQL manual, 'Preventing Transaction ID Wraparound Failures')"
 )
-"""What to do before the server refuses writes, or once it does, to protect itself from wraparound."""
+"""The remedy for an approaching or enforced transaction ID wraparound limit."""
 _OF_KEYS, _OF_ROWS = ("23503", "23505"), ("23502", "23514")
-# A pooler ran the statement in another session than the one that prepared it.
+# These errors mean that a pooler ran a statement in a different session from the one that prepared it.
 _PREPARED_ELSEWHERE = ("26000", "42P05")
 NOT_SUPPORTED = "0A000"
-# 0A000 (feature_not_supported) has many causes; raised by this server function, it means a changed result type.
+# SQLSTATE 0A000 (feature_not_supported) has many causes. From this server function, it means a changed result type.
 _RESULT_TYPE_CHANGED = (NOT_SUPPORTED, "RevalidateCachedQuery")
 LOCK_NOT_AVAILABLE = "55P03"
 IN_FAILED_TRANSACTION = "25P02"
 INTERNAL_ERROR = "XX000"
-"""The SQLSTATE of what has none of its own. A COMMIT that ends in it may have happened all the same: Citus says so of a
-worker that did not answer."""
-# The server functions of Citus that raise it when a table or shard that a statement was planned for has been
-# distributed, moved or split meanwhile, and when a worker failed. Most others refuse what they would refuse again.
+"""The SQLSTATE of errors that have no specific code. A COMMIT that fails with it may still have succeeded, because
+Citus uses this code when a worker does not respond."""
+# These Citus functions raise XX000 when a table or shard was distributed, moved or split after a statement was planned,
+# or when a worker failed. Most other XX000 errors would recur on a retry.
 _SHARDS_CHANGED = ("GetCitusTableCacheEntry", "LookupShardRelationFromCatalog")
 _WORKER_FAILED = (
     "CheckRemoteTransactionsHealth",
@@ -259,7 +264,7 @@ _WORKER_FAILED = (
 
 
 def prepared_in_vain(error: MeshStorageError) -> bool:
-    """Return whether an error means that a prepared statement is missing on the server or no longer matches it."""
+    """Return whether an error means that a prepared statement is missing on the server or is outdated."""
     return error.sqlstate in _PREPARED_ELSEWHERE or (
         isinstance(error, UnavailableError) and error.sqlstate == _RESULT_TYPE_CHANGED[0]
     )
@@ -280,7 +285,7 @@ def translate(error: Exception) -> MeshStorageError:
         return InvalidInputError("a parameter of the statement has the wrong type or value")
     if isinstance(error, sqlalchemy.orm.exc.StaleDataError):
         return ConflictError(
-            "a row that the session changed or deleted has another version by now, or is gone",
+            "a row that the session changed or deleted now has another version or no longer exists",
             compared=error.compared if isinstance(error, StaleVersionError) else None,
         )
     if isinstance(error, (UnicodeError, OverflowError)):
@@ -289,10 +294,10 @@ def translate(error: Exception) -> MeshStorageError:
 
 
 def waited_for(error: Exception, tables: Iterable[str] = ()) -> str:
-    """Return what to add to the error of a statement on some tables that was cancelled, perhaps in a wait."""
+    """Return a message suffix that names the row or tables on which a cancelled statement may have waited."""
     cancelled = error.orig if isinstance(error, sqlalchemy.exc.DBAPIError) else error
     context = cancelled.diag.context if isinstance(cancelled, psycopg.Error) else None
-    # In whatever language, the server names the row by its place, and then the table.
+    # In every locale, the error context gives the row's tuple ID, followed by the table name.
     row = re.search(r"\(\d+,\d+\).*?(\w+)\W*$", context or "", re.MULTILINE)
     if row:
         return f", while it waited for a row of {row[1]} that another transaction has written"
@@ -302,13 +307,13 @@ def waited_for(error: Exception, tables: Iterable[str] = ()) -> str:
 def connection_refused(error: Exception) -> tuple[MeshStorageError, Exception | None]:
     """Return the mesh_storage exception for a failed connection attempt, and the cause to chain to it.
 
-    psycopg's error references the half-open connection, and through it the password; a copy, made as for pickling, does
-    not. Raise the result outside the `except` block, so that the original error does not become its context.
+    psycopg's error references the half-open connection, which contains the password. A copy of the error does not.
+    Raise the result outside the `except` block, so that the original error does not become its context.
     """
     original = error.orig if isinstance(error, sqlalchemy.exc.DBAPIError) else error
     for each in (error, original):
-        # The frames hold the half-open connection in a reference cycle, which would keep its socket open until a
-        # collection.
+        # The frames hold the half-open connection in a reference cycle, which would keep its socket open until the next
+        # garbage collection.
         traceback.clear_frames(each.__traceback__ if each else None)
     return translate(error), copy.copy(original) if isinstance(original, psycopg.Error) else None
 
@@ -348,7 +353,7 @@ def _translate_psycopg(error: psycopg.Error) -> MeshStorageError:
     if sqlstate in _PREPARED_ELSEWHERE:
         message += "; if a pooler in transaction mode is in use, set transaction_pooling"
     field = _field(error) if kind is InvalidInputError else None
-    about = " of ".join(filter(None, [field, _which(error)]))
+    about = " of ".join(filter(None, [field, _describe_key(error)]))
     message = f"{about}: {message}" if about else message
     if kind is InvalidInputError:
         return InvalidInputError(message, field=field, sqlstate=sqlstate, constraint=constraint)
@@ -356,12 +361,12 @@ def _translate_psycopg(error: psycopg.Error) -> MeshStorageError:
 
 
 def _reported(error: psycopg.Error) -> str | None:
-    """Return the server's message. A data exception quotes the rejected value, which may be a secret."""
+    """Return the server's message. In a data exception, the quoted value is masked because it may be a secret."""
     message = error.diag.message_primary
     return QUOTED.sub('"..."', message) if message and (error.sqlstate or "").startswith("22") else message
 
 
-def _which(error: psycopg.Error) -> str | None:
+def _describe_key(error: psycopg.Error) -> str | None:
     """Return the attributes of a duplicate or missing key, or the key of a rejected row, from the error's detail.
 
     Only the value of a library column is quoted. The value of an application column may be a secret.
@@ -373,7 +378,7 @@ def _which(error: psycopg.Error) -> str | None:
         return None
     if (
         error.sqlstate in _OF_ROWS and is_ours(table) and (row := re.search(r"\(([^,]+),", detail))
-    ):  # its first column is the key
+    ):  # In a library table, the first column is the key.
         return repr(row[1])
     # If a referenced row is deleted, the detail has that row's columns, but `table` is the referencing table.
     is_about_table = error.sqlstate == _OF_KEYS[1] or (error.sqlstate == _OF_KEYS[0] and is_ours(table))
@@ -394,7 +399,7 @@ def _field(error: psycopg.Error) -> str | None:
 
 
 def _named(error: psycopg.Error) -> tuple[str | None, str | None]:
-    """Return the table and the constraint, without the number of the shard in which Citus has a table of ours."""
+    """Return the error's table and constraint names, without any Citus shard ID suffix on a mapped table."""
     from mesh_storage.models.base import Base
 
     table, constraint = error.diag.table_name, error.diag.constraint_name

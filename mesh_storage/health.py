@@ -12,13 +12,14 @@ from mesh_storage.postgres.statement import Statement
 from mesh_storage.schema.repairing import BROKEN
 
 TIMEOUT_S = 1.5
-"""Timeout of a health check in seconds; with the grace period for an unresponsive server, it takes at most 2."""
+"""The health check timeout in seconds. With the grace period for an unresponsive server, a check takes at most 2 s."""
 
-_WARNED = 37_000_000
-"""PostgreSQL warns in its log from here on (manual, "Preventing Transaction ID Wraparound Failures")."""
+_WRAPAROUND_WARNING = 37_000_000
+"""PostgreSQL logs warnings when this many transaction IDs remain (see "Preventing Transaction ID Wraparound Failures").
+"""
 DISK_FULL = "53100"
 
-# Where an index is in the order of a collation, whose version the server has recorded and now has another one of.
+# Find the collations that indexes use and whose recorded version differs from the current version.
 _CHANGED = """
     ARRAY(
         SELECT CASE WHEN id = 'pg_catalog."default"'::regcollation THEN 'DATABASE ' || quote_ident(current_database())
@@ -35,18 +36,18 @@ FACTS = Statement(
     f"""
     SELECT pg_is_in_recovery() OR current_setting('default_transaction_read_only') = 'on',
         EXISTS (SELECT FROM pg_extension WHERE extname = 'citus'),
-        -- the last 3,000,000 before a wraparound are kept for those who have to prevent it
+        -- PostgreSQL reserves the last 3,000,000 transaction IDs for recovery from wraparound.
         (SELECT greatest(0, 2147483647 - 3000000 - greatest(max(age(datfrozenxid)), max(mxid_age(datminmxid))))
             FROM pg_database),
         {BROKEN},
         {_CHANGED}
-    """,  # noqa: S608 - our own text
+    """,  # noqa: S608 - no user input
 )
-"""Returns whether the server refuses writes, whether it has Citus, `transactions_left`, what is `broken`, and
-`changed_collations`."""
+"""Returns whether the server is read-only, whether Citus is installed, and the values for `transactions_left`, `broken`
+and `changed_collations`."""
 ROOM = Statement("SELECT pg_export_snapshot()")
-"""Fails if a disk of the server is full: it writes a small file of its own, which is gone with the statement."""
-# An argument is evaluated before the call, so the limit for connecting to a worker is set by then.
+"""Fails if the server's disk is full, because it writes a small temporary file."""
+# The argument is evaluated first, so `set_config` sets the worker connection timeout before the call connects.
 WORKERS = Statement(
     """
     SELECT concat(nodename, ':', nodeport) FROM run_command_on_workers(
@@ -54,25 +55,30 @@ WORKERS = Statement(
     ) WHERE NOT success ORDER BY 1
     """,
 )
-"""Asks each worker of Citus, and returns those that do not answer."""
+"""Queries each Citus worker, and returns the workers that do not respond."""
 
 
 @dataclass(frozen=True, slots=True)
 class ReplicaHealth:
-    """How a replica is, and how far it is behind the primary."""
+    """A replica's status and replication lag."""
 
     address: str
-    """The host with its port, and the database."""
+    """The replica's host, port and database name."""
     connected: bool
-    """Whether it answered."""
+    """Whether the replica responded."""
     lag_bytes: int | None
-    """How many bytes of the primary's write-ahead log it has not replayed; None if one of the two did not answer, or it
-    is not known to follow the primary since the last failover."""
+    """The number of WAL bytes that the replica has not replayed yet.
+
+    The value is None if the replica or the primary did not respond, or if the replica is not known to follow the
+    primary's timeline since the last failover.
+    """
     lag: timedelta | None
-    """How long ago the last transaction that it has replayed was committed, or 0 if nothing is left to replay; None if
-    unknown. By the clock of the primary alone."""
+    """The time since the last replayed transaction was committed, according to the primary's clock.
+
+    The value is 0 if the replica has replayed everything, and None if the lag is unknown.
+    """
     error: MeshStorageError | None = None
-    """Why it did not answer, or cannot be used."""
+    """The reason why the replica did not respond or cannot be used."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -82,56 +88,56 @@ class Health:
     connected: bool
     """Whether a connection was acquired and a query succeeded."""
     writable: bool
-    """Whether the server accepts writes: it is neither a standby nor read-only, no disk of it is full, and it has
-    transactions left."""
+    """Whether the server accepts writes. This is False for a standby, a read-only server, a full disk, or when no
+    transaction IDs are left."""
     round_trip_ms: float | None
     """Duration of the query in milliseconds; None if not connected."""
     revision: str | None
     """The schema revision of the database; None if unknown or if there is no schema."""
     head: str
-    """The schema revision of this version of mesh_storage, which it requires, or a later one that it can work on."""
+    """The schema revision that this version of mesh_storage requires. A later compatible revision also works."""
     pool_size: int
     """Maximum number of connections."""
     pool_in_use: int
-    """Number of connections in use when the check began; if it is the maximum, others must wait."""
+    """The number of connections in use when the check began. If it equals `pool_size`, new units of work must wait."""
     error: MeshStorageError | None = None
-    """Why the connection failed, why the revision is unknown, or that a disk of the server is full."""
+    """The error that occurred while connecting, reading the revision or checking for a full disk, if any."""
     missing_privileges: tuple[str, ...] = ()
-    """The privileges that a service needs on the tables of its units of work and this role lacks, as in
-    `INSERT, UPDATE ON nodes`."""
+    """The table privileges that a service needs but the current role lacks, such as `INSERT, UPDATE ON nodes`."""
     silent_workers: tuple[str, ...] = ()
-    """The workers of a distributed database that do not answer the coordinator, as in `worker-1:5432`."""
+    """The workers of a distributed database that do not respond to the coordinator, such as `worker-1:5432`."""
     replicas: tuple[ReplicaHealth, ...] = ()
-    """The replicas of `replica_url`; the primary answers in their place, so they do not count for `ok`."""
+    """The health of each replica in `replica_url`. Replicas do not affect `ok`, because reads fall back to the primary.
+    """
 
     transactions_left: int | None = None
-    """How many more transactions may write before the server refuses it, to protect itself from wraparound; None if not
-    connected. With 37,000,000 or fewer, PostgreSQL warns of it, and so does `advice`."""
+    """The number of write transactions left before the server refuses writes to prevent wraparound, or None if not
+    connected. At 37,000,000 or fewer, both PostgreSQL and `advice` warn about it."""
     broken: tuple[str, ...] = ()
-    """What is missing or disabled of what versions, the order of deliveries and the log of changes rely on, as in
-    `trigger mesh_state_log on mesh_state`; `mesh-storage repair` puts it right."""
+    """The missing or disabled database objects that row versions, delivery order and the change log depend on, such as
+    `trigger mesh_state_log on mesh_state`. Run `mesh-storage repair` to restore them."""
     oldest_release: str | None = None
-    """The `head` of the oldest release that can work on the schema of the database; None if unknown."""
+    """The `head` of the oldest release that is compatible with the database schema, or None if unknown."""
     changed_collations: tuple[str, ...] = ()
-    """Whose order of text another version of the server's libraries has changed since indexes were built by it, as in
-    `DATABASE mesh`: what is stored may not be found, and be stored twice."""
+    """The collations whose version has changed since indexes were built with them, such as `DATABASE mesh`. The
+    affected indexes may miss existing rows and allow duplicates."""
 
     @property
     def advice(self) -> tuple[str, ...]:
-        """What an operator has to do, with the reason: of a full disk, a coming wraparound, and what is out of order.
+        """Actions for an operator, with reasons, for a full disk, wraparound, broken objects or changed collations.
 
-        What is said there need not have stopped anything yet, so `ok` may be true beside it.
+        These problems may not have caused a failure yet, so `ok` can be True even if there is advice.
         """
         advice: list[str] = []
         if self.error is not None and self.error.sqlstate == DISK_FULL:
             advice.append(str(self.error))
-        if self.transactions_left is not None and self.transactions_left <= _WARNED:
+        if self.transactions_left is not None and self.transactions_left <= _WRAPAROUND_WARNING:
             when = f"after {self.transactions_left:,} more transactions" if self.transactions_left > 0 else "now"
             advice.append(f"the server refuses writes {when}, to protect itself from wraparound: {FREEZE}")
         if self.broken:
             advice.append(
-                f"missing or disabled: {', '.join(self.broken)}; so versions may fall, deliveries stand still and "
-                "changes stay unseen. Run, as the owner of the tables: mesh-storage repair"
+                f"missing or disabled: {', '.join(self.broken)}; as a result, versions may decrease, deliveries may "
+                "stall and changes may go unreported. Run, as the owner of the tables: mesh-storage repair"
             )
         if self.changed_collations:
             refresh = (f"ALTER {each} REFRESH" for each in self.changed_collations)
@@ -139,42 +145,45 @@ class Health:
                 f"{each} COLLATION VERSION" if " DATABASE " in each else f"{each} VERSION" for each in refresh
             )
             advice.append(
-                "the server sorts text in another way than when indexes were built, as after an update of its image, "
-                "so names may not be found, and be stored twice. Run, as the owner of the database: REINDEX DATABASE "
-                f"CONCURRENTLY, with its name, which tells of duplicates to remove; then {'; '.join(statements)}"
+                "the server's collation has changed since indexes were built (for example after an image update), so "
+                "lookups may miss rows and duplicates may be stored. Run, as the owner of the database: REINDEX "
+                "DATABASE CONCURRENTLY with the database name, and remove any duplicates that it reports; then "
+                f"{'; '.join(statements)}"
             )
         return tuple(advice)
 
     @property
     def ok(self) -> bool:
-        """Whether the database is connected, writable, and has a schema that fits, and this role may read its tables.
+        """Whether the database is connected and writable, its schema is compatible, and this role can read its tables.
 
-        Nothing must be `broken`, no collation of an index changed, and of a distributed database, all workers answer.
+        In addition, `broken`, `changed_collations` and `silent_workers` must be empty.
 
-        Privileges to write are not required, since a role may be one that only reads: see `missing_privileges`.
+        Write privileges are not required, because the role may be read-only. See `missing_privileges`.
         """
-        readable = not any(lacking.startswith("SELECT") for lacking in self.missing_privileges)
+        readable = not any(privilege.startswith("SELECT") for privilege in self.missing_privileges)
         fits = schema.fits(self.revision, self.oldest_release) and not self.silent_workers
-        sound = not self.broken and not self.changed_collations
-        return self.connected and self.writable and fits and readable and sound
+        intact = not self.broken and not self.changed_collations
+        return self.connected and self.writable and fits and readable and intact
 
 
 def of_replica(address: str, answer: ServerState | MeshStorageError, primary: ServerState | None) -> ReplicaHealth:
-    """Return the health of a replica from its answer, and from that of the primary, if there was one."""
+    """Compute a replica's health from its state or error, and from the primary's state if available."""
     if isinstance(answer, MeshStorageError):
         return ReplicaHealth(address, connected=False, lag_bytes=None, lag=None, error=answer)
     error: MeshStorageError | None = None
     if not answer.standby:
-        error = UnavailableError("it is no standby: it was promoted, or is the primary itself")
+        error = UnavailableError("the replica is not a standby: it was promoted, or is the primary itself")
     elif primary is not None and (
         answer.position.system != primary.position.system or answer.database != primary.database
     ):
-        error = ConfigurationError("invalid setting 'replica_url': it leads to another database than that of the URL")
+        error = ConfigurationError(
+            "invalid setting 'replica_url': it points to a different database than the primary URL"
+        )
     elif primary is not None and answer.position.timeline > primary.position.timeline:
-        error = UnavailableError("it follows a timeline that the primary does not have")
+        error = UnavailableError("the replica follows a timeline that the primary does not have")
     if error is not None or primary is None or primary.flushed is None:
         return ReplicaHealth(address, connected=True, lag_bytes=None, lag=None, error=error)
-    if answer.position.timeline < primary.position.timeline:  # the same byte of another timeline says nothing
+    if answer.position.timeline < primary.position.timeline:  # LSNs on different timelines are not comparable.
         return ReplicaHealth(address, connected=True, lag_bytes=None, lag=None)
     missing = max(0, primary.flushed - answer.position.lsn)
     lag = timedelta(0) if not missing else None

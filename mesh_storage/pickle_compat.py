@@ -31,7 +31,7 @@ SOURCE_MODULES: dict[type, str] = {}
 
 
 def register_former_modules() -> None:
-    """Make the former modules importable. A stand-in imports the current module only when a class is looked up."""
+    """Make the former modules importable. Each stand-in imports the current module only when a class is looked up."""
     package = sys.modules[FORMER_PACKAGE] = ModuleType(FORMER_PACKAGE)
     package.__path__ = []
     for name, (current, *classes) in _FORMER_MODULES.items():

@@ -1,4 +1,4 @@
-"""The statements that remove what has expired and what is no longer kept, each up to a number of rows."""
+"""The statements that delete expired rows and rows past their retention period, in limited batches."""
 
 from dataclasses import dataclass
 from datetime import timedelta
@@ -12,22 +12,22 @@ from mesh_storage.pickle_compat import FORMER_PACKAGE, pickled_in
 from mesh_storage.postgres.statement import Statement
 
 STEP = 5_000
-"""Rows of a kind that one transaction removes at most, so that it holds nobody up."""
+"""The maximum number of rows of each kind that one transaction deletes, so that it does not block other work."""
 CHANGES_KEPT = timedelta(hours=1)
-"""How long changes are kept for watchers, by default."""
+"""The default retention period of change log entries."""
 
 
 @pickled_in(f"{FORMER_PACKAGE}.removal")  # The class has no public import path.
 @dataclass(frozen=True, slots=True)
 class Maintained:
-    """What `maintain` removed."""
+    """The numbers of rows that `maintain` deleted."""
 
     expired: int = 0
-    """Entries of the shared state and the runtime configuration that had expired, and deliveries that had."""
+    """The number of expired shared state entries, runtime configuration entries and deliveries deleted."""
     changes: int = 0
-    """Changes that watchers can no longer go back to."""
+    """The number of change log entries deleted."""
     messages: int = 0
-    """Messages that were too old."""
+    """The number of messages deleted because of their age."""
 
     def __bool__(self) -> bool:
         return self != Maintained()
@@ -37,7 +37,7 @@ class Maintained:
 
 
 def _expired(model: type[Base]) -> str:
-    # A row that someone else has locked is being written, or removed by another process.
+    # Locked rows are skipped, because another process is updating or deleting them.
     table = table_of(model).name
     return f"""
         DELETE FROM {table} WHERE key = ANY(ARRAY(
@@ -47,8 +47,9 @@ def _expired(model: type[Base]) -> str:
     """
 
 
-# Of the changes, whole transactions that no snapshot may still see as running, from the oldest on, up to the first one
-# that is kept. The row of the epoch is locked first, so that one process at a time removes changes.
+# Change log entries are deleted oldest transaction first, up to the first transaction that must be retained, and only
+# for transactions that no snapshot can still see as running. The epoch row is locked first, so that only one process at
+# a time deletes entries.
 OUTDATED = Statement(
     f"""
     WITH states AS ({_expired(StateEntry)}), settings AS ({_expired(ConfigEntry)}),
@@ -77,6 +78,5 @@ OUTDATED = Statement(
         ({DISTRIBUTED})
     """,
 )
-"""Removes what has expired and the changes that are no longer kept; returns how many these were, and whether the
-database is distributed."""
+"""Deletes expired entries and old change log entries. Returns both counts and whether the database is distributed."""
 MESSAGES = purge("timestamp < floor(extract(epoch FROM now() - :older_than))::bigint")

@@ -1,4 +1,4 @@
-"""Checks and calls the coroutine functions that callers hand to `run` and `consume`."""
+"""Validate and call the coroutine functions passed to `run` and `consume`."""
 
 from __future__ import annotations
 
@@ -16,12 +16,12 @@ T = TypeVar("T")
 
 
 def check_work(field: str, function: object) -> None:
-    """Check a function that returns something to await: a coroutine function, or a plain one that calls it."""
+    """Validate a callback, which may be a coroutine function or a plain function that returns an awaitable."""
     check_function(field, function, "a coroutine function (async def)")
 
 
 def check_handler(handle: Callable[..., object]) -> None:
-    """Check a coroutine function, which may be decorated, before anything is claimed for it."""
+    """Check that the handler is a coroutine function (possibly decorated) before any delivery is claimed."""
     check_work("handle", handle)
     if not any(is_function(inspect.iscoroutinefunction, each) for each in (handle, inspect.unwrap(handle))):
         raise InvalidInputError("handle must be a coroutine function (async def)", field="handle")
@@ -36,16 +36,16 @@ async def call_work(work: Callable[P, Awaitable[T]], *args: P.args, **kwargs: P.
 
 
 async def call_handler(handle: Callable[P, Awaitable[T]], *args: P.args, **kwargs: P.kwargs) -> T:
-    """Call the handler of a delivery; a cancellation of what it awaits is an error like another."""
+    """Call a delivery handler. If a future that it awaits is cancelled, raise that as an ordinary exception."""
     task = asyncio.current_task()
     assert task is not None, "a coroutine runs in a task"
     before = task.cancelling()
     working = handle(*args, **kwargs)
-    if not inspect.isawaitable(working):  # a decorator returned something else
-        raise InvalidInputError("a coroutine function was expected, but there was nothing to await")
+    if not inspect.isawaitable(working):  # A decorator returned a value that is not awaitable.
+        raise InvalidInputError("handle must be a coroutine function, but it returned a value that is not awaitable")
     try:
         return await working
     except asyncio.CancelledError as error:
         if task.cancelling() > before:
             raise
-        raise futures.CancelledError("what was awaited was cancelled") from error
+        raise futures.CancelledError("the handler awaited a task or future that was cancelled") from error

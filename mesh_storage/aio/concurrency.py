@@ -1,4 +1,4 @@
-"""Greenlets, threads and background tasks for the asyncio side, where the sync side makes a direct call."""
+"""Greenlet, thread and background task helpers for the async API. The sync API has its own version."""
 
 from __future__ import annotations
 
@@ -25,22 +25,23 @@ running_loop = asyncio.get_running_loop
 
 
 async def call_sqlalchemy(function: Callable[[*Ts], T], *args: *Ts) -> T:
-    """Call a sync function of SQLAlchemy that may wait for the server, in SQLAlchemy's greenlet."""
+    """Call a synchronous SQLAlchemy function that may perform I/O, inside SQLAlchemy's greenlet."""
     return await greenlet_spawn(function, *args)
 
 
 def call_back(work: Awaitable[T]) -> T:
-    """Await a coroutine of ours from within a function of SQLAlchemy."""
+    """Await a library coroutine from synchronous code that runs in SQLAlchemy's greenlet."""
     return await_only(work)
 
 
 def for_caller(session: Session) -> AsyncSession:
-    """Return a session as callers on this side use it."""
+    """Wrap a `Session` in the `AsyncSession` that callers of the async API use."""
 
     def factory(**_: object) -> Session:
         return session
 
-    return AsyncSession(sync_session_class=cast("Any", factory))  # its documents allow any callable
+    # The SQLAlchemy documentation allows any callable as `sync_session_class`.
+    return AsyncSession(sync_session_class=cast("Any", factory))
 
 
 async def call_blocking(function: Callable[P, T], *args: P.args, **kwargs: P.kwargs) -> T:
@@ -58,18 +59,18 @@ def start(owner: object, work: Callable[[*Ts], Coroutine[Any, Any, T]], *args: *
 
 
 async def shielded_result(started: asyncio.Future[T]) -> T:
-    """Wait for what was started; a cancellation ends only the wait."""
+    """Wait for the result of a background task. Cancelling the wait does not cancel that task."""
     return await asyncio.shield(started)
 
 
 async def join_owned(owner: object) -> None:
-    """Wait for all that was started for an owner."""
+    """Wait for all background tasks that were started for `owner`."""
     while unfinished := _unfinished.get(owner):
         await asyncio.wait(unfinished)
 
 
 async def join_all(started: Sequence[asyncio.Task[Any]], *, is_interrupted: bool) -> None:
-    """Wait for all that was started, and raise its first error; a cancellation, now or before, reaches it."""
+    """Wait for all tasks and raise the first error. If the caller is or was cancelled, cancel the tasks too."""
     for task in started if is_interrupted else ():
         task.cancel()
     for result in await asyncio.gather(*started, return_exceptions=True):
@@ -78,13 +79,13 @@ async def join_all(started: Sequence[asyncio.Task[Any]], *, is_interrupted: bool
 
 
 async def result_within(future: Future[T], seconds: float | None) -> T:
-    """Wait for what a thread does, and raise `TimeoutError` after so many seconds."""
+    """Wait for the result of a thread's future, and raise `TimeoutError` after `seconds`."""
     async with asyncio.timeout(seconds):
         return await asyncio.wrap_future(future)
 
 
 async def uninterrupted(owner: object, work: Callable[[*Ts], Coroutine[Any, Any, T]], *args: *Ts) -> T:
-    """Run work of an owner to completion even if this task is cancelled, which leaves it a grace period."""
+    """Run `work` shielded from cancellation. If the caller is cancelled, `work` gets `GRACE_S` seconds to finish."""
     task = start(owner, work, *args)
     try:
         return await asyncio.shield(task)
@@ -94,9 +95,9 @@ async def uninterrupted(owner: object, work: Callable[[*Ts], Coroutine[Any, Any,
 
 
 async def run_gracefully(work: Callable[[], Coroutine[Any, Any, T]], ending: Callable[[], None]) -> T:
-    """Await a coroutine to its end, also if this task is cancelled: then it is told to end soon.
+    """Await `work` until it finishes. If the caller is cancelled, call `ending` to request a graceful stop.
 
-    A second cancellation reaches the coroutine.
+    A second cancellation cancels `work` itself.
     """
     task = _in_background(work())
     cancellation: asyncio.CancelledError | None = None
@@ -119,13 +120,13 @@ async def run_to_end(work: Callable[[*Ts], Coroutine[Any, Any, T]], *args: *Ts) 
 
 
 async def wait_for_event(event: asyncio.Event, timeout: float | None) -> bool:
-    """Wait until an event is set, for so many seconds at most, and return whether it is."""
+    """Wait up to `timeout` seconds for an event, and return whether the event is set."""
     end = None if timeout is None else clock.now() + timeout
     while True:
         with suppress(TimeoutError):
             async with asyncio.timeout(timeout):
                 await event.wait()
-        # uvloop counts whole milliseconds, so it may end the wait too early.
+        # uvloop timers have millisecond resolution, so the timeout may fire slightly early.
         if event.is_set() or end is None or (timeout := end - clock.now()) <= 0:
             return event.is_set()
 
@@ -133,46 +134,47 @@ async def wait_for_event(event: asyncio.Event, timeout: float | None) -> bool:
 async def together(
     first: Callable[[], Awaitable[T]], others: Sequence[Callable[[], Awaitable[S]]]
 ) -> tuple[T, list[S]]:
-    """Call functions at the same time, so that one which waits holds up no other."""
-    answers = asyncio.gather(*(call() for call in others))
-    result, rest = await asyncio.gather(first(), answers)
+    """Run the functions concurrently, so that a slow call does not delay the other calls."""
+    results = asyncio.gather(*(call() for call in others))
+    result, rest = await asyncio.gather(first(), results)
     return result, rest
 
 
 class AsyncTurn:
-    """What one task waits for, and another gives it once."""
+    """A one-shot signal that one task waits for and another task sends."""
 
     def __init__(self) -> None:
         self._given = asyncio.Event()
         self.give = self._given.set
 
     async def wait(self, timeout: float) -> bool:
-        """Return whether it was given within so many seconds."""
+        """Wait up to `timeout` seconds for the signal, and return whether it was sent."""
         return await wait_for_event(self._given, timeout)
 
 
 class AsyncPeriodicTask:
-    """Calls a method again and again in a task.
+    """Calls a method repeatedly in a background task.
 
-    Each call returns the seconds until the next one. It ends when a call returns None, or the object is gone.
+    Each call returns the seconds until the next call. The task ends when a call returns None or the method's object is
+    garbage collected.
     """
 
     def __init__(self, method: WeakMethod[Callable[[], Coroutine[Any, Any, float | None]]], pause: float) -> None:
         self._task = _in_background(self._repeat(method, pause))
 
     async def stop(self) -> None:
-        """End it, also in the middle of a call."""
+        """Cancel the task, even in the middle of a call, and wait for it to end."""
         self._task.cancel()
         await asyncio.wait([self._task])
 
     @staticmethod
     async def _repeat(method: WeakMethod[Callable[[], Coroutine[Any, Any, float | None]]], pause: float) -> None:
-        following: float | None = pause
-        while following is not None:
-            await asyncio.sleep(following)
+        delay: float | None = pause
+        while delay is not None:
+            await asyncio.sleep(delay)
             call = method()
-            following = None if call is None else await call()
-            del call  # or the object would live as long as the task
+            delay = None if call is None else await call()
+            del call  # Keeping this reference would keep the object alive as long as the task.
 
 
 _background: set[asyncio.Task[Any]] = set()
@@ -190,4 +192,5 @@ def _in_background(work: Coroutine[Any, Any, T]) -> asyncio.Task[T]:
 def _done(task: asyncio.Task[Any]) -> None:
     _background.discard(task)
     if not task.cancelled():
-        task.exception()  # retrieved, so that asyncio does not log it; the awaiter has raised it
+        # Mark the exception as retrieved so that asyncio does not log it. Any awaiting caller raises it.
+        task.exception()

@@ -1,6 +1,6 @@
-"""The loop behind `consume(..., concurrency=)`: many deliveries at once, each in a task or thread of its own.
+"""The loop that implements `consume(..., concurrency=)`, with one task or thread per delivery.
 
-Never two of a key and receiver, since the others of a key wait in the database.
+Two deliveries with the same receiver and key never run concurrently, because only the first one can be claimed.
 """
 
 from __future__ import annotations
@@ -19,16 +19,18 @@ from mesh_storage.messaging.sql.claim import Claimed
 from mesh_storage.messaging.types import Delivery
 
 _SUSPECT_FROM = 3
-"""From this attempt on, or at the last one, a delivery whose lease has lapsed is handled beside no other such."""
-_MANY, _GATHERING_S = 20, 0.01
-"""With so many in hand, a claim waits a moment for more of them to end: it costs hardly more for many."""
+"""A delivery whose lease expired is a suspect from this attempt on, or on its last attempt. Suspects run one at a time.
+"""
+_BUSY_THRESHOLD, _CLAIM_DELAY_S = 20, 0.01
+"""With 20 or more deliveries in flight, wait 10 ms for more to finish, because a larger claim costs little extra."""
 
 
 class AsyncConcurrentConsumer(AsyncConsumer):
-    """A worker with many deliveries in hand.
+    """A worker that handles several deliveries concurrently.
 
-    If it dies, each has paid one attempt. One of them may be why: so those that this has happened to again and again go
-    one after the other, and do not all end as dead.
+    If the worker dies, every in-flight delivery uses up one attempt, although only one of them may have caused the
+    crash. Deliveries whose leases expire repeatedly ("suspects") are therefore handled one at a time, so that they are
+    not all dead-lettered.
     """
 
     _handler_context = AsyncLazyUnitOfWorkContext
@@ -47,14 +49,16 @@ class AsyncConcurrentConsumer(AsyncConsumer):
         await self._finish(is_interrupted=False)
 
     async def _fill(self) -> None:
-        """Claim what there is room for and begin with it, then wait until that is worth doing again."""
+        """Claim and start deliveries up to the concurrency limit, then wait until it is time to claim again."""
         self._has_room.clear()
         for ended in [each for each in self._running if each.done()]:
             self._running.remove(ended)
-            ended.result()  # what a handler raises that is no `Exception` ends the worker
+            ended.result()  # If a handler raised a `BaseException` that is not an `Exception`, this stops the worker.
         try:
-            if room := self._options.concurrency - len(self._leased):
-                claimed = await self._in_own_transaction(CLAIMING, lambda queue: queue.claim_many(self._options, room))
+            if free_slots := self._options.concurrency - len(self._leased):
+                claimed = await self._in_own_transaction(
+                    CLAIMING, lambda queue: queue.claim_many(self._options, free_slots)
+                )
                 self._outage.over()
                 self._begin(claimed)
             if not self._leased:
@@ -65,9 +69,9 @@ class AsyncConcurrentConsumer(AsyncConsumer):
             return await self._sleep(self._outage.pause(error))
         if self._suspects and self._suspect not in self._leased:
             self._suspect = self._suspects.popleft()
-            self._running.append(start(self, self._handle_beside_others, self._suspect, False))
-        if await wait_for_event(self._has_room, self._options.poll) and len(self._leased) >= _MANY:
-            await asyncio.sleep(_GATHERING_S)
+            self._running.append(start(self, self._handle_concurrently, self._suspect, False))
+        if await wait_for_event(self._has_room, self._options.poll) and len(self._leased) >= _BUSY_THRESHOLD:
+            await asyncio.sleep(_CLAIM_DELAY_S)
         return None
 
     def _begin(self, claimed: list[Claimed]) -> None:
@@ -76,19 +80,20 @@ class AsyncConcurrentConsumer(AsyncConsumer):
             if has_lapsed and delivery.attempts >= min(_SUSPECT_FROM, self._options.max_attempts):
                 self._suspects.append(delivery)
             else:
-                self._running.append(start(self, self._handle_beside_others, delivery, not has_lapsed))
+                self._running.append(start(self, self._handle_concurrently, delivery, not has_lapsed))
 
-    async def _handle_beside_others(self, delivery: Delivery, is_counted: bool) -> None:  # noqa: FBT001
+    async def _handle_concurrently(self, delivery: Delivery, is_counted: bool) -> None:  # noqa: FBT001
         try:
             await self._handle_in_turn([delivery], is_counted=is_counted)
         finally:
             self._has_room.set()
 
     async def _finish(self, *, is_interrupted: bool) -> None:
-        """Give back what is not begun, and wait for the rest."""
+        """Release the deliveries that have not started, and wait for the running handlers."""
         try:
             self._leased.difference_update(self._suspects)
-            with suppress(MeshStorageError):  # their leases lapse at once, so that the next worker suspects them too
+            # Expire the leases immediately, so that the next worker also treats these deliveries as suspects.
+            with suppress(MeshStorageError):
                 if suspects := [*self._suspects]:
                     await self._in_own_transaction(CLAIMING, lambda queue: queue.extend_held(suspects, timedelta(0)))
         finally:

@@ -1,4 +1,4 @@
-"""The loop behind `consume`: claims deliveries, and has each one handled and acknowledged in one unit of work."""
+"""The loop that implements `consume`. Each claimed delivery is handled and acknowledged in one unit of work."""
 
 from __future__ import annotations
 
@@ -31,19 +31,19 @@ logger = logging.getLogger("mesh_storage")
 
 T = TypeVar("T")
 
-_NOTICE_S = 0.05
-"""How soon the end of the loop is noticed while it waits."""
-_LONGEST_ATTEMPT_S = 5.0
-_MOST_CONFLICTS = 10
-"""How often a handler may lose against others in one attempt."""
+_STOP_CHECK_S = 0.05
+"""Seconds between checks for a stop request while the loop sleeps."""
+_MAX_EXTENSION_TIMEOUT_S = 5.0
+_MAX_CONFLICTS = 10
+"""The retry limit for conflicts and serialization failures within one delivery attempt."""
 _HANDLING = TransactionOptions()
-# A claim may be lost in a crash of the server: then the acknowledgement finds its token gone, and another claims anew.
+# A server crash may lose a claim. The acknowledgment then fails on its token, and the delivery is claimed again.
 CLAIMING = TransactionOptions(durability="relaxed", autocommit=True)
-_LOOKING = TransactionOptions(read_only=True)
+_POLLING = TransactionOptions(read_only=True)
 
 
 class AsyncConsumer:
-    """One worker that consumes the deliveries of one receiver or several; see `MeshStorage.consume`."""
+    """A worker that consumes the deliveries of one or more receivers. See `MeshStorage.consume`."""
 
     _handler_context = AsyncUnitOfWorkContext
 
@@ -54,7 +54,7 @@ class AsyncConsumer:
         handle: Callable[[AsyncUnitOfWork, Delivery], Awaitable[object]],
         options: ConsumeOptions,
     ) -> None:
-        self._storage = storage  # keeps the bundled server running
+        self._storage = storage  # This reference keeps the bundled server running.
         self._pool = pool
         self._handle = handle
         self._options = options
@@ -62,12 +62,12 @@ class AsyncConsumer:
         self._outage = ConsumingOutage(options.title)
         self._dependencies = DependencyOutage(options.title)
         self._leased = set[Delivery]()
-        """Those in hand, whose leases are extended."""
+        """The claimed deliveries whose leases this worker keeps extending."""
         self._extension_interval = options.lease.total_seconds() / 3
-        """The seconds between two extensions, so that another can still follow a failed one."""
+        """Seconds between lease extensions. The interval leaves time to retry a failed extension."""
 
     async def run(self) -> None:
-        """Consume until it is stopped, cancelled, or the storage is closed, and then give back what is not begun."""
+        """Consume until stopped or cancelled, or until the storage is closed. Then requeue any unstarted deliveries."""
         renewal = AsyncPeriodicTask(WeakMethod(self._extend), self._extension_interval)
         try:
             await run_gracefully(self._consume, self._end)
@@ -95,11 +95,12 @@ class AsyncConsumer:
                 await self._sleep(self._outage.pause(error))
                 continue
             self._leased.update(claimed)
-            # Of a batch, the first attempt is counted by itself: if that fails, what was claimed is still in hand.
+            # For a batch, the first attempt is counted in a separate statement. If that statement fails, this worker
+            # still holds the claimed deliveries.
             await self._handle_in_turn(claimed, is_counted=self._options.batch == 1)
 
     async def _wait_for_work(self) -> None:
-        """Wait until a claim may find something, for a `poll` at least."""
+        """Wait until a delivery may be available to claim, and for at least one `poll` interval."""
         waiter, pause = AsyncWaiter(self._pool, self._options.poll), self._options.poll
         while True:
             await self._sleep(pause)
@@ -107,7 +108,7 @@ class AsyncConsumer:
                 return
             if await waiter.should_query():
                 is_due, until = await self._in_own_transaction(
-                    _LOOKING, lambda queue: queue.next_due(self._options.receivers)
+                    _POLLING, lambda queue: queue.next_due(self._options.receivers)
                 )
                 if is_due:
                     return
@@ -123,38 +124,39 @@ class AsyncConsumer:
             return await uow.messages.claim(options.receivers, lease=options.lease, max_attempts=options.max_attempts)
 
     async def _handle_in_turn(self, claimed: list[Delivery], *, is_counted: bool) -> None:
-        """Handle deliveries one after the other; `is_counted` says whether the attempt at the first one is."""
-        left, current = deque(claimed), None
+        """Handle deliveries sequentially. `is_counted` is True if the first delivery's attempt is already counted."""
+        remaining, current = deque(claimed), None
         try:
-            while left and not self._stopping:
-                current = left.popleft()
-                is_counted = await self._handle_one(current, left[0] if left else None, is_counted=is_counted)
+            while remaining and not self._stopping:
+                current = remaining.popleft()
+                is_counted = await self._handle_one(current, remaining[0] if remaining else None, is_counted=is_counted)
                 self._leased.discard(current)
                 current = None
         finally:
             self._leased.difference_update(claimed)
-            with suppress(MeshStorageError):  # then the leases lapse
-                if current is not None:  # interrupted: that was an attempt
+            with suppress(MeshStorageError):  # If requeuing fails, the leases expire on their own.
+                if current is not None:  # The handler was interrupted, which counts as an attempt.
                     async with self._context(CLAIMING) as uow:
                         await uow.messages.nack(current, delay=timedelta(0))
             with suppress(MeshStorageError):
-                if left:  # not begun, which is no attempt
-                    await self._in_own_transaction(CLAIMING, lambda queue: queue.release_unstarted(left))
+                if remaining:  # Deliveries that were never started do not use up an attempt.
+                    await self._in_own_transaction(CLAIMING, lambda queue: queue.release_unstarted(remaining))
 
     async def _handle_one(self, delivery: Delivery, following: Delivery | None, *, is_counted: bool) -> bool:
-        """Handle a delivery, and return whether the attempt at the following one was counted along with that."""
+        """Handle a delivery, and return whether its acknowledgment also counted the next delivery's attempt."""
         conflicts: Retry | None = None
         while True:
-            context, begun, is_next_counted = self._context(_HANDLING, self._handler_context), False, False
+            context, started, is_next_counted = self._context(_HANDLING, self._handler_context), False, False
             try:
                 if not is_counted and not await self._in_own_transaction(
                     CLAIMING, lambda queue: queue.attempt(delivery)
                 ):
-                    return False  # somebody else has it
+                    return False  # Another worker has claimed the delivery.
                 is_counted = True
                 async with context as uow:
-                    begun, transaction = True, context.transaction
-                    CURRENT_DELIVERY[transaction] = delivery  # until the handler settles it, if it does
+                    started, transaction = True, context.transaction
+                    # The entry is removed if the handler settles the delivery itself.
+                    CURRENT_DELIVERY[transaction] = delivery
                     check_done("handle", await call_handler(self._handle, uow, delivery))
                     transaction.autocommit_next_statement()
                     is_open = CURRENT_DELIVERY.pop(transaction, None) is not None
@@ -164,31 +166,32 @@ class AsyncConsumer:
                         await uow.messages.ack([delivery])
             except Exception as error:  # noqa: BLE001 - `_fail` logs it
                 if isinstance(error, (ConflictError, SerializationError)):
-                    conflicts = conflicts or Retry(self._handle, _MOST_CONFLICTS, None, None)
+                    conflicts = conflicts or Retry(self._handle, _MAX_CONFLICTS, None, None)
                     if await self._may_repeat(conflicts, error):
                         continue
-                await self._fail(delivery, error, lost=begun and context.transaction.is_lost)
+                await self._fail(delivery, error, lost=started and context.transaction.is_lost)
                 return False
             self._dependencies.over()
             return is_next_counted
 
     async def _may_repeat(self, conflicts: Retry, error: MeshStorageError) -> bool:
-        """Return whether to call the handler again, after a pause: others were faster, which is no fault of its own."""
+        """Back off after a conflict with another transaction, and return whether to call the handler again."""
         pause = None if self._stopping else conflicts.pause(error)
         if pause is not None:
             await self._sleep(pause)
         return pause is not None and not self._stopping
 
     async def _fail(self, delivery: Delivery, error: Exception, *, lost: bool) -> None:
-        """Give a delivery back, or set it aside, after an attempt that has failed."""
+        """Requeue or dead-letter a delivery after a failed attempt."""
         if isinstance(error, ConflictError):
-            # Of the handler's effects, or since the lease was lost: then it cannot be given back.
+            # The conflict came from the handler's writes or from a lost lease. Without the lease, the delivery cannot
+            # be requeued.
             if await self._retry_or_bury(delivery, error):
                 self._log(delivery, error)
             else:
                 await self._log_lost(delivery, error)
-        # A message may be why the process behind its own connection died, so that counts. If the server says why it
-        # ended the connection, it was for another reason, such as a restart.
+        # A connection lost without an SQLSTATE counts as an attempt, because the message may have crashed the backend.
+        # If the server reported why it closed the connection, the cause was something else, such as a restart.
         elif isinstance(error, MeshStorageError) and is_transient(error) and not (lost and error.sqlstate is None):
             logger.debug("delivery failed", exc_info=error)
             self._count(error, "retried")
@@ -198,10 +201,10 @@ class AsyncConsumer:
             await self._retry_or_bury(delivery, error)
 
     async def _retry_or_bury(self, delivery: Delivery, failure: Exception, put_off: timedelta | None = None) -> bool:
-        """Have a failed delivery tried again later, or set aside, as soon as the server is there within its lease.
+        """Requeue or dead-letter a failed delivery. If the server is unavailable, retry for up to one lease duration.
 
-        If it is put off, the attempt does not count.
-        Return whether its lease was still held, as far as is known.
+        If `requeue_delay` is given, the attempt does not count toward `max_attempts`. Return False if the lease is
+        known to be lost.
         """
         end = clock.now() + self._options.lease.total_seconds()
         reason = reason_of(failure)
@@ -209,13 +212,15 @@ class AsyncConsumer:
             try:
                 await self._settle(delivery, reason, put_off)
             except ConflictError:
-                return False  # it was acknowledged, although that was not known, or another has it
+                # An earlier commit with unknown outcome acknowledged the delivery, or another worker has claimed it.
+                return False
             except ClosedError:
                 break
             except InvalidInputError:
                 if reason.isascii():
                     raise
-                reason = reason.encode("ascii", "backslashreplace").decode()  # the database lacks a character of it
+                # The database encoding cannot represent a character in the reason.
+                reason = reason.encode("ascii", "backslashreplace").decode()
             except MeshStorageError as error:
                 await self._sleep(self._outage.pause(error))
                 if self._stopping:
@@ -236,14 +241,14 @@ class AsyncConsumer:
                 await uow.messages.nack([delivery])
 
     async def _extend(self) -> float | None:
-        """Extend the leases of those in hand, and return the seconds until the next time."""
-        leased, timeout = tuple(self._leased), min(self._extension_interval, _LONGEST_ATTEMPT_S)
+        """Extend the leases of the claimed deliveries, and return the seconds until the next extension."""
+        leased, timeout = tuple(self._leased), min(self._extension_interval, _MAX_EXTENSION_TIMEOUT_S)
         if leased:
             extending = TransactionOptions(timeout=timeout, autocommit=True, overflow=True)
             try:
                 await self._in_own_transaction(extending, lambda queue: queue.extend_held(leased, self._options.lease))
             except MeshStorageError as error:
-                logger.debug("extension failed", exc_info=error)
+                logger.debug("lease extension failed", exc_info=error)
                 return self._extension_interval / 4
         return self._extension_interval
 
@@ -264,12 +269,12 @@ class AsyncConsumer:
             self._pool.observer.count_delivery_failure(error, outcome)
 
     async def _sleep(self, seconds: float) -> None:
-        await interruptible_sleep(lambda: self._stopping, seconds, _NOTICE_S)
+        await interruptible_sleep(lambda: self._stopping, seconds, _STOP_CHECK_S)
 
     async def _in_own_transaction(
         self, options: TransactionOptions, step: Callable[[AsyncConsumerQueue], Awaitable[T]]
     ) -> T:
-        """Take a step with deliveries in a unit of work of its own."""
+        """Run one queue operation in a separate unit of work."""
         context = self._context(options)
         async with context:
             return await step(AsyncConsumerQueue(context.transaction))

@@ -1,4 +1,4 @@
-"""The health check of the primary and, at the same time, of its replicas."""
+"""Check the health of the primary and its replicas concurrently."""
 
 from __future__ import annotations
 
@@ -18,28 +18,30 @@ from mesh_storage.schema.deploy import locate
 
 
 async def ask_health(pool: AsyncPool, replicas: list[AsyncReplica]) -> Health:
-    """Return what the primary and each replica answer, within `health.TIMEOUT_S`."""
+    """Query the primary and each replica, with a timeout of `health.TIMEOUT_S`, and return the combined result."""
     calls = [partial(each.check, health.TIMEOUT_S) for each in replicas]
-    (facts, primary), answers = await together(partial(_ask_primary, pool, with_position=bool(replicas)), calls)
-    checked = [health.of_replica(each.address, answer, primary) for each, answer in zip(replicas, answers, strict=True)]
+    (facts, primary), results = await together(partial(_ask_primary, pool, with_position=bool(replicas)), calls)
+    checked = [health.of_replica(each.address, result, primary) for each, result in zip(replicas, results, strict=True)]
     return replace(facts, replicas=tuple(checked))
 
 
 async def _ask_primary(pool: AsyncPool, *, with_position: bool) -> tuple[Health, ServerState | None]:
-    """Return the health of the primary as far as it answers: each answer adds to what is known."""
+    """Return the health of the primary. If a later query fails, the results of the earlier queries are kept."""
     facts = unreachable = Health(False, False, None, None, schema.head(), pool.size, pool.in_use)
     primary: ServerState | None = None
     try:
         options = TransactionOptions(read_only=True, timeout=health.TIMEOUT_S, overflow=True)
         async with await pool.acquire(options) as transaction:
-            begun = time.perf_counter()
-            ((is_read_only, has_citus, left, broken, collations),) = await transaction.fetch_all(health.FACTS)
+            started = time.perf_counter()
+            ((is_read_only, has_citus, transactions_left, broken, collations),) = await transaction.fetch_all(
+                health.FACTS
+            )
             facts = replace(
                 facts,
                 connected=True,
-                writable=not is_read_only and left > 0,
-                round_trip_ms=(time.perf_counter() - begun) * 1000,
-                transactions_left=left,
+                writable=not is_read_only and transactions_left > 0,
+                round_trip_ms=(time.perf_counter() - started) * 1000,
+                transactions_left=transactions_left,
                 changed_collations=tuple(collations),
             )
             try:

@@ -1,4 +1,4 @@
-"""A repository of a storage with telemetry: tells of each call, but not of what that calls in turn."""
+"""A repository proxy that records telemetry for each call. Nested repository calls are not recorded."""
 
 from __future__ import annotations
 
@@ -11,11 +11,11 @@ from typing import Any
 from mesh_storage.postgres.observer_protocols import OperationObserver, UnitOfWorkObserver
 
 STREAMS = frozenset({"stream", "with_state"})
-"""The methods that yield."""
+"""The repository methods that return generators."""
 
 
 class AsyncInstrumentedRepository:
-    """Stands for a repository in one unit of work."""
+    """Wraps a repository for one unit of work and records telemetry for its calls."""
 
     def __init__(self, repository: Any, name: str, unit: UnitOfWorkObserver) -> None:
         self._repository = repository
@@ -24,18 +24,18 @@ class AsyncInstrumentedRepository:
 
     @property  # type: ignore[misc]
     def __class__(self) -> Any:  # pyright: ignore[reportIncompatibleMethodOverride]
-        return self._repository.__class__  # for `isinstance`
+        return self._repository.__class__  # This makes `isinstance` checks see the wrapped repository's class.
 
     def __getattr__(self, name: str) -> Any:
         method = getattr(self._repository, name)
         if name.startswith("_") or not callable(method):
             return method
-        if name == "group":  # it asks no server, and returns another repository
+        if name == "group":  # `group` runs no query and returns another repository, which must be wrapped too.
             return self._group
         operation = self._unit.operation(self._name, name)
-        measured = partial(_stream if name in STREAMS else _call, self._unit, operation, method)
-        setattr(self, name, update_wrapper(measured, method))
-        return measured
+        instrumented = partial(_stream if name in STREAMS else _call, self._unit, operation, method)
+        setattr(self, name, update_wrapper(instrumented, method))
+        return instrumented
 
     def _group(self, name: str) -> AsyncInstrumentedRepository:
         return AsyncInstrumentedRepository(self._repository.group(name), self._name, self._unit)
@@ -49,14 +49,14 @@ async def _call(
     *args: Any,
     **kwargs: Any,
 ) -> Any:
-    begun = time.perf_counter()
+    started = time.perf_counter()
     span = unit.start(operation, args, kwargs)
     try:
         result = await method(*args, **kwargs)
     except BaseException as error:
-        operation.end(begun, span, error)
+        operation.end(started, span, error)
         raise
-    operation.end(begun, span, None)
+    operation.end(started, span, None)
     return result
 
 
@@ -68,18 +68,19 @@ def _stream(
     *args: Any,
     **kwargs: Any,
 ) -> AsyncGenerator[Any, None]:
-    """Measure what a method yields, from the first row until the last one or its closing."""
+    """Instrument a generator method, from the first row requested until the generator is exhausted or closed."""
 
     async def measured(rows: AsyncGenerator[Any, None]) -> AsyncGenerator[Any, None]:
-        begun = time.perf_counter()
+        started = time.perf_counter()
         span = unit.start(operation, args, kwargs, current=False)
         try:
             async with aclosing(rows):
                 async for row in rows:
                     yield row
         except BaseException as error:
-            operation.end(begun, span, None if isinstance(error, GeneratorExit) else error)
+            operation.end(started, span, None if isinstance(error, GeneratorExit) else error)
             raise
-        operation.end(begun, span, None)
+        operation.end(started, span, None)
 
-    return measured(method(*args, **kwargs))  # wrong arguments are refused at once
+    # Calling the method here rejects invalid arguments before iteration starts.
+    return measured(method(*args, **kwargs))

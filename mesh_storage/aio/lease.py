@@ -1,4 +1,4 @@
-"""A lease: an entry of the shared state that one process at a time has, and renews in the background."""
+"""Leases: shared state entries that one process at a time holds and renews in the background."""
 
 from __future__ import annotations
 
@@ -26,15 +26,15 @@ from mesh_storage.util.durations import CENTURY_S, YEAR_S, Duration, check_durat
 logger = logging.getLogger("mesh_storage")
 
 _NAME_LENGTH = 255
-_SHORTEST_TTL_S = 0.1
+_MIN_TTL_S = 0.1
 _POLL_S = 0.25
-"""Longest time between two attempts, so that it is soon seen that another gave the lease back."""
-_LONGEST_ATTEMPT_S = 5.0
-_SHORTEST_ATTEMPT_S = 1.0
+"""Maximum seconds between acquisition attempts, so that a released lease is noticed quickly."""
+_MAX_ATTEMPT_S = 5.0
+_MIN_ATTEMPT_S = 1.0
 
 
 class AsyncLease:
-    """The lease of a name, held by one process at a time; see `MeshStorage.lease`.
+    """A named lease, held by one process at a time. See `MeshStorage.lease`.
 
     `held` and `token` may be read by any thread or task.
     """
@@ -42,23 +42,25 @@ class AsyncLease:
     def __init__(
         self, storage: object, pool: AsyncPool, name: str, holder: bytes, *, ttl: Duration, wait: Duration | None
     ) -> None:
-        self._storage = storage  # keeps the bundled server running
+        self._storage = storage  # This reference keeps the bundled server running.
         self._pool = pool
         self._name = validation.text("name", name, _NAME_LENGTH)
         self._holder = validation.content("holder", holder)
-        self._ttl = check_duration("ttl", ttl, CENTURY_S, shortest=_SHORTEST_TTL_S)
+        self._ttl = check_duration("ttl", ttl, CENTURY_S, shortest=_MIN_TTL_S)
         self._wait = None if wait is None else check_seconds("wait", wait, YEAR_S, shortest=0)
         self._term: LeaseTerm | None = None
         self._renewal: AsyncPeriodicTask | None = None
 
     @property
     def held(self) -> bool:
-        """Whether it is held for certain; False as soon as it may be lost, and in a forked child."""
+        """Whether the lease is definitely held. False as soon as it may have been lost, and in a forked child."""
         return self._term is not None and self._term.left > 0
 
     @property
     def token(self) -> int:
-        """The version of the entry, which is larger for each later holder; for what `begin(lease=...)` does not reach.
+        """The fencing token, for resources that `begin(lease=...)` cannot protect.
+
+        The token is the version of the lease's state entry, and is larger for each later holder.
 
         Raises:
             MeshStorageError: The lease was never acquired.
@@ -68,65 +70,69 @@ class AsyncLease:
         return self._term.token
 
     def fence(self, storage: object) -> Fence:
-        """Return what lets a storage commit only while this lease is held."""
+        """Return a fence that allows a unit of work to commit only while this lease is held."""
         if storage is not self._storage:
-            raise InvalidInputError("the lease is of another storage: acquire it by this one's lease()", field="lease")
+            raise InvalidInputError(
+                "the lease belongs to another storage: acquire it with this storage's lease()", field="lease"
+            )
         return Fence(self._name, self.token)
 
     async def __aenter__(self) -> Self:
-        """Acquire the lease, and renew it from now on."""
+        """Acquire the lease and start renewing it in the background."""
         if self._renewal is not None:
             raise MeshStorageError("this lease is already acquired; call lease() again for another one")
         try:
-            await self._await_turn()
+            await self._wait_and_acquire()
         except BaseException:
-            await self.__aexit__(None, None, None)  # it may have been acquired before the interruption
+            await self.__aexit__(None, None, None)  # The lease may have been acquired just before the interruption.
             raise
         return self
 
     async def __aexit__(self, *_: object) -> None:
-        """Give the lease back; if that fails it is logged, and the lease expires by itself."""
+        """Release the lease. If that fails, a warning is logged and the lease expires after its TTL."""
         term, renewal = self._term, self._renewal
         self._renewal = None
-        if term is None or renewal is None or term.process.is_inherited:  # in a forked child, it is the parent's
+        # In a forked child, the lease belongs to the parent process.
+        if term is None or renewal is None or term.process.is_inherited:
             return
         await uninterrupted(self, self._leave, term, renewal)
 
-    async def _await_turn(self) -> None:
+    async def _wait_and_acquire(self) -> None:
         end = None if self._wait is None else now() + self._wait
         waiter = AsyncWaiter(self._pool, _POLL_S)
-        refusal: MeshStorageError | None = None
+        last_error: MeshStorageError | None = None
         while True:
             try:
                 if await waiter.should_query():
                     present = await self._attempt(end)
                     if present is None:
                         return
-                    message = f"another holds the lease {self._name!r}; see `holder`"
-                    refusal = ConflictError(message, actual=present.version, holder=present.value)
+                    message = f"lease {self._name!r} is held by another holder; see `holder`"
+                    last_error = ConflictError(message, actual=present.version, holder=present.value)
                     waiter.mark_valid(present.expires_at or MAX_TIME)
             except MeshStorageError as error:
-                if not is_unavailable_or_timed_out(error):  # what is committed here alone was given back
+                # An unconfirmed commit can be retried too, because `_acquire` has already released that lease.
+                if not is_unavailable_or_timed_out(error):
                     raise
-                refusal = error
-            assert refusal is not None, "the first time, there are always news"
+                last_error = error
+            assert last_error is not None, "the first iteration always queries"
             left = _POLL_S if end is None else end - now()
             if left <= 0:
-                raise refusal
+                raise last_error
             await asyncio.sleep(min(waiter.next_delay, left))
 
     async def _attempt(self, end: float | None) -> StateEntry | None:
-        """Acquire the lease, or return the entry of who has it."""
-        longest = min(_LONGEST_ATTEMPT_S, self._ttl.total_seconds())
+        """Acquire the lease and return None, or return the current holder's entry."""
+        max_timeout = min(_MAX_ATTEMPT_S, self._ttl.total_seconds())
         while True:
-            left = longest if end is None else min(longest, end - now())
-            timeout = max(_SHORTEST_ATTEMPT_S, left)
-            # Reading first, since an upsert in vain locks the row and takes a transaction id.
+            left = max_timeout if end is None else min(max_timeout, end - now())
+            timeout = max(_MIN_ATTEMPT_S, left)
+            # Read first, because even an upsert that changes nothing locks the row and uses a transaction ID.
             async with self._unit_of_work(timeout, read_only=True) as uow:
                 present = await uow.state.find(self._name)
             if present is not None:
                 return present
-            with suppress(ConflictError):  # another was faster
+            with suppress(ConflictError):  # A conflict means that another process acquired the lease first.
                 await self._acquire(timeout)
                 return None
 
@@ -134,21 +140,21 @@ class AsyncLease:
         token = None
         try:
             async with self._unit_of_work(timeout) as uow:
-                asked = now()
+                requested_at = now()
                 entry = await uow.state.put(self._name, self._holder, if_version=0, ttl=self._ttl)
                 token = entry.version
-                # An insert draws its version before it waits for the key, so a holder of meanwhile may have a larger
-                # one. An update draws it with the row locked.
+                # An INSERT allocates its version before it waits on the key, so an intervening holder may have had a
+                # larger version. An UPDATE allocates the version while the row is locked.
                 entry = await uow.state.put(self._name, self._holder, if_version=token, ttl=self._ttl)
                 token = entry.version
-            assert token is not None, "it is stored"
-            self._hold(LeaseTerm(token, self._ttl.total_seconds(), asked))
+            assert token is not None, "the entry was stored"
+            self._hold(LeaseTerm(token, self._ttl.total_seconds(), requested_at))
         except BaseException:
-            # Also if the outcome of the commit is unknown: nobody else ever has this version.
+            # Releasing is safe even if the commit outcome is unknown, because no other holder can have this version.
             if token is not None and self._renewal is None:
                 if self._term is not None:
                     self._term.end()
-                await uninterrupted(self, self._give_back, token)
+                await uninterrupted(self, self._release, token)
             raise
 
     def _hold(self, term: LeaseTerm) -> None:
@@ -161,9 +167,9 @@ class AsyncLease:
         logger.info("lease acquired", extra={"event": "lease", "lease": self._name, "token": term.token})
 
     async def _renew(self) -> float | None:
-        """Renew the lease; return the seconds until the next attempt, or None if it is lost."""
+        """Renew the lease. Return the seconds until the next attempt, or None if the lease is lost."""
         term = self._term
-        assert term is not None, "only what was acquired is renewed"
+        assert term is not None, "only an acquired lease is renewed"
         if term.over:
             return None
         if not (left := term.left):
@@ -172,19 +178,19 @@ class AsyncLease:
             return None
         try:
             async with self._unit_of_work(min(left, self._request_timeout), autocommit=True) as uow:
-                asked = now()
+                requested_at = now()
                 await uow.state.touch(self._name, if_version=term.token, ttl=self._ttl)
         except ConflictError:
             term.end()
             self._lost(term, "taken")
             return None
         except ClosedError:
-            self._lost(term, "closed")  # nobody else has it before it expires
+            self._lost(term, "closed")  # No other process can acquire the lease until it expires.
             return None
         except MeshStorageError as error:
             logger.debug("renewal failed", exc_info=error)
             return min(term.left, self._request_timeout / 4)
-        term.renew(asked)
+        term.renew(requested_at)
         return self._pause(term)
 
     async def _leave(self, term: LeaseTerm, renewal: AsyncPeriodicTask) -> None:
@@ -193,11 +199,11 @@ class AsyncLease:
         try:
             await renewal.stop()
         finally:
-            if not await self._give_back(term.token) and not was_lost:
+            if not await self._release(term.token) and not was_lost:
                 self._lost(term, "taken")
 
-    async def _give_back(self, token: int) -> bool:
-        """Delete the entry of this version; return False if there was none."""
+    async def _release(self, token: int) -> bool:
+        """Delete the lease entry with this version. Return False if no such entry exists."""
         try:
             async with self._unit_of_work(self._request_timeout, autocommit=True) as uow:
                 await uow.state.delete(self._name, if_version=token)
@@ -205,7 +211,7 @@ class AsyncLease:
             return False
         except MeshStorageError as error:
             logger.warning(
-                "lease not released, so it expires by itself",
+                "lease could not be released and will expire after its TTL",
                 extra={"event": "lease", "lease": self._name, "token": token, "error": type(error).__name__},
             )
         else:
@@ -221,11 +227,14 @@ class AsyncLease:
 
     @property
     def _request_timeout(self) -> float:
-        """The seconds for one request: another can still follow, and a frozen one locks the entry for no longer."""
-        return min(self._ttl.total_seconds() / 3, _LONGEST_ATTEMPT_S)
+        """The timeout of one request in seconds.
+
+        It leaves time to retry, and limits how long a stalled request locks the row.
+        """
+        return min(self._ttl.total_seconds() / 3, _MAX_ATTEMPT_S)
 
     def _pause(self, term: LeaseTerm) -> float:
-        """Return the seconds until a third of the time is over, counted from the last request."""
+        """Return the seconds until a third of the TTL has elapsed since the last request."""
         return max(0.0, term.left - self._ttl.total_seconds() * 2 / 3)
 
     def _unit_of_work(

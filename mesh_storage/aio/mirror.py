@@ -1,4 +1,4 @@
-"""A mirror: what some tables hold, in the memory of this process, kept current by a watch."""
+"""Mirrors: in-memory copies of tables, kept up to date by a watch."""
 
 from __future__ import annotations
 
@@ -20,9 +20,11 @@ from mesh_storage.util.fork_safety import Process
 
 
 class AsyncMirror(Mirrored):
-    """Aggregates by key or, of several kinds, such a mapping by the name of each; see `MeshStorage.mirror`.
+    """An in-memory mapping of objects by key. See `MeshStorage.mirror`.
 
-    Any thread or task may read it. Copy a mirror with `dict(mirror.items())`, which reads one snapshot. Given the
+    A mirror of several tables maps each table's name in `aggregates` to such a mapping.
+
+    Any thread or task may read a mirror. Copy a mirror with `dict(mirror.items())`, which reads one snapshot. Given the
     mirror itself, `dict()` looks up each key separately and can mix two snapshots.
     """
 
@@ -31,42 +33,48 @@ class AsyncMirror(Mirrored):
         self._names = tuple(dict.fromkeys(map(name_of, aggregates)))
         self._kinds = Snapshot({name: MirroredAggregate(self, name) for name in self._names if len(self._names) > 1})
         self._tables = Snapshot()
-        """The content by the names of the aggregates, which is never changed but replaced; none until all is read."""
+        """The snapshot of each mirrored table, by name. It is empty until the initial load ends, and is replaced, never
+        mutated."""
         self._entries: Mapping[Any, Any] = self._kinds
-        """What a lookup finds: that never changes if there are several kinds, else it is replaced as well."""
+        """The mapping used for lookups. It is constant for several tables, and replaced on each change for a single
+        table."""
         self._outage = Outage()
         self._process = Process.current
         self._following: AsyncPeriodicTask | None = None
         self._has_ended = False
         self._next_change = self._last_awaited = asyncio.Event()
         self._awaited = WeakKeyDictionary[object, asyncio.Event]()
-        """For each thread or task that has waited, the first change since then."""
+        """For each thread or task that has waited, the event for the first change since that wait."""
 
     def snapshot(self) -> Snapshot:
-        """Return the content of this moment, which stays as it is, for several lookups that must fit together."""
+        """Return an immutable snapshot of the current content, for several lookups that must be consistent."""
         if not self._tables:
             raise MeshStorageError("this mirror has not been filled yet: use it in a `with` block")
         return self._tables if self._kinds else self._tables[self._names[0]]
 
     def __getitem__(self, key: Any) -> Any:
-        return (self._entries or self.snapshot())[key]  # a lookup, and no call unless it may have to be refused
+        # Call `snapshot()` only if the mapping is empty, which may mean that it is not loaded yet.
+        return (self._entries or self.snapshot())[key]
 
     @property
     def age(self) -> float:
-        """The seconds since it was last known to be current: at rest up to `poll`, and as long as an outage takes."""
+        """Seconds since the mirror was last known to be current.
+
+        This is up to `poll` when idle, and grows during an outage.
+        """
         seen_at = self._watch.seen_at
         return float("inf") if seen_at is None else clock.now() - seen_at
 
     async def wait(self, timeout: Duration | None = None) -> bool:
-        """Wait until something has changed since this thread or task waited last, and return whether it has.
+        """Wait for a change since this thread or task last waited, and return whether a change occurred.
 
-        So a change that comes between two calls is not missed. The first call counts from the beginning of the block.
+        A change between two calls is not missed. The first call reports changes since the start of the `with` block.
 
         Args:
-            timeout: The longest wait, up to a year; None for no limit.
+            timeout: The maximum time to wait, up to one year. None waits indefinitely.
 
         Raises:
-            ClosedError: The block has ended, the storage was closed, or this is a forked child.
+            ClosedError: The `with` block has ended, the storage was closed, or this process is a forked child.
         """
         if timeout is not None:
             timeout = check_seconds("timeout", timeout, YEAR_S, shortest=0)
@@ -79,22 +87,26 @@ class AsyncMirror(Mirrored):
         return changed
 
     async def __aenter__(self) -> Self:
-        """Read all that is there, and keep it current from now on; an outage is waited out."""
+        """Load the tables and keep them current in the background.
+
+        If the server is unavailable, retry until it is back.
+        """
         if self._following is not None:
             raise MeshStorageError("this mirror was used before; call mirror() again for another one")
         pause = 0.0
         while not self._tables:
             await asyncio.sleep(pause)
-            pause = await self._look()
-        # From now on it goes on whatever is wrong, which may be put right meanwhile.
+            pause = await self._poll()
+        # After the initial load, retry on every error except `ClosedError`, because the cause may be fixed later.
         self._outage = Outage(lambda error: not isinstance(error, ClosedError))
         self._last_awaited = self._next_change
         self._following = AsyncPeriodicTask(WeakMethod(self._follow), pause)
         return self
 
     async def __aexit__(self, *_: object) -> None:
-        """Follow no longer; what it holds stays as it is."""
-        if self._following is None or self._process.is_inherited:  # in a forked child, the parent follows
+        """Stop following changes. The mirror keeps its last content."""
+        # In a forked child, the background task belongs to the parent process.
+        if self._following is None or self._process.is_inherited:
             return
         try:
             await self._following.stop()
@@ -102,15 +114,15 @@ class AsyncMirror(Mirrored):
             self._end()
 
     async def _follow(self) -> float | None:
-        """Look for changes; return the seconds until the next time, or None if the storage was closed."""
+        """Poll for changes. Return the seconds until the next poll, or None if the storage was closed."""
         try:
-            return await self._look()
+            return await self._poll()
         except ClosedError:
             self._end()
             return None
 
-    async def _look(self) -> float:
-        """Take in what has changed, and return the seconds until the next time."""
+    async def _poll(self) -> float:
+        """Fetch and apply changes, and return the seconds until the next poll."""
         if not await self._watch.should_query():
             return self._watch.waiter.next_delay
         with Spool() as spool:
@@ -122,26 +134,26 @@ class AsyncMirror(Mirrored):
             except MeshStorageError as error:
                 return self._outage.pause(error)
             self._outage.over()
-            await self._take(spool)
+            await self._apply_changes(spool)
         return self._watch.waiter.next_delay
 
-    async def _take(self, spool: Spool) -> None:
-        """Replace the content by one with all changes, as soon as that is complete."""
-        coming: dict[str, Snapshot] = {}
+    async def _apply_changes(self, spool: Spool) -> None:
+        """Build a new snapshot with all spooled changes, then publish it atomically."""
+        updated: dict[str, Snapshot] = {}
         if self._watch.cursor is None:
-            coming = {name: Snapshot() for name in self._names}
+            updated = {name: Snapshot() for name in self._names}
         for part in self._watch.parts(spool):
             for change in part.changes:
-                entries = coming.get(change.aggregate)
+                entries = updated.get(change.aggregate)
                 if entries is None:
-                    entries = coming[change.aggregate] = Snapshot(self._tables[change.aggregate])
+                    entries = updated[change.aggregate] = Snapshot(self._tables[change.aggregate])
                 entries.take(change.key, change.entry)
-            await asyncio.sleep(0)  # a large batch does not hold up the event loop
-        if coming:
-            self._tables = Snapshot({**self._tables, **coming})
+            await asyncio.sleep(0)  # Yield, so that a large batch does not block other work.
+        if updated:
+            self._tables = Snapshot({**self._tables, **updated})
             self._entries = self._kinds or self._tables[self._names[0]]
-            happening, self._next_change = self._next_change, asyncio.Event()
-            happening.set()
+            changed, self._next_change = self._next_change, asyncio.Event()
+            changed.set()
 
     def _end(self) -> None:
         self._has_ended = True
@@ -149,4 +161,6 @@ class AsyncMirror(Mirrored):
 
     def _check_open(self) -> None:
         if self._has_ended or self._process.is_inherited:
-            raise ClosedError("this mirror follows no changes any more, or only in the parent process; open another")
+            raise ClosedError(
+                "this mirror has stopped following changes, or was inherited from the parent process; open a new mirror"
+            )

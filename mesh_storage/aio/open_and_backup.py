@@ -1,4 +1,4 @@
-"""What blocks for long, and so runs in a thread beside the event loop: opening a storage, and backups."""
+"""Run long blocking operations (opening a storage, backups) in a thread, off the event loop."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from mesh_storage.postgres.connect.target import Server
 from mesh_storage.settings import Settings
 from mesh_storage.sync import open_and_backup
 
-if TYPE_CHECKING:  # not imported at run time, so that only a backup pays for it
+if TYPE_CHECKING:  # These are not imported at run time, so that the backup package is loaded only when needed.
     from mesh_storage.aio.storage import AsyncMeshStorage
     from mesh_storage.backup import Progress, Report
 
@@ -22,7 +22,7 @@ T = TypeVar("T")
 
 
 class AsyncOpening:
-    """A storage to be opened: `await` it, or enter it with `async with`."""
+    """The result of `AsyncMeshStorage.open`. Use it with `await` or `async with`."""
 
     def __init__(self, settings: Settings, make: Callable[[Server], AsyncMeshStorage]) -> None:
         self._settings = settings
@@ -30,7 +30,7 @@ class AsyncOpening:
         self._storage: AsyncMeshStorage | None = None
 
     def __await__(self) -> Generator[object, None, AsyncMeshStorage]:
-        """Open the storage; the caller closes it."""
+        """Open the storage. The caller must close it."""
         return self._open().__await__()
 
     async def __aenter__(self) -> AsyncMeshStorage:
@@ -46,12 +46,12 @@ class AsyncOpening:
             loop = asyncio.get_running_loop()
         except RuntimeError:
             raise MeshStorageError(
-                "AsyncMeshStorage needs a running event loop of asyncio; under trio, use MeshStorage in threads"
+                "AsyncMeshStorage needs a running asyncio event loop; under trio, use MeshStorage in threads"
             ) from None
         ready = Future[Server]()
         try:
             await asyncio.to_thread(open_and_backup.open_storage, self._settings, ready.set_result)
-        except asyncio.CancelledError:  # a thread closes the server, now or as soon as it is ready
+        except asyncio.CancelledError:  # Close the server in a thread, either now or as soon as it has started.
             loop.run_in_executor(None, ready.add_done_callback, _close)
             raise
         return self._make(ready.result())
@@ -65,7 +65,7 @@ def _close(ready: Future[Server]) -> None:
 
 
 async def run_with_progress(work: Callable[[Report], T], progress: Report | None) -> T:
-    """Run work that reports its progress; an exception raised by `progress` stops it.
+    """Run `work` in a thread and forward its progress reports. An exception raised by `progress` stops the work.
 
     If this task is cancelled, the work is stopped at its next report and awaited, so that nothing keeps running
     unnoticed.
@@ -91,8 +91,9 @@ async def run_with_progress(work: Callable[[Report], T], progress: Report | None
     except asyncio.CancelledError:
         cancelled.set()
         while not working.done():
-            with suppress(asyncio.CancelledError):  # cancelled again: keep waiting, the work is stopping already
+            # Ignore further cancellations, because the work is already stopping.
+            with suppress(asyncio.CancelledError):
                 await asyncio.wait([working])
         if not working.cancelled():
-            working.exception()  # retrieved, so that asyncio does not log it
+            working.exception()  # Mark the exception as retrieved, so that asyncio does not log it.
         raise

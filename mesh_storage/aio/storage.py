@@ -1,4 +1,4 @@
-"""AsyncMeshStorage, the entry point: it opens the connection pool and starts units of work and background loops."""
+"""AsyncMeshStorage, the entry point, which opens the connection pool and starts units of work and background loops."""
 
 from __future__ import annotations
 
@@ -44,7 +44,7 @@ from mesh_storage.util.callbacks import check_done
 from mesh_storage.util.durations import CENTURY_S, YEAR_S, Duration, check_duration, check_seconds
 from mesh_storage.util.redaction import as_secret
 
-if TYPE_CHECKING:  # not imported at run time, so that only who uses them pays for them
+if TYPE_CHECKING:  # These are not imported at run time, so that the cache and backup modules are loaded only when used.
     from mesh_storage.aio.cache.repositories import AsyncCached
     from mesh_storage.backup import Report
     from mesh_storage.backup.manifest import Manifest
@@ -55,10 +55,10 @@ T = TypeVar("T")
 
 
 class AsyncMeshStorage:
-    """A connection pool for one database, and the units of work that use it.
+    """A connection pool for one database, and the factory for units of work.
 
-    Share one instance in a process: among all threads or, on asyncio, all tasks of an event loop. It reconnects by
-    itself after a server restart and in a forked child.
+    Share one instance among all threads of a process or, under asyncio, among all tasks of an event loop. The storage
+    reconnects automatically after a server restart and in a forked child.
     """
 
     def __init__(
@@ -68,7 +68,7 @@ class AsyncMeshStorage:
         telemetry: Telemetry | None = None,
         sessions: SessionFactory | None = None,
     ) -> None:
-        """Use `open` instead, which locates the server and checks its schema."""
+        """Do not call this constructor directly. Use `open`, which locates the server and checks its schema."""
         self._settings = settings
         self._server = server
         observer = None
@@ -91,16 +91,17 @@ class AsyncMeshStorage:
         telemetry: Telemetry | None = None,
         session_class: SessionClass | None = None,
     ) -> AsyncOpening:
-        """Open the storage at a URL, from settings, or from the environment and `.env`.
+        """Open a storage from a URL, from `settings`, or from the environment and `.env`.
 
-        With `embedded:` and `memory:` the schema is deployed; on a server it must already exist. With `telemetry`,
-        OpenTelemetry gets spans and metrics of what the storage does. On asyncio, `await` this, or use `async with`.
+        For `embedded:` and `memory:` URLs, the schema is created automatically. On any other server, the schema must
+        already exist. Pass `telemetry` to emit OpenTelemetry spans and metrics. Under asyncio, use the result with
+        `await` or `async with`.
 
-        `session_class` is the application's Session subclass or session maker. Its listeners and filters then apply in
-        `uow.session` and in the repositories of models. Its engine and transaction options are ignored.
+        `session_class` is the application's Session subclass or session maker. Its listeners and filters apply to
+        `uow.session` and to the model repositories. Its engine and transaction options are ignored.
 
         Raises:
-            ConfigurationError: A setting is missing or invalid; the message names it.
+            ConfigurationError: A setting is missing or invalid. The message names the setting.
             SchemaMismatchError: The schema is older or newer than this version of mesh_storage requires.
             UnavailableError: The database cannot be reached.
         """
@@ -114,7 +115,9 @@ class AsyncMeshStorage:
 
     @property
     def url(self) -> str:
-        """The URL of the database, with its password, for other programs; that of a bundled server while this is open.
+        """The database URL, including the password, for use by other programs.
+
+        The URL of a bundled server is valid only while this storage is open.
 
         Raises:
             ClosedError: The storage was closed.
@@ -138,23 +141,27 @@ class AsyncMeshStorage:
         """Open a unit of work, which is rolled back at the end of the block unless `commit()` was called.
 
         Args:
-            read_only: Reject writes with `InvalidInputError`; faster, since READ COMMITTED reads need no transaction.
-            isolation: "repeatable read" or "serializable" (PostgreSQL manual, 13.2) instead of "read committed".
-            durability: "relaxed" commits asynchronously (manual, 30.4): a server crash may lose the transactions of the
-                last three times `wal_writer_delay`, but never part of one.
-            timeout: The time for the whole unit of work, including waits for a connection and locks and the commit; at
-                most a year. Like every duration here, in seconds or as a `timedelta`.
-            replica: Read from a replica of `replica_url`, with `read_only=True`; where none is good enough within
-                `replica_timeout`, or there is none, the primary answers. docs/replicas.md says more.
-            after: A position, of `position()` or `uow.position`, that the replica must have replayed.
-            max_lag: How old what is read may be when the unit of work begins.
-            position: Let `uow.position` tell where a commit is, at the cost of one more round trip.
-            lease: Commit only while this lease is held; else `commit()` raises `ConflictError`, which tells the present
-                `holder`, and nothing is stored. The lease is renewed meanwhile, however long it takes.
+            read_only: Reject writes with `InvalidInputError`. This is faster, because READ COMMITTED reads need no
+                transaction.
+            isolation: Use "repeatable read" or "serializable" instead of "read committed" (PostgreSQL manual, section
+                13.2).
+            durability: "relaxed" commits asynchronously (PostgreSQL manual, section 30.4). A server crash may then lose
+                transactions committed within the last three `wal_writer_delay` intervals, but never part of a
+                transaction.
+            timeout: The time limit for the whole unit of work, including connection waits, lock waits and the commit.
+                The maximum is one year. Like all durations in this library, it is given in seconds or as a `timedelta`.
+            replica: Read from one of the replicas in `replica_url`. This requires `read_only=True`. If no suitable
+                replica is available within `replica_timeout`, the primary is used. See docs/replicas.md.
+            after: A WAL position from `position()` or `uow.position` that the replica must have replayed.
+            max_lag: The maximum replication lag allowed at the start of the unit of work.
+            position: Record the WAL position of each commit in `uow.position`. This costs one extra round trip.
+            lease: Commit only if this lease is still held. Otherwise `commit()` stores nothing and raises
+                `ConflictError` with the current `holder`. The lease keeps being renewed for as long as the unit of work
+                runs.
 
         Raises:
-            ConflictError: What was committed at the position `after` is lost.
-            InvalidInputError: An argument is invalid, such as a lease of another storage.
+            ConflictError: The commit at the position `after` has been lost.
+            InvalidInputError: An argument is invalid, for example a lease that belongs to another storage.
             UnavailableError: No connection became available within `pool_timeout` or `connect_timeout`.
             StorageTimeoutError: The timeout expired.
             ClosedError: The storage was closed.
@@ -177,23 +184,27 @@ class AsyncMeshStorage:
         """Open a unit of work that is committed at the end of the block, or rolled back if the block raises.
 
         Args:
-            read_only: Reject writes with `InvalidInputError`; faster, since READ COMMITTED reads need no transaction.
-            isolation: "repeatable read" or "serializable" (PostgreSQL manual, 13.2) instead of "read committed".
-            durability: "relaxed" commits asynchronously (manual, 30.4): a server crash may lose the transactions of the
-                last three times `wal_writer_delay`, but never part of one.
-            timeout: The time for the whole unit of work, including waits for a connection and locks and the commit; at
-                most a year. Like every duration here, in seconds or as a `timedelta`.
-            replica: Read from a replica of `replica_url`, with `read_only=True`; where none is good enough within
-                `replica_timeout`, or there is none, the primary answers. docs/replicas.md says more.
-            after: A position, of `position()` or `uow.position`, that the replica must have replayed.
-            max_lag: How old what is read may be when the unit of work begins.
-            position: Let `uow.position` tell where a commit is, at the cost of one more round trip.
-            lease: Commit only while this lease is held; else `commit()` raises `ConflictError`, which tells the present
-                `holder`, and nothing is stored. The lease is renewed meanwhile, however long it takes.
+            read_only: Reject writes with `InvalidInputError`. This is faster, because READ COMMITTED reads need no
+                transaction.
+            isolation: Use "repeatable read" or "serializable" instead of "read committed" (PostgreSQL manual, section
+                13.2).
+            durability: "relaxed" commits asynchronously (PostgreSQL manual, section 30.4). A server crash may then lose
+                transactions committed within the last three `wal_writer_delay` intervals, but never part of a
+                transaction.
+            timeout: The time limit for the whole unit of work, including connection waits, lock waits and the commit.
+                The maximum is one year. Like all durations in this library, it is given in seconds or as a `timedelta`.
+            replica: Read from one of the replicas in `replica_url`. This requires `read_only=True`. If no suitable
+                replica is available within `replica_timeout`, the primary is used. See docs/replicas.md.
+            after: A WAL position from `position()` or `uow.position` that the replica must have replayed.
+            max_lag: The maximum replication lag allowed at the start of the unit of work.
+            position: Record the WAL position of each commit in `uow.position`. This costs one extra round trip.
+            lease: Commit only if this lease is still held. Otherwise `commit()` stores nothing and raises
+                `ConflictError` with the current `holder`. The lease keeps being renewed for as long as the unit of work
+                runs.
 
         Raises:
-            ConflictError: What was committed at the position `after` is lost.
-            InvalidInputError: An argument is invalid, such as a lease of another storage.
+            ConflictError: The commit at the position `after` has been lost.
+            InvalidInputError: An argument is invalid, for example a lease that belongs to another storage.
             UnavailableError: No connection became available within `pool_timeout` or `connect_timeout`.
             StorageTimeoutError: The timeout expired.
             ClosedError: The storage was closed.
@@ -215,32 +226,35 @@ class AsyncMeshStorage:
         max_lag: Duration | None = None,
         lease: AsyncLease | None = None,
     ) -> T:
-        """Call `work` with a unit of work, commit, and return its result; retry after a retryable error.
+        """Call `work` in a unit of work, commit, and return its result. Retryable errors are retried.
 
-        Each attempt gets a new unit of work with its own `timeout`; the delays between them grow, with jitter, from 20
-        ms to 2 s. With `within`, attempts continue for that time instead of `attempts` times, for example
-        across a failover, and also after a timeout; no attempt outlasts that time. If the connection is lost during a
-        commit, the outcome is unknown (`.committed` of the error is `unknown`) and `work` is retried, so it should be
-        idempotent, as the repositories' `store`, `put` and `append` are. A transaction committed locally, without
-        waiting for its synchronous standby, is not retried. After an error on a replica, the primary is next.
+        Each attempt gets a new unit of work with its own `timeout`. The delay between attempts grows from 20 ms to 2 s,
+        with jitter. If `within` is given, retries continue for that long (for example across a failover) regardless of
+        `attempts`, and timeouts are retried too. No attempt runs past the end of `within`.
+
+        If the connection is lost during a commit, the outcome is unknown (the error's `.committed` is `unknown`) and
+        `work` is retried. `work` should therefore be idempotent, like the repository methods `store`, `put` and
+        `append`. A transaction that was committed locally but not confirmed by the synchronous standby is not retried.
+        After an error on a replica, the next attempt uses the primary.
 
         Args:
-            work: What to do with the unit of work; it may be called several times.
-            attempts: How often at most.
-            within: For how long, in place of `attempts`.
+            work: The function to call with the unit of work. It may be called several times.
+            attempts: The maximum number of attempts.
+            within: The total time to keep retrying. It overrides `attempts`.
             read_only: Reject writes, which makes reads faster.
-            isolation: "repeatable read" or "serializable" instead of "read committed".
-            durability: "relaxed" does not wait for the disk, so a crash of the server may lose the commit.
-            timeout: The time for each attempt.
-            replica: Read from a replica, with `read_only=True`.
-            after: A position that the replica must have replayed.
-            max_lag: How old what a replica has may be.
-            lease: Commit only while this lease is held.
+            isolation: Use "repeatable read" or "serializable" instead of "read committed".
+            durability: "relaxed" does not wait for the WAL to be flushed to disk, so a server crash may lose the
+                commit.
+            timeout: The time limit for each attempt.
+            replica: Read from a replica. This requires `read_only=True`.
+            after: A WAL position that the replica must have replayed.
+            max_lag: The maximum replication lag allowed.
+            lease: Commit only if this lease is still held.
 
         Raises:
-            InvalidInputError: An argument is invalid; `work` is no coroutine function on asyncio, or one elsewhere; or
-                it has done nothing yet, as a generator has not.
-            MeshStorageError: The error of the last attempt, or one that is not retryable.
+            InvalidInputError: An argument is invalid, or `work` returned an unevaluated result such as a generator.
+                `work` must be a coroutine function under asyncio, and a plain function otherwise.
+            MeshStorageError: The last attempt failed, or an error was not retryable.
         """
         check_work("work", work)
         retry = Retry(work, attempts, within, timeout)
@@ -264,10 +278,10 @@ class AsyncMeshStorage:
                 return result
 
     async def position(self) -> str:
-        """Return where the primary stands: everything that is visible there by now comes before it.
+        """Return the primary's current WAL position, which covers every transaction visible there so far.
 
-        It is for `after` of units of work on replicas, also of other processes. If all connections of the pool are in
-        use, it opens one more.
+        Pass the position as `after=` to a unit of work on a replica, in any process. If all pooled connections are in
+        use, this method opens an extra connection.
 
         Raises:
             ConfigurationError: The server is a standby.
@@ -279,16 +293,16 @@ class AsyncMeshStorage:
     async def maintain(
         self, *, changes_older_than: Duration = CHANGES_KEPT, messages_older_than: Duration | None = None
     ) -> Maintained:
-        """Remove what has expired and what is no longer kept, in short transactions, and return how much it was.
+        """Delete expired rows and rows past their retention period in short transactions, and return the counts.
 
-        Several processes may do it at once; call it regularly, for example every minute.
+        Call this method regularly, for example every minute. Several processes may call it concurrently.
 
         Args:
-            changes_older_than: The age from which changes are no longer kept for watchers.
-            messages_older_than: The age from which messages are removed, by their timestamp; none are if None.
+            changes_older_than: How long to retain change log entries for watchers.
+            messages_older_than: Delete messages whose timestamp is older than this. If None, no messages are deleted.
 
         Raises:
-            InvalidInputError: An age is not from 0 to 100 years.
+            InvalidInputError: A duration is not between 0 and 100 years.
         """
         changes_age = check_duration("changes_older_than", changes_older_than, CENTURY_S, shortest=0)
         messages_age = None
@@ -303,23 +317,25 @@ class AsyncMeshStorage:
                 return total
 
     def lease(self, name: str, holder: bytes, *, ttl: Duration, wait: Duration | None = None) -> AsyncLease:
-        """Return the lease of a name, which a block acquires, renews in the background, and gives back.
+        """Return a named lease, which a `with` block acquires, renews in the background and releases.
 
-        It is an entry of the shared state, with the name as its key and the holder as its value. One process at a time
-        has it. It waits for no connection of the pool: when all are in use, it makes one of its own. On asyncio, a task
-        renews it, so the event loop must not block.
+        Only one process at a time can hold a lease. The lease is stored as a shared state entry, with `name` as the key
+        and `holder` as the value. Lease operations never wait for the pool: they open an extra connection if all
+        connections are in use. Under asyncio, a task renews the lease, so the event loop must not be blocked.
 
         Args:
-            name: The name (1 to 255 characters).
-            holder: Who holds it, for others to see, of up to 256 MiB.
-            ttl: How long it lasts without a renewal, from 0.1 s to 100 years; it is renewed every third of that.
-            wait: How long to wait for it, at most a year: 0 for one attempt, None for no limit. Outages are waited out.
+            name: The name of the lease (1 to 255 characters).
+            holder: A value of up to 256 MiB that identifies the holder to other processes.
+            ttl: How long the lease lasts without renewal, from 0.1 s to 100 years. It is renewed after each third of
+                the TTL.
+            wait: How long to wait for the lease, at most one year. 0 makes a single attempt, and None waits
+                indefinitely. Connection errors are retried during the wait.
 
         Raises:
-            ConflictError: Another had it until the end of the wait; see `holder`.
-            InvalidInputError: An argument is invalid; names it.
-            UnavailableError: The database could not be reached at the end of the wait.
-            StorageTimeoutError: The server did not respond in time at the end of the wait.
+            ConflictError: Another holder still had the lease when the wait ended. See the error's `holder` attribute.
+            InvalidInputError: An argument is invalid. The error names the argument.
+            UnavailableError: The database was unreachable when the wait ended.
+            StorageTimeoutError: The last attempt before the wait ended timed out.
             ClosedError: The storage was closed.
         """
         return AsyncLease(self, self._pool, name, holder, ttl=ttl, wait=wait)
@@ -327,70 +343,76 @@ class AsyncMeshStorage:
     def watch(
         self, *aggregates: Watchable, prefix: str = "", after: str | None = None, poll: Duration = 0.25
     ) -> AsyncGenerator[Batch, None]:
-        """Yield what changes in some repositories, in batches, until the storage is closed or the caller stops.
+        """Yield batches of changes to the given tables, until the storage is closed or the caller stops iterating.
 
-        A batch holds the last change of every key that changed since the one before, as of one moment: whole
-        transactions, nothing lost, nothing twice, whoever wrote; a transaction that stays open delays no other. The
-        first one holds all that is there, unless there is a cursor to go on from. One of more than 1,000 changes comes
-        in parts: all but the last have `more=True` and still the cursor before it. Without a change, an empty batch
-        brings a new cursor every 5 minutes. Outages of the server are waited out.
+        A batch contains the latest change of every key that changed since the previous batch, read from a single
+        snapshot. Batches contain whole transactions from any writer, and no change is lost or repeated. A long-running
+        transaction does not delay the changes of other transactions.
+
+        Without `after`, the first batch contains all current entries. A batch of more than 1,000 changes is split into
+        parts. All parts except the last have `more=True` and carry the previous batch's cursor. If nothing changes, an
+        empty batch delivers a new cursor every 5 minutes. If the server is unavailable, the watch retries until it is
+        back.
 
         Args:
-            aggregates: `meshes`, `nodes`, `routes`, `state`, `runtime_config`, `routing_table`, `node_states` for who
-                is lost and who is back, or own tables for which a migration has called `schema.watch_table`; one or
-                more. A model such as `Device` stands for its table, and the entries are its objects.
-            prefix: Only keys that start with it.
-            after: The cursor of a batch, also of another process, to go on after it.
-            poll: The time between two looks, at most 60 s; a connection is in use only during one, and waited for by
-                none.
+            aggregates: One or more of `meshes`, `nodes`, `routes`, `state`, `runtime_config`, `routing_table` and
+                `node_states` (which reports lost and recovered nodes), or application tables for which a migration has
+                called `schema.watch_table`. Pass a model such as `Device` to watch its table and get its instances as
+                entries.
+            prefix: Report only the keys that start with this prefix.
+            after: The cursor of a batch to resume after. The cursor may come from another process.
+            poll: The polling interval, at most 60 s. The watch uses a connection only while it polls, and never waits
+                for the pool.
 
         Raises:
-            CompactedError: The changes since the cursor are no longer kept, or it is from before a restore, a TRUNCATE
-                or a failover; begin anew without it.
+            CompactedError: The changes since the cursor are no longer retained, or the cursor predates a restore, a
+                TRUNCATE or a failover. Start again without a cursor.
             ConfigurationError: The server is a standby, or a privilege is missing.
-            StorageTimeoutError: To read a batch took longer than `statement_timeout`.
+            StorageTimeoutError: Reading a batch took longer than `statement_timeout`.
             InvalidInputError: An argument is invalid.
-            ClosedError: The storage was closed before.
+            ClosedError: The storage was already closed.
         """
         check_open(closed=self._pool.closed)
         return AsyncWatch(self, self._pool, aggregates, prefix=prefix, after=after, poll=poll).batches()
 
     def mirror(self, *aggregates: Watchable, prefix: str = "", poll: Duration = 0.25) -> AsyncMirror:
-        """Return a mapping of what some repositories hold, kept in the memory of this process for a block.
+        """Return an in-memory copy of the given tables that stays up to date for the duration of a `with` block.
 
-        It maps keys to aggregates or, of several repositories, their names to such mappings. The block begins when all
-        is read. From then on a watch keeps it current, through outages and whatever else: each call and each loop sees
-        one moment, and `snapshot()` keeps one for several. Nobody else may change the aggregates.
+        The mirror maps keys to objects. With several tables, it maps each name to such a mapping. Entering the block
+        loads all rows. A watch then keeps the mirror current, and retries after outages and other errors. Each call and
+        each iteration sees one consistent snapshot. Use `snapshot()` to keep the same snapshot across several calls. Do
+        not modify the mirrored objects.
 
         Args:
-            aggregates: What can be watched, such as `routing_table` or a model; one or more.
-            prefix: Only keys that start with it.
-            poll: The time between two looks at what has changed, at most 60 s.
+            aggregates: One or more names or models that `watch` accepts, such as `routing_table`.
+            prefix: Mirror only the keys that start with this prefix.
+            poll: The interval between polls for changes, at most 60 s.
 
         Raises:
             InvalidInputError: An argument is invalid.
             ClosedError: The storage was closed.
-            MeshStorageError: At the beginning of the block, as for `watch`.
+            MeshStorageError: Entering the block can raise the same errors as `watch`.
         """
         check_open(closed=self._pool.closed)
         watch = AsyncWatch(self, self._pool, aggregates, prefix=prefix, after=None, poll=poll)
         return AsyncMirror(watch, aggregates)
 
     def cached(self, redis_url: str, *, max_age: Duration = 60.0, poll: Duration = 0.25) -> AsyncCached:
-        """Return repositories that are read through a cache in Redis, for reads only; docs/caching.md says more.
+        """Return read-only repositories backed by a Redis read-through cache. See docs/caching.md.
 
-        What this storage has committed is seen by the next read, and what others have, at the latest `poll` + 0.1 s
-        later. If Redis is away, the database answers. The cache is closed with the storage, or by its `close`.
+        Commits made through this storage are visible to the next read. Commits by other writers are visible within
+        `poll` + 0.1 s. If Redis is unavailable, reads go to the database. The cache is closed by its `close` method or
+        when the storage is closed.
 
         Args:
-            redis_url: Where Redis is, as `redis://`, `rediss://` or `unix://`, with the parameters of redis-py.
-            max_age: How long an entry lives, and for how long entries are trusted while the database cannot be
-                reached; at most a day.
-            poll: The time between two looks at what has changed; at most 60 s.
+            redis_url: A `redis://`, `rediss://` or `unix://` URL, optionally with redis-py parameters.
+            max_age: The lifetime of a cache entry, at most one day. It also limits how long entries are served while
+                the database is unreachable.
+            poll: The interval between polls for changes, at most 60 s.
 
         Raises:
-            ConfigurationError: The extra `redis` is not installed, or the URL is invalid.
-            InvalidInputError: An argument is invalid; names it.
+            ConfigurationError: The `redis` extra is not installed, or the URL is invalid.
+            InvalidInputError: An argument is invalid. The error names the argument.
             ClosedError: The storage was closed.
         """
         check_open(closed=self._pool.closed)
@@ -413,35 +435,43 @@ class AsyncMeshStorage:
         stop: Stop | None = None,
         concurrency: int = 1,
     ) -> None:
-        """Handle the deliveries of one receiver or several as they come, until `stop` is set or the storage is closed.
+        """Handle the deliveries of one or more receivers until `stop` is set or the storage is closed.
 
-        `handle` is called with a unit of work and the delivery, which is acknowledged in the same commit, so what it
-        does there happens once. If it raises, the unit of work is rolled back, a record is logged, and the delivery is
-        tried again: soon if it conflicted with others, else later, as by `messages.nack`; after `max_attempts` it is
-        set aside as dead, and the error is the reason. Leases are extended for as long as `handle` runs, in
-        the background and without a connection of the pool. Outages are waited out, also of what else a handler needs,
-        and count as no attempt. Several may consume from one receiver: threads, tasks, processes and machines.
+        `handle` is called with a unit of work and a delivery. The delivery is acknowledged in the same transaction, so
+        the handler's database changes are committed only once.
 
-        On asyncio, the event loop must not block, or leases are not extended. A cancellation of the task ends it as
-        `stop` does; a second one reaches `handle`.
+        If `handle` raises, the unit of work is rolled back, the failure is logged, and the delivery is retried. A
+        conflict with another transaction is retried after a short delay, and other errors with the backoff of
+        `messages.nack`. After `max_attempts` attempts, the delivery is dead-lettered with the error as its reason.
+        Outages of the database or of a handler's other dependencies are retried without counting toward `max_attempts`.
+
+        Leases are extended in the background while `handle` runs, without waiting for a pooled connection. Several
+        threads, tasks, processes or machines may consume from the same receiver.
+
+        Under asyncio, the event loop must not be blocked, or leases are not extended. Cancelling the task stops the
+        consumer gracefully, like `stop`. A second cancellation also cancels `handle`.
 
         Args:
-            receiver: Whose deliveries: a name, or up to 10,000, which cost hardly more than one while nothing is due.
-            handle: What to do with one. If it settles the delivery itself, as by `uow.messages.bury`, that stands.
-            batch: How many are claimed at a time, at most 10,000; they are handled one by one.
-            lease: How long nobody else gets one if this process dies, from 0.1 s to 100 years.
-            poll: The time until the next look when nothing is due, at most 60 s.
-            max_attempts: How often one is tried, from 1 to 1,000,000.
-            stop: An `Event` that ends it after the delivery in hand; the others of a batch are given back.
-            concurrency: How many are handled at once, at most 10,000, each in a task or thread; never two of one key
-                and receiver. With more than 1, as many are claimed as there is room for, whatever `batch` is, and a
-                unit of work takes its connection at its first call.
+            receiver: One receiver name, or up to 10,000 names. While nothing is due, many receivers cost little more
+                than one.
+            handle: The function that processes a delivery. If it settles the delivery itself, for example with
+                `uow.messages.bury`, the delivery is not acknowledged automatically.
+            batch: The number of deliveries to claim at a time, at most 10,000. They are handled sequentially.
+            lease: How long a delivery stays unavailable to other workers if this process dies, from 0.1 s to 100 years.
+            poll: The polling interval while no delivery is due, at most 60 s.
+            max_attempts: The maximum number of attempts per delivery, from 1 to 1,000,000.
+            stop: An `Event` that stops the consumer after the current delivery. The rest of a claimed batch is
+                requeued.
+            concurrency: The number of deliveries to handle concurrently, at most 10,000, each in its own task or
+                thread. Deliveries with the same receiver and key never run concurrently. If this is greater than 1,
+                `batch` is ignored, enough deliveries are claimed to reach this limit, and each unit of work acquires
+                its connection on first use.
 
         Raises:
-            InvalidInputError: An argument is invalid; `handle` takes other arguments, or is a generator function; or
-                it is no coroutine function on asyncio, or one elsewhere.
-            MeshStorageError: A claim failed for a reason that does not pass, such as a missing privilege.
-            ClosedError: The storage was closed before.
+            InvalidInputError: An argument is invalid, or `handle` has the wrong signature or is a generator function.
+                `handle` must be a coroutine function under asyncio, and a plain function otherwise.
+            MeshStorageError: A claim failed with a non-transient error, such as a missing privilege.
+            ClosedError: The storage was already closed.
         """
         check_open(closed=self._pool.closed)
         options = ConsumeOptions(
@@ -451,9 +481,9 @@ class AsyncMeshStorage:
         await (AsyncConcurrentConsumer if concurrency > 1 else AsyncConsumer)(self, self._pool, handle, options).run()
 
     async def health(self) -> Health:
-        """Check that the database responds, accepts writes and has the current schema; takes at most 2 s.
+        """Check that the database responds, accepts writes and has the current schema. This takes at most 2 s.
 
-        It waits for no connection of the pool: when all are in use, it makes one of its own.
+        The check never waits for the pool: it opens an extra connection if all connections are in use.
 
         Raises:
             ClosedError: The storage was closed.
@@ -469,10 +499,11 @@ class AsyncMeshStorage:
         verify: bool = False,
         progress: Report | None = None,
     ) -> Manifest:
-        """Write a consistent backup to a path, without blocking units of work: our tables, and those that are named.
+        """Write a consistent backup of the library tables and of `tables` to `path`, without blocking units of work.
 
-        The arguments and errors are those of `mesh_storage.backup.backup`. On asyncio, it runs in a thread and calls
-        `progress` in the event loop; if the task is cancelled, it stops soon and removes its files.
+        The arguments and errors are the same as for `mesh_storage.backup.backup`. Under asyncio, the backup runs in a
+        thread and `progress` is called in the event loop. If the task is cancelled, the backup stops soon afterward and
+        removes its files.
 
         Raises:
             ClosedError: The storage was closed.
@@ -486,11 +517,13 @@ class AsyncMeshStorage:
     async def restore(
         self, path: str | os.PathLike[str], *, overwrite: bool = False, jobs: int = 4, progress: Report | None = None
     ) -> Manifest:
-        """Restore a backup in one transaction, into empty tables or, with `overwrite`, replacing their rows.
+        """Restore a backup in one transaction.
 
-        The arguments and errors are those of `mesh_storage.backup.restore`. On asyncio, it runs in a thread and calls
-        `progress` in the event loop; if the task is cancelled, it stops soon, with the database either unchanged or
-        fully restored.
+        The tables must be empty, unless `overwrite` is set to replace their rows.
+
+        The arguments and errors are the same as for `mesh_storage.backup.restore`. Under asyncio, the restore runs in a
+        thread and `progress` is called in the event loop. If the task is cancelled, the restore stops soon afterward
+        and leaves the database either unchanged or fully restored.
 
         Raises:
             ClosedError: The storage was closed.
@@ -505,7 +538,10 @@ class AsyncMeshStorage:
             self._pool.last_commit = object()
 
     async def close(self) -> None:
-        """Close the connections, those in use when their unit of work ends; a bundled server stops immediately."""
+        """Close the storage and its connections.
+
+        A connection that is in use is closed when its unit of work ends. A bundled server stops immediately.
+        """
         if not self._pool.closed:
             await run_to_end(self._close)
 
@@ -525,12 +561,12 @@ class AsyncMeshStorage:
             await cache.close()
         await self._pool.close()
         if self._pool.observer is not None:
-            await call_blocking(self._pool.observer.close)  # a collection may be in progress
+            await call_blocking(self._pool.observer.close)  # This may block while a metrics collection is in progress.
         await self._replicas.close()
         await call_blocking(self._finalizer)
         logger.info("storage closed", extra={"event": "close", "server": self._server.kind})
 
-    def _context(  # noqa: PLR0917 - the arguments of `unit_of_work`, which cost least by position
+    def _context(  # noqa: PLR0917 - positional arguments are faster on this hot path
         self,
         commits: bool,  # noqa: FBT001
         read_only: bool,  # noqa: FBT001
@@ -543,7 +579,7 @@ class AsyncMeshStorage:
         position: bool,  # noqa: FBT001
         lease: AsyncLease | None,
     ) -> AsyncUnitOfWorkContext:
-        """Return the context manager of a unit of work, after a check of the arguments unless they are the usual."""
+        """Return the context manager for a unit of work. Default options skip validation."""
         is_usual = isolation is None and timeout is None and lease is None and position is False
         if is_usual and durability == "strict" and type(read_only) is bool:
             options = USUAL[read_only]

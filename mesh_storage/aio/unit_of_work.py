@@ -1,4 +1,4 @@
-"""The unit of work: all repositories in one transaction."""
+"""The unit of work, which gives access to all repositories within one transaction."""
 
 from __future__ import annotations
 
@@ -44,7 +44,7 @@ _REPOSITORIES: dict[type, Any] = {
 
 
 class _OnFirstUse(Generic[T]):
-    """A repository of a unit of work, which is made when it is first used."""
+    """A descriptor that creates a unit of work's repository on first access."""
 
     def __init__(self, make: Callable[[AsyncTransaction], T]) -> None:
         self._make = make
@@ -55,19 +55,19 @@ class _OnFirstUse(Generic[T]):
     def __get__(self, uow: Any, owner: type) -> T:
         if uow is None:
             return self  # type: ignore[return-value]
-        repository: Any = self._make(uow._transaction)  # noqa: SLF001 - a part of it
-        if uow._telemetry is not None:  # noqa: SLF001 - a part of it
-            repository = AsyncInstrumentedRepository(repository, self._name, uow._telemetry)  # noqa: SLF001 - a part of it
+        repository: Any = self._make(uow._transaction)  # noqa: SLF001 - part of that class
+        if uow._telemetry is not None:  # noqa: SLF001 - part of that class
+            repository = AsyncInstrumentedRepository(repository, self._name, uow._telemetry)  # noqa: SLF001 - as above
         setattr(uow, self._name, repository)
         return repository  # type: ignore[no-any-return]
 
 
 class AsyncUnitOfWork:
-    """All repositories in one transaction, which is rolled back unless `commit()` is called.
+    """Access to all repositories within one transaction, which is rolled back unless `commit()` is called.
 
-    Not safe for concurrent use: it belongs to one thread or task. After `commit()` or `rollback()`, a new transaction
-    begins. Loaded aggregates stay readable after it ends; to change an infrastructure aggregate, modify it and call
-    `update()`.
+    A unit of work is not safe for concurrent use and belongs to one thread or task. After `commit()` or `rollback()`, a
+    new transaction begins. Loaded objects stay readable after the unit of work ends. To change a mesh, node or route,
+    modify the object and pass it to its repository's `update()`.
     """
 
     meshes: _OnFirstUse[AsyncMeshRepository[Mesh]] = _OnFirstUse(AsyncMeshRepository)
@@ -89,9 +89,9 @@ class AsyncUnitOfWork:
     runtime_config = _OnFirstUse(AsyncRuntimeConfigRepository)
     """The repository of the runtime configuration."""
     changes = _OnFirstUse(AsyncChangeRepository)
-    """What changed since a cursor, whoever wrote."""
+    """The change feed, which returns the changes made by any writer since a cursor."""
     maintenance = _OnFirstUse(AsyncMaintenance)
-    """The steps of `maintain`."""
+    """The batch deletions that `maintain` runs."""
     _session: AsyncSession | None = None
 
     def __init__(self, transaction: AsyncTransaction, telemetry: UnitOfWorkObserver | None) -> None:
@@ -109,7 +109,8 @@ class AsyncUnitOfWork:
     def repository(self, model: type[M]) -> AsyncModelRepository[M]:
         """Return the repository of any mapped class.
 
-        For `Mesh`, `Node`, `Route` and their subclasses, it has the methods of `meshes`, `nodes` or `routes`.
+        For `Mesh`, `Node`, `Route` and their subclasses, the repository also has the methods of `meshes`, `nodes` or
+        `routes`.
 
         Raises:
             InvalidInputError: `model` is not a mapped class.
@@ -125,10 +126,10 @@ class AsyncUnitOfWork:
     def session(self) -> AsyncSession:
         """The SQLAlchemy session of this transaction, for anything the repositories do not cover.
 
-        `commit()` of the unit of work flushes it; its own `commit()` only flushes, and its `rollback()` rolls back
-        everything. Within the block it raises SQLAlchemy's errors; one that leaves the block is translated.
-        Session-level state of the server (SET, advisory locks, temporary tables, LISTEN) is discarded at the end of the
-        unit of work.
+        `uow.commit()` flushes the session. `session.commit()` only flushes, and `session.rollback()` rolls back the
+        whole unit of work. Inside the `with` block, the session raises SQLAlchemy's exceptions. An exception that
+        propagates out of the block is translated to a `MeshStorageError`. Server session state (SET, advisory locks,
+        temporary tables, LISTEN) is discarded when the unit of work ends.
         """
         if self._session is None:
             session = session_of(self._transaction)
@@ -137,29 +138,32 @@ class AsyncUnitOfWork:
 
     @property
     def position(self) -> str:
-        """Where the last commit is, for `after` of units of work on replicas, also of other processes.
+        """The WAL position of the last commit.
+
+        Pass it as `after=` to a unit of work on a replica, in any process, to read your own writes.
 
         Raises:
             MeshStorageError: Nothing was committed, `position=True` was not given, or the connection was lost right
-                after the commit; `storage.position()` is after it too.
+                after the commit. In the last case, use `storage.position()` instead.
         """
         if self._transaction.position is None:
             raise MeshStorageError(
-                "no position is known: it takes position=True and a commit, and the server must have told it after "
-                "that; ask storage.position(), which is after the commit too"
+                "no commit position is available: open the unit of work with position=True and commit first; if the "
+                "connection was lost after the commit, use storage.position() instead"
             )
         return self._transaction.position
 
     async def commit(self) -> None:
-        """Commit everything since the last commit atomically.
+        """Atomically commit all changes since the last commit.
 
         Raises:
-            MeshStorageError: An earlier call failed and its error was caught; everything was rolled back.
-            ConflictError: The lease it is under is no longer held, and everything was rolled back; see `holder`.
-            UnavailableError: The connection was lost; if that was during the commit, its outcome is unknown
+            MeshStorageError: An earlier call failed and its error was caught. The transaction was rolled back.
+            ConflictError: The unit of work's lease is no longer held, so the transaction was rolled back. See the
+                error's `holder` attribute.
+            UnavailableError: The connection was lost. If that happened during the commit, the outcome is unknown
                 (`.committed` is `unknown`).
-            StorageTimeoutError: The timeout expired; if `.committed` is `locally`, the synchronous standby may lack the
-                transaction.
+            StorageTimeoutError: The timeout expired. If `.committed` is `locally`, the transaction was committed but
+                may not have reached the synchronous standby.
         """
         try:
             await (self._transaction.commit() if self._transaction.options.fence is None else self._commit_fenced())
@@ -171,24 +175,28 @@ class AsyncUnitOfWork:
             self._telemetry.note_commit(None)
 
     async def rollback(self) -> None:
-        """Roll back everything since the last commit."""
+        """Roll back all changes since the last commit."""
         self._transaction.check_may_end()
         await uninterrupted(self._transaction, self._transaction.rollback)
 
     def savepoint(self) -> AbstractAsyncContextManager[None]:
-        """Roll back only the changes of the block if it raises, so that the unit of work can continue."""
+        """Open a savepoint block.
+
+        If the block raises, only its changes are rolled back and the unit of work continues.
+        """
         return savepoint(self._transaction)
 
     async def _commit_fenced(self) -> None:
-        """Commit under a lease, and say who holds it if that is why the server refuses."""
+        """Commit under a lease. If the lease was lost, raise a `ConflictError` that names the current holder."""
         transaction, fence = self._transaction, self._transaction.options.fence
         assert fence is not None, "there is a lease"
-        await transaction.prepare_commit()  # whose errors are not about the lease
+        await transaction.prepare_commit()  # Flush first, so that flush errors are not mistaken for a lost lease.
         try:
             await transaction.commit()
         except InvalidInputError as error:
             await transaction.rollback()
             conflict = fence.conflict(await AsyncStateRepository(transaction).find(fence.name))
-            if conflict is None:  # it is about a value, as a deferred constraint may be
+            # The lease is still held, so the error has another cause, such as a deferred constraint.
+            if conflict is None:
                 raise
             raise conflict from error

@@ -1,4 +1,4 @@
-"""The `with` block of a unit of work: takes a transaction from the pool, and gives it back whatever happens."""
+"""The `with` block of a unit of work, which acquires a transaction from the pool and always releases it."""
 
 from __future__ import annotations
 
@@ -24,17 +24,18 @@ logger = logging.getLogger("mesh_storage")
 
 
 class AsyncUnitOfWorkContext(AbstractAsyncContextManager[AsyncUnitOfWork]):
-    """The context manager of a unit of work; a class, since generator-based ones cost several times as much."""
+    """The context manager of a unit of work. It is a class because generator-based ones are several times slower."""
 
     reader: AsyncReplicaReader | None = None
-    """What chooses a replica, if one is asked for."""
+    """The replica selector, if the caller asked to read from a replica."""
     retry: Retry | None = None
-    """Which attempt of `run` it is."""
+    """The retry state, if this unit of work is an attempt of `run`."""
     handler: object = None
-    """What a worker calls in it."""
+    """The consumer's handler, if this unit of work belongs to `consume`."""
 
-    def __init__(self, storage: object, pool: AsyncPool, options: TransactionOptions, commits: bool = True) -> None:  # noqa: FBT001, FBT002 - by name it costs a call
-        self._storage = storage  # keeps the bundled server running
+    # keywords are slower
+    def __init__(self, storage: object, pool: AsyncPool, options: TransactionOptions, commits: bool = True) -> None:  # noqa: FBT001, FBT002
+        self._storage = storage  # This reference keeps the bundled server running.
         self._pool = pool
         self._lender: AsyncPool | AsyncLazyUnitOfWorkContext = pool
         self._options = options
@@ -86,24 +87,26 @@ class AsyncUnitOfWorkContext(AbstractAsyncContextManager[AsyncUnitOfWork]):
         transaction = self.transaction
         if error is None and transaction.session is not None and transaction.session.awaits_commit:
             logger.warning(
-                "rolled back, since only the session was told to commit: call uow.commit(), or use begin()",
+                "the unit of work was rolled back because only session.commit() was called: call uow.commit(), or "
+                "use begin()",
                 extra={"event": "rollback"},
             )
-        elif isinstance(error, DRIVER_ERRORS):  # raised by the session
+        elif isinstance(error, DRIVER_ERRORS):  # These errors come from the caller's use of the session.
             raise await transaction.note_failure(error) from error
-        elif error is not None and not isinstance(error, Exception):  # a cancelled task or KeyboardInterrupt
+        # The block was interrupted by task cancellation or KeyboardInterrupt.
+        elif error is not None and not isinstance(error, Exception):
             await transaction.after_interrupt()
 
 
 class AsyncLazyUnitOfWorkContext(AsyncUnitOfWorkContext):
-    """The same for a unit of work that takes its connection at its first call, and counts as slow from then on."""
+    """A unit of work that acquires its connection on first use. The slow-log timer starts at that point."""
 
     async def __aenter__(self) -> AsyncUnitOfWork:
         self._lender = self
         return await super().__aenter__()
 
     async def acquire(self, options: TransactionOptions) -> AsyncTransaction:
-        """Return its transaction, in place of the pool."""
+        """Return a lazy transaction instead of acquiring a connection from the pool."""
         self._lazy = AsyncLazyTransaction(self._pool, options)
         return self._lazy
 
@@ -116,10 +119,11 @@ class AsyncLazyUnitOfWorkContext(AsyncUnitOfWorkContext):
 
 
 def _not_opened(name: str, context: AsyncUnitOfWorkContext) -> NoReturn:
-    hint = f"open it by a with statement, `as uow`, and use uow.{name}"
+    hint = f"open it in a with statement (`as uow`) and use uow.{name}"
     raise AttributeError(f"{type(context).__name__!r} object has no attribute {name!r}: {hint}", name=name, obj=context)
 
 
-for _name in vars(AsyncUnitOfWork):  # a `__getattr__` would slow down the access to every attribute
+# Properties are used because a `__getattr__` method would slow down every attribute access.
+for _name in vars(AsyncUnitOfWork):
     if not _name.startswith("_"):
         setattr(AsyncUnitOfWorkContext, _name, property(partial(_not_opened, _name)))

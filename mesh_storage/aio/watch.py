@@ -1,4 +1,4 @@
-"""The loop behind `watch`: it polls for changes, waits out outages, and yields batches."""
+"""The loop that implements `watch`. It polls for changes, retries during outages, and yields batches."""
 
 from __future__ import annotations
 
@@ -17,17 +17,17 @@ from mesh_storage.postgres.transaction.outage import Outage
 from mesh_storage.util import clock
 from mesh_storage.util.durations import Duration, check_seconds
 
-_LONGEST_POLL_S = 60.0
+_MAX_POLL_S = 60.0
 _BOOKMARK_S = 300.0
-"""After so many seconds without a change, an empty batch brings a new cursor, before the old one is compacted."""
-_NOTICE_CLOSING_S = 0.25
+"""After this many idle seconds, an empty batch delivers a new cursor before the old cursor is compacted."""
+_CLOSE_CHECK_S = 0.25
 
 _POLLING = TransactionOptions(read_only=True, overflow=True)
 _READING = TransactionOptions(read_only=True, isolation="repeatable read", overflow=True)
 
 
 class AsyncWatch:
-    """A watch of some aggregates of one storage."""
+    """Watches a set of tables of one storage for changes."""
 
     def __init__(
         self,
@@ -39,14 +39,14 @@ class AsyncWatch:
         after: str | None,
         poll: Duration,
     ) -> None:
-        self._storage = storage  # keeps the bundled server running
+        self._storage = storage  # This reference keeps the bundled server running.
         self._pool = pool
         self._reader = AsyncChangeReader(aggregates, prefix)
         self.cursor = decode("after", after)
-        """Where the next look goes on; with None, it finds all that is there."""
-        self.waiter = AsyncWaiter(pool, check_seconds("poll", poll, _LONGEST_POLL_S))
+        """The cursor from which the next poll resumes. If it is None, the poll reads all current entries."""
+        self.waiter = AsyncWaiter(pool, check_seconds("poll", poll, _MAX_POLL_S))
         self.seen_at: float | None = None
-        """The time, by `clock.now()`, up to which the caller has seen everything; None before the first look."""
+        """The `clock.now()` time up to which the caller has seen all changes, or None before the first poll."""
         if pool.observer is not None:
             pool.observer.track_watch(self, ",".join(sorted(set(map(name_of, aggregates)))))
 
@@ -78,37 +78,39 @@ class AsyncWatch:
             await self._sleep(due - clock.now())
 
     async def should_query(self) -> bool:
-        """Return whether a look may find anything; if not, the caller has seen everything up to now."""
+        """Return whether a query may find changes. If not, record that the caller is up to date."""
         if await self.waiter.should_query():
             return True
         self.seen_at = max(self.seen_at or 0.0, self.waiter.polled_at)
         return False
 
     async def look(self, spool: Spool) -> None:
-        """Write what changed since the last look to an empty spool, for `parts`."""
-        begun = clock.now()
+        """Write the changes since the last poll to an empty spool, from which `parts` reads them."""
+        started = clock.now()
         try:
-            self._looked = begun, await self._read(spool)
-        except SchemaMismatchError:  # raised before there is a row
-            if not self._reader.forget():  # a migration has taken a column of an own table
+            self._last_read = started, await self._read(spool)
+        except SchemaMismatchError:  # This error is raised before any row has been spooled.
+            # A migration may have dropped a column of an application table, so retry with the current columns.
+            if not self._reader.forget():
                 raise
-            self._looked = begun, await self._read(spool)
+            self._last_read = started, await self._read(spool)
 
     def parts(self, spool: Spool) -> Iterator[Batch]:
-        """Yield what the last look found; once all of it is taken, the next look goes on after it."""
-        begun, (query, cursor) = self._looked
+        """Yield the spooled changes as batches. The cursor advances only after the last batch has been consumed."""
+        started, (query, cursor) = self._last_read
         before = BEGINNING if self.cursor is None else str(self.cursor)
         for number, rows in enumerate(spool, start=1):
             more = number < len(spool)
             yield Batch(query.changes(rows), before if more else str(cursor), more)
-        self.cursor, self.seen_at = cursor, begun
+        self.cursor, self.seen_at = cursor, started
         self.waiter.mark_valid()
 
     async def _read(self, spool: Spool) -> tuple[ChangeQuery, Cursor]:
-        """Write what changed to the spool, and return what makes changes of that, and the cursor of that moment."""
+        """Write the changed rows to the spool, and return the query that decodes them and the new cursor."""
         async with await self._pool.acquire(_POLLING) as transaction:
             query, now, rows = await self._reader.read(transaction, self.cursor, LARGEST_WHOLE + 1)
-        if rows is None:  # a large one is read all at once too, so that no snapshot is held while the caller works
+        # A large batch is also read in full, so that no snapshot stays open while the caller processes it.
+        if rows is None:
             async with await self._pool.acquire(_READING) as transaction:
                 return await self._reader.read_into(spool, transaction, self.cursor)
         if rows:
@@ -116,4 +118,4 @@ class AsyncWatch:
         return query, now
 
     async def _sleep(self, seconds: float) -> None:
-        await interruptible_sleep(lambda: self._pool.closed, seconds, _NOTICE_CLOSING_S)
+        await interruptible_sleep(lambda: self._pool.closed, seconds, _CLOSE_CHECK_S)

@@ -1,4 +1,4 @@
-"""Opens the server that the settings choose: one at an address, or the bundled one, which is started."""
+"""Resolve the settings to a server, starting the bundled server if they select it."""
 
 from __future__ import annotations
 
@@ -22,33 +22,34 @@ from mesh_storage.postgres.connect.url import split_scheme
 from mesh_storage.settings import Settings, env_vars, settings_of
 from mesh_storage.sync.postgres import engine
 
-if TYPE_CHECKING:  # imported on demand
+if TYPE_CHECKING:  # This module is imported on demand at run time.
     from mesh_storage.embedded.server import EmbeddedServer
 
 logger = logging.getLogger("mesh_storage")
 
-_PATIENCE_S = 2.0
+_PROBE_TIMEOUT_S = 2.0
 
 
 def open_server(settings: Settings, *, create: bool = True, space: int = 0) -> Server:
-    """Return the server for the settings; start the bundled one if they select it.
+    """Return the server for the settings, starting the bundled server if they select it.
 
-    Without `create`, the bundled server creates no database; a temporary one will need `space` bytes.
+    If `create` is False, the bundled server does not create a database. `space` is the number of bytes that a temporary
+    server will need.
 
     Raises:
-        ConfigurationError: A setting is invalid, or the extra `embedded` is not installed.
-        UnavailableError: The bundled server does not start, or has no data and `create` is off.
+        ConfigurationError: A setting is invalid, or the `embedded` extra is not installed.
+        UnavailableError: The bundled server does not start, or it has no data and `create` is False.
     """
     try:
         return _open(settings, create=create, space=space)
     except ConfigurationError as error:
-        wrong = error.with_traceback(None)
-    # Raise outside the handler: the frames in which a URL was read hold its parts.
-    raise wrong
+        config_error = error.with_traceback(None)
+    # Raise outside the `except` block, because the original frames contain parts of the URL.
+    raise config_error
 
 
 def opened(url: str | None, *, create: bool = True) -> closing[Server]:
-    """Return the server of a URL, or else of the settings, for a block."""
+    """Return a context manager for the server at `url`, or for the server in the settings if `url` is None."""
     return closing(open_server(settings_of(url), create=create))
 
 
@@ -57,26 +58,28 @@ def require_session(server: Server) -> None:
     if server.local_parameters is not None:
         raise ConfigurationError(
             "invalid setting 'transaction_pooling': migrations, grants, distribution, backup and restore need a "
-            "dedicated session; set the URL to the server itself, and transaction_pooling to false"
+            "dedicated session; point the URL directly at the server, and set transaction_pooling to false"
         )
     with engine.connect(server.connect) as connection:
         check_session(connection, server)
 
 
 def check_session(connection: psycopg.Connection[Any], server: Server) -> None:
-    """Raise if a pooler that we were not told of assigns a session per transaction.
+    """Raise if the connection goes through an undeclared pooler in transaction mode.
 
-    Only one that ignores our options lets us connect. In session mode, this is all that it does.
+    An undeclared pooler accepts the connection only if it ignores the startup options. In session mode, the ignored
+    options are its only effect.
     """
     if not server.connect.get("options") or connection.execute(session_settings.OPTIONS_ARRIVED).fetchone() == (True,):
         return
     with suppress(psycopg.OperationalError), engine.connect(server.connect) as other:
-        other.response_timeout = _PATIENCE_S  # if each has a session, there may be none left for this one
+        # In session mode, the pooler may have no server connection left for this second client.
+        other.response_timeout = _PROBE_TIMEOUT_S
         backends = [each.execute("SELECT pg_backend_pid()").fetchone() for each in (connection, other, connection)]
         if backends[0] == backends[1] or backends[0] != backends[2]:
             raise ConfigurationError(
-                "a pooler assigns a session per transaction, and ignores the options of a connection, so that no "
-                "timeout or lock of a session holds: set transaction_pooling to true, or the URL to the server itself"
+                "a pooler assigns a session per transaction and ignores connection options, so session timeouts and "
+                "locks have no effect: set transaction_pooling to true, or point the URL directly at the server"
             )
 
 
@@ -117,7 +120,9 @@ def _open_embedded(settings: Settings, *, create: bool, space: int) -> EmbeddedS
             raise ConfigurationError("invalid setting 'url': nothing may follow memory:; use embedded: with a path")
         return EmbeddedServer.temporary(space=space)
     if settings.url is None and (misnamed := env_vars.misnamed_url(Settings.model_fields, "MESH_STORAGE_")):
-        raise ConfigurationError(f"'{misnamed}' has the URL of a server, but is no setting: name it MESH_STORAGE_URL")
+        raise ConfigurationError(
+            f"'{misnamed}' looks like a database URL but is not a known setting; rename it to MESH_STORAGE_URL"
+        )
     if settings.url is None and create and not (home := default_home()).exists():
         logger.warning(
             "no URL is set: creating a database in %s; set MESH_STORAGE_URL to the URL of a server, or to embedded:",
@@ -132,7 +137,7 @@ def _create_database(connect: dict[str, Any]) -> None:
     name = connect["dbname"]
     with engine.connect({**connect, "dbname": "postgres"}) as connection:
         if connection.execute("SELECT FROM pg_database WHERE datname = %s", [name]).fetchone() is None:
-            # Another process that shares the server may have created it first.
-            connection.execute("SET statement_timeout = 0")  # that of the settings is for units of work
+            # Another process that shares the server may create the database first.
+            connection.execute("SET statement_timeout = 0")  # The configured timeout is meant for units of work.
             with suppress(psycopg.errors.DuplicateDatabase, psycopg.errors.UniqueViolation):
                 connection.execute(f'CREATE DATABASE "{name}"'.encode())

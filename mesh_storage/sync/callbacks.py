@@ -1,4 +1,4 @@
-"""Checks and calls the functions that callers hand to `run` and `consume`."""
+"""Validate and call the functions passed to `run` and `consume`."""
 
 from __future__ import annotations
 

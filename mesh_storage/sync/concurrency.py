@@ -1,4 +1,4 @@
-"""Direct calls on the sync side, in place of the functions of `mesh_storage/aio/concurrency.py`."""
+"""The sync counterparts of the helpers in `mesh_storage/aio/concurrency.py`. Most are direct calls."""
 
 from __future__ import annotations
 
@@ -20,87 +20,87 @@ Ts = TypeVarTuple("Ts")
 
 
 def running_loop() -> object:
-    """Return None: no event loop has a say in where a storage is used."""
+    """Return None, because a sync storage is not bound to an event loop."""
     return None
 
 
 def call_sqlalchemy(function: Callable[[*Ts], T], *args: *Ts) -> T:
-    """Call a function of SQLAlchemy that may wait for the server; asyncio does it in a greenlet."""
+    """Call a SQLAlchemy function directly. The async API calls it in a greenlet."""
     return function(*args)
 
 
 def call_back(result: T) -> T:
-    """Return the result of a call of ours from within a function of SQLAlchemy; asyncio has yet to await it."""
+    """Return `result` unchanged. The async API awaits it from inside SQLAlchemy's greenlet."""
     return result
 
 
 def for_caller(session: Session) -> Session:
-    """Return a session as it is; asyncio wraps it."""
+    """Return the session unchanged. The async API wraps it in an `AsyncSession`."""
     return session
 
 
 def call_blocking(function: Callable[P, T], *args: P.args, **kwargs: P.kwargs) -> T:
-    """Call a function that takes long; asyncio does it in a thread."""
+    """Call a slow function directly. The async API calls it in a thread."""
     return function(*args, **kwargs)
 
 
 def start(_owner: object, work: Callable[[*Ts], T], *args: *Ts) -> Future[T]:
-    """Start work that goes on whether or not anybody waits for its `shielded_result`, and that no signal interrupts."""
+    """Start `work` in a background thread, where signals cannot interrupt it. It runs even if no caller waits."""
     return in_thread(partial(work, *args))
 
 
 def shielded_result(started: Future[T]) -> T:
-    """Wait for what was started."""
+    """Wait for the result of background work."""
     return started.result()
 
 
 def join_owned(_owner: object) -> None:
-    """Wait for nothing: threads need nobody to go on, where tasks need their event loop."""
+    """Do nothing, because background threads, unlike asyncio tasks, finish without an event loop."""
 
 
 def join_all(started: Sequence[Future[Any]], *, is_interrupted: bool) -> None:
-    """Wait for all that was started, and raise its first error unless the caller was interrupted."""
+    """Wait for all futures, and raise the first error unless the caller was interrupted."""
     wait(started)
     for future in () if is_interrupted else started:
         future.result()
 
 
 def result_within(future: Future[T], seconds: float | None) -> T:
-    """Wait for what another thread does, and raise `TimeoutError` after so many seconds."""
+    """Wait for the result of another thread's future, and raise `TimeoutError` after `seconds`."""
     return future.result(seconds)
 
 
 def run_to_end(work: Callable[[*Ts], T], *args: *Ts) -> T:
-    """Call a function that asyncio runs to completion in the background even if the task is cancelled."""
+    """Call `work` directly. The async API runs it to completion even if the calling task is cancelled."""
     return work(*args)
 
 
 def wait_for_event(event: threading.Event, timeout: float | None) -> bool:
-    """Wait until an event is set, for so many seconds at most, and return whether it is."""
+    """Wait up to `timeout` seconds for an event, and return whether the event is set."""
     return event.wait(timeout)
 
 
 def together(first: Callable[[], T], others: Sequence[Callable[[], S]]) -> tuple[T, list[S]]:
-    """Call functions at the same time, so that one which waits holds up no other."""
+    """Run the functions concurrently, so that a slow call does not delay the other calls."""
     if not others:
         return first(), []
     with ThreadPoolExecutor(len(others)) as executor:
-        answers = [executor.submit(call) for call in others]
-        return first(), [answer.result() for answer in answers]
+        futures = [executor.submit(call) for call in others]
+        return first(), [future.result() for future in futures]
 
 
 def uninterrupted(_owner: object, work: Callable[[*Ts], T], *args: *Ts) -> T:
-    """Call a function that asyncio runs to completion even if the task is cancelled."""
+    """Call `work` directly. The async API shields it from cancellation."""
     return work(*args)
 
 
 def run_gracefully(work: Callable[[], T], _ending: Callable[[], None]) -> T:
-    """Call a function that asyncio tells to end soon if the task is cancelled."""
+    """Call `work` directly. The async API asks it to stop gracefully if the calling task is cancelled."""
     return work()
 
 
 class Turn:
-    """What one thread waits for, and another gives it once: by a bare lock, so that a signal handler may give it."""
+    """A one-shot signal between threads. It uses a plain lock, so that a signal handler can safely send it."""
 
     def __init__(self) -> None:
         self._lock = threading.Lock()
@@ -108,30 +108,34 @@ class Turn:
         self.give = self._lock.release
 
     def wait(self, timeout: float) -> bool:
-        """Return whether it was given within so many seconds."""
+        """Wait up to `timeout` seconds for the signal, and return whether it was sent."""
         return self._lock.acquire(timeout=timeout)
 
 
 class PeriodicTask:
-    """Calls a method in a thread, after the seconds that its call before returned, until that is None or it is gone."""
+    """Calls a method repeatedly in a background thread.
+
+    Each call returns the seconds until the next call. The thread ends when a call returns None or the method's object
+    is garbage collected.
+    """
 
     def __init__(self, method: WeakMethod[Callable[[], float | None]], pause: float) -> None:
         self._stopped = threading.Event()
-        # A daemon, so that it does not keep the process alive.
+        # A daemon thread does not keep the process alive.
         self._thread = threading.Thread(
             target=self._repeat, args=(method, pause, self._stopped), name="mesh_storage renewal", daemon=True
         )
         self._thread.start()
 
     def stop(self) -> None:
-        """End it, after a call that is in progress."""
+        """Stop the thread, waiting for any call in progress to finish."""
         self._stopped.set()
         self._thread.join()
 
     @staticmethod
     def _repeat(method: WeakMethod[Callable[[], float | None]], pause: float, stopped: threading.Event) -> None:
-        following: float | None = pause
-        while following is not None and not stopped.wait(following):
+        delay: float | None = pause
+        while delay is not None and not stopped.wait(delay):
             call = method()
-            following = None if call is None else call()
-            del call  # or the object would live as long as the thread
+            delay = None if call is None else call()
+            del call  # Keeping this reference would keep the object alive as long as the thread.

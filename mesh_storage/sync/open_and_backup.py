@@ -1,4 +1,4 @@
-"""What blocks for long, and so runs in a thread on asyncio: opening a storage, and backups."""
+"""Long blocking operations (opening a storage, backups), which the async API runs in a thread."""
 
 from __future__ import annotations
 
@@ -10,14 +10,14 @@ from mesh_storage.postgres.connect.target import Server
 from mesh_storage.settings import Settings
 from mesh_storage.sync.bootstrap import open_server
 
-if TYPE_CHECKING:  # not imported at run time, so that only a backup pays for it
+if TYPE_CHECKING:  # This is not imported at run time, so that the backup package is loaded only when needed.
     from mesh_storage.backup import Report
 
 T = TypeVar("T")
 
 
 def open_storage(settings: Settings, make: Callable[[Server], T]) -> T:
-    """Locate or start the server, check or deploy its schema, and `make` a storage of it; else close the server."""
+    """Locate or start the server, check or create its schema, and return `make(server)`. Close the server on error."""
     server = open_server(settings)
     try:
         server = schema.ensure(server)
@@ -28,5 +28,5 @@ def open_storage(settings: Settings, make: Callable[[Server], T]) -> T:
 
 
 def run_with_progress(work: Callable[[Report | None], T], progress: Report | None) -> T:
-    """Run work that reports its progress; an exception raised by `progress` stops it."""
+    """Run `work` with a progress callback. An exception raised by `progress` stops the work."""
     return work(progress)

@@ -1,6 +1,6 @@
-"""Pauses between attempts, which grow and differ, so that those who collided do not meet again.
+"""Exponential backoff with jitter, so that clients that conflicted do not retry at the same time.
 
-M. Brooker, "Exponential Backoff And Jitter".
+See M. Brooker, "Exponential Backoff And Jitter".
 """
 
 from __future__ import annotations
@@ -9,14 +9,14 @@ import random
 
 
 class Backoff:
-    """The pauses of one who tries again: from `first` seconds twice as long each time up to `longest`, with jitter."""
+    """Retry delays that start at `first` seconds and double up to `longest`, with jitter."""
 
     def __init__(self, first: float, longest: float) -> None:
         self._first, self._longest = first, longest
         self.failures, self.length = 0, first
 
     def next_pause(self, at_least: float = 0.0) -> float:
-        """Count a failure, and return the seconds to wait after it."""
+        """Count a failure, and return the seconds to wait before the next attempt."""
         length = min(self._longest, max(self.length, at_least))
         self.failures, self.length = self.failures + 1, min(self._longest, 2 * length)
         return with_jitter(length)

@@ -1,4 +1,4 @@
-"""The functions that callers hand to `run` and `consume`: one that would do nothing when it is called is refused."""
+"""Validate the callbacks passed to `run` and `consume`, rejecting any that would do no work when called."""
 
 from __future__ import annotations
 
@@ -12,11 +12,11 @@ from itertools import starmap
 from mesh_storage.errors import InvalidInputError
 
 _LAZY = (Generator, AsyncGenerator, map, filter, starmap)
-"""What a call returns whose work begins only when somebody iterates over it."""
+"""Lazy result types, which do no work until they are iterated."""
 
 
 def check_function(field: str, function: object, expected: str) -> None:
-    """Refuse what is no function, or one whose call would do nothing."""
+    """Reject a value that is not callable, or that is a generator function."""
     if not callable(function):
         raise InvalidInputError(
             f"{field} must be {expected}, not {type(function).__name__}: pass the function itself, not its result",
@@ -24,15 +24,15 @@ def check_function(field: str, function: object, expected: str) -> None:
         )
     if is_function(inspect.isgeneratorfunction, function) or is_function(inspect.isasyncgenfunction, function):
         raise InvalidInputError(
-            f"{field} must not be a generator function: a call of one does nothing; leave out the yield", field=field
+            f"{field} must not be a generator function, because calling it does nothing; remove the yield", field=field
         )
 
 
 def check_arguments(handle: Callable[..., object]) -> None:
-    """Refuse a handler that takes other arguments: a call that cannot begin is no attempt at anything."""
+    """Reject a handler with the wrong signature early, so that failed calls do not use up delivery attempts."""
     try:
         signature = inspect.signature(handle, follow_wrapped=False)
-    except (TypeError, ValueError):  # some functions written in C do not tell
+    except (TypeError, ValueError):  # Some functions implemented in C have no signature.
         return
     try:
         signature.bind("uow", "delivery")
@@ -41,31 +41,34 @@ def check_arguments(handle: Callable[..., object]) -> None:
 
 
 def check_done(field: str, result: object) -> None:
-    """Refuse the result of a function that has done nothing yet: once the unit of work is over, nothing can be."""
+    """Reject a result whose work has not finished, because it cannot run after the unit of work has ended."""
     kind = type(result).__name__
     if isinstance(result, (asyncio.Future, futures.Future)):
-        result.cancel()  # or it might be done, although the unit of work is rolled back
-        problem = f"{kind}, which may not be done yet, or have failed: wait for its result there"
+        result.cancel()  # Otherwise the future could still complete after the unit of work is rolled back.
+        problem = f"{kind}, which may not be done yet or may have failed: wait for its result inside the function"
     elif isinstance(result, Coroutine):
-        result.close()  # or Python would warn that nobody has awaited it
+        result.close()  # Otherwise Python would warn that the coroutine was never awaited.
         problem = (
-            "coroutine that nobody awaits: await it there, or pass a plain function to MeshStorage and a coroutine "
-            "function to AsyncMeshStorage"
+            "coroutine that was never awaited: await it inside the function, or pass a plain function to MeshStorage "
+            "and a coroutine function to AsyncMeshStorage"
         )
     elif isinstance(result, _LAZY):
-        problem = f"{kind}, which has done nothing yet: iterate over it there, and return a list if you need one"
+        problem = (
+            f"{kind}, which has done nothing yet: iterate over it inside the function, and return a list if you "
+            "need one"
+        )
     else:
         return
     raise InvalidInputError(f"{field} returned a {problem}", field=field)
 
 
 def is_function(kind: Callable[[object], bool], function: object) -> bool:
-    """Return whether a function is of a kind, also behind partials, or as what an object does when it is called."""
+    """Return whether `function` satisfies the predicate `kind`, looking through partials and `__call__` methods."""
     while not kind(function):
         if isinstance(function, partial):
             function = function.func
         elif inspect.isroutine(function) or inspect.isclass(function):
             return False
         else:
-            function = getattr(type(function), "__call__", None)  # noqa: B004 - what is called, not whether it can be
+            function = getattr(type(function), "__call__", None)  # noqa: B004 - the method itself is needed
     return True

@@ -1,7 +1,7 @@
-"""The clock of this process, by which everything waits and leases and ages are counted.
+"""The monotonic clock used for all waits, lease times and ages in this process.
 
-Nobody sets it or makes it stand still. Tests of a service that freeze the time do so by replacing the functions of
-`time`, in every module that has one; what is in a `partial` they do not find.
+The clock cannot be set or frozen. Test tools that freeze time replace the functions of `time` in every module that
+references them, but they do not find a function that is wrapped in a `partial`.
 """
 
 from __future__ import annotations
@@ -12,8 +12,9 @@ from collections.abc import Callable
 from functools import partial
 
 now: Callable[[], float]
-"""Returns seconds."""
+"""Returns the current monotonic time in seconds."""
 if sys.platform == "linux":
-    now = partial(time.clock_gettime, time.CLOCK_BOOTTIME)  # it goes on while the machine is suspended
+    # CLOCK_BOOTTIME keeps running while the machine is suspended.
+    now = partial(time.clock_gettime, time.CLOCK_BOOTTIME)
 else:
     now = partial(time.monotonic)

@@ -1,4 +1,4 @@
-"""The durations that callers give: in seconds, or as a `timedelta`."""
+"""Validation of duration arguments, which are given in seconds or as a `timedelta`."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from typing import TypeAlias
 from mesh_storage.errors import InvalidInputError
 
 Duration: TypeAlias = float | timedelta
-"""Seconds, or a `timedelta`."""
+"""A duration, given in seconds or as a `timedelta`."""
 
 DAY_S = 86_400
 YEAR_S = 365 * DAY_S
@@ -16,10 +16,12 @@ CENTURY_S = 100 * YEAR_S
 
 
 def check_seconds(field: str, value: object, longest: float, *, shortest: float | None = None) -> float:
-    """Return a duration in seconds, from `shortest` to `longest`; without `shortest`, it must be more than 0.
+    """Return a duration in seconds, checking that it is between `shortest` and `longest`.
+
+    If `shortest` is None, the duration must be greater than 0.
 
     Raises:
-        InvalidInputError: It is no duration, or out of these bounds; names the field.
+        InvalidInputError: The value is not a duration or is out of range. The error names the field.
     """
     seconds = value.total_seconds() if isinstance(value, timedelta) else value
     if (
@@ -29,17 +31,20 @@ def check_seconds(field: str, value: object, longest: float, *, shortest: float 
         and seconds <= longest
     ):
         return seconds
-    least = "more than 0" if shortest is None else f"from {_spoken(shortest)}"
-    raise InvalidInputError(f"{field} must be seconds or a timedelta, {least} to {_spoken(longest)}", field=field)
+    least = "more than 0" if shortest is None else f"from {_format_seconds(shortest)}"
+    raise InvalidInputError(
+        f"{field} must be seconds or a timedelta, {least} to {_format_seconds(longest)}", field=field
+    )
 
 
 def check_duration(field: str, value: object, longest: float, *, shortest: float | None = None) -> timedelta:
-    """Return a duration as a `timedelta`; the arguments and errors are those of `check_seconds`."""
+    """Validate a duration like `check_seconds`, and return it as a `timedelta`."""
     seconds = check_seconds(field, value, longest, shortest=shortest)
     if isinstance(value, timedelta):
         return value
-    return timedelta(seconds=seconds) or timedelta.resolution * bool(seconds)  # a nanosecond is not nothing
+    # A nonzero duration below one microsecond must not be rounded to zero.
+    return timedelta(seconds=seconds) or timedelta.resolution * bool(seconds)
 
 
-def _spoken(seconds: float) -> str:
+def _format_seconds(seconds: float) -> str:
     return f"{seconds / DAY_S:g} days" if abs(seconds) > DAY_S else f"{seconds:g} s"

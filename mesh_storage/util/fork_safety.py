@@ -1,4 +1,4 @@
-"""What a forked child does with the connections that it inherits."""
+"""Handle the connections that a forked child inherits from its parent."""
 
 from __future__ import annotations
 
@@ -11,19 +11,19 @@ class Forked(Protocol):
     """An object that must be reset in a forked child."""
 
     def after_fork(self) -> None:
-        """Start afresh, leaving the parent's resources alone."""
+        """Reset the object's state without touching the parent's resources."""
         ...
 
 
 class Process:
-    """A process, which whoever owns something of it remembers: to ask it costs less than a system call."""
+    """Identifies the process that owns a resource. Checking this object is cheaper than calling `os.getpid()`."""
 
     current: ClassVar[Process]
 
     def __init__(self) -> None:
         self.id = os.getpid()
         self.is_inherited = False
-        """Whether the running process is a forked child of this one, and has only inherited what this one owns."""
+        """Whether the running process is a forked child of this process, and has only inherited its resources."""
 
 
 Process.current = Process()
@@ -37,12 +37,12 @@ def renew_after_fork(pool: Forked) -> None:
 
 
 def keep_for_parent(inherited: object) -> None:
-    """Keep inherited connections alive forever: closing them would end them for the parent."""
+    """Keep inherited connections alive forever, because closing them would also close them for the parent."""
     _kept_for_parent.append(inherited)
 
 
 def renew_pools() -> None:
-    """Renew all pools in a forked child; a pool does so if the fork did not run Python's hooks, as uWSGI's."""
+    """Reset all pools in a forked child. A pool calls this itself if the fork skipped Python's hooks, as in uWSGI."""
     Process.current.is_inherited = True
     Process.current = Process()
     for pool in list(_forked):

@@ -1,4 +1,4 @@
-"""How text shows: what is secret does not, and what others wrote controls no terminal."""
+"""Hide secrets in `repr` output, and escape control characters in untrusted text."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ T = TypeVar("T")
 
 
 class Secret(str):
-    """A text with a `repr` that does not repeat it: error trackers record those of all local variables."""
+    """A string whose `repr` is masked, because error trackers record the `repr` of every local variable."""
 
     __slots__ = ()
 
@@ -18,12 +18,12 @@ class Secret(str):
 
 
 def as_secret(value: T) -> T | Secret:
-    """Return a str as a secret, and anything else as it is, for whoever checks its type."""
+    """Wrap a string in `Secret`. Other values are returned unchanged, so that the caller can report their type."""
     return Secret(value) if isinstance(value, str) else value
 
 
 def printable(text: str) -> str:
-    """Return a text with escapes, as in a `repr`, for all characters that do not print but ends of lines and tabs."""
+    """Escape all non-printable characters except newlines and tabs, as `repr` would."""
     if text.isprintable():
         return text
     return "".join(
@@ -32,10 +32,10 @@ def printable(text: str) -> str:
 
 
 class _Printable(logging.Filter):
-    """Makes the messages of our log records printable."""
+    """Escapes non-printable characters in the library's log messages."""
 
     def filter(self, record: logging.LogRecord) -> bool:
-        """Replace the message only where it has to be, since others group records by it."""
+        """Replace the message only if it needs escaping, because log tools group records by message template."""
         message = record.getMessage()
         if printable(message) != message:
             record.msg, record.args = printable(message), ()

@@ -1,4 +1,4 @@
-"""Reading through the cache: when an entry is trusted, and how one is made."""
+"""The read path of the cache: validate Redis entries, and load missing entries from the database."""
 
 from __future__ import annotations
 
@@ -27,38 +27,38 @@ from mesh_storage.util.fork_safety import Process, keep_for_parent
 
 logger = logging.getLogger("mesh_storage")
 
-_LONGEST_AGE_S = 86_400.0
-_LONGEST_POLL_S = 60.0
-_LATE_S = 0.1
-"""How overdue the regular question may be before a read asks by itself."""
-_PAUSE_S = 1.0
-"""How long the database is not asked after it could not be reached."""
+_MAX_AGE_S = 86_400.0
+_MAX_POLL_S = 60.0
+_POLL_GRACE_S = 0.1
+"""Seconds by which the background poll may be overdue before a read polls the database itself."""
+_RETRY_DELAY_S = 1.0
+"""Seconds to wait before polling again after the database was unreachable."""
 
-# One that takes long is given up, since readers wait for it.
+# The poll has a short timeout because cached reads wait for it.
 _REFRESHING = TransactionOptions(read_only=True, timeout=1.0, overflow=True)
-# The moment is that of the snapshot in which the content is read.
+# With REPEATABLE READ, the recorded snapshot position and the cached rows come from the same snapshot.
 _FILLING = TransactionOptions(read_only=True, isolation="repeatable read")
 _READING = TransactionOptions(read_only=True)
 
 Load: TypeAlias = Callable[[AsyncTransaction, CachedRead], Awaitable[list[M]]]
-"""What answers a read from the database."""
+"""A function that runs a read against the database."""
 
 
 class AsyncReader:
-    """Reads the entries of one cache, and asks the database regularly what has changed."""
+    """Reads the entries of one cache, and periodically polls the database for changes."""
 
     def __init__(self, storage: object, pool: AsyncPool, url: str, *, max_age: Duration, poll: Duration) -> None:
-        self._storage = storage  # keeps the bundled server running
+        self._storage = storage  # This reference keeps the bundled server running.
         self._pool = pool
         self._url = url
-        self._max_age = check_seconds("max_age", max_age, _LONGEST_AGE_S)
-        self._poll = check_seconds("poll", poll, _LONGEST_POLL_S)
-        self._fresh = min(self._poll + _LATE_S, self._max_age)
+        self._max_age = check_seconds("max_age", max_age, _MAX_AGE_S)
+        self._poll = check_seconds("poll", poll, _MAX_POLL_S)
+        self._fresh = min(self._poll + _POLL_GRACE_S, self._max_age)
         self.closed = False
         self._prepare()
 
     def _prepare(self) -> None:
-        """Begin anew in this process: connections, locks and threads do not survive a fork."""
+        """Create the per-process state, because connections, locks and threads do not survive a fork."""
         self._process = Process.current
         self._entries = AsyncEntries(self._url)
         self._changes = ChangeTracker(self._max_age)
@@ -68,7 +68,7 @@ class AsyncReader:
         self._following: AsyncPeriodicTask | None = None
 
     async def read(self, read: CachedRead, encoding: Encoding[M], load: Load[M]) -> list[M]:
-        """Return what `load` reads, from Redis if that is as good."""
+        """Return the cached result if Redis has a valid entry, otherwise the result of `load`."""
         if self.closed or self._pool.closed:
             raise ClosedError("the cache was closed" if self.closed else "the storage was closed")
         if self._process.is_inherited:
@@ -95,13 +95,14 @@ class AsyncReader:
         await self._entries.close()
 
     async def _find(self, read: CachedRead, encoding: Encoding[M]) -> list[M] | None:
-        """Return the content of the entry in Redis; None if there is none that is true."""
+        """Return the objects cached in Redis, or None if there is no valid entry."""
         history = self._changes.moment.history
         entry = await self._entries.get(_name(history, read))
         if entry is None:
             return None
         number, text = entry
-        # Another process may have stored it from a newer snapshot: catch up before trusting it.
+        # Another process may have stored the entry from a newer snapshot, so fetch the changes up to that snapshot
+        # first.
         await self._refresh(self._max_age, number)
         if not self._changes.is_still_true(read, SnapshotPosition(history, number)):
             return None
@@ -112,27 +113,27 @@ class AsyncReader:
         return entities if self._time_to_live(entities) > 0 else None
 
     async def _load(self, read: CachedRead, encoding: Encoding[M], load: Load[M]) -> list[M]:
-        """Return what the database answers, and store it in Redis."""
+        """Read the objects from the database, store them in Redis and return them."""
         stores = self._entries.is_available
         async with await self._pool.acquire(_FILLING if stores else _READING) as transaction:
-            moment = await self._ask_changes(transaction) if stores else None
+            position = await self._ask_changes(transaction) if stores else None
             entities = await load(transaction, read)
-        if moment is None:
+        if position is None:
             self._changes.distrust()
             return entities
         text = encoding.dumps(entities)
         if text is not None:
-            name = _name(moment.history, read)
-            await self._entries.put(name, moment.number, text, min(self._max_age, self._time_to_live(entities)))
+            name = _name(position.history, read)
+            await self._entries.put(name, position.number, text, min(self._max_age, self._time_to_live(entities)))
         return entities
 
     def _time_to_live(self, entities: list[M]) -> float:
-        """Return the seconds until the first of some aggregates expires, by the database's clock."""
+        """Return the seconds until the first of `entities` expires, according to the database clock."""
         expiries = [vars(entity).get("expires_at") for entity in entities]
         return min((self._changes.seconds_until(at) for at in expiries if at is not None), default=float("inf"))
 
     async def _follow(self) -> float | None:
-        """Ask what has changed; return the seconds until the next time."""
+        """Poll the database for changes, and return the seconds until the next poll."""
         try:
             await self._refresh(0.0)
         except ClosedError:
@@ -142,9 +143,9 @@ class AsyncReader:
         return self._poll
 
     async def _refresh(self, within: float, number: int = 0) -> None:
-        """Ask what has changed, unless that is known from no more than `within` seconds ago and up to a moment.
+        """Poll for changes, unless the last poll is at most `within` seconds old and reached snapshot `number`.
 
-        If the database cannot be reached, that is left to whoever needs it.
+        Connection errors and timeouts are not raised here. A read that needs the database gets its own error.
         """
         if self._is_fresh(within, number):
             return
@@ -160,10 +161,10 @@ class AsyncReader:
                 self._failed(error)
 
     def _failed(self, error: MeshStorageError) -> None:
-        self._next_refresh = now() + _PAUSE_S
+        self._next_refresh = now() + _RETRY_DELAY_S
         if self._records.due():
             logger.warning(
-                "the cache cannot look at the database, and answers for as long as max_age",
+                "the cache cannot poll the database for changes; cached entries are served for up to max_age",
                 extra={"event": "cache", "error": type(error).__name__, "sqlstate": error.sqlstate},
             )
 
@@ -171,13 +172,13 @@ class AsyncReader:
         return self._changes.is_current(self._pool.last_commit, within) and self._changes.moment.number >= number
 
     async def _ask_changes(self, transaction: AsyncTransaction) -> SnapshotPosition:
-        """Ask what has changed, on a connection, and return the moment of its snapshot."""
+        """Query the changed keys in `transaction`, and return the position of its snapshot."""
         history, snapshot = self._changes.since
-        commit, asked = self._pool.last_commit, now()
+        commit, polled_at = self._pool.last_commit, now()
         rows = await transaction.fetch_all(CHANGED_KEYS, {"snapshot": snapshot})
-        return self._changes.update(read_changes(rows, history), asked, commit)
+        return self._changes.update(read_changes(rows, history), polled_at, commit)
 
 
 def _name(history: str, read: CachedRead) -> str:
-    # In a cluster, what is in braces says which node has the entry: one for all of a database.
+    # In Redis Cluster, the hash tag in braces puts all entries of one database on the same node.
     return f"mesh:{{{history}}}:{LAYOUT}:{to_json([read.aggregate, read.call, *read.arguments]).decode()}"

@@ -1,4 +1,4 @@
-"""The entries in Redis, which may be away, slow, full or wrong: nothing that it does is an error for a reader."""
+"""Cache entries in Redis. Reads do not fail if Redis is unavailable, slow, full or returns invalid data."""
 
 from __future__ import annotations
 
@@ -12,13 +12,13 @@ from mesh_storage.util import clock
 
 logger = logging.getLogger("mesh_storage")
 
-_PAUSE_S = 1.0
-"""How long Redis is left alone after a failure, so that few reads wait for one that is away, or that refuses."""
-_LARGEST = 2**20
-"""The maximum size of an entry in bytes: Redis serves one client at a time, so a large one makes others wait."""
+_RETRY_DELAY_S = 1.0
+"""Seconds to bypass Redis after a failure, so that few reads wait for a server that is down or rejects requests."""
+_MAX_ENTRY_BYTES = 2**20
+"""The maximum entry size in bytes. Redis serves one client at a time, so a large entry delays other clients."""
 _DIGITS = 20
 
-# Numbers of the same width are ordered like strings; as numbers, Lua would round them.
+# Snapshot numbers are zero-padded and compared as strings, because Lua would round them as numbers.
 _REPLACE = f"""
 if redis.call('GETRANGE', KEYS[1], 0, {_DIGITS - 1}) < ARGV[1] then
     redis.call('SET', KEYS[1], ARGV[1] .. ARGV[2], 'PX', ARGV[3])
@@ -27,63 +27,71 @@ end
 
 
 class AsyncEntries:
-    """Texts by name, each with the number of the moment at which it was read."""
+    """Stores strings in Redis, each with the number of the snapshot that it was read from."""
 
     def __init__(self, url: str) -> None:
         self._url = url
         self._node: Address | None = None
-        """That of a cluster which has the entries, if it is not that of the URL."""
+        """The cluster node that stores the entries, or None to use the node in the URL."""
         self._client = connect_async(url)
         self._records = LogThrottle()
         self._next = float("-inf")
 
     @property
     def is_available(self) -> bool:
-        """Whether Redis has not just failed."""
+        """False for a short time after a Redis failure, otherwise True."""
         return clock.now() >= self._next
 
     async def get(self, name: str) -> tuple[int, bytes] | None:
-        """Return the moment and the text of an entry, or None."""
+        """Return the snapshot number and the content of an entry, or None."""
         if not self.is_available:
             return None
         client = self._client
         try:
             entry = await client.get(name)
-        except Exception as error:  # noqa: BLE001 - redis-py raises others than its own, as for a wrong setting
+        except Exception as error:  # noqa: BLE001 - redis-py also raises built-in errors, e.g. for bad settings
             await self._failed(client, error)
             return None
         try:
             return None if entry is None else (int(entry[:_DIGITS]), entry[_DIGITS:])
-        except ValueError:  # not an entry of ours
+        except ValueError:  # The value was not written by this library.
             return None
 
     async def put(self, name: str, number: int, text: str, seconds: float) -> None:
-        """Store an entry for some seconds, in place of one from an earlier moment or none."""
+        """Store an entry for `seconds`, unless Redis already has an entry from the same or a later snapshot."""
         milliseconds = int(seconds * 1000)
-        if milliseconds < 1 or len(text) > _LARGEST or len(text.encode()) > _LARGEST or not self.is_available:
+        if (
+            milliseconds < 1
+            or len(text) > _MAX_ENTRY_BYTES
+            or len(text.encode()) > _MAX_ENTRY_BYTES
+            or not self.is_available
+        ):
             return
         client = self._client
         try:
             await client.eval(_REPLACE, 1, name, f"{number:0{_DIGITS}}", text, milliseconds)
-        except Exception as error:  # noqa: BLE001 - likewise
+        except Exception as error:  # noqa: BLE001 - redis-py also raises built-in errors
             await self._failed(client, error)
 
     async def close(self) -> None:
-        with suppress(Exception):  # it is of no more use
+        with suppress(Exception):  # Errors do not matter, because the client is being discarded.
             await self._client.connection_pool.disconnect()
 
     async def _failed(self, client: Any, error: Exception) -> None:
         node, is_current = moved_to(error), client is self._client
-        if is_current and node != self._node:  # or back to that of the URL, which knows who has followed
+        # Follow the redirect, or fall back to the node in the URL, which knows the new owner of the slot.
+        if is_current and node != self._node:
             self._client, self._node = connect_async(self._url, node), node
-        if client is not self._client:  # that of the calls which were under way; the last one leaves nothing open
+        # Each in-flight call that fails on a replaced client disconnects it, so no connection stays open.
+        if client is not self._client:
             with suppress(Exception):
                 await client.connection_pool.disconnect()
         if not is_current or node is not None:
             return
-        self._next = clock.now() + _PAUSE_S
+        self._next = clock.now() + _RETRY_DELAY_S
         if self._records.due():
-            # Not its text, which may contain the address.
+            # The error message is not logged, because it may contain the Redis address.
             logger.warning(
-                "Redis fails, so the database answers", extra={"event": "cache", "error": type(error).__name__}
+                "a Redis request failed; reads are served from the database",
+                extra={"event": "cache", "error": type(error).__name__},
             )

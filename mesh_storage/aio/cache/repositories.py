@@ -1,4 +1,4 @@
-"""The read-only repositories whose answers come from Redis."""
+"""Read-only repositories that are served from the Redis cache."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ from mesh_storage.tables.row_loader import M
 
 
 class AsyncCachedRepository(Generic[M]):
-    """One kind of aggregate, read through the cache; results and errors are those of the repository."""
+    """Reads one model through the cache, with the same results and errors as the uncached repository."""
 
     def __init__(self, reader: AsyncReader, name: str, repository: Callable[[AsyncTransaction], Any]) -> None:
         self._reader = reader
@@ -37,16 +37,16 @@ class AsyncCachedRepository(Generic[M]):
         self._encoding: Encoding[M] = Encoding(self._aggregate)
 
     async def find(self, key: str) -> M | None:
-        """Return the aggregate with this key, or None."""
+        """Return the object with this key, or None."""
         self._aggregate.check_key.one(key)
         entities = await self._read("find", key)
         return entities[0] if entities else None
 
     async def get(self, key: str) -> M:
-        """Return the aggregate with this key.
+        """Return the object with this key.
 
         Raises:
-            NotFoundError: There is none.
+            NotFoundError: No object has this key.
         """
         entity = await self.find(key)
         if entity is None:
@@ -60,47 +60,47 @@ class AsyncCachedRepository(Generic[M]):
         return entities[0]
 
     async def _read(self, call: str, *arguments: str) -> list[M]:
-        """Return the aggregates that a method of the repository answers with, however many, through the cache."""
+        """Call a repository method through the cache, and return its result as a list of objects."""
         return await self._reader.read(CachedRead(self._name, call, arguments), self._encoding, self._load)
 
     async def _load(self, transaction: AsyncTransaction, read: CachedRead) -> list[M]:
         repository = self._repository(transaction)
-        if read.call == "all":  # whole entries, whose expiry counts as long as they are cached
+        if read.call == "all":  # Load whole entries, because their expiry times still apply while they are cached.
             return [entry async for entry in repository.stream(*read.arguments, batch_size=MAX_ROWS)]
         try:
-            answer: Any = await getattr(repository, read.call)(*read.arguments)
+            result: Any = await getattr(repository, read.call)(*read.arguments)
         except NotFoundError:
             return []
-        return [] if answer is None else cast("list[M]", answer) if isinstance(answer, list) else [answer]
+        return [] if result is None else cast("list[M]", result) if isinstance(result, list) else [result]
 
 
 class AsyncCachedMeshes(AsyncCachedRepository[Mesh]):
-    """The meshes, read through the cache."""
+    """Cached read access to meshes."""
 
     async def get_by_name(self, name: str) -> Mesh:
         """Return the mesh with this name.
 
         Raises:
-            NotFoundError: There is none.
+            NotFoundError: No mesh has this name.
         """
         return await self._get_by_name(name)
 
 
 class AsyncCachedNodes(AsyncCachedRepository[Node]):
-    """The nodes, read through the cache."""
+    """Cached read access to nodes."""
 
     async def get_by_name(self, name: str, mesh_id: str | None = None) -> Node:
-        """Return the node with this name in a mesh or, without one, the only node with this name.
+        """Return the node with this name in the given mesh. Without `mesh_id`, the name must match only one node.
 
         Raises:
-            NotFoundError: There is none.
+            NotFoundError: No node has this name.
         """
         mesh = [] if mesh_id is None else [validation.text("mesh_id", mesh_id)]
         return await self._get_by_name(name, *mesh)
 
 
 class AsyncCachedRoutes(AsyncCachedRepository[Route]):
-    """The routes, read through the cache."""
+    """Cached read access to routes."""
 
     async def between(self, a: str, b: str) -> list[Route]:
         """Return the routes from node `a` to node `b`, including bidirectional ones from `b` to `a`, in id order."""
@@ -112,13 +112,13 @@ class AsyncCachedRoutes(AsyncCachedRepository[Route]):
 
 
 class AsyncCachedRuntimeConfig(AsyncCachedRepository[ConfigEntry]):
-    """The runtime configuration, read through the cache."""
+    """Cached read access to the runtime configuration."""
 
     async def value(self, key: str, default: Any = ...) -> JSON:
-        """Return the value of this key, or `default` if there is none.
+        """Return the value of this key, or `default` if the key does not exist.
 
         Raises:
-            NotFoundError: There is none, and no default was given.
+            NotFoundError: The key does not exist and no default was given.
         """
         entry = await self.find(key)
         if entry is not None:
@@ -128,13 +128,13 @@ class AsyncCachedRuntimeConfig(AsyncCachedRepository[ConfigEntry]):
         return default
 
     async def all(self, prefix: str = "") -> dict[str, JSON]:
-        """Return the values of all keys that start with `prefix`, by key, in key order."""
+        """Return a dict of all keys that start with `prefix` and their values, in key order."""
         key_range(prefix)
         return {entry.key: entry.value for entry in await self._read("all", prefix)}
 
 
 class AsyncCachedRoutingTable(AsyncCachedRepository[RoutingEntry]):
-    """The routing table, read through the cache."""
+    """Cached read access to the routing table."""
 
     async def all(self) -> dict[str, JSON]:
         """Return the whole table as a dict of routes by destination, in destination order."""
@@ -142,30 +142,30 @@ class AsyncCachedRoutingTable(AsyncCachedRepository[RoutingEntry]):
 
 
 class AsyncCached:
-    """The repositories of a storage, to be read through a cache in Redis; see `MeshStorage.cached`."""
+    """Read-only repositories backed by a Redis read-through cache. See `MeshStorage.cached`."""
 
     def __init__(self, reader: AsyncReader) -> None:
         self._reader = reader
         self.meshes = AsyncCachedMeshes(reader, "meshes", AsyncMeshRepository)
-        """The meshes."""
+        """The cached repository of meshes."""
         self.nodes = AsyncCachedNodes(reader, "nodes", AsyncNodeRepository)
-        """The nodes."""
+        """The cached repository of nodes."""
         self.routes = AsyncCachedRoutes(reader, "routes", AsyncRouteRepository)
-        """The configured routes between nodes."""
+        """The cached repository of configured routes between nodes."""
         self.state: AsyncCachedRepository[StateEntry] = AsyncCachedRepository(reader, "state", AsyncStateRepository)
-        """The shared state."""
+        """The cached repository of shared state."""
         self.runtime_config = AsyncCachedRuntimeConfig(reader, "runtime_config", AsyncRuntimeConfigRepository)
-        """The runtime configuration."""
+        """The cached repository of runtime configuration."""
         self.routing_table = AsyncCachedRoutingTable(reader, "routing_table", AsyncRoutingTableRepository)
-        """The routing table."""
+        """The cached repository of routing table entries."""
 
     @property
     def closed(self) -> bool:
-        """Whether it was closed."""
+        """Whether the cache has been closed."""
         return self._reader.closed
 
     async def close(self) -> None:
-        """Close the connections to Redis, and look no more at what has changed; reads raise `ClosedError`."""
+        """Close the Redis connections and stop polling for changes. Later reads raise `ClosedError`."""
         await self._reader.close()
 
     async def __aenter__(self) -> Self:

@@ -1,8 +1,8 @@
-"""A connection of the pool, which lives as long as its socket: sends statements to libpq, and reads their rows.
+"""A pooled connection, which sends statements directly through libpq and lives as long as its socket.
 
-The server prepares each statement, and no cursor is in between: psycopg's makes its adapters anew whenever the
-statement changes, and SQLAlchemy's execution takes several times the CPU of a read (docs/performance.md). What is used
-of both though they do not document it is listed in tests/test_dependencies.py.
+Statements are prepared on the server and normally run without a cursor. A psycopg cursor rebuilds its adapters whenever
+the statement changes, and executing through SQLAlchemy costs several times the CPU of a read (docs/performance.md).
+tests/test_dependencies.py lists the undocumented psycopg and SQLAlchemy features that this module uses.
 """
 
 from __future__ import annotations
@@ -35,13 +35,13 @@ from mesh_storage.util.clock import now
 logger = logging.getLogger("mesh_storage")
 
 _BAD, _ROWS, _DONE = ConnStatus.BAD.value, ExecStatus.TUPLES_OK.value, ExecStatus.COMMAND_OK.value
-_LONGEST_LIFE_S = 1800
-"""Old connections are replaced, so that a failover or a changed address is noticed in the end."""
+_MAX_LIFETIME_S = 1800
+"""Connections are replaced at this age, so that a failover or an address change is eventually noticed."""
 _NAME = f"mesh_storage_{token_hex(4)}".encode()
-"""Behind a pooler that we were not told of, other clients have names of their own: none executes what another meant."""
+"""A random prefix for prepared statement names, so that clients behind an undeclared pooler do not share names."""
 _numbers = count(1)
 
-# The steps of DISCARD ALL (PostgreSQL manual), except for the prepared statements, which stay in use.
+# These are the steps of DISCARD ALL (see the PostgreSQL manual), except that prepared statements are kept.
 _RESET = b"""
     CLOSE ALL; SET SESSION AUTHORIZATION DEFAULT; RESET ROLE; RESET ALL; UNLISTEN *; SELECT pg_advisory_unlock_all();
     DISCARD PLANS; DISCARD TEMP; DISCARD SEQUENCES
@@ -49,42 +49,42 @@ _RESET = b"""
 
 
 class AsyncServerConnection(AsyncDeadlineConnection):
-    """A connection to the server, used by one unit of work after another."""
+    """A server connection that is reused by successive units of work."""
 
     def __init__(self, *args: Any) -> None:
         super().__init__(*args)
         self.born = now()
         self.is_shared = False
-        """Whether SQLAlchemy has it as well, so that a caller may execute something at any time."""
+        """Whether the connection is shared with SQLAlchemy, so that the caller may execute SQL on it at any time."""
         self.unreplicated = False
         """Whether the server warned that a commit did not wait for a synchronous standby."""
         self.affected = 0
-        """The number of rows that the last statement has written, if it returned none."""
+        """The number of rows affected by the last statement, if it returned no rows."""
         self.is_distributed: bool | None = None
-        """Whether the database is distributed; None until a repository asks."""
+        """Whether the database is distributed with Citus, or None until a repository has checked."""
         self.state: ServerState | None = None
-        """Where the server stood when it was asked last; only units of work that read from replicas ask."""
+        """The server's last known WAL position and role. Only units of work that read from replicas query them."""
         self.limits: Row | None = None
-        """The session's own limits on transactions; None until a unit of work has a timeout."""
+        """The session's transaction timeouts, or None until a unit of work with a timeout has queried them."""
         self.failed_on_reuse: psycopg.Error | None = None
         """The latest error of a statement that had been prepared successfully in an earlier call."""
         self._statements: dict[Statement, Prepared] = {}
         self._run_by_cursor = WeakSet[Statement]()
         """The statements that have succeeded on a cursor, which psycopg may have prepared."""
         self._outdated: list[bytes] = []
-        """The names of prepared statements that are to be closed on the server."""
+        """The names of prepared statements that still have to be closed on the server."""
         self._named = 0
-        """The number of statements that the server has prepared."""
+        """The number of named prepared statements on the server."""
         self._conventions: tuple[bytes | None, ...] = ()
-        """The encoding and the time zone that the adapters of prepared statements were made for."""
+        """The client encoding and time zone for which the adapters of the prepared statements were built."""
 
     def take_over(self, wrapper: sqlalchemy.Connection, response_timeout: float | None) -> None:
-        """Take it over from the engine that has made it, after listeners to `connect` have added their adapters."""
+        """Finish setting up a connection created by the engine, after `connect` listeners have added their adapters."""
         self.sqlalchemy = wrapper
-        """The same connection as sessions and listeners know it."""
+        """The SQLAlchemy `Connection` that wraps this connection, as seen by sessions and event listeners."""
         self._engine: Any = wrapper.engine
         self.response_timeout = response_timeout
-        self.begin = b""  # units of work begin their transactions themselves
+        self.begin = b""  # Units of work send BEGIN themselves.
         self._is_pooled = self.prepare_threshold is None
         self._cursor = self.cursor(binary=True)
         timestamps.register(self._cursor)
@@ -94,36 +94,38 @@ class AsyncServerConnection(AsyncDeadlineConnection):
         self._follow_conventions()
 
     def is_usable(self, lost_at: float) -> bool:
-        """Return whether it is open and not too old, nor older than a loss, without a round trip.
+        """Return whether the connection is open, not too old and newer than `lost_at`, without a round trip.
 
-        The server sends nothing on an idle connection, so a readable socket means a last error or the end of file.
+        The server sends nothing on an idle connection, so a readable socket means a fatal error or end of file.
         """
         born = self.born
         return (
             born > lost_at
             and self.pgconn.status != _BAD
             and not self._poll.poll(0)
-            and now() - born < _LONGEST_LIFE_S
-            and (CAN_CLOSE or self._named < MOST_PREPARED)  # before libpq 17, only a new connection frees the names
+            and now() - born < _MAX_LIFETIME_S
+            # Before libpq 17, prepared statements can be freed only by replacing the connection.
+            and (CAN_CLOSE or self._named < MOST_PREPARED)
         )
 
     async def run(self, statement: Statement, parameters: Parameters | None, before: Sequence[bytes]) -> list[Row]:
-        """Execute it in one round trip with what goes `before`, and return its rows.
+        """Execute the `before` commands and the statement in one round trip, and return the statement's rows.
 
         Raises:
-            psycopg.Error: The server refused it, or the connection is lost.
+            psycopg.Error: The server rejected the statement, or the connection was lost.
         """
         engine = self._engine
-        # The first two are SQLAlchemy's own marks that there ever was a listener; to look at them costs no call.
+        # SQLAlchemy sets `_has_events` once any listener is registered. Checking it first avoids a function call.
         if (engine._has_events or engine.dialect._has_events) and engine_event_dispatch.has_listeners(engine):  # noqa: SLF001
             if before:
                 await self.command(b"; ".join(before))
             return await self._run_with_events(statement, parameters)
-        if self.is_shared or self._is_pooled:  # a caller may change them, and a pooler the session
+        # The caller may have changed the encoding or time zone, and a pooler may have switched the server session.
+        if self.is_shared or self._is_pooled:
             self._follow_conventions()
-        prepared, begun = self._statements.get(statement), now()
-        if prepared is None or begun >= prepared.outdated_at or self.search_path_changed:
-            prepared = self._anew(statement)
+        prepared, started = self._statements.get(statement), now()
+        if prepared is None or started >= prepared.outdated_at or self.search_path_changed:
+            prepared = self._new_prepared(statement)
         transformer = prepared.transformer
         values = transformer.dump_sequence(prepared.values(parameters), prepared.formats)
         name = prepared.names.get(transformer.types)
@@ -135,7 +137,7 @@ class AsyncServerConnection(AsyncDeadlineConnection):
         else:
             self.pgconn.send_query_prepared(name, values, transformer.formats, prepared.format)
             result = await self.answer()
-        prepared.took(now() - begun)
+        prepared.took(now() - started)
         self.affected = 0
         if result.status == _ROWS:
             return prepared.load(result)
@@ -149,7 +151,7 @@ class AsyncServerConnection(AsyncDeadlineConnection):
         self.note(error)
         if was_prepared:
             self.failed_on_reuse = error
-            if statement.is_callers:  # the parameter types that the server inferred may be outdated
+            if statement.is_callers:  # The parameter types that the server inferred may be outdated.
                 self._forget(statement)
         return error
 
@@ -166,7 +168,7 @@ class AsyncServerConnection(AsyncDeadlineConnection):
     async def run_by_cursor(
         self, sql: bytes, parameters: Parameters | None = None, *, binary: bool = True
     ) -> list[Row]:
-        """Do as `run` does by a cursor, which is what listeners to engine events are told of."""
+        """Execute a statement like `run`, but through a cursor, which SQLAlchemy's engine events require."""
         cursor = self._cursor
         with engine_event_dispatch.dispatch_execute_events(self.sqlalchemy, cursor, sql, parameters) as (
             statement,
@@ -184,14 +186,15 @@ class AsyncServerConnection(AsyncDeadlineConnection):
     async def stream(
         self, query: Statement, parameters: Parameters, take: Callable[[list[Row]], None], size: int
     ) -> None:
-        """Execute a query; its rows are taken in parts of a size while the server goes on with the next ones."""
-        at_once = size if capabilities.has_stream_chunked() else 1  # before libpq 17
+        """Execute a query and pass its rows to `take` in chunks of `size`, while the server keeps sending rows."""
+        # Before libpq 17, only single-row mode is available.
+        chunk_size = size if capabilities.has_stream_chunked() else 1
         part: list[Row] = []
         with engine_event_dispatch.dispatch_execute_events(self.sqlalchemy, self._cursor, query.sql, parameters) as (
             statement,
             values,
         ):
-            stream = self._cursor.stream(statement, values, binary=query.binary, size=at_once)
+            stream = self._cursor.stream(statement, values, binary=query.binary, size=chunk_size)
             async with aclosing(cast(AsyncGenerator[Row, None], stream)) as rows:
                 try:
                     async for row in rows:
@@ -199,7 +202,8 @@ class AsyncServerConnection(AsyncDeadlineConnection):
                         if len(part) == size:
                             take(part)
                             part = []
-                except BaseException:  # the rest of the rows would have to be received
+                # Cancel the query, because otherwise all remaining rows would have to be received.
+                except BaseException:
                     if self.pgconn.transaction_status == ACTIVE:
                         await self.cancel_statement()
                     raise
@@ -207,7 +211,7 @@ class AsyncServerConnection(AsyncDeadlineConnection):
             take(part)
 
     async def unshare(self, *, is_changed: bool) -> None:
-        """Have it to ourselves again, without what a caller may have set; discard it if that cannot be undone."""
+        """Stop sharing the connection with SQLAlchemy and reset its session state. Discard it if the reset fails."""
         self.begin, self.is_shared, self.search_path_changed, self.has_session_state = b"", False, False, False
         if is_changed and not self._is_pooled:
             try:
@@ -221,21 +225,22 @@ class AsyncServerConnection(AsyncDeadlineConnection):
             self._follow_conventions()
 
     async def discard(self) -> None:
-        """Close it for good; a transaction that a session has open can still be rolled back on this side."""
+        """Close the connection permanently. An ORM session can still roll back its transaction on the client."""
         if not self.sqlalchemy.closed:
             await call_sqlalchemy(self.sqlalchemy.invalidate)
             if not self.sqlalchemy.in_transaction():
-                await call_sqlalchemy(self.sqlalchemy.close)  # or it would connect again for whoever has kept it
+                # Otherwise SQLAlchemy would reconnect for any code that kept a reference to the connection.
+                await call_sqlalchemy(self.sqlalchemy.close)
 
     def forget_prepared(self) -> None:
-        """Prepare each statement anew when it is executed next."""
+        """Invalidate all prepared statements, so that each is prepared again on its next execution."""
         for prepared in self._statements.values():
             self._outdated += prepared.names.values()
             prepared.names.clear()
         self._statements.clear()
 
-    def _anew(self, statement: Statement) -> Prepared:
-        """Keep a statement that is yet to be prepared; if there are too many, in place of all others."""
+    def _new_prepared(self, statement: Statement) -> Prepared:
+        """Create and cache the entry for a statement that is not prepared yet. If the cache is full, clear it first."""
         prepared = Prepared(statement, self._cursor)
         if self.search_path_changed or not statement.is_reused:
             prepared.is_reused = False
@@ -258,14 +263,15 @@ class AsyncServerConnection(AsyncDeadlineConnection):
     async def _run_in_pipeline(
         self, prepared: Prepared, values: Sequence[Buffer | None], before: Sequence[bytes]
     ) -> PGresult:
-        """Execute a statement with all that must come first, and return its result or the first error."""
+        """Pipeline the statement with the commands that must precede it, and return its result or the first error."""
         pgconn, types, formats = self.pgconn, prepared.transformer.types, prepared.transformer.formats
         name = prepared.names.get(types)
         is_new, is_last = name is None, None
         pgconn.enter_pipeline_mode()
         try:
             if is_new:
-                self._close_outdated()  # first, because the server skips everything after an error
+                # This goes first, because the server skips the rest of the pipeline after an error.
+                self._close_outdated()
             for sql in before:
                 pgconn.send_query_params(sql, None)
             if name is None:
@@ -276,33 +282,35 @@ class AsyncServerConnection(AsyncDeadlineConnection):
             result, is_last = await wait(pipeline_result(pgconn))
         finally:
             if is_new and name:
-                if is_last:  # everything before the execution succeeded
+                if is_last:  # All pipeline steps before the execution succeeded.
                     prepared.names[types] = name
-                elif is_last is None:  # after an interrupt, the server may or may not have the statement
+                elif is_last is None:  # After an interrupt, the server may or may not have prepared the statement.
                     self._outdated.append(name)
                 else:
                     self._named -= 1
             try:
                 pgconn.exit_pipeline_mode()
-            except psycopg.Error:  # lost, or interrupted twice
+            except psycopg.Error:  # The connection was lost, or the call was interrupted twice.
                 await self.close()
         return result
 
     def _close_outdated(self) -> None:
         while CAN_CLOSE and self._outdated:
-            self.pgconn.send_close_prepared(self._outdated.pop())  # no error if it is gone
+            # Closing a statement that no longer exists is not an error.
+            self.pgconn.send_close_prepared(self._outdated.pop())
             self._named -= 1
         self._outdated.clear()
 
     def _prepare(self, prepared: Prepared, types: tuple[int, ...] | None) -> bytes:
-        """Send the request to prepare a statement, and return its name, which is empty if the statement is not kept."""
+        """Send the request to prepare a statement, and return its name (empty for an unnamed statement)."""
         is_kept = prepared.is_reused and not self._is_pooled and self._named < MOST_PREPARED
         name = b"%s_%d_%d" % (_NAME, os.getpid(), next(_numbers)) if is_kept else b""
         self._named += is_kept
-        prepared.has_loaders = False  # its columns may have other types by now
+        prepared.has_loaders = False  # The types of the result columns may have changed.
         self.pgconn.send_prepare(name, prepared.sql, types)
         return name
 
     def _note_notice(self, diagnostic: errors.Diagnostic) -> None:
-        # Recognized by the server function: its SQLSTATE is that of any warning (PostgreSQL's syncrep.c).
+        # This warning has no specific SQLSTATE, so it is recognized by its source function (see PostgreSQL's
+        # syncrep.c).
         self.unreplicated = self.unreplicated or diagnostic.source_function == "SyncRepWaitForLSN"

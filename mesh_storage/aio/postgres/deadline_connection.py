@@ -1,8 +1,8 @@
-"""A psycopg connection with a deadline for every wait, even if the server is suspended or unreachable.
+"""A psycopg connection that enforces a deadline on every wait, even if the server is suspended or unreachable.
 
-Deadlines are enforced by the client, so that a statement with a timeout costs no more than one without. This overrides
-methods that psycopg does not document: tests/test_dependencies.py lists them, and
-tests/postgres/test_deadline_connection.py pins what is used of `wait`.
+Deadlines are enforced by the client, so that a timeout adds no cost to a statement. This module overrides undocumented
+psycopg methods. tests/test_dependencies.py lists them, and tests/postgres/test_deadline_connection.py checks the
+behavior of `wait` that the module relies on.
 """
 
 from __future__ import annotations
@@ -36,39 +36,41 @@ from mesh_storage.util import clock
 
 T = TypeVar("T")
 
-# As plain numbers, since to look a member of an enum up takes as long as a call.
+# These are plain integers, because looking up an enum member costs as much as a function call.
 IDLE, ACTIVE = TransactionStatus.IDLE.value, TransactionStatus.ACTIVE.value
 ABORTED, LOST = TransactionStatus.INERROR.value, TransactionStatus.UNKNOWN.value
 _ERROR = ExecStatus.FATAL_ERROR.value
 _OUTDATING = ("ALTER", "DEALLOCATE", "DISCARD", "DROP")
 _STATEFUL = ("CREATE", "DECLARE", "LISTEN", "PREPARE", "SET")
 _PREPARED_AFTER = 5
-"""How often a cursor executes a statement before the server prepares it, where a session is ours alone."""
+"""The default `prepare_threshold`: how many times a cursor executes a statement before psycopg prepares it."""
 
 
 class AsyncDeadlineConnection(psycopg.AsyncConnection[Row]):
-    """A connection that waits for the server until a deadline at most, with a limit for each response."""
+    """A connection with an overall deadline and a timeout for each server response."""
 
     deadline: float | None = None
-    """The time, by `clock.now()`, at which every wait ends."""
+    """The `clock.now()` time at which any wait for the server times out."""
     response_timeout: float | None = None
     """Maximum duration of one wait in seconds."""
     cancelled = False
     """Whether a cancel request was sent, which may arrive late and cancel a later statement of this connection."""
     aborted_by: MeshStorageError | None = None
-    """The error that aborted the current or an earlier transaction, whoever has caught it."""
+    """The error that aborted the current or an earlier transaction, even if the caller caught that error."""
     begin: bytes | None = None
-    """What begins a transaction before a cursor executes a statement: none if empty, and what psycopg sends if None."""
+    """The SQL that a cursor sends to begin a transaction. If empty, nothing is sent. If None, psycopg sends its own
+    BEGIN."""
     silent = False
     """Whether the server did not respond even to a cancel request, so that the connection was closed."""
     search_path_changed = False
-    """Whether the session has set `search_path`, under which prepared statements may have the wrong parameter types."""
+    """Whether the session has changed `search_path`, which can invalidate the parameter types of prepared statements.
+    """
     has_session_state = False
     """Whether a cursor may have created state that outlives the transaction, such as a setting."""
     session_writes = 0
-    """The number of statements of cursors that have written a row."""
+    """The number of statements executed through cursors that wrote at least one row."""
     _cleaning_up = False
-    """Whether a deadline that passes closes the connection at once, since there is no statement worth cancelling."""
+    """True during cleanup, when an expired deadline closes the connection instead of cancelling the statement."""
 
     def __init__(self, *args: Any) -> None:
         super().__init__(*args)
@@ -80,10 +82,10 @@ class AsyncDeadlineConnection(psycopg.AsyncConnection[Row]):
 
     @classmethod
     async def open(cls, parameters: Mapping[str, Any]) -> Self:
-        """Connect within the time limit, which stays as the deadline for SQLAlchemy's first statements.
+        """Connect within the connect timeout, which also serves as the deadline for SQLAlchemy's initial queries.
 
         Raises:
-            psycopg.OperationalError: No server accepted the connection, or none responded in time.
+            psycopg.OperationalError: No server accepted the connection or responded in time.
         """
         seconds = time_to_connect(parameters)
         end = None if seconds is None else clock.now() + seconds
@@ -102,18 +104,18 @@ class AsyncDeadlineConnection(psycopg.AsyncConnection[Row]):
         return connection
 
     async def close(self) -> None:
-        """Close the socket, without a wait."""
+        """Close the socket without waiting for the server."""
         await super().close()
         self._socket_waiter.close()
 
     @property
     def is_overdue(self) -> bool:
-        """Whether there is a deadline, and it has passed."""
+        """Whether a deadline is set and has passed."""
         return self.deadline is not None and clock.now() >= self.deadline
 
     @contextmanager
     def grace(self) -> Generator[None]:
-        """Extend the deadline for cleaning up in the block; a block inside of another has no grace of its own."""
+        """Extend the deadline by a grace period for the cleanup in this block. Nested blocks do not extend it again."""
         deadline, was_cleaning_up = self.deadline, self._cleaning_up
         if deadline is not None and not was_cleaning_up:
             self.deadline, self._cleaning_up = max(deadline, clock.now()) + GRACE_S, True
@@ -123,9 +125,10 @@ class AsyncDeadlineConnection(psycopg.AsyncConnection[Row]):
             self.deadline, self._cleaning_up = deadline, was_cleaning_up
 
     async def answer(self) -> PGresult:
-        """Return the last result of the statement that was sent; raises as `wait`.
+        """Return the last result of the statement that was sent. Raises the same errors as `wait`.
 
-        Most come within a moment, for which a thread waits by itself: psycopg's generators take a sixth of a read.
+        Most results arrive quickly, so the sync API first polls the socket directly. psycopg's generators account for a
+        sixth of the cost of a read.
         """
         pgconn = self.pgconn
         results: list[PGresult] = []
@@ -144,12 +147,13 @@ class AsyncDeadlineConnection(psycopg.AsyncConnection[Row]):
             wait = self.wait if pgconn.flush() else self.wait_for_response
             results += await wait(generators.execute(pgconn))
         except psycopg.OperationalError:
-            if not results or results[-1].status != _ERROR:  # that would say why the connection is lost
+            # If the server sent an error, return it, because it explains why the connection was lost.
+            if not results or results[-1].status != _ERROR:
                 raise
         return results[-1]
 
     async def wait(self, gen: PQGen[T], interval: float = POLL_S, timeout: float | None = None) -> T:
-        """Run a psycopg generator that may send a statement of any size; raises as `wait_for_response`."""
+        """Run a psycopg generator that may send a large statement. Raises the same errors as `wait_for_response`."""
         resume = False
         while True:
             steps = until_large_send(gen, lambda: not self.cancelled and self.pgconn.flush(), resume=resume)
@@ -160,14 +164,14 @@ class AsyncDeadlineConnection(psycopg.AsyncConnection[Row]):
             resume = True
 
     async def wait_for_response(self, gen: PQGen[T], interval: float = POLL_S, timeout: float | None = None) -> T:
-        """Wait for the server; once the deadline has passed or the wait is interrupted, cancel the statement.
+        """Wait for the server, and cancel the statement if the deadline passes or the wait is interrupted.
 
         Raises:
             psycopg.errors.QueryCanceled: The deadline passed, and the server cancelled the statement.
             psycopg.OperationalError: The deadline passed without a response, or the connection is lost.
         """
-        begun = clock.now()
-        limit = self.response_timeout if self.deadline is timeout is None else self._limit(begun, timeout)
+        started = clock.now()
+        limit = self.response_timeout if self.deadline is timeout is None else self._limit(started, timeout)
         interrupt: BaseException | None = None
         if self._uses_tls:
             gen = reading_buffered_data(gen, partial(self._poll.poll, 0))
@@ -175,7 +179,7 @@ class AsyncDeadlineConnection(psycopg.AsyncConnection[Row]):
             return await self._socket_waiter.wait(gen, self.pgconn.socket, interval, limit)
         except psycopg.OperationalError as error:
             self.note(error)
-            expired = limit is not None and limit != timeout and clock.now() - begun >= limit
+            expired = limit is not None and limit != timeout and clock.now() - started >= limit
             if not expired or self.pgconn.transaction_status != ACTIVE:
                 raise
             if self._cleaning_up:
@@ -196,9 +200,9 @@ class AsyncDeadlineConnection(psycopg.AsyncConnection[Row]):
         self.cancelled = True
         self.response_timeout = GRACE_S
         if capabilities.has_cancel_safe():
-            with suppress(psycopg.Error):  # no response: the connection will be closed
+            with suppress(psycopg.Error):  # If the cancel request gets no response, the connection is closed later.
                 await self.cancel_safe(timeout=GRACE_S)
-        else:  # before libpq 17, the request blocks until the server responds
+        else:  # Before libpq 17, a cancel request blocks until the server responds, so it is sent from a thread.
             request = self.pgconn.get_cancel()
             threading.Thread(target=request.cancel, name="mesh_storage cancel", daemon=True).start()
 
@@ -208,7 +212,7 @@ class AsyncDeadlineConnection(psycopg.AsyncConnection[Row]):
             await self.wait_for_response(self._execute(sql))
 
     def forget_prepared(self) -> None:
-        """Note that prepared statements are gone or outdated; those of cursors are psycopg's to look after."""
+        """Handle deallocated or outdated prepared statements. psycopg manages the statements of its cursors itself."""
 
     def _execute(self, sql: bytes) -> PQGen[None]:
         self.pgconn.send_query(sql)
@@ -223,17 +227,20 @@ class AsyncDeadlineConnection(psycopg.AsyncConnection[Row]):
             yield from self._execute(self.begin)
 
     def _deallocate(self, name: bytes | None) -> PQGen[None]:
-        if name is None:  # psycopg's own statements, and ours with them
+        if name is None:  # DEALLOCATE ALL removes the library's prepared statements as well as psycopg's.
             self.forget_prepared()
         return super()._deallocate(name)
 
     def note(self, error: psycopg.Error) -> None:
-        """Remember an error, if it has aborted the transaction."""
+        """Record `error` if it aborted the transaction."""
         if self.pgconn.transaction_status == ABORTED and error.sqlstate != IN_FAILED_TRANSACTION:
             self.aborted_by = translate(error)
 
     async def _finish_large_send(self) -> None:
-        """Send the rest of a large statement. A partly sent statement cannot be cancelled, so a timeout closes."""
+        """Send the rest of a large statement.
+
+        A partial send cannot be cancelled, so a timeout closes the connection.
+        """
         try:
             with sending_in_thread(self.pgconn) as sent:
                 await result_within(sent, self._limit(clock.now(), None))
@@ -262,10 +269,10 @@ class AsyncDeadlineConnection(psycopg.AsyncConnection[Row]):
         end = clock.now() + GRACE_S
         try:
             await self.cancel_statement()
-            left = max(0.0, end - clock.now())
-            result = await self._socket_waiter.wait(gen, self.pgconn.socket, interval, left)
+            remaining = max(0.0, end - clock.now())
+            result = await self._socket_waiter.wait(gen, self.pgconn.socket, interval, remaining)
         except Exception as error:
-            # Without an answer, or while psycopg was still sending the statement, the connection is of no more use.
+            # If the server did not respond, or psycopg was still sending the statement, the connection is unusable.
             if isinstance(error, psycopg.Error) and error.sqlstate is not None:
                 self.note(error)
                 if interrupt is None:
@@ -274,7 +281,7 @@ class AsyncDeadlineConnection(psycopg.AsyncConnection[Row]):
                 raise await self._give_up() from error
             else:
                 await self.close()
-        except BaseException:  # interrupted again
+        except BaseException:  # The call was interrupted a second time.
             await self.close()
             raise
         else:
@@ -285,7 +292,7 @@ class AsyncDeadlineConnection(psycopg.AsyncConnection[Row]):
 
 
 class AsyncSessionCursor(psycopg.AsyncCursor[Row]):
-    """The cursor of a session, which may execute what deallocates prepared statements or makes them outdated."""
+    """The cursor used by ORM sessions. It detects SQL that changes session state or invalidates prepared statements."""
 
     async def execute(
         self, query: Any, params: Params | None = None, *, prepare: bool | None = None, binary: bool | None = None
@@ -308,5 +315,5 @@ class AsyncSessionCursor(psycopg.AsyncCursor[Row]):
 
 
 def _may_set_search_path(query: str, parameters: Any) -> bool:
-    """Return whether a statement in lower case may set `search_path`. A false positive only disables preparing."""
+    """Return whether a lowercased statement may set `search_path`. A false positive only disables preparing."""
     return "search_path" in query or "schema '" in query or ("set_config" in query and "search_path" in str(parameters))

@@ -1,4 +1,4 @@
-"""The engine that makes the connections of an event loop."""
+"""The SQLAlchemy engine that opens connections for the async API."""
 
 from __future__ import annotations
 
@@ -12,6 +12,7 @@ from mesh_storage.postgres.connect.engine_options import engine_arguments
 
 
 def create_engine(connect: dict[str, Any], kind: type[AsyncDeadlineConnection]) -> sqlalchemy.Engine:
-    """Create an engine that makes connections of a kind, to be used through `call_sqlalchemy`."""
-    create = sqlalchemy.ext.asyncio.create_async_engine  # looked up now, since tracers replace it
+    """Create an engine that opens connections of class `kind`. Use the engine through `call_sqlalchemy`."""
+    # The function is looked up at call time, because tracing libraries patch it.
+    create = sqlalchemy.ext.asyncio.create_async_engine
     return create(**engine_arguments(connect), async_creator=partial(kind.open, connect)).sync_engine

@@ -1,4 +1,7 @@
-"""A transaction that takes its connection at its first call: a thousand handlers that wait for devices need none."""
+"""A transaction that acquires its connection lazily, on first use.
+
+A handler that waits for something else before it touches the database holds no connection during that wait.
+"""
 
 from __future__ import annotations
 
@@ -36,7 +39,7 @@ class AsyncLazyTransaction(AsyncTransaction):
         super().__init__(pool, idle, options, None)
 
     async def connect(self) -> None:
-        """Take a connection, unless it has one; raises as the pool does."""
+        """Acquire a connection if the transaction has none yet. Raises the same errors as the pool."""
         if self.connected_at is not None:
             return
         self.check_open()
@@ -45,9 +48,10 @@ class AsyncLazyTransaction(AsyncTransaction):
         try:
             try:
                 lent = await self.pool.acquire(self.options)
-            except MeshStorageError as error:  # a handler that catches it must not be acknowledged without its effect
+            # Fail the transaction, so that the delivery is not acknowledged if the handler catches this error.
+            except MeshStorageError as error:
                 raise self.fail(error) from error.__cause__
-            if self.closed:  # its handler has returned, and left this call to another task or thread
+            if self.closed:  # The handler has returned while another task or thread was still making this call.
                 await self.pool.release(lent)
                 raise self._refusal()
             self.connection, self.options, self.lent_at = lent.connection, lent.options, lent.lent_at
@@ -74,7 +78,7 @@ class AsyncLazyTransaction(AsyncTransaction):
         return await super().fetch_all(statement, parameters)
 
     async def abandon(self) -> None:
-        """End it if it never had a connection, so that the pool has nothing to take back."""
+        """Close the transaction if it never acquired a connection, because the pool has nothing to release."""
         if self.connected_at is None:
             self.closed = True
             if self.session is not None:

@@ -1,10 +1,12 @@
-"""The connection pool: each connection is used by one unit of work at a time, within the limits of the settings.
+"""The connection pool. Each connection is used by one unit of work at a time, within the configured limits.
 
-The pool is our own because others lack a separate limit for each wait, first-come first-served waiting, an immediate
-error (not after the full wait) when the server is down, and immediate recovery when it is back. psycopg_pool uses 1.04
-to 1.35 times its CPU per call, needs 4 to 9 s to recover, and permanently loses a connection to Ctrl-C; SQLAlchemy's
-pools use 1.46 to 1.63 times. Once psycopg_pool fails fast and accepts a limit per wait, it could replace this module.
-SQLAlchemy's engine makes the connections, so that its listeners hear of each.
+The library has its own pool because it needs a separate timeout for each wait, first-come first-served waiting, an
+immediate error (not after the full wait) when the server is down, and immediate recovery when the server is back.
+psycopg_pool uses 1.04 to 1.35 times as much CPU per call, needs 4 to 9 s to recover, and permanently loses a connection
+on Ctrl-C. SQLAlchemy's pools use 1.46 to 1.63 times as much CPU. psycopg_pool could replace this module once it fails
+fast and accepts a timeout per wait.
+
+Connections are opened through a SQLAlchemy engine, so that its event listeners see every connection.
 """
 
 from __future__ import annotations
@@ -39,7 +41,7 @@ from mesh_storage.util.fork_safety import Process, keep_for_parent, renew_after_
 
 
 class AsyncPool:
-    """The connections of one storage to one database, for all threads, or for all tasks of one event loop."""
+    """A storage's connection pool for one database, shared by all threads or by all tasks of one event loop."""
 
     def __init__(
         self, settings: Settings, server: Server, observer: PoolObserver | None, sessions: SessionFactory
@@ -49,10 +51,10 @@ class AsyncPool:
         self.slow_s = settings.slow_unit_of_work
         self.closed = False
         self.observer = observer
-        """Whom everything that uses the pool tells what it does; None without telemetry."""
+        """The telemetry observer that users of the pool report to, or None if telemetry is disabled."""
         self.pooler = None if server.local_parameters is None else Pooler.of(settings, server.local_parameters)
         self.last_commit = object()
-        """Replaced after each commit of what has a version, for caches; a number would have to be counted by a lock."""
+        """A marker for caches that is replaced after each commit to versioned rows. A counter would need a lock."""
         self._waiting: AbstractContextManager[object] = nullcontext() if observer is None else observer.waiting
         self._timeout = settings.pool_timeout
         self._response_timeout = response_timeout(settings, server)
@@ -71,11 +73,13 @@ class AsyncPool:
 
     @property
     def idle(self) -> int:
-        """The number of connections that wait for a unit of work."""
+        """The number of idle connections in the pool."""
         return len(self._idle)
 
     async def acquire(self, options: TransactionOptions, until: float | None = None) -> AsyncTransaction:  # noqa: C901
-        """Return a transaction with a connection, for `release` or a `with` block; give up at a moment, if given.
+        """Acquire a connection and return its transaction.
+
+        If `until` is given, stop waiting at that time. End the transaction with `release` or a `with` block.
 
         Raises:
             ClosedError: The pool is closed.
@@ -86,11 +90,11 @@ class AsyncPool:
         if os.getpid() != Process.current.id:
             renew_pools()
         if running_loop() is not self._loop:
-            self._settle_in_loop()
+            self._bind_to_loop()
         if self._isolation is not None and options.isolation is None:
             options = options._replace(isolation=self._isolation)
         deadline = None if options.timeout is None else now() + options.timeout
-        begun = 0.0 if self.observer is None else now()
+        started = 0.0 if self.observer is None else now()
         has_slot, connection, connecting = self._semaphore.try_acquire(), None, None
         try:
             if not has_slot and not options.overflow:
@@ -99,13 +103,13 @@ class AsyncPool:
                 check_open(closed=True)
             connection = await self._idle_connection() if has_slot else None
             if connection is None:
-                # Apart from the caller: a half-made connection would leak if that is interrupted, and a signal handler
-                # would wait for ever for the lock that SQLAlchemy holds during an engine's first connection.
+                # Connect in the background. If the caller were interrupted, a half-open connection would leak, and a
+                # signal handler could deadlock on the lock that SQLAlchemy holds during an engine's first connection.
                 connecting = start(self._semaphore, self._connect, until or deadline)
                 connection = await shielded_result(connecting)
             transaction = AsyncTransaction(self, connection, options, deadline)
             if self.observer is not None:
-                transaction.lent_at = self.observer.lent(begun)
+                transaction.lent_at = self.observer.lent(started)
         except BaseException:
             if connecting is None or connecting.done():
                 await self._give_up(connection, connecting, has_slot)
@@ -117,16 +121,16 @@ class AsyncPool:
         return transaction
 
     async def release(self, transaction: AsyncTransaction) -> None:
-        """End a transaction, rolling back what is not committed, even if the caller is interrupted meanwhile."""
+        """Roll back uncommitted work and return the connection to the pool, even if the caller is interrupted."""
         if transaction.process.is_inherited:
             keep_for_parent(transaction)
             return
-        if transaction.closed:  # its connection may be another's by now
+        if transaction.closed:  # Another transaction may already be using the connection.
             return
         connection, transaction.fall_back = transaction.connection, None
         try:
             transaction.closed = transaction.is_reusable() and connection in self._lent
-        finally:  # also after Ctrl-C
+        finally:  # This must also run after Ctrl-C.
             if transaction.closed:
                 self._lent.remove(connection)
                 self._idle.append(connection)
@@ -139,14 +143,14 @@ class AsyncPool:
             await self._discard_idle()
 
     async def close(self) -> None:
-        """Close the idle connections; those in use are closed on release."""
+        """Close the idle connections. Connections in use are closed when they are released."""
         self.closed = True
-        self._semaphore.release()  # wakes one waiter with `ClosedError`, which in turn wakes the next
+        self._semaphore.release()  # This wakes one waiter, which raises `ClosedError` and wakes the next waiter.
         await self._discard_idle()
         await join_owned(self._semaphore)
 
     def after_fork(self) -> None:
-        """Start with no connections in a forked child, leaving the parent's open."""
+        """Reset the pool to empty in a forked child, without closing the parent's connections."""
         keep_for_parent((self._idle, self._lent))
         self._start_empty()
         if self._server.embedded is not None and not self.closed:
@@ -156,11 +160,11 @@ class AsyncPool:
         self._idle = deque[AsyncServerConnection]()
         self._lent = set[AsyncServerConnection]()
         self._semaphore = AsyncFairSemaphore(self.size)
-        """Also the owner of what is started in the background, so that a forked child waits for nothing of that."""
+        """The semaphore also owns the pool's background work, so a forked child does not wait for the parent's work."""
         self.commit_poller = AsyncCommitPoller()
         self._loop: object = None
 
-    def _settle_in_loop(self) -> None:
+    def _bind_to_loop(self) -> None:
         check_open(closed=self.closed)
         if self._loop is not None:
             raise MeshStorageError(
@@ -169,7 +173,7 @@ class AsyncPool:
         self._loop = running_loop()
 
     async def _wait(self, timeout: float | None, until: float | None) -> bool:
-        """Wait for a slot for as long as the pool and the caller allow; return True."""
+        """Wait for a free pool slot and return True, or raise if the pool's or the caller's timeout expires."""
         limit = min(self._timeout, timeout or math.inf, math.inf if until is None else max(0.0, until - now()))
         with self._waiting:
             if await self._semaphore.acquire(limit):
@@ -183,31 +187,32 @@ class AsyncPool:
         while True:
             try:
                 connection = self._idle.pop()
-            except IndexError:  # there is no telling beforehand, since another thread may take the last one
+            # Checking the length first would be a race, because another thread may take the last connection.
+            except IndexError:
                 return None
             if connection.is_usable(self._lost_at):
                 return connection
             await connection.discard()
 
     async def _connect(self, deadline: float | None) -> AsyncServerConnection:
-        begun = now()
+        started = now()
         try:
             with self._waiting, connect_before(deadline):
                 wrapper = await call_sqlalchemy(self._engine.connect)
         except (sqlalchemy.exc.SQLAlchemyError, psycopg.Error) as error:
-            refused, cause = unreachable(error, deadline)
+            failure, cause = unreachable(error, deadline)
         else:
             connection = cast("AsyncServerConnection", wrapper.connection.driver_connection)
             connection.take_over(wrapper, self._response_timeout)
             if self.observer is not None:
-                self.observer.connected(now() - begun)
+                self.observer.connected(now() - started)
             return connection
-        raise refused from cause
+        raise failure from cause
 
     async def _give_up(self, connection: AsyncServerConnection | None, connecting: Any, has_slot: bool) -> None:  # noqa: FBT001
-        """Discard a connection that nobody waits for any more, once it is made; only then is its slot free."""
+        """Wait for an abandoned connection attempt to finish, discard the connection, and then free its pool slot."""
         try:
-            with suppress(Exception):  # whoever waited has raised it
+            with suppress(Exception):  # Any caller that was still waiting has already raised this error.
                 connection = connection if connecting is None else await shielded_result(connecting)
             if connection is not None:
                 await connection.discard()
@@ -216,20 +221,20 @@ class AsyncPool:
                 self._semaphore.release()
 
     async def _clean_up(self, transaction: AsyncTransaction) -> None:
-        """Take the connection of a transaction that has left something behind, or discard it."""
-        connection, is_fit = transaction.connection, False
+        """Roll back and reset a transaction's connection, then return it to the pool or discard it."""
+        connection, is_reusable = transaction.connection, False
         try:
             if transaction.is_lost:
                 self._lost_at = now()
-            is_fit = await transaction.close() and connection in self._lent and connection.born > self._lost_at
+            is_reusable = await transaction.close() and connection in self._lent and connection.born > self._lost_at
         finally:
             try:
-                if not is_fit:
+                if not is_reusable:
                     await transaction.discard()
             finally:
                 if connection in self._lent:
                     self._lent.remove(connection)
-                    if is_fit:
+                    if is_reusable:
                         self._idle.append(connection)
                     self._semaphore.release()
             if self.closed or transaction.is_lost:

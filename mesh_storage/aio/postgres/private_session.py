@@ -1,7 +1,7 @@
-"""Run one call of a repository in a private Session, on the connection of its unit of work.
+"""Run one repository call in a private Session, on the connection of its unit of work.
 
 The session is private because the call returns detached objects, which must not be the caller's objects in
-`uow.session`. It has the class, the `info` and the listeners of `uow.session`.
+`uow.session`. The private session has the same class, `info` and listeners as `uow.session`.
 """
 
 from __future__ import annotations
@@ -33,14 +33,15 @@ Ts = TypeVarTuple("Ts")
 T = TypeVar("T")
 
 _END_EVENTS = ("before_commit", "after_commit", "after_rollback", "after_soft_rollback")
-"""A private session never commits, so the listeners that a call registers for these events move to `uow.session`."""
+"""A private session never commits, so listeners that a call registers for these events are copied to `uow.session`."""
 ALL_ROWS: Parameters = {IDENTITIES: None}
-"""The default of `rows`, which says whose JSON in `uow.session` must be compared and flushed before a call."""
+"""The default for `rows`, which selects the objects in `uow.session` whose JSON is compared and flushed before a call.
+"""
 NO_ROWS: Parameters = {IDENTITIES: ()}
 
 
 class StaleRowError(Exception):
-    """A row that a session was to write has another version, or does not exist."""
+    """A row that the session tried to write has a different version or does not exist."""
 
     def __init__(self, *, has_written: bool) -> None:
         super().__init__()
@@ -49,24 +50,24 @@ class StaleRowError(Exception):
 
 
 class _NoTransaction:
-    """Takes the place of the connection's transaction in a private session."""
+    """A no-op stand-in for the connection's transaction in a private session."""
 
     is_active = True
 
     def rollback(self) -> None:
-        """Do nothing: the unit of work decides whether to roll back, and to which savepoint."""
+        """Do nothing, because the unit of work decides whether to roll back, and to which savepoint."""
 
     close = commit = rollback
 
 
 class AsyncPrivateSession(Session):
-    """A session for one call, which never ends the transaction."""
+    """A session that is used for a single repository call and never ends the transaction."""
 
     def __init__(self, transaction: AsyncTransaction, **options: Any) -> None:
         super().__init__(**options)
         self._joined = transaction
         self.written_keys: set[Any] = set()
-        """The identity keys of the stored objects that the session has changed or deleted."""
+        """The identity keys of the persistent objects that the session has changed or deleted."""
         shared = transaction.session
         if shared is not None:
             vars(self).update(shared.application_state(), info=shared.info)
@@ -76,10 +77,10 @@ class AsyncPrivateSession(Session):
         return call_back(self._joined.perform(self._joined.share))
 
     def flush(self, objects: Any = None) -> None:
-        """Flush. SQLAlchemy has no option that keeps a failed flush from rolling back the whole transaction."""
-        connection, begun = self.connection(), self.get_transaction()
-        assert begun is not None, "the session has a connection"
-        joined: Any = begun._connections  # noqa: SLF001 # pyright: ignore[reportPrivateUsage]
+        """Flush without letting a failure roll back the whole transaction. SQLAlchemy has no option for this."""
+        connection, session_transaction = self.connection(), self.get_transaction()
+        assert session_transaction is not None, "the session has a connection"
+        joined: Any = session_transaction._connections  # noqa: SLF001 # pyright: ignore[reportPrivateUsage]
         joined.update(dict.fromkeys(joined, (connection, _NoTransaction(), False, False)))
         super().flush(objects)
         flush_until_clean(self, super().flush)
@@ -124,13 +125,14 @@ async def change_in_session(
 ) -> T:
     """Call a function that changes a model's rows with a private session, and update the copies in `uow.session`.
 
-    If the server rejects a value, the error names its attribute among the `sent` values. With `rows=None`,
+    If the server rejects a value, `sent` is used to find the attribute to name in the error. With `rows=None`,
     `uow.session` is not flushed first.
     """
     transaction.options.check_writable()
     transaction.require_transaction()
     if any(transaction.pool.sessions.by_call[WRITES]):
-        session_of(transaction)  # its commit calls the listeners that process what a flush has left in `info`
+        # The commit of `uow.session` calls the listeners that process the data that a flush stored in `info`.
+        session_of(transaction)
     if rows is not None:
         await _flush_shared_session(transaction, model.write_footprint, rows)
 
@@ -160,12 +162,12 @@ async def write_in_session(
     rows: Parameters = ALL_ROWS,
     are_added: bool = False,
 ) -> None:
-    """Call a function that writes the caller's objects; a failure or a later rollback restores the objects.
+    """Call a function that writes the caller's objects. A failure or a later rollback restores the objects.
 
-    Objects that `are_added` keep their Python defaults at a rollback.
+    If `are_added` is true, the objects keep their Python-side defaults after a rollback.
 
     Raises:
-        StaleRowError: An object's row has another version, or does not exist.
+        StaleRowError: An object's row has a different version or does not exist.
     """
     lent = LentObjects(entities, transaction.session)
     sent: list[dict[str, Any]] = []
@@ -228,14 +230,14 @@ async def _run(transaction: AsyncTransaction, footprint: Statement, work: Callab
 def _translate(
     transaction: AsyncTransaction, footprint: Statement, error: Exception, *, has_written: bool
 ) -> Exception:
-    """Return the error to raise for a call that the server has not rejected. A listener's own error stays as it is."""
+    """Translate an error that did not come from the server. An exception raised by a listener is returned unchanged."""
     if isinstance(error, (StaleDataError, ObjectDeletedError)):
         return transaction.failure or StaleRowError(has_written=has_written)
     if isinstance(error, sqlalchemy.exc.SQLAlchemyError):
         error = InvalidInputError(
             f"SQLAlchemy rejected the call: {error}", field="entities" if footprint.writes else "load"
         )
-    if has_written and transaction.failure is None:  # half of the call must not be committed
+    if has_written and transaction.failure is None:  # A partially executed call must not be committed.
         message = f"a listener raised {type(error).__name__} after the call had written a row; roll back"
         transaction.fail(error if isinstance(error, MeshStorageError) else MeshStorageError(message))
     return error
@@ -246,6 +248,7 @@ def _copy_listeners(source: Session, target: Session, events: tuple[str, ...], *
     for name in events:
         if listeners := getattr(source.dispatch, name).listeners:
             existing = getattr(target.dispatch, name).for_modify(target.dispatch).listeners
-            if replace:  # the constructor of the application's class has registered its listeners on both
+            # The constructor of the application's session class has registered its listeners on both sessions.
+            if replace:
                 existing.clear()
             existing.extend([each for each in listeners if each not in existing])

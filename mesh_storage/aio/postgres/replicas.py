@@ -1,4 +1,4 @@
-"""The replicas of a storage, and how a unit of work gets a connection to one that is good enough, or to the primary."""
+"""Replica routing: connect a unit of work to a sufficiently fresh replica, or fall back to the primary."""
 
 from __future__ import annotations
 
@@ -29,14 +29,14 @@ from mesh_storage.util.clock import now
 
 logger = logging.getLogger("mesh_storage")
 
-_FIRST_PAUSE_S = 0.001
-_LONGEST_PAUSE_S = 0.025
-_LOOK_S = 0.01
-"""The usual upper bound of one status query: none is started with less time left, or it would be cancelled."""
+_INITIAL_DELAY_S = 0.001
+_MAX_DELAY_S = 0.025
+_STATUS_QUERY_S = 0.01
+"""The usual maximum duration of a status query. With less time left, no query is started, as it would be cancelled."""
 
 
 class AsyncReplica:
-    """One host of `replica_url`, and its pool."""
+    """One host from `replica_url`, with its connection pool."""
 
     def __init__(self, pool: AsyncPool, server: Server) -> None:
         self.pool = pool
@@ -48,14 +48,14 @@ class AsyncReplica:
         return self.pool.in_use >= self.pool.size
 
     async def check(self, timeout: float) -> ServerState | MeshStorageError:
-        """Return the state of the server, or why it does not answer within a time limit in seconds."""
+        """Return the server's state, or the error if the query fails or takes longer than `timeout` seconds."""
         try:
             return await _state_of(self.pool, timeout)
         except MeshStorageError as error:
             return error
 
     async def look(self, transaction: AsyncTransaction, needed: int, until: float) -> ServerState:
-        """Ask for the state of the server, with its timeline only if that may have changed or be too old."""
+        """Query the replica's state. The timeline is included only if the cached timeline is stale or too old."""
         known = transaction.connection.state
         if known is None or known.position.timeline < needed or now() - known.at >= FRESH_S:
             state = await transaction.server_state(until)
@@ -67,7 +67,7 @@ class AsyncReplica:
 
 
 class AsyncReplicas:
-    """All replicas, and the primary that answers in their place."""
+    """The replicas of a storage, and the primary that serves reads when no replica can."""
 
     def __init__(self, primary: AsyncPool, settings: Settings, server: Server) -> None:
         self.primary = primary
@@ -87,7 +87,7 @@ class AsyncReplicas:
             await each.pool.close()
 
     def candidates(self) -> list[AsyncReplica]:
-        """Return those to try, those with a free connection first: from a random one on, unless in order."""
+        """Return the replicas to try, non-busy ones first. Unless their order is fixed, start at a random replica."""
         replicas = [each for each in self.all if not each.backoff.is_backing_off]
         if len(replicas) > 1:
             if not self._in_order:
@@ -97,26 +97,27 @@ class AsyncReplicas:
         return replicas
 
     def fall_back(self, reason: Reason) -> None:
-        """Note that the primary answers a unit of work, and why."""
+        """Log and count that a unit of work fell back to the primary."""
         if number := self._records[reason].due():
             logger.warning(
-                "the primary answers in place of a replica",
+                "no replica can serve the read; falling back to the primary",
                 extra={"event": "replica", "reason": reason, "number": number},
             )
         if self.primary.observer is not None:
             self.primary.observer.fell_back(reason)
 
     async def locate_primary(self, oldest: float, until: float) -> None:
-        """Ask the primary where it stands, unless that is known from no more than `oldest` seconds ago.
+        """Query the primary's WAL position, unless the cached position is at most `oldest` seconds old.
 
-        One asks at a time, until a moment at most. If the primary cannot be asked, what is known stays.
+        Concurrent callers do not repeat a query that is in progress. If the query fails or is not done by `until`, the
+        cached position is kept.
         """
-        newest, moment = self.positions.newest, now()
-        if newest is not None and (now() - newest.at <= oldest or moment < self._asking_until):
+        newest, current_time = self.positions.newest, now()
+        if newest is not None and (now() - newest.at <= oldest or current_time < self._asking_until):
             return
         self._asking_until = until
         try:
-            await self._ask_primary(max(0.001, until - moment))
+            await self._ask_primary(max(0.001, until - current_time))
         except ClosedError:
             raise
         except MeshStorageError:
@@ -131,18 +132,18 @@ class AsyncReplicas:
         state = await _state_of(self.primary, timeout)
         if state.standby:
             raise ConfigurationError(
-                "the server is a standby, whose log is not its own; add target_session_attrs=read-write to the URL if "
-                "it names several hosts"
+                "the server is a standby, so it cannot report the primary's WAL position; add "
+                "target_session_attrs=read-write to the URL if it names several hosts"
             )
         self.positions.add(state)
         return state
 
 
 class AsyncReplicaReader:
-    """Chooses the server of one unit of work that reads from a replica, and moves it to the primary if that fails."""
+    """Chooses a replica for one unit of work, and moves the unit of work to the primary if the replica fails."""
 
     failed_before = False
-    """Whether the attempt before this one has failed, so that the primary answers."""
+    """Whether the previous attempt failed, in which case this attempt reads from the primary."""
 
     def __init__(self, replicas: AsyncReplicas, wanted: ReplicaRequirements) -> None:
         self._replicas = replicas
@@ -152,7 +153,7 @@ class AsyncReplicaReader:
         self._limit = replicas.timeout
 
     async def acquire(self, options: TransactionOptions) -> AsyncTransaction:
-        """Acquire a connection to a replica that is good enough, or else to the primary."""
+        """Acquire a connection to a replica that meets the requirements, or else to the primary."""
         self._wanted.check(options)
         self._options, self._deadline = options, None if options.timeout is None else now() + options.timeout
         if not self._replicas.all:
@@ -164,16 +165,16 @@ class AsyncReplicaReader:
         return await self._from_primary()
 
     async def _from_replica(self) -> AsyncTransaction | Reason:
-        """Return a connection to the first replica that is good enough, or why there is none."""
-        longest, timeout = self._replicas.timeout, self._options.timeout
-        # The other half of the timeout is the primary's.
-        self._limit = longest if timeout is None else min(longest, timeout / 2)
+        """Return a transaction on the first suitable replica, or the reason why no replica is suitable."""
+        max_wait, timeout = self._replicas.timeout, self._options.timeout
+        # Half of the timeout is reserved for the fallback to the primary.
+        self._limit = max_wait if timeout is None else min(max_wait, timeout / 2)
         end = now() + self._limit
-        pause = _FIRST_PAUSE_S
+        pause = _INITIAL_DELAY_S
         while True:
             reason: Reason = "unreachable"
             waiting: list[AsyncReplica] = []
-            # A primary that does not answer leaves time for the replicas.
+            # Use at most half of the remaining time, so that an unresponsive primary leaves time for the replicas.
             await self._replicas.locate_primary(self._wanted.max_age / 2, _share(end, 2))
             if await self._is_of_another_cluster(end):
                 return "foreign"
@@ -181,31 +182,31 @@ class AsyncReplicaReader:
             for number, replica in enumerate(candidates):
                 if replica.backoff.silent.would_time_out(self._limit) or not replica.backoff.may_try():
                     continue
-                # One that does not answer leaves time for the others.
+                # Split the remaining time, so that an unresponsive replica leaves time for the other replicas.
                 outcome = await self._try(replica, _share(end, len(candidates) - number))
                 if isinstance(outcome, AsyncTransaction):
                     return outcome
                 if outcome in ("behind", "lagging"):
                     waiting.append(replica)
                 reason = outcome if outcome != "unreachable" else reason
-            if now() + pause + _LOOK_S >= end:
+            if now() + pause + _STATUS_QUERY_S >= end:
                 for replica in waiting:
                     replica.backoff.behind.note(self._limit)
                 return reason
             if all(replica.backoff.behind.would_time_out(self._limit) for replica in waiting):
                 return reason
             await asyncio.sleep(pause)
-            pause = min(_LONGEST_PAUSE_S, pause * 1.5)
+            pause = min(_MAX_DELAY_S, pause * 1.5)
 
     async def _is_of_another_cluster(self, end: float) -> bool:
-        """Return whether the position is of another cluster than the primary, which may be a new one by now."""
+        """Return whether `after` comes from a different cluster than the primary, which may have been replaced."""
         if not self._wanted.is_of_another_cluster(self._replicas.positions):
             return False
         await self._replicas.locate_primary(FRESH_S, _share(end, 2))
         return self._wanted.is_of_another_cluster(self._replicas.positions)
 
     async def _try(self, replica: AsyncReplica, end: float) -> AsyncTransaction | Reason:
-        begun = now()
+        started = now()
         try:
             transaction = await replica.pool.acquire(self._options_left(), end)
         except ClosedError:
@@ -213,7 +214,7 @@ class AsyncReplicaReader:
         except MeshStorageError:
             if replica.is_busy:
                 return "busy"
-            self._fail(replica, begun, end)
+            self._fail(replica, started, end)
             return "unreachable"
         reason: Reason | None = "unreachable"
         try:
@@ -226,7 +227,7 @@ class AsyncReplicaReader:
             if reason is not None:
                 await replica.pool.release(transaction)
         if reason in ("unreachable", "promoted", "foreign"):
-            self._fail(replica, begun, end)
+            self._fail(replica, started, end)
         else:
             replica.backoff.succeed()
         if reason is None:
@@ -236,15 +237,21 @@ class AsyncReplicaReader:
         return reason or transaction
 
     def _fail(self, replica: AsyncReplica, begun: float, end: float) -> None:
-        """Back off from a replica: for all callers, or only for those with no more time than it has just exceeded."""
-        moment = now()
-        if moment < end or self._limit == self._replicas.timeout:
-            replica.backoff.fail(moment - begun)
+        """Back off from a replica.
+
+        If it only missed a short timeout, this affects only callers with no longer timeout.
+        """
+        current_time = now()
+        if current_time < end or self._limit == self._replicas.timeout:
+            replica.backoff.fail(current_time - begun)
         else:
             replica.backoff.silent.note(self._limit)
 
     async def _reason_against(self, replica: AsyncReplica, transaction: AsyncTransaction, end: float) -> Reason | None:
-        """Return why a replica is not good enough; it is asked unless what is known of it says that it is."""
+        """Return why a replica is unsuitable, or None.
+
+        The replica is queried unless its cached state already qualifies.
+        """
         wanted, positions = self._wanted, self._replicas.positions
         known = transaction.connection.state
         if known is not None and now() - known.at < FRESH_S and wanted.reason_against(known, positions) is None:
@@ -254,18 +261,20 @@ class AsyncReplicaReader:
             needed = max(needed, positions.newest.position.timeline)
         known = await replica.look(transaction, needed, end)
         reason = wanted.reason_against(known, positions)
-        if reason == "foreign":  # or the primary has been replaced
+        if reason == "foreign":  # The primary may have been replaced, so refresh its position and check again.
             await self._replicas.locate_primary(FRESH_S, end)
             reason = wanted.reason_against(known, positions)
-        if reason is None and transaction.connection.cancelled:  # a late request may hit a later statement
+        # A delayed cancel request could cancel a later statement.
+        if reason is None and transaction.connection.cancelled:
             return "unreachable"
         return reason
 
     async def _move(self, replica: AsyncReplica, failed: AsyncTransaction, error: MeshStorageError) -> bool:
-        """Let a transaction go on at the primary after an error, if that may have an answer in time; return whether.
+        """Move a transaction to the primary after a replica error, if possible, and return whether it was moved.
 
-        At READ COMMITTED this is invisible: every statement has a snapshot of its own, and the primary's is the newest.
-        With a snapshot for all, only the first statement moves. What a session executes does not move.
+        At READ COMMITTED the move is invisible, because each statement takes a new snapshot and the primary has the
+        newest data. At higher isolation levels, a transaction can move only on its first statement. A transaction that
+        has an ORM session never moves.
         """
         if failed.failure is not error or failed.session is not None or failed.connection.is_overdue:
             return False
@@ -274,17 +283,21 @@ class AsyncReplicaReader:
         if failed.is_lost:
             replica.backoff.fail(0.0)
         self._replicas.fall_back("failed")
-        async with await self._from_primary() as other:  # which gives back the connection that is left to it
-            if failed.fall_back is None:  # the unit of work has ended meanwhile
+        # After the exchange, leaving this block releases the replica connection.
+        async with await self._from_primary() as other:
+            if failed.fall_back is None:  # The unit of work has ended in the meantime.
                 return False
             failed.exchange(other)
         return True
 
     async def _from_primary(self) -> AsyncTransaction:
-        """Acquire a connection to the primary; drop it if the server is a standby, or lacks the position."""
+        """Acquire a connection to the primary.
+
+        Reconnect once if the server is a standby or lacks the required position.
+        """
         transaction = await self._from_server() or await self._from_server()
         if transaction is None:
-            raise UnavailableError("the server that the URL leads to is a standby, or a demoted primary")
+            raise UnavailableError("the server that the URL points to is a standby or a demoted primary")
         return transaction
 
     async def _from_server(self) -> AsyncTransaction | None:
@@ -292,18 +305,18 @@ class AsyncReplicaReader:
         transaction = await primary.acquire(self._options_left())
         if not wanted.needs_freshness:
             return transaction
-        connection, fit = transaction.connection, False
+        connection, is_usable = transaction.connection, False
         try:
             if connection.state is None or now() - connection.state.at > FRESH_S or not wanted.is_met(connection.state):
                 connection.state = await transaction.server_state()
-            fit = wanted.can_serve(connection.state)
-            if not fit:
-                transaction.is_lost = True  # as are all those that are as old
+            is_usable = wanted.can_serve(connection.state)
+            if not is_usable:
+                transaction.is_lost = True  # This also discards the other connections that were opened before now.
                 await connection.discard()
         finally:
-            if not fit:
+            if not is_usable:
                 await primary.release(transaction)
-        return transaction if fit else None
+        return transaction if is_usable else None
 
     def _options_left(self) -> TransactionOptions:
         if self._deadline is None:
@@ -317,6 +330,6 @@ async def _state_of(pool: AsyncPool, timeout: float | None) -> ServerState:
 
 
 def _share(end: float, number: int) -> float:
-    """Return when the first of a number of tries must end, so that each has the same time."""
-    begun = now()
-    return begun + max(0.0, end - begun) / number
+    """Split the time until `end` evenly among `number` attempts, and return the deadline of the first attempt."""
+    started = now()
+    return started + max(0.0, end - started) / number

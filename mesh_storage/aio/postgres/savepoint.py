@@ -1,4 +1,4 @@
-"""A savepoint of a transaction, which its session follows if there is one."""
+"""Savepoints of a unit of work, kept in step with its ORM session if it has one."""
 
 from __future__ import annotations
 
@@ -14,11 +14,11 @@ from mesh_storage.models.undo_log import UndoLog
 
 @asynccontextmanager
 async def savepoint(transaction: AsyncTransaction) -> AsyncGenerator[None, None]:
-    """Roll back only what is done in the block if it raises."""
+    """Run the block in a savepoint. If the block raises, only its changes are rolled back."""
     transaction.options.check_writable()
     outer = transaction.savepoints
-    # SQLAlchemy sends the savepoints of a session when that first needs the database. Those of outer blocks must not
-    # come to lie in this one, whose end would release them.
+    # SQLAlchemy delays a session's SAVEPOINT until the session first needs the database. Send the savepoints of outer
+    # blocks now, or they would be nested inside this savepoint and released with it.
     session = session_of(transaction) if outer else transaction.session
     if session is not None:
         await transaction.in_session(session.flush)
@@ -30,12 +30,12 @@ async def savepoint(transaction: AsyncTransaction) -> AsyncGenerator[None, None]
         if session is not None:
             await transaction.in_session(session.enter_savepoint)
         yield
-        transaction.check_open()  # in a forked child, the savepoint is the parent's
+        transaction.check_open()  # In a forked child, the savepoint belongs to the parent process.
         if transaction.session is not None:
             await transaction.in_session(transaction.session.flush)
             await call_sqlalchemy(transaction.session.leave_savepoint, None)
     except BaseException as error:
-        transaction.savepoints[-1].undo()  # before SQLAlchemy expires the changed attributes
+        transaction.savepoints[-1].undo()  # This must happen before SQLAlchemy expires the changed attributes.
         await uninterrupted(transaction, _roll_back, transaction, name, error)
         raise
     transaction.savepoints = outer
@@ -48,7 +48,7 @@ async def _create(transaction: AsyncTransaction, name: bytes) -> None:
 
 async def _roll_back(transaction: AsyncTransaction, name: bytes, error: BaseException) -> None:
     """Roll back to a savepoint, after which the transaction can continue."""
-    if transaction.process.is_inherited:  # ending it in a forked child would end it for the parent
+    if transaction.process.is_inherited:  # A rollback in a forked child would also roll back the parent's transaction.
         transaction.check_open()
     connection = transaction.connection
     try:

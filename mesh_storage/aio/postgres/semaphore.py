@@ -1,4 +1,4 @@
-"""The connections that may be in use at once."""
+"""The semaphore that limits how many connections are in use concurrently."""
 
 from __future__ import annotations
 
@@ -8,11 +8,12 @@ from mesh_storage.aio.concurrency import AsyncTurn
 
 
 class AsyncFairSemaphore:
-    """A fair semaphore for the connections in use: slots are acquired in the order of the requests.
+    """A fair semaphore that grants slots in first-come first-served order.
 
-    A semaphore of the standard library lets the releasing thread acquire again ahead of waiting ones: with more threads
-    than slots, some would wait until they time out. It also holds a lock, on which a signal handler or finalizer would
-    deadlock with the thread it interrupted; here every step is an atomic deque operation.
+    The standard library's semaphore lets the releasing thread reacquire a slot ahead of waiting threads. With more
+    threads than slots, some threads would starve until they time out. That semaphore also holds a lock, on which a
+    signal handler or finalizer would deadlock with the thread it interrupted. In this class, every step is an atomic
+    deque operation.
     """
 
     def __init__(self, number: int) -> None:
@@ -20,7 +21,7 @@ class AsyncFairSemaphore:
         self._waiting = deque[AsyncTurn]()
 
     def try_acquire(self) -> bool:
-        """Acquire a slot, if one is free and nobody waits for it; return whether that was so."""
+        """Acquire a slot if one is free and no other caller is waiting. Return whether a slot was acquired."""
         if self._waiting:
             return False
         try:
@@ -30,22 +31,22 @@ class AsyncFairSemaphore:
         return True
 
     async def acquire(self, timeout: float) -> bool:
-        """Acquire a slot; return whether one became free within so many seconds."""
+        """Wait up to `timeout` seconds for a slot, and return whether a slot was acquired."""
         turn, queued = AsyncTurn(), False
         try:
             self._waiting.append(turn)
             queued = True
-            self._hand_over()  # a slot may have been released in between
+            self._hand_over()  # A slot may have been released since `try_acquire` failed.
             if await turn.wait(timeout):
                 return True
-        except BaseException:  # KeyboardInterrupt or a cancelled task
+        except BaseException:  # This handles KeyboardInterrupt and task cancellation.
             if not self._withdraw(turn) and queued:
                 self.release()
             raise
         return not self._withdraw(turn)
 
     def release(self) -> None:
-        """Release a slot to whoever has waited longest."""
+        """Release a slot, and pass it to the first waiter if there is any."""
         self._free.append(None)
         if self._waiting:
             self._hand_over()
@@ -54,17 +55,17 @@ class AsyncFairSemaphore:
         while self._free and self._waiting:
             try:
                 self._free.pop()
-            except IndexError:  # another thread was faster
+            except IndexError:  # Another thread took the free slot first.
                 continue
             try:
                 turn = self._waiting.popleft()
-            except IndexError:  # the waiter timed out
+            except IndexError:  # The waiter has timed out.
                 self._free.append(None)
             else:
                 turn.give()
 
     def _withdraw(self, turn: AsyncTurn) -> bool:
-        """Stop waiting, unless a slot was assigned at the last moment."""
+        """Leave the wait queue. Return False if a slot was already assigned to this waiter."""
         try:
             self._waiting.remove(turn)
         except ValueError:

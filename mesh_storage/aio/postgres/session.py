@@ -1,6 +1,7 @@
-"""The ORM session of a unit of work: a SQLAlchemy session that joins our transaction, and follows how it ends.
+"""The ORM session of a unit of work, which joins the unit of work's transaction and tracks its outcome.
 
-Its methods block, also on asyncio, where they run in SQLAlchemy's greenlet: see `call_sqlalchemy` and `call_back`.
+Session methods are synchronous. Under asyncio they run in SQLAlchemy's greenlet (see `call_sqlalchemy` and
+`call_back`).
 """
 
 from __future__ import annotations
@@ -30,11 +31,11 @@ from mesh_storage.postgres.transaction.error_mapping import DRIVER_ERRORS
 
 logger = logging.getLogger("mesh_storage")
 
-_MOST_FLUSHES = 100
+_MAX_FLUSHES = 100
 
 
 def session_of(transaction: AsyncTransaction) -> AsyncJoinedSession:
-    """Return the session of a transaction, which is made when it is first asked for."""
+    """Return the transaction's session, creating it on first use."""
     if transaction.session is None:
         transaction.session = transaction.pool.sessions.create(AsyncJoinedSession, transaction)
         if transaction.savepoints:
@@ -43,16 +44,16 @@ def session_of(transaction: AsyncTransaction) -> AsyncJoinedSession:
 
 
 def flush_until_clean(session: Session, flush: Callable[[], None]) -> None:
-    """Flush what `after_flush` listeners have added or changed, as `Session.commit` does."""
-    for _ in range(_MOST_FLUSHES):
+    """Flush until `after_flush` listeners stop adding or changing objects, as `Session.commit` does."""
+    for _ in range(_MAX_FLUSHES):
         if not (session.new or session.deleted or session.dirty):
             return
         flush()
-    raise FlushError(f"listeners still changed objects after {_MOST_FLUSHES} flushes")
+    raise FlushError(f"listeners still changed objects after {_MAX_FLUSHES} flushes")
 
 
 def _expected(entity: Any) -> tuple[object, object]:
-    """Return which row an object is, and in which version; None if its model has none."""
+    """Return an object's identity key and version. The version is False if the model has no version column."""
     state = inspect(entity)
     column = state.mapper.version_id_col
     return state.key, column is not None and state.dict.get(state.mapper.get_property_by_column(column).key)
@@ -62,9 +63,9 @@ class AsyncJoinedSession(Session):
     """An ORM session that joins its unit of work's transaction when it first needs the database."""
 
     awaits_commit = False
-    """Whether its `commit()` was called, and that of the unit of work was not since."""
+    """Whether `session.commit()` was called since the unit of work last committed or rolled back."""
     is_exposed = False
-    """Whether the caller has it, who may set something for the session of the server."""
+    """Whether the caller has accessed the session, and so may have changed server session settings."""
     next_query: ORMExecuteState | None = None
     """The statement that is about to be executed, and that the next autoflush precedes."""
     _compares_all_json = True
@@ -75,9 +76,9 @@ class AsyncJoinedSession(Session):
         self._joined = transaction
         self._written = WeakSet[InstanceState[Any]]()
         self._followed: dict[int, SessionTransaction] = {}
-        """Its own savepoint for each of the unit of work, by how deep that is."""
+        """The session's nested transaction for each savepoint of the unit of work, keyed by nesting depth."""
         self._splits: dict[SessionTransaction, tuple[UndoLog, UndoLog]] = {}
-        """For each savepoint that the caller has made by it, the writes before it and since."""
+        """For each savepoint that the caller created through the session, the undo logs before and after it."""
         self._following_rollback = False
         self._held = SessionTracker(self)
 
@@ -97,25 +98,25 @@ class AsyncJoinedSession(Session):
             yield "session option execution_options"
 
     def begin(self, nested: bool = False) -> SessionTransaction:  # noqa: FBT001, FBT002 - SQLAlchemy's signature
-        """Begin a block now, and not when the session first needs the database: repositories may write in it before."""
-        begun = super().begin(nested)
+        """Begin a transaction block eagerly, because repositories may write in it before the session runs any SQL."""
+        started = super().begin(nested)
         self.connection()
         if nested:
             before = self._joined.writes
-            self._splits[begun] = before, before.split()
-        return begun
+            self._splits[started] = before, before.split()
+        return started
 
     def enter_savepoint(self) -> None:
-        """Follow the unit of work into a savepoint, so that objects can be restored to what they are now."""
+        """Begin a nested transaction for a savepoint of the unit of work, so that object state can be restored."""
         self._followed[len(self._joined.savepoints)] = super().begin(nested=True).__enter__()
 
     def leave_savepoint(self, error: BaseException | None) -> None:
-        """Follow it out of the innermost one, which is rolled back if there is an error."""
+        """End the nested transaction of the innermost savepoint. It is rolled back if `error` is given."""
         if (nested := self._followed.pop(len(self._joined.savepoints), None)) is not None:
             nested.__exit__(None if error is None else type(error), error, None)
 
     def flush_ahead_of(self, statement: Statement, parameters: Parameters) -> None:
-        """Flush what is not stored yet ahead of a repository's statement, as before the session's own queries."""
+        """Autoflush pending changes before a repository statement, as SQLAlchemy does before a query."""
         if self.autoflush and not self._joined.options.read_only:
             changed_json = self._held.changed_ahead_of(statement, parameters)
             if changed_json or self.new or self.deleted or self.dirty:
@@ -123,7 +124,7 @@ class AsyncJoinedSession(Session):
                     self.flush()
 
     def _autoflush(self) -> None:
-        """Flush before a query, comparing JSON only if the query may depend on it."""
+        """Flush before a query. JSON values are checked for in-place changes only if the query may depend on them."""
         query, self.next_query = self.next_query, None
         if self.autoflush:
             with self._flushing_only(() if query is None else self._held.changed_ahead_of_query(query)):
@@ -131,7 +132,7 @@ class AsyncJoinedSession(Session):
 
     @contextmanager
     def _flushing_only(self, changed_json: Iterable[tuple[object, str]]) -> Generator[None]:
-        """Let a flush in the block store these changes to JSON, without searching all objects for others."""
+        """Make flushes in this block write the given JSON changes, without scanning all objects for more changes."""
         for entity, name in changed_json:
             flag_modified(entity, name)
         compared_all, self._compares_all_json = self._compares_all_json, False
@@ -141,13 +142,13 @@ class AsyncJoinedSession(Session):
             self._compares_all_json = compared_all
 
     def read_again(self, statement: Statement, parameters: Parameters, rows: Sequence[Row]) -> None:
-        """Read again what it holds of the rows that a repository has written; a rollback undoes that too."""
+        """Refresh the session's objects whose rows a repository has written. A rollback undoes the refresh."""
         if not self.autoflush or not statement.written:
             return
         self._read_again(self._held.written(statement, parameters, rows))
 
     def read_keys_again(self, keys: Iterable[Any]) -> None:
-        """Read again the objects with these identity keys, whose rows a private session has written."""
+        """Refresh the objects with these identity keys, whose rows a private session has written."""
         if self.autoflush:
             stored: Any = self.identity_map
             self._read_again([each for each in map(stored.get, keys) if each is not None])
@@ -155,17 +156,21 @@ class AsyncJoinedSession(Session):
     def _read_again(self, written: list[Any]) -> None:
         writes = self._joined.writes
         for each in written:
-            writes.before.append(partial(self._held.note, each))  # the last step, of what is undone in reverse
+            # Undo steps run in reverse order, so this step runs last.
+            writes.before.append(partial(self._held.note, each))
             writes.note_change(each)
         self._held.read_again(written)
         if self.in_nested_transaction():
             writes.before.extend(partial(self.add, each) for each in written if each not in self)
 
     def flush(self, objects: Sequence[Any] | None = None) -> None:
-        """Flush; after a failure SQLAlchemy has rolled back, so only a rollback may follow."""
+        """Flush the session.
+
+        If the flush fails, SQLAlchemy rolls back, and the unit of work must be rolled back too.
+        """
         if self._joined.options.read_only and (self.new or self.deleted or any(map(self.is_modified, self.dirty))):
             self._joined.options.check_writable()
-        # A flush notes the JSON of each dirty object as stored, so those objects are always compared.
+        # A flush records each dirty object's JSON as stored, so dirty objects must always be compared first.
         for entity, name in self._held.sweep() if self._compares_all_json else self._held.changed_in_place(self.dirty):
             flag_modified(entity, name)
         self._written.update(map(inspect, chain(self.new, self.deleted)))
@@ -174,13 +179,14 @@ class AsyncJoinedSession(Session):
             self._joined.writes.note_change(each)
         compared = frozenset(map(_expected, chain(changed, self.deleted)))
         try:
-            with self.no_autoflush:  # for repositories that a listener calls
+            with self.no_autoflush:  # Prevent a nested autoflush if a listener calls a repository.
                 super().flush(objects)
             for each in changed:
                 self._held.note(each)
         except BaseException as error:
             failure = StaleVersionError(str(error), compared) if isinstance(error, StaleDataError) else error
-            # In a savepoint of the caller's, SQLAlchemy has rolled back to it, and the transaction can continue.
+            # Inside a savepoint created by the caller, SQLAlchemy rolls back only that savepoint, so the transaction
+            # can continue.
             if self._joined.savepoints or not self.in_nested_transaction():
                 call_back(self._joined.note_failure(failure))
             if failure is error:
@@ -188,19 +194,19 @@ class AsyncJoinedSession(Session):
             raise failure from error
 
     def commit(self) -> None:
-        """Flush only: SQLAlchemy would consider as committed what the unit of work may still roll back."""
+        """Flush without committing, because the unit of work may still roll the changes back."""
         self.flush()
         self.awaits_commit = True
 
     def rollback(self) -> None:
-        """Roll back everything, including the changes of the repositories."""
+        """Roll back the whole unit of work, including changes made through repositories."""
         self._joined.check_may_end()
         call_back(self._joined.rollback())  # type: ignore[func-returns-value, unused-ignore]
 
     def note_rollback(self) -> None:
         """Block the commit after SQLAlchemy has rolled everything back, as when a `session.begin()` block raises.
 
-        If that was a savepoint, only what was written since is undone.
+        If SQLAlchemy rolled back only a savepoint, only the writes made since that savepoint are undone.
         """
         savepoint, joined = self.get_nested_transaction(), self._joined
         if savepoint is not None and savepoint in self._splits:
@@ -208,21 +214,24 @@ class AsyncJoinedSession(Session):
         if not self._following_rollback and joined.is_idle() and not joined.connection.sqlalchemy.in_transaction():
             joined.fail(
                 MeshStorageError(
-                    "a block of session.begin() raised, and all of the unit of work was rolled back; use savepoint()"
+                    "a session.begin() block raised, and the whole unit of work was rolled back; use savepoint()"
                 )
             )
 
     def note_end(self, ended: SessionTransaction) -> None:
-        """Note that one of its transactions has ended: after a savepoint, writes count to those before it again."""
+        """Handle the end of a session transaction.
+
+        After a savepoint, merge its undo log into the enclosing undo log.
+        """
         if ended in self._splits:
             self._splits.pop(ended)[0].join()
 
     def note_stored(self, entity: Any) -> None:
-        """Note that the session holds an object as it is stored."""
+        """Record an object's current state as the state stored in the database."""
         self._held.note(entity)
 
     def follow_rollback(self) -> None:
-        """Follow a rollback: objects that were flushed become new again."""
+        """Update the session after a rollback. Objects inserted in the transaction become transient again."""
         self._following_rollback, self.awaits_commit, self._is_prepared = True, False, False
         try:
             self._roll_back_objects()
@@ -231,7 +240,7 @@ class AsyncJoinedSession(Session):
 
     def _roll_back_objects(self) -> None:
         self._written.clear()
-        if not self.is_active:  # rolled back by SQLAlchemy, which would warn of later changes
+        if not self.is_active:  # SQLAlchemy has already rolled back, and would warn about changes made since then.
             self._expunge_each([*self.new, *self.dirty, *self.deleted])
         try:
             super().rollback()
@@ -251,15 +260,16 @@ class AsyncJoinedSession(Session):
             self._is_prepared = True
 
     def follow_commit(self) -> None:
-        """Follow a commit: flushed objects are persistent."""
+        """Update the session after a commit, so that flushed objects stay persistent."""
         self.awaits_commit = self._is_prepared = False
         self._written.clear()
         super().commit()
 
     def detach(self) -> None:
-        """Expunge objects, so that they stay readable: a rollback makes SQLAlchemy expire all attributes.
+        """Expunge objects so that they stay readable, because a rollback would expire all their attributes.
 
-        New and deleted ones are left to it, and changed ones if nobody knows whether the changes are stored.
+        New and deleted objects stay in the session. Modified objects also stay if the commit may have succeeded despite
+        an error.
         """
         in_doubt = self._joined.failure is not None and self._joined.failure.committed != "no"
         self._written.update(map(inspect, chain(self.dirty if in_doubt else (), self.deleted)))
@@ -267,11 +277,11 @@ class AsyncJoinedSession(Session):
 
     def _expunge_each(self, entities: list[Any]) -> None:
         for entity in entities:
-            if inspect(entity).session is self:  # a cascade may have removed it
+            if inspect(entity).session is self:  # A cascade may already have expunged the object.
                 self.expunge(entity)
 
     def get_bind(self, *_arguments: Any, clause: Any = None, **_keywords: Any) -> sqlalchemy.Connection:
-        """Return the connection of the unit of work; called by SQLAlchemy before each statement."""
+        """Return the unit of work's connection. SQLAlchemy calls this method before each statement."""
         if clause is not None and clause.is_dml:
             self._joined.options.check_writable()
         return call_back(self._joined.perform(self._joined.share))
@@ -297,7 +307,7 @@ def _note_query(executed: ORMExecuteState) -> None:
 
 @event.listens_for(AsyncJoinedSession, "do_orm_execute")
 def _check_versions(executed: ORMExecuteState) -> None:
-    """Say what SQLAlchemy wants for an update of many rows by their keys, where it would end in a KeyError."""
+    """Raise a clear error for a bulk UPDATE by primary key without versions, where SQLAlchemy would raise KeyError."""
     mapper, statement, rows = executed.bind_mapper, executed.statement, executed.parameters
     if mapper is None or mapper.version_id_col is None or not isinstance(rows, list):
         return
@@ -308,7 +318,7 @@ def _check_versions(executed: ORMExecuteState) -> None:
         and any(name not in row for row in rows)
     ):
         raise InvalidInputError(
-            f"an update of many rows by their keys needs the {name} of each, as it was read; or say which rows by "
+            f"a bulk update by primary key needs the {name} of each row, as it was read; or select the rows with "
             f"update({mapper.class_.__name__}).where(...)",
             field=name,
         )

@@ -1,4 +1,4 @@
-"""The transaction of a unit of work: it executes statements one at a time, translates errors, commits and rolls back.
+"""The transaction of a unit of work: statement execution, error translation, commit and rollback.
 
 Only the status of the connection records whether a transaction has begun. BEGIN is pipelined with the first statement,
 and again with the first statement after a commit.
@@ -42,7 +42,7 @@ from mesh_storage.postgres.transaction.options import BEGIN, COMMIT, NOTICES, RE
 from mesh_storage.util.clock import now
 from mesh_storage.util.fork_safety import Process
 
-if TYPE_CHECKING:  # they know the transaction
+if TYPE_CHECKING:  # These modules import this module, so a run-time import would be circular.
     from mesh_storage.aio.postgres.pool import AsyncPool
     from mesh_storage.aio.postgres.session import AsyncJoinedSession
 
@@ -51,21 +51,21 @@ logger = logging.getLogger("mesh_storage")
 Ts = TypeVarTuple("Ts")
 T = TypeVar("T")
 
-_AS_IT_IS = nullcontext()
+_NO_OP = nullcontext()
 
 
 class AsyncTransaction:
-    """The use of a connection by one unit of work. At the end of a `with` block, the connection returns to its pool.
+    """One unit of work's use of a connection. Leaving a `with` block returns the connection to its pool.
 
     After a failed statement, only a rollback is possible, as in PostgreSQL.
     """
 
     is_lost = False
-    """Whether the connection is lost; connections of the same age or older may be lost too."""
+    """Whether the connection was lost. Connections of the same age or older may have been lost too."""
     lent_at = 0.0
-    """When it got its connection; only telemetry notes that."""
+    """The time at which the connection was acquired. It is set only when telemetry is enabled."""
     fall_back: Callable[[MeshStorageError], Awaitable[bool]] | None = None
-    """On a replica, what moves it to the primary after an error, and says whether it did."""
+    """On a replica, a callback that moves the transaction to the primary after an error and returns whether it did."""
 
     def __init__(
         self, pool: AsyncPool, connection: AsyncServerConnection, options: TransactionOptions, deadline: float | None
@@ -83,26 +83,29 @@ class AsyncTransaction:
             or not (options.read_only or options.autocommit)
             or (options.isolation is not None and options.has_snapshot)
         )
-        """Whether statements need a BEGIN: reads at READ COMMITTED take a new snapshot each anyway."""
+        """Whether statements need a BEGIN. Reads at READ COMMITTED do not, since each takes a new snapshot anyway."""
         self._alone = (RELAX_ONE,) if options.autocommit and options.durability == "relaxed" else ()
-        """What goes before a statement that commits by itself."""
+        """The commands to send before a statement in autocommit mode."""
         self._changes_versions = False
         self._busy = threading.Lock()
         self._is_abandoned = False
         connection.deadline, connection.unreplicated = deadline, False
 
     position: str | None = None
-    """Where the last commit is in the write-ahead log, if that was asked for."""
+    """The WAL position of the last commit, if `position=True` was requested."""
     savepoints: tuple[UndoLog, ...] = ()
-    """The writes since each open savepoint."""
+    """The undo log of each open savepoint."""
     _writes: UndoLog | None = None
 
     def exchange(self, other: AsyncTransaction) -> None:
-        """Go on with the connection of another transaction, which gets ours; neither has a session or has written."""
+        """Swap connections with another transaction.
+
+        Neither transaction may have a session or have written anything.
+        """
         for name in ("pool", "connection", "options", "needs_begin", "failure", "is_lost", "lent_at", "fall_back"):
-            ours = getattr(self, name)
+            value = getattr(self, name)
             setattr(self, name, getattr(other, name))
-            setattr(other, name, ours)
+            setattr(other, name, value)
 
     async def fetch_all(self, statement: Statement, parameters: Parameters | None = None) -> list[Row]:
         if statement.writes:
@@ -122,7 +125,8 @@ class AsyncTransaction:
             return await self.fetch_all(statement, parameters)
         self.has_answered = True
         if self.session is not None and statement.writes:
-            affected = self.connection.affected  # a listener of the session may call a repository
+            # Save the row count, because a session listener may call a repository and overwrite it.
+            affected = self.connection.affected
             await call_sqlalchemy(self.session.read_again, statement, parameters or {}, rows)
             self.connection.affected = affected
         return rows
@@ -139,12 +143,12 @@ class AsyncTransaction:
     async def stream(
         self, statement: Statement, parameters: Parameters, take: Callable[[list[Row]], None], size: int
     ) -> None:
-        """Execute a query of ours in parts of a size; their times must be within the range of Python's datetime."""
+        """Stream the rows of a library query in chunks of `size`. Its timestamps must fit in a Python `datetime`."""
         await self.perform(self.begin)
         await self.perform(self.connection.stream, statement, parameters, take, size)
 
     async def fetch_outside(self, sql: bytes, until: float | None = None) -> Row:
-        """Return the row of a query between transactions, with a snapshot of its own; wait until a moment at most."""
+        """Run a query outside a transaction and return its row. If `until` is given, time out at that time."""
         connection = self.connection
         begin, deadline = connection.begin, connection.deadline
         connection.begin, connection.deadline = b"", min(filter(None, (deadline, until)), default=None)
@@ -154,15 +158,15 @@ class AsyncTransaction:
             connection.begin, connection.deadline = begin, deadline
 
     async def server_state(self, until: float | None = None) -> ServerState:
-        """Ask where the server stands in its write-ahead log, as `fetch_outside` does."""
-        asked = now()
-        return server_state(await self.fetch_outside(SERVER_STATE, until), asked)
+        """Query the server's WAL position and role, outside a transaction."""
+        queried_at = now()
+        return server_state(await self.fetch_outside(SERVER_STATE, until), queried_at)
 
     async def _send(self, statement: Statement, parameters: Parameters | None) -> list[Row]:
         return await self.connection.run(statement, parameters, await self.beginning())
 
     async def perform(self, action: Callable[[*Ts], Awaitable[T]], *args: *Ts) -> T:
-        """Run an action on the connection, one at a time and within the timeout; its error fails the transaction."""
+        """Run an action with exclusive use of the connection, within the timeout. Any error fails the transaction."""
         if self.closed or self.process.is_inherited or not self._busy.acquire(False):
             raise self._refusal()
         try:
@@ -170,7 +174,7 @@ class AsyncTransaction:
                 raise failed_before(self.failure) from self.failure
             try:
                 if self.connection.deadline is not None and self.connection.is_overdue:
-                    raise StorageTimeoutError("the unit of work exceeded its timeout")  # noqa: TRY301 - it fails it too
+                    raise StorageTimeoutError("the unit of work exceeded its timeout")  # noqa: TRY301 - handled below
                 return await action(*args)
             except BaseException as error:
                 failure = await self.note_failure(error, args[0] if args else None)
@@ -183,12 +187,12 @@ class AsyncTransaction:
                 await self.discard()
 
     async def begin(self) -> None:
-        """Begin now, unless it has begun, for what BEGIN cannot go along with; an action for `perform`."""
+        """Send BEGIN now if needed, for operations that cannot be pipelined with it. Call this through `perform`."""
         if statements := await self.beginning():
             await self.connection.command(b"; ".join(statements))
 
     async def beginning(self) -> tuple[bytes, ...]:
-        """Return what is to be sent before the next statement, so that the transaction has begun."""
+        """Return the commands to send before the next statement to begin the transaction, if any."""
         connection, pooler = self.connection, self.pool.pooler
         if connection.pgconn.transaction_status != IDLE:
             return ()
@@ -206,11 +210,11 @@ class AsyncTransaction:
         return error
 
     async def note_failure(self, error: BaseException, statement: object = None) -> BaseException:
-        """Record why the transaction failed, and return the error to raise; a timeout names a statement's tables."""
-        if not isinstance(error, Exception):  # KeyboardInterrupt or a cancelled task
+        """Record why the transaction failed, and return the error to raise. A timeout names the statement's tables."""
+        if not isinstance(error, Exception):  # The call was interrupted by KeyboardInterrupt or task cancellation.
             self.failure = UnavailableError("a statement was interrupted")
             return error
-        if self.closed:  # its connection is another's by now
+        if self.closed:  # Another transaction may already be using the connection.
             return self._refusal()
         connection = self.connection
         failure, is_lost = classify_error(
@@ -224,13 +228,13 @@ class AsyncTransaction:
         )
         connection.failed_on_reuse = None
         if failure.sqlstate == IN_FAILED_TRANSACTION and connection.aborted_by is not None:
-            # The caller has caught an error of the session, which alone says whether to try again.
+            # The caller caught an earlier session error, and only that error shows whether a retry can succeed.
             failure = failed_before(connection.aborted_by)
         if failure.sqlstate == NOT_SUPPORTED and connection.is_distributed is False:
-            # Perhaps the database was distributed since the connection asked: another attempt asks anew.
+            # The database may have been distributed since this connection checked, so check again on the retry.
             connection.is_distributed, failure.retryable = None, True
         self.failure = failure
-        if is_lost and not self.is_lost:  # a session's error is seen more than once
+        if is_lost and not self.is_lost:  # A session error passes through here more than once.
             logger.warning("connection lost", extra={"event": "connection_lost", "sqlstate": failure.sqlstate})
             self.is_lost = True
             await connection.discard()
@@ -250,15 +254,17 @@ class AsyncTransaction:
             return ClosedError("this unit of work has ended; open another one")
         if self.process.is_inherited:
             return ClosedError("this unit of work belongs to the parent process; open another one")
-        return MeshStorageError("a unit of work is used by two threads or tasks at once; open one for each")
+        return MeshStorageError("a unit of work is being used by two threads or tasks at once; open one for each")
 
     async def discard(self) -> None:
-        """Close the connection, or let a call that another task or thread still has in progress do so at its end.
+        """Close the connection.
 
-        Closed beneath that call, its socket might already be that of another connection.
+        If another task or thread is using it, cancel that call and let it close the connection.
+
+        If the connection were closed during that call, another connection could reuse the socket's file descriptor.
         """
         self.closed = self._is_abandoned = True
-        if self._busy.acquire(False):  # for good
+        if self._busy.acquire(False):  # The lock is never released.
             await self.connection.discard()
         else:
             await self.connection.cancel_statement()
@@ -269,33 +275,36 @@ class AsyncTransaction:
     async def __aexit__(self, *_: object) -> None:
         await self.pool.release(self)
 
-    # For repositories, sessions and savepoints
+    # Methods for repositories, sessions and savepoints
 
     @property
     def writes(self) -> UndoLog:
-        """The writes to callers' objects since the last commit, rollback or savepoint."""
+        """The undo log for the caller's objects since the last commit, rollback or savepoint."""
         if self._writes is None:
             self._writes = writes = UndoLog()
             return writes
         return (self.savepoints[-1] if self.savepoints else self._writes).latest
 
     def apart(self, entities: Iterable[object]) -> AbstractContextManager[object]:
-        """Leave the session alone in the block if one of these objects is in it: a repository stores it there."""
+        """Disable autoflush in the block if any of `entities` is in the session, because a repository will write it."""
         if self.session is None or not any(each in self.session for each in entities):
-            return _AS_IT_IS
+            return _NO_OP
         return self.session.no_autoflush
 
     def require_transaction(self) -> None:
-        """Let all statements from now on be one transaction, also where each would commit by itself."""
+        """Run all further statements in one transaction, even if the unit of work is in autocommit mode."""
         self.needs_begin = True
 
     def autocommit_next_statement(self) -> None:
-        """Let the next statement commit by itself if nothing was done before it: it is the first and the last one."""
+        """Run the next statement in autocommit mode if it is the first.
+
+        The caller guarantees that it is also the last.
+        """
         if self.is_reusable():
             self.needs_begin = self.pool.pooler is not None
 
     def check_sees_present(self) -> None:
-        """Raise `InvalidInputError` if the next statement would see a snapshot from before others were locked out."""
+        """Raise `InvalidInputError` if the transaction's snapshot could predate a lock that is about to be taken."""
         self.options.check_writable()
         if self.options.has_snapshot and self.connection.pgconn.transaction_status != IDLE:
             raise InvalidInputError(
@@ -303,9 +312,12 @@ class AsyncTransaction:
             )
 
     async def share(self) -> sqlalchemy.Connection:
-        """Begin for SQLAlchemy, also later transactions that it does not ask us for; an action for `perform`."""
+        """Begin the transaction and share the connection with SQLAlchemy. Call this through `perform`.
+
+        Later transactions that SQLAlchemy starts on its own get the same BEGIN statement and settings.
+        """
         connection = self.connection
-        if connection.closed:  # SQLAlchemy would connect again behind our back
+        if connection.closed:  # SQLAlchemy would silently reconnect.
             raise UnavailableError
         connection.is_shared = self._changes_versions = True
         if not connection.sqlalchemy.in_transaction():
@@ -316,7 +328,7 @@ class AsyncTransaction:
         return connection.sqlalchemy
 
     async def end_reading(self) -> None:
-        """End the transaction that `share` has begun for one read; an action for `perform`."""
+        """End the transaction that `share` began for a single read. Call this through `perform`."""
         self.connection.begin = b""
         await call_sqlalchemy(self.connection.sqlalchemy.commit)
 
@@ -326,7 +338,7 @@ class AsyncTransaction:
             raise self._refusal()
 
     def check_may_end(self) -> None:
-        """Raise `MeshStorageError` if a savepoint is open, within which the transaction cannot be ended."""
+        """Raise `MeshStorageError` if a savepoint is open, because the transaction cannot end inside a savepoint."""
         if self.savepoints:
             raise MeshStorageError(
                 "a unit of work cannot be committed or rolled back inside a savepoint() block; leave the block first"
@@ -335,18 +347,18 @@ class AsyncTransaction:
     # Committing and rolling back
 
     async def prepare_commit(self) -> None:
-        """Raise if it cannot be committed now, and let the session store what it has not stored yet."""
+        """Raise if the transaction cannot be committed now, and flush the session's pending changes."""
         self.check_open()
         self.check_may_end()
         if self.session is not None and self.failure is None and self.connection.pgconn.transaction_status != ABORTED:
             await self.in_session(self.session.prepare_commit)
 
     async def commit(self) -> None:
-        """Commit everything since the last commit or rollback.
+        """Commit all changes since the last commit or rollback.
 
         Raises:
-            MeshStorageError: A statement failed, so the transaction was rolled back; the failure is the cause.
-            StorageTimeoutError: It was committed on this server only; see `.committed`.
+            MeshStorageError: A statement failed, so the transaction was rolled back. That failure is the cause.
+            StorageTimeoutError: The commit is on this server only, unconfirmed by the standby. See `.committed`.
         """
         if self.session is not None or self.savepoints or self.closed or self.process.is_inherited:
             await self.prepare_commit()
@@ -355,7 +367,7 @@ class AsyncTransaction:
         if self.failure or status == ABORTED:
             await self._refuse_commit()
         try:
-            # What has committed by itself is no failure, however late it is by now.
+            # In autocommit mode the work is already committed, so an expired deadline is not an error.
             is_late = connection.deadline is not None and not options.autocommit and connection.is_overdue
             if status != IDLE or connection.is_shared or options.fence or is_late:
                 await self.perform(self._commit)
@@ -363,7 +375,7 @@ class AsyncTransaction:
             self._note_outcome(error)
             raise
         finally:
-            if self._changes_versions:  # also if it failed, since its outcome may be unknown
+            if self._changes_versions:  # Notify caches even after an error, because the commit may have succeeded.
                 self.pool.last_commit = object()
         self._changes_versions = self.session is not None
         self._end_writes(UndoLog.settle)
@@ -371,12 +383,13 @@ class AsyncTransaction:
             await call_sqlalchemy(self.session.follow_commit)
         if options.position:
             await self._note_position()
-        if connection.unreplicated:  # this commit, or that of a statement before it
+        # This commit, or an earlier autocommit statement, was not confirmed by the standby.
+        if connection.unreplicated:
             connection.unreplicated = False
             raise committed_locally(None)
 
     async def rollback(self) -> None:
-        """Roll back everything since the last commit or rollback."""
+        """Roll back all changes since the last commit or rollback."""
         if self.closed or self.process.is_inherited:
             return
         if not self._busy.acquire(False):
@@ -391,24 +404,25 @@ class AsyncTransaction:
         sql = COMMIT[self.options.durability]
         if connection.is_shared:
             sql = NOTICES + b"; " + sql
-        if fence is not None:  # also if nothing was done, so that it tells whether the lease is held
+        # Check the fence even in an empty transaction, so that a commit always verifies the lease.
+        if fence is not None:
             sql = b"; ".join((*await self.beginning(), fence.check, sql))
         elif connection.pgconn.transaction_status == IDLE:
             return
         await connection.command(sql)
         if connection.is_shared and connection.sqlalchemy.in_transaction():
-            await call_sqlalchemy(connection.sqlalchemy.commit)  # tells SQLAlchemy
+            await call_sqlalchemy(connection.sqlalchemy.commit)  # This only updates SQLAlchemy's transaction state.
 
     async def _refuse_commit(self) -> NoReturn:
         failure = self.failure or self.connection.aborted_by or MeshStorageError("a statement of the session failed")
         await self.rollback()
-        if failure.committed != "no":  # an earlier COMMIT failed, and its error was caught
+        if failure.committed != "no":  # An earlier COMMIT failed, and the caller caught its error.
             raise failure
         raise not_committed(failure) from failure
 
     def _note_outcome(self, error: BaseException) -> None:
-        """Note what became of a COMMIT that raised, and raise another error if this one cannot say it."""
-        if self.failure is None:  # it was not sent
+        """Record the outcome of a failed COMMIT, and raise a more specific error if `error` does not describe it."""
+        if self.failure is None:  # The COMMIT was never sent.
             return
         connection = self.connection
         self.failure = of_commit(error, unreplicated=connection.unreplicated, is_lost=connection.closed)
@@ -430,7 +444,7 @@ class AsyncTransaction:
                 elif connection.pgconn.transaction_status not in (IDLE, LOST):
                     await connection.rollback()
             except (sqlalchemy.exc.SQLAlchemyError, psycopg.Error) as error:
-                # The server rolls back the transaction of a lost connection; only our end is left to close.
+                # The server rolls back the transaction of a lost connection, so only the client side needs closing.
                 logger.debug("rollback failed", exc_info=error)
                 await connection.discard()
 
@@ -443,18 +457,19 @@ class AsyncTransaction:
         self.position = None
         try:
             state = await self.server_state()
-        except MeshStorageError as error:  # it is committed all the same
+        except MeshStorageError as error:  # The commit itself succeeded, so this error is only logged.
             logger.warning(
-                "the position of a commit could not be asked for",
+                "could not query the WAL position of the commit",
                 extra={"event": "position", "error": type(error).__name__, "sqlstate": error.sqlstate},
             )
             if self.connection.pgconn.transaction_status == IDLE:
                 self.failure = None
         else:
-            waited = self.options.durability == "strict" and self.session is None  # it may have said SET LOCAL
+            # A session may have changed `synchronous_commit` with SET LOCAL.
+            waited = self.options.durability == "strict" and self.session is None
             self.position = str(state.committed if waited else state.position)
 
-    # The end: the pool takes the connection back, after `close` if anything is left, or else it calls `discard`
+    # Methods that the pool calls on release: `close` if cleanup is needed, and `discard` if the connection is unusable
 
     def is_idle(self) -> bool:
         """Return whether the connection is open, outside a transaction, and used by no other thread or task."""
@@ -462,33 +477,34 @@ class AsyncTransaction:
         return connection.pgconn.transaction_status == IDLE and not connection.cancelled and not self._busy.locked()
 
     def is_reusable(self) -> bool:
-        """Return whether the connection could serve another unit of work as it is."""
+        """Return whether another unit of work can use the connection without any cleanup."""
         return self.session is None and not self.connection.is_shared and self.is_idle()
 
     async def after_interrupt(self) -> None:
-        """Leave only the grace period for cleaning up; what an interrupted statement began, the server rolls back."""
+        """Limit cleanup to the grace period. If a statement was cancelled, disconnect so that the server rolls back."""
         connection = self.connection
         connection.deadline = min(now(), connection.deadline or now())
         if connection.cancelled and not self._busy.locked():
             await connection.discard()
 
     async def close(self) -> bool:
-        """Roll back what is not committed, reset what a caller may have set, and return whether all of that worked."""
-        await join_owned(self)  # a rollback whose task was cancelled twice
+        """Roll back uncommitted work, reset the session state, and return whether the connection can be reused."""
+        await join_owned(self)  # A savepoint rollback may still be running if its task was cancelled twice.
         connection, session = self.connection, self.session
-        is_ours = not self._busy.locked()  # another thread or task may use it, incorrectly
+        # Another thread or task may still be using the connection, which is a caller error.
+        is_exclusive = not self._busy.locked()
         with connection.grace():
             try:
-                if is_ours and session is not None:
+                if is_exclusive and session is not None:
                     await call_sqlalchemy(session.detach)
-                if is_ours:
+                if is_exclusive:
                     await self._rollback()
             finally:
                 self.closed = True
                 if session is not None:
                     await call_sqlalchemy(session.close)
-            if is_ours and self.is_idle():
+            if is_exclusive and self.is_idle():
                 await connection.unshare(
                     is_changed=connection.has_session_state or (session is not None and session.is_exposed)
                 )
-        return is_ours and self.is_idle()
+        return is_exclusive and self.is_idle()

@@ -1,6 +1,6 @@
-"""How a transaction begins that has a timeout, or a pooler between it and the server (PgBouncer's transaction mode).
+"""The statements that begin a transaction with a timeout, or behind a pooler such as PgBouncer in transaction mode.
 
-SET takes no snapshot, so the first statement after these determines what the transaction sees.
+SET takes no snapshot, so the first query after these statements determines what the transaction sees.
 """
 
 from __future__ import annotations
@@ -19,33 +19,32 @@ _LIMITS = b"""
     SELECT extract(epoch FROM current_setting('idle_in_transaction_session_timeout')::interval) * 1000,
         extract(epoch FROM current_setting('transaction_timeout', true)::interval) * 1000
 """
-"""The session's own limits on transactions in milliseconds, 0 for none; the second is NULL before PostgreSQL 17."""
+"""Reads the session's transaction timeouts in milliseconds (0 means none). The second is NULL before PostgreSQL 17."""
 _CALLER_GRACE_MS = 1000
-_LONGEST_LIMIT_MS = 2**31 - 1
-"""About 24 days: PostgreSQL stores its timeouts as 32-bit milliseconds."""
-_SHORTEST_WAIT_S = 2.0
-"""Minimum wait for a pooler's server connection, the same as libpq's for connections, since a busy machine may respond
-late."""
+_MAX_TIMEOUT_MS = 2**31 - 1
+"""About 24 days, because PostgreSQL stores its timeouts as 32-bit milliseconds."""
+_MIN_WAIT_S = 2.0
+"""Minimum wait for a pooler's server connection. It equals libpq's minimum, since a busy host may respond slowly."""
 
 
 class Pooler(NamedTuple):
-    """What each transaction must set itself, since it has no dedicated session."""
+    """The settings that each transaction must apply behind a pooler, because it has no dedicated server session."""
 
     parameters: bytes
     """The SET LOCAL statements for the session parameters."""
     idle_ms: int
-    """The limit on an idle transaction among them."""
+    """The `idle_in_transaction_session_timeout` that `parameters` sets, in milliseconds."""
     wait_s: float
-    """How long a server connection is waited for."""
+    """Seconds to wait for the pooler to assign a server connection."""
 
     @classmethod
     def of(cls, settings: Settings, parameters: str) -> Pooler:
         idle_ms = math.ceil(settings.idle_in_transaction_timeout * 1000)
-        return cls(parameters.encode(), idle_ms, max(_SHORTEST_WAIT_S, settings.pool_timeout))
+        return cls(parameters.encode(), idle_ms, max(_MIN_WAIT_S, settings.pool_timeout))
 
 
 async def local_settings(connection: AsyncServerConnection, pooler: Pooler | None) -> tuple[bytes, ...]:
-    """Return the statements that follow BEGIN and set what holds for this transaction alone."""
+    """Return the SET LOCAL statements to send after BEGIN."""
     deadline = connection.deadline
     if pooler is not None:
         return pooler.parameters, *(() if deadline is None else _limits(deadline, pooler.idle_ms, None))
@@ -57,15 +56,15 @@ async def local_settings(connection: AsyncServerConnection, pooler: Pooler | Non
 
 
 async def begin_through(pooler: Pooler, connection: AsyncServerConnection, statements: tuple[bytes, ...]) -> None:
-    """Begin through a pooler, which may make us wait for a server connection on which no limit is set yet."""
+    """Begin a transaction through a pooler. No server timeout applies yet while the pooler assigns a connection."""
     usual, connection.response_timeout = connection.response_timeout, pooler.wait_s
-    begun = now()
+    started = now()
     try:
         await connection.command(b"; ".join(statements))
     except psycopg.OperationalError as error:
         if not connection.silent:
             raise
-        if connection.deadline is not None and now() - begun < pooler.wait_s:
+        if connection.deadline is not None and now() - started < pooler.wait_s:
             raise StorageTimeoutError("the deadline passed before the pooler assigned a server connection") from error
         raise UnavailableError(
             f"the pooler assigned no server connection within {pooler.wait_s:g} s (pool_timeout); end units of work "
@@ -78,15 +77,15 @@ async def begin_through(pooler: Pooler, connection: AsyncServerConnection, state
 def _limits(deadline: float, idle_ms: int, transaction_ms: int | None) -> tuple[bytes, ...]:
     """Return the statements that make the server end the transaction of an unresponsive caller.
 
-    The server does so a little after the deadline, so that a late caller gets our timeout error. Stricter limits set by
-    an operator are kept.
+    The server timeout expires shortly after the deadline, so that a slow caller gets the library's timeout error first.
+    Stricter limits set by an operator are kept.
     """
-    limit = max(1, min(math.ceil((deadline - now()) * 1000) + _CALLER_GRACE_MS, _LONGEST_LIMIT_MS))
+    limit = max(1, min(math.ceil((deadline - now()) * 1000) + _CALLER_GRACE_MS, _MAX_TIMEOUT_MS))
     if transaction_ms is None:
         return () if 0 < idle_ms <= limit else (b"SET LOCAL idle_in_transaction_session_timeout = %d" % limit,)
     if 0 < transaction_ms <= limit:
         return ()
-    # One that runs since BEGIN ignores another value, but 0 ends it.
+    # A `transaction_timeout` timer that started at BEGIN ignores a new value, so stop it first by setting 0.
     return (b"SET LOCAL transaction_timeout = 0",) * bool(transaction_ms) + (
         b"SET LOCAL transaction_timeout = %d" % limit,
     )

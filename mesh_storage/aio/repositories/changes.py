@@ -1,4 +1,4 @@
-"""The changes of all watched aggregates since a cursor."""
+"""Read the changes to watched tables since a cursor."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from mesh_storage.postgres.statement import Row
 
 
 class AsyncChangeReader:
-    """Reads the changes of the aggregates that a caller has named, of which a service's own tables are looked up."""
+    """Reads the changes to the requested tables, looking up the columns of any application tables first."""
 
     def __init__(self, aggregates: Iterable[Watchable], prefix: str) -> None:
         self._ours, self._service_tables = split_names(aggregates)
@@ -25,7 +25,7 @@ class AsyncChangeReader:
     async def read(
         self, transaction: AsyncTransaction, since: Cursor | None, limit: int | None = None
     ) -> tuple[ChangeQuery, Cursor, list[Row] | None]:
-        """Return the query of a batch, its cursor, and its rows: None if there are `limit` changes or more."""
+        """Return the query, the new cursor and the rows of a batch. The rows are None if `limit` was reached."""
         while True:
             query = self._query or await self._look_up(transaction)
             rows = await transaction.fetch_all(query.whole[since is None], self._parameters(since, limit))
@@ -37,7 +37,7 @@ class AsyncChangeReader:
     async def read_into(
         self, spool: Spool, transaction: AsyncTransaction, since: Cursor | None
     ) -> tuple[ChangeQuery, Cursor]:
-        """Write the rows of a batch of any size to a spool, in a transaction with one snapshot."""
+        """Write a batch of any size to a spool. The transaction must use a single snapshot."""
         query = await self._look_up(transaction)
 
         def take(rows: list[Row]) -> None:
@@ -50,14 +50,14 @@ class AsyncChangeReader:
         return query, now
 
     def forget(self) -> bool:
-        """Look own tables up again, if any were; return whether that may help where a column is missing."""
+        """Discard the cached columns of application tables, and return whether any were cached."""
         if not self._service_tables or self._query is None:
             return False
         self._query = None
         return True
 
     async def _look_up(self, transaction: AsyncTransaction) -> ChangeQuery:
-        """Return the query for the columns that own tables have now."""
+        """Build the query for the current columns of the application tables."""
         names = self._service_tables
         rows = await transaction.fetch_all(LOOK_UP, {"names": list(names)}) if names else []
         self._query = query_of(*self._ours, *service_tables(names, rows))
@@ -68,41 +68,43 @@ class AsyncChangeReader:
 
 
 class AsyncChangeRepository:
-    """What changed, whoever wrote.
+    """The change feed, which reports the changes made by any writer.
 
-    In `meshes`, `nodes`, `routes`, `state`, `runtime_config` and `routing_table`, and in a service's own tables.
-    Of `node_states`, it is who is lost and who is back.
+    It covers `meshes`, `nodes`, `routes`, `state`, `runtime_config`, `routing_table` and watched application tables.
+    For `node_states`, it reports when a node is lost and when it comes back.
     """
 
     def __init__(self, transaction: AsyncTransaction) -> None:
         self._transaction = transaction
 
     async def since(self, cursor: str | None, aggregates: Iterable[Watchable], prefix: str = "") -> Batch:
-        """Return the last change of every key that changed since a cursor, or all that is there if it is None.
+        """Return the latest change of each key since `cursor`, or all current entries if `cursor` is None.
 
-        One statement reads all of it into memory, as of one moment: of the statement, or of the transaction's snapshot
-        at "repeatable read" and "serializable". `storage.watch` reads a large batch in parts.
+        One statement reads the whole batch into memory from a single snapshot. At "repeatable read" and "serializable",
+        this is the transaction's snapshot. Use `storage.watch` to read a large batch in parts.
 
         Args:
-            cursor: The cursor of a batch, or None.
-            aggregates: Names of repositories, such as `["state", "runtime_config"]`, and of own tables for which a
-                migration has called `schema.watch_table`; or models, whose objects the entries are then.
-            prefix: Only keys that start with it.
+            cursor: The cursor of an earlier batch, or None.
+            aggregates: Repository names such as `["state", "runtime_config"]`, or names of application tables for which
+                a migration has called `schema.watch_table`. Pass a model instead of a name to get its instances as
+                entries.
+            prefix: Return only the keys that start with this prefix.
 
         Raises:
-            CompactedError: The changes since the cursor are no longer kept, or it is from before a restore, a TRUNCATE
-                or a failover; begin anew with None.
+            CompactedError: The changes since the cursor are no longer retained, or the cursor predates a restore, a
+                TRUNCATE or a failover. Start again with `cursor=None`.
             ConfigurationError: The server is a standby.
-            InvalidInputError: An argument is invalid, or this unit of work has itself changed what can be watched.
+            InvalidInputError: An argument is invalid, or this unit of work has already written to a table that can be
+                watched.
         """
         query, now, rows = await AsyncChangeReader(aggregates, prefix).read(self._transaction, decode("cursor", cursor))
         return Batch(query.changes(rows or []), str(now))
 
     async def cursor(self) -> str:
-        """Return the cursor of this moment: what is committed later comes after it.
+        """Return a cursor for the current position, from which `since` returns the changes committed later.
 
-        In a unit of work at "repeatable read" or "serializable" it is the cursor of its snapshot, so that a listing
-        and the changes after it make a whole.
+        At "repeatable read" or "serializable", the cursor matches the transaction's snapshot. A listing in that
+        transaction plus the changes after the cursor therefore has no gaps.
 
         Raises:
             ConfigurationError: The server is a standby.

@@ -1,4 +1,4 @@
-"""What the worker loop does with deliveries beside `messages`: an attempt counts from when it is begun."""
+"""Queue operations used only by the consumer loop, which counts an attempt when its handler starts."""
 
 from __future__ import annotations
 
@@ -19,19 +19,22 @@ from mesh_storage.util import clock
 
 
 class AsyncConsumerQueue(AsyncDeliveryQueue):
-    """Deliveries that are claimed together and handled one by one.
+    """Operations on deliveries that are claimed in a batch and handled one by one.
 
-    If the worker dies, only the one in hand has paid with an attempt; so a message that kills its workers ends as dead,
-    and takes no other with it.
+    If the worker dies, only the delivery being handled uses up an attempt. A message that crashes its workers is
+    therefore dead-lettered without affecting the rest of its batch.
     """
 
     async def claim_batch(self, options: ConsumeOptions) -> list[Delivery]:
-        """Claim deliveries, each with the number that its attempt will have."""
+        """Claim deliveries without counting an attempt.
+
+        Each delivery's `attempts` is the number of its upcoming attempt.
+        """
         claimed = await self._claim_for(options.receivers, options.batch, options.lease, options.max_attempts, (0, 0))
         return [replace(each.delivery, attempts=each.delivery.attempts + 1) for each in claimed]
 
     async def claim_many(self, options: ConsumeOptions, limit: int) -> list[Claimed]:
-        """Do the same for those that are begun at once; but one whose lease has lapsed may have to wait its turn."""
+        """Claim deliveries and count their attempts, except for those with an expired lease, which may have to wait."""
         claimed = await self._claim_for(options.receivers, limit, options.lease, options.max_attempts, (1, 0))
         return [
             each._replace(delivery=replace(each.delivery, attempts=each.delivery.attempts + each.has_lapsed))
@@ -39,7 +42,7 @@ class AsyncConsumerQueue(AsyncDeliveryQueue):
         ]
 
     async def attempt(self, delivery: Delivery) -> bool:
-        """Count an attempt at a delivery; return False if its lease was lost."""
+        """Count an attempt for a delivery. Return False if its lease was lost."""
         return (
             await self._transaction.execute(
                 settle_sql.ATTEMPT, {**settle_sql.lease(delivery), "attempts": delivery.attempts}
@@ -48,7 +51,10 @@ class AsyncConsumerQueue(AsyncDeliveryQueue):
         )
 
     async def ack_and_attempt(self, delivery: Delivery, following: Delivery) -> bool:
-        """Acknowledge a delivery as `ack` does, and do for the following one what `attempt` does."""
+        """Acknowledge `delivery` and count an attempt for `following`.
+
+        Return False if the lease on `following` was lost.
+        """
         several = delivery.receiver != following.receiver
         if delivery.key is not None or (several and not await self._is_single_server()):
             self._transaction.require_transaction()
@@ -70,37 +76,38 @@ class AsyncConsumerQueue(AsyncDeliveryQueue):
         return bool(attempted)
 
     async def requeue_uncounted(self, delivery: Delivery, delay: timedelta) -> None:
-        """Give back a delivery whose attempt does not count; errors are those of `nack`."""
+        """Requeue a delivery without counting the attempt. Raises the same errors as `nack`."""
         await self._settle(settle_sql.PUT_BACK, [delivery], delay=delay, attempts=[delivery.attempts - 1])
 
     async def release_unstarted(self, deliveries: Sequence[Delivery]) -> None:
-        """Give back those deliveries whose leases are held, as if they had not been claimed."""
+        """Requeue the deliveries whose leases are still held, as if they had never been claimed."""
         for group in await self._group_for_statement(deliveries):
             attempts = [each.attempts - 1 for each in group]
             await self._on_leases(settle_sql.PUT_BACK, group, delay=timedelta(0), attempts=attempts)
 
     async def extend_held(self, deliveries: Sequence[Delivery], lease: timedelta) -> None:
-        """Extend the leases of those deliveries that are held, and wait for none that its handler has settled."""
+        """Extend the leases that are still held, skipping rows that a handler has locked by settling the delivery."""
         for group in await self._group_for_statement(deliveries):
             await self._on_leases(settle_sql.EXTEND_UNLOCKED, group, lease=lease)
 
     async def next_due(self, receivers: Sequence[str]) -> tuple[bool, datetime | None]:
-        """Return whether anything may be due, which costs less than a claim in vain; if not, until when that holds.
+        """Return whether a delivery may be due and, if not, the earliest time at which one can become due.
 
-        That is None if it is not known. In a distributed database it never is, and a claim begins with this question.
+        This query is cheaper than a claim that finds nothing. The time is None if it is unknown. A distributed database
+        always returns `(True, None)`, because its claim starts with the same check.
         """
         if not await self._is_single_server():
             return True, None
         marks, queue = scan_hints.low_water_marks(self._transaction.connection), queue_of(receivers)
-        floor, begun = marks.of(queue), clock.now()
+        floor, started = marks.of(queue), clock.now()
         ((now, due_at),) = await self._transaction.fetch_all(
             claim_sql.NEXT_DUE, {"receiver": receivers, "floor": floor}
         )
-        is_due, seconds = due_at is not None and due_at <= now, clock.now() - begun
+        is_due, seconds = due_at is not None and due_at <= now, clock.now() - started
         if floor == BEGINNING and not is_due and seconds > scan_hints.LONG_S:
             marks.note(queue, now, floor, 0, seconds)
         return is_due, None if is_due or floor != BEGINNING else due_at or MAX_TIME
 
     async def is_open(self, delivery: Delivery) -> bool:
-        """Return whether a delivery is still there, whoever has it."""
+        """Return whether a delivery still exists, regardless of which worker holds its lease."""
         return await self._transaction.fetch_one(settle_sql.IS_OPEN, settle_sql.lease(delivery)) is not None

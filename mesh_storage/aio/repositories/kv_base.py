@@ -13,7 +13,7 @@ from mesh_storage.tables.sql import KeyValueStatements
 
 
 class AsyncEntryRepository(AsyncKeyedRepository[M]):
-    """A kind of entry stored by key."""
+    """A repository of key-value entries."""
 
     _entries: KeyValueStatements[M]
 
@@ -23,7 +23,7 @@ class AsyncEntryRepository(AsyncKeyedRepository[M]):
         return entry
 
     async def _put_by(self, statement: Statement, key: str, value: object, **parameters: object) -> M | None:
-        """Store a value by a statement that returns what the database gives, or nothing if a condition fails."""
+        """Store a value with `statement`, and return the entry, or None if the statement's condition was not met."""
         sent, stored = self._entries.check_value(value)
         sending = {"key": self._entries.check_key.one(key), "value": sent, **parameters}
         row = await self._transaction.fetch_one(statement, sending)
@@ -37,7 +37,7 @@ class AsyncEntryRepository(AsyncKeyedRepository[M]):
         if not entries:
             return []
         keys, *generated = zip(*await self._transaction.fetch_all(statement, {**arrays, **parameters}), strict=True)
-        if list(keys) != arrays["key"]:  # a distributed database returns them shard by shard
+        if list(keys) != arrays["key"]:  # A distributed database returns the rows in shard order.
             stored = list(map(dict(zip(arrays["key"], stored, strict=True)).__getitem__, keys))
         loaded = self._entries.load.many_of_values(zip(keys, stored, *generated, strict=True))
         return list(map(dict(zip(keys, loaded, strict=True)).__getitem__, entries))

@@ -1,4 +1,4 @@
-"""The base class of the two repositories whose entries may expire: compare-and-set, and listing by prefix."""
+"""The base class of the two repositories with expiring entries, compare-and-set and prefix listing."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ from mesh_storage.util.durations import Duration
 
 
 class AsyncExpiringRepository(AsyncEntryRepository[M]):
-    """A kind of entry that may expire; what has expired is not there for any method. Keys are in code point order."""
+    """A repository of entries that can expire. All methods ignore expired entries. Keys sort in code point order."""
 
     _expiring: ExpiringEntries[M]
 
@@ -32,22 +32,22 @@ class AsyncExpiringRepository(AsyncEntryRepository[M]):
         return self._by_prefix(prefix).stream(batch_size)
 
     async def count(self, prefix: str = "") -> int:
-        """Return the exact number of entries whose key starts with `prefix`, which takes an index scan over them."""
+        """Return the exact number of entries whose key starts with `prefix`. This requires an index scan."""
         return int(await self._fetch_value(self._aggregate.count, **key_range(prefix)))
 
     async def get_many(self, keys: Iterable[str]) -> dict[str, M]:
-        """Return the entries of these keys by key, in the order given, without those that are not there."""
+        """Return a dict of the entries with these keys, in the order given. Missing keys are omitted."""
         wanted = self._aggregate.check_key.column(validation.many("keys", keys))
         entries = await self._fetch_all(self._expiring.select_many, key=list(dict.fromkeys(wanted)))
         by_key = {vars(entry)[self._aggregate.key_name]: entry for entry in entries}
         return {key: by_key[key] for key in wanted if key in by_key}
 
     async def delete(self, key: str, *, if_version: int | None = None) -> None:
-        """Delete the entry with this key, if given only in this version.
+        """Delete the entry with this key. If `if_version` is given, the entry must have that version.
 
         Raises:
-            NotFoundError: There is none, and no version was given.
-            ConflictError: The entry has another version, or there is none; see `actual`.
+            NotFoundError: The key does not exist and `if_version` was not given.
+            ConflictError: The entry does not exist or has a different version. See the error's `actual` attribute.
         """
         if if_version is None:
             await super().delete(key)
@@ -58,36 +58,38 @@ class AsyncExpiringRepository(AsyncEntryRepository[M]):
             raise await self._conflict(key, if_version)
 
     async def delete_prefix(self, prefix: str) -> int:
-        """Delete all entries whose key starts with `prefix`, in one statement, and return their number."""
+        """Delete all entries whose key starts with `prefix` in one statement, and return how many were deleted."""
         return await self._transaction.execute(self._expiring.delete_range, key_range(prefix))
 
     async def touch(self, key: str, *, if_version: int, ttl: Duration | None) -> M:
-        """Let the entry of this version expire after `ttl` from now, or never if None; it keeps its version.
+        """Set the entry to expire `ttl` from now, or never if `ttl` is None. The entry's version does not change.
 
         Raises:
-            ConflictError: The entry has another version, or there is none; see `actual`.
+            ConflictError: The entry does not exist or its version is not `if_version`. See the error's `actual`
+                attribute.
         """
         validation.integer("if_version", if_version, 1)
         expected = {"key": self._aggregate.check_key.one(key), "expected_version": if_version}
         touched = await self._fetch_one(self._expiring.touch, **expected, ttl=check_ttl(ttl))
-        if touched is None and ttl is None:  # it never expires: to write it would give it a new version
+        # The entry may already have no expiry. It is not updated then, because that would give it a new version.
+        if touched is None and ttl is None:
             touched = await self._fetch_one(self._expiring.select_expected, **expected)
         if touched is None:
             raise await self._conflict(key, if_version)
         return touched
 
     async def _put_if(self, key: str, value: object, if_version: int | None, ttl: Duration | None) -> M:
-        """Store a value, if given only in place of this version, and let it expire."""
+        """Store a value with an optional version check and an optional TTL."""
         if if_version is None and ttl is None:
             return await self._put(key, value)
-        lasting = check_ttl(ttl)
+        checked_ttl = check_ttl(ttl)
         if if_version is None:
-            entry = await self._put_by(self._expiring.put_expiring, key, value, ttl=lasting)
+            entry = await self._put_by(self._expiring.put_expiring, key, value, ttl=checked_ttl)
         elif validation.integer("if_version", if_version, 0) == 0:
-            entry = await self._put_by(self._expiring.put_new, key, value, ttl=lasting)
+            entry = await self._put_by(self._expiring.put_new, key, value, ttl=checked_ttl)
         else:
             entry = await self._put_by(
-                self._expiring.put_expected, key, value, ttl=lasting, expected_version=if_version
+                self._expiring.put_expected, key, value, ttl=checked_ttl, expected_version=if_version
             )
         if entry is None:
             assert if_version is not None, "without a condition, an upsert returns its row"
@@ -100,19 +102,20 @@ class AsyncExpiringRepository(AsyncEntryRepository[M]):
         return await self._put_many_by(self._expiring.put_many_expiring, entries, ttl=check_ttl(ttl))
 
     async def _conflict(self, key: str, expected: int) -> ConflictError:
-        """Return the error for an entry that has not the expected version."""
+        """Build the `ConflictError` for an entry that does not have the expected version."""
         row = await self._transaction.fetch_one(self._expiring.version, {"key": key})
         actual = 0 if row is None else row[0]
         stored = "there is no such entry" if row is None else f"it has version {actual}"
         wanted = f"version {expected} of {self._aggregate.name} {key!r} was expected"
         if not expected:
             wanted = f"no {self._aggregate.name} {key!r} was expected"
-        # Who expects none, since it found none, may do so again after another was there and is gone.
+        # A retry may legitimately expect no entry again after one was created and deleted, so identify this conflict by
+        # the actual version.
         compared = (self._aggregate.name, key, expected or -actual)
         return ConflictError(f"{wanted}, but {stored}", actual=actual, compared=compared)
 
     async def _all(self, prefix: str) -> dict[str, Any]:
-        """Return keys and values by a single statement, which sees a consistent state of the table."""
+        """Return all keys and values with a single statement, which sees a consistent snapshot of the table."""
         return values_by_key(await self._transaction.fetch_all(self._expiring.all, key_range(prefix)))
 
     def _by_prefix(self, prefix: str) -> AsyncPaginator[M]:

@@ -1,4 +1,4 @@
-"""The removal of what has expired and what is no longer kept, which `MeshStorage.maintain` repeats step by step."""
+"""Delete expired rows and rows past their retention period. `MeshStorage.maintain` calls this in batches."""
 
 from __future__ import annotations
 
@@ -15,16 +15,17 @@ from mesh_storage.retention_sql import Maintained
 
 
 class AsyncMaintenance(AsyncDeliveryQueue):
-    """Removes rows, up to `removal.STEP` of each kind in a unit of work."""
+    """Deletes up to `retention_sql.STEP` rows of each kind in one unit of work."""
 
     async def step(self, changes_older_than: timedelta, messages_older_than: timedelta | None) -> Maintained:
-        """Remove one step's rows of each kind, the oldest first, and return how many there were."""
-        for log in (raft_sql.SEED, raft_sql.GROUPS):  # first, while each statement is still a transaction of its own
+        """Delete one batch of each kind of row, oldest first, and return the counts."""
+        # Clean the Raft logs first, while each statement still runs in autocommit mode.
+        for log in (raft_sql.SEED, raft_sql.GROUPS):
             while await self._transaction.execute(log.clean, {"limit": raft_sql.STEP}):
                 pass
         parameters = {"limit": retention_sql.STEP, "older_than": changes_older_than}
         ((expired, changes, distributed),) = await self._transaction.fetch_all(retention_sql.OUTDATED, parameters)
-        self._transaction.connection.is_distributed = distributed  # so that the next statement need not ask
+        self._transaction.connection.is_distributed = distributed  # Cache this flag to save a query later.
         step = {"limit": retention_sql.STEP}
         abandoned = await self._transaction.fetch_all(discard_sql.FIND_ABANDONED[not distributed], step)
         await self._discard(discard_sql.DISCARD_ORPHANED, abandoned)
@@ -38,34 +39,34 @@ class AsyncMaintenance(AsyncDeliveryQueue):
         return Maintained(expired, changes, messages)
 
     async def remove_messages(self, statements: dict[bool, Statement], limit: int, **parameters: object) -> int:
-        """Remove up to `limit` messages by a statement of `deleting.purge`, and return how many these were.
+        """Delete up to `limit` messages with one of the given purge statements, and return how many were deleted.
 
-        It goes on where the step before has ended, and from the beginning again once no more are found there. Those
-        that others have locked are passed over.
+        The scan resumes where the previous step ended, and restarts from the beginning when it finds no more messages.
+        Messages locked by other transactions are skipped.
         """
         statement = statements[not await self._is_single_server()]
         progress, number = purge_progress(self._transaction.connection), 0
         self._transaction.writes.before.append(progress.forget)  # A rollback brings the deleted messages back.
-        behind = progress.last
-        from_the_beginning = behind == FIRST
+        after = progress.last
+        from_the_beginning = after == FIRST
         while True:
-            left = limit - number
-            parameters.update(behind._asdict(), limit=left)
+            remaining = limit - number
+            parameters.update(after._asdict(), limit=remaining)
             ((deleted, scanned, *last),) = await self._transaction.fetch_all(statement, parameters)
             number += int(deleted)
-            if scanned == left:
-                progress.note(MessagePosition(*last), behind)
-                behind = MessagePosition(*last)
+            if scanned == remaining:
+                progress.note(MessagePosition(*last), after)
+                after = MessagePosition(*last)
                 if deleted:
                     return number
                 continue
             progress.forget()
             if from_the_beginning:
                 return number
-            behind, from_the_beginning = FIRST, True
+            after, from_the_beginning = FIRST, True
 
     async def _forget_outcomes(self) -> None:
-        """Remove some of the outcomes whose messages were deleted without them."""
+        """Delete a batch of outcome rows whose messages no longer exist."""
         if ids := [row[0] for row in await self._transaction.fetch_all(outcomes.SOME)]:
             ((now, stored),) = await self._transaction.fetch_all(outcomes.STORED, {"id": ids})
             if gone := sorted({*ids} - {*stored}):

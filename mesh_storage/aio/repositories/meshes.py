@@ -1,4 +1,4 @@
-"""The repository of meshes: the networks that administrators define, and who may join them."""
+"""The repository of meshes (the networks that administrators define) and their join keys."""
 
 from __future__ import annotations
 
@@ -21,8 +21,8 @@ from mesh_storage.tables import validation
 _MESHES = model_of(Mesh)
 _SET_JOIN_KEY_HASH = Statement("UPDATE mesh SET mesh_join_key_hash = :hash, updated = now() WHERE mesh_id = :id")
 
-# scrypt's cost parameters for interactive use (RFC 7914, section 2): 16 MiB and about 40 ms. They are stored with each
-# hash, so that they can be raised.
+# These are scrypt's cost parameters for interactive use (RFC 7914, section 2), which take 16 MiB and about 40 ms. They
+# are stored with each hash, so that they can be raised later.
 _COST, _BLOCK_SIZE, _PARALLELIZATION = 2**14, 8, 1
 
 
@@ -32,15 +32,15 @@ class AsyncMeshRepository(AsyncModelRepository[MeshT]):
     _model: Model[Any] = _MESHES
 
     async def get_by_name(self, name: str, *, load: Load = ()) -> MeshT:
-        """Return the mesh with this name, and with the relationships of `load`.
+        """Return the mesh with this name, eagerly loading the relationships in `load`.
 
         Raises:
-            NotFoundError: There is none.
+            NotFoundError: No mesh has this name.
         """
         return await self._named(name, load)
 
     async def set_join_key(self, mesh_id: str, key: str | None) -> None:
-        """Set the key that a node must present to join, or remove it with None; only a salted hash is stored.
+        """Set the key that a node must present to join, or remove the key with None. Only a salted hash is stored.
 
         Raises:
             NotFoundError: The mesh does not exist.
@@ -59,7 +59,9 @@ class AsyncMeshRepository(AsyncModelRepository[MeshT]):
             raise NotFoundError(Mesh.__name__, mesh_id)
 
     async def admits(self, mesh_id: str, key: str | None = None) -> bool:
-        """Return whether a node presenting this key may join: the mesh allows joining, and has this join key or none.
+        """Return whether a node that presents this key may join the mesh.
+
+        The mesh must allow joining, and must have either this join key or no join key.
 
         Raises:
             NotFoundError: The mesh does not exist.
@@ -81,7 +83,8 @@ def _hash(
 
 
 def _matches(key: str, hashed: str) -> bool:
-    if not validation.HASH.match(hashed):  # such as what a copy of all that is mapped holds
+    # The value is not a valid hash, which can happen if all mapped attributes were copied from another object.
+    if not validation.HASH.match(hashed):
         return False
     _, cost, block_size, lanes, salt, _ = hashed.split("$")
     return hmac.compare_digest(hashed, _hash(key, bytes.fromhex(salt), int(cost), int(block_size), int(lanes)))

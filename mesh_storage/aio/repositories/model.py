@@ -1,4 +1,4 @@
-"""The generic repository of any mapped class, and the base of the mesh, node and route repositories."""
+"""The generic repository for any mapped class, and the base class of the mesh, node and route repositories."""
 
 from __future__ import annotations
 
@@ -47,23 +47,23 @@ from mesh_storage.tables import validation
 from mesh_storage.tables.pagination import MAX_ROWS, Page
 
 Load: TypeAlias = Iterable[QueryableAttribute[Any] | ExecutableOption]
-"""Relationships such as `[Node.state]`, or loader options such as `selectinload(...)`. A relationship that was not
-loaded raises SQLAlchemy's `DetachedInstanceError`."""
+"""Relationships such as `[Node.state]`, or loader options such as `selectinload(...)`. Accessing a relationship that
+was not loaded raises SQLAlchemy's `DetachedInstanceError`."""
 EXPRESSIONS: tuple[type, ...] = (ClauseElement, QueryableAttribute)
-"""What tells criteria from the values of a key."""
+"""The types that distinguish a criterion from a primary key value."""
 
-_ROUNDS = 5
-"""How often `put` looks for rows that others are adding and deleting."""
-_TURN = 1_000
+_MAX_PUT_ROUNDS = 5
+"""The maximum number of rounds in `put` when other transactions keep inserting and deleting the same rows."""
+_CHUNK_SIZE = 1_000
 T = TypeVar("T")
 
 
-async def _by_turns(length: int, work: Callable[[slice], list[T]]) -> list[T]:
-    """Work through many rows in parts, and let other tasks go on in between."""
-    done = work(slice(_TURN))
-    for begin in range(_TURN, length, _TURN):
+async def _in_chunks(length: int, work: Callable[[slice], list[T]]) -> list[T]:
+    """Process rows in chunks, yielding to other tasks between chunks."""
+    done = work(slice(_CHUNK_SIZE))
+    for begin in range(_CHUNK_SIZE, length, _CHUNK_SIZE):
         await asyncio.sleep(0)
-        done += work(slice(begin, begin + _TURN))
+        done += work(slice(begin, begin + _CHUNK_SIZE))
     return done
 
 
@@ -75,7 +75,7 @@ def _require_criteria(call: str, criteria: Sequence[Criterion]) -> None:
 
 
 class AsyncModelRepository(Generic[M]):
-    """The repository of a mapped class, as `uow.repository(Device)` returns it."""
+    """The repository for a mapped class, as returned by `uow.repository(Device)`."""
 
     _model: Model[M]
     _ignores_listeners = False
@@ -87,9 +87,10 @@ class AsyncModelRepository(Generic[M]):
 
     @property
     def fallback_reasons(self) -> tuple[str, ...]:
-        """Why calls currently run through a Session instead of the fast path, such as `writes: before_insert listener`.
+        """The reasons why calls currently use a Session instead of the fast path.
 
-        It is empty if all calls are fast. Loader options, SQL values and related objects affect only their own call.
+        An example is `writes: before_insert listener`. The tuple is empty if all calls use the fast path. Loader
+        options, SQL expression values and related objects affect only the call that uses them.
         """
         session, calls_by_reason = self._transaction.session, dict[str, dict[str, None]]()
         for call in ALL_CALLS:
@@ -99,12 +100,12 @@ class AsyncModelRepository(Generic[M]):
         return tuple(f"{', '.join(calls)}: {reason}" for reason, calls in calls_by_reason.items())
 
     async def find(self, key: Any, *more: Any, load: Load = (), for_update: ForUpdate = False) -> M | None:
-        """Return the object with this primary key, or the only one that matches these criteria, or None.
+        """Return the object with this primary key, or the only object that matches the criteria, or None.
 
-        `load` names the relationships to load, by one more statement each. `for_update` locks the row.
+        `load` names the relationships to load, each with one additional statement. `for_update` locks the row.
 
         Raises:
-            ConflictError: Several match.
+            ConflictError: More than one object matches.
         """
         model = self._model
         if isinstance(key, EXPRESSIONS):
@@ -124,13 +125,13 @@ class AsyncModelRepository(Generic[M]):
         return model.one(rows[0]) if rows else None
 
     async def get(self, key: Any, *more: Any, load: Load = (), for_update: ForUpdate = False) -> M:
-        """Return the object with this primary key, or the only one that matches these criteria.
+        """Return the object with this primary key, or the only object that matches the criteria.
 
-        `load` names the relationships to load, by one more statement each. `for_update` locks the row.
+        `load` names the relationships to load, each with one additional statement. `for_update` locks the row.
 
         Raises:
-            NotFoundError: There is none.
-            ConflictError: Several match.
+            NotFoundError: No object matches.
+            ConflictError: More than one object matches.
         """
         entity = await self.find(key, *more, load=load, for_update=for_update)
         if entity is not None:
@@ -143,9 +144,9 @@ class AsyncModelRepository(Generic[M]):
         )
 
     async def get_many(self, keys: Iterable[Any], *, load: Load = ()) -> dict[Any, M]:
-        """Return the objects that have these primary keys, by key and in the order of `keys`, with one statement.
+        """Return a dict of the objects with these primary keys, in the order of `keys`, using one statement.
 
-        A key of several columns is a tuple. A key without a row is left out.
+        Pass a composite key as a tuple. Keys that do not exist are omitted.
         """
         model, given = self._model, validation.many("keys", keys)
         is_composite = len(model.keys) > 1
@@ -159,7 +160,8 @@ class AsyncModelRepository(Generic[M]):
         stored = {model.canonical_key([vars(each)[name] for name in model.keys]): each for each in entities}
         wanted = dict(zip(given, map(model.canonical_key, whole), strict=True))
         found = {key: stored[canonical] for key, canonical in wanted.items() if canonical in stored}
-        for canonical in stored.keys() - wanted.values():  # only the server finds these spellings equal
+        # These stored keys differ from the requested keys in Python, but the server considers them equal.
+        for canonical in stored.keys() - wanted.values():
             key = tuple(vars(stored[canonical])[name] for name in model.keys)
             found[key if is_composite else key[0]] = stored[canonical]
         return found
@@ -179,22 +181,25 @@ class AsyncModelRepository(Generic[M]):
         limit: int | None = None,
         for_update: ForUpdate = False,
     ) -> builtins.list[M]:
-        """Return the objects that match all criteria, with one statement; `stream` needs less memory for many.
+        """Return all objects that match the criteria, using one statement.
+
+        For large results, `stream` uses less memory.
 
         Args:
-            criteria: Conditions on its attributes, such as `Route.cost < 10`.
-            order_by: As for `page`; any expression is allowed.
-            load: Relationships or loader options.
-            limit: The largest number of objects, or None for all.
-            for_update: Whether to lock the rows until the transaction ends; `"skip_locked"` leaves out locked rows.
+            criteria: Conditions on the model's attributes, such as `Route.cost < 10`.
+            order_by: The sort order, as for `page`, except that any expression is allowed.
+            load: Relationships to load, or loader options.
+            limit: The maximum number of objects, or None for no limit.
+            for_update: Whether to lock the rows until the transaction ends. `"skip_locked"` skips rows that are already
+                locked.
 
         Raises:
-            InvalidInputError: An argument is invalid; names it.
+            InvalidInputError: An argument is invalid. The error names the argument.
         """
         return await self._list(Listing(self._model, criteria, order_by, is_paged=False), load, limit, for_update)
 
     async def exists(self, *criteria: Criterion) -> bool:
-        """Return whether an object matches all criteria."""
+        """Return whether any object matches all criteria."""
         model = self._model
         if self._needs_session(READS):
             return await read_in_session(self._transaction, model, fallback.exists, model, criteria)
@@ -211,15 +216,15 @@ class AsyncModelRepository(Generic[M]):
         """Return up to `limit` (at most 10,000) objects that match all criteria, starting after the cursor `after`.
 
         Args:
-            criteria: Conditions on its attributes, such as `Route.cost < 10`.
-            order_by: An attribute or an expression, perhaps with `desc()`, or a tuple of them; then comes the primary
-                key. None comes last in either direction.
-            load: Relationships to load, by one more statement each, or loader options.
-            after: The `next` of a page in the same order.
-            limit: The number of objects.
+            criteria: Conditions on the model's attributes, such as `Route.cost < 10`.
+            order_by: An attribute or expression, optionally with `desc()`, or a tuple of them. The primary key breaks
+                ties. NULL sorts last in both directions.
+            load: Relationships to load (one additional statement each), or loader options.
+            after: The `next` cursor of a previous page with the same sort order.
+            limit: The maximum number of objects to return.
 
         Raises:
-            InvalidInputError: An argument is invalid; names it.
+            InvalidInputError: An argument is invalid. The error names the argument.
         """
         return await self._page(Listing(self._model, criteria, order_by), load, after, limit)
 
@@ -230,24 +235,24 @@ class AsyncModelRepository(Generic[M]):
         return self._stream(Listing(self._model, criteria, order_by), load, batch_size)
 
     async def count(self, *criteria: Criterion) -> int:
-        """Return the exact number of objects that match all criteria, which takes a scan of them."""
+        """Return the exact number of objects that match all criteria. This scans all matching rows."""
         model = self._model
         if self._needs_session(READS):
             return await read_in_session(self._transaction, model, fallback.count, model, criteria)
         return int((await self._transaction.fetch_all(*model.matching("count", criteria)))[0][0])
 
     async def add(self, entity: M) -> M:
-        """Add an object, and return it with its key, its defaults and all else that the database gives.
+        """Insert an object, and return it with its primary key, defaults and other database-generated values.
 
         Raises:
-            AlreadyExistsError: Its key is taken, or another value that is unique.
-            MissingReferenceError: It refers to a row that does not exist.
-            InvalidInputError: A value is invalid; names the field.
+            AlreadyExistsError: The primary key or another unique value already exists.
+            MissingReferenceError: A foreign key refers to a row that does not exist.
+            InvalidInputError: A value is invalid. The error names the field.
         """
         return (await self.add_many([entity]))[0]
 
     async def add_many(self, entities: Iterable[M]) -> builtins.list[M]:
-        """Add many objects by one statement, all or none, and return them as `add` does."""
+        """Insert many objects atomically in one statement, and return them with their generated values."""
         listed, held, is_fast = self._prepared(entities)
         if is_fast:
             try:
@@ -258,23 +263,27 @@ class AsyncModelRepository(Generic[M]):
         return listed
 
     async def put(self, entity: M, *, by: Iterable[QueryableAttribute[Any]] | None = None) -> M:
-        """Add an object, or replace the attributes that it holds in the stored one; return it as it is stored.
+        """Insert an object, or update the existing row with the attributes that are set on it.
 
-        Any number of processes may do so at once. No version is compared, and nothing is written if nothing differs.
+        Return the stored object.
+
+        Any number of processes may call this concurrently. The version is not checked, and an unchanged row is not
+        written.
 
         Args:
-            entity: The object.
-            by: The attributes of a unique key by which it is found, in place of the primary key, which then stays.
+            entity: The object to insert or update.
+            by: The attributes of a unique key to match on instead of the primary key. An existing row keeps its primary
+                key.
 
         Raises:
-            AlreadyExistsError, MissingReferenceError, InvalidInputError: As for `add`.
+            AlreadyExistsError, MissingReferenceError, InvalidInputError: Raised in the same cases as by `add`.
         """
         return (await self.put_many([entity], by=by))[0]
 
     async def put_many(
         self, entities: Iterable[M], *, by: Iterable[QueryableAttribute[Any]] | None = None
     ) -> builtins.list[M]:
-        """Put many objects, all or none, and return them as `put` does; no two may have the same key."""
+        """Insert or update many objects atomically, like `put`, and return them. Their keys must be distinct."""
         listed, held, is_fast = self._prepared(entities)
         keys, nulls_count = objects_of(self._model).columns.unique(by) if listed else ((), False)
         if is_fast and not self._needs_session(READS):
@@ -286,14 +295,16 @@ class AsyncModelRepository(Generic[M]):
         return listed
 
     async def update(self, entity: M) -> M:
-        """Store what was changed of an object, and return it with its new version and what else the database sets.
+        """Write an object's changes, and return it with its new version and other database-generated values.
 
-        It is found by its primary key. One that was never read, and so has no version, replaces what is stored.
+        The row is matched by primary key. An object that was never loaded has no version, so it overwrites the row
+        without a version check.
 
         Raises:
-            NotFoundError: It does not exist.
-            ConflictError: It was changed since it was read, so it has another version; see `actual`.
-            AlreadyExistsError, MissingReferenceError, InvalidInputError: As for `add`.
+            NotFoundError: The row does not exist.
+            ConflictError: The row has changed since the object was read. The error's `actual` attribute is the current
+                version.
+            AlreadyExistsError, MissingReferenceError, InvalidInputError: Raised in the same cases as by `add`.
         """
         _, (held,), is_fast = self._prepared([entity])
         objects = objects_of(self._model if is_fast else model_of(type(entity)))
@@ -313,7 +324,7 @@ class AsyncModelRepository(Generic[M]):
         return entity
 
     async def update_many(self, *criteria: Criterion, values: Mapping[Any, Any]) -> int:
-        """Set attributes of the rows that match all criteria, and return their number.
+        """Update the rows that match all criteria, and return how many were updated.
 
         The version and the `onupdate` columns of each row are set too. Like a Session's bulk UPDATE, this calls no
         `before_update` listener.
@@ -323,7 +334,7 @@ class AsyncModelRepository(Generic[M]):
             values: The new values or SQL expressions, by attribute or by attribute name.
 
         Raises:
-            AlreadyExistsError, MissingReferenceError, InvalidInputError: As for `add`.
+            AlreadyExistsError, MissingReferenceError, InvalidInputError: Raised in the same cases as by `add`.
         """
         model, objects = self._model, objects_of(self._model)
         _require_criteria("update_many", criteria)
@@ -349,8 +360,8 @@ class AsyncModelRepository(Generic[M]):
         """Delete the object with this primary key.
 
         Raises:
-            NotFoundError: There is none.
-            MissingReferenceError: A row refers to it whose foreign key does not cascade.
+            NotFoundError: No object has this primary key.
+            MissingReferenceError: Another row references the object through a foreign key that does not cascade.
         """
         model = self._model
         whole = model.whole_key(key, more)
@@ -363,7 +374,7 @@ class AsyncModelRepository(Generic[M]):
             raise model.not_found(whole)
 
     async def delete_many(self, *criteria: Criterion) -> int:
-        """Delete the objects that match all criteria, and return their number. At least one criterion is required.
+        """Delete the objects that match all criteria, and return the count. At least one criterion is required.
 
         Like a Session's bulk DELETE, this calls no `before_delete` listener.
         """
@@ -377,7 +388,7 @@ class AsyncModelRepository(Generic[M]):
         return await self._transaction.execute(*model.matching(purpose, criteria))
 
     def _needs_session(self, call: str, related: Sequence[Any] = ()) -> bool:
-        """Return whether the allowlist excludes a kind of call now."""
+        """Return whether this kind of call must currently use a Session instead of the fast path."""
         if related and not allows_load(related):
             return True
         if self._ignores_listeners:
@@ -454,7 +465,7 @@ class AsyncModelRepository(Generic[M]):
     async def _batches(
         self, listing: Listing[M], related: Sequence[Any], size: int
     ) -> AsyncGenerator[tuple[Sequence[Row], Iterable[M]], None]:
-        """Yield all rows with their objects, with nothing open on the server between two batches."""
+        """Yield batches of rows with their objects. No server-side cursor stays open between batches."""
         place: KeysetPosition | None = None
         while True:
             rows, entities = await self._batch(listing, related, place, size, size)
@@ -466,7 +477,7 @@ class AsyncModelRepository(Generic[M]):
     async def _batch(
         self, listing: Listing[M], related: Sequence[Any], place: KeysetPosition | None, size: int, wanted: int
     ) -> tuple[Sequence[Row], Iterable[M]]:
-        """Return up to `size` rows after a place, and the objects of the first `wanted` rows."""
+        """Return up to `size` rows after a keyset position, and the objects for the first `wanted` rows."""
         if self._needs_session(READS, related):
             rows = await read_in_session(self._transaction, self._model, fallback.page, listing, related, place, size)
             return rows, [row[0] for row in rows[:wanted]]
@@ -482,7 +493,7 @@ class AsyncModelRepository(Generic[M]):
 
     @property
     def _needs_keys(self) -> bool:
-        """Whether `uow.session` has objects, so that it needs the keys of the rows that a bulk statement writes."""
+        """Whether `uow.session` holds objects, in which case a bulk statement must return the keys that it writes."""
         return self._transaction.session is not None and bool(self._transaction.session.identity_map)
 
     def _written_keys(self, session: AsyncPrivateSession) -> set[Any] | None:
@@ -497,14 +508,14 @@ class AsyncModelRepository(Generic[M]):
             objects.reject_related(held)
         subclasses = set(map(type, listed)) - {self._model.model}
         is_fast = has_plain_values and not self._needs_session(WRITES)
-        if is_fast and subclasses:  # a subclass may have additional listeners
+        if is_fast and subclasses:  # A subclass may have additional listeners.
             is_fast = not any(any(allowlist_of(model_of(each)).by_call[WRITES]) for each in subclasses)
         return listed, held, is_fast
 
     def _note_default(self, error: DefaultNeedsSessionError) -> None:
         allowlist_of(self._model).add(f"default of {error} needs a conversion", (WRITES,))
 
-    # Through a Session
+    # Writes through a Session
 
     async def _change_in_session(
         self, work: Callable[[AsyncPrivateSession], T], sent: Sequence[Sent] = (), rows: Parameters = ALL_ROWS
@@ -547,12 +558,12 @@ class AsyncModelRepository(Generic[M]):
         objects = objects_of(self._model)
         originals: Originals = {}
         batch = UniformBatch.of(self._model, objects.columns, entities, held) if len(held) >= SMALLEST else None
-        rows = await _by_turns(
+        rows = await _in_chunks(
             len(held), partial(batch.sent, held) if batch else lambda part: objects.new(held[part], originals)
         )
         with self._transaction.apart(entities):
             stored = await self._insert(rows)
-        if batch is None and len(entities) <= _TURN:
+        if batch is None and len(entities) <= _CHUNK_SIZE:
             return self._take(entities, stored, originals, is_added=True)
 
         def take(part: slice) -> list[M]:
@@ -561,8 +572,8 @@ class AsyncModelRepository(Generic[M]):
             batch.take(entities[part], stored[part], self._transaction.writes)
             return entities[part]
 
-        # As a part of the statement: if it is cancelled half-way, the unit of work can only be rolled back.
-        return await self._transaction.perform(_by_turns, len(entities), take)
+        # Run this as part of the statement, so that a cancellation halfway through forces a rollback.
+        return await self._transaction.perform(_in_chunks, len(entities), take)
 
     async def _put_directly(
         self, entities: builtins.list[M], held: builtins.list[dict[str, Any]], by: Names, *, nulls_count: bool
@@ -575,7 +586,7 @@ class AsyncModelRepository(Generic[M]):
         return self._take(entities, [stored[number] for number in range(len(entities))], originals)
 
     async def _write(self, statement: Bound, rows: Sequence[Sent]) -> builtins.list[Row]:
-        """Execute a statement that sends these rows; if the server rejects a value, name its attribute."""
+        """Execute a write statement. If the server rejects a value from `rows`, name its attribute in the error."""
         try:
             return await self._transaction.fetch_all(*statement)
         except InvalidInputError as error:
@@ -587,51 +598,58 @@ class AsyncModelRepository(Generic[M]):
     async def _insert(
         self, rows: builtins.list[Sent], *, skip_existing: bool = False, by: Names = ()
     ) -> builtins.list[Row]:
-        """Insert rows by one statement; by another from where they begin or cease to bring a key that is counted."""
+        """Insert rows, starting a new statement whenever they switch between explicit and auto-generated keys."""
         objects = objects_of(self._model)
         stored: list[Row] = []
         runs = [list(run) for _, run in groupby(rows, objects.columns.counted.intersection)]
-        runs = [each for run in runs for each in ([run] if any(run) else [[row] for row in run])]  # of defaults alone
+        # A row that consists only of defaults needs its own INSERT.
+        runs = [each for run in runs for each in ([run] if any(run) else [[row] for row in run])]
         if len(runs) > 1:
             self._transaction.require_transaction()
         for run in runs:
             stored += await self._write(objects.sql.insert(run, skip_existing=skip_existing, by=by), run)
         if len(stored) < len(rows) and not skip_existing:
-            raise self._transaction.fail(MeshStorageError(f"a trigger or a rule has left out a {self._model.name}"))
+            raise self._transaction.fail(
+                MeshStorageError(f"a trigger or a rule skipped the insert of a {self._model.name}")
+            )
         return stored
 
     async def _put(
         self, held: builtins.list[dict[str, Any]], rows: builtins.list[Sent], by: Names, originals: Originals
     ) -> dict[int, Row]:
-        """Replace the rows that are there and add the others; return all by their numbers.
+        """Update the existing rows and insert the others. Return all stored rows, keyed by input index.
 
-        Not by ON CONFLICT DO UPDATE, which fails now and then if two add the same row and it has a second unique key.
+        ON CONFLICT DO UPDATE is not used, because it can fail when two transactions insert the same row into a table
+        with a second unique key.
         """
         objects = objects_of(self._model)
-        alike = defaultdict[object, list[int]](list)
+        by_shape = defaultdict[object, list[int]](list)
         for number, row in enumerate(rows):
-            alike[(*row, *(row[name] is None for name in by)) if row else None].append(number)
-        keyless = alike.pop(None, [])
+            by_shape[(*row, *(row[name] is None for name in by)) if row else None].append(number)
+        keyless = by_shape.pop(None, [])
         keyless_rows = objects.new([held[number] for number in keyless], originals, as_held=True)
         stored: dict[int, Row] = {}
-        groups = [numbers for _, numbers in sorted(alike.items(), key=repr)]
+        groups = [numbers for _, numbers in sorted(by_shape.items(), key=repr)]
         keys = {number: objects.canonical_key(row, by) for number, row in enumerate(rows) if row}
         is_locked = False
-        for left in reversed(range(_ROUNDS)):
+        for rounds_left in reversed(range(_MAX_PUT_ROUNDS)):
             differing, deferrable = await self._compare(rows, groups, by, stored)
-            # Nothing is locked before all are there, and all add in one order: so no two wait for each other.
+            # To avoid deadlocks, rows are inserted in a fixed order, and existing rows are locked only after all
+            # inserts.
             new = sorted(keys.keys() - {*stored, *differing}, key=lambda number: repr(keys[number]))
-            if new and deferrable is Deferrable.KEY and not is_locked:  # locks take the place of ON CONFLICT
+            # ON CONFLICT does not support a deferrable key, so lock the keys instead.
+            if new and deferrable is Deferrable.KEY and not is_locked:
                 await self._transaction.fetch_all(*objects.sql.lock_keys([keys[number] for number in new]))
                 is_locked = True
                 continue
-            # All defaults are computed before the first write, because one of them may turn out to need a Session.
+            # All defaults are computed before the first write, because a default may turn out to need a Session.
             for number in keys:
-                originals.pop(id(held[number]), None)  # of an insert that a concurrent transaction has won
+                # Discard state from an earlier round's insert that lost to a concurrent transaction.
+                originals.pop(id(held[number]), None)
             renewed = {number: objects.renewed(held[number], rows[number], originals) for number in differing}
             sent = [objects.new_with_key(held[number], rows[number], by, originals) for number in new]
             # In the last round, the server reports which constraint is violated.
-            skips = left > 0 and deferrable is not Deferrable.KEY
+            skips = rounds_left > 0 and deferrable is not Deferrable.KEY
             if keyless_rows:
                 stored |= zip(keyless, await self._insert(keyless_rows), strict=True)
                 keyless_rows = []
@@ -647,18 +665,21 @@ class AsyncModelRepository(Generic[M]):
             if len(stored) == len(rows):
                 return stored
         raise self._transaction.fail(
-            ConflictError(f"a {self._model.name} is deleted as often as it is put", retryable=True)
+            ConflictError(
+                f"a {self._model.name} was repeatedly deleted by another transaction during put; retry", retryable=True
+            )
         )
 
     async def _compare(
         self, rows: builtins.list[Sent], groups: builtins.list[builtins.list[int]], by: Names, stored: dict[int, Row]
     ) -> tuple[dict[int, Row], Deferrable]:
-        """Add the rows that are stored unchanged to `stored`.
+        """Compare the rows with the database, and add the rows that are unchanged to `stored`.
 
         Returns the stored rows that differ, and which constraints of the table are deferrable.
 
         Raises:
-            InvalidInputError: The server finds two of the keys equal, as it may under a collation that ignores case.
+            InvalidInputError: The server considers two of the keys equal, for example under a case-insensitive
+                collation.
         """
         objects = objects_of(self._model)
         differing: dict[int, Row] = {}
@@ -686,16 +707,18 @@ class AsyncModelRepository(Generic[M]):
         return entities
 
     def _own_version(self, entity: M, stored: M, key: builtins.list[Any], expected: object) -> Any:
-        """Return the stored version, if it is not the expected one because of what the object does not hold.
+        """Return the stored version to retry with, if the version mismatch is not a real conflict for this object.
 
         Raises:
-            ConflictError: Somebody has changed what it holds.
+            ConflictError: Another transaction has changed the object's data.
         """
         name, version = self._model.name, objects_of(model_of(type(stored))).columns.version
         described = f"the {name} {self._model.describe_key(key)}"
         actual: Any = version and getattr(stored, version)
         if expected is None or actual == expected:
-            raise ConflictError(f"{described} was added anew meanwhile, or a policy keeps it as it is")
+            raise ConflictError(
+                f"{described} was re-created concurrently, or a row-level security policy prevents the update"
+            )
         if actual == getattr(entity, UNDONE, None) or differ_unlisted(cast("Base", stored), cast("Base", entity)):
             return actual
         raise ConflictError(
@@ -706,6 +729,6 @@ class AsyncModelRepository(Generic[M]):
 
 
 class AsyncRuntimeReader(AsyncModelRepository[M]):
-    """The reads of a runtime repository by criteria. Runtime repositories fire no ORM events."""
+    """Criteria-based reads for a runtime repository. Runtime repositories fire no ORM events."""
 
     _ignores_listeners = True

@@ -1,4 +1,4 @@
-"""The repository of node states: the state last reported by each node, as JSON; optimized for heartbeats."""
+"""The repository of node states, which stores each node's last reported state as JSON. Optimized for heartbeats."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from mesh_storage.tables import validation
 from mesh_storage.tables.pagination import MAX_ROWS
 from mesh_storage.util.durations import CENTURY_S, Duration, check_duration
 
-_LONGEST_AGE_S = 10 * CENTURY_S
+_MAX_AGE_S = 10 * CENTURY_S
 
 
 class AsyncNodeStateRepository(AsyncEntryRepository[NodeState]):
@@ -23,12 +23,12 @@ class AsyncNodeStateRepository(AsyncEntryRepository[NodeState]):
     _aggregate = _entries = NODE_STATES
 
     async def put(self, node_id: str, state: JSON) -> NodeState:
-        """Store the state of a node, replacing any existing one.
+        """Store the state of a node, replacing any existing state.
 
         Args:
-            node_id: The id of the node, or its name, by which messages are addressed; also any other text of 1 to 255
-                characters, but then it belongs to no node.
-            state: Any JSON.
+            node_id: The node's id, or its name (which messages use as the address). Any other string of 1 to 255
+                characters is accepted, but that state belongs to no node.
+            state: Any JSON value.
         """
         return await self._put(node_id, state)
 
@@ -37,9 +37,10 @@ class AsyncNodeStateRepository(AsyncEntryRepository[NodeState]):
         return await self._put_many(states)
 
     async def merge(self, node_id: str, patch: Mapping[str, JSON]) -> NodeState:
-        """Replace the top-level keys of a node's state that are in `patch`, or create the state.
+        """Merge the top-level keys of `patch` into a node's state, creating the state if it does not exist.
 
-        Give the id of the node: a state under its name is found by `nodes.with_state`, but is not its `Node.state`.
+        Pass the node's id. A state stored under the node's name is found by `nodes.with_state`, but not by the
+        `Node.state` relationship.
 
         Raises:
             ConflictError: The stored state is not a JSON object.
@@ -50,28 +51,30 @@ class AsyncNodeStateRepository(AsyncEntryRepository[NodeState]):
         merged = await self._fetch_one(sql.MERGE, key=key, patch=jsonb.dumps(dict(patch), "patch"))
         if merged is None:
             raise ConflictError(
-                f"the state of {node_id!r} is not a JSON object, so nothing can be merged into it: replace it by put()"
+                f"the state of {node_id!r} is not a JSON object, so nothing can be merged into it: replace it with "
+                "put()"
             )
         return merged
 
     async def stale(
         self, older_than: Duration, limit: int = 1000, *, after: NodeState | None = None, existing: bool = False
     ) -> list[NodeState]:
-        """Return the states not stored for longer than `older_than` by the database's clock, oldest first.
+        """Return the states that have not been updated for longer than `older_than`, oldest first.
 
-        Reads the whole table, which is small compared to the messages; see the note on heartbeats in docs/schema.md.
+        Ages are measured by the database clock. The query scans the whole table, which is small compared to the
+        messages table. See the note on heartbeats in docs/schema.md.
 
         Args:
-            older_than: For how long, at most 1,000 years.
-            limit: The number of states, at most 10,000.
-            after: A state that this returned, to go on behind it.
-            existing: Leave out the states of nodes that are no more, or were never registered.
+            older_than: The minimum time since the last update, at most 1,000 years.
+            limit: The maximum number of states to return, up to 10,000.
+            after: A state returned by a previous call. The listing continues after that state.
+            existing: Whether to omit the states of nodes that were deleted or never registered.
 
         Raises:
-            InvalidInputError: An argument is invalid; names it.
+            InvalidInputError: An argument is invalid. The error names the argument.
         """
         parameters = {
-            "older_than": check_duration("older_than", older_than, _LONGEST_AGE_S, shortest=-_LONGEST_AGE_S),
+            "older_than": check_duration("older_than", older_than, _MAX_AGE_S, shortest=-_MAX_AGE_S),
             "limit": validation.integer("limit", limit, 1, MAX_ROWS),
             **sql.behind(after),
         }
@@ -81,20 +84,21 @@ class AsyncNodeStateRepository(AsyncEntryRepository[NodeState]):
         return await self._fetch_all(statement, **parameters)
 
     async def mark_lost(self, older_than: Duration, *, limit: int = 1000) -> list[NodeState]:
-        """Mark nodes that have not reported for longer than `older_than`, and return their states, in no order.
+        """Mark nodes that have not reported for longer than `older_than` as lost, and return their states, unordered.
 
-        Each is returned once, whoever asks, until it has reported again: `put` and `merge` clear `lost_at`. Only nodes
-        that exist are marked. A watch of `node_states` sees both, from the commit on.
+        A lost node is returned only once, across all callers, until it reports again and `put` or `merge` clears
+        `lost_at`. Only registered nodes are marked. A watch on `node_states` reports both the loss and the recovery
+        once they are committed.
 
         Args:
-            older_than: For how long, at most 1,000 years, by the database's clock.
-            limit: The number of nodes, at most 10,000. Call it again while it returns as many.
+            older_than: The minimum time since the last report by the database clock, at most 1,000 years.
+            limit: The maximum number of nodes to mark, up to 10,000. Repeat the call while it returns `limit` states.
 
         Raises:
-            InvalidInputError: An argument is invalid; names it.
+            InvalidInputError: An argument is invalid. The error names the argument.
         """
         parameters = {
-            "older_than": check_duration("older_than", older_than, _LONGEST_AGE_S, shortest=0),
+            "older_than": check_duration("older_than", older_than, _MAX_AGE_S, shortest=0),
             "limit": validation.integer("limit", limit, 1, MAX_ROWS),
         }
         return await self._fetch_all(sql.MARK_LOST[not await self._is_single_server()], **parameters)

@@ -1,4 +1,4 @@
-"""The repository of nodes, which may take part in the mesh."""
+"""The repository of nodes, the participants of a mesh."""
 
 from __future__ import annotations
 
@@ -30,15 +30,15 @@ class AsyncNodeRepository(AsyncModelRepository[NodeT]):
     _prefers_id = False
 
     async def get_by_name(self, name: str, mesh_id: str | None = None, *, load: Load = ()) -> NodeT:
-        """Return the node with this name; no two nodes have the same, whatever their meshes.
+        """Return the node with this name. Node names are unique across all meshes.
 
         Args:
-            name: The name.
-            mesh_id: Only if it belongs to this mesh.
-            load: Relationships that it brings along, such as `[Node.state]`.
+            name: The name of the node.
+            mesh_id: If given, the node must belong to this mesh.
+            load: Relationships to load eagerly, such as `[Node.state]`.
 
         Raises:
-            NotFoundError: There is none.
+            NotFoundError: No node matches.
         """
         return await self._named(
             name, load, **{} if mesh_id is None else {"mesh_id": validation.text("mesh_id", mesh_id)}
@@ -47,9 +47,9 @@ class AsyncNodeRepository(AsyncModelRepository[NodeT]):
     async def put_many(
         self, entities: Iterable[NodeT], *, by: Iterable[QueryableAttribute[Any]] | None = None
     ) -> builtins.list[NodeT]:
-        """Register nodes, as `put` does with one: by their mesh and name, so that one that is known keeps its id.
+        """Insert or update nodes, matching them by mesh and name so that an existing node keeps its id.
 
-        `uow.repository` of a node class finds a node by its id instead if the object has an id.
+        The repository returned by `uow.repository` for a node class matches by id instead, if the object has an id.
         """
         listed = validation.many("entities", entities)
         by_id = [*filter(_has_id, listed)] if by is None and self._prefers_id else []
@@ -60,7 +60,8 @@ class AsyncNodeRepository(AsyncModelRepository[NodeT]):
         if by_id:
             try:
                 await super().put_many(by_id)
-            except InvalidInputError as error:  # the other nodes are written already
+            # The nodes matched by name are already written, so the transaction must not commit.
+            except InvalidInputError as error:
                 self._transaction.fail(error)
                 raise
         return listed
@@ -77,7 +78,10 @@ class AsyncNodeRepository(AsyncModelRepository[NodeT]):
         limit: int | None = None,
         for_update: ForUpdate = False,
     ) -> builtins.list[NodeT]:
-        """Return up to `limit` nodes that `page` lists, with one statement. `for_update` locks their rows."""
+        """Return up to `limit` nodes that match the filters of `page`, in one statement.
+
+        `for_update` locks the rows.
+        """
         listing = NodeListing(
             self._model,
             criteria,
@@ -126,23 +130,24 @@ class AsyncNodeRepository(AsyncModelRepository[NodeT]):
         after: str | None = None,
         limit: int = 100,
     ) -> Page[NodeT]:
-        """Return up to `limit` (at most 10,000) nodes in an order, starting after the cursor `after`.
+        """Return up to `limit` (at most 10,000) nodes in the given order, starting after the cursor `after`.
 
         Args:
-            criteria: Conditions on its attributes, such as `Node.port == 8443`.
-            mesh_id: Only nodes of this mesh.
-            status: Only nodes with this status, or one of several.
-            region_id: Only nodes in this region.
-            name_contains: Only nodes whose name contains this text, upper and lower case alike; `%` and `_` are text.
-            order_by: Attributes, as in `Node.created.desc()`; or `id`, `name`, `created` (the oldest first), or
-                `last_seen`: the longest silent first, by the time of their state, and those without one last. That
-                reads all nodes and states, and a node that reports meanwhile comes again on a later page.
-            load: Relationships that the nodes bring along, by one more statement each.
-            after: The cursor of a page in the same order and with the same filters.
-            limit: The number of nodes.
+            criteria: Conditions on node attributes, such as `Node.port == 8443`.
+            mesh_id: List only the nodes of this mesh.
+            status: List only nodes with this status, or with one of these statuses.
+            region_id: List only the nodes in this region.
+            name_contains: List only nodes whose name contains this string, ignoring case. `%` and `_` match literally.
+            order_by: Attributes such as `Node.created.desc()`, or one of `id`, `name`, `created` (oldest first) and
+                `last_seen`. `last_seen` sorts by the time of the node's last state update, oldest first, with nodes
+                that have no state last. That order reads all nodes and states, and a node that reports during
+                pagination appears again on a later page.
+            load: Relationships to load eagerly, each with one additional statement.
+            after: The cursor from a previous page with the same sort order and filters.
+            limit: The maximum number of nodes to return.
 
         Raises:
-            InvalidInputError: An argument is invalid; names it.
+            InvalidInputError: An argument is invalid. The error names the argument.
         """
         listing = NodeListing(
             self._model,
@@ -187,7 +192,7 @@ class AsyncNodeRepository(AsyncModelRepository[NodeT]):
         name_contains: str | None = None,
         order_by: NodeOrder | OrderBy = "id",
     ) -> int:
-        """Return the exact number of nodes that `page` lists, which takes a full scan, in whatever order."""
+        """Return the exact number of nodes that match the filters of `page`. This requires a full scan."""
         return await super().count(
             *NodeListing(
                 self._model,
@@ -203,9 +208,9 @@ class AsyncNodeRepository(AsyncModelRepository[NodeT]):
     def with_state(
         self, *criteria: Criterion, mesh_id: str | None = None, batch_size: int = 1000
     ) -> AsyncGenerator[tuple[NodeT, NodeState | None], None]:
-        """Yield each node that matches with its runtime state (None if it has none), in id order.
+        """Yield each matching node with its runtime state (None if it has none), in id order.
 
-        That is the state under the id or the name of the node, whichever was stored last.
+        If states are stored under both the node's id and its name, the more recently updated state is used.
         """
         of_mesh = [] if mesh_id is None else [Node.mesh_id == validation.text("mesh_id", mesh_id)]
         listing = Listing(self._model, [*criteria, *of_mesh], None, with_states(self._model))
@@ -216,7 +221,7 @@ class AsyncNodeRepository(AsyncModelRepository[NodeT]):
     ) -> AsyncGenerator[tuple[NodeT, NodeState | None], None]:
         async for rows, loaded in self._batches(listing, (), size):
             nodes = [*loaded]
-            if rows and rows[0][0] is nodes[0]:  # a Session has read the nodes, without their states
+            if rows and rows[0][0] is nodes[0]:  # The nodes were loaded through a Session, without their states.
                 keys = [key for node in nodes for key in (node.id, node.name)]
                 states = await AsyncRuntimeReader(self._transaction, model_of(NodeState)).get_many(keys)
             else:
@@ -226,7 +231,7 @@ class AsyncNodeRepository(AsyncModelRepository[NodeT]):
 
 
 class AsyncNodeModelRepository(AsyncNodeRepository[NodeT]):
-    """What `uow.repository` returns for a node class: the methods of `uow.nodes` with the defaults of any model."""
+    """The repository that `uow.repository` returns for a node class: `uow.nodes` with the generic model defaults."""
 
     _prefers_id = True
 
@@ -249,7 +254,8 @@ def _joined_states(model: Model[Any], rows: Sequence[Row]) -> dict[str, NodeStat
     of_states = AGGREGATES["node_states"]
     start, width = len(model.selected.selected_columns), len(of_states.names)
     state_rows = [row[begin : begin + width] for begin in (start, start + width) for row in rows if row[begin]]
-    load = of_states.load.many if model.is_binary else of_states.load.many_of_values  # psycopg decodes textual JSON
+    # In text format, psycopg has already decoded the JSON.
+    load = of_states.load.many if model.is_binary else of_states.load.many_of_values
     return {state.node_id: state for state in load(state_rows)}
 
 

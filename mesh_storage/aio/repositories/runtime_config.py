@@ -1,4 +1,4 @@
-"""The repository of the runtime configuration: operational settings as JSON by key."""
+"""The repository of the runtime configuration, which stores operational settings as JSON values by key."""
 
 from __future__ import annotations
 
@@ -22,21 +22,21 @@ class AsyncRuntimeConfigRepository(AsyncExpiringRepository[ConfigEntry]):
     async def put(
         self, key: str, value: JSON, *, if_version: int | None = None, ttl: Duration | None = None
     ) -> ConfigEntry:
-        """Store a JSON value by key (1 to 255 characters), replacing any existing one.
+        """Store a JSON value under a key (1 to 255 characters), replacing any existing value.
 
-        The arguments and errors are those of `state.put`.
+        The arguments and errors are the same as for `state.put`.
         """
         return await self._put_if(key, value, if_version, ttl)
 
     async def put_many(self, entries: Mapping[str, JSON], *, ttl: Duration | None = None) -> list[ConfigEntry]:
-        """Store many values in one statement, all of which expire after `ttl` from now, or never if None."""
+        """Store many values in one statement. They expire `ttl` from now, or never if `ttl` is None."""
         return await self._put_many_until(entries, ttl)
 
     async def value(self, key: str, default: Any = ...) -> JSON:
-        """Return the value of this key, or `default` if there is none.
+        """Return the value of this key, or `default` if the key does not exist.
 
         Raises:
-            NotFoundError: There is none, and no default was given.
+            NotFoundError: The key does not exist and no default was given.
         """
         entry = await self.find(key)
         if entry is not None:
@@ -46,5 +46,5 @@ class AsyncRuntimeConfigRepository(AsyncExpiringRepository[ConfigEntry]):
         return default
 
     async def all(self, prefix: str = "") -> dict[str, JSON]:
-        """Return the values of all keys that start with `prefix`, by key, in key order."""
+        """Return a dict of all keys that start with `prefix` and their values, in key order."""
         return await self._all(prefix)

@@ -1,4 +1,4 @@
-"""The repository of the shared state: bytes by key, the same for all nodes."""
+"""The repository of the shared state, a key-value store of bytes that all nodes share."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from mesh_storage.util.durations import Duration
 
 _STATE = ExpiringEntries(StateEntry)
 _IDLE = "idle_in_transaction_session_timeout"
-# Once the row is locked, nobody can take the lease over, so the transaction must not pause for longer than it lives.
+# The row lock prevents a takeover of the lease, so limit the transaction's idle time to the lease's remaining TTL.
 _CHECK = Statement(
     f"""
     WITH held AS MATERIALIZED (
@@ -37,32 +37,35 @@ class AsyncStateRepository(AsyncExpiringRepository[StateEntry]):
     async def put(
         self, key: str, value: bytes, *, if_version: int | None = None, ttl: Duration | None = None
     ) -> StateEntry:
-        """Store a value by key (1 to 255 characters), replacing any existing one.
+        """Store a value under a key, replacing any existing value.
 
         Args:
-            key: The key.
+            key: The key, of 1 to 255 characters.
             value: The value, of up to 256 MiB.
-            if_version: Store it only in place of the entry with this version; 0 if there must be none.
-            ttl: The time from now after which the entry expires; never if None.
+            if_version: Store the value only if the entry has this version. Pass 0 to require that the key does not
+                exist.
+            ttl: The time from now after which the entry expires. If None, the entry never expires.
 
         Raises:
-            ConflictError: There is an entry of another version, or none; see `actual`.
+            ConflictError: The entry is missing or its version does not match `if_version`. See the error's `actual`
+                attribute.
         """
         return await self._put_if(key, value, if_version, ttl)
 
     async def put_many(self, entries: Mapping[str, bytes], *, ttl: Duration | None = None) -> list[StateEntry]:
-        """Store many values in one statement, all of which expire after `ttl` from now, or never if None."""
+        """Store many values in one statement. They expire `ttl` from now, or never if `ttl` is None."""
         return await self._put_many_until(entries, ttl)
 
     async def check(self, key: str, *, version: int) -> None:
-        """Raise unless the entry has this version, and keep it so until the unit of work ends.
+        """Check that the entry has this version, and lock it against changes until the unit of work ends.
 
-        This fences what the holder of a lease does (see `MeshStorage.lease`). Until the end, others that write the
-        entry wait, and so does its renewal. If the unit of work then pauses for longer than the entry has to live, the
-        server ends it, so that nobody waits for a process that stands still.
+        Use this to fence the writes of a lease holder (see `MeshStorage.lease`). The lock blocks all writers of the
+        entry, including lease renewal. If the unit of work then stays idle for longer than the entry's remaining TTL,
+        the server terminates it, so that a stalled process does not block other processes.
 
         Raises:
-            ConflictError: The entry has another version, or there is none; see `actual`, and `holder` for its value.
+            ConflictError: The entry does not exist or has a different version. The error's `actual` and `holder`
+                attributes give the current version and value.
         """
         validation.integer("version", version, 1)
         parameters = {"key": self._aggregate.check_key.one(key), "version": version}

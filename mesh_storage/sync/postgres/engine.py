@@ -1,4 +1,4 @@
-"""Blocking connections, and engines that make them."""
+"""Blocking connections, and the SQLAlchemy engines that open them."""
 
 from __future__ import annotations
 
@@ -24,19 +24,20 @@ def connect(arguments: Mapping[str, Any]) -> DeadlineConnection:
     try:
         connection = DeadlineConnection.open(arguments)
     except psycopg.Error as error:
-        refused, cause = connection_refused(error)
+        failure, cause = connection_refused(error)
     else:
         connection.autocommit = True
-        connection.deadline = None  # it is connected
+        connection.deadline = None  # The connect deadline no longer applies.
         return connection
-    raise refused from cause
+    raise failure from cause
 
 
 def create_engine(connect: dict[str, Any], kind: type[DeadlineConnection] = DeadlineConnection) -> sqlalchemy.Engine:
-    """Create an engine that makes connections of a kind, with one time limit for all hosts together."""
+    """Create an engine that opens connections of class `kind`, with one connect timeout shared by all hosts."""
     engine = sqlalchemy.create_engine(**engine_arguments(connect), creator=partial(kind.open, connect))
 
-    @event.listens_for(engine, "connect")  # after SQLAlchemy's first statements
+    # This listener clears the connect deadline after SQLAlchemy's initial queries.
+    @event.listens_for(engine, "connect")
     def lift(connection: Any, _entry: Any) -> None:
         connection.deadline = None
 

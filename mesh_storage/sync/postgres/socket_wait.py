@@ -1,17 +1,17 @@
-"""How a thread waits for the server: by psycopg's own function, which registers nothing."""
+"""Wait for the server in a thread, using psycopg's own wait function."""
 
 from __future__ import annotations
 
 from psycopg import waiting
 
 MAY_BLOCK_MS = 5
-"""For how long a thread waits for an answer before it looks at a deadline."""
+"""Milliseconds that a thread may block on the socket before it checks its deadline."""
 
 
 class SocketWaiter:
-    """Waits for one connection."""
+    """Waits for I/O on the socket of one connection."""
 
     wait = staticmethod(waiting.wait)
 
     def close(self) -> None:
-        """Release nothing; on asyncio, an event loop knows the connection."""
+        """Do nothing. Only the async API has to unregister the socket from an event loop."""
