@@ -1,7 +1,7 @@
-"""What one process knows about the database, by which it decides whether an entry of the cache is still true.
+"""Track database changes in each process, to decide whether a cache entry is still valid.
 
-A process trusts only what it has read from the database itself. So a Redis that was flushed, that came back with old
-data, or that lost what others wrote can make a read slower, but not wrong.
+A process trusts only the change information that it has read from the database itself. If Redis is flushed, restarts
+with old data or loses writes, reads may therefore be slower, but they are never wrong.
 """
 
 from __future__ import annotations
@@ -13,12 +13,12 @@ from typing import NamedTuple
 from mesh_storage.cache.invalidation_sql import ChangedKeys, SnapshotPosition
 from mesh_storage.util.clock import now
 
-_MOST_KEYS = 100_000
-"""The number of changed keys that are remembered at most."""
+_MAX_KEYS = 100_000
+"""Maximum number of changed keys to remember."""
 
 
 class CachedRead(NamedTuple):
-    """A read that can be cached: of one key, or a listing, which any change of its table may alter."""
+    """A cacheable read: either a lookup by key, or a listing, which is invalidated by any change to its table."""
 
     aggregate: str
     call: str
@@ -26,53 +26,55 @@ class CachedRead(NamedTuple):
 
     @property
     def key(self) -> str | None:
-        """The key of the aggregate; None for a listing."""
+        """The key that is looked up, or None for a listing."""
         return self.arguments[0] if self.call == "find" else None
 
 
 class _Lookup(NamedTuple):
-    """An answer of the database about what has changed."""
+    """The time of one query for changes."""
 
     asked: float
     clock: datetime
-    """The database's clock, at `asked` or a little later."""
+    """The database's current time, read at `asked` or slightly later."""
     commit: object
-    """The latest commit of this storage that it saw."""
+    """The storage's most recent commit before the query."""
 
 
 class ChangeTracker:
-    """What has changed, and when the database was asked; thread-safe and non-blocking."""
+    """Records which keys have changed and when the database was last checked. Thread-safe and non-blocking."""
 
     def __init__(self, kept: float) -> None:
-        """Remember changes for at least `kept` seconds, which is how long entries live."""
+        """Remember changes for at least `kept` seconds, which is the lifetime of cache entries."""
         self._kept = kept
         self._lock = threading.Lock()
         self._latest = _Lookup(float("-inf"), datetime.max.replace(tzinfo=UTC), None)
         self._snapshot: str | None = None
         self.moment = SnapshotPosition("", 0)
-        """Up to which all changes are known."""
+        """The snapshot position up to which all changes are known."""
         self._begin(self.moment)
 
     @property
     def since(self) -> tuple[str, str | None]:
-        """The history and the snapshot since which changes are to be looked up."""
+        """The history identifier and the snapshot from which the next query for changes starts."""
         with self._lock:
             return self.moment.history, self._snapshot
 
     def is_current(self, commit: object, within: float) -> bool:
-        """Return whether the database was asked within so many seconds, and after this storage's latest commit."""
+        """Return whether the last database check was at most `within` seconds ago and after the latest commit."""
         latest = self._latest
         return latest.commit is commit and now() - latest.asked <= within
 
     def distrust(self) -> None:
-        """Trust no entry until the database was asked again, since somebody has read past this tracker."""
+        """Distrust all cache entries until the database is checked again, because a read has bypassed this tracker."""
         with self._lock:
             self._latest = self._latest._replace(commit=None)
 
     def update(self, changed: ChangedKeys, asked: float, commit: object) -> SnapshotPosition:
-        """Take in an answer that was `asked` for at a time by `now()`, after a `commit`; return its moment.
+        """Apply the result of a query for changes, and return its snapshot position.
 
-        Answers may overtake each other: each is about all that changed since a moment that this tracker knew already.
+        `asked` is the `now()` time of the query, and `commit` is the storage's latest commit at that time. Results may
+        arrive out of order. This is safe because each result covers all changes since a position that the tracker
+        already knew.
         """
         moment = changed.moment
         with self._lock:
@@ -93,7 +95,7 @@ class ChangeTracker:
         return moment
 
     def is_still_true(self, read: CachedRead, moment: SnapshotPosition) -> bool:
-        """Return whether what was read at a moment is still true at the moment of this tracker."""
+        """Return whether a result read at the given snapshot position is still valid at the tracker's position."""
         with self._lock:
             if read.key is None:
                 changed = self._tables.get(read.aggregate, 0)
@@ -103,13 +105,13 @@ class ChangeTracker:
             return moment.history == history and max(self._floor, changed) <= moment.number <= number
 
     def seconds_until(self, expires_at: datetime) -> float:
-        """Return the seconds until something expires by the database's clock, or less."""
+        """Return a lower bound on the number of seconds until `expires_at`, according to the database's clock."""
         latest = self._latest
-        # Counted from before the question, so that the clock is never behind the database's.
+        # Measure elapsed time from before the query, so that the estimated time is never behind the database's clock.
         return (expires_at - latest.clock).total_seconds() - (now() - latest.asked)
 
     def _begin(self, moment: SnapshotPosition) -> None:
-        """Trust nothing that was read before a moment, since what changed before it is not known."""
+        """Invalidate everything that was read before the given position, because earlier changes are unknown."""
         self.moment = moment
         self._floor = self._next_floor = moment.number
         self._next_floor_at = now() + self._kept
@@ -117,8 +119,8 @@ class ChangeTracker:
         self._tables: dict[str, int] = {}
 
     def _forget(self) -> None:
-        """Let nothing be true that was read long ago, so that the changes since need not be remembered."""
-        if len(self._keys) > _MOST_KEYS:
+        """Invalidate old reads, so that old changes no longer need to be remembered."""
+        if len(self._keys) > _MAX_KEYS:
             self._begin(self.moment)
         elif now() >= self._next_floor_at:
             self._floor, self._next_floor = self._next_floor, self.moment.number

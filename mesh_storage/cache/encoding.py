@@ -1,4 +1,4 @@
-"""Aggregates as bytes for Redis: JSON, since who can write to Redis must not be able to run code, as pickle would."""
+"""Encode model objects as JSON for Redis. Pickle would let anyone with write access to Redis execute code."""
 
 from __future__ import annotations
 
@@ -21,14 +21,15 @@ from mesh_storage.tables.row_loader import M
 from mesh_storage.tables.sql import TableStatements
 
 LAYOUT = hashlib.md5(repr([kind.names for kind in AGGREGATES.values()]).encode(), usedforsecurity=False).hexdigest()[:8]
-"""Stands for the attributes, so that versions of this library with other ones do not read each other's entries."""
+"""A hash of the models' attribute names, so that library versions with different attributes do not share cache entries.
+"""
 
 
 def _plain(value: Any) -> str:
     return to_json(value).decode()
 
 
-# For each type of column that JSON has no type for: how a value is written, and how it is read.
+# Each column type that has no JSON equivalent is listed with its encoder and decoder.
 _TYPES: list[tuple[type[Any], Callable[[Any], str], Callable[[Any], Any]]] = [
     (LargeBinary, lambda value: _plain(b64encode(value).decode()), lambda text: b64decode(text, validate=True)),
     (DateTime, lambda value: _plain(value.isoformat()), datetime.fromisoformat),
@@ -37,7 +38,7 @@ _TYPES: list[tuple[type[Any], Callable[[Any], str], Callable[[Any], Any]]] = [
 
 
 class Encoding(Generic[M]):
-    """The encoding of one kind of aggregate, all of whose attributes come back equal and with their types."""
+    """Encoder and decoder for one model. All attribute values and types survive a round trip."""
 
     def __init__(self, aggregate: TableStatements[M]) -> None:
         self._aggregate = aggregate
@@ -53,14 +54,14 @@ class Encoding(Generic[M]):
             self._writers.append(writer)
 
     def dumps(self, entities: Iterable[M]) -> str | None:
-        """Return aggregates as JSON; None if one has a value that is not sure to come back."""
+        """Encode model objects as JSON, or return None if any value might not survive a round trip."""
         try:
             return f"[{','.join(map(self._row, entities))}]"
-        except (ValueError, MeshStorageError):  # others may store JSON that this library refuses
+        except (ValueError, MeshStorageError):  # Other applications may store JSON that this library rejects.
             return None
 
     def loads(self, text: str | bytes) -> list[M]:
-        """Return the aggregates of a JSON text; `ValueError` if it is not what `dumps` wrote."""
+        """Decode model objects from JSON. Raises `ValueError` if the text is not valid output of `dumps`."""
         try:
             rows = jsonb.loads(text)
             for row in rows:
@@ -69,10 +70,10 @@ class Encoding(Generic[M]):
                         row[number] = read(row[number])
             entities = list(map(self._aggregate.load.of_values, rows))
         except (TypeError, LookupError, ArithmeticError, MeshStorageError) as error:
-            raise ValueError("not an entry of this cache") from error
-        for place in map(unlisted, deferred_names(self._aggregate.model)):
+            raise ValueError("not a valid entry for this cache") from error
+        for attribute in map(unlisted, deferred_names(self._aggregate.model)):
             for entity in entities:
-                delattr(entity, place)  # it is not in `vars`, so it was not written
+                delattr(entity, attribute)  # Deferred attributes are not in `vars`, so they were not encoded.
         return entities
 
     def _row(self, entity: M) -> str:

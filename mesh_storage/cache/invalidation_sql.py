@@ -1,10 +1,12 @@
-"""Moments in the history of a database, and the statement that reads which keys changed since one.
+"""Snapshot positions, and the query for the keys that have changed since a snapshot.
 
-A moment is numbered by how many transactions had finished. Of two snapshots of one history, one sees all that the
-other sees and perhaps more (PostgreSQL's source, access/transam/README, "Interlocking Transaction Begin, Transaction
-End, and Snapshots"), so this number puts them in order, and two with the same number see the same. Every commit raises
-it. A history ends when the database is restored, copied or fails over, and also when its server is started or recovers
-from a crash, since ids of transactions may then be given anew.
+A snapshot's position is the number of transactions that had finished when it was taken. Within one history, a later
+snapshot sees everything that an earlier snapshot sees (PostgreSQL source, access/transam/README, "Interlocking
+Transaction Begin, Transaction End, and Snapshots"). Positions therefore order snapshots, and two snapshots with the
+same position see the same data. Every commit increases the position.
+
+A history is a period in which positions are comparable. A new history starts after a restore, copy, failover, server
+start or crash recovery, because transaction IDs may then be reused.
 """
 
 from __future__ import annotations
@@ -19,35 +21,37 @@ from mesh_storage.changefeed.types import AGGREGATES
 from mesh_storage.errors import ConfigurationError
 from mesh_storage.postgres.statement import Row, Statement
 
-_MOST = 10_000
-"""The number of changes that are read at most; if there are more, none is."""
+_MAX_CHANGES = 10_000
+"""Maximum number of changes to read. If there are more changes, all keys are treated as changed."""
 
 _AGGREGATES = {EXPIRY[table]: WATCHED[table][0] for table in EXPIRY}
-"""The names of the aggregates whose expiry alone changed, by what the log says."""
-# Not those of a service's own tables, which are in no cache: however many, they make room for no other.
+"""Maps the change log's name for an expiry-only change to the name of the affected repository."""
+# Application tables are never cached, so their changes are excluded and do not count toward the limit.
 _CACHED = " OR ".join(f"aggregate = '{name}'" for name in (*AGGREGATES, *_AGGREGATES))
 
 
 class SnapshotPosition(NamedTuple):
-    """Where a snapshot is in the history of a database."""
+    """The position of a snapshot in the history of a database."""
 
     history: str
     number: int
 
 
 class ChangedKeys(NamedTuple):
-    """What changed in all aggregates since a snapshot, as of the moment of another one."""
+    """The keys that changed between an earlier snapshot and the current snapshot."""
 
     moment: SnapshotPosition
     snapshot: str
-    """The text of the `pg_snapshot` of the moment, for the next time."""
+    """The current `pg_snapshot` as text, to pass to the next query."""
     now: datetime
-    """The database's clock."""
+    """The database's current time."""
     keys: frozenset[tuple[str, str]] | None
-    """The names of repositories and the keys that changed; None if that is not known, or too much."""
+    """The changed (repository name, key) pairs, or None if the changes are unknown or too numerous."""
 
 
-_UNSEEN = select_unseen("aggregate, key", "(SELECT snapshot FROM given)", f"({_CACHED})", limit=f"LIMIT {_MOST + 1}")
+_UNSEEN = select_unseen(
+    "aggregate, key", "(SELECT snapshot FROM given)", f"({_CACHED})", limit=f"LIMIT {_MAX_CHANGES + 1}"
+)
 CHANGED_KEYS = Statement(
     f"""
     WITH given AS MATERIALIZED (SELECT CAST(:snapshot AS pg_snapshot) AS snapshot), log AS MATERIALIZED ({_UNSEEN}),
@@ -68,19 +72,19 @@ CHANGED_KEYS = Statement(
     SELECT moment.*, log.aggregate, log.key FROM moment LEFT JOIN log ON true
     """,
 )
-"""Returns the rows for `read_changes`, since a snapshot or, if that is NULL, only of the moment."""
+"""Query for the changes since `:snapshot`. If `:snapshot` is NULL, the query returns only the current position."""
 
 
 def read_changes(rows: Sequence[Row], since: str | None) -> ChangedKeys:
-    """Return the changed keys of the rows of `CHANGED_KEYS`, since a history or None."""
+    """Build `ChangedKeys` from the result of `CHANGED_KEYS`. `since` is the earlier snapshot's history, if any."""
     history, number, snapshot, now, kept, *_ = rows[0]
     if history is None:
         raise ConfigurationError(
-            "a standby does not know which transactions are running: a cache needs the primary, "
-            "with target_session_attrs=read-write in the URL if it names several hosts"
+            "a cache needs the primary, because a standby does not know which transactions are running; add "
+            "target_session_attrs=read-write to the URL if it names several hosts"
         )
     changed = None
-    if kept and history == since and len(rows) <= _MOST:
+    if kept and history == since and len(rows) <= _MAX_CHANGES:
         logged: list[tuple[str, str]] = [row[5:] for row in rows if row[5] is not None]
         changed = frozenset((_AGGREGATES.get(aggregate, aggregate), key) for aggregate, key in logged)
     return ChangedKeys(SnapshotPosition(history, number), snapshot, now, changed)

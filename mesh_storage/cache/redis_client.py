@@ -1,4 +1,4 @@
-"""The clients of redis-py, for either side."""
+"""Create redis-py clients for the sync and async APIs."""
 
 from __future__ import annotations
 
@@ -10,24 +10,28 @@ from typing import Any, TypeAlias
 from mesh_storage.errors import ConfigurationError, InvalidInputError
 
 _TIMEOUT_S = 0.1
-"""How long Redis may take to answer, and in a thread, to connect, unless the URL says otherwise."""
-_LONGEST_TIMEOUT_S = 86_400.0
+"""Default timeout in seconds for a Redis response. The sync client also uses this value as its connect timeout."""
+_MAX_TIMEOUT_S = 86_400.0
 _CONNECTIONS = 1000
-_OURS = ("protocol", "encoding", "encoding_errors", "decode_responses")
-"""What the URL of a service may say for its own reads; an entry is written and read in one way."""
-_TAKEN = (
+_IGNORED_PARAMETERS = ("protocol", "encoding", "encoding_errors", "decode_responses")
+"""URL parameters that are ignored, because cache entries must always be written and read in the same format."""
+_SUPPORTED_PARAMETERS = (
     *("db", "username", "password", "client_name", "max_connections", "health_check_interval"),
     *("socket_timeout", "socket_connect_timeout", "socket_keepalive", "retry_on_timeout"),
 )
-"""The parameters that text can give, besides those of TLS; redis-py would miss the object that others want."""
+"""Supported URL parameters, in addition to `ssl_*`. Other redis-py parameters need objects that a URL cannot express.
+"""
 
 
 Address: TypeAlias = tuple[str, int]
-"""The host and the port of a node."""
+"""The host and port of a Redis Cluster node."""
 
 
 def connect(url: str, node: Address | None = None) -> Any:
-    """Return a client, which connects when it is first used, to a node of a cluster if one is given."""
+    """Return a Redis client that connects on first use.
+
+    If `node` is given, the client connects to that cluster node.
+    """
     _check(url)
     from redis import Redis
     from redis.retry import Retry
@@ -44,7 +48,10 @@ def connect_async(url: str, node: Address | None = None) -> Any:
 
 
 class _Timed:
-    """A client for asyncio with one timeout for a whole command; redis-py makes a task for each step, up to 3.11."""
+    """An asyncio Redis client with one timeout per command.
+
+    Up to Python 3.11, redis-py's timeouts create a task per step.
+    """
 
     def __init__(self, client: Any) -> None:
         self._client = client
@@ -62,7 +69,7 @@ class _Timed:
 
 
 def moved_to(error: Exception) -> Address | None:
-    """Return which node of a cluster has the entries, if Redis has answered that."""
+    """Return the address of the cluster node named in a MOVED error, or None for any other error."""
     from redis.exceptions import MovedError
 
     moved: Any = error
@@ -71,59 +78,60 @@ def moved_to(error: Exception) -> Address | None:
 
 def _check(url: object) -> None:
     if find_spec("redis") is None:
-        raise ConfigurationError("a cache needs the extra redis: pip install 'mesh-storage[redis]'")
+        raise ConfigurationError("a cache needs the redis extra: pip install 'mesh-storage[redis]'")
     if not isinstance(url, str):
         raise InvalidInputError(f"redis_url must be a str, not {type(url).__name__}", field="redis_url")
 
 
 def _new_client(client_class: Any, retry_class: Any, url: str, node: Address | None) -> Any:
-    """Make a client; the refusal of a URL names the parameter, and does not repeat the URL."""
+    """Create a Redis client. If the URL is invalid, the error names the parameter but does not include the URL."""
     from redis.backoff import NoBackoff
     from redis.exceptions import RedisError
 
     address, _, query = url.partition("?")
-    parameters = [each for each in query.split("&") if each and each.partition("=")[0] not in _OURS]
+    parameters = [each for each in query.split("&") if each and each.partition("=")[0] not in _IGNORED_PARAMETERS]
     names = [each.partition("=")[0] for each in parameters]
     try:
         _check_names(names)
         client = client_class.from_url(
             f"{address}?{'&'.join(parameters)}",
             max_connections=_CONNECTIONS,
-            retry=retry_class(NoBackoff(), 0),  # the default waits for seconds between its attempts
+            retry=retry_class(NoBackoff(), 0),  # The default retry policy waits for seconds between attempts.
             socket_timeout=_TIMEOUT_S,
             socket_connect_timeout=_TIMEOUT_S,
-            protocol=2,  # with 3, Redis can announce its maintenance, and redis-py then waits for 10 s
+            protocol=2,  # With protocol 3, Redis can announce maintenance, and redis-py then waits for 10 s.
         )
-        # redis-py looks at most parameters when it connects, in each read.
+        # redis-py checks most parameters only when it connects, so create a connection object now to detect errors
+        # early.
         arguments = client.connection_pool.connection_kwargs
         client.connection_pool.connection_class(**arguments)
         _check_timeouts(arguments)
     except (ValueError, TypeError, AttributeError, RedisError) as error:
-        # With an "@", it is the rest of a password that is not percent-encoded.
+        # A query string that contains "@" may be the tail of an unencoded password, so do not quote it.
         names = [] if "@" in query else [name for name in names if f"'{name}'" in str(error)]
-        wrong = f"has a parameter that cannot be used there: {names[0]}" if names else "is not accepted by redis-py"
+        problem = f"has an unsupported or invalid parameter: {names[0]}" if names else "is not accepted by redis-py"
     else:
         _check_files(arguments)
         if node is not None:
             host, port = node
             arguments.update({"host": host} if host else {}, port=port)
         return client
-    raise ConfigurationError(f"redis_url {wrong}; write redis://user:password@host:6379/0, or rediss:// for TLS")
+    raise ConfigurationError(f"redis_url {problem}; write redis://user:password@host:6379/0, or rediss:// for TLS")
 
 
 def _check_names(names: list[str]) -> None:
-    if strange := [name for name in names if name not in _TAKEN and not name.startswith("ssl_")]:
-        raise ValueError(strange)
+    if unsupported := [name for name in names if name not in _SUPPORTED_PARAMETERS and not name.startswith("ssl_")]:
+        raise ValueError(unsupported)
 
 
 def _check_timeouts(arguments: dict[str, Any]) -> None:
     for name in ("socket_timeout", "socket_connect_timeout"):
-        if not 0 < arguments[name] <= _LONGEST_TIMEOUT_S:  # also refuses NaN
+        if not 0 < arguments[name] <= _MAX_TIMEOUT_S:  # This comparison also rejects NaN.
             raise ValueError([name])
 
 
 def _check_files(arguments: dict[str, Any]) -> None:
-    """Check that files of certificates are there, which redis-py reads when it connects."""
+    """Check that the certificate files exist, because redis-py reads them only when it connects."""
     for name in ("ssl_ca_certs", "ssl_ca_path", "ssl_certfile", "ssl_keyfile"):
         if arguments.get(name) and not Path(arguments[name]).exists():
-            raise ConfigurationError(f"redis_url has a parameter that names no file here: {name}")
+            raise ConfigurationError(f"redis_url has a parameter that points to a missing file: {name}")

@@ -10,7 +10,7 @@ from mesh_storage.models.inspection import LIBRARY_OBJECTS, table_of
 from mesh_storage.models.raft_tables import ENTRIES, GROUPS, HARD_STATE
 from mesh_storage.models.runtime import ConfigEntry, LogEntry, Message, NodeState, RoutingEntry, StateEntry
 
-# Entities bypass the ORM's constructor and loading, so the mappers must be configured up front.
+# Model objects bypass the ORM's constructor and loading code, so the mappers must be configured at import time.
 Base.registry.configure()
 for model in (Mesh, Node, Route, Message, StateEntry, NodeState, LogEntry, RoutingEntry, ConfigEntry):
     hide_deferred(model)

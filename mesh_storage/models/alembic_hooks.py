@@ -1,7 +1,8 @@
-"""What holds for any Alembic environment, be it a service's own, once our models are imported beside Alembic.
+"""Hooks that apply to every Alembic environment, including an application's, once the models are imported.
 
-When it compares a database, what is ours or an extension's is left alone. And no thread changes the database of another
-one, though Alembic's `context` and `op` are those of the process: it waits until others have left their environments.
+Autogenerate ignores database objects that belong to the library or to a PostgreSQL extension. Only one thread at a time
+may be inside an Alembic environment. Alembic's `context` and `op` are global to the process, so one thread could
+otherwise modify another thread's database.
 """
 
 from __future__ import annotations
@@ -21,10 +22,11 @@ from mesh_storage.models.inspection import LIBRARY_OBJECTS
 from mesh_storage.models.table_names import GO_TABLES, TABLES
 
 LIBRARY_ENVIRONMENT = "compares_mesh_storage"
-"""The option of `context.configure` by which our own environment compares our tables."""
+"""The `context.configure` option that the library's Alembic environment sets to include the library tables."""
 _ENVIRONMENT_LOCK = threading.RLock()
-# What is in a schema with our tables and has such a name, with the triggers that call it; and all of extensions.
-_ALONE = """
+# This query finds the library's relations and functions by name, the triggers that call those functions, and all
+# relations that belong to extensions.
+_IGNORED_OBJECTS = """
     WITH home AS (SELECT relnamespace AS id FROM pg_class WHERE relname = 'mesh_consensus_log' AND relkind = 'r'),
     routines AS (
         SELECT oid, pronamespace AS home, proname AS name FROM pg_proc
@@ -44,7 +46,7 @@ _ALONE = """
 
 
 def follow_alembic() -> None:
-    """Register both with Alembic, now or when somebody connects after it was imported, as each environment does."""
+    """Register the hooks now if Alembic is imported, or else at the first connection checkout after it is imported."""
     if not _try_to_register():
         event.listen(Pool, "checkout", _try_to_register)
 
@@ -58,15 +60,16 @@ def _try_to_register(*_: object) -> bool:
 
 @cache
 def register() -> None:
-    """Register both with Alembic, which must be imported by now."""
-    _take_turns(sys.modules["alembic.runtime.environment"])
+    """Register the autogenerate filter and the environment lock. Alembic must already be imported."""
+    _serialize_environments(sys.modules["alembic.runtime.environment"])
     alembic: Any = sys.modules["alembic.autogenerate"]
 
     def leave_alone(context: Any, *arguments: Any) -> None:
-        """Filter what the comparators after this one see, those of others included."""
+        """Hide library and extension objects from all later comparators, including third-party comparators."""
         if not context.opts.get(LIBRARY_ENVIRONMENT):
             context._object_filters.append(_filter(context.connection))  # noqa: SLF001 - see test_dependencies.py
-        if "alembic.runtime.plugins" not in sys.modules:  # before 1.18, those of a dialect take the place of the others
+        # Before Alembic 1.18, dialect-specific comparators replace the default comparators.
+        if "alembic.runtime.plugins" not in sys.modules:
             alembic.comparators.dispatch("schema")(context, *arguments)
 
     alembic.comparators.dispatch_for("schema", qualifier="postgresql")(leave_alone)
@@ -74,20 +77,21 @@ def register() -> None:
 
 @contextmanager
 def nested_in(environment: Any) -> Generator[None]:
-    """Let the block run another Alembic command, and then make `environment` the process's environment again.
+    """Allow the block to run another Alembic command, and then restore `environment` as the active environment.
 
-    No other thread enters an environment in between. Such a thread could wait for a migration lock that this one holds.
+    No other thread can enter an environment in the meantime. Such a thread could end up waiting for a migration lock
+    that the current thread holds.
     """
     with _ENVIRONMENT_LOCK:
         try:
             yield
         finally:
             environment.__enter__()
-            _ENVIRONMENT_LOCK.release()  # The call above has acquired the lock once more.
+            _ENVIRONMENT_LOCK.release()  # The call above acquired the lock a second time.
 
 
-def _take_turns(alembic: Any) -> None:
-    """Let one thread at a time be in an environment; another one of its own is nothing to wait for."""
+def _serialize_environments(alembic: Any) -> None:
+    """Patch Alembic so that only one thread at a time is inside an environment. The lock is reentrant."""
     environment, lock = alembic.EnvironmentContext, _ENVIRONMENT_LOCK
     enter, leave = environment.__enter__, environment.__exit__
 
@@ -99,7 +103,7 @@ def _take_turns(alembic: Any) -> None:
         try:
             leave(context, *arguments)
         finally:
-            with suppress(RuntimeError):  # the environment that has imported this did not wait
+            with suppress(RuntimeError):  # The environment that imported this module was entered without the lock.
                 lock.release()
 
     environment.__enter__, environment.__exit__ = wait_and_enter, leave_to_others
@@ -108,8 +112,10 @@ def _take_turns(alembic: Any) -> None:
 def _filter(connection: Any) -> Callable[..., bool]:
 
     listed = {"tables": TABLES, "routines": [f"{table}_log" for table in GO_TABLES]}
-    query = _ALONE.format(**{each: ", ".join(f"'{name}'" for name in names) for each, names in listed.items()})
-    alone = {(schema, name) for schema, name in connection.exec_driver_sql(query)}
+    query = _IGNORED_OBJECTS.format(
+        **{each: ", ".join(f"'{name}'" for name in names) for each, names in listed.items()}
+    )
+    ignored = {(schema, name) for schema, name in connection.exec_driver_sql(query)}
     default = connection.dialect.default_schema_name
     extended = {
         name
@@ -122,16 +128,16 @@ def _filter(connection: Any) -> Callable[..., bool]:
     def include(item: Any, name: str, kind: str, reflected: bool, compare_to: object) -> bool:  # noqa: FBT001 - Alembic's signature
         table = item if kind == "table" else getattr(item, "table", None)
         if getattr(table, "name", None) in extended and getattr(table, "schema", None) is None:
-            # Of these, only what the service's subclasses of our models have added.
+            # For an extended library table, compare only the objects that the application's subclasses added.
             return compare_to is not None if kind == "table" else not reflected and item not in LIBRARY_OBJECTS
         if kind == "table" and not reflected:
-            exists = (default, name) in alone
+            exists = (default, name) in ignored
             return name not in TABLES or item.schema is not None or not (exists or item.metadata is Base.metadata)
         if kind == "table":
-            return compare_to is not None or (item.schema or default, name) not in alone
-        if hasattr(item, "signature"):  # of alembic-utils
+            return compare_to is not None or (item.schema or default, name) not in ignored
+        if hasattr(item, "signature"):  # This is an alembic-utils object.
             named = getattr(item, "table", item.signature.partition("(")[0])
-            return not reflected or (item.schema, named) not in alone
+            return not reflected or (item.schema, named) not in ignored
         return True
 
     return include

@@ -1,4 +1,4 @@
-"""The base classes of the models: metadata with a naming convention, typed constructors, deferred instance state."""
+"""Base classes for the models, with a naming convention, typed constructors and lazy instance state."""
 
 from __future__ import annotations
 
@@ -24,8 +24,8 @@ from mesh_storage.models.inspection import (
 JSON: TypeAlias = Any
 """A JSON value (RFC 8259): dict with str keys, list, str, int, float, bool or None, nested up to 200 levels deep."""
 
-# PostgreSQL's default names, which the tables of the earlier Go service already have. All columns are in the name, so
-# that constraints over different columns never collide.
+# These are PostgreSQL's default names, which the legacy Go service's tables already use. Each name includes all
+# columns, so that constraints on different columns never collide.
 NAMING_CONVENTION = {
     "pk": "%(table_name)s_pkey",
     "uq": "%(table_name)s_%(column_0_N_name)s_key",
@@ -37,36 +37,38 @@ NAMING_CONVENTION = {
 _BASE32 = "0123456789ABCDEFGHJKMNPQRSTVWXYZ"
 
 WRITTEN = "_written"
-"""Where a constructed aggregate keeps the `Writes` that have stored it; one that was read has none."""
+"""The slot in which a constructed object records the `UndoLog` that stored it. Loaded objects leave it unset."""
 UNDONE = "_undone"
-"""Where an aggregate keeps the version that an update gave which was rolled back: if its outcome was unknown, it may be
-there all the same."""
+"""The slot in which an object records the version assigned by a rolled-back update.
+
+If the outcome of the commit was unknown, the row may have that version after all.
+"""
 
 
 class _Unwritten:
-    """Stands for the writes of an aggregate that none has stored."""
+    """Placeholder for the undo log of an object that has never been stored."""
 
     stand = False
 
     def __reduce__(self) -> str:
-        return "_NEVER"  # the name by which the pickles of all releases know it
+        return "_NEVER"  # Pickles from all releases refer to this object by this name.
 
 
 UNWRITTEN = _NEVER = _Unwritten()
 
 
 def is_new(entity: Base) -> bool:
-    """Return whether an aggregate was constructed and is not stored, or no longer after a rollback."""
+    """Return whether an object was constructed by the application and is not stored, or its insert was rolled back."""
     written = getattr(entity, WRITTEN, None)
     return written is not None and not written.stand
 
 
 class _LazyInstanceState:
-    """SQLAlchemy's instance state, created when a session or an attribute change first needs it.
+    """Descriptor that creates SQLAlchemy's instance state when a session or an attribute change first needs it.
 
-    It costs several times as much as the object itself and burdens the garbage collector; most aggregates are read or
-    stored by a repository and never need one; statements/loading.py has the figures. The constructor of a service's
-    model makes it, as usual.
+    An instance state costs several times as much as the object itself and adds garbage collection work. Most objects
+    are only read or stored by a repository and never need an instance state. See tables/row_loader.py for measurements.
+    The constructors of application models create the instance state eagerly, as usual.
     """
 
     def __get__(self, entity: Base | None, owner: type[Base]) -> InstanceState[Any]:
@@ -79,12 +81,13 @@ class _LazyInstanceState:
             written = getattr(entity, WRITTEN, None)
             if written is not None:
                 written.states.append(ref(state))
-        first: InstanceState[Any] = values.setdefault("_sa_instance_state", state)  # another thread may be faster
+        # Another thread may have created the state first.
+        first: InstanceState[Any] = values.setdefault("_sa_instance_state", state)
         return first
 
 
 class Base(DeclarativeBase):
-    """The declarative base of all models: of this library, and of a service's own models that refer to them."""
+    """The declarative base class for the library's models and for application models that refer to them."""
 
     metadata = MetaData(naming_convention=NAMING_CONVENTION)
     type_annotation_map: ClassVar[dict[Any, Any]] = {datetime: DateTime(timezone=True)}
@@ -94,17 +97,17 @@ class Base(DeclarativeBase):
         copied = type(self).__new__(type(self))
         vars(copied).update(vars(self))
         if (state := vars(self).get("_sa_instance_state")) is not None:
-            # A copy of SQLAlchemy's state would still refer to the original.
-            twin = vars(copied)["_sa_instance_state"] = InstanceState(copied, state.manager)
-            twin.key, twin.expired_attributes = state.key, set(state.expired_attributes)
-            twin.committed_state, twin.modified = dict(state.committed_state), state.modified
+            # Create a new instance state, because a copied state would still refer to the original object.
+            copied_state = vars(copied)["_sa_instance_state"] = InstanceState(copied, state.manager)
+            copied_state.key, copied_state.expired_attributes = state.key, set(state.expired_attributes)
+            copied_state.committed_state, copied_state.modified = dict(state.committed_state), state.modified
         return copied
 
     def __repr__(self) -> str:
-        # The key only: it is always loaded, and no stored value ends up in a log by accident.
+        # Show only the primary key, which is always loaded. This also keeps stored values out of logs.
         names = key_names(type(self))
         state: InstanceState[Any] | None = vars(self).get("_sa_instance_state")
-        # Of an expired object, SQLAlchemy keeps the key alone.
+        # For an expired object, the key is available only from the instance state.
         key = state.identity if state is not None and state.identity else map(vars(self).get, names)
         return (
             f"{type(self).__name__}({', '.join(f'{name}={value!r}' for name, value in zip(names, key, strict=True))})"
@@ -113,23 +116,23 @@ class Base(DeclarativeBase):
 
 @dataclass_transform(eq_default=False, kw_only_default=True, field_specifiers=(mapped_column,))
 class Entity(Base):
-    """The base of this library's models: with typed constructors and deferred instance state.
+    """Base class for the library's models, with typed constructors and lazy instance state.
 
-    To a type checker, attributes without a `default` are required. A service's own models derive from `Base`, which has
-    SQLAlchemy's constructor.
+    Type checkers treat attributes without a `default` as required arguments. Application models should derive from
+    `Base`, which has SQLAlchemy's standard constructor.
     """
 
     __abstract__ = True
-    # Fetch the times that the database sets by RETURNING; there may be no session to load them later.
-    __mapper_args__ = {"eager_defaults": True}  # noqa: RUF012 - as SQLAlchemy declares it
-    # Kept outside `__dict__`, which holds only mapped attributes.
+    # Fetch server-generated timestamps with RETURNING, because there may be no session to load them later.
+    __mapper_args__ = {"eager_defaults": True}  # noqa: RUF012 - matches SQLAlchemy
+    # Use a slot so that `__dict__` contains only mapped attributes.
     __slots__ = (WRITTEN,)
 
     def __init_subclass__(cls, **keywords: Any) -> None:
         mapped = next((each for each in cls.__mro__[1:] if "__mapper__" in vars(each)), None)
         if mapped is not None and "__tablename__" in vars(cls):
             raise TypeError(
-                f"{cls.__name__} cannot be a {mapped.__name__} and have a table of its own: derive it from "
+                f"{cls.__name__} cannot subclass {mapped.__name__} and have a separate table: derive it from "
                 f"mesh_storage.models.Base, with a foreign key to {table_of(mapped).name}"
             )
         super().__init_subclass__(**keywords)
@@ -140,14 +143,14 @@ class Entity(Base):
     def __copy__(self) -> Self:
         copied = super().__copy__()
         setattr(copied, WRITTEN, UNWRITTEN if is_new(self) else None)
-        for place in map(unlisted, deferred_names(type(self))):
-            if hasattr(self, place):
-                setattr(copied, place, getattr(self, place))
+        for slot in map(unlisted, deferred_names(type(self))):
+            if hasattr(self, slot):
+                setattr(copied, slot, getattr(self, slot))
         return copied
 
 
 class Versioned(Entity):
-    """The base of the models whose rows have a version, which a session checks when it updates or deletes one."""
+    """Base class for models with a row version, which a session checks when it updates or deletes a row."""
 
     __abstract__ = True
     __slots__ = (UNDONE,)
@@ -158,7 +161,7 @@ class Versioned(Entity):
         return {
             **Entity.__mapper_args__,
             "version_id_col": table_of(cls).c.version,
-            "version_id_generator": False,  # the database gives it
+            "version_id_generator": False,  # The database assigns the version.
         }
 
 
@@ -170,13 +173,14 @@ def new_id(prefix: str) -> str:
 
 
 def new_ids(prefix: str, count: int) -> list[str]:
-    """Return consecutive prefixed ULIDs, in a twentieth of the time of calling `new_id` for each.
+    """Return `count` consecutive prefixed ULIDs, about 20 times as fast as calling `new_id` for each.
 
-    They are dated one millisecond ahead, so that they sort after every id that `new_id` has returned.
+    The ULIDs are timestamped one millisecond ahead, so that they sort after every ID that `new_id` has returned.
     """
     from ulid import ULID
 
-    first = ULID().milliseconds + 1 << 80 | secrets.randbits(79)  # the top random bit leaves room for counting
+    # The top random bit is zero, to leave room for incrementing.
+    first = ULID().milliseconds + 1 << 80 | secrets.randbits(79)
     endings = [high + low for high in _BASE32 for low in _BASE32]
     blocks = range(first >> 10, (first >> 10) + count // len(endings) + 1)
     starts = [f"{prefix}_{str(ULID.from_int(block << 10))[:-2]}" for block in blocks]
@@ -186,9 +190,9 @@ def new_ids(prefix: str, count: int) -> list[str]:
 def attribute_of(table: str, column: str) -> str | None:
     """Return the attribute that a column is mapped to, such as `Node.name`, or None if it is not mapped."""
     mappers = [mapper for each in {Base.registry, *REGISTRIES} for mapper in each.mappers]
-    for mapper in sorted(mappers, key=lambda each: len(each.class_.__mro__)):  # base classes first
+    for mapper in sorted(mappers, key=lambda each: len(each.class_.__mro__)):  # Check base classes first.
         model: type[Base] = mapper.class_
-        if getattr(mapper.local_table, "name", None) == table:  # a join has none
+        if getattr(mapper.local_table, "name", None) == table:  # A mapped join has no name.
             for each, name in zip(columns_of(model), attribute_names(model), strict=True):
                 if each.name == column:
                     return f"{model.__name__}.{name}"

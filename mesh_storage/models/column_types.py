@@ -14,21 +14,21 @@ from mesh_storage.models.base import JSON
 _NOW = text("CURRENT_TIMESTAMP")
 
 CreatedAt = Annotated[datetime | None, mapped_column(DateTime(timezone=True), server_default=_NOW)]
-"""When the row was inserted, by the database's clock; None before that."""
+"""When the row was inserted, according to the database clock. None until the row is stored."""
 UpdatedAt = Annotated[datetime | None, mapped_column(DateTime(timezone=True), server_default=_NOW, onupdate=func.now())]
-"""When the row was last updated, by the database's clock; None before it is stored."""
+"""When the row was last updated, according to the database clock. None until the row is stored."""
 Version = Annotated[
     int | None,
     mapped_column(BigInteger, nullable=False, server_default=text("1"), server_onupdate=FetchedValue()),
 ]
-"""Given by the database at every write of the row, whoever writes; for one key it only grows, and is never used again.
-None before the row is stored."""
+"""The row version, which the database assigns on every write by any client. For a given key, versions only increase and
+are never reused. None until the row is stored."""
 ExpiresAt = Annotated[datetime | None, mapped_column(DateTime(timezone=True))]
-"""When the entry expires, by the database's clock; None if never."""
+"""When the entry expires, according to the database clock. None if the entry never expires."""
 ULID: dict[str, object] = {"ulid": True}
 """Marks a column of prefixed ULIDs."""
 NOT_EMPTY = {"not_empty": True}
-"""Marks a column of non-empty strings; the library refuses others, and so does the table if it has `not_empty`."""
+"""Marks a column in which the library rejects empty strings. The `not_empty` constraint enforces this in SQL."""
 NOT_REFLECTED = {"not_reflected": True}
 """Marks an index whose collation SQLAlchemy does not reflect, so that `alembic check` cannot compare it."""
 
@@ -36,7 +36,7 @@ D = TypeVar("D")
 
 
 class Exact(Mapped[D]):
-    """The attribute of a decimal column, which any number may be given to."""
+    """Type annotation for a decimal attribute that also accepts an int or a float on assignment."""
 
     __slots__ = ()
 
@@ -48,7 +48,7 @@ class Exact(Mapped[D]):
 Key = Annotated[str, mapped_column(String(255), primary_key=True, info=NOT_EMPTY)]
 Id64 = Annotated[str, mapped_column(String(64), primary_key=True, info=NOT_EMPTY)]
 NAME_LENGTH = 255
-"""Characters that the name of a node may have, and so whatever is addressed by it."""
+"""Maximum length in characters of a node name, and of columns that may contain a node name."""
 NodeName = Annotated[str, mapped_column(String(NAME_LENGTH), info=NOT_EMPTY)]
 Content = Annotated[bytes, mapped_column(LargeBinary)]
 JsonValue = Annotated[JSON, mapped_column(JSONB, nullable=False)]
@@ -67,12 +67,12 @@ ULIDKey = Annotated[str, mapped_column(Text, primary_key=True, info=ULID)]
 
 
 def ulid(column: str) -> CheckConstraint:
-    """Return a check constraint for prefixed ULIDs, equivalent to the earlier Go service's domain `ulid`."""
+    """Return a check constraint for prefixed ULIDs, equivalent to the legacy Go service's `ulid` domain."""
     return CheckConstraint(f"{column} ~ '^[a-z]{{2,10}}_[0-9A-HJKMNP-TV-Z]{{26}}$'", name=column)
 
 
 def status() -> CheckConstraint:
-    """Return a check constraint for the format of status values, as in the mesh services."""
+    """Return a check constraint for the status format that the mesh services use."""
     return CheckConstraint(f"status ~ '^{_STATUS}$'", name="status")
 
 
@@ -82,6 +82,6 @@ def not_empty(column: str) -> CheckConstraint:
 
 
 def in_python(time: str) -> str:
-    """Return SQL for a time as Python's datetime has it: the nearest one, and the last one for NULL."""
+    """Return SQL that clamps a timestamp to the range of Python's `datetime`, mapping NULL to the maximum."""
     first, last = "0001-01-01 00:00:00+00", "9999-12-31 23:59:59.999999+00"
     return f"greatest(least({time}, timestamptz '{last}'), timestamptz '{first}')"

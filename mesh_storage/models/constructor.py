@@ -1,6 +1,6 @@
-"""The constructor of our models, which leaves SQLAlchemy's instance state for later unless somebody listens.
+"""A fast constructor for library models, which defers SQLAlchemy's instance state unless event listeners exist.
 
-With SQLAlchemy's own, storing 1,000 new messages takes 3.5 times the CPU.
+With SQLAlchemy's standard constructor, storing 1,000 new messages uses 3.5 times as much CPU.
 """
 
 from __future__ import annotations
@@ -15,20 +15,20 @@ from mesh_storage.models.inspection import attribute_names, deferred_names, publ
 
 
 def quick_constructor(model: Any) -> Callable[..., None]:
-    """Return what stands before the `__init__` that SQLAlchemy has given a model, whose mapper is configured."""
+    """Return a fast `__init__` that wraps the model's instrumented `__init__`. The mapper must be configured."""
     instrumented, manager = model.__init__, model.__mapper__.class_manager
     are_columns = frozenset(attribute_names(model)).issuperset
     dispatchers: list[Any] = [manager[name].dispatch for name in attribute_names(model)]
-    # SQLAlchemy adds listeners to these and removes them in place.
+    # SQLAlchemy modifies these listener collections in place, so the references stay current.
     on_set = tuple(each.set.for_modify(each).listeners for each in dispatchers)
     on_init = manager.dispatch.init.listeners
-    sqlalchemys_own = len(on_init)
+    builtin_listener_count = len(on_init)
 
-    def __init__(self: Any, **values: Any) -> None:  # noqa: N807 - as tracebacks name it
+    def __init__(self: Any, **values: Any) -> None:  # noqa: N807 - name shown in tracebacks
         if type(self) is model:
             if not are_columns(values):
                 _check_names(model, values)
-            elif not any(on_set) and len(on_init) == sqlalchemys_own:
+            elif not any(on_set) and len(on_init) == builtin_listener_count:
                 self._written, self.__dict__ = UNWRITTEN, values
                 return
         instrumented(self, **values)
@@ -38,7 +38,7 @@ def quick_constructor(model: Any) -> Callable[..., None]:
 
 
 def _check_names(model: type[Entity], values: Mapping[str, Any]) -> None:
-    """Raise `TypeError` if an attribute is not mapped; a service's backrefs are once the mappers are configured."""
+    """Raise `TypeError` for unmapped attribute names. Application backrefs count once the mappers are configured."""
     unknown = values.keys() - inspect(model).all_orm_descriptors.keys() - set(map(public_name, deferred_names(model)))
     if unknown:
         raise TypeError(f"{model.__name__} has no attribute {', '.join(sorted(unknown))}")

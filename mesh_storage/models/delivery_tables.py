@@ -1,4 +1,4 @@
-"""The tables of deliveries, which lie beside the messages: they have no model, since only statements use them."""
+"""Tables for message deliveries. They have no ORM models, because they are accessed only with SQL statements."""
 
 from typing import Any
 
@@ -8,8 +8,9 @@ from mesh_storage.models.base import Base
 from mesh_storage.models.column_types import NOT_REFLECTED, not_empty
 
 _CLAIMABLE = "state IN ('queued', 'leased')"
-# What is about many deliveries has indexes with this state, which no statement about a few can use: while PostgreSQL
-# knows little of the table, it would take one for as good as the primary key, and read all deliveries that are leased.
+# Indexes for queries over many deliveries use this collated expression, so that statements on a few specific deliveries
+# cannot use them. Without good statistics, the planner would consider such an index as cheap as the primary key and
+# scan all leased deliveries.
 STATE_OF_LISTS = 'state COLLATE "C"'
 
 DELIVERIES: Table[Any] = Table(
@@ -18,7 +19,8 @@ DELIVERIES: Table[Any] = Table(
     Column("message_id", Text, primary_key=True),
     Column("receiver", Text, primary_key=True),
     Column("seq", BigInteger, Identity(), nullable=False),
-    Column("state", Text, nullable=False, server_default="queued"),  # "waiting" is behind another of its key
+    # A "waiting" delivery is blocked by an earlier delivery with the same key.
+    Column("state", Text, nullable=False, server_default="queued"),
     Column("available_at", DateTime(timezone=True), nullable=False),
     Column("attempts", BigInteger, nullable=False, server_default=text("0")),
     Column("token", BigInteger, nullable=False, server_default=text("0")),
@@ -53,7 +55,8 @@ OUTCOMES: Table[Any] = Table(
     Column("message_id", Text, primary_key=True),
     Column("receiver", Text, primary_key=True),
     Column("state", Text, nullable=False),
-    Column("token", BigInteger, nullable=False),  # of the claim, so that the same acknowledgement again succeeds
+    # The claim's token is stored so that a repeated acknowledgment succeeds.
+    Column("token", BigInteger, nullable=False),
     Column("settled_at", DateTime(timezone=True), nullable=False),
     Column("result", LargeBinary),
     CheckConstraint("state IN ('done', 'expired')", name="state"),

@@ -1,4 +1,4 @@
-"""Attributes that a repository reads and a session does not: they stay out of `vars`, pickles and admin pages."""
+"""Deferred attributes that repositories load but that are hidden from `vars`, pickles and admin pages."""
 
 from __future__ import annotations
 
@@ -12,11 +12,12 @@ from mesh_storage.models.inspection import deferred_names, public_name, renewed_
 
 
 def hide_deferred(model: type[Entity]) -> None:
-    """Let the deferred attributes of a model and its subclasses be read from where a repository puts them."""
+    """Install descriptors that read a model's deferred attributes from the slots that repositories fill."""
     names = deferred_names(model)
 
     def uncover(_: object, subclass: type[Entity]) -> None:
-        # SQLAlchemy does not inherit an attribute that a descriptor covers, and would map its column as not deferred.
+        # SQLAlchemy does not inherit an attribute that is shadowed by a descriptor, and would map its column as
+        # non-deferred.
         for name in names:
             type.__setattr__(subclass, name, getattr(model, name))
 
@@ -34,7 +35,7 @@ def hide_deferred(model: type[Entity]) -> None:
 
 
 class Unlisted:
-    """A deferred attribute, which a session loads on request; what a repository returns has it from the beginning."""
+    """Descriptor for a deferred attribute. Sessions load the attribute on request, and repositories load it eagerly."""
 
     def __init__(self, attribute: InstrumentedAttribute[Any]) -> None:
         self._attribute = attribute
@@ -42,9 +43,9 @@ class Unlisted:
     def __get__(self, entity: Entity | None, owner: type[Entity]) -> Any:
         if entity is None:
             return self._attribute
-        place = unlisted(self._attribute.key)
-        if self._attribute.key not in vars(entity) and hasattr(entity, place):
-            return getattr(entity, place)
+        slot = unlisted(self._attribute.key)
+        if self._attribute.key not in vars(entity) and hasattr(entity, slot):
+            return getattr(entity, slot)
         return self._attribute.__get__(entity, owner)
 
     def __set__(self, entity: Entity, value: Any) -> None:
@@ -58,7 +59,7 @@ WITHHELD = "withheld"
 
 
 class StandIn(str):
-    """What is shown in place of a value that is withheld; a repository that is given it stores that value."""
+    """A placeholder string for a withheld value. When given the placeholder, a repository stores the real value."""
 
     __slots__ = ("stands_for",)
     stands_for: object
@@ -68,9 +69,10 @@ class StandIn(str):
 
 
 class Withheld(Unlisted):
-    """A deferred attribute that is read under another name, and withheld from those who read whatever is mapped.
+    """Descriptor that hides a deferred attribute from code that reads all mapped attributes, such as serializers.
 
-    They cannot write it either: a form would otherwise remove what it could not show, or a copy lack it.
+    The real value is available under a different attribute name. Writes through this descriptor are ignored. Otherwise,
+    a form would erase the value that it could not display, or a copy would lose the value.
     """
 
     def __get__(self, entity: Entity | None, owner: type[Entity]) -> Any:
@@ -82,14 +84,17 @@ class Withheld(Unlisted):
         return vars(entity).get(key, shown if inspect(entity).has_identity and shown.stands_for is not None else None)
 
     def __set__(self, entity: Entity, value: Any) -> None:
-        """Leave it as it is."""
+        """Ignore the assignment."""
 
 
 def differ_unlisted(stored: Base, entity: Base) -> bool:
-    """Return whether only deferred attributes have changed since an object was read, which an update leaves alone."""
+    """Return whether the stored row differs from the object as it was read only in deferred attributes.
+
+    Updates do not write deferred attributes.
+    """
     read, model = vars(entity) | inspect(entity).committed_state, type(stored)
-    places = map(unlisted, deferred_names(model))
-    return any(getattr(stored, place) != getattr(entity, place, None) for place in places) and all(
+    slots = map(unlisted, deferred_names(model))
+    return any(getattr(stored, slot) != getattr(entity, slot, None) for slot in slots) and all(
         value == read.get(name)
         for name, value in vars(stored).items()
         if name not in (*renewed_names(model), "_sa_instance_state")

@@ -1,4 +1,4 @@
-"""The models of the infrastructure layer: what administrators configure and what rarely changes."""
+"""Infrastructure models: data that administrators configure and that rarely changes."""
 
 from decimal import Decimal
 from functools import partial
@@ -28,7 +28,7 @@ from mesh_storage.models.runtime import NodeState
 
 
 class Mesh(Versioned):
-    """A mesh network: its name, who may join it, and its keys."""
+    """A mesh network, with its name, join policy and keys."""
 
     __slots__ = ("_withheld_join_key_hash",)
     __tablename__ = "mesh"
@@ -41,32 +41,32 @@ class Mesh(Versioned):
     id: Mapped[ULIDKey] = mapped_column("mesh_id", default=partial(new_id, "mesh"))
     """A prefixed ULID, such as `mesh_01J9ZQ4E8G3Q1M1V7W2T5K6X8Y`."""
     name: Mapped[str] = mapped_column("mesh_name", String(255), unique=True, info=NOT_EMPTY)
-    """Name given by administrators."""
+    """The mesh's unique name, chosen by administrators."""
     description: Mapped[str | None] = mapped_column("mesh_description", Text, default="", server_default="")
-    """Free text for people; the library does not use it."""
+    """A free-text description. The library does not use it."""
     allow_join: Mapped[bool | None] = mapped_column(default=False, server_default=text("false"))
-    """Whether nodes may join; if so, `meshes.admits` checks the join key."""
+    """Whether nodes may join the mesh. If true, `meshes.admits` checks the join key."""
     status: Mapped[Status] = mapped_column(default=PENDING)
     created: Mapped[CreatedAt] = mapped_column(default=None)
     updated: Mapped[UpdatedAt] = mapped_column(default=None)
     version: Mapped[Version] = mapped_column(default=None)
     public_key: Mapped[str] = mapped_column("mesh_public_key", Text, default="", server_default="")
-    """Public key of the mesh, in the format of the mesh services."""
+    """The mesh's public key, in the format that the mesh services use."""
     withheld_join_key_hash: Mapped[str | None] = mapped_column(
         "mesh_join_key_hash", Text, default=None, deferred=True, deferred_raiseload=True, info={"hash": True}
     )
-    """The salted scrypt hash (RFC 7914) of the join key, as `meshes.set_join_key` stores it. Neither `vars` nor
-    pickles nor serialisers have it, and a session loads it only with `undefer(Mesh.join_key_hash)`."""
+    """The salted scrypt hash (RFC 7914) of the join key, stored by `meshes.set_join_key`. The hash is hidden from
+    `vars`, pickles and serializers. A session loads it only with `undefer(Mesh.join_key_hash)`."""
     if TYPE_CHECKING:
         join_key_hash: Mapped[str | None] = mapped_column(default=None)
     mesh_id = synonym("id")
 
     nodes: Mapped[list["Node"]] = relationship(back_populates="mesh", passive_deletes="all")
-    """The nodes that belong to it; a session loads them when they are used, as the form of an admin page does."""
+    """The nodes in this mesh. A session loads them lazily on first access, for example by an admin form."""
 
 
 class Node(Versioned):
-    """A node that may take part in the mesh, and its address."""
+    """A node that can take part in a mesh, with its network address."""
 
     __tablename__ = "nodes"
     __table_args__ = (
@@ -85,37 +85,37 @@ class Node(Versioned):
     id: Mapped[ULIDKey] = mapped_column("node_id", default=partial(new_id, "node"), info=ULID | {"prefix": "node"})
     """A prefixed ULID, such as `node_01J9ZQ4E8G3Q1M1V7W2T5K6X8Y`."""
     name: Mapped[str] = mapped_column("node_name", String(255), unique=True, info=NOT_EMPTY)
-    """Name given by administrators."""
+    """The node's unique name, chosen by administrators."""
     description: Mapped[str | None] = mapped_column("node_description", Text, default="", server_default="")
-    """Free text for people; the library does not use it."""
+    """A free-text description. The library does not use it."""
     platform: Mapped[str | None] = mapped_column(
         "node_platform", String(255), default="linux-amd64", server_default="linux-amd64"
     )
-    """Operating system and architecture; any text."""
+    """The node's operating system and architecture, as free text."""
     version: Mapped[str | None] = mapped_column("node_version", String(255), default="1.0.0", server_default="1.0.0")
-    """The version of the software on the node; any text."""
+    """The version of the node's software, as free text."""
     region_id: Mapped[str | None] = mapped_column(Text, default=None, info=NOT_EMPTY)
-    """The id of a region, which is managed by another system."""
+    """The ID of the node's region. Regions are managed by another system."""
     public_key: Mapped[str | None] = mapped_column("node_public_key", Text, default="", server_default="")
-    """Public key of the node, in the format of the mesh services."""
+    """The node's public key, in the format that the mesh services use."""
     ip_address: Mapped[str] = mapped_column(String(255), info=NOT_EMPTY)
-    """Where the node is reached; any text, so a host name will do."""
+    """The node's network address. The format is not validated, so a host name is also accepted."""
     port: Mapped[int | None] = mapped_column(default=8443, server_default=text("8443"), info={"range": (1, 65535)})
-    """The port at that address."""
+    """The port on which the node can be reached."""
     status: Mapped[Status] = mapped_column(default=PENDING)
     created: Mapped[CreatedAt] = mapped_column(default=None)
     updated: Mapped[UpdatedAt] = mapped_column(default=None)
     row_version: Mapped[Version] = mapped_column("version", default=None)
-    """The version of the row, which is `version` in other models."""
+    """The row version. Other models call this attribute `version`."""
     mesh_id: Mapped[str | None] = mapped_column(
         Text, ForeignKey("mesh.mesh_id", ondelete="CASCADE", onupdate="CASCADE"), default=None, info=ULID
     )
-    """The mesh that it belongs to, if any; when that is deleted, so is the node."""
+    """The ID of the node's mesh, if any. Deleting the mesh also deletes the node."""
     node_id = synonym("id")
 
-    # Relationships are loaded only by explicit options such as `selectinload()`; the database cascades deletes.
+    # These relationships are loaded only with explicit options such as `selectinload()`. The database cascades deletes.
     mesh: Mapped[Mesh | None] = relationship(back_populates="nodes", lazy="raise_on_sql")
-    """The mesh that it belongs to."""
+    """The mesh that this node belongs to."""
     routes_out: Mapped[list["Route"]] = relationship(
         foreign_keys="Route.source_node_id", back_populates="source", lazy="raise_on_sql", passive_deletes="all"
     )
@@ -127,8 +127,8 @@ class Node(Versioned):
     state: Mapped[NodeState | None] = relationship(
         primaryjoin=lambda: Node.id == foreign(NodeState.node_id), lazy="raise_on_sql", viewonly=True
     )
-    """The state under the id of this node; read-only, since nodes and their states are stored independently. One under
-    its name is found by `nodes.with_state`."""
+    """The node state stored under this node's ID. The relationship is read-only, because nodes and node states are
+    stored independently. Use `nodes.with_state` to find a state stored under the node's name."""
 
 
 class Route(Versioned):
@@ -151,25 +151,25 @@ class Route(Versioned):
     source_node_id: Mapped[str] = mapped_column(
         ForeignKey("nodes.node_id", ondelete="CASCADE", onupdate="CASCADE"), info=ULID
     )
-    """The node where the route begins; when it is deleted, so is the route."""
+    """The ID of the node where the route starts. Deleting that node also deletes the route."""
     target_node_id: Mapped[str] = mapped_column(
         ForeignKey("nodes.node_id", ondelete="CASCADE", onupdate="CASCADE"), info=ULID
     )
-    """The node where the route ends; when it is deleted, so is the route."""
+    """The ID of the node where the route ends. Deleting that node also deletes the route."""
     bidirectional: Mapped[bool | None] = mapped_column(
         "route_bidirectional", default=False, server_default=text("false")
     )
     """Whether the route also leads back from the target to the source."""
-    latency_ms: Exact[Decimal | None] = mapped_column(  # type: ignore[assignment] # SQLAlchemy knows no such attribute
+    latency_ms: Exact[Decimal | None] = mapped_column(  # type: ignore[assignment] # Exact is not a SQLAlchemy type
         "route_latency", Numeric, default=0, server_default=text("0")
     )
     """One-way latency in milliseconds."""
-    bandwidth_mbps: Exact[Decimal | None] = mapped_column(  # type: ignore[assignment] # likewise
+    bandwidth_mbps: Exact[Decimal | None] = mapped_column(  # type: ignore[assignment] # see latency_ms
         "route_bandwidth", Numeric, default=0, server_default=text("0")
     )
     """Bandwidth in Mbit/s."""
     cost: Mapped[int | None] = mapped_column("route_cost", default=100, server_default=text("100"))
-    """Routing metric to minimize; no unit."""
+    """A unitless routing metric. Lower values are better."""
     status: Mapped[Status] = mapped_column(default=PENDING)
     created: Mapped[CreatedAt] = mapped_column(default=None)
     updated: Mapped[UpdatedAt] = mapped_column(default=None)

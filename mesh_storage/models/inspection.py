@@ -1,4 +1,4 @@
-"""What the mapper of a class says: its table, its columns, and the names of its attributes."""
+"""Helpers that read a model's table, columns and attribute names from its mapper."""
 
 from __future__ import annotations
 
@@ -13,9 +13,9 @@ if TYPE_CHECKING:
     from mesh_storage.models.base import Base, Versioned
 
 LIBRARY_OBJECTS: set[Any] = set()
-"""The columns, indexes and constraints of our models, to whose tables a service's subclasses may add others."""
+"""The columns, indexes and constraints that the library defines, excluding any added by application subclasses."""
 REGISTRIES = WeakSet[registry]()
-"""The registries of the classes that have had a repository. Errors look up the names of attributes there."""
+"""The registries of all models that have been used with a repository, for finding attribute names in errors."""
 
 
 def table_of(model: type[Base]) -> Table[Any]:
@@ -25,7 +25,7 @@ def table_of(model: type[Base]) -> Table[Any]:
 
 @cache
 def columns_of(model: type[Base]) -> tuple[Column[Any], ...]:
-    """Return the columns that a model maps, in order; a subclass of a service's may have added others to its table."""
+    """Return the columns that a model maps, in order, excluding columns that its subclasses added to the table."""
     mapped = {column for each in model.__mapper__.column_attrs for column in each.columns}
     return tuple(column for column in table_of(model).columns if column in mapped)
 
@@ -45,13 +45,13 @@ def key_names(model: type[Base]) -> tuple[str, ...]:
 
 @cache
 def version_name(model: type[Versioned]) -> str:
-    """Return the name of the attribute with the version of the row."""
+    """Return the name of the attribute that holds the row version."""
     return str(model.__mapper__.get_property_by_column(table_of(model).c.version).key)
 
 
 @cache
 def renewed_names(model: type[Base]) -> tuple[str, ...]:
-    """Return the names of the attributes that the database gives at each update."""
+    """Return the names of the attributes that are regenerated on every update."""
     return tuple(
         each.key
         for each in model.__mapper__.column_attrs
@@ -62,16 +62,16 @@ def renewed_names(model: type[Base]) -> tuple[str, ...]:
 
 @cache
 def deferred_names(model: type[Base]) -> frozenset[str]:
-    """Return the names of our deferred attributes, which only a session loads, on request."""
+    """Return the names of the library's deferred attributes, which a session loads only on request."""
     attributes = model.__mapper__.column_attrs
     return frozenset(each.key for each in attributes if each.deferred and hasattr(model, unlisted(each.key)))
 
 
 def public_name(name: str) -> str:
-    """Return the name under which an attribute is read: a serialiser goes by what is mapped, and misses it."""
+    """Return an attribute's public name, without the `withheld_` prefix. Serializers see only the mapped name."""
     return name.removeprefix("withheld_")
 
 
 def unlisted(name: str) -> str:
-    """Return where an aggregate keeps a deferred attribute: neither in `vars` nor in a pickle."""
+    """Return the name of the slot that stores a deferred attribute outside `vars` and pickles."""
     return f"_{name}"

@@ -1,4 +1,4 @@
-"""The tables of the Raft store beside the log itself: they have no model, since only statements use them."""
+"""Additional Raft tables. They have no ORM models, because they are accessed only with SQL statements."""
 
 from typing import Any
 
@@ -19,7 +19,7 @@ GROUPS: Table[Any] = Table(
     Column("snapshot", LargeBinary),
     Column("installed_at", DateTime(timezone=True)),
 )
-"""The Raft groups, each with its latest snapshot; the log of group "" is `mesh_consensus_log`."""
+"""The Raft groups, each with its latest snapshot. The log of the default group ("") is in `mesh_consensus_log`."""
 HARD_STATE: Table[Any] = Table(
     "mesh_consensus_state",
     Base.metadata,
@@ -29,7 +29,7 @@ HARD_STATE: Table[Any] = Table(
     Column("vote", Text),
     Column("commit_index", BigInteger, nullable=False, server_default=_ZERO),
     Column("snapshot_index", BigInteger, nullable=False, server_default=_ZERO),
-    Column("snapshot_term", BigInteger, server_default=_ZERO),  # NULL if unknown
+    Column("snapshot_term", BigInteger, server_default=_ZERO),  # The value is NULL if the term is unknown.
     Column("last_index", BigInteger, nullable=False, server_default=_ZERO),
     Column("last_term", BigInteger, nullable=False, server_default=_ZERO),
     CheckConstraint("term >= 0", name="term"),
@@ -38,8 +38,11 @@ HARD_STATE: Table[Any] = Table(
     CheckConstraint("snapshot_index BETWEEN 0 AND last_index", name="snapshot_index"),
     CheckConstraint("commit_index = 0 OR snapshot_index <= commit_index", name="compacted"),
 )
-"""For each group its state, in the row of the highest version, and a first row that never changes. The version is in
-the key, so that the newest is found at once however many earlier ones a long transaction keeps."""
+"""The Raft state of each group. The row with the highest version is current, and the group's first row never changes.
+
+The version is part of the primary key, so the current row is found quickly even while a long transaction prevents old
+rows from being vacuumed.
+"""
 ENTRIES: Table[Any] = Table(
     "mesh_consensus_entries",
     Base.metadata,
@@ -52,4 +55,4 @@ ENTRIES: Table[Any] = Table(
     CheckConstraint("term >= 0", name="term"),
     CheckConstraint("index >= 1", name="index"),
 )
-"""The logs of all groups but "", with the columns of `mesh_consensus_log`."""
+"""The log entries of all groups except the default group (""), with the same columns as `mesh_consensus_log`."""

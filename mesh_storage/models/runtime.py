@@ -1,4 +1,4 @@
-"""The models of the runtime layer: the current, constantly changing state of the mesh."""
+"""Runtime models: the frequently changing state of the mesh."""
 
 from datetime import datetime
 from typing import Any
@@ -38,26 +38,27 @@ class Message(Entity):
     )
 
     id: Mapped[Id64]
-    """Chosen by the sender; each id is stored once."""
+    """The message ID, chosen by the sender. Each ID is stored only once."""
     from_node: Mapped[NodeName]
-    """The sender; any text, not a reference to a node."""
+    """The sender, as free text. This is not a foreign key to a node."""
     to_node: Mapped[NodeName]
-    """The receiver; any text, not a reference to a node."""
+    """The receiver, as free text. This is not a foreign key to a node."""
     content: Mapped[Content]
-    """The message itself, in bytes."""
+    """The message payload, as bytes."""
     timestamp: Mapped[int] = mapped_column(
         BigInteger,
-        default=text("floor(extract(epoch FROM now()))::bigint"),  # that of the table may be of the next second
+        # The server default rounds, so it could be one second in the future.
+        default=text("floor(extract(epoch FROM now()))::bigint"),
         server_default=text("EXTRACT(epoch FROM now())::bigint"),
     )
-    """Unix time in seconds; the database's clock at `store` if not given."""
+    """Unix time in seconds. Defaults to the database's current time when the message is stored."""
     created_at: Mapped[CreatedAt] = mapped_column(default=None)
     queued: Mapped[bool] = mapped_column(default=None, server_default=text("false"))
-    """Whether it was ever queued for a receiver, by `messages.send` or `enqueue`."""
+    """Whether the message has ever been queued for a receiver by `messages.send` or `enqueue`."""
 
 
 class StateEntry(Versioned):
-    """A value shared by all nodes, as bytes."""
+    """A binary value that is shared by all nodes."""
 
     __tablename__ = "mesh_state"
     __table_args__ = (
@@ -67,9 +68,9 @@ class StateEntry(Versioned):
     )
 
     key: Mapped[Key]
-    """The name of the value; keys can be listed by prefix."""
+    """The entry's key. Keys can be listed by prefix."""
     value: Mapped[Content]
-    """The value, in bytes that only the nodes need to understand."""
+    """The value, as bytes that the library does not interpret."""
     created_at: Mapped[CreatedAt] = mapped_column(default=None)
     updated_at: Mapped[UpdatedAt] = mapped_column(default=None)
     version: Mapped[Version] = mapped_column(default=None)
@@ -83,17 +84,18 @@ class NodeState(Entity):
     __table_args__ = (not_empty("node_id"),)
 
     node_id: Mapped[Key]
-    """Whose state it is: the id or the name of a node, or any other text, which belongs to none."""
+    """The ID or name of the node that reported the state. The value does not have to match an existing node."""
     state: Mapped[JsonValue]
-    """The state, as JSON; `node_states.merge` needs an object."""
+    """The state, as JSON. `node_states.merge` requires a JSON object."""
     created_at: Mapped[CreatedAt] = mapped_column(default=None)
     updated_at: Mapped[UpdatedAt] = mapped_column(default=None)
     lost_at: Mapped[datetime | None] = mapped_column(default=None)
-    """When `node_states.mark_lost` found the node silent, by the database's clock; None again once it reports."""
+    """When `node_states.mark_lost` marked the node as lost, according to the database clock. Reset to None when the
+    node reports again."""
 
 
 class LogEntry(Entity):
-    """An entry of the consensus log (Raft: Ongaro and Ousterhout, "In Search of ...", section 5.3)."""
+    """An entry in the Raft consensus log (see section 5.3 of the Raft paper by Ongaro and Ousterhout)."""
 
     __slots__ = ("_data",)
     __tablename__ = "mesh_consensus_log"
@@ -104,14 +106,15 @@ class LogEntry(Entity):
     )
 
     term: Mapped[int] = mapped_column(BigInteger, primary_key=True, autoincrement=False)
-    """The term of the leader that made the entry; terms never fall along the log."""
+    """The term of the leader that created the entry. Terms never decrease along the log."""
     index: Mapped[int] = mapped_column(BigInteger, primary_key=True, autoincrement=False)
-    """The position in the log, which has no gaps."""
+    """The entry's position in the log. Indexes are consecutive."""
     entry: Mapped[JsonValue]
     """The command for the state machine, as JSON or bytes."""
     created_at: Mapped[CreatedAt] = mapped_column(default=None)
     data: Mapped[bytes | None] = mapped_column(LargeBinary, default=None, deferred=True)
-    """The entry where it is bytes. Repositories return it as `entry`; a session reads that as None then."""
+    """The payload of a binary entry. Repositories return this payload as `entry`, but a session reads `entry` as None.
+    """
 
 
 class RoutingEntry(Versioned):
@@ -121,9 +124,9 @@ class RoutingEntry(Versioned):
     __table_args__ = (not_empty("destination"),)
 
     destination: Mapped[Key]
-    """Where the route leads; any text, not a reference to a node."""
+    """The route's destination, as free text. This is not a foreign key to a node."""
     route: Mapped[JsonValue]
-    """How to get there, as JSON."""
+    """The route to the destination, as JSON."""
     created_at: Mapped[CreatedAt] = mapped_column(default=None)
     updated_at: Mapped[UpdatedAt] = mapped_column(default=None)
     version: Mapped[Version] = mapped_column(default=None)
@@ -140,7 +143,7 @@ class ConfigEntry(Versioned):
     )
 
     key: Mapped[Key]
-    """The name of the setting; keys can be listed by prefix."""
+    """The name of the setting. Keys can be listed by prefix."""
     value: Mapped[JsonValue]
     """The value of the setting, as JSON."""
     created_at: Mapped[CreatedAt] = mapped_column(default=None)
@@ -151,8 +154,8 @@ class ConfigEntry(Versioned):
 
 @event.listens_for(table_of(NodeState), "after_create")
 @event.listens_for(table_of(RoutingEntry), "after_create")
-def _leave_room(table: Table[Any], connection: Connection, **_: object) -> None:
-    """Leave half of each page free: then updating every row in one statement still allows HOT updates."""
+def _set_fillfactor(table: Table[Any], connection: Connection, **_: object) -> None:
+    """Set fillfactor to 50, so that HOT updates are possible even when one statement updates every row."""
     connection.execute(
         text(f"ALTER TABLE {connection.dialect.identifier_preparer.format_table(table)} SET (fillfactor = 50)")
     )

@@ -20,18 +20,21 @@ SINCE: Mapping[str, str] = {
     "mesh_consensus_entries": "0019",
     "mesh_outcomes": "0027",
 }
-"""The tables and the revision that creates each; a service's own models on our `Base` are not included."""
+"""Maps each library data table to the revision that creates it. Application tables on `Base` are not included."""
 LOG = "mesh_changes"
 EPOCH = "mesh_changes_epoch"
 REVISION_TABLE = "mesh_revision"
-"""Alembic's version table; not its default name, which a service's own environment may use."""
+"""The library's Alembic version table. It avoids the default name, which the application's migrations may use."""
 VERSION_TABLE = "mesh_alembic_version"
-"""The head of the oldest release that can work on the schema; up to revision 0014, it was Alembic's version table."""
+"""The table that records the head revision of the oldest release that is compatible with the schema.
+
+Up to revision 0014, this table was the Alembic version table.
+"""
 FORMER_VERSION_TABLE = "alembic_version"
-"""The version table up to revision 0009."""
+"""The name of the Alembic version table up to revision 0009."""
 LOG_TABLES = (LOG, EPOCH)
-"""The log of changes, from revision 0010 on. It is in no backup: a restore begins it anew."""
+"""The change log tables, added in revision 0010. Backups exclude them, and a restore starts a new change log."""
 TABLES = (*SINCE, VERSION_TABLE, REVISION_TABLE, *LOG_TABLES)
 
 GO_TABLES = tuple(name for name, revision in SINCE.items() if revision == "0001")
-"""Those of the Go service."""
+"""The tables that the legacy Go service also has."""

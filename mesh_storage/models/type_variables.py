@@ -4,7 +4,7 @@ from typing import TYPE_CHECKING
 
 from mesh_storage.models.infrastructure import Mesh, Node, Route
 
-if TYPE_CHECKING:  # with a default, `NodeRepository` without a type argument means `NodeRepository[Node]`
+if TYPE_CHECKING:  # The defaults make a bare `NodeRepository` mean `NodeRepository[Node]`.
     from typing_extensions import TypeVar
 
     MeshT = TypeVar("MeshT", bound=Mesh, default=Mesh)

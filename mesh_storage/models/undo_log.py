@@ -1,4 +1,4 @@
-"""The undo log of a caller's objects: after a rollback they are as they were before a repository wrote them."""
+"""An undo log that restores the caller's objects to their previous state after a rollback."""
 
 from __future__ import annotations
 
@@ -16,16 +16,16 @@ from mesh_storage.models.inspection import renewed_names, version_name
 
 
 class UndoLog:
-    """What a transaction or savepoint has written of the caller's objects, and how they were before."""
+    """Records the previous state of the objects that a transaction or savepoint has written."""
 
     def __init__(self, outer: UndoLog | None = None) -> None:
         self.stand = True
-        """Whether the writes were not rolled back."""
+        """Whether the writes are still in effect, meaning that they have not been rolled back."""
         self.states: list[ref[InstanceState[Any]]] = []
-        """The instance states of constructed objects that these writes have marked as persistent."""
+        """The instance states of new objects that these writes have marked as persistent."""
         self.inner: list[UndoLog] = []
         self.before: list[Callable[[], None]] = []
-        """What makes the objects as they were, in the order of the writes."""
+        """Callbacks that restore the objects, in the order of the writes."""
         self._since: UndoLog | None = None
         if outer is not None:
             outer.inner.append(self)
@@ -33,28 +33,28 @@ class UndoLog:
 
     @property
     def latest(self) -> UndoLog:
-        """What to add to: those since the last savepoint of the session's own, unless they were undone."""
+        """The undo log for new writes: the log of the latest session savepoint that has not been rolled back."""
         return self if self._since is None or not self._since.stand else self._since.latest
 
     def split(self) -> UndoLog:
-        """Return the writes from now on, which can be undone alone."""
+        """Start and return a nested undo log, so that subsequent writes can be undone separately."""
         self._since = UndoLog(self)
         return self._since
 
     def join(self) -> None:
-        """Add to these again, after a `split`."""
+        """Resume recording in this undo log after a `split`."""
         self._since = None
 
     def note_change(self, entity: Any) -> None:
-        """Note what an object holds, and which changes of it are not stored, before they are."""
+        """Record an object's current values and pending changes, before the changes are written."""
         state = inspect(entity)
         values = {name: state.dict[name] for name in state.mapper.column_attrs.keys() & state.dict.keys()}
         self.before.append(partial(_restore, ref(entity), values, dict(state.committed_state)))
 
     def undo(self) -> None:
-        """Make the objects as they were: without what the database has given them since, and new if they were."""
+        """Restore the objects: discard database-generated values, and make newly inserted objects transient again."""
         if not self.stand:
-            return  # a savepoint that was undone before
+            return  # This savepoint has already been rolled back.
         self.stand = False
         for restore in reversed(self.before):
             restore()
@@ -65,7 +65,7 @@ class UndoLog:
                 make_transient(entity)
 
     def settle(self) -> None:
-        """Forget how the objects were, since the writes stand for good."""
+        """Discard the recorded state, because the writes have been committed."""
         self.before.clear()
         for inner in self.inner:
             inner.settle()
@@ -75,9 +75,9 @@ class UndoLog:
 def mark_written(
     entity: Any, writes: UndoLog, generated: Iterable[str], before: Mapping[str, Any] | None = None
 ) -> None:
-    """Mark an aggregate as persistent for any session it is added to, unless these writes are rolled back.
+    """Mark an object as stored, so that a session does not insert it again, unless `writes` is rolled back.
 
-    Then it also loses the attributes that the database has given it, and has the values from `before` again.
+    On rollback, the object also loses its `generated` attributes and gets back the values in `before`.
     """
     if generated or before:
         writes.before.append(partial(_forget, ref(entity), generated, before or {}))
@@ -89,7 +89,7 @@ def mark_written(
     if state.key is None:
         writes.states.append(ref(state))
         session = state.session
-        if session is not None:  # pending, so the next flush would insert it again
+        if session is not None:  # The object is pending, so the next flush would insert it again.
             session.expunge(entity)
         make_transient_to_detached(entity)
         if session is not None:
@@ -97,7 +97,7 @@ def mark_written(
 
 
 def _forget(reference: ref[Base], names: Iterable[str], before: Mapping[str, Any]) -> None:
-    """Take from an object what the database has given it, and give back what that has replaced."""
+    """Remove database-generated values from an object, and restore the values that they replaced."""
     entity = reference()
     if entity is not None:
         for name in names:
@@ -106,24 +106,25 @@ def _forget(reference: ref[Base], names: Iterable[str], before: Mapping[str, Any
 
 
 def _restore(reference: ref[Base], values: dict[str, Any], originals: dict[str, Any]) -> None:
-    """Give an object back what it had of the database; `originals` are the stored values of what was changed since.
+    """Restore an object's state after a rollback. `originals` holds the stored values of its modified attributes.
 
-    Its changes are to be stored again; but an open session undoes them, and loads what it has expired.
+    A detached object keeps its changes and is marked as modified, so that it can be saved again. For an object in a
+    session, the changes are reverted, and the session reloads any expired attributes.
     """
     entity = reference()
     if entity is None:
         return
-    state, held, renewed = inspect(entity), vars(entity), renewed_names(type(entity))
+    state, current, renewed = inspect(entity), vars(entity), renewed_names(type(entity))
     if isinstance(entity, Versioned):
-        setattr(entity, UNDONE, held.get(version_name(type(entity))))
+        setattr(entity, UNDONE, current.get(version_name(type(entity))))
     if state.session is not None:
         before = {
             name: value
             for name, value in (values | originals).items()
-            if name in held and value is not LoaderCallableStatus.NO_VALUE
+            if name in current and value is not LoaderCallableStatus.NO_VALUE
         }
     else:
-        before = {name: value for name, value in values.items() if name in renewed or name not in held}
+        before = {name: value for name, value in values.items() if name in renewed or name not in current}
     for name, value in before.items():
         set_committed_value(entity, name, value)
     if state.session is None:

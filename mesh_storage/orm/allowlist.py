@@ -1,9 +1,9 @@
-"""Decide which calls of a repository may take the fast path. Every other call runs through a Session.
+"""Decide which repository calls may take the fast path. All other calls run through a SQLAlchemy Session.
 
-The fast path compiles a statement once and sends it without SQLAlchemy's execution and unit of work. It serves only
-the column types in fast_types.py and the features that this module does not exclude.
-tests/orm/test_session_equivalence.py compares all of them with a Session. To allow another feature, add its
-strategy to that test.
+The fast path compiles a statement once and sends it directly, bypassing SQLAlchemy's execution layer and unit of work.
+It supports only the column types in allowlist_types.py and the model features that this module does not exclude.
+tests/orm/test_session_equivalence.py compares the fast path with a Session for every supported type and feature. To
+allow another feature, add a strategy for it to that test.
 """
 
 from __future__ import annotations
@@ -35,7 +35,7 @@ _INSTANCE_EVENTS = {"load": (READS,), "refresh": (WRITES,), "refresh_flush": (WR
 
 
 def _model_features(model: Model[Any]) -> Iterator[tuple[str, Sequence[str]]]:
-    """Yield each feature of a model that is not allowed, with the calls that it affects."""
+    """Yield each model feature that the fast path does not support, with the kinds of calls that it affects."""
     mapper = model.mapper
     if mapper.polymorphic_on is not None or mapper.concrete or not model.has_one_table:
         yield "inheritance or several tables", ALL_CALLS
@@ -48,7 +48,7 @@ def _model_features(model: Model[Any]) -> Iterator[tuple[str, Sequence[str]]]:
     for name, expression in model.computed.items():
         if not _is_row_local(expression, model.table) or not has_fast_type(expression.type):
             yield f"column_property {name}", (READS,)
-    # The columns that other subclasses add to a library table must be nullable or have a server default.
+    # Library tables are exempt, because columns that other subclasses add must be nullable or have a server default.
     for column in (
         set(model.table.columns).difference(model.columns.values()) if model.ties[0] not in LIBRARY_OBJECTS else ()
     ):
@@ -62,7 +62,7 @@ def _model_features(model: Model[Any]) -> Iterator[tuple[str, Sequence[str]]]:
 
 
 class Allowlist(Obstacles):
-    """The features and listeners of one model that require a Session."""
+    """Tracks the features and event listeners of one model that require a Session instead of the fast path."""
 
     def __init__(self, model: Model[Any]) -> None:
         super().__init__()
@@ -74,16 +74,17 @@ class Allowlist(Obstacles):
         self.watch(model.mapper.class_manager.dispatch, _INSTANCE_EVENTS, "listener")
 
     def allows_values(self, held: Sequence[dict[str, Any]]) -> bool:
-        """Return whether objects, given by their `__dict__`, hold no SQL expression and no changed relationship."""
+        """Return whether the objects' `__dict__`s are free of SQL expressions and modified relationships."""
         if any(map(is_sql, set(map(type, chain.from_iterable(map(dict[str, Any].values, held)))))):
             return False
-        relationships = {*self._mapper.relationships.keys()}  # a later model may have added a backref
+        # This is not cached, because a model defined later may add a backref.
+        relationships = {*self._mapper.relationships.keys()}
         return not relationships or not any(
             changed_relationships(each) for each in held if not relationships.isdisjoint(each)
         )
 
     def allows_update(self, held: dict[str, Any]) -> bool:
-        """Return whether an object has no expired column that only a new Session could load."""
+        """Return whether the fast path can update an object: it has no expired columns, or a session can load them."""
         state = held.get("_sa_instance_state")
         return state is None or state.expired_attributes.isdisjoint(self._columns) or state.session is not None
 
@@ -92,7 +93,7 @@ allowlist_of: Callable[[Model[Any]], Allowlist] = cache(Allowlist)
 
 
 def allows_load(load: Iterable[Any]) -> bool:
-    """Return whether `load=` has only plain relationships to models whose reads are fast, and no loader option."""
+    """Return whether `load=` lists only simple relationships to fast-path models, without loader options."""
     return all(
         issubclass(each.__class__, RelationshipProperty)
         and _is_plain(each)
@@ -103,7 +104,7 @@ def allows_load(load: Iterable[Any]) -> bool:
 
 @cache
 def _is_plain(relationship: RelationshipProperty[Any]) -> bool:
-    """Return whether a relationship joins tables without a subquery, and is ordered by columns of its target."""
+    """Return whether a relationship joins without a subquery and is ordered only by its target's columns."""
     target, secondary = relationship.mapper.local_table, cast("Any", relationship.secondary)
     joins = (each for each in (relationship.primaryjoin, relationship.secondaryjoin) if each is not None)
     return (
@@ -115,7 +116,7 @@ def _is_plain(relationship: RelationshipProperty[Any]) -> bool:
 
 
 def _is_row_local(expression: Any, *tables: object) -> bool:
-    """Return whether an expression has no subquery, and no column of another table."""
+    """Return whether an expression has no subquery or literal SQL, and uses only columns of the given tables."""
     return not any(
         isinstance(each, (sa.ScalarSelect, sa.Select, sa.TextClause))
         or (isinstance(each, sa.ColumnClause) and each.table not in tables)

@@ -1,4 +1,4 @@
-"""The column types of the allowlist: the fast path reads and writes them, and both paths check their values."""
+"""Column types that the fast path supports. Both the fast path and the Session fallback validate their values."""
 
 from __future__ import annotations
 
@@ -15,13 +15,14 @@ _TYPES = (
     *(sa.Date, sa.Time, sa.DateTime, pg.INTERVAL, pg.INET, pg.CIDR, pg.MACADDR, pg.MACADDR8),
     *(pg.BIT, pg.HSTORE, pg.TSVECTOR, pg.MONEY, sa.JSON.JSONPathType, AbstractRange),
 )
-"""SQLAlchemy's own types that are fast, with their subtypes such as `Enum`, and arrays and domains of them."""
+"""Built-in SQLAlchemy types that the fast path supports, including their subtypes (such as `Enum`), arrays and domains.
+"""
 _TYPE_HOOKS = {"bind_expression", "column_expression", "bind_processor", "result_processor"}
-"""A `TypeDecorator` of a fast type is fast unless it overrides one of these methods."""
+"""The fast path supports a `TypeDecorator` of a supported type unless it overrides one of these methods."""
 
 
 def has_fast_type(kind: sa.types.TypeEngine[Any]) -> bool:
-    """Return whether a type is built in, or is a simple `TypeDecorator` of a built-in type."""
+    """Return whether a type is a supported built-in type, or a simple `TypeDecorator` of such a type."""
     actual: Any = kind.dialect_impl(dialect())
     classes = [each for each in type(actual).__mro__ if each not in sa.TypeDecorator.__mro__]
     if issubclass(type(actual), sa.TypeDecorator):

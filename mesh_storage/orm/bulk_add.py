@@ -1,4 +1,4 @@
-"""Add a large batch of new nodes or routes column by column, which takes a third of the time of going row by row."""
+"""Add a large batch of new nodes or routes column by column, which is three times as fast as row by row."""
 
 from __future__ import annotations
 
@@ -20,11 +20,11 @@ from mesh_storage.tables.sql import values_of
 
 _ROUTE_ENDS = ("source_node_id", "target_node_id")
 SMALLEST = 1000
-"""The number of objects from which a batch is large. Storing it takes longer than the millisecond `new_ids` needs."""
+"""Minimum batch size. Storing this many objects takes longer than the 1 ms by which `new_ids` dates its IDs ahead."""
 
 
 class UniformBatch:
-    """New objects of a library model that all have the same attributes, none of which is None."""
+    """A batch of new library model objects that all have the same attributes set, with no None values."""
 
     def __init__(self, model: Model[Any], columns: Columns, held: list[dict[str, Any]]) -> None:
         self._model, self._columns, self._given = model, columns, tuple(held[0])
@@ -34,7 +34,7 @@ class UniformBatch:
     def of(
         cls, model: Model[Any], columns: Columns, entities: list[Any], held: list[dict[str, Any]]
     ) -> UniformBatch | None:
-        """Return the batch, or None if the objects must be added row by row. There are at least `SMALLEST`."""
+        """Return a batch for at least `SMALLEST` objects, or None if the objects must be added row by row."""
         if not model.is_binary or model.unlisted or "prefix" not in model.ties[0].info:
             return None
         names = held[0].keys()
@@ -42,11 +42,11 @@ class UniformBatch:
         if not is_plain or not all(each.keys() == names and None not in each.values() for each in held):
             return None
         if "target_node_id" in names and any(map(eq, *(values_of(end, held) for end in _ROUTE_ENDS))):
-            return None  # the check of each row names the route
+            return None  # Fall back to row-by-row validation, whose error names the invalid route.
         return cls(model, columns, held)
 
     def sent(self, held: list[dict[str, Any]], part: slice) -> list[Sent]:
-        """Check some of the objects, and return their values as they are sent."""
+        """Validate a slice of the batch, and return the values to send for each object."""
         owners, model = held[part], self._model
         columns = {
             name: validation.of_column(model.values[name].field, model.columns[name]).column(
@@ -58,7 +58,7 @@ class UniformBatch:
         return list(map(dict[str, Any], map(zip, repeat(tuple(columns)), zip(*columns.values(), strict=True))))
 
     def take(self, entities: Sequence[Any], rows: Sequence[Row], writes: UndoLog) -> None:
-        """Give objects the other values of their stored rows; a rollback removes those that the database generated."""
+        """Copy the remaining column values from the stored rows to the objects. A rollback removes generated values."""
         positions = {name: position for position, name in enumerate(self._model.columns) if name not in self._given}
         values_of_row, generated = itemgetter(*positions.values()), self._columns.generated - {*self._given}
         writes.before.append(partial(_forget, list(map(ref, entities)), generated))

@@ -1,4 +1,4 @@
-"""Read the columns of a session's objects again, with one statement for many objects."""
+"""Reload column attributes for many objects in a session with a single statement."""
 
 from __future__ import annotations
 
@@ -10,16 +10,17 @@ from sqlalchemy import inspect, select, tuple_
 from sqlalchemy.orm import InstanceState, Mapper, Session
 from sqlalchemy.orm.attributes import set_committed_value
 
-_AT_ONCE = 2000
-"""The number of objects that one statement reloads. Even with 32 key columns, it has fewer than 65,535 parameters."""
+_BATCH_SIZE = 2000
+"""Maximum number of objects per statement. Even with 32 key columns, this stays below the limit of 65,535 parameters.
+"""
 
 
 def reload_columns(
     session: Session, entities: Iterable[Any], names_of: Callable[[InstanceState[Any]], Collection[str]]
 ) -> list[Any]:
-    """Reload some column attributes of persistent objects, and return the objects whose rows no longer exist.
+    """Reload selected column attributes of persistent objects, and return the objects whose rows no longer exist.
 
-    The statement bypasses the session's filters, under which a row that exists could appear to be deleted.
+    The query bypasses the session's filters, which could make an existing row appear to be deleted.
     """
     groups = defaultdict[tuple[Mapper[Any], tuple[str, ...]], list[Any]](list)
     for entity in entities:
@@ -27,14 +28,14 @@ def reload_columns(
         groups[state.mapper, tuple(sorted(names_of(state)))].append(entity)
     missing: list[Any] = []
     for (mapper, names), group in groups.items():
-        for start in range(0, len(group), _AT_ONCE):
-            missing += _reload(session, mapper, names, group[start : start + _AT_ONCE])
+        for start in range(0, len(group), _BATCH_SIZE):
+            missing += _reload(session, mapper, names, group[start : start + _BATCH_SIZE])
     return missing
 
 
 def _reload(session: Session, mapper: Mapper[Any], names: tuple[str, ...], entities: list[Any]) -> list[Any]:
     key, by_identity = mapper.primary_key, {inspect(each).identity: each for each in entities}
-    # Composites and mutable types wrap a value in a `refresh` listener, which needs the context of an ORM query.
+    # Composites and mutable types wrap their values in a `refresh` listener, which needs an ORM query context.
     has_listeners = bool(mapper.class_manager.dispatch.refresh) and bool(names)
     columns = [] if has_listeners else [mapper.column_attrs[name].columns[0].label(None) for name in names]
     is_wanted = key[0].in_([each[0] for each in by_identity]) if len(key) == 1 else tuple_(*key).in_(by_identity)
@@ -42,7 +43,7 @@ def _reload(session: Session, mapper: Mapper[Any], names: tuple[str, ...], entit
     for row in session.connection().execute(query).all():
         values: tuple[Any, ...] = tuple(row)
         entity = by_identity.pop(values[: len(key)], None)
-        if entity is None:  # its type reads the key back in another spelling
+        if entity is None:  # The column type returned the key in a different representation.
             continue
         if has_listeners:
             with session.no_autoflush:

@@ -1,7 +1,8 @@
-"""The values of a column of any type: how they are checked and sent, and what becomes of those that are read.
+"""Validate, encode and decode column values of any supported type.
 
-Texts, integers, booleans and bytes are sent as they are. All else is sent as its text, which the server casts: so many
-rows are one array for each column, also if their values are arrays, ranges, or of a type that psycopg does not know.
+Strings, integers, booleans and bytes are sent unchanged. All other values are sent as text and cast by the server. A
+batch of rows can therefore be sent as one array per column, even if the values are arrays, ranges or types that psycopg
+does not support.
 """
 
 from __future__ import annotations
@@ -29,7 +30,7 @@ from mesh_storage.postgres.types import jsonb
 from mesh_storage.postgres.types.value_size import check_nested_size
 from mesh_storage.tables import validation
 
-_AS_THEY_ARE: dict[type[TypeEngine[Any]], TypeEngine[Any]] = {
+_SENT_UNCHANGED: dict[type[TypeEngine[Any]], TypeEngine[Any]] = {
     sa.String: sa.Text(),
     sa.Integer: sa.BigInteger(),
     sa.Boolean: sa.Boolean(),
@@ -46,7 +47,7 @@ _CLASSES: dict[type[TypeEngine[Any]], tuple[type, ...]] = {
     sa.Time: (time,),
     pg.INTERVAL: (timedelta,),
 }
-"""What values of other types may be: the server would make something of many more."""
+"""The Python classes accepted for each of the other column types. The server's casts alone would be too permissive."""
 _EXACT = Context(prec=MAX_PREC, Emax=MAX_EMAX, Emin=MIN_EMIN)
 _SERVER_WORDS = {
     "varchar": "character",
@@ -59,25 +60,26 @@ _SERVER_WORDS = {
     "bit": "varbit",
     "tsvector": "tsvector_parser",
 }
-"""The words that stand for a type in the server's messages, or in the names of the source files that raise them."""
+"""Maps SQL type names to the words that identify them in server error messages or in the reported source file names."""
 NUMBER = internal("number")
-"""The column of `numbered_rows` that has the position of each row."""
+"""The name of the row number column in the result of `numbered_rows`."""
 
 
 class Values:
-    """The values of a column."""
+    """Validates and encodes the values of one column."""
 
     def __init__(self, field: str, column: sa.Column[Any], ours: validation.Check | None = None) -> None:
-        """Initialize with the name that errors use; one of our columns brings its check, with its limits."""
+        """Create a codec. `field` is the name used in errors, and `ours` is the validator for a library column."""
         self._column, kind = column, column.type
         self.field, self._kind, self._stored = field, kind.dialect_impl(dialect()), stored_type(kind)
-        plain = None if isinstance(self._stored, (sa.Enum, pg.CITEXT)) else _of(self._stored, _AS_THEY_ARE)
-        # Like a Session, let the server infer the type of an enum: a migration may have created a varchar column.
+        plain = None if isinstance(self._stored, (sa.Enum, pg.CITEXT)) else _of(self._stored, _SENT_UNCHANGED)
+        # Let the server infer an enum's type, as a Session does, because a migration may have created the column as
+        # varchar.
         self._is_inferred = isinstance(self._stored, sa.Enum) and self._stored.native_enum
         self.sent_as: TypeEngine[Any] = plain or (sa.types.NullType() if self._is_inferred else sa.Text())
         self._cast = None if plain or self._is_inferred else _without_length(kind)
         self.is_sent_unchanged = plain is not None and self._kind is self._stored
-        """Whether a value is only checked, and not converted."""
+        """Whether values are only validated and need no conversion."""
         self.is_decorated = isinstance(self._kind, sa.TypeDecorator)
         self.is_cast = not plain
         """Whether values are sent as text, which the server may reject when it casts them."""
@@ -88,14 +90,14 @@ class Values:
         self._classes = _of(self._kind, _CLASSES) if self._check == self._check_other else None
         self._transformer = Transformer()
         self.send: Callable[[Any], Any] = self._check if self.is_sent_unchanged else self._send
-        """Returns a value as it is sent; raises `InvalidInputError`, which names the field, if it cannot be stored."""
+        """Returns the value to send, or raises `InvalidInputError` with the field name if the value is invalid."""
 
     def received(self, sent: sa.ColumnElement[Any]) -> sa.ColumnElement[Any]:
-        """Return the SQL that makes a value of the column of what was sent."""
+        """Return the SQL expression that casts a sent value to the column's type, if a cast is needed."""
         return sent if self._cast is None else sa.cast(sent, self._cast)
 
     def array(self, name: str, values: list[Any] | None = None) -> sa.ColumnElement[Any]:
-        """Return the SQL for a parameter that has the sent values of many rows."""
+        """Return the SQL expression for an array parameter that holds this column's values for many rows."""
         kind: TypeEngine[Any] = self.sent_as if self._is_inferred else sa.ARRAY(self.sent_as)
         parameter = sa.bindparam(name, values, type_=kind, required=values is None)
         if not self._is_inferred:
@@ -105,25 +107,26 @@ class Values:
         return sa.func.coalesce(parameter, sa.func.array(no_rows.scalar_subquery()))
 
     def canonical(self, sent: Any) -> Any:
-        """Return the same spelling for sent values that are equal as keys, such as `1.5` and `1.50`."""
+        """Normalize an encoded value, so that equal keys such as `1.5` and `1.50` have the same representation."""
         kind = self._stored
         if not isinstance(sent, str):
             return sent
         if isinstance(kind, (sa.Numeric, sa.Float)):
-            with suppress(ArithmeticError):  # the server rejects text that is not a number
+            with suppress(ArithmeticError):  # The server will reject a string that is not a number.
                 return str(Decimal(sent).normalize(_EXACT) or 0)
-        if isinstance(kind, pg.CITEXT) and sent.isascii():  # the case of other letters depends on the server's locale
+        # Case folding of non-ASCII letters depends on the server's locale.
+        if isinstance(kind, pg.CITEXT) and sent.isascii():
             return sent.lower()
         return sent
 
     @property
     def type_name(self) -> str:
-        """The type of the column in SQL."""
+        """The column's SQL type name."""
         return self._kind.compile(dialect())
 
     @property
     def type_words(self) -> set[str]:
-        """The words by which the server's errors refer to the type of the column."""
+        """The words that identify the column's type in server errors."""
         words = set(re.findall(r"[a-z_]\w*", self.type_name.lower()))
         ranges = {"rangetypes", "multirangetypes"} if any(word.endswith("range") for word in words) else set[str]()
         return words | ranges | {_SERVER_WORDS[word] for word in words & _SERVER_WORDS.keys()}
@@ -133,7 +136,7 @@ class Values:
             if self._is_collection:
                 check_nested_size([attribute], self.field)
             if not isinstance(attribute, self._classes or object):
-                raise TypeError  # noqa: TRY301 - as what SQLAlchemy or psycopg make of it
+                raise TypeError  # noqa: TRY301 - handled like a conversion error
             value = attribute if self._process is None else self._process(attribute)
             value = None if value is None else self._check(value)
             if value is None or self._cast is None or type(value) is str:
@@ -144,20 +147,20 @@ class Values:
         except InvalidInputError:
             raise
         except (TypeError, ValueError, LookupError, ArithmeticError, AttributeError, psycopg.Error) as error:
-            refusal = f"{self.field} cannot store this {type(attribute).__name__}: it is {self.type_name}"
-            raise InvalidInputError(refusal, field=self.field) from error
+            message = f"{self.field} cannot store this {type(attribute).__name__}: the column type is {self.type_name}"
+            raise InvalidInputError(message, field=self.field) from error
 
     def _check_of_type(self) -> Callable[[Any], Any]:
         field, kind = self.field, self._stored
         if isinstance(kind, sa.Integer):
             bits = 63 if isinstance(kind, sa.BigInteger) else 15 if isinstance(kind, sa.SmallInteger) else 31
             return validation.integer_check(field, -(2**bits), 2**bits - 1).one
-        if isinstance(kind, sa.Enum) or not (_of(kind, _AS_THEY_ARE) or getattr(kind, "timezone", False)):
+        if isinstance(kind, sa.Enum) or not (_of(kind, _SENT_UNCHANGED) or getattr(kind, "timezone", False)):
             return self._check_other
         return self._check_other if isinstance(kind, sa.Time) else validation.of_column(field, sa.Column(kind)).one
 
     def _check_other(self, value: Any) -> Any:
-        """Refuse what the server would cut or round, and what could not be read again."""
+        """Reject values that the server would truncate or round, or that could not be read back."""
         kind, scale = self._stored, getattr(self._stored, "scale", None)
         if isinstance(value, (Json, Jsonb)):
             return jsonb.dumps(value.obj, self.field)
@@ -182,12 +185,12 @@ class Values:
 
 
 def _without_padding(check: Callable[[Any], str]) -> Callable[[Any], Any]:
-    """Strip trailing spaces after a check, as the server does with a CHAR column when it compares it with text."""
+    """Wrap a validator to strip trailing spaces, as the server does when it compares a CHAR column with text."""
     return lambda value: check(value).rstrip(" ")
 
 
 def _excess_digits(number: Decimal, precision: int | None, scale: int) -> str | None:
-    """Return why `NUMERIC(precision, scale)` cannot store a number exactly, or None if it can."""
+    """Return the reason why `NUMERIC(precision, scale)` cannot store a number exactly, or None if it can."""
     if not number.is_finite():
         return "must be finite"
     if number and -int(number.normalize(_EXACT).as_tuple().exponent) > scale:
@@ -199,12 +202,12 @@ def _excess_digits(number: Decimal, precision: int | None, scale: int) -> str | 
 
 @cache
 def is_sql(kind: type) -> bool:
-    """Return whether the objects of a class are SQL expressions."""
+    """Return whether instances of a class are SQL expressions."""
     return hasattr(kind, "__clause_element__") or issubclass(kind, sa.ClauseElement)
 
 
 def sendable(field: str, value: Any) -> Any:
-    """Return a value as psycopg takes it: of a member of an enumeration, it would send the name."""
+    """Validate a value and convert str and int enum members to plain values, since psycopg would send their names."""
     if isinstance(value, str):
         return validation.text(field, value, empty=True)
     if isinstance(value, list):
@@ -214,15 +217,15 @@ def sendable(field: str, value: Any) -> Any:
 
 
 def reader(kind: TypeEngine[Any]) -> Callable[[Any], Any] | None:
-    """Return what makes the value of an attribute of what psycopg reads as text, if it is not that."""
+    """Return the function that converts psycopg's result to the attribute value, or None if none is needed."""
     stored = stored_type(kind)
     is_float = isinstance(stored_type(stored.item_type) if isinstance(stored, sa.ARRAY) else stored, sa.Float)  # pyright: ignore[reportUnknownMemberType, reportUnknownArgumentType]
-    oid = psycopg.adapters.types["float8" if is_float else "numeric"].oid  # only numbers ask for it
+    oid = psycopg.adapters.types["float8" if is_float else "numeric"].oid  # Only numeric types use this OID.
     return kind.dialect_impl(dialect()).result_processor(dialect(), oid)
 
 
 def stored_type(kind: TypeEngine[Any]) -> TypeEngine[Any]:
-    """Return the type that is behind variants, decorators and domains."""
+    """Return the underlying column type, after resolving variants, type decorators and domains."""
     kind = kind.dialect_impl(dialect())
     while isinstance(kind, sa.TypeDecorator):
         kind = kind.impl_instance
@@ -230,7 +233,7 @@ def stored_type(kind: TypeEngine[Any]) -> TypeEngine[Any]:
 
 
 def _without_length(kind: TypeEngine[Any]) -> TypeEngine[Any]:
-    """Return the type to cast to: a cast cuts what is too long, which a column refuses."""
+    """Return a cast type without a length limit, because a cast truncates values that the column would reject."""
     stored = stored_type(kind)
     if isinstance(stored, sa.ARRAY):
         item: TypeEngine[Any] = stored.item_type  # pyright: ignore[reportUnknownMemberType, reportUnknownVariableType]
@@ -244,14 +247,14 @@ def _of(kind: TypeEngine[Any], by_type: dict[type[TypeEngine[Any]], Any]) -> Any
 
 @cache
 def dialect() -> sa.Dialect:
-    """Return the dialect that statements are compiled for, with what an engine learns when it connects."""
+    """Return the dialect used to compile statements, with the flags that an engine would detect on connecting."""
     postgres: Any = sa.make_url("postgresql+psycopg://").get_dialect()()
     postgres._backslash_escapes = postgres._has_native_hstore = False  # noqa: SLF001 - see test_dependencies.py
     return postgres  # type: ignore[no-any-return]
 
 
 def numbered_rows(columns: Mapping[str, Values], flags: Iterable[str] = ()) -> sa.TableValuedAlias:
-    """Return rows with a `NUMBER` that are sent as one array for each column: the SQL is the same for any number."""
+    """Return an `unnest` of one array parameter per column, plus `NUMBER`. The SQL is the same for any row count."""
     plain: dict[str, TypeEngine[Any]] = {NUMBER: sa.Integer(), **dict.fromkeys(flags, sa.Boolean())}
     arrays = [sa.bindparam(name, type_=sa.ARRAY(kind)) for name, kind in plain.items()]
     kinds = plain | {name: values.sent_as for name, values in columns.items()}

@@ -1,4 +1,4 @@
-"""Who sets the columns of a model at a write: the object, a default in Python, or the database."""
+"""Determine where each column's value comes from on a write: the object, a Python default or the database."""
 
 from __future__ import annotations
 
@@ -18,14 +18,14 @@ Names: TypeAlias = tuple[str, ...]
 
 
 def takes_context(default: Any) -> bool:
-    """Return whether a column's default needs the execution context. SQLAlchemy wraps a function without arguments."""
+    """Return whether a column default needs the execution context. SQLAlchemy wraps defaults that take no arguments."""
     if default is None or not default.is_callable:
         return False
     return getattr(getattr(default.arg, "__code__", None), "co_filename", None) != inspect.getfile(sa.ColumnDefault)
 
 
 class Setters:
-    """SQLAlchemy's defaults of some attributes, for a new row or for an update."""
+    """The insert or update defaults of a model's attributes, split into Python defaults and SQL defaults."""
 
     def __init__(self, defaults: Mapping[str, Any]) -> None:
         self.in_python: dict[str, Callable[[None], Any]] = {}
@@ -40,7 +40,7 @@ class Setters:
 
 
 class Columns:
-    """The attributes of a model, by who sets them."""
+    """A model's attributes, grouped by where their values come from."""
 
     def __init__(self, model: Model[Any]) -> None:
         self._model, mapper, columns = model, model.mapper, model.columns
@@ -60,15 +60,16 @@ class Columns:
         self.version = next(iter(named({mapper.version_id_col}.__contains__)), None)
         if self.version is not None and (mapper.version_id_generator or self.version in self.ours):
             fixed.add(self.version)
-            if model.counts_versions:  # the server counts, so that the version is new whichever is stored
+            # The server increments the version, so the new version always differs from the stored version.
+            if model.counts_versions:
                 self.defaults.in_python[self.version] = _always(1)
                 self.renewed.in_sql[self.version] = columns[self.version] + sa.literal_column("1")
         self.fixed = fixed
-        """The attributes whose values the caller cannot choose."""
+        """The attributes that the caller cannot set."""
         self.decorated = {name for name, values in model.values.items() if values.is_decorated}
         self.writable = columns.keys() - fixed
         self.json_nulls = named(lambda each: each.type.should_evaluate_none)
-        """Those in which None is a value, and not NULL."""
+        """The attributes for which None is stored as a value, such as JSON null, instead of SQL NULL."""
         self.required = self.ours & self.writable - named(lambda each: each.nullable) - self.defaults.in_python.keys()
         self.overwritten = {
             *fixed,
@@ -76,21 +77,22 @@ class Columns:
             *self.renewed.in_python,
             *named(lambda each: each.server_onupdate),
         }
-        """What is set at each write, whatever an object holds."""
+        """The attributes that are set automatically on every write, regardless of the object's value."""
         self.kept = {*model.keys, *model.unlisted, *self.ours & {"created"}}
-        """What only a new row gets from an object."""
+        """The attributes that are taken from the object only on insert."""
         by_server = named(lambda each: each.server_default is not None or each is model.table.autoincrement_column)
         self.generated = {*fixed, *by_server, *self.defaults.in_sql} - self.defaults.in_python.keys()
-        """What the database gives to a new row that lacks it."""
+        """The attributes that the database generates for a new row if no value is given."""
         self.constant_names = (self.writable & named(_has_constant)) - self.decorated
-        """The attributes whose default is always the same, and so is not sent for each row."""
+        """The attributes with a constant default, which does not need to be sent for each row."""
         self._server_defaults = {
             name: sa.cast(_as_sql(each.server_default.arg), each.type)
             for name, each in columns.items()
             if name in self.ours and isinstance(each.server_default, sa.DefaultClause) and each.default is None
         }
         self.counted = self.generated - self._server_defaults.keys() - fixed
-        """The attributes whose default only the server knows. One statement has a value for all of its rows or none."""
+        """The attributes whose defaults only the server knows. A statement must supply each for all of its rows or for
+        none."""
         self.null_if_missing = (self.writable - self.ours - self.json_nulls - {*model.keys}) & named(
             lambda each: each.default is None and each.server_default is None
         )
@@ -98,20 +100,20 @@ class Columns:
 
     @cached_property
     def constants(self) -> dict[str, Any]:
-        """The SQL of the defaults in `constant_names`.
+        """The SQL expressions for the defaults in `constant_names`.
 
         Raises:
-            InvalidInputError: A default is not of its column's type.
+            InvalidInputError: A default does not match its column's type.
         """
         return {name: _constant(self._model, name) for name in self.constant_names}
 
     @cached_property
     def fallbacks(self) -> dict[str, Any]:
-        """The SQL of the defaults that are known exactly, for a statement in which only some rows have a value."""
+        """The SQL expressions for all known defaults, for statements in which only some rows supply a value."""
         return self.constants | self._server_defaults
 
     def is_deferred(self, names: Names) -> bool:
-        """Return whether the model declares a unique key on these attributes that is checked only at the commit."""
+        """Return whether the model declares an INITIALLY DEFERRED unique constraint on these attributes."""
         columns = {self._model.columns[name] for name in names}
         constraints = (each for table in self._model.mapper.tables for each in getattr(table, "constraints", ()))
         return any(
@@ -120,10 +122,10 @@ class Columns:
         )
 
     def unique(self, by: Iterable[Any] | None) -> tuple[Names, bool]:
-        """Return the attributes by which rows are told apart, and whether None counts as a value in them.
+        """Return the attribute names of the unique key `by`, and whether the key is NULLS NOT DISTINCT.
 
         Raises:
-            InvalidInputError: They are no unique key of the model.
+            InvalidInputError: The attributes in `by` do not form a unique key of the model.
         """
         model = self._model
         if by is None:
@@ -137,7 +139,7 @@ class Columns:
         keys = [each for each in declared if _is_unique(each) and mapped.issuperset(each.columns)]
         if None in columns or not keys:
             raise InvalidInputError(
-                f"by must be attributes of {model.name} that its model declares to be unique together", field="by"
+                f"by must be attributes of {model.name} that are declared to be unique together", field="by"
             )
         nulls_count = any(each.dialect_kwargs.get("postgresql_nulls_not_distinct") for each in keys)
         return tuple(dict.fromkeys(names)), nulls_count
@@ -161,7 +163,7 @@ def _always(value: object) -> Callable[[None], Any]:
 
 
 def _is_unique(declared: Any) -> bool:
-    """Return whether a constraint or an index makes its columns unique in all rows."""
+    """Return whether a constraint or index enforces uniqueness of plain columns across all rows."""
     if isinstance(declared, sa.Index):
         is_plain = all(isinstance(each, sa.Column) for each in declared.expressions)
         return declared.unique and is_plain and declared.dialect_kwargs.get("postgresql_where") is None

@@ -1,6 +1,7 @@
-"""Statements with a caller's criteria: those that differ only in their values are one, which is compiled once.
+"""Cache compiled statements that contain caller-supplied criteria.
 
-SQLAlchemy's own cache keys tell which do. So a criterion costs what it takes to build it, and the server prepares it.
+Statements that differ only in their parameter values have the same SQLAlchemy cache key, so they are compiled once and
+can be prepared on the server. After the first use, a criterion costs only the time to build its expression.
 """
 
 from __future__ import annotations
@@ -26,20 +27,21 @@ T = TypeVar("T")
 Criterion: TypeAlias = sa.ColumnExpressionArgument[bool]
 """A condition on the attributes of a model, such as `Node.port == 8443`."""
 Rows: TypeAlias = sa.Select[*tuple[Any, ...]]
-"""A select of any columns."""
+"""A SELECT statement with arbitrary columns."""
 Bound: TypeAlias = tuple[Statement, Parameters]
 
 _EXACT = (sa.String, sa.Integer, sa.Uuid, sa.Date, sa.LargeBinary)
-_MOST = 1000
-"""The number of statements that the process keeps."""
-_MOST_REUSED_PARAMETERS = 1000
-"""A statement with more parameters is neither cached nor kept prepared: the next list rarely has the same length."""
+_MAX_CACHED = 1000
+"""Maximum number of cached statements per process."""
+_MAX_REUSED_PARAMETERS = 1000
+"""A statement with more parameters is not cached or kept prepared, because long lists rarely have the same length
+twice."""
 _KEPT: dict[Hashable, Any] = {}
 _ARRAY = re.compile(r"%\((\w+)\)s::((?:(?! AS )[^,)%])*?\[\])")
 
 
 class _Compiled(Statement):
-    """What SQLAlchemy has compiled about a table; `of_arrays` if its rows are given as arrays."""
+    """A statement on one table, compiled by SQLAlchemy. `of_arrays` is true if its rows are passed as arrays."""
 
     def __init__(
         self, sql: str, *, table: str, binary: bool, writes: bool, of_arrays: bool, returned: IdentitiesOf | None
@@ -52,24 +54,27 @@ class _Compiled(Statement):
         self.binary, self.writes, self.changes_versions, self.is_callers = binary, writes, writes, not of_arrays
 
 
-_statement = lru_cache(_MOST)(_Compiled)
+_statement = lru_cache(_MAX_CACHED)(_Compiled)
 
 
 def cached(key: Hashable, make: Callable[[], T]) -> T:
-    """Return what was made under a key; when there are too many, all are made anew."""
+    """Return the cached value for a key, creating it if needed. The cache is cleared when it is full."""
     known: T | None = _KEPT.get(key)
     if known is None:
-        if len(_KEPT) >= _MOST:
+        if len(_KEPT) >= _MAX_CACHED:
             _KEPT.clear()
         known = _KEPT[key] = make()
     return known
 
 
 class Query:
-    """A compiled statement about a table, with the values that it holds."""
+    """A compiled statement on one table, with its bound parameter values."""
 
     def __init__(self, element: Any, table: str, form: Any = None, **kind: Any) -> None:
-        """Compile it; `form` is the cache key of the caller's expressions in it, `kind` as for `_Compiled`."""
+        """Compile a statement.
+
+        `form` is the cache key of the caller's expressions, and `kind` is passed to `_Compiled`.
+        """
         self._compiled = compiled = element.compile(dialect=dialect(), cache_key=form)
         self._kind: dict[str, Any] = {"table": table, **kind}
         self._expands = bool(compiled.post_compile_params or compiled.literal_execute_params)
@@ -81,7 +86,7 @@ class Query:
         }
 
     def bound(self, parameters: Parameters, form: Any = None) -> Bound:
-        """Return the statement, and its parameters: these, and the values of expressions of its form."""
+        """Return the statement and its parameters, which combine `parameters` with the values bound in `form`."""
         if form is not None or self._expands:
             return self._bound(parameters, form)
         return self.statement, {**self._fixed, **parameters} if self._processors else parameters
@@ -94,11 +99,11 @@ class Query:
     def _bound(self, parameters: Parameters, form: Any) -> Bound:
         statement, processors = self.statement, self._processors
         values = self._compiled.construct_params(parameters, form and form.bindparams, not self._expands)
-        if self._expands:  # as a list of tuples does
+        if self._expands:  # Some parameters, such as a list of tuples, are expanded at execution time.
             expanded = self._compiled.construct_expanded_state(values)
             values = expanded.parameters
             check_parameter_count(len(values))
-            is_reused = len(values) <= _MOST_REUSED_PARAMETERS
+            is_reused = len(values) <= _MAX_REUSED_PARAMETERS
             statement = (_statement if is_reused else _Compiled)(expanded.statement, **self._kind)
             statement.is_reused = is_reused
             processors = {**expanded.processors, **processors}
@@ -111,7 +116,7 @@ class Query:
             except InvalidInputError:
                 raise
             except (TypeError, ValueError, LookupError) as error:
-                message = f"criteria have a {type(values[name]).__name__} that the type of its column rejects"
+                message = f"criteria contain a {type(values[name]).__name__} that the type of its column rejects"
                 raise InvalidInputError(message, field="criteria") from error
             values[name] = sendable("criteria", value)
         return statement, values | parameters
@@ -125,10 +130,10 @@ def _processor(kind: sa.types.TypeEngine[Any]) -> Callable[[Any], Any] | None:
 
 
 class Expressions:
-    """What a caller has given: an order, and criteria."""
+    """The caller's criteria and ORDER BY expressions."""
 
     def __init__(self, criteria: Iterable[Any], order_by: Any = None, order_field: str = "order_by") -> None:
-        """Initialize; `order_field` names the argument if the expressions in `order_by` serve another purpose."""
+        """Validate the expressions. `order_field` is the argument name to report in errors about `order_by`."""
         self._order_field = order_field
         order: Any = (
             order_by if issubclass(order_by.__class__, (tuple, list)) else () if order_by is None else (order_by,)
@@ -138,17 +143,20 @@ class Expressions:
         self.form = cache_key([*self.order, *self.criteria])
 
     def kept(self, purpose: Hashable, make: Callable[[], T]) -> T:
-        """Return what was made for expressions of this form; anew if they have none, as with types of no `cache_ok`."""
+        """Return the cached result of `make` for expressions with the same cache key.
+
+        Expressions without a cache key, such as those with a type that does not set `cache_ok`, are never cached.
+        """
         if self.form is None:
             return make()
         arrays = tuple(_is_uniform(each) for each in self.form.bindparams if each.expanding)
         return cached((purpose, len(self.order), self.form.key, arrays), make)
 
     def conditions(self, selected: sa.Select[Any]) -> list[Any]:
-        """Return the criteria, for a statement about these rows.
+        """Return the criteria as WHERE conditions for the given SELECT.
 
         Raises:
-            InvalidInputError: One is no condition, or an expression is about another table.
+            InvalidInputError: A criterion is not a boolean condition, or an expression refers to another table.
         """
         for each in self.criteria:
             is_empty = isinstance(each, sa.BooleanClauseList) and not len(each)
@@ -160,15 +168,19 @@ class Expressions:
         for field, expressions in (("criteria", self.criteria), (self._order_field, self.order)):
             if len(selected.where(*expressions).get_final_froms()) > 1:
                 raise InvalidInputError(
-                    f"{field} must be about the attributes of this model; reach another by any() or has() of a "
-                    "relationship, or by a scalar subquery",
+                    f"{field} must refer only to attributes of this model; to use another model, call any() or has() "
+                    "on a relationship, or use a scalar subquery",
                     field=field,
                 )
-        # SQLAlchemy cannot see an OR in literal SQL, which would otherwise absorb the neighboring conditions.
+        # Parenthesize each criterion, because SQLAlchemy cannot see an OR in literal SQL and would get the precedence
+        # wrong.
         return [Grouping(with_arrays(each)) for each in self.criteria]
 
     def for_session(self, entities: sa.Select[Any]) -> list[Any]:
-        """Return the criteria for a Session, after the checks that the fast path makes; raises as `conditions`."""
+        """Return the criteria for a Session, after the same validation as on the fast path.
+
+        Raises like `conditions`.
+        """
         self.kept(("checked", entities), lambda: bool(self.conditions(entities)))
         criteria, parameters = self.criteria, self.form.bindparams if self.form else ()
         for each in parameters:
@@ -192,7 +204,7 @@ def _check_parameter(parameter: sa.BindParameter[Any]) -> None:
 
 
 def _has_enum_member(parameter: Any) -> bool:
-    """Return whether a parameter has a member of a `str` or `int` enum, of which psycopg would send the name."""
+    """Return whether a parameter contains an enum member that psycopg would send by name instead of by value."""
     members = parameter.value if issubclass(parameter.value.__class__, list) else [parameter.value]
     kind = getattr(parameter.type, "item_type", parameter.type)
     return not isinstance(kind, (sa.TypeDecorator, sa.Enum)) and any(isinstance(each, Enum) for each in members)
@@ -205,29 +217,33 @@ def _with_enum_values(element: Any) -> Any:
 
 
 def with_arrays(expression: Any) -> Any:
-    """Return an expression in which IN of a list is ANY of an array: one statement for lists of any length."""
+    """Rewrite `IN (list)` as `= ANY(array)`, so that one statement works for lists of any length."""
     traverse: Any = visitors.replacement_traverse
     return traverse(expression, {}, _list_as_array)
 
 
 def cache_key(elements: list[Any]) -> Any:
-    """Return SQLAlchemy's cache key: `.key` is the same whatever the values, and `.bindparams` has these."""
+    """Return SQLAlchemy's cache key, in which `.key` is independent of the values and `.bindparams` holds them."""
     return ClauseList._construct_raw(operators.comma_op, elements)._generate_cache_key()  # noqa: SLF001 # pyright: ignore[reportPrivateUsage]
 
 
 def _element(field: str, argument: Any, example: str) -> Any:
     element = argument.__clause_element__() if hasattr(argument, "__clause_element__") else argument
     if not isinstance(element, (sa.ColumnElement, sa.TextClause)):
-        hint = "; compare an attribute of the class, with None by is_(None)" if isinstance(argument, bool) else ""
+        hint = (
+            "; compare an attribute of the model class, and use is_(None) to test for None"
+            if isinstance(argument, bool)
+            else ""
+        )
         raise InvalidInputError(
-            f"{field} must be expressions of SQLAlchemy such as {example}, not {type(argument).__name__}{hint}",
+            f"{field} must be SQLAlchemy expressions such as {example}, not {type(argument).__name__}{hint}",
             field=field,
         )
     return element  # pyright: ignore[reportUnknownVariableType]
 
 
 def _is_uniform(listed: sa.BindParameter[Any]) -> bool:
-    """Return whether the values of an `in_()` have one Python type, as psycopg requires of an array."""
+    """Return whether all values of an `in_()` have the same Python type, as psycopg requires for an array."""
     return len(set(map(type, listed.effective_value or ())) - {NoneType}) <= 1
 
 
@@ -239,7 +255,7 @@ def _list_as_array(element: Any) -> Any:
         return None
     listed: sa.BindParameter[Any] = right  # pyright: ignore[reportUnknownVariableType]
     kind = listed.type
-    # A cast to others may cut, round or pad a value, which would then match another row.
+    # Casting to any other type may truncate, round or pad a value, which could then match the wrong row.
     if not isinstance(kind, _EXACT) or isinstance(kind, (sa.CHAR, sa.NCHAR)) or listed.literal_execute:
         return None
     if (isinstance(kind, sa.Enum) and not kind.native_enum) or not _is_uniform(listed):

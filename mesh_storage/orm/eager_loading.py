@@ -1,4 +1,4 @@
-"""What `load` brings along: the objects that a relationship leads to, for a whole page by one statement."""
+"""Eager loading for the `load` argument, with one statement per relationship for a whole page of objects."""
 
 from __future__ import annotations
 
@@ -22,10 +22,10 @@ from mesh_storage.tables import validation
 
 
 def checked_load(model: Model[Any], load: Any) -> list[Any]:
-    """Return the `RelationshipProperty` objects and the loader options of the argument `load`.
+    """Validate the `load` argument, and return its items as `RelationshipProperty` objects and loader options.
 
     Raises:
-        InvalidInputError: An item is neither a loader option nor a relationship of the model that can be loaded.
+        InvalidInputError: An item is neither a loader option nor a loadable relationship of the model.
     """
     given = validation.many("load", [load] if hasattr(load, "property") or isinstance(load, ExecutableOption) else load)
     items: list[Any] = [
@@ -42,14 +42,14 @@ def checked_load(model: Model[Any], load: Any) -> list[Any]:
 
 
 class Related:
-    """A relationship of a model."""
+    """Loads one relationship of a model for many parent objects."""
 
     def __init__(self, model: Model[Any], relationship: RelationshipProperty[Any]) -> None:
         self._model, self._relationship = model, relationship
         self._target: Model[Any] = model_of(relationship.mapper.class_)
 
     def select(self, entities: Sequence[Any]) -> Bound:
-        """Return the statement of the related rows, each with the number of the object whose it is."""
+        """Return the query for the related rows. Each row ends with the index of its parent in `entities`."""
         model = self._model
         keys = {
             internal("key", n): [model.values[name].send(vars(each)[name]) for each in entities]
@@ -58,24 +58,26 @@ class Related:
         return cached((model, self._relationship), self._query).bound({NUMBER: list(range(len(entities))), **keys})
 
     def give(self, entities: Sequence[Any], rows: Sequence[Row]) -> None:
-        """Give each object its related ones; what several refer to is one object."""
+        """Set the relationship on each parent. Parents that refer to the same row share one related object."""
         relationship, key = self._relationship, attrgetter(*self._target.keys)
         known: dict[Any, Any] = {}
         by_number = defaultdict[int, dict[Any, Any]](dict)
         for row, related in zip(rows, self._target.load(rows), strict=True):
             by_number[row[-1]].setdefault(key(related), known.setdefault(key(related), related))
         for number, entity in enumerate(entities):
-            its = list(by_number[number].values())
-            set_committed_value(entity, relationship.key, its if relationship.uselist else next(iter(its), None))
+            children = list(by_number[number].values())
+            set_committed_value(
+                entity, relationship.key, children if relationship.uselist else next(iter(children), None)
+            )
 
     def _query(self) -> Query:
         model, parent = self._model, aliased(self._model.model)
         values = {internal("key", number): model.values[name] for number, name in enumerate(model.keys)}
         parents = numbered_rows(values)
-        same = [
+        key_matches = [
             getattr(parent, name) == each.received(parents.c[key])
             for name, (key, each) in zip(model.keys, values.items(), strict=True)
         ]
         rows = sa.select(*self._target.selected.selected_columns, parents.c[NUMBER]).select_from(parent)
-        rows = rows.join(parents, sa.and_(*same)).join(getattr(parent, self._relationship.key))
+        rows = rows.join(parents, sa.and_(*key_matches)).join(getattr(parent, self._relationship.key))
         return self._target.query(rows.order_by(*self._relationship.order_by or self._target.ties), of_arrays=True)

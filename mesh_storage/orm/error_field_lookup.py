@@ -1,7 +1,7 @@
 """Find the attribute whose value the server rejected.
 
-Values of types such as INET are sent as text and cast by the server. The error of a failed cast names no column, but it
-quotes the text or names the type.
+Values of types such as INET are sent as text and cast by the server. The error for a failed cast does not name the
+column, but it does quote the value or name the type.
 """
 
 from __future__ import annotations
@@ -21,9 +21,10 @@ _DATA_EXCEPTION = "22"
 def with_field(
     error: InvalidInputError, columns: Mapping[str, Values], rows: Sequence[Mapping[str, Any]]
 ) -> InvalidInputError | None:
-    """Return an error that names the rejected attribute of the written rows, or None if that cannot be determined."""
+    """Return an error that names the attribute that the server rejected, or None if it cannot be identified."""
     cause = error.__cause__
-    if error.field is not None or not isinstance(cause, psycopg.Error) or cause.diag.context:  # such as a trigger
+    # An error with a context was raised elsewhere, for example in a trigger.
+    if error.field is not None or not isinstance(cause, psycopg.Error) or cause.diag.context:
         return None
     diag = cause.diag
     if not (diag.datatype_name or (cause.sqlstate or "").startswith(_DATA_EXCEPTION)):
@@ -42,7 +43,8 @@ def with_field(
     if not ranked or not any(ranked[0][0]):
         return None
     best, name = ranked[0]
-    if not best[0] and len(ranked) > 1 and ranked[1][0] == best:  # several columns have this type
+    # Several columns have this type, so the attribute is ambiguous.
+    if not best[0] and len(ranked) > 1 and ranked[1][0] == best:
         return None
     values = columns[name]
     return InvalidInputError(

@@ -1,6 +1,7 @@
-"""Keyset pages in any order: the statement that goes on behind a place, and the cursor that stands for it.
+"""Keyset pagination for any sort order: queries that continue after a position, and cursors that encode it.
 
-A place is the text of what the order goes by, which the server reads back: so it may be of any type.
+A position holds the text form of each sort expression's value. The server parses that text back, so the sort
+expressions can have any comparable type.
 """
 
 from __future__ import annotations
@@ -24,20 +25,20 @@ from mesh_storage.postgres.statement import IDENTITIES, Row
 from mesh_storage.tables import pagination
 
 OrderBy: TypeAlias = sa.ColumnExpressionArgument[Any] | Sequence[sa.ColumnExpressionArgument[Any]] | None
-"""An attribute or an expression, such as `Node.created.desc()`, or several."""
+"""A sort attribute or expression, such as `Node.created.desc()`, or a sequence of them."""
 KeysetPosition: TypeAlias = Sequence[Any]
 
 LIMIT = sa.bindparam(internal("limit"), type_=sa.Integer)
-_CHANGING = re.compile(
+_VOLATILE_FUNCTIONS = re.compile(
     r"random|gen_random_uuid|uuid_generate_v[14]|uuidv\d|now|(clock_|current_|local|statement_|transaction_)timestamp"
     r"|timeofday|current_(date|time)|localtime|nextval"
 )
-"""The functions that give something else each time."""
+"""Matches SQL functions whose results vary between statements, which makes them unusable as sort keys."""
 _MODIFIERS = (operators.asc_op, operators.desc_op, operators.nulls_first_op, operators.nulls_last_op)
 
 
 class _Key(NamedTuple):
-    """One of the expressions of an order."""
+    """One term of an ORDER BY clause."""
 
     element: Any
     descending: bool
@@ -48,24 +49,25 @@ class _Key(NamedTuple):
         return getattr(self.element, "nullable", True)
 
     def ordered(self, *, has_nulls: bool) -> Any:
-        """Return it for ORDER BY; where it says nothing of NULLs, an ordinary index has this order."""
+        """Return the ORDER BY term, omitting NULLS FIRST or LAST where possible so that a plain index matches."""
         ordered = self.element.desc() if self.descending else self.element
         if not has_nulls or not self.nullable or self.nulls_first == self.descending:
             return ordered
         return ordered.nulls_first() if self.nulls_first else ordered.nulls_last()
 
     def compared(self, operator: Any, value: Any) -> Any:
-        """Return a comparison as the server means it, whatever operators SQLAlchemy's type has."""
-        # SQLAlchemy omits the parentheses around some expressions, so that `NOT flag > $1` would negate the comparison.
+        """Return a plain SQL comparison, bypassing any operator overrides of the SQLAlchemy type."""
+        # Add parentheses, which SQLAlchemy omits for some expressions. `NOT flag > $1` would negate the whole
+        # comparison.
         is_term = isinstance(self.element, (sa.Column, sa.Tuple))
         return sa.BinaryExpression(self.element if is_term else Grouping(self.element), value, operator, sa.Boolean())
 
     def null(self, operator: Any = operators.is_) -> Any:
-        """Return whether it is NULL, or is not."""
+        """Return an IS NULL or IS NOT NULL condition for this term."""
         return self.compared(operator, sa.null())
 
     def behind(self, value: Any) -> list[Any]:
-        """Return the conditions of what comes after a value or NULL, in their order."""
+        """Return the conditions for the ranges of rows that sort after `value` (None for NULL), in sort order."""
         if value is None:
             return [self.null(operators.is_not)] if self.nulls_first else []
         after = self.compared(operators.lt if self.descending else operators.gt, value)
@@ -81,13 +83,13 @@ def _key(element: Any) -> _Key:
 
 
 def _check_continuable(element: Any) -> None:
-    """Reject a term of an order that a later page could not continue from."""
+    """Reject a sort term that cannot be used for keyset pagination."""
     kind = stored_type(element.type)
     parts: list[Any] = list(visitors.iterate(element))
     if (
         not any(isinstance(each, sa.Column) for each in parts)
         or any(
-            isinstance(each, sa.Over) or _CHANGING.fullmatch(str(getattr(each, "name", "")))
+            isinstance(each, sa.Over) or _VOLATILE_FUNCTIONS.fullmatch(str(getattr(each, "name", "")))
             for each in parts
             if not isinstance(each, sa.Column)
         )
@@ -101,12 +103,12 @@ def _check_continuable(element: Any) -> None:
         )
 
 
-def _places(keys: Sequence[_Key]) -> list[Any]:
+def _position_columns(keys: Sequence[_Key]) -> list[Any]:
     return [sa.cast(key.element, sa.Text).label(internal("place", number)) for number, key in enumerate(keys)]
 
 
-def _place_value(number: int, value: str, *, bound: bool) -> Any:
-    """Return a parameter without a type, which the server reads as the type of the term that it is compared with."""
+def _position_value(number: int, value: str, *, bound: bool) -> Any:
+    """Return an untyped parameter, whose type the server infers from the sort term that it is compared with."""
     name = internal("place", number)
     parameter = sa.text(f":{name}")
     return parameter.bindparams(sa.bindparam(name, value, type_=_Untyped())) if bound else parameter
@@ -121,9 +123,10 @@ class _Untyped(sa.types.UserDefinedType[Any]):
 def _ranges(
     keys: Sequence[_Key], place: KeysetPosition | None, *, bound: bool = False
 ) -> Iterator[tuple[list[Any], int]]:
-    """Yield all that is behind a place in ranges that an index finds at once, which it would not if they were one OR.
+    """Split the rows after a position into ranges that can each use an index scan, which a single OR could not.
 
-    Each is its conditions, and the number of keys that are NULL in all of its rows or in none.
+    Each item holds the range's conditions and the number of leading sort keys that are either always or never NULL in
+    that range.
     """
     first = keys[0]
     if place is None:
@@ -133,21 +136,23 @@ def _ranges(
             halves = [first.null(operators.is_not), first.null()]
             yield from (([half], 1) for half in (halves[::-1] if first.nulls_first else halves))
         return
-    values = [None if value is None else _place_value(number, value, bound=bound) for number, value in enumerate(place)]
+    values = [
+        None if value is None else _position_value(number, value, bound=bound) for number, value in enumerate(place)
+    ]
     if all(key.descending == first.descending and not key.nullable for key in keys):
         row = _Key(sa.tuple_(*(key.element for key in keys)), first.descending, nulls_first=True)
         yield row.behind(sa.tuple_(*values)), 0
         return
     for number in reversed(range(len(keys))):
-        same = [
+        equal_prefix = [
             key.null() if value is None else key.compared(operators.eq, value)
             for key, value in zip(keys[:number], values, strict=False)
         ]
-        yield from (([*same, after], number + 1) for after in keys[number].behind(values[number]))
+        yield from (([*equal_prefix, after], number + 1) for after in keys[number].behind(values[number]))
 
 
 class Listing(Generic[M]):
-    """The objects that match some criteria, in an order that ends with the primary key."""
+    """A query for the objects that match some criteria, with the primary key as the final sort key."""
 
     def __init__(
         self,
@@ -158,12 +163,12 @@ class Listing(Generic[M]):
         *,
         is_paged: bool = True,
     ) -> None:
-        """Check what is given; `selected` are the rows, if they are joined with others.
+        """Validate the criteria and the sort order. `selected` replaces the base SELECT, for example to add a join.
 
-        If the listing is not `is_paged`, it is read in one statement, so its order need not be repeatable.
+        If `is_paged` is false, the listing is read in one statement, so its sort order does not need to be repeatable.
 
         Raises:
-            InvalidInputError: Criteria are none, or the order cannot be continued.
+            InvalidInputError: A criterion is invalid, or the sort order cannot be used for keyset pagination.
         """
         self.model, self._selected = model, model.selected if selected is None else selected
         self._is_paged = is_paged
@@ -171,21 +176,21 @@ class Listing(Generic[M]):
         self._width, self._order, values, self._pages = expressions.kept(
             (model, self._selected, is_paged), self._describe
         )
-        if values:  # to order by another member of a document is another order
+        if values:  # Bound values are part of the sort order: sorting by a different JSON key gives a different order.
             self._order += repr([each.effective_value for each in expressions.form.bindparams[:values]])
         self._is_by_text = self._width == 1 and not expressions.order and isinstance(model.ties[0].type, sa.Text)
 
     def page(self, place: KeysetPosition | None, limit: int) -> Bound:
-        """Return the statement of the rows behind a place, each of which ends with its own."""
+        """Return the query for the rows after a position. Each result row ends with its own position."""
         kind = self._purpose(), place and tuple(value is None for value in place)
         query = self._pages.get(kind) or self._pages.setdefault(
             kind, self.model.query(self._page(place), self._expressions.form)
         )
-        places = {internal("place", number): value for number, value in enumerate(place or ())}
-        return query.bound({**places, LIMIT.key: limit, IDENTITIES: None}, self._expressions.form)
+        positions = {internal("place", number): value for number, value in enumerate(place or ())}
+        return query.bound({**positions, LIMIT.key: limit, IDENTITIES: None}, self._expressions.form)
 
     def rows(self, limit: int | None, for_update: ForUpdate, *, is_ordered: bool = True) -> Bound:
-        """Return the statement of the first `limit` rows, or of all rows."""
+        """Return the query for the first `limit` rows, or for all rows if `limit` is None."""
         kind, form = ("rows", limit is None, for_update, is_ordered), self._expressions.form
         if kind not in self._pages:
             rows = self._selected.where(*self._expressions.conditions(self._selected))
@@ -194,14 +199,14 @@ class Listing(Generic[M]):
         return self._pages[kind].bound({LIMIT.key: limit, IDENTITIES: None}, form)
 
     def entities(self, *, is_ordered: bool = True) -> Rows:
-        """Return the query for a Session that selects all objects."""
+        """Return the ORM query that selects all matching objects through a Session."""
         keys = self._keys(self.model.key_attributes) if is_ordered else ()
         return self._matching_entities().order_by(*(key.ordered(has_nulls=True) for key in keys))
 
     def entity_ranges(self, place: KeysetPosition | None) -> Iterator[Rows]:
-        """Yield the consecutive queries for a Session that select the objects after a place, each with its place."""
+        """Yield consecutive ORM queries that select the objects after a position, each with its own position."""
         keys = self._keys(self.model.key_attributes)
-        rows = self._matching_entities().add_columns(*_places(keys))
+        rows = self._matching_entities().add_columns(*_position_columns(keys))
         for within, decided in _ranges(keys, place, bound=True):
             order = [key.ordered(has_nulls=number >= decided) for number, key in enumerate(keys)]
             yield rows.where(*within).order_by(*order)
@@ -216,7 +221,7 @@ class Listing(Generic[M]):
         return row[-self._width :]
 
     def cursor(self, place: KeysetPosition) -> str:
-        """Return the cursor for a place; of meshes and routes by their id, that is all."""
+        """Encode a position as a cursor. For library models in ID order, the cursor contains only the ID."""
         return pagination.encode(place if self._is_plain() else (self._mark(place), *place))
 
     def after(self, cursor: str) -> KeysetPosition:
@@ -230,7 +235,7 @@ class Listing(Generic[M]):
             or any(isinstance(each, int) for each in place)
         ):
             raise InvalidInputError(
-                "after is the cursor of another listing: pass the same order and filters again",
+                "after is a cursor from another listing: pass the same order and filters again",
                 field="after",
             )
         return place
@@ -242,7 +247,10 @@ class Listing(Generic[M]):
         return [self._mark(place)]
 
     def _mark(self, place: KeysetPosition, order: str | None = None) -> str:
-        """Return what stands for the order; and for the place, unless the server takes any text for it."""
+        """Return a checksum of the sort order and the position.
+
+        The position is omitted if any string is valid for it.
+        """
         marked = (order or self._order) + ("" if self._is_by_text and place[0] is not None else repr([*place]))
         return blake2s(marked.encode(errors="surrogatepass"), digest_size=6).hexdigest()
 
@@ -255,25 +263,25 @@ class Listing(Generic[M]):
         return keys + [_Key(column, descending) for column in ties or self.model.ties if column not in named]
 
     def _describe(self) -> tuple[int, str, int, dict[object, Query]]:
-        """Return the number of keys, the order in words, the number of values in it, and room for its statements."""
+        """Return the sort key count, a description of the order, its bound value count, and an empty query cache."""
         keys, form = self._keys(), self._expressions.form and cache_key(self._expressions.order)
         for key in keys[: len(self._expressions.order)] if self._is_paged else ():
             _check_continuable(key.element)
         self._expressions.conditions(self._selected if self.model.mapper.polymorphic_on is None else self._entities())
-        words = repr([(str(key.element), key.descending, key.nulls_first) for key in keys])
-        return len(keys), words, len(form.bindparams) if form else 0, {}
+        description = repr([(str(key.element), key.descending, key.nulls_first) for key in keys])
+        return len(keys), description, len(form.bindparams) if form else 0, {}
 
     def _page(self, place: KeysetPosition | None) -> Any:
         keys, conditions = self._keys(), self._expressions.conditions(self._selected)
         parts = [
             self._part(
-                self._selected.add_columns(*_places(keys)).where(*within),
+                self._selected.add_columns(*_position_columns(keys)).where(*within),
                 conditions,
                 [key.ordered(has_nulls=number >= decided) for number, key in enumerate(keys)],
             )
             for within, decided in _ranges(keys, place)
         ]
-        # They follow each other, and the server reads no more of them than it needs.
+        # The ranges are consecutive, and the server stops reading them once it reaches the limit.
         return parts[0] if len(parts) == 1 else sa.union_all(*parts).limit(LIMIT)
 
     def _part(self, rows: Rows, conditions: list[Any], order: list[Any]) -> Any:

@@ -9,23 +9,23 @@ READS, WRITES, DELETES = ALL_CALLS = "reads", "writes", "deletes"
 
 
 class Obstacles:
-    """For each kind of call, collections that are all empty as long as the call may take the fast path."""
+    """Tracks the features and listeners that rule out the fast path, for each kind of call."""
 
     def __init__(self) -> None:
         self._features: dict[str, list[str]] = {call: [] for call in ALL_CALLS}
         self._listeners: dict[str, list[tuple[str, Sized]]] = {call: [] for call in ALL_CALLS}
         self.by_call: dict[str, list[Sized]] = {call: [features] for call, features in self._features.items()}
-        """`any(by_call[READS])` is true if reads need a Session. The test runs in C, and notices later listeners."""
+        """`any(by_call[READS])` is true if reads need a Session. This check is fast and sees listeners added later."""
 
     def add(self, feature: str, calls: Collection[str]) -> None:
         for call in calls:
             self._features[call].append(feature)
 
     def watch(self, dispatch: Any, events: Mapping[str, Sequence[str]], noun: str) -> None:
-        """Watch the listeners of some events, each with the calls that it affects."""
+        """Watch the listener collections of `events`, which maps each event to the kinds of calls it affects."""
         for event, calls in events.items():
             collection = getattr(dispatch, event).for_modify(dispatch)
-            # SQLAlchemy changes these deques in place: one for the listeners of the class, one for those of the object.
+            # SQLAlchemy modifies these two deques in place. They hold the class-level and the instance-level listeners.
             for listeners in (collection.parent_listeners, collection.listeners):
                 for call in calls:
                     self.by_call[call].append(listeners)

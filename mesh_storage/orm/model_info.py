@@ -1,4 +1,4 @@
-"""What is known of a mapped class: its columns and its key, and how objects are made of its rows."""
+"""Metadata for a mapped class: its columns, primary key, fast-path statements and row loading."""
 
 from __future__ import annotations
 
@@ -30,11 +30,11 @@ _FIRST_KEY = internal("key", 0)
 
 
 ForUpdate: TypeAlias = bool | Literal["skip_locked"]
-"""Whether a read locks its rows until the transaction ends; `"skip_locked"` leaves out the rows that are locked."""
+"""Whether a read locks its rows until the transaction ends. `"skip_locked"` also skips rows that are already locked."""
 
 
 class Model(Generic[M]):
-    """A mapped class. The statements are those of the fast path, which serves only classes with one table."""
+    """Metadata and fast-path statements for a mapped class. The fast path supports only single-table classes."""
 
     def __init__(self, model: type[M], mapper: Mapper[Any]) -> None:
         self.model, self.name, self.mapper = model, model.__name__, mapper
@@ -43,42 +43,43 @@ class Model(Generic[M]):
         self.table: Any = mapper.local_table if mapper.local_table in mapper.tables else mapper.tables[0]
         self.has_one_table = mapper.persist_selectable is self.table and issubclass(type(self.table), sa.Table)
         self.can_lock = issubclass(type(mapper.selectable), (sa.Table, sa.Join))
-        """False if the class is read from a subquery, such as the union of concrete inheritance."""
+        """False if the class is selected from a subquery, such as the UNION used for concrete inheritance."""
         mapped: dict[str, Any] = {each.key: each.columns[0] for each in mapper.column_attrs}
         self.columns: dict[str, sa.Column[Any]] = {
             name: column
             for name, column in mapped.items()
             if any(table.c.contains_column(column) for table in (mapper.persist_selectable, *mapper.tables))
         }
-        """The columns of its tables, by the names of their attributes."""
+        """The model's table columns, keyed by attribute name."""
         self.computed = {name: each for name, each in mapped.items() if name not in self.columns}
-        """The expressions of its `column_property` attributes."""
+        """The SQL expressions of the model's `column_property` attributes."""
         self._read = self.columns | self.computed
         self.unlisted = deferred_names(cast("Any", model))
         self.keys = tuple(mapper.get_property_by_column(column).key for column in mapper.primary_key)
         self.ties: list[sa.Column[Any]] = [self.columns[name] for name in self.keys]
-        """What tells rows apart that are equal in an order."""
+        """The primary key columns, which break ties in a sort order."""
         self.values = {name: _values(f"{self.name}.{public_name(name)}", each) for name, each in self.columns.items()}
         self.checked_columns = {name for name, each in self.columns.items() if has_fast_type(each.type)}
-        """The attributes whose values the library can check."""
+        """The attributes whose values the library can validate."""
         self._keys = [_values(f"{self.name}.{name}", self.columns[name], is_key=True) for name in self.keys]
         self.documents = [
             name for name, each in self.columns.items() if mutation_tracking.is_mutable_type(stored_type(each.type))
         ]
-        """The attributes whose values can be changed in place."""
+        """The attributes whose values can be mutated in place, such as JSON and arrays."""
         self.python_defaults = {name for name, each in self.columns.items() if _has_python_default(each)}
         generator = mapper.version_id_generator if mapper.version_id_col is not None else None
         self.counts_versions = getattr(generator, "__module__", "").startswith("sqlalchemy.")
-        """Whether the model has a version column with SQLAlchemy's own counter."""
-        # Of a service's columns, the server may have other types than the model, which psycopg reads as text alone.
+        """Whether the model has a version column that uses SQLAlchemy's default integer counter."""
+        # Application columns are read in text format, because their actual types may differ from the model's and may
+        # have no binary loader in psycopg.
         self.is_binary = not self.documents and LIBRARY_OBJECTS.issuperset(self._read.values())
         self.selected: Rows = sa.select(*self._read.values()).select_from(mapper.persist_selectable)
-        """All its rows."""
+        """A Core SELECT of all the model's rows."""
         self.entities: Rows = sa.select(cast("Any", model))
-        """All its objects, for a Session."""
+        """An ORM SELECT of all the model's objects, for use with a Session."""
         tables = frozenset(table.name for each in mapper.self_and_descendants for table in each.tables)
         self.read_footprint, self.write_footprint = (_footprint(tables, writes=each) for each in (False, True))
-        """Stand for the statements of a Session, where the tables or the kind of a statement matter."""
+        """Placeholder statements that record which tables a Session's statements use, and whether they write."""
 
     @cached_property
     def _readers(self) -> list[tuple[int, Callable[[Any], Any]]]:
@@ -101,13 +102,13 @@ class Model(Generic[M]):
         return rows if lock is None else rows.with_for_update(**lock)
 
     def reading(self, rows: Rows, form: Any, for_update: ForUpdate) -> Query:
-        """Compile a query that may lock its rows."""
+        """Compile a SELECT, with a row lock if `for_update` is set."""
         if not for_update:
             return self.query(rows, form)
         return self.query(self.locked(rows, for_update), form, writes=True, returned=_no_identities)
 
     def writing(self, statement: sa.Update | sa.Delete, form: Any = None, *, returns_keys: bool) -> Query:
-        """Compile a statement that returns the keys of its rows if a session needs them."""
+        """Compile an UPDATE or DELETE, which returns the affected primary keys if `returns_keys` is true."""
         if returns_keys:
             return self.query(statement.returning(*self.ties), form, writes=True, returned=self._identities_of_keys)
         return self.query(statement, form, writes=True)
@@ -121,13 +122,16 @@ class Model(Generic[M]):
         of_arrays: bool = False,
         returned: IdentitiesOf | None = None,
     ) -> Query:
-        """Compile a statement on the model's table; `returned` finds the identities in the rows of a write."""
+        """Compile a statement on the model's table.
+
+        `returned` extracts identities from the rows that a write returns.
+        """
         return Query(
             element, self.table.name, form, binary=self.is_binary, writes=writes, of_arrays=of_arrays, returned=returned
         )
 
     def identities(self, rows: Sequence[Row]) -> list[Identity]:
-        """Return the identities of rows that begin with the `columns`."""
+        """Return the identities of rows that start with the model's `columns`."""
         positions = [list(self.columns).index(name) for name in self.keys]
         return self._identities_of_keys([tuple(row[position] for position in positions) for row in rows])
 
@@ -136,27 +140,27 @@ class Model(Generic[M]):
         return [tuple(read(value) if read else value for read, value in zip(readers, key, strict=True)) for key in keys]
 
     def key(self, key: Sequence[Any]) -> dict[str, Any]:
-        """Return the parameters for a primary key.
+        """Validate a primary key and return it as statement parameters.
 
         Raises:
-            InvalidInputError: It has another number of values, or one that no row can have.
+            InvalidInputError: The key has the wrong number of values, or a value is invalid for its column.
         """
         if len(key) != len(self.keys):
             raise InvalidInputError(f"the key of {self.name} is ({', '.join(self.keys)})", field="key")
         if self._has_plain_key:
             return {_FIRST_KEY: self._keys[0].send(key[0]), IDENTITIES: ((key[0],),)}
-        if not self.checked_columns.issuperset(self.keys):  # only a Session can send it
+        if not self.checked_columns.issuperset(self.keys):  # Only a Session can send this key type.
             return {}
         sent = {internal("key", number): each.send(key[number]) for number, each in enumerate(self._keys)}
         identity = tuple(map(_as_in_identity_map, (column.type for column in self.ties), sent.values()))
         return sent | {IDENTITIES: None if None in identity else (identity,)}
 
     def whole_key(self, key: Any, more: tuple[Any, ...]) -> tuple[Any, ...]:
-        """Return a primary key that was given as separate arguments or, if it has several columns, as one tuple."""
+        """Return a primary key as a tuple. A composite key may be passed as separate arguments or as one tuple."""
         return key if not more and len(self.keys) > 1 and issubclass(key.__class__, tuple) else (key, *more)
 
     def describe_key(self, key: Sequence[Any]) -> str:
-        """Return a primary key for an error message. A key of an application table may be a secret, such as a token."""
+        """Describe a primary key for an error message, hiding application keys that could be secrets such as tokens."""
         if self._may_show(key):
             return repr(key[0] if len(key) == 1 else tuple(key))
         return f"with this {' and '.join(self.keys)}"
@@ -166,7 +170,7 @@ class Model(Generic[M]):
         return NotFoundError(self.name, key[0] if len(key) == 1 else tuple(key), message=message)
 
     def no_match(self, criteria: Sequence[Any]) -> NotFoundError:
-        """Return the error for criteria that match no row. It names their attributes, without SQL or values."""
+        """Return the error for criteria that match no row. The message names the attributes, but no SQL or values."""
         used = {each for criterion in Expressions(criteria).criteria for each in visitors.iterate(criterion)}
         names = ", ".join(f"{self.name}.{public_name(name)}" for name, each in self._read.items() if each in used)
         return NotFoundError(
@@ -178,11 +182,11 @@ class Model(Generic[M]):
 
     @cached_property
     def _has_plain_key(self) -> bool:
-        return len(self.ties) == 1 and self.keys[0] in self.checked_columns and _has_one_spelling(self.ties[0].type)
+        return len(self.ties) == 1 and self.keys[0] in self.checked_columns and _has_canonical_form(self.ties[0].type)
 
     @cached_property
     def has_key(self) -> sa.ColumnElement[bool]:
-        """Whether a row is that of the parameters of `key`."""
+        """The WHERE condition that matches the primary key parameters returned by `key`."""
         sent = [
             each.received(sa.bindparam(internal("key", n), type_=each.sent_as)) for n, each in enumerate(self._keys)
         ]
@@ -190,22 +194,22 @@ class Model(Generic[M]):
 
     @cached_property
     def find(self) -> Query:
-        """Selects the row of a key."""
+        """The query that selects a row by primary key."""
         return self.query(self.selected.where(self.has_key))
 
     def find_locked(self, for_update: ForUpdate) -> Query:
-        """Return the statement that selects and locks the row of a key."""
+        """Return the query that selects and locks a row by primary key."""
         return cached(
             (self, "find", for_update), lambda: self.reading(self.selected.where(self.has_key), None, for_update)
         )
 
     @cached_property
     def delete(self) -> Query:
-        """Deletes the row of a key."""
+        """The statement that deletes a row by primary key."""
         return self.writing(sa.delete(self.table).where(self.has_key), returns_keys=not self._has_plain_key)
 
     def matching(self, purpose: str, criteria: Sequence[Any]) -> Bound:
-        """Return the statement that does `count`, `exists`, `delete` or `delete_returning` of the rows that match."""
+        """Return a statement on the matching rows. `purpose` is `count`, `exists`, `delete` or `delete_returning`."""
         expressions = Expressions(criteria)
 
         def make() -> Query:
@@ -221,7 +225,7 @@ class Model(Generic[M]):
         return expressions.kept((self, purpose), make).bound({IDENTITIES: None}, expressions.form)
 
     def has_any_key(self, keys: Sequence[Sequence[Any]]) -> Any:
-        """Return the criterion for many primary keys, which are sent as one array for each column."""
+        """Return a criterion that matches any of the given primary keys, sent as one array per column if possible."""
         attributes = self.key_attributes
         if not self.checked_columns.issuperset(self.keys):
             return sa.tuple_(*attributes).in_(keys)
@@ -236,13 +240,13 @@ class Model(Generic[M]):
         return sa.tuple_(*attributes).in_(sa.select(*map(Values.received, self._keys, given.c)))
 
     def canonical_key(self, key: Sequence[Any]) -> Identity:
-        """Return a primary key in one spelling, so that a UUID equals its text."""
+        """Normalize a primary key so that equivalent values, such as a UUID and its string form, compare equal."""
         if self._has_plain_key or not self.checked_columns.issuperset(self.keys):
             return tuple(key)
         return tuple(values.canonical(values.send(value)) for values, value in zip(self._keys, key, strict=True))
 
     def named(self, name: str, **others: str) -> Bound:
-        """Return the statement that finds rows by their name, and by the values of other attributes."""
+        """Return the query that finds rows by name and, optionally, by the values of other attributes."""
         values = {"name": validation.text("name", name, 255), **others}
 
         def make() -> Query:
@@ -251,7 +255,7 @@ class Model(Generic[M]):
         return cached((self, "named", *others), make).bound(values)
 
     def read(self, rows: Sequence[Row]) -> Sequence[Row]:
-        """Return the values of the attributes in rows that begin with the `columns`."""
+        """Convert raw column values to attribute values, for rows that start with the model's `columns`."""
         if not self._readers or not rows:
             return rows
         columns = list(zip(*rows, strict=True))
@@ -261,7 +265,10 @@ class Model(Generic[M]):
         return list(zip(*columns, strict=True))
 
     def load(self, rows: Sequence[Row]) -> Iterator[M]:
-        """Yield the objects of rows that begin with what is `selected`, or that have the `columns` alone."""
+        """Yield an object for each row.
+
+        A row starts with all `selected` expressions, or contains only the `columns`.
+        """
         if not rows:
             return iter(())
         entities = self._loader(min(len(rows[0]), len(self._read))).many_of_values(self.read(rows))
@@ -271,30 +278,30 @@ class Model(Generic[M]):
         return self._loader(len(row)).of_values(row) if self.is_binary else next(self.load([row]))
 
     def note_stored(self, entity: M, writes: UndoLog) -> None:
-        """Note that the fast path has written an object."""
+        """Update an object's change tracking and computed attributes after the fast path has written it."""
         if self.documents:
             writes.before.append(self._note_documents(entity))
         for name in self.computed:
             vars(entity).pop(name, None)
-        self._lacks_computed(entity)
+        self._expire_computed(entity)
 
     def note_loaded(self, entity: M) -> Callable[[], Any] | None:
-        """Note that a Session has loaded or written an object, and return a function that undoes the note."""
+        """Update change tracking after a Session has loaded or written an object. Return an undo function or None."""
         self.hide_unlisted(entity)
         return self._note_documents(entity) if self.documents else None
 
     def hide_unlisted(self, entity: M) -> None:
-        """Move the values that must stay out of `vars` and pickles, such as the join key hash, to their slots."""
-        held = vars(entity)
-        for name in self.unlisted & held.keys():
-            setattr(entity, unlisted(name), held.pop(name))
+        """Move hidden values, such as the join key hash, from `__dict__` to slots, to keep them out of pickles."""
+        values = vars(entity)
+        for name in self.unlisted & values.keys():
+            setattr(entity, unlisted(name), values.pop(name))
 
     def _loaded(self, entity: M) -> M:
         if self._listens("load"):
             self.mapper.class_manager.dispatch.load(instance_state(entity), None)
         if self.documents:
             self._note_documents(entity)
-        self._lacks_computed(entity)
+        self._expire_computed(entity)
         return entity
 
     def _note_documents(self, entity: M) -> Callable[[], Any]:
@@ -302,16 +309,19 @@ class Model(Generic[M]):
             entity, {name: mutation_tracking.fingerprint(vars(entity).get(name)) for name in self.documents}
         )
 
-    def _lacks_computed(self, entity: M) -> None:
-        """Let what a `column_property` computes raise where it was not read: it would be None."""
+    def _expire_computed(self, entity: M) -> None:
+        """Expire `column_property` attributes that were not loaded, so that they do not silently read as None."""
         if self.computed and next(iter(self.computed)) not in vars(entity):
             instance_state(entity).expired_attributes.update(self.computed)
 
     def _listens(self, event: str) -> bool:
-        """Return whether a model has listeners. A repository then uses a Session, but a watch or a mirror does not."""
+        """Return whether the model has listeners for an event.
+
+        Repositories use a Session for such a model, but watches and mirrors still load its objects through this class.
+        """
         return not self.is_binary and bool(getattr(self.mapper.class_manager.dispatch, event))
 
-    @cache  # noqa: B019 - a model lives as long as the process
+    @cache  # noqa: B019 - models are never freed
     def _loader(self, width: int) -> Loader[M]:
         return Loader(self.model, tuple(self._read)[:width])
 
@@ -331,17 +341,17 @@ def _has_python_default(column: Any) -> bool:
     return default is not None and (default.is_scalar or default.is_callable)
 
 
-def _has_one_spelling(kind: sa.types.TypeEngine[Any]) -> bool:
-    """Return whether two values of a type are equal in Python exactly if they are equal on the server."""
+def _has_canonical_form(kind: sa.types.TypeEngine[Any]) -> bool:
+    """Return whether Python equality and SQL equality always agree for values of a type."""
     is_text = isinstance(kind, sa.String) and not isinstance(kind, (sa.Enum, sa.CHAR, CITEXT)) and not kind.collation
     return is_text or isinstance(kind, sa.Integer)
 
 
 def _as_in_identity_map(kind: sa.types.TypeEngine[Any], sent: Any) -> Any:
-    """Return a sent key value as a session would have read it, or None if only the server can tell."""
+    """Return a key value as it appears in a session's identity map, or None if only the server can determine that."""
     if isinstance(kind, sa.Uuid):
         return UUID(sent) if kind.as_uuid else str(UUID(sent))
-    return sent if _has_one_spelling(kind) else None
+    return sent if _has_canonical_form(kind) else None
 
 
 def _values(field: str, column: sa.Column[Any], *, is_key: bool = False) -> Values:
@@ -354,10 +364,10 @@ _MODELS: dict[object, Model[Any]] = {}
 
 
 def model_of(model: type[M]) -> Model[M]:
-    """Return what is known of a class.
+    """Return the cached `Model` for a mapped class.
 
     Raises:
-        InvalidInputError: The argument is not a mapped class.
+        InvalidInputError: `model` is not a mapped class.
     """
     anything: Any = model
     known = _MODELS.get(model) if isinstance(anything, type) else None

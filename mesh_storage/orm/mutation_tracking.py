@@ -1,4 +1,4 @@
-"""Values that can be changed in place, which SQLAlchemy does not notice: JSON, arrays, hstore."""
+"""Detect in-place changes to JSON, array and hstore values, which SQLAlchemy does not track."""
 
 from __future__ import annotations
 
@@ -18,16 +18,16 @@ from mesh_storage.errors import InvalidInputError
 from mesh_storage.postgres.types.value_size import check_nested_size
 
 _STORED: dict[int, tuple[ref[Any], Mapping[str, bytes]]] = {}
-"""By the `id` of each object that was read or written, and as long as it lives: the forms of its values then."""
+"""The fingerprints of each live object's values when it was last read or written, keyed by the object's `id`."""
 
 
 def is_mutable_type(kind: TypeEngine[Any]) -> bool:
-    """Return whether the values of a type are such."""
+    """Return whether values of a column type can be mutated in place."""
     return isinstance(kind, (JSON, ARRAY, HSTORE))
 
 
 def record_fingerprints(entity: object, forms: Mapping[str, bytes]) -> Callable[[], object]:
-    """Note how some attributes of an object are stored, and return what undoes that."""
+    """Record the fingerprints of an object's stored values, and return a function that restores the previous ones."""
     key = id(entity)
     reference, before = _STORED.get(key) or (ref(entity, partial(_STORED.pop, key)), {})
     _STORED[key] = reference, forms
@@ -35,14 +35,14 @@ def record_fingerprints(entity: object, forms: Mapping[str, bytes]) -> Callable[
 
 
 def changed(entity: object, names: Sequence[str]) -> list[str]:
-    """Return those of the attributes that may have been changed in place: of a copy, all that are not None."""
-    held, known = vars(entity), _STORED.get(id(entity))
+    """Return the attributes that may have been mutated. For an untracked copy, these are all non-None attributes."""
+    values, known = vars(entity), _STORED.get(id(entity))
     stored: Mapping[str, bytes] = known[1] if known else {}
-    return [name for name in names if held.get(name) is not None and differs(held[name], stored.get(name))]
+    return [name for name in names if values.get(name) is not None and differs(values[name], stored.get(name))]
 
 
 def differs(value: Any, stored: bytes | None) -> bool:
-    """Return whether a value differs from its stored `fingerprint`. An oversized value differs, and is not expanded."""
+    """Return whether a value differs from its stored fingerprint. An oversized value always counts as different."""
     try:
         check_nested_size([value], "value")
     except InvalidInputError:
@@ -51,9 +51,9 @@ def differs(value: Any, stored: bytes | None) -> bool:
 
 
 def fingerprint(value: Any) -> bytes:
-    """Return bytes that differ if a value does: 1, 1.0 and True are equal in Python."""
-    with suppress(ValueError):  # not of built-in types alone
-        return marshal.dumps(value, 2)  # a version that does not depend on which objects are the same
+    """Serialize a value for change detection. Unlike `==`, the result distinguishes 1, 1.0 and True."""
+    with suppress(ValueError):  # `marshal` rejects values that contain non-built-in types.
+        return marshal.dumps(value, 2)  # The output of format version 2 does not depend on object identity.
     with suppress(pickle.PicklingError, TypeError, AttributeError):
         return pickle.dumps(value)
     return repr(value).encode(errors="surrogatepass")

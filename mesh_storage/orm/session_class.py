@@ -1,4 +1,4 @@
-"""The application's Session class, from which `uow.session` and the private sessions of repositories derive."""
+"""Support for the application's Session class, which `uow.session` and repositories' private sessions inherit."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from sqlalchemy.orm import Session, sessionmaker
 from mesh_storage.errors import InvalidInputError
 from mesh_storage.orm.listeners import ALL_CALLS, DELETES, WRITES, Obstacles
 
-if TYPE_CHECKING:  # importing it at run time would need greenlet
+if TYPE_CHECKING:  # Importing this module at run time would require greenlet.
     from sqlalchemy.ext.asyncio import AsyncSession, async_sessionmaker
 
 S = TypeVar("S", bound=Session)
@@ -26,17 +26,17 @@ _WRITE_EVENTS = {
     *("transient_to_pending", "pending_to_transient", "pending_to_persistent", "persistent_to_transient"),
     *("persistent_to_deleted", "deleted_to_persistent", "deleted_to_detached", "detached_to_persistent"),
 }
-"""The events that a read never fires. A listener to any other event affects all calls."""
+"""Session events that reads never trigger. A listener for any other event affects all kinds of calls."""
 _SET_BY_UNIT_OF_WORK = {
     *("bind", "binds", "autobegin", "autocommit", "close_resets_only", "expire_on_commit", "future"),
     *("join_transaction_mode", "sync_session_class", "twophase"),
 }
-"""The arguments of a `sessionmaker` that are ignored, because the unit of work owns the connection and transaction."""
+"""`sessionmaker` arguments that are ignored, because the unit of work owns the connection and the transaction."""
 _FAST_OPTIONS = {"autoflush", "info"}
 
 
 def _dispatch(kind: type) -> Any:
-    """Return the event dispatcher of a new object of a class, without running the class's constructor."""
+    """Return the event dispatcher of a new instance of a class, without running the class's constructor."""
     return cast("Any", object.__new__(kind)).dispatch
 
 
@@ -44,17 +44,17 @@ SESSION_EVENTS: Mapping[str, tuple[str, ...]] = {
     name: (WRITES, DELETES) if name in _WRITE_EVENTS else ALL_CALLS
     for name in _dispatch(Session)._event_names  # noqa: SLF001 - see test_dependencies.py
 }
-"""All Session events, each with the calls that a listener affects."""
+"""Maps each Session event to the kinds of calls that a listener for it affects."""
 
 
 class SessionFactory(Obstacles):
-    """Creates sessions of the application's class, and tracks what that class and its listeners add to a Session."""
+    """Creates sessions of the application's class, and tracks which of its customizations rule out the fast path."""
 
     def __init__(self, given: SessionClass | None = None) -> None:
-        """Initialize from the argument `session_class` of `open`.
+        """Create a factory from the `session_class` argument of `open`.
 
         Raises:
-            InvalidInputError: The argument is neither a session class nor a session maker.
+            InvalidInputError: The argument is neither a session class nor a `sessionmaker`.
         """
         super().__init__()
         self._class, options = _resolve(Session if given is None else given)
@@ -63,7 +63,8 @@ class SessionFactory(Obstacles):
         overridden = {name for each in subclasses for name in vars(each) if callable(getattr(Session, name, None))}
         for name in sorted(overridden - {"__class__", "__init__"}):
             self.add(f"session class overrides {name}", ALL_CALLS)
-        if any("__init__" in vars(each) for each in subclasses):  # it may register listeners on the instance
+        # A custom constructor may register listeners on the instance.
+        if any("__init__" in vars(each) for each in subclasses):
             self.add("session class has a constructor", ALL_CALLS)
         for name in sorted(self._options.keys() - _FAST_OPTIONS):
             self.add(f"session option {name}", ALL_CALLS)
@@ -71,7 +72,7 @@ class SessionFactory(Obstacles):
         self.watch(_dispatch(Engine), dict.fromkeys(("before_execute", "after_execute"), ALL_CALLS), "engine listener")
 
     def create(self, library_class: type[S], *args: object, **options: object) -> S:
-        """Return a session whose class derives from a class of the library and from the application's class."""
+        """Create a session whose class inherits from both `library_class` and the application's Session class."""
         fixed = {"expire_on_commit": False, "join_transaction_mode": "rollback_only"}
         combined: Any = _combined(cast("Any", library_class), cast("Any", self._class))
         session: S = combined(*args, **self._options | fixed | options)
@@ -79,7 +80,7 @@ class SessionFactory(Obstacles):
 
 
 def _resolve(given: Any) -> tuple[type[Session], dict[str, Any]]:
-    """Return the synchronous Session class behind a class or a session maker, and the arguments for it."""
+    """Return the synchronous Session class and its arguments, given a session class or a `sessionmaker`."""
     if inspect.isclass(given) and issubclass(given, Session):
         return given, {}
     unknown = cast("Any", given)

@@ -1,4 +1,4 @@
-"""What an ORM session holds, and SQLAlchemy does not look after: JSON changed in place, and rows that others write."""
+"""Track changes that SQLAlchemy misses in a session: in-place JSON changes, and rows written by repositories."""
 
 from __future__ import annotations
 
@@ -16,52 +16,53 @@ from mesh_storage.orm.bulk_refresh import reload_columns
 from mesh_storage.orm.mutation_tracking import differs, fingerprint, record_fingerprints
 from mesh_storage.postgres.statement import IDENTITIES, Identity, Parameters, Row, Statement
 
-_FEW = 1000
-"""So many objects with JSON are kept before those are let go that nobody has any more."""
+_MIN_SWEEP_THRESHOLD = 1000
+"""Minimum number of tracked objects with JSON columns before a sweep releases the unchanged, unreferenced ones."""
 
 
 class SessionTracker:
-    """The objects of a session that are stored."""
+    """Tracks the persistent objects of one session."""
 
     def __init__(self, session: Session) -> None:
         self._session = session
         self._documents = WeakKeyDictionary[InstanceState[Any], dict[str, tuple[Any, bytes]]]()
-        """The JSON of each object as it was stored last, by instance state: a dataclass may have no hash."""
+        """Each object's JSON values as last stored, keyed by instance state because a dataclass may be unhashable."""
         self._mappers: set[Mapper[Any]] = set()
         self._kept: list[object] = []
-        """The same objects: SQLAlchemy forgets one that it takes for unchanged as soon as the caller does."""
-        self._most = _FEW
+        """Strong references to the tracked objects. SQLAlchemy holds only weak references to seemingly unchanged ones.
+        """
+        self._sweep_threshold = _MIN_SWEEP_THRESHOLD
         self._volatile_columns: set[str] = set()
-        """The names of the columns whose values may change when the JSON of these objects is flushed."""
+        """The names of the columns whose values may change when the tracked objects' JSON is flushed."""
 
     def note(self, entity: object) -> None:
-        """Note the JSON of an object, which is as it is stored."""
+        """Record an object's current JSON values, which must match the stored values."""
         values, state = vars(entity), instance_state(entity)
         self._mappers.add(state.mapper)
         documents = {name: values[name] for name in _json_attributes(state.mapper) if values.get(name) is not None}
         if documents:
             forms = {name: fingerprint(value) for name, value in documents.items()}
             self._documents[state] = {name: (value, forms[name]) for name, value in documents.items()}
-            record_fingerprints(entity, forms)  # for a repository that is given it
+            record_fingerprints(entity, forms)  # The object may later be passed to a repository.
             self._volatile_columns |= _volatile_columns(state.mapper)
             self._kept.append(entity)
-            if len(self._kept) > self._most:
+            if len(self._kept) > self._sweep_threshold:
                 self.sweep()
 
     def sweep(self) -> list[tuple[object, str]]:
-        """Return all that `changed_in_place` yields, and let go of unchanged objects that nobody else has."""
+        """Return all in-place changes, and release unchanged objects that are no longer referenced elsewhere."""
         changed = list(self.changed_in_place())
         self._kept.clear()
         self._kept += self._with_documents()
-        self._most = max(_FEW, 2 * len(self._kept))
+        self._sweep_threshold = max(_MIN_SWEEP_THRESHOLD, 2 * len(self._kept))
         return changed
 
     def changed_in_place(self, entities: Iterable[object] | None = None) -> Iterator[tuple[object, str]]:
-        """Yield those of the objects, or of all, whose JSON was changed in place since, with its attribute's name."""
+        """Yield (object, attribute name) for each JSON value mutated in place. By default, check all objects."""
         for entity in self._with_documents() if entities is None else entities:
             values = vars(entity)
             for name, (value, stored) in self._documents.get(instance_state(entity), {}).items():
-                # If the attribute was then set to an equal value, SQLAlchemy sees no change either.
+                # SQLAlchemy also misses the change if the attribute was later assigned an equal value.
                 is_current = values.get(name) is value or name in instance_state(entity).committed_state
                 if is_current and name in values and differs(value, stored):
                     yield entity, name
@@ -70,18 +71,18 @@ class SessionTracker:
         return [entity for state in list(self._documents) if (entity := state.obj()) is not None]
 
     def changed_ahead_of(self, statement: Statement, parameters: Parameters) -> list[tuple[object, str]]:
-        """Return the JSON changed in place that a statement of a repository may read or write."""
+        """Return the in-place JSON changes of objects whose rows a repository statement may read or write."""
         return list(self.changed_in_place(self.concerned(statement, parameters))) if self._documents else []
 
     def changed_ahead_of_query(self, query: ORMExecuteState) -> list[tuple[object, str]]:
-        """Return the JSON changed in place that a statement of the session may depend on.
+        """Return the in-place JSON changes that a session query may depend on.
 
-        Comparing all objects before every query would make a loop of single reads quadratic.
+        Checking all objects before every query would make a loop of single-row reads take quadratic time.
         """
         return self.sweep() if self._documents and _may_read(query, self._volatile_columns) else []
 
     def written(self, statement: Statement, parameters: Parameters, rows: Sequence[Row]) -> list[Any]:
-        """Return the objects whose rows a statement of a repository may have written, given the rows it returned."""
+        """Return the objects whose rows a repository statement may have written, given the rows it returned."""
         if not self._session.identity_map:
             return []
         if statement.returned_identities is None:
@@ -89,7 +90,7 @@ class SessionTracker:
         return self._with_identities(statement, statement.returned_identities(rows))
 
     def concerned(self, statement: Statement, parameters: Parameters) -> list[Any]:
-        """Return the objects whose rows a statement of a repository may read or write."""
+        """Return the objects whose rows a repository statement may read or write."""
         identities = _identities(parameters)
         if identities is not None:
             return self._with_identities(statement, identities)
@@ -105,12 +106,12 @@ class SessionTracker:
         return [each for each in entities if each is not None]
 
     def _identity_classes(self, statement: Statement) -> set[type]:
-        """Return the classes under which the identity map has the objects of a statement's tables."""
+        """Return the classes that the identity map uses in its keys for objects of a statement's tables."""
         mappers = (each for each in self._mappers if any(table.name in statement.tables for table in each.tables))
         return {each.identity_key_from_primary_key(())[0] for each in mappers}
 
     def read_again(self, entities: Collection[Any]) -> None:
-        """Read the columns of objects again, and let go what is deleted."""
+        """Reload the objects' columns, and expunge objects whose rows have been deleted."""
         for deleted in reload_columns(self._session, entities, _loaded_columns):
             if deleted in self._session:
                 self._session.expunge(deleted)
@@ -120,7 +121,7 @@ class SessionTracker:
 
 
 def _loaded_columns(state: InstanceState[Any]) -> list[str]:
-    """Return the attributes to reload. An expired attribute is read when it is needed."""
+    """Return the attributes to reload. Expired attributes are skipped, because they are loaded on next access."""
     attributes = state.mapper.column_attrs
     return [
         each.key
@@ -136,7 +137,7 @@ def _json_attributes(mapper: Mapper[Any]) -> tuple[str, ...]:
 
 @cache
 def _volatile_columns(mapper: Mapper[Any]) -> frozenset[str]:
-    """Return the names of the JSON columns of a model, and of the columns that any update sets."""
+    """Return the names of a model's JSON columns and of the columns that change on every update."""
     return frozenset(
         column.name
         for column in mapper.columns
@@ -151,9 +152,10 @@ def _volatile_columns(mapper: Mapper[Any]) -> frozenset[str]:
 
 
 def _may_read(query: ORMExecuteState, columns: Collection[str]) -> bool:
-    """Return whether the result of a statement may depend on columns with these names.
+    """Return whether the result of a query may depend on any of the named columns.
 
-    Loading an object does not count, because a query leaves the attributes of an object in the session as they are.
+    Merely loading an object does not count, because a query does not overwrite the attributes of an object that is
+    already in the session.
     """
     statement: Any = query.statement
     if not (query.is_select and query.is_orm_statement):
@@ -174,11 +176,12 @@ def _mentions(element: object, columns: Collection[str]) -> bool:
 
 
 def _identities(parameters: Parameters) -> Sequence[Identity] | None:
-    """Return the identities of the rows that a statement of a repository is about, or None if they are unknown."""
+    """Return the identities of the rows that a repository statement affects, or None if they are unknown."""
     if IDENTITIES in parameters:
         identities: Sequence[Identity] | None = parameters[IDENTITIES]
         return identities
-    keys = parameters.get("id", parameters.get("key"))  # with an id, the key is the ordering key of a delivery
+    # If there is an `id` parameter, `key` is a delivery's ordering key and not a primary key.
+    keys = parameters.get("id", parameters.get("key"))
     if keys is None or "limit" in parameters:
         return None
     return [(keys,)] if isinstance(keys, (str, int)) else [(key,) for key in keys]

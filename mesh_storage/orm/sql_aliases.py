@@ -3,9 +3,9 @@
 from __future__ import annotations
 
 PREFIX = "mesh_storage__"
-"""SQLAlchemy names a parameter after its column, such as `place_1`. The prefix keeps our names distinct from those."""
+"""Prefix that keeps the library's names from colliding with SQLAlchemy's generated names, such as `place_1`."""
 
 
 def internal(name: str, number: int | None = None) -> str:
-    """Return a name that no column, table or parameter of an application has."""
+    """Return a prefixed name that will not collide with an application's columns, tables or parameters."""
     return f"{PREFIX}{name}" if number is None else f"{PREFIX}{name}_{number}"

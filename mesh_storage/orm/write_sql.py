@@ -1,4 +1,4 @@
-"""The statements that add, update and replace objects of any mapped class, one or many."""
+"""Fast-path statements that insert, update and replace one or many objects of a mapped class."""
 
 from __future__ import annotations
 
@@ -19,13 +19,14 @@ from mesh_storage.orm.sql_aliases import internal
 from mesh_storage.postgres.statement import IDENTITIES, Row, Statement
 
 Sent: TypeAlias = dict[str, Any]
-"""The values of an object as they are sent, by the names of its attributes."""
+"""An object's encoded values, keyed by attribute name."""
 
 _EXPECTED = internal("expected")
 _INDEXES = sa.table("pg_index", *map(sa.column, ("indrelid", "indimmediate", "indkey")), schema="pg_catalog")
 _ATTRIBUTES = sa.table("pg_attribute", *map(sa.column, ("attrelid", "attname", "attnum")), schema="pg_catalog")
-_MOST_KEY_LOCKS = 256
-"""A larger batch takes one lock for the whole table, so that it cannot fill the server's lock table."""
+_MAX_KEY_LOCKS = 256
+"""Maximum number of per-key advisory locks. A larger batch takes one table-wide lock, to avoid filling the lock table.
+"""
 _LOCK_TABLE = Statement("SELECT pg_advisory_xact_lock(:table, 0)", table="integer")
 _LOCK_KEYS = Statement(
     """
@@ -37,41 +38,43 @@ _LOCK_KEYS = Statement(
 
 
 class Deferrable(IntEnum):
-    """Which unique or exclusion constraints of a table are deferrable. `ON CONFLICT` cannot use such a constraint."""
+    """Which of a table's unique or exclusion constraints are deferrable, and therefore unusable by `ON CONFLICT`."""
 
     NONE = 0
     OTHER = -1
-    """Only constraints other than the key by which the rows are put."""
+    """Only constraints other than the unique key used by `put` are deferrable."""
     KEY = -2
 
 
 class Writing:
-    """The statements that write the rows of a model; each returns all its columns."""
+    """Builds the statements that write a model's rows and return the written columns."""
 
     def __init__(self, model: Model[Any], columns: Columns) -> None:
         self._model, self._set_by = model, columns
         self._numbers = {name: internal("value", number) for number, name in enumerate(model.columns)}
-        # On the table itself, SQLAlchemy would also write the defaults of columns that a subclass has added.
+        # Use a lightweight table, because with the real table SQLAlchemy would also write defaults for columns added by
+        # subclasses.
         self._columns = {name: sa.column(each.name, each.type) for name, each in model.columns.items()}
         self._table = sa.table(model.table.name, *self._columns.values(), schema=model.table.schema)
 
     def insert(self, rows: Sequence[Sent], *, skip_existing: bool = False, by: Names = ()) -> Bound:
-        """Insert rows, in their order; all or none of them have what only the server knows the default of.
+        """Return an INSERT for the rows, in order.
 
-        `skip_existing` skips a row that violates any unique constraint, or only the constraint on `by` if given.
+        An attribute whose default only the server knows must be present in all rows or in none. `skip_existing` skips
+        rows that violate any unique constraint, or only the constraint on `by` if `by` is given.
         """
         many = len(rows) > 1
-        everywhere = set(rows[0]).intersection(*rows)
-        names = self._in_order(set(rows[0]).union(*rows) if many else everywhere)
-        partly = tuple(name for name in names if name not in everywhere and name in self._set_by.fallbacks)
+        in_all_rows = set(rows[0]).intersection(*rows)
+        names = self._in_order(set(rows[0]).union(*rows) if many else in_all_rows)
+        partial_names = tuple(name for name in names if name not in in_all_rows and name in self._set_by.fallbacks)
 
         def make() -> Query:
-            source, values = self._input(names, many=many, flags=partly)
+            source, values = self._input(names, many=many, flags=partial_names)
             values |= {
                 name: sa.case((source.c[self._flag(name)], values[name]), else_=self._set_by.fallbacks[name])
-                for name in partly
+                for name in partial_names
             }
-            # Like a Session, do not leave a column to a default that the model does not declare.
+            # Insert an explicit NULL, as a Session does, so that a server default unknown to the model is not applied.
             nulls = {name: sa.null() for name in self._set_by.null_if_missing if self._model.columns[name].nullable}
             values = nulls | self._set_by.defaults.in_sql | self._set_by.constants | values
             columns = {self._columns[name]: value for name, value in values.items()}
@@ -80,7 +83,8 @@ class Writing:
                 added = added.from_select([*columns], sa.select(*columns.values()).select_from(source))
             else:
                 added = added.values(columns)
-            # What cannot be but NULL is not asked for, so that nodes are added also on the way to their newest column.
+            # Leave columns that must be NULL out of RETURNING, so that nodes can be added before a migration adds their
+            # newest column.
             returned = [
                 sa.null().label(None)
                 if each in LIBRARY_OBJECTS and name not in values and each.server_default is None
@@ -91,12 +95,15 @@ class Writing:
                 added = added.on_conflict_do_nothing(None, [self._columns[name] for name in by] or None)
             return self._model.query(added.returning(*returned), writes=True, of_arrays=many)
 
-        query = cached((self, "insert", names, partly, many, skip_existing, by), make)
-        flags = {self._flag(name): [name in row for row in rows] for name in partly}
+        query = cached((self, "insert", names, partial_names, many, skip_existing, by), make)
+        flags = {self._flag(name): [name in row for row in rows] for name in partial_names}
         return query.bound(self._parameters(names, rows, many=many) | flags)
 
     def update(self, key: Sequence[Any], values: Sent, expected: object) -> Bound:
-        """Update the row of a key if it has the version, unless that is None; without values, only select it."""
+        """Return an UPDATE for the row with a key and, if given, the `expected` version.
+
+        If there are no values to write, the statement only selects the row.
+        """
         model, names, version = self._model, self._in_order(values), None if expected is None else self._set_by.version
 
         def make() -> Query:
@@ -118,7 +125,7 @@ class Writing:
     def update_matching(
         self, criteria: Sequence[Any], values: Sent, expressions: Mapping[str, Any], *, returns_keys: bool
     ) -> Bound:
-        """Set attributes of the rows that match, to sent values and to SQL expressions."""
+        """Return an UPDATE that sets the matching rows' attributes to the given values and SQL expressions."""
         model, names = self._model, self._in_order(values)
         given = Expressions(criteria, list(expressions.values()), order_field="values")
 
@@ -136,9 +143,10 @@ class Writing:
         return query.bound(self._parameters(names, [values], many=False) | {IDENTITIES: None}, given.form)
 
     def compare(self, rows: Sequence[Sent], by: Names) -> Bound:
-        """Select the stored rows by some attributes, each with its number and whether it differs in others.
+        """Return a query that finds the stored rows by the key `by` and compares them with the input rows.
 
-        The result also has a row for each deferrable constraint, whose number is a negative `Deferrable`.
+        Each result row includes its input row number and whether any other attribute differs. The result also has one
+        row for each deferrable constraint, with a negative `Deferrable` value as its row number.
         """
         known, names = self._split(rows[0], by)
 
@@ -151,14 +159,14 @@ class Writing:
         return cached((self, "compare", by, known, names), make).bound(self._parameters(known + names, rows, many=True))
 
     def lock_keys(self, keys: Collection[object]) -> Bound:
-        """Wait for other transactions that put rows with these values of a deferrable key."""
+        """Return a statement that takes advisory locks on deferrable key values, to serialize concurrent puts."""
         table = {"table": crc32(self._model.table.fullname.encode()) >> 1}
-        if len(keys) > _MOST_KEY_LOCKS:
+        if len(keys) > _MAX_KEY_LOCKS:
             return _LOCK_TABLE, table
         return _LOCK_KEYS, {**table, "hashes": sorted({crc32(repr(key).encode()) >> 1 or 1 for key in keys})}
 
     def replace(self, rows: Sequence[Sent], by: Names, compared: Sequence[Row]) -> Bound:
-        """Set attributes of the `compared` rows, and return each with its number; rows are locked in key order."""
+        """Return an UPDATE of the `compared` rows that locks them in key order and returns their input row numbers."""
         (known, names), model = self._split(rows[0], by), self._model
 
         def make() -> Query:
@@ -167,15 +175,17 @@ class Writing:
             columns = [*(values[name].label(self._numbers[name]) for name in names), *(key.label(None) for key in keys)]
             locking = stored.add_columns(*columns).order_by(*keys).with_for_update(of=model.table, key_share=True)
             number, *locked = locking.subquery(internal("locked")).c
-            same = [self._columns[name] == key for name, key in zip(model.keys, locked[len(names) :], strict=True)]
-            replaced = self._setting(dict(zip(names, locked, strict=False))).where(*same)
+            key_matches = [
+                self._columns[name] == key for name, key in zip(model.keys, locked[len(names) :], strict=True)
+            ]
+            replaced = self._setting(dict(zip(names, locked, strict=False))).where(*key_matches)
             return self._query(replaced, number, many=True)
 
         parameters = self._parameters(known + names, rows, many=True) | {IDENTITIES: model.identities(compared)}
         return cached((self, "replace", by, known, names), make).bound(parameters)
 
     def _with_deferrable_check(self, selected: sa.Select[Any], by: Names) -> Any:
-        """Add the `Deferrable` rows. The catalog decides, because a model need not declare all of its constraints."""
+        """Add the `Deferrable` rows to a query. They come from the catalog, because a model may omit constraints."""
         table = self._model.table
         if LIBRARY_OBJECTS.issuperset([*table.columns, *table.constraints]):
             return selected
@@ -192,19 +202,20 @@ class Writing:
         return sa.union_all(selected, sa.select(*nulls, kind).select_from(_INDEXES).where(*deferrable))
 
     def _flag(self, name: str) -> str:
-        """Return the name of the input column that says which rows have a value for an attribute."""
+        """Return the name of the boolean input column that marks which rows have a value for an attribute."""
         return f"{self._numbers[name]}_given"
 
     def _split(self, row: Sent, by: Names) -> tuple[Names, Names]:
-        """Return the attributes of the key that are not None, and those outside of it."""
+        """Split a row's attribute names into the non-None key attributes and the non-key attributes."""
         return tuple(name for name in by if row[name] is not None), self._in_order(row.keys() - by)
 
     def _matching(self, by: Names, known: Names, names: Names) -> tuple[sa.Select[Any], dict[str, Any]]:
-        """Return the numbers of the rows given that are stored, and their values."""
+        """Return a SELECT of the numbers of the input rows that are already stored, and the input value expressions."""
         source, values = self._input(known + names, many=True)
-        same = [self._model.columns[name] == values.get(name) for name in by]  # with None, that is IS NULL
+        # A comparison with None is rendered as IS NULL.
+        key_matches = [self._model.columns[name] == values.get(name) for name in by]
         numbers = self._model.selected.with_only_columns(source.c[NUMBER])
-        return numbers.join_from(self._model.table, source, sa.and_(*same)), values
+        return numbers.join_from(self._model.table, source, sa.and_(*key_matches)), values
 
     def _setting(self, values: Mapping[str, Any]) -> sa.Update:
         renewed = {name: self._as_own(value) for name, value in self._set_by.renewed.in_sql.items()}
@@ -213,13 +224,13 @@ class Writing:
         )
 
     def _as_own(self, expression: Any) -> Any:
-        """Return an expression about the table of the model as one about the table that is written."""
+        """Rewrite an expression on the model's table to use the lightweight table that write statements target."""
         columns = {column: self._columns[name] for name, column in self._model.columns.items()}
         traverse: Any = sa.sql.visitors.replacement_traverse
         return traverse(expression, {}, columns.get)
 
     def _input(self, names: Names, *, many: bool, flags: Names = ()) -> tuple[Any, dict[str, Any]]:
-        """Return the rows given as a table, if they are many, and the value of each attribute."""
+        """Return the input rows as a table expression (used if `many`), and an SQL expression for each attribute."""
         values = self._model.values
         columns = {self._numbers[name]: values[name] for name in names}
         source = numbered_rows(columns, map(self._flag, flags))
@@ -229,11 +240,15 @@ class Writing:
         return source, {name: values[name].received(sent[self._numbers[name]]) for name in names}
 
     def _parameters(self, names: Names, rows: Sequence[Sent], *, many: bool) -> dict[str, Any]:
-        """Return the parameters for `_input`, without identities: the caller adds those of existing rows."""
+        """Return the parameters for `_input`, with empty identities.
+
+        The caller adds the identities of existing rows.
+        """
         if not many:
             return {IDENTITIES: (), **{self._numbers[name]: rows[0][name] for name in names}}
         columns = {self._numbers[name]: [row.get(name) for row in rows] for name in names}
-        # psycopg cannot tell the type of an array of NULLs, and `unnest` fills them in.
+        # Send an all-NULL column as an empty array, because psycopg cannot infer its type. `unnest` pads the column
+        # with NULLs.
         arrays = {name: [] if each.count(None) == len(each) else each for name, each in columns.items()}
         return {IDENTITIES: (), NUMBER: list(range(len(rows))), **arrays}
 
@@ -250,5 +265,5 @@ class Writing:
 
 
 def _differs(column: Any, value: Any) -> sa.ColumnElement[bool]:
-    """Compare as text, which all types have: json has no equality, and that of citext or numeric overlooks changes."""
+    """Compare values as text, because json has no equality operator and citext or numeric equality hides changes."""
     return sa.cast(column, sa.Text).is_distinct_from(sa.cast(value, sa.Text))

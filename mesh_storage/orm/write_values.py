@@ -1,6 +1,6 @@
-"""The caller's objects in a write: which of their values are sent, and what they get back.
+"""Decide which of an object's values a write sends, and which stored values are copied back to the object.
 
-The fast path and the Session fallback share these rules. In a library column, None always stands for the default.
+The fast path and the Session fallback share these rules. In a library column, None always means "use the default".
 """
 
 from __future__ import annotations
@@ -29,15 +29,16 @@ from mesh_storage.tables.sql import attributes_of, values_of
 T = TypeVar("T")
 _STATE = "_sa_instance_state"
 Originals: TypeAlias = dict[int, dict[str, Any]]
-"""By the `id` of an object's `__dict__`, the values that were given to `TypeDecorator`s. The object keeps those."""
+"""The values passed to `TypeDecorator`s, keyed by the `id` of each object's `__dict__`. The object keeps these values.
+"""
 
 
 class DefaultNeedsSessionError(Exception):
-    """A Python default of the model returned a value that only a Session converts to its column's type."""
+    """A model's Python default returned a value that only a Session can convert to the column's type."""
 
 
 def changed_relationships(held: Mapping[str, Any]) -> list[str]:
-    """Return the relationships that the caller has set on an object, unless its session takes care of them."""
+    """Return the relationships that the caller has modified on an object, unless a session will flush them."""
     state = held.get(_STATE)
     if state is None or (state.has_identity and state.session is not None):
         return []
@@ -52,7 +53,7 @@ def changed_relationships(held: Mapping[str, Any]) -> list[str]:
 
 
 class Objects(Generic[M]):
-    """The objects of a model; `held` is the `__dict__` of one, or of each."""
+    """Prepares a model's objects for writing. `held` is an object's `__dict__`, or a list of such dicts."""
 
     def __init__(self, model: Model[M]) -> None:
         self._model, self.columns = model, Columns(model)
@@ -72,18 +73,18 @@ class Objects(Generic[M]):
         }
         self._decorated_nulls = dict.fromkeys(self.columns.decorated & self.columns.null_if_missing)
         self.explicit_nulls = self._nulls - self.columns.ours
-        """The attributes in which `put` stores None as NULL, even if they have a default."""
+        """The attributes for which `put` stores None as NULL, even if they have a default."""
         self._sent_as_null = self._nulls - self.columns.decorated
 
     def checked(self, entities: list[M]) -> list[dict[str, Any]]:
-        """Return what each object holds.
+        """Validate the objects and return the `__dict__` of each.
 
         Raises:
-            InvalidInputError: One is of another class, is there twice, is too large, or is a shallow copy.
+            InvalidInputError: An object has the wrong class, appears twice, is too large, or is a shallow copy.
         """
         model = self._model
         held = attributes_of(model.model, model.name, entities)
-        if len(set(map(id, entities))) < len(entities):  # it would be stored twice, under two ids
+        if len(set(map(id, entities))) < len(entities):  # The object would be stored twice, under two different IDs.
             raise InvalidInputError(f"entities must not contain the same {model.name} twice", field="entities")
         if len(held) > 1:
             for name in self._unbounded:
@@ -113,10 +114,11 @@ class Objects(Generic[M]):
                     )
 
     def new(self, held: list[dict[str, Any]], originals: Originals, *, as_held: bool = False) -> list[Sent]:
-        """Return what is sent for new rows: with defaults for what they lack, and for None unless `as_held`."""
+        """Return the values to insert. Defaults replace missing values, and also None unless `as_held` is true."""
         columns = self.columns
         nones = columns.json_nulls | self.explicit_nulls if as_held else columns.json_nulls
-        # The check of a required attribute says what it must be. A TypeDecorator may turn None into a value.
+        # Start required attributes as None so that their validators report the error. A `TypeDecorator` may also
+        # convert None to a value.
         initial, writable = dict.fromkeys(columns.required) | self._decorated_nulls, columns.writable
 
         def send(each: dict[str, Any]) -> Sent:
@@ -130,34 +132,37 @@ class Objects(Generic[M]):
         return self._each(send, held)
 
     def new_with_key(self, held: dict[str, Any], identified: Sent, by: Names, originals: Originals) -> Sent:
-        """Return what `put` sends for a new row, with the key by which it has looked for that row."""
+        """Return the values that `put` inserts for a new row, including the key that it used to look for the row."""
         (row,) = self.new([held], originals, as_held=True)
-        for name in self.columns.decorated.intersection(by):  # a default of the key has just been computed again
+        # `new` has just computed the key's default a second time, so discard that value.
+        for name in self.columns.decorated.intersection(by):
             originals.get(id(held), {}).pop(name, None)
         return row | {name: identified[name] for name in by}
 
     def unique_key(self, held: Mapping[str, Any], names: Names) -> dict[str, Any]:
-        """Return the values by which `put` finds an object's row.
+        """Return the unique key values that `put` uses to find an object's row.
 
         Raises:
-            InvalidInputError: One of the attributes is expired.
+            InvalidInputError: One of the key attributes is expired.
         """
         state = held.get(_STATE)
         if state is not None and not state.expired_attributes.isdisjoint(names):
-            raise InvalidInputError(f"this {self._model.name} is expired: let its session refresh it", field="entities")
+            raise InvalidInputError(
+                f"this {self._model.name} is expired: refresh it in its session first", field="entities"
+            )
         return {name: self._or_default(held, name) for name in names}
 
     def replaced_values(self, held: Mapping[str, Any]) -> dict[str, Any]:
         """Return the values that `put` writes to an existing row."""
         state, columns = held.get(_STATE), self.columns
-        # What is set at each write counts only where the caller has set it.
+        # An attribute that is set automatically on every write is included only if the caller has assigned it.
         chosen = (columns.writable - columns.ours - columns.kept) & ({*state.committed_state} if state else set[str]())
         names = [name for name in self._model.columns if name in held and (name in self._replaced or name in chosen)]
         values, nones = self._as_stored(held, names), self._nulls | columns.json_nulls
         return {name: value for name, value in values.items() if value is not None or name in nones}
 
     def identified(self, held: list[dict[str, Any]], keys: Names, *, nulls_count: bool) -> list[Sent]:
-        """Return what is sent to replace the row of each object: nothing if the object lacks the unique key.
+        """Return the values that replace each object's row, or an empty dict for an object without a unique key value.
 
         Raises:
             InvalidInputError: Two objects have the same key.
@@ -178,7 +183,7 @@ class Objects(Generic[M]):
         return rows
 
     def canonical_key(self, row: Sent, keys: Names) -> tuple[Any, ...]:
-        """Return the values of a unique key, in one spelling for values that are known to be equal."""
+        """Return the normalized values of a unique key, so that equivalent values compare equal."""
         return tuple(self._model.values[name].canonical(row[name]) for name in keys)
 
     def duplicate_key(self, keys: Names) -> InvalidInputError:
@@ -190,7 +195,8 @@ class Objects(Generic[M]):
     def changed_values(self, entity: M) -> dict[str, Any]:
         """Return the values that `update` writes.
 
-        Of an application's columns, only the changed ones are written, so that concurrent changes to others survive.
+        Application columns are written only if they have changed, so that concurrent changes to other columns are
+        preserved.
         """
         model, columns, state, held = self._model, self.columns, self._state(entity), vars(entity)
         changed = {
@@ -199,18 +205,21 @@ class Objects(Generic[M]):
         changed = changed.union(mutation_tracking.changed(entity, model.documents)) if state.has_identity else set(held)
         if state.has_identity and (moved := changed.intersection(model.keys) - columns.ours):
             field = f"{model.name}.{min(moved)}"
-            raise InvalidInputError(f"{field} was changed, by which update finds the row; use uow.session", field=field)
-        # Who knows nothing of meshes takes no node out of its own.
-        left = model.unlisted | columns.overwritten | {"mesh_id"} - held.keys()
-        if state.has_identity:  # an attribute that is expired or was not loaded has not been changed
-            left |= columns.ours - held.keys() - state.committed_state.keys()
-        ours = {name: getattr(entity, name) for name in columns.ours - left}
+            raise InvalidInputError(
+                f"{field} was changed, but update uses it to find the row; use uow.session", field=field
+            )
+        # Skip `mesh_id` if it was never set, so that code unaware of meshes does not remove a node from its mesh.
+        skipped = model.unlisted | columns.overwritten | {"mesh_id"} - held.keys()
+        if state.has_identity:  # An attribute that is expired or was never loaded cannot have been changed.
+            skipped |= columns.ours - held.keys() - state.committed_state.keys()
+        ours = {name: getattr(entity, name) for name in columns.ours - skipped}
         values = self._as_stored(held | ours, [*ours, *(changed - columns.ours) & columns.writable])
-        self.sent({name: values[name] for name in columns.kept & ours.keys()})  # not written, but checked
+        # These values are validated but not written.
+        self.sent({name: values[name] for name in columns.kept & ours.keys()})
         return {name: value for name, value in values.items() if name not in columns.kept}
 
     def key_and_version(self, entity: M) -> tuple[list[Any], object]:
-        """Return the primary key of an object, and the version in which it was read, if that is known."""
+        """Return an object's primary key and the version at which it was read, or None if the version is unknown."""
         state, version = self._state(entity), self.columns.version
         unloadable: Collection[str] = self._model.columns.keys() - state.dict.keys() if state.detached else ()
         key = [
@@ -218,35 +227,36 @@ class Objects(Generic[M]):
             for number, name in enumerate(self._model.keys)
         ]
         expected = None if version is None or version in unloadable else getattr(entity, version)
-        if version in self.columns.writable and state.has_identity:  # the caller counts
+        # The caller manages the version, so expect the value from before the caller's change.
+        if version in self.columns.writable and state.has_identity:
             expected = state.committed_state.get(version, expected)
         return key, expected
 
     def changes(self, entity: M, originals: Originals) -> Sent:
-        """Return what is sent to update an object."""
+        """Return the encoded values for updating an object."""
         held = vars(entity)
         sent = self._sent_for(held, self.changed_values(entity), originals)
         return sent and self.renewed(held, sent, originals) | sent
 
     def renewed(self, held: dict[str, Any], given: Collection[str], originals: Originals) -> Sent:
-        """Return what is sent for the attributes that Python sets at each update, unless they are `given`."""
+        """Return the encoded values of the Python `onupdate` defaults, except for the attributes in `given`."""
         values = {name: renew(None) for name, renew in self.columns.renewed.in_python.items() if name not in given}
         return self._sent_defaults(held, values, originals)
 
     def assignments(self, values: Mapping[Any, Any]) -> dict[str, Any]:
-        """Return the `values` of `update_many` by attribute name.
+        """Return the `values` argument of `update_many`, keyed by attribute name.
 
         Raises:
-            InvalidInputError: There is no value, or a key is no attribute that `update_many` can set.
+            InvalidInputError: `values` is empty, or has a key that is not an attribute that `update_many` can set.
         """
         model, columns = self._model, self.columns
         if not isinstance(values, Mapping) or not values:
             raise InvalidInputError("values must map at least one attribute or name to its new value", field="values")
         named = {self._name(attribute): value for attribute, value in values.items()}
-        if wrong := named.keys() - (columns.writable - columns.kept):
+        if invalid := named.keys() - (columns.writable - columns.kept):
             raise InvalidInputError(
                 f"values must be columns of {model.name}, except its primary key, its version and generated columns; "
-                f"remove {', '.join(sorted(wrong))}",
+                f"remove {', '.join(sorted(invalid))}",
                 field="values",
             )
         return self._as_stored(named, named)
@@ -261,16 +271,16 @@ class Objects(Generic[M]):
         return state
 
     def take(self, entity: M, row: Sequence[Any], writes: UndoLog, originals: Originals, *, is_added: bool) -> None:
-        """Give an object what it lacks of its stored row, and what the database has set; a rollback undoes that."""
+        """Copy missing and database-assigned values from the stored row to an object. A rollback reverts this."""
         held, model, columns = vars(entity), self._model, self.columns
         from_row = columns.overwritten if is_added else columns.overwritten | columns.kept
         gained, before = dict(zip(model.columns, row, strict=True)), dict[str, Any]()
         if originals:
             gained |= originals.get(id(held), {})
-        lacked = set(columns.generated if is_added else gained)
+        missing = set(columns.generated if is_added else gained)
         for name, value in held.items():
             if value is not None and name in gained:
-                lacked.discard(name)
+                missing.discard(name)
                 if name in from_row:
                     before[name] = value
                 else:
@@ -280,13 +290,13 @@ class Objects(Generic[M]):
             writes.note_change(entity)
             before = {name: value for name, value in before.items() if name not in columns.overwritten}
             if any(gained.get(name, held.get(name)) != held.get(name) for name in model.keys):
-                make_transient(entity)  # it is another row's from now on
+                make_transient(entity)  # The object now represents a different row.
             for name in state.committed_state.keys() & model.columns.keys():
                 set_committed_value(entity, name, gained.get(name, held.get(name)))
         held.update(gained)
         for name in model.unlisted:
             setattr(entity, unlisted(name), held.pop(name))
-        mark_written(entity, writes, tuple(lacked), before)
+        mark_written(entity, writes, tuple(missing), before)
         if not model.is_binary:
             model.note_stored(entity, writes)
 
@@ -306,7 +316,7 @@ class Objects(Generic[M]):
             raise DefaultNeedsSessionError(error.field) from error
 
     def sent(self, values: Mapping[str, Any]) -> Sent:
-        """Check values, and return them as they are sent."""
+        """Validate values and return them encoded for sending."""
         send, nulls = self._send, self._sent_as_null
         sent = {name: None if value is None and name in nulls else send[name](value) for name, value in values.items()}
         if "source_node_id" in sent and sent["source_node_id"] == sent.get("target_node_id") and self.columns.ours:
@@ -326,7 +336,8 @@ class Objects(Generic[M]):
     def _each(self, send: Callable[[dict[str, Any]], T], held: list[dict[str, Any]]) -> list[T]:
         try:
             return list(map(send, held))
-        except InvalidInputError:  # a key of a service's may be a secret
+        # Name only library objects in the error, because an application's key may be a secret.
+        except InvalidInputError:
             validation.raise_first(send, held, held if self.columns.ours and len(held) > 1 else ())
             raise
 

@@ -1,4 +1,4 @@
-"""SQLAlchemy's engine events for the statements of repositories, which bypass SQLAlchemy's execution."""
+"""Emit SQLAlchemy engine events for repository statements, which bypass SQLAlchemy's execution layer."""
 
 from __future__ import annotations
 
@@ -14,16 +14,16 @@ from mesh_storage.postgres.statement import Parameters
 
 
 def has_listeners(engine: Any) -> bool:
-    """Return whether anybody listens to the statements of an engine, or of all engines."""
-    heard = engine.dispatch
-    return bool(heard.before_cursor_execute or heard.after_cursor_execute or engine.dialect.dispatch.handle_error)
+    """Return whether any execution or error listeners are registered for this engine or for all engines."""
+    events = engine.dispatch
+    return bool(events.before_cursor_execute or events.after_cursor_execute or engine.dialect.dispatch.handle_error)
 
 
 @contextmanager
 def dispatch_execute_events(
     connection: sqlalchemy.Connection, cursor: Any, sql: bytes, parameters: Parameters | None
 ) -> Generator[tuple[bytes, Parameters | None]]:
-    """Tell listeners what they would hear of SQLAlchemy's own execution; the block executes what they make of it."""
+    """Emit SQLAlchemy's execution events around a block, yielding the SQL and parameters as modified by listeners."""
     engine: Any = connection.engine
     dialect = engine.dialect
     if not has_listeners(engine):
@@ -50,7 +50,7 @@ def dispatch_execute_events(
 
 
 class _Failure(ExceptionContext):
-    """What SQLAlchemy tells of an error."""
+    """The exception context that is passed to `handle_error` listeners."""
 
     chained_exception: BaseException | None = None
     sqlalchemy_exception: Any = None

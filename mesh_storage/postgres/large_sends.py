@@ -31,13 +31,13 @@ T = TypeVar("T")
 _PARTIAL_WRITES = 4
 """The number of waits for buffer space after which a statement counts as large."""
 _WRITE_TIMEOUT = struct.pack("@ll", 0, 250_000)
-"""After 250 ms a blocked write returns, so that libpq can read: the server may itself be blocked on a write."""
+"""A blocked write returns after 250 ms so that libpq can read, because the server may itself be blocked on a write."""
 _READ_TIMEOUT = struct.pack("@ll", 0, 1)
-"""The shortest possible timeout, because libpq expects that a read does not block."""
+"""The shortest possible read timeout, because libpq expects reads not to block."""
 
 
 class Send(Enum):
-    """The result of `until_large_send` if the generator has not finished."""
+    """The value that `until_large_send` returns when it stops before the generator has finished."""
 
     LARGE = "large"
 
@@ -63,12 +63,12 @@ def until_large_send(
 def sending_in_thread(pgconn: PGconn) -> Generator[Future[None]]:
     """Send the contents of libpq's output buffer in a thread, and yield the future to wait for.
 
-    The block must not use the connection. If the block ends before the future, the socket is shut down.
+    The `with` block must not use the connection. If the block exits before the future is done, the socket is shut down.
     """
     flush = _flush_without_gil(pgconn)
 
     def send() -> None:
-        while flush() == 1:  # libpq reports an error when the response is read
+        while flush() == 1:  # libpq reports any send error later, when the response is read.
             pass
 
     with socket.socket(fileno=os.dup(pgconn.socket)) as duplicate:
@@ -81,7 +81,7 @@ def sending_in_thread(pgconn: PGconn) -> Generator[Future[None]]:
                 yield sent
             finally:
                 if not sent.done():
-                    with suppress(OSError):  # the server has closed the connection already
+                    with suppress(OSError):  # The server may have closed the connection already.
                         duplicate.shutdown(socket.SHUT_RDWR)
                     wait([sent])
         finally:
@@ -97,5 +97,5 @@ def _flush_without_gil(pgconn: PGconn) -> Callable[[], int]:
 
 @cache
 def _libpq() -> ctypes.CDLL:
-    """Return a handle on psycopg's extension module, which resolves the symbols of the libpq that it is linked to."""
+    """Load psycopg's extension module with ctypes, to access the symbols of the libpq that psycopg is linked to."""
     return ctypes.CDLL(sys.modules[pq.PGconn.__module__].__file__)

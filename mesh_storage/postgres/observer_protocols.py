@@ -1,4 +1,4 @@
-"""The protocols through which a pool and its users report events. The `telemetry` package implements them."""
+"""Observer protocols for reporting pool and unit of work events. The `telemetry` package implements them."""
 
 from __future__ import annotations
 
@@ -51,7 +51,7 @@ class UnitOfWorkObserver(Protocol):
 
     def operation(self, repository: str, method: str) -> OperationObserver: ...
     def start(self, operation: Any, args: tuple[Any, ...], kwargs: Mapping[str, Any], *, current: bool = True) -> Any:
-        """Begin a call. `operation` is a value that the method `operation` returned."""
+        """Record the start of a call. `operation` is a value returned by the `operation()` method."""
 
     def note_commit(self, error: BaseException | None) -> None: ...
     def end(self, error: BaseException | None) -> None: ...
@@ -62,7 +62,7 @@ class PoolObserver(Protocol):
 
     @property
     def waiting(self) -> AbstractContextManager[object]:
-        """The context manager that a caller holds while it waits for a connection."""
+        """A context manager that the caller enters while it waits for a connection."""
         ...
 
     def open(self, pool: PoolStatus) -> None: ...

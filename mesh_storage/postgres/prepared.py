@@ -1,4 +1,4 @@
-"""What a connection keeps of a statement that the server has prepared, and how it reads the answer to a pipeline."""
+"""Per-connection state of prepared statements, and reading of pipeline results."""
 
 from __future__ import annotations
 
@@ -17,20 +17,25 @@ from mesh_storage.util import clock
 
 CAN_CLOSE = capabilities.has_send_close_prepared()
 PLAN_LIFE_S = 60.0 if CAN_CLOSE else math.inf
-"""Seconds after which a statement is prepared anew, whose first five executions the server then plans one by one.
-Before libpq 17, the earlier ones would stay on the server."""
+"""Time in seconds after which a statement is prepared again, so that the server replans its next five executions.
+
+Statements are not re-prepared before libpq 17, because the old prepared statements would remain on the server.
+"""
 _BAD_PLAN_LIFE = 1 / 60
-"""The part of that for one that has become slow. The server goes on with a plan that was made for a few rows until it
-has analyzed the table, which may take it a minute: a claim from a queue that has filled up took 50 times as long."""
+"""The fraction of `PLAN_LIFE_S` after which a statement that has become slow is prepared again.
+
+The server keeps using a plan for a small table until it analyzes the table, which may take a minute. With such a plan,
+a claim from a queue that had filled up took 50 times as long.
+"""
 _SLOWER, _MARGIN_S = 3, 0.001
-"""An execution is slow if it takes so many times as long as the fastest, and this more."""
+"""An execution counts as slow if it takes more than 3 times as long as the fastest execution, plus 1 ms."""
 MOST_PREPARED = 500
-"""The number of statements that a connection keeps, however many kinds of criteria its callers make up."""
+"""Maximum number of prepared statements per connection, regardless of how many distinct criteria callers use."""
 _ERROR, _END = ExecStatus.FATAL_ERROR.value, ExecStatus.PIPELINE_SYNC.value
 
 
 class Prepared:
-    """A statement of one connection, with the adapters of its parameters and columns."""
+    """A statement prepared on one connection, with the adapters for its parameters and result columns."""
 
     def __init__(self, statement: Statement, context: AdaptContext) -> None:
         self.sql, self.values, self.formats = statement.numbered
@@ -39,7 +44,7 @@ class Prepared:
         """Whether the server keeps the statement under a name, for later executions."""
         self.transformer = Transformer(context)
         self.names: dict[tuple[int, ...] | None, bytes] = {}
-        """The names by which the server knows it, by the types of the parameters."""
+        """The server-side names of the prepared statement, keyed by parameter types."""
         self._made = clock.now()
         self.outdated_at = self._made + PLAN_LIFE_S
         self._fastest, self._was_slow = math.inf, False
@@ -47,7 +52,7 @@ class Prepared:
         self._context = context
 
     def took(self, seconds: float) -> None:
-        """Note how long an execution took; after two slow ones in a row, its plan counts as bad."""
+        """Record the duration of an execution. Two consecutive slow executions mark the query plan as bad."""
         is_slow = seconds > _SLOWER * self._fastest + _MARGIN_S
         if is_slow and self._was_slow:
             self.outdated_at = self._made + PLAN_LIFE_S * _BAD_PLAN_LIFE
@@ -64,11 +69,11 @@ class Prepared:
         except psycopg.DataError:
             return timestamps.read_again(result, self._context)
         finally:
-            result.clear()  # the transformer would keep its memory until the next one
+            result.clear()  # Otherwise the transformer would keep the result's memory until the next execution.
 
 
 def pipeline_result(pgconn: PGconn) -> PQGen[tuple[PGresult, bool]]:
-    """Return the first error of a pipeline or else its last result, and whether that is of its last statement."""
+    """Return a pipeline's first error, or else its last result, and whether that result is from the last statement."""
     yield from generators.send(pgconn)
     (decisive,) = yield from generators.fetch_many(pgconn)
     is_last = True
@@ -76,7 +81,7 @@ def pipeline_result(pgconn: PGconn) -> PQGen[tuple[PGresult, bool]]:
         try:
             (result,) = yield from generators.fetch_many(pgconn)
         except psycopg.OperationalError:
-            if decisive.status == _ERROR:  # it says why the connection is lost
+            if decisive.status == _ERROR:  # The server's error explains why the connection was lost.
                 return decisive, False
             raise
         if result.status == _END:

@@ -1,4 +1,4 @@
-"""Rows in a temporary file, so that a large result is read at once but is never in memory as a whole."""
+"""Spool rows to a temporary file, so that a large result is fetched in one pass but not held in memory."""
 
 from __future__ import annotations
 
@@ -15,10 +15,10 @@ _IN_MEMORY_BYTES = 2**22
 
 
 class Spool:
-    """The parts of a result, which are written once and then read; small ones stay in memory."""
+    """Batches of rows that are written once and then read back. Small results stay in memory."""
 
     def __init__(self) -> None:
-        # Without a name in the file system from the beginning on, so that nobody else can open it.
+        # The file never has a name in the file system, so other processes cannot open it.
         self._file = tempfile.SpooledTemporaryFile(_IN_MEMORY_BYTES)  # noqa: SIM115 - closed by this context manager
         self._parts = 0
 
@@ -27,7 +27,7 @@ class Spool:
             pickle.dump(rows, self._file, pickle.HIGHEST_PROTOCOL)
             self._file.flush()
         except OSError as error:
-            raise MeshStorageError("a temporary file could not be written; see the cause") from error
+            raise MeshStorageError("could not write a temporary file; see the chained exception") from error
         self._parts += 1
 
     def __iter__(self) -> Iterator[list[Row]]:
@@ -42,5 +42,5 @@ class Spool:
         return self
 
     def __exit__(self, *_: object) -> None:
-        with suppress(OSError):  # there was no room for the rest
+        with suppress(OSError):  # Flushing the remaining data fails if the disk is full.
             self._file.close()

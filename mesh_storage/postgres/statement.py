@@ -1,4 +1,4 @@
-"""A statement: SQL with `:name` for its parameters, which is made ready for psycopg and libpq at its first use."""
+"""SQL statements with `:name` parameters, which are converted for psycopg and libpq on first use."""
 
 from __future__ import annotations
 
@@ -16,52 +16,55 @@ from mesh_storage.models.base import Base
 Row = tuple[Any, ...]
 Parameters = Mapping[str, Any]
 Identity = tuple[Any, ...]
-"""The values of a primary key, as a session's identity map has them."""
+"""The primary key values of a row, in the form that a session's identity map uses."""
 IdentitiesOf = Callable[[Sequence[Row]], Sequence[Identity]]
 KeyFilter = Callable[[Parameters, Identity], bool]
 
 IDENTITIES = "mesh_storage__identities"
-"""An entry in the parameters that is not sent: the identities of the rows that a statement may read or write, or None
-if those are unknown."""
+"""Key of a pseudo-parameter that is not sent to the server.
+
+Its value lists the identities of the rows that the statement may read or write, or is None if those rows are unknown.
+"""
 
 MAX_PARAMETERS = 65_535
-"""The number of parameters that the PostgreSQL protocol allows in one statement."""
+"""Maximum number of parameters that the PostgreSQL protocol allows in one statement."""
 
 _NAME = re.compile(r"(?<![:\w\\]):(\w+)")
 _PLACEHOLDER = re.compile(rb"%(?:\(([^)]+)\)(s|b)|%)")
 _WRITES = re.compile(r""""[^"]*"|'[^']*'|\b(INSERT INTO|UPDATE|DELETE FROM|FOR SHARE|LOCK TABLE)\b""")
-"""Passes over what is quoted, such as the name of a service's table."""
+"""Matches keywords that write or lock, skipping quoted text such as the name of an application table."""
 _WRITTEN = re.compile(r"\b(?:INSERT INTO|UPDATE|DELETE FROM)\s+(\w+)")
 
 
 class Numbered(NamedTuple):
-    """A statement as the server takes it, with `$1` for the first parameter."""
+    """A statement with the server's numbered placeholders (`$1`, `$2` and so on)."""
 
     sql: bytes
     values: Callable[[Any], Sequence[Any]]
-    """Returns the parameters in their order."""
+    """A function that returns the parameter values in placeholder order."""
     formats: list[PyFormat]
     """The format of each parameter."""
 
 
 class Statement:
-    """A statement, and what a unit of work must know of it."""
+    """An SQL statement, with the metadata that a unit of work needs to execute it."""
 
     binary = True
-    """Whether its rows come in the binary format, in which psycopg knows fewer types than in text."""
+    """Whether results use the binary format, for which psycopg supports fewer types than for the text format."""
     is_callers = False
-    """Whether it may hold a caller's expressions."""
+    """Whether the statement may contain SQL expressions supplied by the caller."""
     returned_identities: IdentitiesOf | None = None
-    """Returns the identities of the rows that the statement has written, given the rows that it returned."""
+    """A function that maps the rows returned by the statement to the identities of the rows it wrote."""
     may_write: KeyFilter | None = None
-    """For a statement on a range of keys, tells from the parameters whether it may write the row with a given key."""
+    """For a statement on a key range, a function that checks whether given parameters may affect a given key."""
     is_reused = True
     """Whether the statement is likely to be executed again, so that a connection keeps it prepared."""
 
     def __init__(self, sql: str, /, *, planned_by_length: bool = False, **types: str) -> None:
-        r"""Initialize with its text, in which `\:` is a colon, and the types of the parameters that need one.
+        r"""Create a statement from SQL text, in which `\:` is a literal colon. `types` gives SQL types for parameters.
 
-        The server plans it once, unless its plan is to depend on how long its arrays are.
+        By default, the planner does not see the length of array parameters, so the server can reuse one plan. Set
+        `planned_by_length` if the plan should depend on the array lengths.
         """
         self._text, self._types, self._planned_by_length = sql, types, planned_by_length
 
@@ -72,7 +75,7 @@ class Statement:
 
     @cached_property
     def numbered(self) -> Numbered:
-        """The same for libpq itself, which knows no names."""
+        """The statement with numbered placeholders, because libpq does not support named parameters."""
         numbers: dict[bytes, int] = {}
         formats: list[PyFormat] = []
 
@@ -90,23 +93,24 @@ class Statement:
 
     @cached_property
     def writes(self) -> bool:
-        """Whether it writes or locks."""
+        """Whether the statement writes or takes locks."""
         return any(_WRITES.findall(self._text))
 
     @cached_property
     def tables(self) -> frozenset[str]:
-        """The names of the tables with a model that it reads or writes."""
+        """The names of the tables in `Base.metadata` that the statement reads or writes."""
         return frozenset(Base.metadata.tables).intersection(re.findall(r"\w+", self._text))
 
     @cached_property
     def written(self) -> frozenset[str]:
-        """Those of them that it writes, without the tables of deliveries, of which there are no objects."""
-        mapped = {getattr(mapper.local_table, "name", None) for mapper in Base.registry.mappers}  # a join has none
+        """The names of the mapped tables that the statement writes. The delivery tables are not mapped to models."""
+        # A mapped join has no name.
+        mapped = {getattr(mapper.local_table, "name", None) for mapper in Base.registry.mappers}
         return frozenset(filter(mapped.__contains__, _WRITTEN.findall(self._text)))
 
     @cached_property
     def changes_versions(self) -> bool:
-        """Whether it may write rows that have a version."""
+        """Whether the statement may write to a table that has a `version` column."""
         return any("version" in Base.metadata.tables[name].c for name in self.written)
 
     def _placeholder(self, parameter: re.Match[str]) -> str:
@@ -129,10 +133,10 @@ def check_parameter_count(count: int) -> None:
 
 
 def array_parameter(name: str, kind: str, *, is_planned: bool = False) -> str:
-    """Return the placeholder of an array, whose length the planner does not see unless it `is_planned`.
+    """Return the placeholder for an array parameter. The planner sees the array's length only if `is_planned` is true.
 
-    Seeing a short one, the server would expect less work than for one of any length, and plan each execution anew: that
-    takes three times as long as acknowledging a delivery.
+    If the planner saw a short array, it would prefer a custom plan to the generic plan and replan every execution.
+    Planning takes three times as long as acknowledging a delivery.
     """
     # In text format, psycopg would escape each element with a regular expression, at four times the cost of binary.
     array = f"%({name})b::{kind}"
@@ -140,7 +144,7 @@ def array_parameter(name: str, kind: str, *, is_planned: bool = False) -> str:
 
 
 def _values_of(*names: str) -> Callable[[Any], Sequence[Any]]:
-    """Return what takes these values out of a mapping; of one name, `itemgetter` would not make a sequence."""
+    """Return a function that extracts the named values as a tuple, even for a single name (unlike `itemgetter`)."""
     if len(names) > 1:
         return itemgetter(*names)
     return (lambda parameters: (parameters[names[0]],)) if names else lambda _: ()

@@ -1,7 +1,8 @@
 """Read data that the TLS library has decrypted but libpq has not fetched.
 
-libpq reads only as much of a TLS record as fits into its buffer. The TLS library keeps the rest, which does not make
-the socket readable. If a response ends in that rest, a wait on the socket would last until its timeout.
+libpq reads only as much of a TLS record as fits into its buffer. The TLS library buffers the remainder, and buffered
+data does not make the socket readable. If the end of a response is in that buffer, waiting on the socket would block
+until the timeout.
 """
 
 from __future__ import annotations
@@ -18,8 +19,9 @@ T = TypeVar("T")
 def reading_buffered_data(gen: PQGen[T], is_readable: Callable[[], object]) -> PQGen[T]:
     """Run a psycopg generator, and let it read once more before each wait on an empty socket.
 
-    One read is enough: a record has at most 16 KiB, and libpq offers at least 8 KiB to each read. If a new record
-    arrives between the check and the read, the periodic wake-up of the wait repeats both.
+    One extra read is enough, because a TLS record has at most 16 KiB and libpq provides at least 8 KiB of buffer space
+    for each read. If a new record arrives between the check and the read, the check and the read are repeated when the
+    wait next wakes up.
     """
     try:
         state = next(gen)

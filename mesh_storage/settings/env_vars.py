@@ -1,4 +1,4 @@
-"""The variables that are settings, and those that only look like it: of the environment, and of `.env` files."""
+"""Read settings from environment variables and `.env` files, and warn about unknown variables with the same prefix."""
 
 from __future__ import annotations
 
@@ -14,41 +14,44 @@ from mesh_storage.settings import env_file
 
 logger = logging.getLogger("mesh_storage")
 
-_OF_TESTS = "TEST_"
-"""Prefix, after ours, of the variables that configure `mesh_storage.testing`."""
-_OF_KUBERNETES = re.compile(
+_TEST_PREFIX = "TEST_"
+"""The prefix, after `MESH_STORAGE_`, of the variables that configure `mesh_storage.testing`."""
+_KUBERNETES_VARIABLE = re.compile(
     r"(\w+_)?(SERVICE_HOST=.*|SERVICE_PORT(_\w+)?=.*|PORT=(tcp|udp|sctp)://.*|PORT_\d+_(TCP|UDP|SCTP)(_\w+)?=.*)",
     re.DOTALL,
 )
-"""What Kubernetes gives each pod if the name of a Service begins as ours do (its manual, "Discovering services")."""
+"""Matches the variables that Kubernetes injects into each pod for a Service whose name matches the settings prefix.
+
+See "Discovering services" in the Kubernetes manual.
+"""
 
 
 def read(known: Collection[str], prefix: str, files: str | Path | Sequence[str | Path] | None) -> dict[str, str]:
-    """Return the settings that the environment gives, and those that only a file gives; an empty one is none.
+    """Return the settings from the environment and the files. The environment wins, and empty values are ignored.
 
-    Variables with the prefix that name no setting are ignored, with a warning.
+    Variables that have the prefix but do not match a setting are ignored with a warning.
     """
     variables: dict[str, str] = {}
     for file in [files] if isinstance(files, (str, Path)) else files or ():
         variables |= env_file.read(file, prefix)
-    # Of a name in upper and lower case, the upper one counts.
+    # If a variable exists in both uppercase and lowercase, the uppercase variable wins.
     environment = sorted(os.environ.items(), reverse=True)
     variables |= {
         name.upper(): value for name, value in environment if value.strip() and name.upper().startswith(prefix)
     }
-    ours = {
+    prefixed = {
         name.removeprefix(prefix): value
         for name, value in variables.items()
-        if value.strip() and not _OF_KUBERNETES.fullmatch(f"{name.removeprefix(prefix)}={value}")
+        if value.strip() and not _KUBERNETES_VARIABLE.fullmatch(f"{name.removeprefix(prefix)}={value}")
     }
-    others = sorted(name for name in ours if name.lower() not in known and not name.startswith(_OF_TESTS))
-    if others:
-        _warn(tuple(others), frozenset(known), prefix)
-    return {name.lower(): value for name, value in ours.items() if name.lower() in known}
+    unknown_names = sorted(name for name in prefixed if name.lower() not in known and not name.startswith(_TEST_PREFIX))
+    if unknown_names:
+        _warn(tuple(unknown_names), frozenset(known), prefix)
+    return {name.lower(): value for name, value in prefixed.items() if name.lower() in known}
 
 
 def misnamed_url(known: Collection[str], prefix: str) -> str | None:
-    """Return the variable that has the URL of a server, although no setting has its name, if there is one."""
+    """Return the name of a prefixed variable that contains a PostgreSQL URL but is not a known setting, or None."""
     for name, value in sorted(os.environ.items()):
         setting = name.upper().removeprefix(prefix).lower()
         if name.upper().startswith(prefix) and setting not in known and value.strip().startswith("postgres"):
@@ -57,14 +60,14 @@ def misnamed_url(known: Collection[str], prefix: str) -> str | None:
 
 
 def unknown(names: Iterable[str], known: Collection[str]) -> str | None:
-    """Return what is said of arguments that are no settings, or None if all are."""
+    """Return an error message for arguments that are not settings, or None if all arguments are valid."""
     wrong = sorted(name for name in names if name not in known and not name.startswith("_"))
     return f"invalid setting {_described(wrong, known)}" if wrong else None
 
 
 @cache
 def _warn(names: tuple[str, ...], known: frozenset[str], prefix: str) -> None:
-    """Warn once, however often the settings are read."""
+    """Warn about unknown variables only once, even if the settings are read repeatedly."""
     described = _described(names, {name.upper() for name in known}, prefix)
     logger.warning("ignored variables: %s", described, extra={"event": "settings", "variables": list(names)})
 
@@ -73,6 +76,6 @@ def _described(names: Iterable[str], known: Collection[str], prefix: str = "") -
     problems: list[str] = []
     for name in names:
         close = difflib.get_close_matches(name, known, n=1)
-        proposal = f"; did you mean '{prefix}{close[0]}'?" if close else ""
-        problems.append(f"'{prefix}{name}': no such setting{proposal}")
+        suggestion = f"; did you mean '{prefix}{close[0]}'?" if close else ""
+        problems.append(f"'{prefix}{name}': no such setting{suggestion}")
     return "; ".join(problems)

@@ -1,4 +1,4 @@
-"""Pages of a listing, and the cursors that link them."""
+"""The `Page` class, and the encoding of pagination cursors."""
 
 import base64
 import json
@@ -16,8 +16,8 @@ T = TypeVar("T")
 MAX_ROWS = 10_000
 """Maximum number of rows per page or batch."""
 
-_LONGEST = 2**20
-"""Characters that a cursor may have."""
+_MAX_CURSOR_LENGTH = 2**20
+"""Maximum length of a cursor, in characters."""
 
 Position: TypeAlias = tuple[str | int, ...]
 """The sort key of a row."""
@@ -26,33 +26,33 @@ Position: TypeAlias = tuple[str | int, ...]
 @pickled_in()
 @dataclass(frozen=True, slots=True)
 class Page(Generic[T]):
-    """A page of a listing, in key order."""
+    """One page of results, in key order."""
 
     items: list[T]
-    """What is on this page."""
+    """The items on this page."""
     next: str | None
     """The cursor to pass as `after` for the next page; None on the last page. Its format is opaque."""
 
 
 def encode(position: Sequence[object]) -> str:
-    """Return the cursor for a position."""
+    """Encode a sort key as a cursor."""
     cursor = base64.urlsafe_b64encode(json.dumps(position).encode()).decode()
-    if len(cursor) > _LONGEST:
+    if len(cursor) > _MAX_CURSOR_LENGTH:
         raise InvalidInputError("order_by has values that are too long for a cursor", field="order_by")
     return cursor
 
 
 def decode(cursor: str, *shapes: tuple[type[str | int], ...]) -> Position:
-    """Return the position of a cursor, whose values must have the types of one of these shapes.
+    """Decode a cursor into a sort key, whose value types must match one of `shapes`.
 
-    Without shapes, they may be any integers, texts and None.
+    If no shapes are given, the values may be any integers, strings or None.
 
     Raises:
-        InvalidInputError: It is not a cursor of this listing.
+        InvalidInputError: The string is not a valid cursor for this listing.
     """
     values: Any = None
     with suppress(TypeError, ValueError, RecursionError):
-        if len(cursor) <= _LONGEST:
+        if len(cursor) <= _MAX_CURSOR_LENGTH:
             values = json.loads(base64.b64decode(cursor, altchars=b"-_", validate=True))
     position: tuple[Any, ...] = (*values,) if values.__class__ is list else ()
     if not position or (shapes and tuple(map(type, position)) not in shapes):

@@ -1,11 +1,15 @@
-"""Creation of aggregates from rows.
+"""Fast creation of model objects from rows.
 
-An aggregate is *detached* in SQLAlchemy's terms: it stays readable, and `session.add` makes it persistent. It is
-created without the ORM's load events, and its `InstanceState` only when needed (see models/base.py). With eager states,
-a page takes 2.2 times the CPU, a stream 2.1, storing 1,000 new messages 3.5, and a single `get` 1.04. The code
-generated for each model is part of that: with `dict(zip(names, row))` instead, a page takes 1.3 times as long, a stream
-1.4. All of this can be removed once SQLAlchemy defers its states itself, or once a listing may take twice as long: then
-`mapper.class_manager.new_instance()` and a loop are enough.
+The objects are *detached* in SQLAlchemy's terms: they stay readable, and `session.add` makes them persistent. They are
+created without ORM load events, and their `InstanceState` is created lazily (see models/base.py). Creating instance
+states eagerly would multiply CPU time by 2.2 for a page, 2.1 for a stream, 3.5 for storing 1,000 new messages, and 1.04
+for a single `get`.
+
+The loader code is generated for each model. Using `dict(zip(names, row))` instead would make a page take 1.3 times as
+long and a stream 1.4 times as long.
+
+This module can be removed if SQLAlchemy starts creating instance states lazily, or if listings may take twice as long.
+A loop over `mapper.class_manager.new_instance()` would then be enough.
 """
 
 from __future__ import annotations
@@ -24,7 +28,7 @@ from mesh_storage.postgres.types import jsonb
 M = TypeVar("M", bound=Base)
 T = TypeVar("T")
 
-# Generated code, as in dataclasses.
+# This template is compiled with `exec`, the same technique that `dataclasses` uses.
 _CODE = """
 def one(row):
     {values}, = row
@@ -50,15 +54,18 @@ def many(rows, *documents):
 
 
 class Loader(Generic[T]):
-    """Creates aggregates from rows with all columns of their table, in order."""
+    """Creates model objects from rows that contain all of the model's columns in table order."""
 
     of_values: Callable[[Row], T]
-    """Creates an aggregate from a row whose JSON is already decoded."""
+    """Creates a model object from a row whose JSON columns are already decoded."""
     one: Callable[[Row], T]
-    """Creates an aggregate from a row."""
+    """Creates a model object from a row, decoding its JSON columns."""
 
     def __init__(self, model: Any, names: tuple[str, ...] = ()) -> None:
-        """Initialize for the columns of the table, or for attributes with which rows begin, whose JSON is decoded."""
+        """Generate a loader for all columns of the model, or for rows that start with the attributes in `names`.
+
+        If `names` is given, the JSON values in the rows must already be decoded.
+        """
         columns, names = () if names else columns_of(model), names or attribute_names(model)
         values = [f"_{number}" for number in range(len(names))]
         self._json = [number for number, column in enumerate(columns) if isinstance(column.type, JSONB)]
@@ -70,7 +77,7 @@ class Loader(Generic[T]):
         listed = ", ".join(f"{name!r}: {value}" for name, value in named.items() if name not in deferred)
         aside = "".join(f"; entity.{unlisted(name)} = {named[name]}" for name in deferred & named.keys())
         build = f"entity = new(model); entity.__dict__ = {{{listed}}}{aside}"
-        if not issubclass(model, Base):  # only the library's base class creates the instance state on demand
+        if not issubclass(model, Base):  # Only the library's base class creates the instance state lazily.
             key = "".join(f"{named[name]}, " for name in key_names(model))
             build = (
                 f"entity = new_instance(); held = entity.__dict__; held.update({{{listed}}}); "
@@ -80,17 +87,18 @@ class Loader(Generic[T]):
             values=", ".join(values),
             others="" if columns else "*_",
             each=each,
-            decode="; ".join(f"_{number} = loads(_{number}[1:])" for number in self._json),  # behind a version byte
+            # Skip the jsonb version byte.
+            decode="; ".join(f"_{number} = loads(_{number}[1:])" for number in self._json),
             build=build,
         )
         functions: dict[str, Any] = {"model": model, "new": model.__new__, "loads": jsonb.loads}
         functions["new_instance"] = model.__mapper__.class_manager.new_instance
         functions["identity_class"] = model.__mapper__.identity_key_from_primary_key(())[0]
-        exec(code, functions)  # noqa: S102 - it contains only the names of attributes
+        exec(code, functions)  # noqa: S102 - only attribute names are interpolated
         self._many: Callable[..., Iterator[T]] = functions["many"]
         self.one, self.of_values = functions["one"], functions["of_values"]
         self.many_of_values: Callable[[Iterable[Row]], Iterator[T]] = functions["many_of_values"]
 
     def many(self, rows: Sequence[Row]) -> Iterator[T]:
-        """Yield the aggregates of many rows lazily."""
+        """Lazily yield a model object for each row."""
         return self._many(rows, *(jsonb.read_all(map(itemgetter(number), rows)) for number in self._json))

@@ -1,4 +1,4 @@
-"""The kinds of aggregates: their statements and validation, shared by the sync and asyncio repositories."""
+"""Basic SQL statements and validation for each model, shared by the sync and async repositories."""
 
 from __future__ import annotations
 
@@ -19,20 +19,21 @@ from mesh_storage.postgres.types.value_size import CallTooLargeError
 from mesh_storage.tables import validation
 from mesh_storage.tables.row_loader import Loader, M
 
-# Not now(), which is the start of the transaction. As a subquery it is evaluated once, and Citus accepts it in UPDATE.
+# `now()` would return the transaction's start time. The subquery is evaluated only once, and Citus accepts it in an
+# UPDATE.
 CLOCK_TIMESTAMP = "(SELECT clock_timestamp())"
 _VARS = attrgetter("__dict__")
 
 
 class TableStatements(Generic[M]):
-    """The statements of one kind of aggregate, and the loader of its objects."""
+    """The basic SQL statements and the row loader for one model."""
 
     def __init__(self, model: type[M]) -> None:
         self.model = model
         self.name = model.__name__
         self.table = table_of(model)
         self.stored = columns_of(model)
-        """The columns of its rows, in order."""
+        """The model's columns, in table order."""
         self.columns = ", ".join(column.name for column in self.stored)
         self.names = attribute_names(model)
         key = self.table.primary_key.columns[0]
@@ -48,19 +49,19 @@ class TableStatements(Generic[M]):
 
     @cached_property
     def load(self) -> Loader[M]:
-        """The loader of aggregates; lazy, since generating its code takes as long as everything else."""
+        """The model's row loader, created lazily because code generation takes as long as all other setup."""
         return Loader(self.model)
 
     def attributes(self, field: str, entities: Iterable[M]) -> list[dict[str, Any]]:
-        """Return the `__dict__` of each aggregate; raises as `attributes_of`."""
+        """Return the `__dict__` of each object. Raises the same errors as `attributes_of`."""
         return attributes_of(self.model, field, validation.many(field, entities))
 
 
 class KeyValueStatements(TableStatements[M]):
-    """The statements of a key-value table: a key, a value (bytes or JSON), and what the database gives."""
+    """SQL statements for a table that has a key, a bytes or JSON value, and database-generated columns."""
 
     def __init__(self, model: type[M], also_replaced: str = "") -> None:
-        """Initialize with what a put sets of an entry that is there, beside its value and the time."""
+        """Build the statements. `also_replaced` lists extra SET assignments for a put that replaces an entry."""
         super().__init__(model)
         key, value, self._generated = self.columns.split(", ", 2)
         self._field = f"{self.name}.{self.names[1]}"
@@ -80,11 +81,11 @@ class KeyValueStatements(TableStatements[M]):
         self.put_many = self.of_many(f"{self.upsert_many} RETURNING {key}, {self._generated}")
 
     def of_many(self, sql: str) -> Statement:
-        """Return a statement whose `:key` and `:value` are arrays, JSON as text."""
+        """Return a statement whose `:key` and `:value` parameters are arrays. JSON values are passed as text."""
         return Statement(sql, key="text[]", value="text[]" if self._check_bytes is None else "bytea[]", ttl="interval")
 
     def check_value(self, value: object) -> tuple[Any, Any]:
-        """Validate a value; return the statement parameter, and the stored value, copied from the caller's."""
+        """Validate a value, and return the statement parameter and an independent copy of the value as stored."""
         if self._check_bytes is None:
             [text], [stored] = jsonb.write([value], self._field)
             return text, stored
@@ -92,7 +93,7 @@ class KeyValueStatements(TableStatements[M]):
         return checked, checked
 
     def check_values(self, values: list[Any], keys: Sequence[object]) -> tuple[list[Any], list[Any]]:
-        """Do the same for many; an error names the key."""
+        """Like `check_value`, but for many values. An error names the key of the invalid value."""
         if self._check_bytes is None:
             return written(values, self._field, keys)
         checked = self._check_bytes.column(values, keys)
@@ -100,10 +101,13 @@ class KeyValueStatements(TableStatements[M]):
 
 
 def attributes_of(model: Any, field: str, entities: list[Any]) -> list[dict[str, Any]]:
-    """Return the `__dict__` of each object: there is nothing to load, and instrumented access is 5 times slower.
+    """Return the `__dict__` of each object, bypassing instrumented attribute access, which is 5 times slower.
+
+    No attributes need to be loaded, so reading `__dict__` directly is safe.
 
     Raises:
-        InvalidInputError: One is not of this class, or has more columns; names the field.
+        InvalidInputError: An object is not an instance of `model`, or belongs to a subclass with additional columns.
+            The error names the field.
     """
     for kind in set(map(type, entities)):
         if not issubclass(kind, model):
@@ -114,7 +118,7 @@ def attributes_of(model: Any, field: str, entities: list[Any]) -> list[dict[str,
             and len(columns_of(kind)) > len(columns_of(model))
         ):
             raise InvalidInputError(
-                f"a {kind.__name__} has columns of its own, which this repository does not store; give it to "
+                f"a {kind.__name__} has additional columns, which this repository does not store; use "
                 f"uow.repository({kind.__name__}) or uow.session instead",
                 field=field,
             )
@@ -122,12 +126,12 @@ def attributes_of(model: Any, field: str, entities: list[Any]) -> list[dict[str,
 
 
 def values_of(name: str, attributes: list[dict[str, Any]]) -> list[Any]:
-    """Return one attribute of many aggregates, None where it is missing."""
+    """Return the value of one attribute for each object, or None where the attribute is not set."""
     return list(map(dict[str, Any].get, attributes, repeat(name)))
 
 
 def written(values: list[Any], field: str, owners: Sequence[object]) -> jsonb.Written:
-    """Return many JSON values as they are sent and as they will be read; an error says whose value it is."""
+    """Return JSON values as encoded strings and as decoded copies. An error names the invalid value's owner."""
     try:
         return jsonb.write(values, field)
     except CallTooLargeError:
@@ -138,5 +142,5 @@ def written(values: list[Any], field: str, owners: Sequence[object]) -> jsonb.Wr
 
 
 def values_by_key(rows: Sequence[Row]) -> dict[str, JSON]:
-    """Return the JSON values of rows of key and value, by key."""
+    """Convert (key, jsonb) rows into a dict of decoded JSON values."""
     return dict(zip([row[0] for row in rows], jsonb.read_all(row[1] for row in rows), strict=True))

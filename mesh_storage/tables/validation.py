@@ -1,4 +1,4 @@
-"""Validation of column values before they are sent; errors name the field."""
+"""Validate column values before they are sent to the server. Each error names the invalid field."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ INT64_MAX = 2**63 - 1
 INT64_MIN = -(2**63)
 _INT32_MAX = 2**31 - 1
 
-# Maximum digits of numeric before and after the decimal point (PostgreSQL manual, 8.1).
+# These are the maximum digit counts of `numeric` before and after the decimal point (PostgreSQL manual, 8.1).
 _NUMERIC_DIGITS = 131_072
 _NUMERIC_SCALE = 16_383
 _NUMERIC_BITS = 435_412
@@ -32,15 +32,15 @@ _NUMERIC_BITS = 435_412
 
 _CONTENT_BYTES = 2**28
 _ID_LENGTH = 255
-"""Longer than any id."""
+"""A length limit that exceeds the length of any valid ID."""
 _NAMES = ("name", "id", "key", "node_id", "destination", "index")
-"""The attributes by which people know an aggregate, the best one first."""
+"""The attributes used to identify an object in error messages, in order of preference."""
 _ULID = re.compile(r"[a-z]{2,10}_[0-9A-HJKMNP-TV-Z]{26}\Z")
 HASH = re.compile(r"scrypt(\$\d+){3}(\$[0-9a-f]+){2}\Z")
 
 
 def text(field: str, value: object, limit: int | None = None, *, empty: bool = False) -> str:
-    """Check a string of 1 (0 if `empty`) to `limit` characters."""
+    """Validate a string of at most `limit` characters. An empty string is accepted only if `empty` is true."""
     if not isinstance(value, str):
         raise InvalidInputError(f"{field} must be a str, not {type(value).__name__}", field=field)
     if not value and not empty:
@@ -48,9 +48,10 @@ def text(field: str, value: object, limit: int | None = None, *, empty: bool = F
     limit = MAX_STATEMENT_BYTES if limit is None else limit
     if len(value) > limit:
         raise InvalidInputError(f"{field} has {len(value)} characters; {limit} is the limit", field=field)
-    if "\0" in value or not value.isascii():  # a call less for each of most
+    if "\0" in value or not value.isascii():  # This test saves a function call for most strings.
         check_text(value, field)
-    return value if type(value) is str else str.__str__(value)  # of an enum's member, psycopg would send the name
+    # Convert to a plain str, because psycopg would send an enum member's name.
+    return value if type(value) is str else str.__str__(value)
 
 
 def integer(field: str, value: object, low: int = INT64_MIN, high: int = INT64_MAX) -> int:
@@ -62,7 +63,7 @@ def integer(field: str, value: object, low: int = INT64_MIN, high: int = INT64_M
 
 
 def content(field: str, value: object) -> bytes:
-    """Check bytes of up to 256 MiB: pg_dump writes them as hex, and its lines are limited to 1 GB."""
+    """Validate a bytes value of at most 256 MiB. pg_dump writes bytes as hex, and its lines are limited to 1 GB."""
     if not isinstance(value, bytes):
         raise InvalidInputError(f"{field} must be bytes, not {type(value).__name__}", field=field)
     if len(value) > _CONTENT_BYTES:
@@ -71,7 +72,7 @@ def content(field: str, value: object) -> bytes:
 
 
 def ulid(field: str, value: object) -> str:
-    """Check a prefixed ULID."""
+    """Validate a prefixed ULID."""
     checked = text(field, value)
     if not _ULID.match(checked):
         raise InvalidInputError(f"{field} must be a prefix, '_' and a ULID of 26 characters", field=field)
@@ -79,7 +80,7 @@ def ulid(field: str, value: object) -> str:
 
 
 def number(field: str, value: object) -> Decimal:
-    """Check a non-negative number; a float keeps its exact decimal value."""
+    """Validate a non-negative number and convert it to `Decimal`. A float is converted exactly, without rounding."""
     if isinstance(value, bool) or not isinstance(value, (int, float, Decimal)):
         raise InvalidInputError(f"{field} must be a Decimal, int or float, not {type(value).__name__}", field=field)
     numeric_size(field, value)
@@ -90,7 +91,7 @@ def number(field: str, value: object) -> Decimal:
 
 
 def numeric_size(field: str, value: object) -> None:
-    """Reject an int or a Decimal that no numeric type can store. Converting such a number can take minutes."""
+    """Reject an int or `Decimal` that exceeds PostgreSQL's `numeric` limits, because converting it can take minutes."""
     if isinstance(value, Decimal) and value.is_finite():
         fits = (
             -_NUMERIC_SCALE <= value.adjusted() < _NUMERIC_DIGITS and -int(value.as_tuple().exponent) <= _NUMERIC_SCALE
@@ -102,22 +103,22 @@ def numeric_size(field: str, value: object) -> None:
 
 
 def time(field: str, value: object) -> datetime:
-    """Check a timezone-aware datetime."""
+    """Validate a timezone-aware datetime and convert it to UTC."""
     if not isinstance(value, datetime):
         raise InvalidInputError(f"{field} must be a datetime, not {type(value).__name__}", field=field)
     if value.utcoffset() is None:
         raise InvalidInputError(f"{field} must have a time zone", field=field)
     try:
-        moment = value.astimezone(UTC)
+        utc_value = value.astimezone(UTC)
     except OverflowError:
         raise InvalidInputError(f"{field} is outside the years 1 to 9999 in UTC", field=field) from None
-    # psycopg may adapt an instance of a subclass differently.
-    return moment if type(moment) is datetime else datetime.combine(moment.date(), moment.time(), UTC)
+    # Return a plain `datetime`, because psycopg may adapt a subclass differently.
+    return utc_value if type(utc_value) is datetime else datetime.combine(utc_value.date(), utc_value.time(), UTC)
 
 
 def join_key_hash(field: str, value: object) -> str:
-    """Refuse a join key in place of its hash; that of another mesh, as a copy has it, is accepted."""
-    if isinstance(value, StandIn):  # of a mesh that is copied by all that is mapped
+    """Reject a plaintext join key where a hash is expected. A hash copied from another mesh is accepted."""
+    if isinstance(value, StandIn):  # The mesh was copied by reading all of its mapped attributes.
         value = value.stands_for
     if not isinstance(value, str) or not HASH.match(value):
         raise InvalidInputError(f"{field} must not be set directly; call set_join_key()", field=field)
@@ -131,22 +132,23 @@ def flag(field: str, value: object) -> bool:
 
 
 def many(field: str, values: Iterable[T]) -> list[T]:
-    """Check an iterable, and return it as a list."""
-    if type(values) is not list:  # most are, and pay for no more
+    """Validate an iterable and return it as a list."""
+    if type(values) is not list:  # Lists are the common case and skip these checks.
         if not isinstance(values, Iterable) or isinstance(values, (str, bytes)):
             raise InvalidInputError(f"{field} must be an iterable, not {type(values).__name__}", field=field)
         if isgenerator(values) and values.gi_frame is None:
             raise InvalidInputError(
-                f"{field} is a generator that has ended already, perhaps in an earlier attempt of `run`: pass a list",
+                f"{field} is a generator that is already exhausted, perhaps by an earlier attempt of `run`: pass a "
+                "list",
                 field=field,
             )
     return [*values]
 
 
 def raise_first(check: Callable[[Any], object], values: Sequence[Any], owners: Sequence[object] = ()) -> None:
-    """Raise the error of the first of many values that is refused, with its owner or, without owners, its number.
+    """Raise the error for the first invalid value, naming the value's owner or, without owners, its position.
 
-    An owner is a key, or the attributes of an aggregate, which has a name, an id or another key.
+    An owner is either a key or an object's attribute dict, from which a name, ID or other key is taken.
     """
     for number, value in enumerate(values):
         try:
@@ -155,19 +157,19 @@ def raise_first(check: Callable[[Any], object], values: Sequence[Any], owners: S
             if len(values) == 1 and not owners:
                 raise
             owner: Any = owners[number] if owners else None
-            if not isinstance(owner, (str, int, NoneType)):  # the attributes of an aggregate
+            if not isinstance(owner, (str, int, NoneType)):  # The owner is an object's attribute dict.
                 owner = next((owner[name] for name in _NAMES if owner.get(name) is not None), None)
-            whose = f"number {number + 1} of those given" if owner is None else repr(owner)
-            raise InvalidInputError(f"{error} ({whose})", field=error.field) from None
+            label = f"item {number + 1} of the input" if owner is None else repr(owner)
+            raise InvalidInputError(f"{error} ({label})", field=error.field) from None
 
 
 def check_total_size(field: str, values: Iterable[Any]) -> None:
-    """Reject strings or bytes that together do not fit into one statement, before any of them is copied or scanned."""
+    """Reject strings or bytes whose total size is too large for one statement, before copying or scanning them."""
     check_statement_size(field, sum(map(length_hint, values)))
 
 
 class Check:
-    """The check of a column: of a single value, or of the values of many rows."""
+    """Validator for one column, which can check a single value or a batch of values."""
 
     def __init__(
         self,
@@ -175,17 +177,18 @@ class Check:
         plain: Callable[[list[Any]], bool] | None = None,
         large_field: str | None = None,
     ) -> None:
-        """Initialize with the check of one value, and a fast test of whether many values can be sent unchanged.
+        """Create a validator from a single-value check, `one`, and an optional fast batch test, `plain`.
 
-        `large_field` names the field if its values can be so large that a batch exceeds the size of a statement.
+        `plain` returns True if all values in a batch can be sent unchanged. Set `large_field` to the field name if a
+        batch of values could exceed the statement size limit.
         """
         self._large_field = large_field
         self.one = one
-        """Returns a value as it is sent; raises `InvalidInputError`, which names the field, if it cannot be stored."""
+        """Returns the value to send, or raises `InvalidInputError` with the field name if the value is invalid."""
         self._plain = plain
 
     def column(self, values: list[Any], owners: Sequence[object] = ()) -> list[Any]:
-        """Return many values as they are sent; raises as for a single value, and says whose it is, of the `owners`."""
+        """Validate a batch and return the values to send. An error names the invalid value's entry in `owners`."""
         if self._large_field is not None:
             check_total_size(self._large_field, values)
         if self._plain is not None and values and self._plain(values):
@@ -197,7 +200,7 @@ class Check:
             raise
 
     def optional(self) -> Check:
-        """Return a check that also accepts None."""
+        """Return a validator that also accepts None."""
         one, plain = self.one, self._plain
 
         def plain_or_none(values: list[Any]) -> bool:
@@ -208,7 +211,7 @@ class Check:
 
 
 def integer_check(field: str, low: int, high: int = INT64_MAX) -> Check:
-    """Return the check of integers from `low` to `high`."""
+    """Return a validator for integers from `low` to `high`."""
     return Check(
         lambda value: integer(field, value, low, high),
         lambda values: _all_are(int, values) and low <= min(values) and max(values) <= high,
@@ -216,16 +219,19 @@ def integer_check(field: str, low: int, high: int = INT64_MAX) -> Check:
 
 
 def text_check(field: str, limit: int | None, *, empty: bool) -> Check:
-    """Return the check of texts of 1 (0 if `empty`) to `limit` characters; those in ASCII pass by functions in C."""
-    shortest, longest = int(not empty), MAX_STATEMENT_BYTES if limit is None else limit
+    """Return a validator for strings of at most `limit` characters, with a fast path for ASCII strings.
+
+    An empty string is accepted only if `empty` is true.
+    """
+    min_length, max_length = int(not empty), MAX_STATEMENT_BYTES if limit is None else limit
 
     def one(value: object) -> str:
-        if type(value) is str and shortest <= len(value) <= longest and value.isascii() and "\0" not in value:
+        if type(value) is str and min_length <= len(value) <= max_length and value.isascii() and "\0" not in value:
             return value
         return text(field, value, limit, empty=empty)
 
     def plain(values: list[Any]) -> bool:
-        if not _all_are(str, values) or not (empty or all(values)) or max(map(len, values)) > longest:
+        if not _all_are(str, values) or not (empty or all(values)) or max(map(len, values)) > max_length:
             return False
         together = "".join(values)
         return together.isascii() and "\0" not in together
@@ -234,7 +240,7 @@ def text_check(field: str, limit: int | None, *, empty: bool) -> Check:
 
 
 def pattern_check(field: str, form: re.Pattern[str], meaning: str) -> Check:
-    """Return the check of texts of up to 255 characters that match a pattern."""
+    """Return a validator for strings of at most 255 characters that match a pattern."""
 
     def check(value: object) -> str:
         checked = text(field, value, 255)
@@ -276,7 +282,7 @@ def of_column(field: str, column: Column[Any]) -> Check:
 
 
 def of_key(field: str, column: Column[Any]) -> Check:
-    """Return the check of a key to look up: a string that is not a ULID is simply not found."""
+    """Return a validator for a lookup key. The ULID format is not checked, so a malformed ID is simply not found."""
     if column.info.get("ulid"):
         return text_check(field, _ID_LENGTH, empty=False)
     return of_column(field, column)

@@ -1,4 +1,4 @@
-"""The calls of a model repository, carried out by a SQLAlchemy Session when the allowlist excludes the fast path.
+"""Run model repository calls through a SQLAlchemy Session when the allowlist rules out the fast path.
 
-The code blocks. The async API runs it in SQLAlchemy's greenlet; see `aio/postgres/private_session.py`.
+This code is synchronous. The async API runs it in SQLAlchemy's greenlet (see `aio/postgres/private_session.py`).
 """

@@ -1,4 +1,4 @@
-"""Delete rows, and update rows by criteria, through a Session."""
+"""Deletes and bulk updates through a Session."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ IdentityKeys = set[Any]
 
 
 def delete(session: Session, model: Model[Any], key: Sequence[Any]) -> bool:
-    """Delete the object with a primary key, and return whether it existed."""
+    """Delete the object with the given primary key, and return whether it existed."""
     entity = session.get(model.model, tuple(key), options=reading.options(model), with_for_update=model.lock(True))
     if entity is not None:
         _delete_objects(session, [entity])
@@ -27,7 +27,7 @@ def delete(session: Session, model: Model[Any], key: Sequence[Any]) -> bool:
 
 
 def delete_many(session: Session, model: Model[Any], criteria: Sequence[Any], written: IdentityKeys | None) -> int:
-    """Delete the rows that match, and return their number. `written` receives their identity keys."""
+    """Delete the matching rows and return the row count. `written` collects the identity keys of a bulk DELETE."""
     conditions = Expressions(criteria).for_session(model.entities)
     if _has_one_table(model):
         return _execute(session, model, sa.delete(model.model).where(*conditions), written)
@@ -43,7 +43,7 @@ def update_many(
     values: Mapping[str, Any],
     written: IdentityKeys | None,
 ) -> int:
-    """Set attributes of the rows that match, and return their number. `written` receives their identity keys."""
+    """Update the matching rows and return the row count. `written` collects the identity keys of a bulk UPDATE."""
     expressions = {name: value for name, value in values.items() if is_sql(value.__class__)}
     conditions = Expressions(criteria, list(expressions.values()), order_field="values").for_session(model.entities)
     has_generator = model.mapper.version_id_col is not None and model.mapper.version_id_generator
@@ -52,7 +52,7 @@ def update_many(
         counted = {version: model.columns[version] + 1} if version and model.counts_versions else {}
         assignments = {model.columns[name]: value for name, value in {**counted, **values}.items()}
         return _execute(session, model, sa.update(model.model).where(*conditions).values(assignments), written)
-    # The SELECT evaluates the expressions: the UPDATE of one table cannot refer to the model's other tables.
+    # Evaluate the expressions in the SELECT, because an UPDATE of one table cannot refer to the model's other tables.
     rows = _locked(session, model, conditions, *(each.label(None) for each in expressions.values()))
     for entity, *computed in rows:
         for name, value in {**values, **dict(zip(expressions, computed, strict=True))}.items():
@@ -62,7 +62,7 @@ def update_many(
 
 
 def set_column(session: Session, model: Model[Any], key: Sequence[Any], name: str, value: object) -> bool:
-    """Set one column of the object with a primary key, bypassing its descriptor, and return whether it exists."""
+    """Set one column of the object with the given key, bypassing its descriptor. Return whether the object exists."""
     entity = session.get(model.model, tuple(key), options=reading.options(model), with_for_update=model.lock(True))
     if entity is not None:
         getattr(model.model, name).__set__(entity, value)
@@ -90,7 +90,7 @@ def _locked(session: Session, model: Model[Any], conditions: Sequence[Any], *col
 
 
 def _delete_objects(session: Session, entities: Sequence[Any]) -> None:
-    """Delete objects. The ORM's cascades run only if the model has delete listeners; otherwise foreign keys decide."""
+    """Delete objects. ORM cascades run only if the model has delete listeners, and foreign keys apply otherwise."""
     for entity in entities:
         mapper = sa.inspect(entity).mapper
         if not (mapper.dispatch.before_delete or mapper.dispatch.after_delete):

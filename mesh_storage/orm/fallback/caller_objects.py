@@ -1,4 +1,4 @@
-"""Lend the caller's objects to a Session for one call, and restore them if the call fails or is rolled back."""
+"""Attach the caller's objects to a Session for one call, and restore them after a failure or rollback."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ _ABSENT = object()
 
 
 class LentObjects:
-    """The objects given to a call, and the related objects that their changed relationships refer to."""
+    """The objects passed to a call, plus the related objects reachable through their modified relationships."""
 
     def __init__(self, given: list[Any], shared_session: Session | None) -> None:
         """Take a snapshot of each object that is not in `shared_session`, the session of the unit of work.
@@ -30,13 +30,13 @@ class LentObjects:
             InvalidInputError: An object belongs to another session.
         """
         self._given = set(map(id, given))
-        self._guests: list[Any] = []
+        self._attached: list[Any] = []
         self.needs_shared_session = False
-        """Whether an object is in the session of the unit of work, which alone can then flush it."""
+        """Whether any object belongs to the unit of work's session, in which case only that session can flush it."""
         for entity in _with_related(given):
             owner = inspect(entity).session
             if owner is None:
-                self._guests.append(entity)
+                self._attached.append(entity)
             elif owner is shared_session:
                 self.needs_shared_session = True
             else:
@@ -44,30 +44,34 @@ class LentObjects:
                     f"this {type(entity).__name__} belongs to another Session; expunge it from that Session first",
                     field="entities",
                 )
-        self._snapshots = list(map(_Snapshot, self._guests))
+        self._snapshots = list(map(_Snapshot, self._attached))
 
     def flush(self, session: Session, entities: Collection[Any]) -> None:
-        """Add some of the given objects to a session and flush it, without the changes of other stored objects."""
+        """Add `entities` to a session and flush it, without flushing column changes of related stored objects."""
         with self._only_requested_changes():
             with self._unchanged_relationships_hidden():
                 session.add_all(entities)
             session.flush()
 
     def take_back(self, session: Session) -> None:
-        """Remove the objects from a session that outlives the call."""
-        for entity in self._guests:
-            with _hidden([entity], lambda state: state.mapper.relationships.keys()):  # from the expunge cascade
+        """Expunge the temporarily attached objects from a session that outlives the call."""
+        for entity in self._attached:
+            # Hide the relationships from the expunge cascade.
+            with _hidden([entity], lambda state: state.mapper.relationships.keys()):
                 if entity in session:
                     session.expunge(entity)
 
     def restore(self) -> None:
-        """Restore the objects as they were before the call. A failed flush has expired them."""
+        """Restore the objects to their state before the call, because a failed flush expires them."""
         for snapshot in self._snapshots:
             snapshot.restore()
 
     def note_written(self, writes: UndoLog, *, keep_defaults: bool) -> None:
-        """Let a rollback undo what the call has done to the objects, except for Python defaults if `keep_defaults`."""
-        for entity, snapshot in zip(self._guests, self._snapshots, strict=True):
+        """Record the call's changes to the objects in the undo log.
+
+        Python defaults are kept if `keep_defaults` is true.
+        """
+        for entity, snapshot in zip(self._attached, self._snapshots, strict=True):
             is_written = id(entity) in self._given or snapshot.was_new
             if is_written and (undo := model_of(entity.__class__).note_loaded(entity)) is not None:
                 writes.before.append(undo)
@@ -75,39 +79,39 @@ class LentObjects:
             writes.before.append(snapshot.undo)
 
     def _unchanged_relationships_hidden(self) -> Any:
-        """Keep the save-update cascade away from objects that were merely loaded along."""
-        return _hidden(self._guests, lambda state: state.mapper.relationships.keys() - state.committed_state.keys())
+        """Hide unmodified relationships, so that the save-update cascade skips objects that were only eager-loaded."""
+        return _hidden(self._attached, lambda state: state.mapper.relationships.keys() - state.committed_state.keys())
 
     @contextmanager
     def _only_requested_changes(self) -> Generator[None]:
-        """Hide the changed columns of related objects, and a new object's relationships that are None.
+        """Temporarily hide the modified columns of related objects, and new objects' relationships that are None.
 
-        A Session would clear the foreign key of such a relationship, although a dataclass sets None by default.
+        A Session would clear the foreign key for a relationship that is None, even if None is only a dataclass default.
         """
-        set_aside: list[tuple[InstanceState[Any], dict[str, Any], list[str]]] = []
-        for entity in self._guests:
+        hidden_changes: list[tuple[InstanceState[Any], dict[str, Any], list[str]]] = []
+        for entity in self._attached:
             state = inspect(entity)
             if state.has_identity and id(entity) not in self._given:
                 names = state.committed_state.keys() & state.mapper.column_attrs.keys()
-                set_aside.append((state, {name: state.committed_state.pop(name) for name in names}, []))
+                hidden_changes.append((state, {name: state.committed_state.pop(name) for name in names}, []))
         for snapshot in self._snapshots:
             if snapshot.empty_relationships:
                 state = snapshot.state
                 for name in snapshot.empty_relationships:
                     state.committed_state.pop(name, None)
                     state.dict.pop(name, None)
-                set_aside.append((state, {}, snapshot.empty_relationships))
+                hidden_changes.append((state, {}, snapshot.empty_relationships))
         try:
             yield
         finally:
-            for state, changes, empty in set_aside:
+            for state, changes, empty in hidden_changes:
                 state.committed_state.update(changes)
                 state.modified = state.modified or bool(changes)
                 state.dict.update(dict.fromkeys(empty))
 
 
 class _Snapshot:
-    """The attributes and the instance state of an object before a call."""
+    """A copy of an object's attributes and instance state, taken before a call."""
 
     def __init__(self, entity: Any) -> None:
         state: InstanceState[Any] = inspect(entity)
@@ -134,7 +138,7 @@ class _Snapshot:
         self._restore_state(state)
 
     def note_result(self, *, keep_defaults: bool) -> None:
-        """Record which attributes the call has set. The caller's later changes survive a rollback."""
+        """Record which attributes the call has set, so that a rollback does not undo the caller's later changes."""
         state, before = self.state, self._before
         held, kept = state.dict, model_of(state.class_).python_defaults if keep_defaults else ()
         self._after = {
@@ -160,7 +164,7 @@ class _Snapshot:
                 held.update({name: self._before[name]} if name in self._before else {})
         if state.session is None:
             self._restore_state(state)
-        else:  # the caller has since added it to a session, which forgets all changes at a rollback
+        else:  # The caller has since added the object to a session, and a session discards all changes on rollback.
             state.session.expire(entity)
 
     def _restore_state(self, state: InstanceState[Any]) -> None:
@@ -171,7 +175,7 @@ class _Snapshot:
 
 
 def _with_related(given: list[Any]) -> list[Any]:
-    """Return the given objects and all objects that their changed relationships lead to."""
+    """Return the given objects and all objects reachable through their modified relationships."""
     found = {id(each): each for each in given}
     by_row = {key: each for each in given if (key := inspect(each).key) is not None}
     pending = list(given)
@@ -181,7 +185,8 @@ def _with_related(given: list[Any]) -> list[Any]:
             for related in state.attrs[name].history.sum():
                 key = None if related is None else inspect(related).key
                 if key is not None and by_row.setdefault(key, related) is not related and state.dict[name] is related:
-                    state.dict[name] = by_row[key]  # a session can hold only one of the copies that reads return
+                    # Reads return separate copies of a row, but a session can hold only one object per row.
+                    state.dict[name] = by_row[key]
                 elif related is not None and id(related) not in found:
                     found[id(related)] = related
                     pending.append(related)
@@ -190,7 +195,7 @@ def _with_related(given: list[Any]) -> list[Any]:
 
 @contextmanager
 def _hidden(entities: Iterable[Any], names_of: Callable[[InstanceState[Any]], Iterable[str]]) -> Generator[None]:
-    """Remove some attributes from each object for the duration of a block."""
+    """Temporarily remove the selected attributes from each object, for the duration of a `with` block."""
     removed: list[tuple[dict[str, Any], dict[str, Any]]] = []
     for state in map(inspect, entities):
         if state.mapper.relationships:

@@ -1,4 +1,4 @@
-"""Read objects through a Session, and leave them as complete as the fast path returns them."""
+"""Read objects through a Session, loading the same attributes as the fast path does."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ _EAGER = ("joined", "selectin", "subquery", "immediate", False)
 
 
 def by_key(session: orm.Session, model: Model[M], key: Sequence[Any], load: Sequence[Any], lock: ForUpdate) -> M | None:
-    """Return the object with a primary key, or None."""
+    """Return the object with the given primary key, or None."""
     entity = session.get(model.model, tuple(key), options=options(model, load), with_for_update=model.lock(lock))
     prepare_for_detaching(session)
     _sort_collections([] if entity is None else [entity], load)
@@ -33,7 +33,7 @@ def listed(session: orm.Session, model: Model[M], statement: Any, load: Sequence
 def page(
     session: orm.Session, listing: Listing[Any], load: Sequence[Any], place: KeysetPosition | None, limit: int
 ) -> list[Any]:
-    """Return up to `limit` rows after a position. Each row has an object and then its position."""
+    """Return up to `limit` rows after a keyset position. Each row contains an object followed by its sort key."""
     rows: list[Any] = []
     for statement in listing.entity_ranges(place):
         if len(rows) < limit:
@@ -42,36 +42,37 @@ def page(
 
 
 def count(session: orm.Session, model: Model[Any], criteria: Sequence[Any]) -> int:
-    """Return the number of rows that match."""
+    """Return the number of rows that match the criteria."""
     return int(session.execute(_matching(model, criteria, sa.func.count())).scalar_one())
 
 
 def exists(session: orm.Session, model: Model[Any], criteria: Sequence[Any]) -> bool:
-    """Return whether a row matches."""
+    """Return whether any row matches the criteria."""
     return session.execute(_matching(model, criteria, sa.true()).limit(1)).first() is not None
 
 
 def options(model: Model[Any], load: Sequence[Any] = ()) -> list[Any]:
-    """Return the loader options for `load=`: all columns, and only the requested relationships."""
+    """Return the loader options for `load=`, which load all columns but only the requested relationships."""
     relationships: list[orm.RelationshipProperty[Any]] = [
         each for each in load if issubclass(type(each), orm.RelationshipProperty)
     ]
     given = [each for each in load if not issubclass(type(each), orm.RelationshipProperty)]
     mapper, chosen = model.mapper, [*given, *map(_loader, relationships), *_subclass_columns(model)]
-    if given:  # a wildcard or a second strategy for one relationship would conflict with the caller's options
+    if given:  # A wildcard or a second strategy for the same relationship would conflict with the caller's options.
         return [*chosen, *(orm.undefer(each.class_attribute) for each in mapper.column_attrs if each.deferred)]
     return [*chosen, *_defaults(model, *relationships)]
 
 
 def prepare_for_detaching(session: orm.Session) -> None:
-    """Do for the objects of a session what the fast path does for each object that it returns."""
+    """Apply the fast path's post-load step (`note_loaded`) to every object in a session."""
     entities: list[Any] = list(session.identity_map.values())
     for entity in entities:
         model_of(entity.__class__).note_loaded(entity)
 
 
 def _rows(session: orm.Session, statement: Any, load: Sequence[Any]) -> list[Any]:
-    result = session.execute(statement).unique(lambda row: id(row[0]))  # a joined collection repeats the object
+    # A joined eager load of a collection repeats the parent object.
+    result = session.execute(statement).unique(lambda row: id(row[0]))
     rows = list(map(tuple, result))
     prepare_for_detaching(session)
     _sort_collections([row[0] for row in rows], load)
@@ -79,18 +80,18 @@ def _rows(session: orm.Session, statement: Any, load: Sequence[Any]) -> list[Any
 
 
 def _sort_collections(entities: Sequence[Any], load: Sequence[Any]) -> None:
-    """Sort the loaded lists that have no `order_by` by primary key, as the fast path does.
+    """Sort loaded collections that have no `order_by` by primary key, as the fast path does.
 
-    A Session leaves their order to the query plan, which changes whenever the table is analyzed.
+    With a Session, the order would depend on the query plan, which can change whenever the table is analyzed.
     """
     relationships: list[Any] = [each for each in load if issubclass(type(each), orm.RelationshipProperty)]
     for relationship in relationships:
         if relationship.uselist and not relationship.order_by:
             for entity in entities:
                 loaded: dict[str, Any] = entity.__dict__
-                sort = getattr(loaded.get(relationship.key), "sort", None)  # a set or a dict has no order
+                sort = getattr(loaded.get(relationship.key), "sort", None)  # Set and dict collections cannot be sorted.
                 if sort is not None:
-                    with suppress(TypeError):  # the key's type has no order in Python, such as an enum
+                    with suppress(TypeError):  # Some key types, such as enums, cannot be ordered in Python.
                         sort(key=_primary_key)
 
 
@@ -104,7 +105,8 @@ def _matching(model: Model[Any], criteria: Sequence[Any], column: Any) -> Any:
 
 @cache
 def _loader(relationship: orm.RelationshipProperty[Any]) -> Any:
-    # For a scalar relationship, `selectinload` leaves out the parent table, which its `order_by` may refer to.
+    # For a scalar relationship, `selectinload` omits the parent table, which the relationship's `order_by` may refer
+    # to.
     loader = orm.immediateload if relationship.order_by and not relationship.uselist else orm.selectinload
     if relationship.entity.is_aliased_class:
         return loader(relationship.class_attribute).undefer("*")
@@ -114,7 +116,7 @@ def _loader(relationship: orm.RelationshipProperty[Any]) -> Any:
 
 @cache
 def _defaults(model: Model[Any], *requested: orm.RelationshipProperty[Any]) -> list[Any]:
-    """Return the options that load deferred columns, and that turn off eager loading unless it was requested."""
+    """Return loader options that load deferred columns and disable eager loading of unrequested relationships."""
     mapper = model.mapper
     eager = [each for each in mapper.relationships if each.lazy in _EAGER and each not in requested]
     has_deferred = any(each.deferred for related in mapper.self_and_descendants for each in related.column_attrs)
@@ -122,7 +124,7 @@ def _defaults(model: Model[Any], *requested: orm.RelationshipProperty[Any]) -> l
 
 
 def _subclass_columns(model: Model[Any]) -> list[Any]:
-    """Return the option that loads the columns of subclasses, which a detached object could not load later."""
+    """Return the loader option for subclass columns, which a detached object could not load later."""
     mapper = model.mapper
     if mapper.polymorphic_on is None:
         return []

@@ -1,4 +1,4 @@
-"""Add, update and put the caller's objects through a Session, with the results that the fast path gives."""
+"""Add, update and put the caller's objects through a Session, with the same results as the fast path."""
 
 from __future__ import annotations
 
@@ -36,17 +36,18 @@ _UNIQUE_VIOLATION = "23505"
 
 @dataclass
 class Writer:
-    """One call that writes objects."""
+    """Performs a single repository write call through a Session."""
 
     session: Session
-    """Flushes the objects: a private session, or the session of the unit of work if one of the objects is in it."""
+    """The session that flushes the objects: the unit of work's session if it holds any of them, or else a private one.
+    """
     reader: Session
     """The private session, which reads the stored rows."""
     lent: LentObjects
     execute: Callable[[Statement, Parameters | None], object]
-    """Executes a statement that the sessions do not see."""
+    """A function that executes a statement directly, bypassing both sessions."""
     sent: list[dict[str, Any]]
-    """The checked values, from which the attribute of a value that the server rejects is found."""
+    """The validated values, used to identify the attribute when the server rejects a value."""
 
     def add(self, entities: Sequence[Any]) -> None:
         """Insert objects."""
@@ -55,10 +56,10 @@ class Writer:
         self._flush(entities, are_new=True)
 
     def update(self, entity: Any, key: Sequence[Any], expected: object) -> None:
-        """Write the changes of an object to the row with a key, if that row has the `expected` version.
+        """Write an object's changes to the row with the given key, if the row has the `expected` version.
 
         Raises:
-            StaleDataError: The row has another version, or does not exist.
+            StaleDataError: The row has a different version or does not exist.
         """
         model, objects = _described(entity)
         state, version, values = sa.inspect(entity), objects.columns.version, objects.changed_values(entity)
@@ -67,30 +68,32 @@ class Writer:
         if state.identity == tuple(key) and (expected is not None or version not in state.dict):
             self._mark_changes(entity, values, expected)
             is_modified = state.modified and self.reader.is_modified(entity, include_collections=False)
-            if not is_modified and not objects.columns.ours:  # no UPDATE will notice a conflict
+            # No UPDATE will be sent, so check for a conflict explicitly.
+            if not is_modified and not objects.columns.ours:
                 self._stored(model, key, expected, lock=False)
         else:
             stored = self._stored(model, key, expected, lock=True)
             self._adopt(entity, stored, values)
             is_modified = bool(values)
         if objects.columns.ours and (not is_modified or not self.reader.is_modified(entity)):
-            entity.updated = sa.func.now()  # each update of a library model writes a new version
+            # Force an UPDATE, because every update of a library model creates a new version.
+            entity.updated = sa.func.now()
         self._flush([entity], are_new=False)
 
     def put(self, entities: Sequence[Any], by: Names, *, nulls_count: bool) -> None:
-        """Insert the objects whose unique key has no row, and then update the rows that differ."""
-        for rounds_left in reversed(range(_PUT_ROUNDS)):
+        """Insert the objects whose unique key is not stored yet, and then update the stored rows that differ."""
+        for rounds_remaining in reversed(range(_PUT_ROUNDS)):
             found = self._find_by_key(entities, by, nulls_count=nulls_count)
             new = [entity for entity, stored in found if stored is None]
-            if new and rounds_left == _PUT_ROUNDS - 1 and self._lock_deferred_keys(new, by):
+            if new and rounds_remaining == _PUT_ROUNDS - 1 and self._lock_deferred_keys(new, by):
                 continue
-            if self._insert_missing(new, may_retry=rounds_left > 0 and self.session is self.reader):
+            if self._insert_missing(new, may_retry=rounds_remaining > 0 and self.session is self.reader):
                 deleted = self._replace([(entity, stored) for entity, stored in found if stored is not None])
                 self._insert_missing(deleted, may_retry=False)
                 return
 
     def _lock_deferred_keys(self, entities: Sequence[Any], by: Names) -> bool:
-        """Lock the keys, and return True, if their constraint reports a duplicate only at the commit."""
+        """If the unique constraint is deferred until commit, lock the objects' keys and return True."""
         model, objects = _described(entities[0])
         if not objects.columns.is_deferred(by):
             return False
@@ -99,7 +102,7 @@ class Writer:
         return True
 
     def _find_by_key(self, entities: Sequence[Any], by: Names, *, nulls_count: bool) -> list[tuple[Any, Any]]:
-        """Return each object with its stored row or None, in key order so that concurrent calls cannot deadlock."""
+        """Pair each object with its stored row or None, sorted by key so that concurrent calls cannot deadlock."""
         keyed: list[tuple[str, Any, Any]] = []
         for entity in entities:
             model, objects = _described(entity)
@@ -111,9 +114,9 @@ class Writer:
             instance_dict(entity).update(
                 {name: value for name, value in key.items() if instance_dict(entity).get(name) is None}
             )
-            spelling = repr([_canonical(model, name, value) for name, value in key.items()])
+            normalized = repr([_canonical(model, name, value) for name, value in key.items()])
             has_key = (getattr(model.model, name) == instance_dict(entity)[name] for name in by)
-            keyed.append((spelling, entity, self._read(model, model.entities.where(*has_key))))
+            keyed.append((normalized, entity, self._read(model, model.entities.where(*has_key))))
         keys = [key for key, _, _ in keyed if key]
         rows = [sa.inspect(stored).key for _, _, stored in keyed if stored is not None]
         if len(set(keys)) < len(keys) or len(set(rows)) < len(rows):
@@ -145,13 +148,14 @@ class Writer:
         return True
 
     def _replace(self, found: list[tuple[Any, Any]]) -> list[Any]:
-        """Write the attributes that differ from the stored rows; return the objects whose rows were just deleted."""
+        """Update the stored rows that differ, and return the objects whose rows were concurrently deleted."""
         replaced: list[Any] = []
         deleted: list[Any] = []
         for entity, seen in sorted(found, key=lambda each: repr(sa.inspect(each[1]).identity)):
             model, objects = _described(entity)
             values, stored = objects.replaced_values(instance_dict(entity)), seen
-            if _differing(model, values, stored):  # a concurrent change must not decide which attributes are written
+            # Lock and reread the row, so that the comparison cannot miss a concurrent change.
+            if _differing(model, values, stored):
                 stored = self._read_by_key(model, sa.inspect(seen).identity, lock=True)
             if stored is not None:
                 self._adopt(entity, stored, _differing(model, values, stored))
@@ -165,18 +169,18 @@ class Writer:
         state, columns = sa.inspect(entity), objects.columns
         if state.persistent:
             raise AlreadyExistsError(f"this {model.name} is already stored and in uow.session; use update or put")
-        if state.has_identity:  # a Session would write nothing
+        if state.has_identity:  # A Session would not insert an object that already has an identity.
             make_transient(entity)
         held = state.dict
         for name in columns.fixed & held.keys():
             del held[name]
         values = {name: value for name, value in held.items() if name in columns.writable and value is not None}
         if columns.required and not (model.mapper.dispatch.before_insert or self.session.dispatch.before_flush):
-            values = dict.fromkeys(columns.required) | values  # no listener can supply a missing value
+            values = dict.fromkeys(columns.required) | values  # There is no listener that could supply a missing value.
         self._check(entity, values, required=columns.required)
 
     def _check(self, entity: Any, values: dict[str, Any], required: Collection[str] = ()) -> None:
-        """Check the caller's values as the fast path does, and convert those that psycopg would send differently."""
+        """Validate values as the fast path does, and convert any value that psycopg would send differently."""
         model, objects = _described(entity)
         sent = objects.sent(
             {
@@ -196,7 +200,7 @@ class Writer:
                 values[name] = instance_dict(entity)[name] = Decimal(value)
 
     def _mark_changes(self, entity: Any, values: Mapping[str, Any], expected: object) -> None:
-        """Make the pending changes of a stored object exactly those in `values`."""
+        """Adjust a stored object's pending changes so that they match `values` exactly."""
         model, objects = _described(entity)
         state, version = sa.inspect(entity), objects.columns.version
         held = state.dict
@@ -205,19 +209,20 @@ class Writer:
             if name in objects.columns.overwritten | objects.columns.kept and name != version:
                 held.pop(name, None)
                 state.expired_attributes.add(name)
-            elif name in objects.columns.writable:  # it has no net change, but a Session still calls its listeners
+            # The attribute has no net change, but a Session still calls the update listeners.
+            elif name in objects.columns.writable:
                 state.committed_state[name] = original
         for name, value in values.items():
             if (
                 name in model.documents or held.get(name, ...) is not value
-            ):  # changed in place, or None replaced by a default
+            ):  # The value was changed in place, or None was replaced by a default.
                 held[name] = value
                 flag_modified(entity, name)
         if version in objects.columns.fixed and expected is not None:
             set_committed_value(entity, version, expected)
 
     def _adopt(self, entity: Any, stored: Any, values: Mapping[str, Any]) -> None:
-        """Make the caller's object represent a stored row with `values` as changes, so that listeners receive it."""
+        """Bind the caller's object to a stored row, with `values` as its changes, so that listeners receive it."""
         model, objects = _described(entity)
         state, row = sa.inspect(entity), instance_dict(stored)
         if type(stored) is not type(entity) and model.mapper.polymorphic_on is not None:
@@ -232,7 +237,7 @@ class Writer:
                 held[name] = values[name]
                 flag_modified(entity, name)
                 if not is_sql(values[name].__class__) and not _is_equal(model, name, values[name], row.get(name)):
-                    state.committed_state[name] = row.get(name)  # for the attribute history
+                    state.committed_state[name] = row.get(name)  # Record the old value for the attribute history.
             elif name in from_row or held.get(name) is None:
                 _set_loaded(entity, name, row.get(name))
             else:
@@ -255,7 +260,7 @@ class Writer:
         )
 
     def _read(self, model: Model[Any], rows: Any) -> Any:
-        """Return a stored object outside the session, in which the caller's object will take its identity."""
+        """Load a stored object and expunge it, so that the caller's object can take over its identity."""
         stored = self.reader.scalars(rows.options(*reading.options(model))).unique(id).first()
         if stored is not None:
             self.reader.expunge(stored)
@@ -268,7 +273,7 @@ class Writer:
         for entity in entities:
             state = sa.inspect(entity)
             for name in [name for name, value in state.dict.items() if is_sql(value.__class__)]:
-                del state.dict[name]  # SQLAlchemy leaves a bare parameter in place
+                del state.dict[name]  # SQLAlchemy does not expire an attribute that is set to a bare bind parameter.
                 state.expired_attributes.add(name)
             missing = _missing_columns(state)
             for name in missing - state.expired_attributes if are_new else ():
@@ -282,7 +287,7 @@ class Writer:
 
 
 def _described(entity: Any) -> tuple[Model[Any], Objects[Any]]:
-    """Return the descriptions of an object's own class, which may be a subclass of the repository's model."""
+    """Return the `Model` and `Objects` for an object's class, which may be a subclass of the repository's model."""
     model = model_of(entity.__class__)
     return model, objects_of(model)
 
@@ -292,7 +297,7 @@ def _missing_columns(state: InstanceState[Any]) -> set[str]:
 
 
 def _make_none_explicit(entity: Any) -> None:
-    """Let `put` store None as NULL in an application column, for which a Session would use the default."""
+    """Make `put` store None as NULL in application columns, where a Session would apply the column default."""
     model, objects = _described(entity)
     held = instance_dict(entity)
     for name in objects.explicit_nulls & held.keys():
@@ -302,13 +307,14 @@ def _make_none_explicit(entity: Any) -> None:
 
 
 def _set_loaded(entity: Any, name: str, value: Any) -> None:
-    if isinstance(value, MutableBase):  # only an assignment makes it report its changes to this object
+    # A mutable value reports its changes to its parent only after a regular assignment.
+    if isinstance(value, MutableBase):
         setattr(entity, name, value)
     set_committed_value(entity, name, value)
 
 
 def _differing(model: Model[Any], values: Mapping[str, Any], stored: Any) -> dict[str, Any]:
-    """Return the values that the stored object does not have."""
+    """Return the values that differ from the stored object's values."""
 
     def differs(name: str, value: Any, current: Any) -> bool:
         if is_sql(value.__class__):
@@ -325,11 +331,11 @@ def _is_equal(model: Model[Any], name: str, one: Any, other: Any) -> bool:
 
 
 def _canonical(model: Model[Any], name: str, value: Any) -> Any:
-    """Return a value in one spelling, so that the text of an address or a UUID equals the object that was read."""
+    """Normalize a value, so that an IP address or UUID given as a string equals the object read from the database."""
     values = model.values[name]
     if value is None or name not in model.checked_columns or isinstance(stored_type(model.columns[name].type), sa.JSON):
         return value
     try:
         return values.canonical(values.send(value))
-    except InvalidInputError:  # another program has stored a value that the library would reject
+    except InvalidInputError:  # Another application has stored a value that the library would reject.
         return value

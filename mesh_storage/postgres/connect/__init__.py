@@ -1,1 +1,1 @@
-"""How a connection is established: URL parsing, connection arguments, session settings and timeouts."""
+"""Connection setup: URL parsing, connection arguments, session settings and timeouts."""

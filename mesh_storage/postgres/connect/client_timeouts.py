@@ -1,6 +1,6 @@
-"""How long a connection of the pool and an answer of the server are waited for, and the errors after that.
+"""Client-side timeouts for pooled connections and server responses, and the errors they raise.
 
-The server's own limits, such as `lock_timeout`, are set in arguments.py; those of migrations in schema/migrator.py.
+Server-side timeouts such as `lock_timeout` are set in conninfo.py. Migration timeouts are set in schema/migrations/.
 """
 
 from __future__ import annotations
@@ -23,31 +23,32 @@ _UNITS_S = {"us": 1e-6, "ms": 1e-3, "s": 1.0, "min": 60.0, "h": 3600.0, "d": 86_
 
 
 def response_timeout(settings: Settings, server: Server) -> float | None:
-    """Return the seconds after which a silent server is given up: more than it has to end a statement itself.
+    """Return the number of seconds to wait for a response before giving up on the server.
 
-    What counts is the `statement_timeout` that connections begin with, wherever it was set. There is no limit if it is
-    0, or written in a way that is not read here.
+    The result is longer than the connection's initial `statement_timeout`, so the server has time to cancel the
+    statement itself. The result is None (no limit) if `statement_timeout` is 0 or has a format that this function
+    cannot parse.
     """
     seconds = settings.statement_timeout
     if server.local_parameters is None:
-        said = session_settings.in_options(server.connect["options"]).get("statement_timeout", "")
-        read = _DURATION.fullmatch(said.replace(" ", ""))
-        seconds = float(read[1]) * _UNITS_S[read[2] or "ms"] if read else 0.0
+        configured = session_settings.in_options(server.connect["options"]).get("statement_timeout", "")
+        match = _DURATION.fullmatch(configured.replace(" ", ""))
+        seconds = float(match[1]) * _UNITS_S[match[2] or "ms"] if match else 0.0
     return seconds + _RESPONSE_GRACE_S if seconds else None
 
 
 def check_open(*, closed: bool) -> None:
-    """Raise if the storage is closed.
+    """Raise an error if the storage is closed.
 
     Raises:
-        ClosedError: It is closed.
+        ClosedError: The storage is closed.
     """
     if closed:
         raise ClosedError("this storage is closed; open another one")
 
 
 def exhausted(size: int, pool_timeout: float, timeout: float | None) -> UnavailableError | StorageTimeoutError:
-    """Return the error for a timed-out wait: by the unit of work's own timeout, or the pool's."""
+    """Return the error for a connection wait that exceeded the unit of work's timeout or `pool_timeout`."""
     if timeout is not None and timeout < pool_timeout:
         return StorageTimeoutError(
             f"timed out waiting for a pooled connection: all {size} were in use for {timeout:g} s, the timeout of the "

@@ -1,4 +1,4 @@
-"""The arguments of `psycopg.connect`, made of the settings and of what surrounds the process."""
+"""Build the `psycopg.connect` arguments from the settings, environment variables and service file."""
 
 from __future__ import annotations
 
@@ -20,67 +20,78 @@ from mesh_storage.util.redaction import Secret
 
 logger = logging.getLogger("mesh_storage")
 _PER_HOST = ("host", "hostaddr", "port")
-_OF_HOSTS = (*_PER_HOST, "target_session_attrs", "load_balance_hosts")
-"""What a URL says of its hosts, which is not true of those of another."""
-_NOWHERE = {"hostaddr": "", "target_session_attrs": "any"}
-"""Keeps libpq from adding these from its environment or a service file, which mean the primary."""
+_HOST_PARAMETERS = (*_PER_HOST, "target_session_attrs", "load_balance_hosts")
+"""Host-specific connection parameters, which a replica does not inherit from the primary's URL."""
+_REPLICA_OVERRIDES = {"hostaddr": "", "target_session_attrs": "any"}
+"""Explicit values that stop libpq from applying the primary's environment variables or service file to a replica."""
 _LIMITS = {
     "statement_timeout": "statement_timeout",
     "lock_timeout": "lock_timeout",
     "idle_in_transaction_session_timeout": "idle_in_transaction_timeout",
 }
-"""The server parameters that limit a session, with their settings."""
-# Detect a vanished peer within about half a minute (PostgreSQL manual, 34.1.2).
+"""Maps each server timeout parameter to the name of the corresponding setting."""
+# Detect a dead peer within about 30 seconds (PostgreSQL manual, 34.1.2).
 _KEEPALIVES = {"keepalives_idle": 10, "keepalives_interval": 5, "keepalives_count": 3, "tcp_user_timeout": 30_000}
 
 
 def connect_arguments(settings: Settings) -> dict[str, Any]:
-    """Return the arguments of `psycopg.connect` for a server.
+    """Return the `psycopg.connect` arguments for a server.
 
-    The URL takes precedence over the separate fields, these over libpq's environment and service file, and these over
-    the defaults of the fields.
+    The order of precedence, highest first, is: the URL, the individual settings, libpq's environment variables and
+    service file, and the default settings.
 
     Raises:
-        ConfigurationError: The URL cannot be parsed, or a setting is invalid; the message does not repeat the URL.
+        ConfigurationError: The URL cannot be parsed, or a setting is invalid. The message does not include the URL.
     """
     arguments = login(settings)
-    return arguments | session_arguments(settings, arguments, _surroundings(arguments))
+    return arguments | session_arguments(settings, arguments, _libpq_defaults(arguments))
 
 
 def replica_arguments(settings: Settings) -> tuple[list[dict[str, Any]], bool]:
-    """Return the arguments of `psycopg.connect` for each replica, and whether they are to be tried in that order.
+    """Return the `psycopg.connect` arguments for each replica, and whether to try the replicas in order.
 
-    What the URL of the replicas leaves out is that of the primary. Balancing is ours, since libpq does not report which
-    hosts it skipped; the addresses of a name are libpq's.
+    Parameters that `replica_url` omits are inherited from the primary, except the host-specific parameters. The library
+    balances the load across hosts itself, because libpq does not report which hosts it skipped. The addresses of a
+    single host name are not treated as separate replicas.
 
     Raises:
-        ConfigurationError: The URL cannot be parsed or names no host, or a pooler assigns a session per transaction.
+        ConfigurationError: `replica_url` cannot be parsed or has no host, or `transaction_pooling` is enabled.
     """
     if settings.replica_url is None:
         return [], False
     if settings.transaction_pooling:
         raise ConfigurationError(
-            "invalid setting 'replica_url': it needs sessions of its own, which transaction_pooling rules out"
+            "invalid setting 'replica_url': replicas need dedicated sessions and cannot be used with "
+            "transaction_pooling"
         )
     url = parse_url(settings.replica_url.get_secret_value(), "replica_url")
     if not (url.get("host") or url.get("hostaddr")):
-        raise ConfigurationError("invalid setting 'replica_url': it must name a host, or several")
-    primary = {name: value for name, value in login(settings).items() if name not in _OF_HOSTS}
-    places = [_several(url, name) for name in _PER_HOST]
-    number = max(map(len, places))
-    if any(len(values) not in (1, number) for values in places):
-        raise ConfigurationError("invalid setting 'replica_url': it names another number of hosts than of addresses")
+        raise ConfigurationError("invalid setting 'replica_url': it must name at least one host")
+    primary = {name: value for name, value in login(settings).items() if name not in _HOST_PARAMETERS}
+    value_lists = [_split_values(url, name) for name in _PER_HOST]
+    number = max(map(len, value_lists))
+    if any(len(values) not in (1, number) for values in value_lists):
+        raise ConfigurationError(
+            "invalid setting 'replica_url': the number of hosts does not match the number of addresses"
+        )
     replicas: list[dict[str, Any]] = []
-    for place in zip(*(values * number if len(values) == 1 else values for values in places), strict=True):
-        address = {name: value for name, value in zip(_PER_HOST, place, strict=True) if value}
-        arguments = primary | _NOWHERE | {name: value for name, value in url.items() if name not in _PER_HOST} | address
-        arguments |= session_arguments(settings, arguments, _surroundings(arguments))
+    for values_for_host in zip(
+        *(values * number if len(values) == 1 else values for values in value_lists), strict=True
+    ):
+        address = {name: value for name, value in zip(_PER_HOST, values_for_host, strict=True) if value}
+        arguments = (
+            primary
+            | _REPLICA_OVERRIDES
+            | {name: value for name, value in url.items() if name not in _PER_HOST}
+            | address
+        )
+        arguments |= session_arguments(settings, arguments, _libpq_defaults(arguments))
         replicas.append(arguments | {"options": session_settings.for_standby(arguments["options"])})
     return replicas, url.get("load_balance_hosts") == "disable"
 
 
 def session_arguments(settings: Settings, url: Mapping[str, Any], surroundings: Mapping[str, str]) -> dict[str, Any]:
-    """Return the session parameters for any server, given the parameters of the URL and those libpq adds.
+    """Return the session-level connection arguments, given the URL's parameters and libpq's defaults.
 
     Raises:
         ConfigurationError: A setting is invalid.
@@ -88,8 +99,8 @@ def session_arguments(settings: Settings, url: Mapping[str, Any], surroundings: 
     arguments: dict[str, Any] = {"client_encoding": "UTF8"}
     seconds = max(2, math.ceil(settings.connect_timeout)) if settings.connect_timeout else 0
     for name, value in {"application_name": settings.application_name, "connect_timeout": seconds}.items():
-        around = None if name in settings.model_fields_set else surroundings.get(name)
-        arguments[name] = url.get(name, around or value)
+        inherited = None if name in settings.model_fields_set else surroundings.get(name)
+        arguments[name] = url.get(name, inherited or value)
     for name, keepalive in _KEEPALIVES.items():
         arguments[name] = url.get(name, surroundings.get(name, keepalive))
     check(arguments)
@@ -106,12 +117,12 @@ def session_arguments(settings: Settings, url: Mapping[str, Any], surroundings: 
         )
     if surroundings.get("options"):
         logger.warning(
-            "PGOPTIONS, or the options of a service file, are ignored: they are set per session, which "
-            "transaction_pooling rules out",
+            "PGOPTIONS and the options in a service file are ignored: they are set per session, which is not "
+            "possible with transaction_pooling",
             extra={"event": "options"},
         )
-    # Options and prepared statements belong to a session, and each transaction may get another one. An empty value also
-    # overrides PGOPTIONS.
+    # Options and prepared statements belong to a session, but a pooler may run each transaction in a different session.
+    # An empty `options` value also overrides PGOPTIONS.
     return arguments | {"options": "", "prepare_threshold": None}
 
 
@@ -126,12 +137,12 @@ def local_parameters(settings: Settings) -> str:
     return "; ".join(f"SET LOCAL {name} = '{value}'" for name, value in parameters.items())
 
 
-def _several(arguments: Mapping[str, Any], name: str) -> list[str]:
+def _split_values(arguments: Mapping[str, Any], name: str) -> list[str]:
     return str(arguments.get(name) or "").split(",")
 
 
 def login(settings: Settings) -> dict[str, Any]:
-    """Return the parameters of the URL, and those of the separate fields that it leaves out."""
+    """Return the connection parameters from the URL, filling in missing values from the individual settings."""
     arguments: dict[str, Any] = {} if settings.url is None else parse_url(settings.url.get_secret_value())
     for name in ("host", "port"):
         _fill(arguments, name, getattr(settings, name))
@@ -147,50 +158,51 @@ def login(settings: Settings) -> dict[str, Any]:
 
 
 def _fill(arguments: dict[str, Any], name: str, setting: object) -> None:
-    """Fill in a setting that the URL omits, possibly for only some of several hosts or ports."""
+    """Fill in the hosts or ports that the URL omits. In a multi-host URL, only the empty entries are filled."""
     if setting is None:
         return
-    of_url, ours = str(arguments.get(name) or "").split(","), str(setting).split(",")
-    if of_url == [""]:
+    from_url, configured = str(arguments.get(name) or "").split(","), str(setting).split(",")
+    if from_url == [""]:
         arguments[name] = setting
-    elif "" in of_url:
-        if len(ours) == 1:
-            ours *= len(of_url)
-        if len(ours) != len(of_url):
+    elif "" in from_url:
+        if len(configured) == 1:
+            configured *= len(from_url)
+        if len(configured) != len(from_url):
             raise ConfigurationError(f"invalid setting '{name}': specify one value, or as many as the URL has")
-        arguments[name] = ",".join(theirs or filled for theirs, filled in zip(of_url, ours, strict=True))
+        arguments[name] = ",".join(url_value or filled for url_value, filled in zip(from_url, configured, strict=True))
 
 
 def _options(settings: Settings, of_url: str | None, around: str) -> str:
-    """Concatenate options by increasing precedence: the server uses the last value of a parameter."""
+    """Concatenate the options in order of increasing precedence, because the server uses a parameter's last value."""
     limits = _limits(settings)
-    said = {name: value for name, value in limits.items() if _LIMITS[name] in settings.model_fields_set}
-    ours = session_settings.as_options({**limits, **session_settings.DEFAULTS, **session_settings.OF_SESSIONS})
+    explicit = {name: value for name, value in limits.items() if _LIMITS[name] in settings.model_fields_set}
+    configured = session_settings.as_options({**limits, **session_settings.DEFAULTS, **session_settings.OF_SESSIONS})
     if of_url is not None:
         around = ""
-    parts = (ours, around, session_settings.as_options({**session_settings.REQUIRED, **said}), of_url)
+    parts = (configured, around, session_settings.as_options({**session_settings.REQUIRED, **explicit}), of_url)
     return session_settings.with_warnings(" ".join(filter(None, parts)))
 
 
 def _limits(settings: Settings) -> dict[str, str]:
-    """Return the server parameters that limit each session or transaction."""
+    """Return the server timeout parameters, in milliseconds, to set for each session or transaction."""
     return {name: str(math.ceil(getattr(settings, setting) * 1000)) for name, setting in _LIMITS.items()}
 
 
-def _surroundings(arguments: Mapping[str, Any]) -> dict[str, str]:
-    """Return the parameters that libpq adds from its environment and its service file.
+def _libpq_defaults(arguments: Mapping[str, Any]) -> dict[str, str]:
+    """Return the parameters that libpq takes from environment variables and the service file.
 
-    libpq reveals them only for a connection, so this connects, in vain, to a socket that cannot exist.
+    libpq exposes these parameters only on a connection object, so this function starts a connection attempt to a socket
+    that cannot exist.
 
     Raises:
-        ConfigurationError: The service is not defined, or its file cannot be read.
+        ConfigurationError: The service is not defined, or the service file cannot be read.
     """
-    nowhere = {**arguments, "host": os.devnull, "hostaddr": "", "port": "1", "password": "-"}
+    unreachable = {**arguments, "host": os.devnull, "hostaddr": "", "port": "1", "password": "-"}
     bundled = libpq_env.overrides_environment(arguments, besides=SESSION_PARAMETERS)
     with libpq_env.masked_env_vars() if bundled else nullcontext():
-        probe = pq.PGconn.connect_start(make_conninfo("", **nowhere).encode())
+        probe = pq.PGconn.connect_start(make_conninfo("", **unreachable).encode())
     options = {option.keyword.decode(): os.fsdecode(option.val) for option in probe.info if option.val}
     if "host" not in options:
-        words = probe.error_message.decode(errors="replace").strip()
-        raise ConfigurationError(f"invalid setting 'url', PGSERVICE or PGSERVICEFILE: {words}")
+        message = probe.error_message.decode(errors="replace").strip()
+        raise ConfigurationError(f"invalid setting 'url', PGSERVICE or PGSERVICEFILE: {message}")
     return {name: value for name, value in options.items() if name not in SECRETS}

@@ -1,4 +1,4 @@
-"""What the engines and connections of both sides have in common."""
+"""Engine options and connection deadlines shared by the sync and async APIs."""
 
 from __future__ import annotations
 
@@ -18,18 +18,18 @@ _connect_deadline: ContextVar[float | None] = ContextVar("connect_deadline", def
 
 
 def engine_arguments(connect: Mapping[str, Any]) -> dict[str, Any]:
-    """Return the arguments shared by `create_engine` and `create_async_engine`, beside what makes the connections."""
+    """Return the arguments shared by `create_engine` and `create_async_engine`, except the connection factory."""
     host, port = (str(connect.get(name) or "") for name in ("host", "port"))
     return {
-        # Only for those who ask an engine where it leads to, as tracers do.
+        # The URL is not used to connect. It is only for tools that inspect `engine.url`, such as tracers.
         "url": URL.create(
             "postgresql+psycopg",
             host=host if "," not in host else None,
             port=int(port) if port.isdecimal() else None,
             database=connect.get("dbname"),
         ),
-        "poolclass": NullPool,  # our own pool is used instead
-        "pool_reset_on_return": None,  # a unit of work ends its own transaction
+        "poolclass": NullPool,  # The library has its own connection pool.
+        "pool_reset_on_return": None,  # Each unit of work ends its own transaction.
         "hide_parameters": True,
         "use_native_hstore": False,
         "json_serializer": jsonb.dumps,
@@ -39,7 +39,7 @@ def engine_arguments(connect: Mapping[str, Any]) -> dict[str, Any]:
 
 @contextmanager
 def connect_before(deadline: float | None) -> Generator[None]:
-    """Limit new connections in the block to a deadline, by `clock.now()`."""
+    """Apply a deadline (a `clock.now()` value) to connections that are opened inside the block."""
     token = _connect_deadline.set(deadline)
     try:
         yield
@@ -48,7 +48,7 @@ def connect_before(deadline: float | None) -> Generator[None]:
 
 
 def time_to_connect(parameters: Mapping[str, Any]) -> float | None:
-    """Return the seconds for all hosts together; None if there is no limit."""
+    """Return the total time in seconds allowed for connecting, across all hosts, or None if there is no limit."""
     limits = [float(parameters.get("connect_timeout") or 0) or math.inf]
     deadline = _connect_deadline.get()
     if deadline is not None:

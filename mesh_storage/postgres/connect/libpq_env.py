@@ -1,4 +1,4 @@
-"""Control over libpq's environment variables: honoured for a server, ignored for the bundled one."""
+"""Control libpq's environment variables, which apply to external servers but not to the bundled server."""
 
 from __future__ import annotations
 
@@ -12,14 +12,14 @@ from typing import Any
 
 from psycopg import pq
 
-_SET_BY_US = ("PGTZ", "PGDATESTYLE")
-"""The variables that would override the time zone and date style we rely on."""
-_BEYOND_PARAMETERS = (*_SET_BY_US, "PGGEQO", "PGSERVICE")
-"""The variables that libpq honours whatever the connection parameters are (PostgreSQL manual, 34.15)."""
-# Where programs, libraries, time zones, certificates and tickets are, and who the user is.
+_SET_BY_LIBRARY = ("PGTZ", "PGDATESTYLE")
+"""Environment variables that would override the time zone and date style that the library relies on."""
+_NOT_OVERRIDABLE = (*_SET_BY_LIBRARY, "PGGEQO", "PGSERVICE")
+"""Environment variables that libpq applies regardless of the connection parameters (PostgreSQL manual, 34.15)."""
+# These variables identify the user and locate executables, libraries, time zones, certificates and Kerberos tickets.
 _NEEDED = ("PATH", "HOME", "USER", "LOGNAME", "LANG", "LANGUAGE", "TZ", "TZDIR", "TMPDIR", "ICU_DATA", "LOCPATH")
 NEEDED_KINDS = ("LC_", "LD_", "DYLD_", "SSL_CERT_", "OPENSSL_", "KRB5", "NSS_WRAPPER_")
-# Where libpq does not treat an empty value as unset, or would read a file of the user.
+# For these parameters, libpq either does not treat an empty value as unset, or would read one of the user's files.
 _NEUTRAL = {
     "connect_timeout": "0",
     "gssencmode": "disable",
@@ -33,10 +33,10 @@ _NEUTRAL = {
 
 @functools.cache
 def neutral_parameters() -> Mapping[str, str]:
-    """Return every parameter that has a variable in this libpq, with a value equivalent to libpq's built-in default.
+    """Return a neutral default for every libpq parameter that can be set by an environment variable.
 
-    An explicit parameter overrides its variable. The service is omitted, since no name means none, as is the password,
-    which the bundled server never requests.
+    An explicit parameter overrides the corresponding environment variable. `service` is omitted because it has no value
+    that means "no service". `password` is omitted because the bundled server never requests a password.
     """
     return {
         name: _NEUTRAL.get(name, (option.compiled or b"").decode())
@@ -46,63 +46,63 @@ def neutral_parameters() -> Mapping[str, str]:
 
 
 def overrides_environment(arguments: Mapping[str, Any], *, besides: Collection[str] = ()) -> bool:
-    """Return whether connect arguments leave nothing to the environment, as those of the bundled server do."""
+    """Return whether the connection arguments override all libpq environment variables, as for the bundled server."""
     return neutral_parameters().keys() <= {*arguments, *besides}
 
 
 def for_programs() -> dict[str, str]:
-    """Return what PostgreSQL's programs need of the environment, which is neither a service's secrets nor libpq's."""
+    """Return the environment for PostgreSQL binaries, without application secrets or libpq variables."""
     return {name: value for name, value in os.environ.items() if name in _NEEDED or name.startswith(NEEDED_KINDS)}
 
 
 def ignored_variables(arguments: Mapping[str, Any]) -> tuple[str, ...]:
-    """Return the variables that have no say in a connection with these arguments, though libpq would read them."""
-    return _BEYOND_PARAMETERS if overrides_environment(arguments) else _SET_BY_US
+    """Return the environment variables that must be hidden from libpq when connecting with these arguments."""
+    return _NOT_OVERRIDABLE if overrides_environment(arguments) else _SET_BY_LIBRARY
 
 
-_hiding = threading.RLock()
-# A child forked while variables are hidden would lack them, and could never acquire the lock.
-os.register_at_fork(before=_hiding.acquire, after_in_parent=_hiding.release, after_in_child=_hiding.release)
+_mask_lock = threading.RLock()
+# A child process forked while variables are hidden would lose those variables and could never acquire the lock.
+os.register_at_fork(before=_mask_lock.acquire, after_in_parent=_mask_lock.release, after_in_child=_mask_lock.release)
 _environ = ctypes.c_void_p.in_dll(ctypes.CDLL(None), "environ")
-_without: dict[tuple[int, ...], ctypes.Array[ctypes.c_void_p]] = {}
-"""Environments that lack variables, by the addresses of those they have; others may read one at any time later."""
-_changed: list[ctypes.Array[ctypes.c_void_p]] = []
-"""Those in which somebody has changed a variable, likewise."""
+_filtered_environments: dict[tuple[int, ...], ctypes.Array[ctypes.c_void_p]] = {}
+"""Filtered environments, keyed by their entries' addresses. They are kept because other threads may still read them."""
+_modified_environments: list[ctypes.Array[ctypes.c_void_p]] = []
+"""Filtered environments that were modified while active. They are kept because other threads may still read them."""
 
 
 @contextmanager
-def masked_env_vars(names: Sequence[str] = _BEYOND_PARAMETERS) -> Generator[None]:
-    """Hide variables that no parameter overrides, for the microseconds of one libpq call.
+def masked_env_vars(names: Sequence[str] = _NOT_OVERRIDABLE) -> Generator[None]:
+    """Hide environment variables that no connection parameter can override, during a single libpq call.
 
-    libpq reads the environment of the process, as other threads do meanwhile: so it is not changed, but another one
-    takes its place (environ(7)).
+    Other threads may read the process environment at the same time as libpq. The environment is therefore not modified
+    in place. Instead, the `environ` pointer is temporarily switched to a filtered copy (see environ(7)).
     """
     present = [name for name in names if name in os.environ]
     if not present:
         yield
         return
-    with _hiding:
-        whole, kept = _environ.value, _lacking(tuple(f"{name}=".encode() for name in present))
-        lacking = _without[kept]
-        _environ.value = ctypes.addressof(lacking)
+    with _mask_lock:
+        original, kept = _environ.value, _filter_environment(tuple(f"{name}=".encode() for name in present))
+        filtered = _filtered_environments[kept]
+        _environ.value = ctypes.addressof(filtered)
         try:
             yield
         finally:
-            if _environ.value == ctypes.addressof(lacking) and (*lacking,) == (*kept, None):
-                _environ.value = whole
-            else:  # somebody has set or removed a variable meanwhile, in this one or in a new one made of it
-                _changed.append(_without.pop(kept, lacking))
+            if _environ.value == ctypes.addressof(filtered) and (*filtered,) == (*kept, None):
+                _environ.value = original
+            else:  # A variable was set or removed in the meantime, in the filtered environment or in a copy of it.
+                _modified_environments.append(_filtered_environments.pop(kept, filtered))
                 for name in present:
                     os.putenv(name, os.environ[name])
 
 
-def _lacking(variables: tuple[bytes, ...]) -> tuple[int, ...]:
-    """Return the addresses of all variables but some, with which there is an environment from now on."""
+def _filter_environment(variables: tuple[bytes, ...]) -> tuple[int, ...]:
+    """Cache a copy of the environment without the given variables, and return the addresses of its entries."""
     addresses: list[int] = []
-    place = ctypes.cast(_environ, ctypes.POINTER(ctypes.c_void_p))
-    while (address := place[len(addresses)]) is not None:
+    entries = ctypes.cast(_environ, ctypes.POINTER(ctypes.c_void_p))
+    while (address := entries[len(addresses)]) is not None:
         addresses.append(address)
     kept = tuple(each for each in addresses if not ctypes.string_at(each).startswith(variables))
-    if kept not in _without:
-        _without[kept] = (ctypes.c_void_p * (len(kept) + 1))(*kept)
+    if kept not in _filtered_environments:
+        _filtered_environments[kept] = (ctypes.c_void_p * (len(kept) + 1))(*kept)
     return kept

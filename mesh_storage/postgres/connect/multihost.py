@@ -1,8 +1,8 @@
-"""Connecting to the first of several addresses that answers, in a thread of its own, which can be abandoned.
+"""Connect to the first of several addresses that responds, in a background thread that can be abandoned.
 
-libpq and psycopg wait for one host after another, each for whole seconds; a host that is frozen would use up the time
-of those after it. This relies on `psycopg.pq`, which has libpq's functions by their own names (PostgreSQL manual,
-34.1), and on the constructor of psycopg's connections; `tests/test_dependencies.py` pins both.
+libpq and psycopg try hosts sequentially, with timeouts in whole seconds, so a frozen host would use up the time
+available for the remaining hosts. This module relies on `psycopg.pq`, which wraps libpq's functions (PostgreSQL manual,
+34.1), and on the constructor of psycopg's connection classes. `tests/test_dependencies.py` checks both dependencies.
 """
 
 from __future__ import annotations
@@ -30,31 +30,32 @@ from mesh_storage.util import clock
 
 T = TypeVar("T")
 
-_ANSWER_S = 0.25
-"""How long an address has to answer, at least, before another one is asked as well, or it counts as silent."""
-_PATIENCE_S = 5.0
-"""How long an address has to answer, at most, before another one is asked as well."""
+_MIN_WAIT_S = 0.25
+"""Minimum time in seconds to wait for an address before also trying the next address or marking it unresponsive."""
+_MAX_WAIT_S = 5.0
+"""Maximum time in seconds to wait for an address before also trying the next address."""
 _SILENT_S = 30.0
-"""How long an address that was silent comes after all others."""
-_LOOK_S = 0.1
-"""How often an attempt looks whether anybody still waits for it."""
+"""Time in seconds during which an unresponsive address is tried after all other addresses."""
+_CHECK_INTERVAL_S = 0.1
+"""Interval in seconds at which a connection attempt checks whether the caller is still waiting."""
 _FOREVER_S = 86_400.0
-"""Stands for no limit."""
+"""The timeout in seconds that is used when the caller sets no limit."""
 _PER_HOST = ("host", "hostaddr", "port")
-_OF_HOSTS = (*_PER_HOST, "load_balance_hosts", "target_session_attrs")
-"""The parameters that decide which hosts are asked."""
-_OF_PSYCOPG = ("context", "prepare_threshold")
+_HOST_PARAMETERS = (*_PER_HOST, "load_balance_hosts", "target_session_attrs")
+"""Connection parameters that determine which hosts are tried."""
+_PSYCOPG_ARGUMENTS = ("context", "prepare_threshold")
 """Arguments that psycopg does not pass on to libpq."""
 
 _silent: dict[tuple[str, ...], float] = {}
-"""When each address was last found to be silent, by `clock.now()`."""
+"""The time (a `clock.now()` value) at which each address was last found unresponsive."""
 
 
 def connecting(parameters: Mapping[str, Any], seconds: float | None) -> Future[PGconn]:
-    """Start to connect; a connection established after the future was cancelled is closed.
+    """Start connecting in a background thread, and return a future for the connection.
 
-    Each address has the same share of the seconds before the next one is asked as well. There is no other limit: cancel
-    the future, by `abandon`, when they are over.
+    Each address gets an equal share of `seconds` before the next address is tried in parallel. The attempt does not
+    time out by itself, so the caller must call `abandon` when the time is up. A connection that is established after
+    the future was canceled is closed.
     """
     future = Future[PGconn]()
 
@@ -63,7 +64,7 @@ def connecting(parameters: Mapping[str, Any], seconds: float | None) -> Future[P
             pgconn = _Race(parameters, _FOREVER_S if seconds is None else seconds).winner(
                 lambda: not future.cancelled()
             )
-        except BaseException as error:  # noqa: BLE001 - whoever waits raises it
+        except BaseException as error:  # noqa: BLE001 - re-raised by the future
             with suppress(InvalidStateError):
                 future.set_exception(error)
         else:
@@ -77,28 +78,28 @@ def connecting(parameters: Mapping[str, Any], seconds: float | None) -> Future[P
 
 
 def abandon(future: Future[PGconn]) -> None:
-    """Wait no more for a connection, and close one that was made meanwhile."""
+    """Stop waiting for a connection, and close it if it has already been established."""
     if not future.cancel() and not future.cancelled() and future.exception() is None:
         future.result().finish()
 
 
 def in_thread(work: Callable[[], T], name: str = "mesh_storage connect") -> Future[T]:
-    """Call a function in a thread of its own, with the caller's context variables; it goes on if nobody waits."""
+    """Run a function in a new thread with the caller's context variables, even if the caller stops waiting."""
     future = Future[T]()
-    future.set_running_or_notify_cancel()  # a waiter that is cancelled must not mark the future as done
+    future.set_running_or_notify_cancel()  # Canceling a waiter must not mark the future as done.
 
     def call() -> None:
         try:
             future.set_result(work())
-        except BaseException as error:  # noqa: BLE001 - whoever waits raises it
+        except BaseException as error:  # noqa: BLE001 - re-raised by the future
             future.set_exception(error)
 
     threading.Thread(target=copy_context().run, args=[call], name=name, daemon=True).start()
     return future
 
 
-class _Asked:
-    """An address that was asked for a connection, which libpq makes step by step."""
+class _Attempt:
+    """A non-blocking libpq connection attempt to a single address."""
 
     def __init__(self, place: Mapping[str, Any], hidden: tuple[str, ...]) -> None:
         self.key = _key(place)
@@ -110,7 +111,7 @@ class _Asked:
         self.failed = self.pgconn.status == pq.ConnStatus.BAD
 
     def proceed(self) -> bool:
-        """Take the next step; return whether the connection is made."""
+        """Advance the connection attempt by one step, and return whether the connection is established."""
         with libpq_env.masked_env_vars(self._hidden):
             status = self.pgconn.connect_poll()
         self._heard = clock.now()
@@ -120,26 +121,26 @@ class _Asked:
 
     @property
     def is_silent(self) -> bool:
-        """Whether the last step was so long ago that it has stopped answering."""
-        return clock.now() - self._heard >= _ANSWER_S
+        """Whether the connection attempt has made no progress for `_MIN_WAIT_S` seconds."""
+        return clock.now() - self._heard >= _MIN_WAIT_S
 
 
 class _Race:
-    """Asks one address after another, and takes the first that answers."""
+    """Starts staggered connection attempts to a list of addresses, and keeps the first that succeeds."""
 
     def __init__(self, parameters: Mapping[str, Any], seconds: float) -> None:
         self._hidden = libpq_env.ignored_variables(parameters)
-        self._waiting = _in_order(_places(parameters, self._hidden))
-        self._asked: list[_Asked] = []
+        self._waiting = _in_order(_targets(parameters, self._hidden))
+        self._asked: list[_Attempt] = []
         self._failures: list[str] = []
         self._turn = clock.now()
         self._end = self._turn + seconds
 
     def winner(self, is_wanted: Callable[[], bool]) -> PGconn:
-        """Return the first connection that is made, as long as one is wanted.
+        """Return the first connection that is established.
 
         Raises:
-            psycopg.OperationalError: All addresses have refused, or nobody wants a connection any more.
+            psycopg.OperationalError: The connection failed for every address, or the caller stopped waiting.
         """
         try:
             while self._waiting or self._asked:
@@ -160,18 +161,18 @@ class _Race:
                     _silent[each.key] = clock.now()
 
     def _ask_next(self) -> None:
-        """Ask the next address, or look up those of a name, and set the time when it is another one's turn."""
-        moment = clock.now()
+        """Try the next address or resolve the next host name, and schedule the following connection attempt."""
+        now = clock.now()
         place, *self._waiting = self._waiting
         until = self._end
         if self._waiting or self._asked:
-            share = (self._end - moment) / (len(self._waiting) + 1)
-            until = moment + min(max(share, _ANSWER_S), _PATIENCE_S)
+            share = (self._end - now) / (len(self._waiting) + 1)
+            until = now + min(max(share, _MIN_WAIT_S), _MAX_WAIT_S)
         if _is_name(place):
-            self._look_up(place, until - moment)
+            self._look_up(place, until - now)
             return
         self._turn = until
-        self._asked.append(_Asked(place, self._hidden))
+        self._asked.append(_Attempt(place, self._hidden))
         if self._asked[-1].failed:
             self._drop(self._asked[-1])
 
@@ -180,81 +181,86 @@ class _Race:
             addresses = _addresses(place["host"], seconds)
         except TimeoutError:
             _silent[_key(place)] = clock.now()
-            self._failures.append(f"the name {place['host']!r} could not be looked up in time")
+            self._failures.append(f"timed out resolving host name {place['host']!r}")
         except (OSError, UnicodeError) as error:
-            self._failures.append(f"the name {place['host']!r} could not be looked up: {error}")
+            self._failures.append(f"could not resolve host name {place['host']!r}: {error}")
         else:
-            places = _balanced([{**place, "hostaddr": address} for address in addresses])
-            self._waiting = _in_order([*places, *self._waiting])
+            targets = _balanced([{**place, "hostaddr": address} for address in addresses])
+            self._waiting = _in_order([*targets, *self._waiting])
 
-    def _ready(self) -> list[_Asked]:
-        """Wait for answers until the next turn, or for a moment; return those who have given one."""
+    def _ready(self) -> list[_Attempt]:
+        """Poll the sockets briefly, at most until the next attempt is due, and return the attempts that are ready."""
         if not self._asked:
             return []
-        seconds = min(_LOOK_S, max(0.0, self._turn - clock.now())) if self._waiting else _LOOK_S
-        poll = select.poll()  # anew, since libpq may have changed the socket
+        seconds = min(_CHECK_INTERVAL_S, max(0.0, self._turn - clock.now())) if self._waiting else _CHECK_INTERVAL_S
+        poll = select.poll()  # Create a new poll object, because libpq may have switched sockets.
         asked = {each.pgconn.socket: each for each in self._asked}
         for number, each in asked.items():
             poll.register(number, each.waits_for)
         return [asked[number] for number, _ in poll.poll(math.ceil(seconds * 1000))]
 
-    def _take(self, asked: _Asked) -> PGconn:
+    def _take(self, asked: _Attempt) -> PGconn:
         self._asked.remove(asked)
         _silent.pop(asked.key, None)
-        asked.pgconn.nonblocking = 1  # as psycopg's connections expect
+        asked.pgconn.nonblocking = 1  # psycopg expects a non-blocking connection.
         return asked.pgconn
 
-    def _drop(self, asked: _Asked) -> None:
-        """Note why an address has refused; it is the next one's turn."""
+    def _drop(self, asked: _Attempt) -> None:
+        """Record the error of a failed connection attempt, and let the next attempt start immediately."""
         self._asked.remove(asked)
         self._failures.append(asked.pgconn.error_message.decode(errors="replace").strip())
         asked.pgconn.finish()
         self._turn = clock.now()
 
 
-def _places(parameters: Mapping[str, Any], hidden: tuple[str, ...]) -> list[dict[str, Any]]:
-    """Return the parameters for each of several hosts, in the order in which libpq would ask them."""
-    of_hosts = _completed(parameters, hidden)
-    values = [of_hosts.get(name, "").split(",") for name in _PER_HOST]
+def _targets(parameters: Mapping[str, Any], hidden: tuple[str, ...]) -> list[dict[str, Any]]:
+    """Return the connection parameters for each host, in the order in which libpq would try the hosts."""
+    host_parameters = _completed(parameters, hidden)
+    values = [host_parameters.get(name, "").split(",") for name in _PER_HOST]
     number = max(map(len, values))
     if any(len(each) not in (1, number) for each in values):
-        return [dict(parameters)]  # libpq says what is wrong
+        return [dict(parameters)]  # Let libpq report the mismatch.
     hosts = zip(*(each * number if len(each) == 1 else each for each in values), strict=True)
-    places = _balanced([{**parameters, **of_hosts, **dict(zip(_PER_HOST, host, strict=True))} for host in hosts])
-    if of_hosts.get("target_session_attrs") == "prefer-standby":
-        return [{**place, "target_session_attrs": attribute} for attribute in ("standby", "any") for place in places]
-    return places
+    targets = _balanced(
+        [{**parameters, **host_parameters, **dict(zip(_PER_HOST, host, strict=True))} for host in hosts]
+    )
+    if host_parameters.get("target_session_attrs") == "prefer-standby":
+        return [{**place, "target_session_attrs": attribute} for attribute in ("standby", "any") for place in targets]
+    return targets
 
 
 def _balanced(places: list[dict[str, Any]]) -> list[dict[str, Any]]:
-    """Return places in their order, or in a random one if that is asked for."""
+    """Return the hosts in their original order, or shuffled if `load_balance_hosts` is `random`."""
     if places and places[0].get("load_balance_hosts") == "random":
         random.shuffle(places)
     return places
 
 
 def _completed(parameters: Mapping[str, Any], hidden: tuple[str, ...]) -> dict[str, str]:
-    """Return what decides about hosts, with what libpq's environment and service file say of it.
+    """Return the host selection parameters, including values from environment variables and the service file.
 
-    libpq reveals that only for a connection, so one is begun that it refuses before it asks any server.
+    libpq exposes these values only on a connection object. This function therefore starts a connection with an invalid
+    `sslmode`, which libpq rejects before it contacts a server.
     """
-    explicit = {name: str(parameters[name] or "") for name in _OF_HOSTS if name in parameters}
-    if len(explicit) == len(_OF_HOSTS):
+    explicit = {name: str(parameters[name] or "") for name in _HOST_PARAMETERS if name in parameters}
+    if len(explicit) == len(_HOST_PARAMETERS):
         return explicit
     with libpq_env.masked_env_vars(hidden):
         refused = pq.PGconn.connect_start(_conninfo({**parameters, "sslmode": "none"}))
-    around = {option.keyword.decode(): os.fsdecode(option.val) for option in refused.info if option.val}
-    return {name: value for name, value in around.items() if name in _OF_HOSTS} | explicit
+    resolved = {option.keyword.decode(): os.fsdecode(option.val) for option in refused.info if option.val}
+    return {name: value for name, value in resolved.items() if name in _HOST_PARAMETERS} | explicit
 
 
 def _conninfo(parameters: Mapping[str, Any]) -> bytes:
-    return make_conninfo("", **{name: value for name, value in parameters.items() if name not in _OF_PSYCOPG}).encode()
+    return make_conninfo(
+        "", **{name: value for name, value in parameters.items() if name not in _PSYCOPG_ARGUMENTS}
+    ).encode()
 
 
 def _in_order(places: Iterable[dict[str, Any]]) -> list[dict[str, Any]]:
-    """Return places in their order, but those last that were silent just now."""
-    moment = clock.now()
-    return sorted(places, key=lambda place: moment - _silent.get(_key(place), -math.inf) < _SILENT_S)
+    """Return the hosts in their original order, except that recently unresponsive hosts come last."""
+    now = clock.now()
+    return sorted(places, key=lambda place: now - _silent.get(_key(place), -math.inf) < _SILENT_S)
 
 
 def _key(place: Mapping[str, Any]) -> tuple[str, ...]:
@@ -262,7 +268,7 @@ def _key(place: Mapping[str, Any]) -> tuple[str, ...]:
 
 
 def _is_name(place: Mapping[str, Any]) -> bool:
-    """Return whether the host is a name that has to be looked up: no address, and no directory of a socket."""
+    """Return whether the host is a name that must be resolved, rather than an IP address or a socket directory."""
     host = str(place.get("host") or "")
     if not host or place.get("hostaddr") or host.startswith(("/", "@")):
         return False
@@ -274,6 +280,6 @@ def _is_name(place: Mapping[str, Any]) -> bool:
 
 
 def _addresses(name: str, seconds: float) -> list[str]:
-    """Look a name up; the search goes on in its thread if it takes longer."""
+    """Resolve a host name with a timeout. After a timeout, the lookup continues in its background thread."""
     answers = in_thread(lambda: socket.getaddrinfo(name, None, type=socket.SOCK_STREAM)).result(max(0.0, seconds))
     return [str(address[0]) for *_, address in answers]

@@ -1,14 +1,15 @@
-"""What we set in each session, so that no preset of a role, a database or a server changes what a call means.
+"""Session parameters that the library sets so that role, database and server defaults cannot change its behavior.
 
-PostgreSQL lets them preset some 200 parameters. Each is one of these, and
-tests/postgres/test_session_settings.py has them all:
+PostgreSQL allows defaults for about 200 parameters. tests/postgres/test_session_settings.py assigns each parameter to
+one of these groups:
 
-- said here, with the options of a connection, or behind a pooler with each BEGIN;
-- said in the statement that begins a transaction: its isolation, and that it only reads (transaction_options.py);
-- asked for at the opening of a storage, since only some values are wrong: `UNSAFE`;
-- left to the operator: `search_path` says which tables are meant, and `default_transaction_read_only` makes a server
-  refuse writes; a limit such as `transaction_timeout` or `idle_session_timeout` ends in an error that says so;
-- harmless: it changes how fast a statement is, where a new table is stored, or what the server logs.
+- Parameters that this module sets, in the connection options or, behind a pooler, with each BEGIN.
+- The isolation level and read-only mode, which are set by the BEGIN statement (transaction/options.py).
+- Parameters that are checked when a storage is opened, because only some of their values are unsafe (`UNSAFE`).
+- Parameters that are left to the operator. `search_path` selects the tables, and `default_transaction_read_only` makes
+  the server reject writes. Timeouts such as `transaction_timeout` and `idle_session_timeout` cause self-explanatory
+  errors.
+- Harmless parameters, which affect only performance, the storage location of new tables, or server logging.
 """
 
 from __future__ import annotations
@@ -19,9 +20,9 @@ from mesh_storage.postgres.transaction.options import Isolation
 
 DEFAULTS = {
     "timezone": "UTC",
-    "client_min_messages": "notice",  # a warning says that a commit is on no standby
+    "client_min_messages": "notice",  # The server sends a warning if a commit has not reached a standby.
 }
-"""What `PGOPTIONS` may replace, with the limits of the settings."""
+"""Default session parameters. `PGOPTIONS` may override them, as it may override the default timeouts."""
 REQUIRED = {
     "datestyle": "ISO",
     "intervalstyle": "postgres",
@@ -30,34 +31,36 @@ REQUIRED = {
     "standard_conforming_strings": "on",
     "exit_on_error": "off",
 }
-"""What psycopg and our SQL rely on: how values are written and read, and that an error ends no session."""
+"""Parameters that psycopg and the library's SQL rely on: value formats, and that errors do not end the session."""
 OF_SESSIONS = {"default_transaction_isolation": "read committed", "default_transaction_deferrable": "off"}
-"""What holds for a statement without a BEGIN; `PGOPTIONS` may replace it too."""
+"""Defaults for statements that run without BEGIN. `PGOPTIONS` may override these defaults."""
 OF_TRANSACTIONS = {"client_encoding": "UTF8", "transaction_deferrable": "off"}
-"""What each transaction must say itself behind a pooler, and no other."""
+"""Parameters that are set in each transaction only when the connection goes through a transaction pooler."""
 UNSAFE = """
     SELECT name FROM pg_settings WHERE source NOT IN ('client', 'session') AND (
         name = 'session_replication_role' AND setting = 'replica'
         OR name = 'synchronous_commit' AND setting = 'off' AND current_setting('fsync') = 'on'
     )
 """
-"""Returns which of these is preset to a wrong value: without foreign keys, or to commits that do not wait for the disk.
+"""Query for parameters with unsafe defaults, which disable foreign keys or let commits return before the WAL is
+flushed.
 
-All other values of `synchronous_commit` wait for it, and differ in what a standby must have done. A server without
-`fsync` has no durable commits.
+All values of `synchronous_commit` except `off` wait for the local flush, and differ only in how they wait for standbys.
+`synchronous_commit` is not reported if `fsync` is off, because such a server has no durable commits anyway.
 """
 OF_MIGRATIONS = """
     SELECT set_config(name, CASE setting WHEN 'replica' THEN 'origin' WHEN 'off' THEN 'on' ELSE '0' END, false)
     FROM pg_settings WHERE name = 'transaction_timeout'
         OR name = 'session_replication_role' AND setting = 'replica' OR name = 'synchronous_commit' AND setting = 'off'
 """
-"""Says what migrations, backups and restores need besides: they may take long, triggers fire, and commits last.
+"""Statement that disables `transaction_timeout` and enables triggers and durable commits for migrations and backups.
 
-It is no option of their connections, since not every server knows the first, nor may every role say the second.
+Restores run this statement too. These parameters are not passed as connection options, because not every server version
+supports `transaction_timeout` and not every role may set `session_replication_role`.
 """
 
 OPTIONS_ARRIVED = "SELECT source = 'client' FROM pg_settings WHERE name = 'array_nulls'"
-"""Returns whether a session has what is said here: a pooler may have been told to ignore it."""
+"""Query that checks whether the connection options reached the server. A pooler may be configured to drop them."""
 
 _OPTION = re.compile(r"(?:-c\s*|--)([A-Za-z_.-]+)\s*=\s*((?:\\.|\S)*)")
 _WITH_SNAPSHOT: dict[str, Isolation] = {"repeatable read": "repeatable read", "serializable": "serializable"}
@@ -68,24 +71,24 @@ def as_options(parameters: dict[str, str]) -> str:
 
 
 def in_options(options: str) -> dict[str, str]:
-    """Return the parameters that options of a connection set, by their names in lower case."""
+    """Return the server parameters that a libpq `options` string sets, keyed by lowercase name."""
     return {
         name.replace("-", "_").casefold(): re.sub(r"\\(.)", r"\1", value) for name, value in _OPTION.findall(options)
     }
 
 
 def with_warnings(options: str) -> str:
-    """Return options that hide no warnings, but otherwise the same."""
+    """Return the `options` string, adjusted if necessary so that `client_min_messages` does not hide warnings."""
     hide = in_options(options).get("client_min_messages", "").casefold() == "error"
     return f"{options} -c client_min_messages=warning" if hide else options
 
 
 def for_standby(options: str) -> str:
-    """Return options with which a standby can read: it refuses 'serializable', so a snapshot is the nearest."""
+    """Return the `options` string for a standby, which rejects 'serializable' and gets 'repeatable read' instead."""
     refused = isolation(options) == "serializable"
     return f"{options} {as_options({'default_transaction_isolation': 'repeatable read'})}" if refused else options
 
 
 def isolation(options: str) -> Isolation | None:
-    """Return the isolation level that options give to transactions, if it is not the usual one."""
+    """Return the isolation level that an `options` string sets if it is above 'read committed', or else None."""
     return _WITH_SNAPSHOT.get(in_options(options).get("default_transaction_isolation", "").casefold())

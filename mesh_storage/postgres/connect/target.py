@@ -1,4 +1,4 @@
-"""How to connect to a server."""
+"""Connection details for a database server."""
 
 from __future__ import annotations
 
@@ -7,54 +7,56 @@ from typing import TYPE_CHECKING, Any
 
 from mesh_storage.settings import Settings
 
-if TYPE_CHECKING:  # imported on demand
+if TYPE_CHECKING:  # This module is imported lazily at run time.
     from mesh_storage.embedded.server import EmbeddedServer
 
 
 @dataclass(frozen=True)
 class Server:
-    """How to connect to a database, and the bundled server behind it, if any."""
+    """The connection details for a database, and the bundled server that hosts it, if any."""
 
-    connect: dict[str, Any] = field(repr=False)  # contains the password
+    connect: dict[str, Any] = field(repr=False)  # The arguments contain the password.
     """The arguments of `psycopg.connect`."""
     embedded: EmbeddedServer | None = None
     local_parameters: str | None = None
-    """The SET LOCAL statements for each transaction, if a pooler in transaction mode leaves no session to keep
-    parameters."""
+    """SET LOCAL statements to run in each transaction when a transaction pooler prevents session-level parameters."""
 
     replicas: tuple[Server, ...] = ()
-    """The servers of `replica_url`, each with one host."""
+    """The replicas listed in `replica_url`, one per host."""
     replicas_in_order: bool = False
-    """Whether they are tried in this order, instead of a random one."""
+    """Whether the replicas are tried in the listed order instead of in random order."""
 
     @property
     def kind(self) -> str:
-        """`server` or `embedded`."""
+        """The kind of server: `server` for an external server, or `embedded` for the bundled server."""
         return "server" if self.embedded is None else "embedded"
 
     @property
     def address(self) -> str:
-        """The hosts with their ports, and the database; without the login."""
+        """The hosts, ports and database name, without credentials."""
         hosts = str(self.connect.get("host") or self.connect.get("hostaddr") or "").split(",")
         ports = str(self.connect.get("port") or "").split(",")
         if len(ports) == 1:
             ports *= len(hosts)
-        places = ",".join(f"{host}:{port}" if port else host for host, port in zip(hosts, ports, strict=True))
-        return "/".join(filter(None, [places, self.connect.get("dbname")])) or "libpq's default place"
+        endpoints = ",".join(f"{host}:{port}" if port else host for host, port in zip(hosts, ports, strict=True))
+        return "/".join(filter(None, [endpoints, self.connect.get("dbname")])) or "libpq's default address"
 
     def with_synchronous_commit(self) -> Server:
-        """Return it with commits that wait for the disk and the synchronous standby, unless they are relaxed."""
+        """Return a copy that sets `synchronous_commit = on`, so commits wait for the disk and any synchronous standby.
+
+        A transaction can still request relaxed durability.
+        """
         if self.local_parameters is not None:
             return replace(self, local_parameters=f"{self.local_parameters}; SET LOCAL synchronous_commit = on")
         options = f"{self.connect['options']} -c synchronous_commit=on"
         return replace(self, connect={**self.connect, "options": options})
 
     def close(self) -> None:
-        """Stop the bundled server, if there is one, unless others use it."""
+        """Stop the bundled server, if there is one, unless it is still in use elsewhere."""
         if self.embedded is not None:
             self.embedded.close()
 
 
 def replica_settings(settings: Settings) -> Settings:
-    """Return the settings of the pool of a replica."""
+    """Return the settings for a replica's connection pool."""
     return settings.model_copy(update={"pool_size": settings.replica_pool_size})

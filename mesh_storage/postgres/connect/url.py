@@ -1,4 +1,4 @@
-"""Reads the URL of a server as libpq does, and refuses what libpq would take for something else."""
+"""Parse a server URL as libpq does, and reject URLs that libpq would misinterpret."""
 
 from __future__ import annotations
 
@@ -19,10 +19,10 @@ from mesh_storage.postgres.connect.libpq_env import neutral_parameters, override
 from mesh_storage.settings import SSL_MODES, Settings
 from mesh_storage.util.redaction import Secret
 
-_HIGHEST_PORT = 65_535
+_MAX_PORT = 65_535
 WHOLE_NUMBER = re.compile("[0-9]{1,9}")
 _PASSWORD_END = re.compile("[:/].*@|@.*[:/]")
-"""Matches a path that must be part of a password; the name of a database may contain "@" alone."""
+"""Matches a URL path that must be the tail of an unencoded password. A lone "@" is allowed in a database name."""
 _QUERY = re.compile(r"\?\w*=")
 _SPACE = re.compile(r"[\s\x00-\x1f\x7f]")
 _NO_HOST = re.compile(r"[\s'\"]")
@@ -38,16 +38,17 @@ _OTHER_DRIVERS = {
     "connection_limit": "remove it, and use the setting pool_size",
     "pool_max_conns": "remove it, and use the setting pool_size",
 }
-"""URL parameters of other drivers, each with its replacement."""
+"""URL parameters that only other drivers support, each with advice on how to replace it."""
 SECRETS = ("password", "sslpassword")
 SESSION_PARAMETERS = ("application_name", "client_encoding", "connect_timeout", "options")
-"""Those that the URL of a bundled server leaves to the settings and the environment."""
+"""Parameters that a bundled server's URL omits, so they come from the settings or the environment."""
 _BUNDLED = ("user", "host", "dbname")
-"""Those that it has. No others count, though other programs may take them from the environment."""
+"""Parameters in a bundled server's URL. The library ignores other libpq environment defaults, but other tools may not.
+"""
 
 
 def split_scheme(url: str, setting: str = "url") -> tuple[str, str]:
-    """Split a URL into its scheme and the rest after the colon.
+    """Split a URL into its scheme and the part after the colon.
 
     Raises:
         ConfigurationError: The scheme is not supported.
@@ -55,37 +56,40 @@ def split_scheme(url: str, setting: str = "url") -> tuple[str, str]:
     scheme, colon, rest = url.partition(":")
     if colon and scheme in (*_SERVER_SCHEMES, "embedded", "memory"):
         return scheme, rest
-    others = ", embedded: or memory:" if setting == "url" else ""
+    other_schemes = ", embedded: or memory:" if setting == "url" else ""
     raise ConfigurationError(
-        f"invalid setting '{setting}': it must start with postgresql://, postgres://, postgresql+psycopg://{others}"
+        f"invalid setting '{setting}': it must start with postgresql://, postgres://, postgresql+psycopg://{other_schemes}"
     )
 
 
 def parse_url(url: str, setting: str = "url") -> dict[str, Any]:
-    """Return the arguments of `psycopg.connect` for the URL of a server.
+    """Return the `psycopg.connect` arguments for a server URL.
 
     Raises:
-        ConfigurationError: It is not the URL of a server; the message does not repeat it.
+        ConfigurationError: The string is not a valid server URL. The message does not include the URL.
     """
     scheme, rest = split_scheme(url, setting)
     if scheme not in _SERVER_SCHEMES:
-        raise ConfigurationError(f"invalid setting '{setting}': {scheme}: is the bundled PostgreSQL, not a server")
+        raise ConfigurationError(
+            f"invalid setting '{setting}': {scheme}: selects the bundled PostgreSQL, not a server URL"
+        )
     arguments: dict[str, Any] | None = None
     with suppress(psycopg.Error, UnicodeError):
         if _is_plain(rest):
             arguments = dict(conninfo_to_dict(f"postgresql:{rest}"))
     if arguments is None:
-        # Raise outside the handler: libpq's message repeats parts of the URL, possibly the password.
+        # Raise outside the exception handler, because libpq's message quotes parts of the URL and could leak the
+        # password.
         raise ConfigurationError(f"invalid setting '{setting}': not a valid PostgreSQL URL; {_advice(rest)}")
     check(arguments, setting)
-    if _leads_to_bundled(arguments):
+    if _is_bundled_url(arguments):
         neutral = neutral_parameters()
         arguments = {name: neutral[name] for name in neutral.keys() - {*SESSION_PARAMETERS}} | arguments
     return arguments | {name: Secret(arguments[name]) for name in SECRETS if name in arguments}
 
 
-def _leads_to_bundled(arguments: Mapping[str, Any]) -> bool:
-    """Return whether a URL is that of a bundled server, beside whose socket its supervisor listens."""
+def _is_bundled_url(arguments: Mapping[str, Any]) -> bool:
+    """Return whether a URL points to a bundled server, detected by the supervisor's socket in the socket directory."""
     return (
         arguments.keys() - {*SESSION_PARAMETERS} == {*_BUNDLED}
         and arguments["user"] == "postgres"
@@ -95,48 +99,49 @@ def _leads_to_bundled(arguments: Mapping[str, Any]) -> bool:
 
 
 def as_url(parameters: Mapping[str, Any]) -> str:
-    """Return the URL with these parameters of libpq, in a form that other drivers read as well."""
+    """Build a URL from libpq parameters, in a form that other drivers can also parse."""
     is_bundled = overrides_environment(parameters, besides=SESSION_PARAMETERS)
     rest = {name: parameters[name] for name in (_BUNDLED if is_bundled else parameters)}
     user, password, database = (quote(str(rest.pop(name, "")), "") for name in ("user", "password", "dbname"))
     login = f"{user}:{password}@" if password else f"{user}@" if user else ""
-    query = urlencode(rest, safe="/", quote_via=quote)  # libpq does not decode "+" as a space
+    query = urlencode(rest, safe="/", quote_via=quote)  # libpq does not decode "+" as a space.
     url = f"postgresql://{login}/{database}?{query}"
     return Secret(url) if password else url
 
 
 def _advice(rest: str) -> str:
-    """Return what is probably wrong with a URL, without quoting anything that may be part of a password."""
+    """Return a hint about the likely mistake in a URL, without quoting anything that may be part of a password."""
     known = {option.keyword.decode() for option in pq.Conninfo.get_defaults()}
     query = rest.partition("?")[2]
     names = [each.partition("=")[0] for each in query.split("&") if each]
     unknown = [name for name in names if name not in known and (name, "ssl=true" in query) != ("ssl", True)]
     for name in unknown:
         if name in Settings.model_fields:
-            return f"{name} is a setting of its own, and no part of it"
+            return f"{name} is a separate setting, not a URL parameter"
         if name in _OTHER_DRIVERS:
             return f"libpq has no parameter {name}; {_OTHER_DRIVERS[name]}"
         if close := difflib.get_close_matches(name, known, n=1):
-            return f"is {close[0]} meant by one of its parameters?"
+            return f"it has an unknown parameter; did you mean {close[0]}?"
     if not unknown or not _is_plain(rest):
         return _ENCODE
     if "@" in query or not set(names).isdisjoint(SECRETS) or not _PARAMETER_NAME.fullmatch(unknown[0]):
-        return f"libpq does not know one of its parameters; remove that parameter, or {_ENCODE}"  # may be a password
+        # The name may be part of a password.
+        return f"libpq does not know one of its parameters; remove that parameter, or {_ENCODE}"
     return f"libpq has no parameter {unknown[0]}; remove it from the URL"
 
 
 def _is_plain(rest: str) -> bool:
-    """Return whether libpq reads what follows the scheme of a URL as it is meant.
+    """Return whether libpq will parse the part of a URL after the scheme as intended.
 
-    It accepts anything as a host or a database name, where a "@" may be the end of a password that is not encoded,
-    takes a query before a "@" for a login, and removes spaces around each part.
+    libpq accepts any text as a host or database name, even if an "@" in it is really the end of an unencoded password.
+    libpq also treats a query string before an "@" as credentials, and strips spaces around each part of the URL.
     """
     if not rest.startswith("//") or _SPACE.search(rest):
         return False
-    login, at, place = rest[2:].partition("@")
+    login, at, location = rest[2:].partition("@")
     if not at or "/" in login:
-        login, place = "", rest[2:]
-    authority, _, path = place.partition("?")[0].partition("/")
+        login, location = "", rest[2:]
+    authority, _, path = location.partition("?")[0].partition("/")
     return not (
         "@" in authority
         or _QUERY.search(login)
@@ -146,7 +151,7 @@ def _is_plain(rest: str) -> bool:
 
 
 def check(arguments: Mapping[str, Any], of: str = "url") -> None:
-    """Reject values that libpq would misinterpret; names the setting, or `of` if that is another URL."""
+    """Reject values that libpq would misinterpret. The error names the setting, or `of` if `of` is not "url"."""
     for name, value in arguments.items():
         if "\0" in str(value) or any("\ud800" <= character <= "\udfff" for character in str(value)):
             raise ConfigurationError(f"invalid setting '{_setting(name, of)}': it contains NUL or is not valid text")
@@ -179,15 +184,15 @@ def _check_ports(arguments: Mapping[str, Any], setting: str) -> None:
     ports = str(arguments.get("port", "")).split(",")
     for port in ports:
         # An empty port means the default port (PostgreSQL manual, 34.1.1.3).
-        if port and not (WHOLE_NUMBER.fullmatch(port) and 1 <= int(port) <= _HIGHEST_PORT):
-            raise ConfigurationError(f"invalid setting '{setting}': it must be a number from 1 to {_HIGHEST_PORT}")
+        if port and not (WHOLE_NUMBER.fullmatch(port) and 1 <= int(port) <= _MAX_PORT):
+            raise ConfigurationError(f"invalid setting '{setting}': it must be a number from 1 to {_MAX_PORT}")
     hosts = arguments.get("hostaddr") or arguments.get("host")
     if hosts and len(ports) not in (1, len(str(hosts).split(","))):
         raise ConfigurationError(f"invalid setting '{setting}': specify one port, or as many as there are hosts")
 
 
 def _setting(name: str, of: str) -> str:
-    """Return our name of a setting that libpq names differently, or that of the URL which alone can give it."""
+    """Return the setting name to report for a libpq parameter, or `of` if the value came from another URL."""
     if of != "url":
         return of
     return "database" if name == "dbname" else name

@@ -1,4 +1,4 @@
-"""What a unit of work asks of a replica, and whether one is good enough for it."""
+"""A unit of work's requirements for a replica, and the checks that decide whether a replica meets them."""
 
 from __future__ import annotations
 
@@ -20,26 +20,27 @@ from mesh_storage.util.clock import now
 from mesh_storage.util.durations import DAY_S, Duration, check_seconds
 
 Reason = Literal["unreachable", "busy", "behind", "lagging", "promoted", "foreign", "unverified", "failed"]
-"""Why the primary answers in place of a replica; docs/replicas.md says what each means."""
+"""The reason why a read was served by the primary instead of a replica. See docs/replicas.md for each value."""
 
 FRESH_S = 1.0
-"""How long a session is trusted to be that of a standby that replays the log of the primary."""
-_LONGEST_LAG_S = 36_525 * DAY_S
-_MOST_POSITIONS = 100
-_PAUSE_RATIO = 10
-"""A replica that has failed is left alone for at least so many times as long as it took to notice that."""
-_HOPELESS_S = 5.0
+"""Time in seconds for which a session is assumed to still be connected to a standby of the primary."""
+_MAX_LAG_S = 36_525 * DAY_S
+_MAX_POSITIONS = 100
+_BACKOFF_RATIO = 10
+"""A failed replica is skipped for at least this multiple of the time it took to detect the failure."""
+_FAILED_WAIT_TTL_S = 5.0
 
 
 class PrimaryPositions:
-    """Where the primary stood at some moments: a replica that has replayed all of one is no older than that.
+    """Timestamped samples of the primary's WAL position, used to estimate replication lag.
 
-    A replica cannot know its age by itself: the time of the last transaction that it has replayed is no measure while
-    nothing is written, nor is what it has received while the primary does not reach it.
+    A replica that has replayed a sampled position is at least as recent as that sample. A replica cannot measure its
+    own lag. The time of its last replayed transaction is misleading while the primary is idle, and its received
+    position is misleading while it is disconnected from the primary.
     """
 
     def __init__(self) -> None:
-        self._kept: tuple[ServerState, ...] = ()  # the newest first
+        self._kept: tuple[ServerState, ...] = ()  # The newest sample comes first.
 
     @property
     def newest(self) -> ServerState | None:
@@ -47,15 +48,15 @@ class PrimaryPositions:
         return kept[0] if kept else None
 
     def add(self, state: ServerState) -> None:
-        """Add one, and thin out the older ones: their distances grow with their age."""
+        """Add a sample, and thin out the older samples so that the gaps between them grow with their age."""
         kept = [state]
         for each in self._kept:
             if kept[-1].at - each.at >= (state.at - each.at) / 8:
                 kept.append(each)
-        self._kept = tuple(kept[:_MOST_POSITIONS])
+        self._kept = tuple(kept[:_MAX_POSITIONS])
 
     def age(self, replica: ServerState) -> float:
-        """Return the greatest age in seconds that the data of a replica may have by now, as far as is known."""
+        """Return an upper bound, in seconds, on the current age of a replica's data."""
         for each in self._kept:
             if replica.has(each.position):
                 return now() - each.at
@@ -63,16 +64,17 @@ class PrimaryPositions:
 
 
 class ReplicaRequirements:
-    """The arguments of `begin` that concern replicas."""
+    """The replica-related arguments of `begin`."""
 
-    def __init__(self, replica: bool, after: str | None, max_lag: Duration | None) -> None:  # noqa: FBT001 - as given
+    # passed through
+    def __init__(self, replica: bool, after: str | None, max_lag: Duration | None) -> None:  # noqa: FBT001
         self._replica = replica
         self._after = after
         self._max_lag = max_lag
         self.after: WalPosition | None = None
-        """What must have been replayed."""
+        """The WAL position that the replica must have replayed."""
         self.max_age = math.inf
-        """The age in seconds that the data may have."""
+        """The maximum age of the replica's data, in seconds."""
 
     def check(self, options: TransactionOptions) -> None:
         if not isinstance(self._replica, bool):
@@ -81,7 +83,7 @@ class ReplicaRequirements:
             )
         for name, value in (("after", self._after), ("max_lag", self._max_lag)):
             if value is not None and not self._replica:
-                raise InvalidInputError(f"{name} is for units of work with replica=True", field=name)
+                raise InvalidInputError(f"{name} requires replica=True", field=name)
         if not options.read_only:
             raise InvalidInputError("replica=True needs read_only=True", field="replica")
         if options.isolation == "serializable":
@@ -89,15 +91,15 @@ class ReplicaRequirements:
                 "a replica cannot read at 'serializable'; use 'repeatable read', or the primary", field="isolation"
             )
         if options.position:
-            raise InvalidInputError("position=True is for units of work on the primary", field="position")
+            raise InvalidInputError("position=True cannot be combined with replica=True", field="position")
         if self._after is not None:
             self.after = parse(self._after)
         if self._max_lag is not None:
-            self.max_age = check_seconds("max_lag", self._max_lag, _LONGEST_LAG_S)
+            self.max_age = check_seconds("max_lag", self._max_lag, _MAX_LAG_S)
 
     @property
     def needs_freshness(self) -> bool:
-        """Whether a replica may have too little of the log."""
+        """Whether the replica must have reached a WAL position or be within a maximum lag."""
         return self.after is not None or self.max_age < math.inf
 
     def reason_against(self, state: ServerState, positions: PrimaryPositions) -> Reason | None:
@@ -123,31 +125,33 @@ class ReplicaRequirements:
         return self.after is not None and primary is not None and self.after.system != primary.position.system
 
     def is_met(self, primary: ServerState) -> bool:
-        """Return whether the primary is known to have the position."""
+        """Return whether the primary is known to have reached the `after` position."""
         return self.after is None or primary.has(self.after)
 
     def can_serve(self, primary: ServerState) -> bool:
-        """Return whether the server that the URL leads to can answer; if not, it is no primary, or not any more.
+        """Return whether the server configured as the primary can serve the read.
+
+        A result of False means that the server is a standby or an outdated former primary.
 
         Raises:
-            InvalidInputError: The position is of another cluster.
-            ConflictError: What was committed at the position is lost.
+            InvalidInputError: The `after` position belongs to a different cluster.
+            ConflictError: The commit at the `after` position has been lost.
         """
         if primary.standby and self.max_age < math.inf:
             return False
         if self.after is None or self.is_met(primary):
             return True
         if primary.position.system != self.after.system:
-            raise InvalidInputError("after is a position of another database cluster", field="after")
+            raise InvalidInputError("after is a position from another database cluster", field="after")
         if primary.standby or primary.position.timeline < self.after.timeline:
             return False
         raise ConflictError(
-            "what was committed at this position is lost: by a failover, or by a crash soon after a relaxed commit"
+            "the commit at this position is lost, because of a failover or a crash soon after a relaxed commit"
         )
 
 
 class FailedWait:
-    """A recent wait for a replica that timed out: one that is no longer would time out as well."""
+    """Records a recent timeout while waiting for a replica, so that equal or shorter waits can be skipped."""
 
     def __init__(self) -> None:
         self._seconds = 0.0
@@ -155,50 +159,60 @@ class FailedWait:
 
     def note(self, seconds: float) -> None:
         if not self.would_time_out(seconds):
-            self._seconds, self._until = seconds, now() + _HOPELESS_S
+            self._seconds, self._until = seconds, now() + _FAILED_WAIT_TTL_S
 
     def would_time_out(self, seconds: float) -> bool:
         return seconds <= self._seconds and now() < self._until
 
     def forget(self) -> None:
-        """Wait as ever, since the replica has answered or caught up."""
+        """Clear the recorded timeout, because the replica has responded or caught up."""
         self._seconds = 0.0
 
 
 class ReplicaBackoff(Backoff):
-    """How long a failed replica is not asked: longer after each failure, and then by one unit of work at first."""
+    """Backoff for a failed replica.
+
+    The delay grows with each failure, and then a single unit of work probes the replica.
+    """
 
     def __init__(self) -> None:
         super().__init__(first=0.5, longest=15.0)
         self._until = 0.0
         self._on_trial = False
         self.behind = FailedWait()
-        """Waits for what it had not replayed."""
+        """The recent timeout, if any, while waiting for the replica to replay WAL."""
         self.silent = FailedWait()
-        """Waits for an answer, of units of work with a short timeout."""
+        """The recent timeout, if any, while a unit of work with a short timeout waited for the replica to respond."""
 
     @property
     def is_backing_off(self) -> bool:
         return now() < self._until
 
     def may_try(self) -> bool:
-        """Return whether it may be asked now; after a failure, by one unit of work until that has succeeded."""
-        moment = now()
-        if moment < self._until:
+        """Return whether the replica may be tried now.
+
+        After a failure, only one unit of work at a time may probe it.
+        """
+        current_time = now()
+        if current_time < self._until:
             return False
         if self._until:
-            self._until, self._on_trial = moment + self.length, True
+            self._until, self._on_trial = current_time + self.length, True
         return True
 
     def fail(self, seconds: float) -> None:
-        """Do not ask it for a while, since it was noticed after some seconds that it is away or no replica."""
-        moment = now()
-        if moment >= self._until or self._on_trial:  # else another unit of work has seen the same
-            self._until = moment + self.next_pause(seconds * _PAUSE_RATIO)
+        """Start backing off from an unavailable or unusable replica.
+
+        `seconds` is the time it took to detect the failure.
+        """
+        current_time = now()
+        # Otherwise, another unit of work has already reported this failure.
+        if current_time >= self._until or self._on_trial:
+            self._until = current_time + self.next_pause(seconds * _BACKOFF_RATIO)
         self._on_trial = False
 
     def succeed(self) -> None:
-        """Try it as ever, since it can be reached."""
+        """Reset the backoff, because the replica is reachable."""
         if self._until:
             self._until = 0.0
             self.reset()
@@ -206,8 +220,8 @@ class ReplicaBackoff(Backoff):
 
 
 def is_of_replica(error: MeshStorageError) -> bool:
-    """Return whether an error may be the replica's, so that the primary has an answer."""
+    """Return whether an error may be specific to the replica, so that the read could succeed on the primary."""
     if isinstance(error, StorageTimeoutError):
         return error.sqlstate == LOCK_NOT_AVAILABLE
-    is_of_server = error.sqlstate is not None or isinstance(error, UnavailableError)
-    return is_of_server and not isinstance(error, InvalidInputError)
+    is_server_error = error.sqlstate is not None or isinstance(error, UnavailableError)
+    return is_server_error and not isinstance(error, InvalidInputError)

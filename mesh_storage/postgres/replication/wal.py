@@ -1,7 +1,7 @@
-"""Positions in the write-ahead log: how servers are asked for theirs, and when one has reached another.
+"""Query and compare positions in the write-ahead log (WAL).
 
-A position names the cluster, the timeline and the byte (PostgreSQL manual, 25.3.6 and 28): that a server has a byte of
-one timeline says nothing about the same byte of a timeline that has branched off before it.
+A position consists of the cluster identifier, the timeline and the LSN (PostgreSQL manual, 25.3.6 and 28). The timeline
+is needed because the same LSN refers to different data on timelines that diverged before that LSN.
 """
 
 from __future__ import annotations
@@ -14,8 +14,9 @@ from mesh_storage.postgres.statement import Row
 
 _TEXT = re.compile(r"(-?[0-9]{1,20})/([0-9]{1,10})/([0-9]{1,20})")
 
-# The insert position, since an asynchronous commit is visible before it is flushed. After a full page it is behind the
-# header of the next one, which a standby does not count as replayed (access/xlog.c, XLogBytePosToRecPtr).
+# Use the insert position, because an asynchronous commit is visible before it is flushed. After a full WAL page, the
+# insert position points past the next page's header. A standby does not count that header as replayed, so its size is
+# subtracted (access/xlog.c, XLogBytePosToRecPtr).
 SERVER_STATE = b"""
     SELECT standby, system_identifier, database,
         CASE WHEN standby THEN replayed_timeline ELSE ('x' || substr(pg_walfile_name(lsn), 1, 8))::bit(32)::int END,
@@ -40,62 +41,64 @@ SERVER_STATE = b"""
         OFFSET 0
     ) AS server
 """
-"""Asks a server for the fields of `ServerState`; it reads the control file three times.
+"""Query for the fields of `ServerState`. The query reads the control file three times.
 
-The timeline of a standby is the latest that is known to be its own. Without the privileges of `pg_read_all_stats`, the
-receiver does not tell its own, and it becomes known at the next restart point.
+For a standby, the query returns the latest timeline that the standby is known to be on. Without the privileges of
+`pg_read_all_stats`, the WAL receiver's timeline is hidden, so a new timeline becomes visible only at the next
+restartpoint.
 """
 REPLAYED = b"SELECT pg_is_in_recovery(), (pg_last_wal_replay_lsn() - '0/0')::int8"
-"""Asks a standby for what may have changed since; at the cost of `SELECT 1`."""
+"""Query for a standby's recovery status and replay position. The query is as cheap as `SELECT 1`."""
 
 
 class WalPosition(NamedTuple):
-    """A place in the write-ahead log of a cluster."""
+    """A position in the write-ahead log of a cluster."""
 
     system: int
-    """The cluster's `system_identifier`, which its standbys share; negative if it was made after 2037."""
+    """The cluster's `system_identifier`, which its standbys share. It is negative for clusters created after 2037."""
     timeline: int
     lsn: int
-    """The number of the byte."""
+    """The log sequence number, as a byte offset."""
 
     def __str__(self) -> str:
         return f"{self.system}/{self.timeline}/{self.lsn}"
 
 
 class ServerState(NamedTuple):
-    """What a server has written or replayed, as one of its sessions has seen it."""
+    """A server's role and WAL position, as observed by one session."""
 
     standby: bool
-    """Whether it is in recovery, that is, replays the log of another server."""
+    """Whether the server is in recovery, replaying the WAL of another server."""
     database: int
-    """The object id of the database of the session."""
+    """The OID of the session's database."""
     position: WalPosition
-    """What it has replayed, or written if it is no standby."""
+    """The replay position of a standby, or the insert position of a primary."""
     flushed: int | None
-    """What it has on disk, if it is no standby."""
+    """The LSN that a primary has flushed to disk, or None for a standby."""
     commits_wait: bool
-    """Whether commits of the session wait until they are on disk, unless they are relaxed."""
+    """Whether the session's commits wait for the WAL flush by default (`synchronous_commit` is not `off`)."""
     clock: object
-    """The time of the last transaction that a standby has replayed, or of a primary's clock."""
+    """The timestamp of a standby's last replayed transaction, or the current time on a primary."""
     at: float
-    """When it was asked all of it, by `clock.now()`."""
+    """The time (a `clock.now()` value) at which the full state was queried."""
 
     @property
     def committed(self) -> WalPosition:
-        """The position of what has been committed, with the wait for the disk that the session has for it.
+        """The WAL position that covers this session's commits: the flush position if commits are synchronous.
 
-        What others are about to write comes after it: that may reach a standby late, or be lost by a crash.
+        The flush position excludes WAL that other transactions have not yet flushed. Unflushed WAL may reach a standby
+        late or be lost in a crash.
         """
         if self.flushed is None or not self.commits_wait:
             return self.position
         return self.position._replace(lsn=min(self.position.lsn, self.flushed))
 
     def on_timeline(self, known: int) -> ServerState:
-        """Return it with the latest timeline, of which an earlier one was known; a server returns to none."""
+        """Return a copy whose timeline is at least `known`, because a server never returns to an earlier timeline."""
         return self._replace(position=self.position._replace(timeline=max(self.position.timeline, known)))
 
     def has(self, position: WalPosition) -> bool:
-        """Return whether it has what was committed at a position."""
+        """Return whether the server has reached the given WAL position."""
         reached = self.position
         return (
             reached.system == position.system and reached.timeline >= position.timeline and reached.lsn >= position.lsn
@@ -103,7 +106,7 @@ class ServerState(NamedTuple):
 
 
 def server_state(row: Row, asked: float) -> ServerState:
-    """Return the state of a server from its answer to `SERVER_STATE`."""
+    """Build a `ServerState` from a row returned by the `SERVER_STATE` query."""
     standby, system, database, timeline, lsn, flushed, commits_wait, clock = row
     return ServerState(
         standby, database, WalPosition(system, timeline or 0, lsn or 0), flushed, commits_wait, clock, asked
@@ -111,7 +114,7 @@ def server_state(row: Row, asked: float) -> ServerState:
 
 
 def after_replay(before: ServerState, row: Row) -> ServerState:
-    """Return the state of a server from an earlier one, and its answer to `REPLAYED`."""
+    """Return an earlier server state, updated with a row returned by the `REPLAYED` query."""
     standby, lsn = row
     return before._replace(standby=standby, position=before.position._replace(lsn=lsn or 0))
 
@@ -119,5 +122,7 @@ def after_replay(before: ServerState, row: Row) -> ServerState:
 def parse(text: object) -> WalPosition:
     match = _TEXT.fullmatch(text) if isinstance(text, str) else None
     if match is None or str(position := WalPosition(*map(int, match.groups()))) != text:
-        raise InvalidInputError("after must be a position: of storage.position(), or of uow.position", field="after")
+        raise InvalidInputError(
+            "after must be a position returned by storage.position() or uow.position", field="after"
+        )
     return position

@@ -1,4 +1,4 @@
-"""The consequences of a database error for its unit of work and for other connections."""
+"""Classify database errors by their effect on the unit of work and on other connections."""
 
 from __future__ import annotations
 
@@ -21,9 +21,11 @@ from mesh_storage.postgres.statement import Statement
 DRIVER_ERRORS = (sqlalchemy.exc.StatementError, sqlalchemy.orm.exc.StaleDataError, psycopg.Error)
 
 _READ_ONLY_SQL_TRANSACTION = "25006"
-_OF_TYPES = ("42883", "42804", "42803")  # no such operator or function, another type, an aggregate
+# These are the SQLSTATEs undefined_function, datatype_mismatch and grouping_error.
+_EXPRESSION_ERRORS = ("42883", "42804", "42803")
 _QUERY_CANCELED = "57014"
-_TYPE_MISMATCH = ("42883", "42804", "42846")  # undefined_function, datatype_mismatch, cannot_coerce
+# These are the SQLSTATEs undefined_function, datatype_mismatch and cannot_coerce.
+_TYPE_MISMATCH = ("42883", "42804", "42846")
 _TYPE_LOOKUPS = ("getTypeInputInfo", "getTypeBinaryInputInfo")
 """The server functions that raise an internal error if the type of a parameter has been dropped."""
 
@@ -38,19 +40,19 @@ def classify_error(
     timed_out: bool,
     was_prepared: bool,
 ) -> tuple[MeshStorageError, bool]:
-    """Translate an error raised in a unit of work, and return it with whether the connection is lost.
+    """Translate an error raised in a unit of work, and return it with a flag that says whether the connection is lost.
 
     Args:
-        error: The error raised by the driver, SQLAlchemy or a check.
-        statement: What was executed, if that is known.
-        read_only: Whether the unit of work is read-only, so that the server's refusal to write is expected.
+        error: The error raised by the driver, SQLAlchemy or a validation check.
+        statement: The statement that was executed, if known.
+        read_only: Whether the unit of work is read-only, in which case the server is expected to reject writes.
         connected: Whether psycopg still considers the connection open.
         silent: Whether the connection was closed because the server did not respond.
         timed_out: Whether the timeout of the unit of work has expired.
         was_prepared: Whether the connection had prepared the statement successfully in an earlier call.
     """
     if was_prepared and isinstance(error, psycopg.Error) and _has_outdated_parameter_types(error):
-        # The other connections of the pool have prepared the same statement, so all of them are replaced.
+        # The pool's other connections have prepared the same statement, so all connections are replaced.
         message = "a type was replaced after this connection prepared its statements; retry on a new connection"
         return UnavailableError(message, sqlstate=error.sqlstate), True
     translated = translate(error)
@@ -59,7 +61,11 @@ def classify_error(
             return translated, True
         refused = InvalidInputError("this unit of work is read-only", field="read_only", sqlstate=translated.sqlstate)
         return refused, False
-    if isinstance(statement, Statement) and statement.is_callers and (rejected := _of_criteria(translated, statement)):
+    if (
+        isinstance(statement, Statement)
+        and statement.is_callers
+        and (rejected := _criteria_error(translated, statement))
+    ):
         return rejected, False
     if translated.sqlstate == _QUERY_CANCELED and timed_out:
         tables = statement.tables if isinstance(statement, Statement) else ()
@@ -77,10 +83,10 @@ def classify_error(
     return translated, True
 
 
-def _of_criteria(error: MeshStorageError, statement: Statement) -> InvalidInputError | None:
+def _criteria_error(error: MeshStorageError, statement: Statement) -> InvalidInputError | None:
     """Return an error that names the criteria, if the server rejected the caller's expressions or their values."""
-    if error.sqlstate in _OF_TYPES:
-        problem = "an expression does not fit the types of its columns"
+    if error.sqlstate in _EXPRESSION_ERRORS:
+        problem = "an expression does not match the types of its columns"
     elif (error.sqlstate or "").startswith("22") and not statement.writes:
         problem = "an expression has a value that is invalid for its type"
     else:
@@ -89,9 +95,10 @@ def _of_criteria(error: MeshStorageError, statement: Statement) -> InvalidInputE
 
 
 def _has_outdated_parameter_types(error: psycopg.Error) -> bool:
-    """Return whether a prepared statement failed because the server keeps the parameter types that it first inferred.
+    """Return whether a prepared statement failed because its originally inferred parameter types are outdated.
 
-    A type mismatch counts only if it has a position in the statement. Otherwise it occurred at run time.
+    A type mismatch counts only if the error includes a position in the statement. A mismatch without a position
+    occurred during execution.
     """
     if error.sqlstate in _TYPE_MISMATCH:
         return error.diag.statement_position is not None
@@ -99,7 +106,7 @@ def _has_outdated_parameter_types(error: psycopg.Error) -> bool:
 
 
 def failed_before(failure: MeshStorageError) -> MeshStorageError:
-    """Return the error for a call after a failed one; raise it from `failure`."""
+    """Return the error for a call made after an earlier call failed. Raise the error with `from failure`."""
     return MeshStorageError(
         "an earlier call in this unit of work failed, so its transaction is aborted; roll back, or use "
         "a savepoint() around calls that may fail",
@@ -108,7 +115,7 @@ def failed_before(failure: MeshStorageError) -> MeshStorageError:
 
 
 def not_committed(failure: MeshStorageError) -> MeshStorageError:
-    """Return the error for a commit after a failed call; raise it from `failure`."""
+    """Return the error for a commit attempted after a failed call. Raise the error with `from failure`."""
     return MeshStorageError(
         "rolled back, not committed: an earlier call in this unit of work failed; let its error leave the unit of "
         "work, or catch it outside a savepoint()",
@@ -119,7 +126,7 @@ def not_committed(failure: MeshStorageError) -> MeshStorageError:
 
 
 def of_commit(error: BaseException, *, unreplicated: bool, is_lost: bool) -> MeshStorageError:
-    """Return the failure of a COMMIT, which tells whether the transaction was committed all the same."""
+    """Return the error for a failed COMMIT, with `committed` indicating whether the transaction may have committed."""
     if not isinstance(error, MeshStorageError):
         return UnavailableError("the commit was interrupted", committed="unknown")
     if unreplicated:
@@ -130,7 +137,7 @@ def of_commit(error: BaseException, *, unreplicated: bool, is_lost: bool) -> Mes
 
 
 def committed_locally(error: MeshStorageError | None) -> MeshStorageError:
-    """Return the error for a commit that did not wait for a synchronous standby, with its cause, if any."""
+    """Return the error for a commit whose wait for the synchronous standby was canceled."""
     kind = StorageTimeoutError if error is None else type(error)
     return kind(
         "committed on this server, but perhaps not on the synchronous standby: the wait was cancelled; do not "

@@ -1,4 +1,4 @@
-"""The fence of a lease: what lets a transaction be committed only while the lease is held."""
+"""Lease fencing, which allows a transaction to commit only while a lease is held."""
 
 from __future__ import annotations
 
@@ -11,16 +11,17 @@ from mesh_storage.models import StateEntry
 
 
 class Fence(NamedTuple):
-    """A lease, as the transactions that it fences know it."""
+    """The name and fencing token of the lease that a transaction must hold to commit."""
 
     name: str
     token: int
 
     @property
     def check(self) -> bytes:
-        """The statement that fails unless the lease is held, and keeps it so until the transaction ends.
+        """SQL that fails unless the lease is held, and locks the lease's row until the transaction ends.
 
-        It is sent with the COMMIT, which the server skips after an error; plain SQL can raise one by dividing by zero.
+        The statement is sent together with the COMMIT, which the server skips after an error. The statement divides by
+        zero because plain SQL has no other simple way to raise an error.
         """
         return b"""
             WITH held AS MATERIALIZED (
@@ -32,13 +33,13 @@ class Fence(NamedTuple):
         """ % (Literal(self.name).as_bytes(None), self.token)
 
     def conflict(self, present: StateEntry | None) -> ConflictError | None:
-        """Return the error for a lease whose live entry is now this one, or None if it is still held."""
+        """Return the error for a lost lease, given its current unexpired entry, or None if the lease is still held."""
         if present is None:
-            return ConflictError(f"the lease {self.name!r} is no longer held, by nobody at the moment", actual=0)
+            return ConflictError(f"the lease {self.name!r} is no longer held, and currently has no holder", actual=0)
         if present.version == self.token:
             return None
         return ConflictError(
-            f"another holds the lease {self.name!r} by now; see `holder`",
+            f"the lease {self.name!r} now has another holder; see `holder`",
             actual=present.version,
             holder=present.value,
         )

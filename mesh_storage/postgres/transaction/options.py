@@ -10,7 +10,7 @@ from mesh_storage.postgres.transaction.fence import Fence
 Isolation = Literal["read committed", "repeatable read", "serializable"]
 """The isolation levels (PostgreSQL manual, 13.2)."""
 Durability = Literal["strict", "relaxed"]
-"""When `commit()` returns: once the commit is on disk, or before."""
+"""Whether `commit()` waits for the commit to reach the disk (`strict`) or returns earlier (`relaxed`)."""
 
 _ISOLATIONS = (None, *get_args(Isolation))
 
@@ -22,15 +22,17 @@ class TransactionOptions(NamedTuple):
     isolation: Isolation | None = None
     durability: Durability = "strict"
     timeout: float | None = None
-    """Seconds for the whole unit of work."""
+    """Timeout in seconds for the whole unit of work."""
     position: bool = False
-    """Whether a commit asks where in the write-ahead log it is."""
+    """Whether to fetch the WAL position after each commit."""
     autocommit: bool = False
-    """Whether each statement commits by itself, in one round trip, until several must be one transaction."""
+    """Whether statements run in autocommit mode, one round trip each, until an operation needs an explicit transaction.
+    """
     fence: Fence | None = None
     """The lease that must be held at each commit."""
     overflow: bool = False
-    """Whether it is our work in the background, not measured, which connects once more rather than wait its turn."""
+    """Whether this is unmetered background work, which opens an extra connection instead of waiting for a pooled one.
+    """
 
     def check(self) -> None:
         if not isinstance(self.read_only, bool):
@@ -48,7 +50,9 @@ class TransactionOptions(NamedTuple):
                 f"position must be True or False, not {type(self.position).__name__}", field="position"
             )
         if self.fence is not None and self.read_only:
-            raise InvalidInputError("a lease fences what is written: leave it out if read_only", field="lease")
+            raise InvalidInputError(
+                "lease cannot be combined with read_only=True, because a lease only fences writes", field="lease"
+            )
 
     def check_writable(self) -> None:
         if self.read_only:
@@ -61,16 +65,16 @@ class TransactionOptions(NamedTuple):
 
 
 USUAL = {False: TransactionOptions(), True: TransactionOptions(read_only=True)}
-"""Those of most units of work, by whether they are read-only."""
+"""The default options that most units of work use, keyed by `read_only`."""
 BEGIN: dict[tuple[Isolation | None, bool], tuple[bytes, ...]] = {
     (level, read_only): (f"BEGIN ISOLATION LEVEL {level or 'read committed'}{' READ ONLY' * read_only}".encode(),)
     for level in _ISOLATIONS
     for read_only in (False, True)
 }
-"""The statement that begins a transaction, by its isolation and whether it is read-only."""
+"""BEGIN statements, keyed by isolation level and `read_only`."""
 COMMIT: dict[Durability, bytes] = {"strict": b"COMMIT", "relaxed": b"SET LOCAL synchronous_commit = off; COMMIT"}
-"""The SQL that commits, by durability."""
+"""The SQL for a commit, keyed by durability."""
 NOTICES = b"SET LOCAL client_min_messages = notice"
-"""Must come before the COMMIT of a session, which may have set it, so that its warning is heard."""
+"""Sent before the COMMIT if a session may have changed `client_min_messages`, so that commit warnings are received."""
 RELAX_ONE = b"SELECT set_config('synchronous_commit', 'off', true)"
-"""Relaxes the statement that it is sent with, where SET LOCAL would warn that there is no BEGIN."""
+"""Disables synchronous commit for one autocommit statement. SET LOCAL would emit a warning outside a BEGIN block."""

@@ -1,4 +1,4 @@
-"""Outages that are waited out: how long to pause, and few log records, as at the beginning and the end."""
+"""Backoff and rate-limited logging for loops that retry until an outage ends."""
 
 from __future__ import annotations
 
@@ -17,30 +17,31 @@ from mesh_storage.util.backoff import Backoff, with_jitter
 
 logger = logging.getLogger("mesh_storage")
 
-_LONGEST_HANDLING_PAUSE_S = 30.0
-_QUIET_S = 60.0
+_MAX_HANDLER_DELAY_S = 30.0
+_LOG_INTERVAL_S = 60.0
 _OUT_OF_MEMORY = "53200"
-"""Also what a transaction gets that takes more locks than there is room for, which may be due to the message."""
+"""SQLSTATE out_of_memory. It also occurs when a transaction takes too many locks, which a specific message may cause.
+"""
 
 
 def is_unavailable_or_locked(error: MeshStorageError) -> bool:
-    """Return whether an error may pass by itself: the server is away, or something is locked."""
+    """Return whether an error may clear without intervention, such as an unavailable server or a lock timeout."""
     return error.retryable or error.sqlstate == LOCK_NOT_AVAILABLE
 
 
 def is_unavailable_or_timed_out(error: MeshStorageError) -> bool:
-    """Return the same for one who goes on if the server, or its synchronous standby, does not answer in time."""
+    """Like `is_unavailable_or_locked`, but also true for timeouts of the server or its synchronous standby."""
     return is_unavailable_or_locked(error) or isinstance(error, StorageTimeoutError) or error.committed == "locally"
 
 
 def is_transient(error: MeshStorageError) -> bool:
-    """Return whether an error says that something is unreachable or locked for a while, which no retry can cause."""
+    """Return whether an error indicates a temporary outage or lock wait, rather than a problem with the work itself."""
     is_own_fault = isinstance(error, (ConflictError, SerializationError)) or error.sqlstate == _OUT_OF_MEMORY
     return is_unavailable_or_locked(error) and not is_own_fault
 
 
 class Outage(Backoff):
-    """The outages seen by one loop that goes on for as long as the storage is open."""
+    """Tracks outages for one loop that keeps running as long as the storage is open."""
 
     def __init__(self, passes: Callable[[MeshStorageError], bool] = is_unavailable_or_locked) -> None:
         super().__init__(first=0.05, longest=1.0)
@@ -48,7 +49,7 @@ class Outage(Backoff):
         self._begun = 0.0
 
     def pause(self, error: MeshStorageError) -> float:
-        """Return the seconds to wait after a failed attempt, and log the first one; raise what does not pass."""
+        """Return the retry delay in seconds, and log the first failure of an outage. Re-raise non-transient errors."""
         if not self._passes(error):
             raise error
         if not self.failures:
@@ -57,69 +58,72 @@ class Outage(Backoff):
         return self.next_pause()
 
     def over(self) -> None:
-        """Note that an attempt succeeded; log the end of an outage."""
+        """Record a successful attempt, and log the end of the outage if there was one."""
         if self.failures:
             self._log_end(round(clock.now() - self._begun, 3))
             self.reset()
 
     def _log_begin(self, error: str, sqlstate: str | None) -> None:
         logger.warning(
-            "watch interrupted; it goes on by itself", extra={"event": "watch", "error": error, "sqlstate": sqlstate}
+            "watch interrupted; it will resume automatically",
+            extra={"event": "watch", "error": error, "sqlstate": sqlstate},
         )
 
     def _log_end(self, seconds: float) -> None:
-        logger.info("watch goes on", extra={"event": "watch", "attempts": self.failures, "duration_s": seconds})
+        logger.info("watch resumed", extra={"event": "watch", "attempts": self.failures, "duration_s": seconds})
 
 
 class ConsumingOutage(Outage):
-    """The outages seen by a loop that consumes deliveries."""
+    """Tracks outages for a loop that consumes deliveries."""
 
     def __init__(self, receiver: str) -> None:
-        # What is committed here, though perhaps not on the standby, is found to be done when it is tried again.
+        # Retrying is safe after a commit that may not have reached the standby, because the retry finds the work
+        # already done.
         super().__init__(is_unavailable_or_timed_out)
         self._receiver = receiver
 
     def _log_begin(self, error: str, sqlstate: str | None) -> None:
         logger.warning(
-            "consuming interrupted; it goes on by itself",
+            "consuming interrupted; it will resume automatically",
             extra={"event": "consume", "receiver": self._receiver, "error": error, "sqlstate": sqlstate},
         )
 
     def _log_end(self, seconds: float) -> None:
         logger.info(
-            "consuming goes on",
+            "consuming resumed",
             extra={"event": "consume", "receiver": self._receiver, "attempts": self.failures, "duration_s": seconds},
         )
 
 
 class DependencyOutage(ConsumingOutage):
-    """The outages of what handlers need beside their unit of work, such as another database."""
+    """Tracks outages of a handler's external dependencies, such as another database."""
 
     def pause(self, error: MeshStorageError) -> float:
-        """Return the seconds until a message is tried again: about as many as it has lasted, at most 30."""
+        """Return the delay before a message is retried: about as long as the outage has lasted, up to 30 seconds."""
         shortest = super().pause(error)
-        lasted = min(_LONGEST_HANDLING_PAUSE_S, clock.now() - self._begun)
-        return max(shortest, with_jitter(lasted))
+        elapsed = min(_MAX_HANDLER_DELAY_S, clock.now() - self._begun)
+        return max(shortest, with_jitter(elapsed))
 
     def _log_begin(self, error: str, sqlstate: str | None) -> None:
         logger.warning(
-            "what a handler needs is away or locked; its deliveries are tried again, and no attempt counts",
+            "a handler dependency is unavailable or locked; its deliveries will be retried without counting toward "
+            "max_attempts",
             extra={"event": "consume", "receiver": self._receiver, "error": error, "sqlstate": sqlstate},
         )
 
 
 class LogThrottle:
-    """Limits the log records about a lasting failure to one a minute."""
+    """Limits log records about a persistent failure to one per minute."""
 
     def __init__(self) -> None:
         self._next = float("-inf")
         self._since = 0
 
     def due(self) -> int:
-        """Return how often this was asked since the last record if the next one is due, which is then to be written."""
+        """Return the number of calls since the last log record if a new record is due, or 0 otherwise."""
         self._since += 1
         if clock.now() < self._next:
             return 0
         number, self._since = self._since, 0
-        self._next = clock.now() + _QUIET_S
+        self._next = clock.now() + _LOG_INTERVAL_S
         return number

@@ -13,7 +13,7 @@ logger = logging.getLogger("mesh_storage")
 
 
 class Retry(Backoff):
-    """The attempts of one `run`, limited by number or by time."""
+    """Retry state for one call to `run`, limited by the number of attempts or by total time."""
 
     def __init__(self, work: object, attempts: int, within: Duration | None, timeout: Duration | None) -> None:
         if isinstance(attempts, bool) or not isinstance(attempts, int) or attempts < 1:
@@ -21,7 +21,7 @@ class Retry(Backoff):
         super().__init__(first=0.02, longest=2.0)
         self.work = work
         self.reason = ""
-        """The class of the error of the last attempt that failed."""
+        """The class name of the error from the last failed attempt."""
         self._attempts = attempts
         self._timeout = None if timeout is None else check_seconds("timeout", timeout, YEAR_S)
         self._end = None if within is None else clock.now() + check_seconds("within", within, YEAR_S)
@@ -29,19 +29,20 @@ class Retry(Backoff):
         self._compared: list[object] = []
 
     def timeout(self) -> float | None:
-        """Return the timeout of the next attempt: the caller's, or the remaining time if shorter."""
+        """Return the timeout for the next attempt: the caller's timeout or the remaining time, whichever is shorter."""
         if self._end is None:
             return self._timeout
-        left = max(0.001, self._end - clock.now())
-        return left if self._timeout is None else min(left, self._timeout)
+        remaining = max(0.001, self._end - clock.now())
+        return remaining if self._timeout is None else min(remaining, self._timeout)
 
     def pause(self, error: MeshStorageError) -> float | None:
         """Return the seconds to wait before the next attempt, or None to give up.
 
-        Once the outcome of an attempt is unknown, no later failure says that nothing was committed.
+        Once an attempt has had an unknown commit outcome, later errors report `committed="unknown"` instead of `"no"`.
         """
         seconds = self.next_pause()
-        self.reason = type(error).__name__  # not the error itself, whose traceback leads back here
+        # Storing the error itself would create a reference cycle through its traceback.
+        self.reason = type(error).__name__
         may_succeed = error.retryable or self._can_wait_again(error) or self._can_read_again(error)
         if error.committed == "no" and self._in_doubt:
             error.committed = "unknown"
@@ -62,12 +63,13 @@ class Retry(Backoff):
         return seconds
 
     def _can_wait_again(self, error: MeshStorageError) -> bool:
-        """Return whether there is time for another attempt after one that was too short, as for a lock."""
-        cause = error.__cause__ if type(error) is MeshStorageError else error  # the work may have caught it
+        """Return whether a timed-out attempt, such as a lock wait, may be retried because `within` was given."""
+        # The caller's function may have caught the original error.
+        cause = error.__cause__ if type(error) is MeshStorageError else error
         return self._end is not None and isinstance(cause, StorageTimeoutError) and cause.committed == "no"
 
     def _can_read_again(self, error: MeshStorageError) -> bool:
-        """Return whether work that reads again may succeed, since only the version was another than expected."""
+        """Return whether the error is a new version conflict, which a retry that re-reads the row may resolve."""
         if not isinstance(error, ConflictError) or error.compared is None or error.compared in self._compared:
             return False
         self._compared.append(error.compared)

@@ -1,4 +1,4 @@
-"""The log record of a slow unit of work."""
+"""Logging of slow units of work."""
 
 from __future__ import annotations
 
@@ -10,23 +10,23 @@ logger = logging.getLogger("mesh_storage")
 
 
 def log_slow(seconds: float, uow: object, calls: Mapping[str, int] | None, handler: object = None) -> None:
-    """Log a unit of work that took so long, and where it was opened, or the handler for which a worker did so.
+    """Log a slow unit of work, with the source location that opened it or the location of the consumer's handler.
 
-    Repositories are created on first use, so those that exist are those that were used: nothing needs to be recorded
-    for units of work that are not slow. Calls are known only to telemetry.
+    Repositories are created on first use, so the repositories that exist are exactly those that were used. Nothing
+    therefore needs to be recorded for fast units of work. Call counts are available only when telemetry is enabled.
     """
-    place = _definition(handler) or _place()
+    location = _definition(handler) or _caller_location()
     used = [name.removeprefix("_") for name in vars(uow) if name not in ("_transaction", "_telemetry")]
-    said = used if calls is None else [*_counted(calls), *(name for name in used if name == "session")]
+    summary = used if calls is None else [*_counted(calls), *(name for name in used if name == "session")]
     logger.warning(
         "slow unit of work: %.3f s, opened at %s, used %s",
         seconds,
-        place,
-        ", ".join(said) or "nothing",
+        location,
+        ", ".join(summary) or "nothing",
         extra={
             "event": "slow_unit_of_work",
             "duration_s": round(seconds, 3),
-            "opened_at": place,
+            "opened_at": location,
             "repositories": used,
             "calls": calls,
         },
@@ -42,12 +42,12 @@ def _definition(handler: object) -> str | None:
     return None if code is None else f"{code.co_filename}:{code.co_firstlineno}"
 
 
-def _place() -> str:
-    """Return the file and line of the innermost caller that is not ours, which is where its `with` stands."""
+def _caller_location() -> str:
+    """Return the file and line of the innermost caller outside this library, which is where the `with` statement is."""
     frame = inspect.currentframe()
     while frame is not None and str(frame.f_globals.get("__name__")).partition(".")[0] in (
         "mesh_storage",
         "contextlib",
     ):
         frame = frame.f_back
-    return "an unknown place" if frame is None else f"{frame.f_code.co_filename}:{frame.f_lineno}"
+    return "an unknown location" if frame is None else f"{frame.f_code.co_filename}:{frame.f_lineno}"

@@ -1,6 +1,7 @@
-"""Lists of texts, bytes and integers as binary arrays, joined by functions in C.
+"""Fast encoding of lists of strings, bytes and integers as binary PostgreSQL arrays.
 
-psycopg's own adapter is Python that runs for each element: most of what many rows cost the client.
+psycopg's list adapter runs Python code for each element, which accounts for most of the client CPU time in bulk
+operations. This module uses built-in functions that are implemented in C instead.
 """
 
 from __future__ import annotations
@@ -18,7 +19,7 @@ from psycopg.types.array import ListBinaryDumper
 from psycopg.types.string import BytesBinaryDumper, StrBinaryDumper
 
 _head = Struct("!5I").pack
-"""Of one dimension: their number, whether there is a NULL, the type of the elements, their number, the first index."""
+"""Packs a one-dimensional array header: dimension count, NULL flag, element type OID, length and lower bound."""
 _length = Struct("!I").pack
 
 
@@ -26,22 +27,22 @@ _adapters = AdaptersMap()
 _adapters.register_dumper(str, StrBinaryDumper)
 _adapters.register_dumper(bytes, BytesBinaryDumper)
 _TEXT, _BYTES = (_adapters.get_dumper(kind, PyFormat.BINARY) for kind in (str, bytes))
-"""psycopg's own dumpers as it uses them: they are in C where that is installed."""
+"""psycopg's string and bytes dumpers, in their C implementation if it is installed."""
 _INTEGERS = {
     psycopg.adapters.types[name].oid: partial(Struct(f"!I{code}").pack, size)
     for name, code, size in (("int2", "h", 2), ("int4", "i", 4), ("int8", "q", 8))
 }
-"""What writes an integer behind its length, by its type."""
+"""Maps each integer type OID to a function that packs a length-prefixed integer."""
 
 
 class ArrayDumper(ListBinaryDumper):
-    """Writes a list as psycopg does; one of texts, bytes or integers alone by functions in C."""
+    """psycopg's binary list dumper, with a fast path for lists that contain only strings, bytes or integers."""
 
     def dump(self, obj: list[Any]) -> Buffer | None:
         dumper = self.sub_dumper
         if dumper is not None and obj:
             head = _head(1, 0, dumper.oid, len(obj), 1)
-            with suppress(TypeError, struct.error):  # there is a NULL, or another dimension
+            with suppress(TypeError, struct.error):  # Fall back to psycopg if the list contains None or is nested.
                 if type(dumper) is _BYTES:
                     return _joined(head, obj)
                 if type(dumper) is _TEXT and self._tx.encoding == "utf-8":
@@ -52,8 +53,8 @@ class ArrayDumper(ListBinaryDumper):
 
 
 def _joined(head: bytes, elements: list[bytes]) -> bytes:
-    """Return the elements behind the head, each behind its length."""
-    lengths = list(map(bytes.__len__, elements))  # refuses a view, whose length may not be in bytes
+    """Return the array header followed by the length-prefixed elements."""
+    lengths = list(map(bytes.__len__, elements))  # This rejects a memoryview, whose length may not be in bytes.
     if lengths.count(lengths[0]) == len(lengths):
         return _length(lengths[0]).join([head, *elements])
     parts = [head] * (1 + 2 * len(elements))
@@ -63,7 +64,7 @@ def _joined(head: bytes, elements: list[bytes]) -> bytes:
 
 
 def register(cursor: psycopg.Cursor[Any] | psycopg.AsyncCursor[Any]) -> None:
-    """Let a cursor write lists so where the binary format is asked for."""
+    """Register `ArrayDumper` on a cursor, for list parameters that are sent in binary format."""
     as_text = cursor.adapters.get_dumper(list, PyFormat.TEXT)
     cursor.adapters.register_dumper(list, ArrayDumper)
-    cursor.adapters.register_dumper(list, as_text)  # the last one is for those that ask for no format
+    cursor.adapters.register_dumper(list, as_text)  # The last registered dumper is used when no format is specified.

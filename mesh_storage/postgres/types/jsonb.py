@@ -1,10 +1,11 @@
-"""JSON values to and from jsonb, preserving equality or rejecting the value.
+"""Encode and decode jsonb values, rejecting any value that would not be read back as an equal value.
 
-PostgreSQL stores the numbers of jsonb as numeric (manual, 8.14): exact, but without an exponent, so that 1e308 would be
-read back as an integer. Such floats are written with a fraction, which numeric preserves.
+PostgreSQL stores jsonb numbers as `numeric` (manual, 8.14), which is exact but has no exponent, so 1e308 would be read
+back as an integer. Large floats are therefore written with a fractional part, which `numeric` preserves.
 
-orjson alone would take 0.82 of the CPU of a batch of 1,000, but turns NaN into null, tuples into lists and large floats
-into integers. This module can be dropped once a JSON library rejects whatever it cannot read back equal.
+Plain orjson would use 18% less CPU for a batch of 1,000 values, but it converts NaN to null, tuples to lists and large
+floats to integers. This module can be removed once a JSON library rejects every value that does not survive a round
+trip.
 """
 
 from __future__ import annotations
@@ -25,20 +26,20 @@ from mesh_storage.errors import InvalidInputError, MeshStorageError
 from mesh_storage.models.base import JSON
 from mesh_storage.postgres.types.value_size import MAX_DEPTH, check_nested_size, check_statement_size
 
-_READ_AT_ONCE = 2**18
-"""Maximum characters of text decoded in one batch."""
+_DECODE_BATCH_SIZE = 2**18
+"""Maximum number of characters to decode in one batch."""
 
 _EXPONENT_FROM = 1e16
-"""Floats from this value on are written with an exponent by repr() and json."""
+"""`repr()` and `json` write floats of this magnitude or greater with an exponent."""
 
 _INTEGER_LIMIT = 10**4300
-"""Integers from this value on exceed Python's limit (docs, "Integer string conversion length limitation")."""
+"""Integers of this magnitude or greater exceed Python's limit on integer string conversion."""
 
 _sorted = json.JSONEncoder(sort_keys=True).encode
 
 
 class Written(NamedTuple):
-    """JSON values as text for jsonb, and the values decoded from it, which share no object with the original."""
+    """JSON values encoded as text, and decoded copies that share no objects with the original values."""
 
     texts: list[str]
     values: list[JSON]
@@ -48,19 +49,19 @@ def dumps(value: JSON, field: str = "value") -> str:
     """Encode a JSON value as text for jsonb.
 
     Raises:
-        InvalidInputError: The value, or one inside it, cannot be represented in JSON or jsonb: NaN, an infinity, a key
+        InvalidInputError: The value, or a nested value, cannot be represented in JSON or jsonb: NaN, an infinity, a key
             that is not a str, a tuple, a set, a string with NUL or a lone surrogate, an integer of over 4,300 digits,
-            nesting deeper than `MAX_DEPTH`, or a size above `sizes.MAX_VALUE_BYTES`.
+            nesting deeper than `MAX_DEPTH`, or a size above `value_size.MAX_VALUE_BYTES`.
     """
     return write([value], field).texts[0]
 
 
 def write(values: list[JSON], field: str = "value") -> Written:
-    """Encode many JSON values, each as a separate text, and decode them again; raises as `dumps`."""
+    """Encode each JSON value as a string and decode it again. Raises the same errors as `dumps`."""
     written = _write_plain(values, field) if _check_size(values, field) else None
     if written is not None:
         return written
-    texts = list(map(_spell_out if _check(values, field, MAX_DEPTH) else _encode, values))
+    texts = list(map(_encode_without_exponents if _check(values, field, MAX_DEPTH) else _encode, values))
     return Written(texts, loads_all(texts))
 
 
@@ -69,21 +70,21 @@ def _check_size(values: list[JSON], field: str) -> bool:
     if check_nested_size(values, field):
         return True
     try:
-        marshal.dumps(values)  # rejects all but built-in types
+        marshal.dumps(values)  # `marshal` accepts only built-in types.
     except ValueError:
         return False
     return True
 
 
 def _write_plain(values: list[JSON], field: str) -> Written | None:
-    """Encode values that decode to equal ones, which proves them valid at less cost than checking each.
+    """Encode values and validate them with a round trip, which is cheaper than inspecting each value.
 
-    Returns None if a check is needed: a value is not equal, or may be changed by jsonb. The values must consist of
-    built-in types, so that no code of the application runs.
+    Returns None if a full check is needed, because a decoded value differs from the original or jsonb might change it.
+    The values must consist of built-in types, so that no application code runs.
     """
     try:
         texts = list(map(bytes.decode, map(to_json, values)))
-        check_statement_size(field, sum(map(len, texts)))  # escapes can make a string six times as long
+        check_statement_size(field, sum(map(len, texts)))  # Escaping can make a string six times as long.
         together = f"[{','.join(texts)}]"
         decoded: list[JSON] = from_json(together, allow_inf_nan=False)
     except InvalidInputError:
@@ -96,16 +97,19 @@ def _write_plain(values: list[JSON], field: str) -> Written | None:
 
 
 def same(one: JSON, other: JSON) -> bool:
-    """Return whether two JSON values are equal and of the same type: in Python, 1, 1.0 and True are equal."""
-    # Compare first: an integer stored by another service may be too long to be encoded.
+    """Return whether two JSON values are equal and have the same types.
+
+    Unlike `==`, this distinguishes 1, 1.0 and True.
+    """
+    # Compare with `==` first, because an integer stored by another service may be too long to encode.
     return one == other and _sorted(one) == _sorted(other)
 
 
 def loads(text: str | bytes) -> JSON:
-    """Decode the text of a jsonb value, even one stored by others that `dumps` would reject.
+    """Decode the text of a jsonb value, including values from other applications that `dumps` would reject.
 
     Raises:
-        MeshStorageError: It is nested too deep for Python.
+        MeshStorageError: The value is nested too deeply for Python to decode.
     """
     try:
         return from_json(text)
@@ -117,7 +121,7 @@ def loads(text: str | bytes) -> JSON:
 
 
 def loads_all(texts: Sequence[str]) -> list[JSON]:
-    """Decode many texts at once, in a third of the time; raises as for one."""
+    """Decode many JSON strings in one call, three times as fast as calling `loads` for each. Raises like `loads`."""
     try:
         values: list[JSON] = from_json(f"[{','.join(texts)}]")
     except ValueError:
@@ -126,9 +130,9 @@ def loads_all(texts: Sequence[str]) -> list[JSON]:
 
 
 def register(cursor: psycopg.Cursor[Any] | psycopg.AsyncCursor[Any]) -> None:
-    """Register a loader on a cursor with binary results that returns jsonb undecoded, for `read_all`.
+    """Register a loader that returns binary jsonb values undecoded, so that `read_all` can decode them in batches.
 
-    psycopg would call a function for each value, which takes twice the time of decoding it.
+    psycopg would otherwise call a function for each value, which takes twice as long as the decoding itself.
     """
     text_loader = psycopg.adapters.get_loader(psycopg.adapters.types["text"].oid, Format.BINARY)
     assert text_loader is not None, "psycopg has a loader for text"
@@ -136,28 +140,28 @@ def register(cursor: psycopg.Cursor[Any] | psycopg.AsyncCursor[Any]) -> None:
 
 
 def read_all(received: Iterable[str]) -> Generator[JSON]:
-    """Yield the decoded values of many binary jsonb values, each a version byte and text; raises as `loads`.
+    """Decode and yield binary jsonb values, each a version byte followed by JSON text. Raises like `loads`.
 
-    They are decoded lazily in batches, so that few are in memory in both forms.
+    The values are decoded lazily in batches, so that only one batch is in memory in both encoded and decoded form.
     """
     texts: list[str] = []
     size = 0
     for value in received:
         texts.append(value[1:])
         size += len(value)
-        if size > _READ_AT_ONCE:
+        if size > _DECODE_BATCH_SIZE:
             yield from loads_all(texts)
             texts, size = [], 0
     yield from loads_all(texts)
 
 
 def _integer(digits: str) -> int:
-    """Convert an integer of any length: Decimal is exempt from Python's limit."""
+    """Parse an integer of any length by way of `Decimal`, which is exempt from Python's digit limit."""
     return int(Decimal(digits))
 
 
 def _check(values: Iterable[JSON], field: str, depth: int) -> bool:
-    """Check values for JSON; return whether a float must be written without an exponent."""
+    """Validate JSON values, and return whether any float needs special formatting (large values and negative zero)."""
     exponents = False
     for value in values:
         kind = _kind(value)
@@ -176,7 +180,7 @@ def _check(values: Iterable[JSON], field: str, depth: int) -> bool:
 
 
 def _kind(value: JSON) -> type[object]:
-    """Return the type of a value; a subclass of str, dict, list or int counts as its base."""
+    """Return the type of a value, treating a subclass of str, dict, list or int as its base class."""
     exact: type[object] = value.__class__
     return next((kind for kind in _KINDS if issubclass(exact, kind)), exact)
 
@@ -185,7 +189,7 @@ _KINDS: tuple[type[object], ...] = (str, dict, list, bool, int)
 
 
 def _members(value: JSON, kind: type[object], field: str, depth: int) -> Iterable[JSON]:
-    """Return the members of a list or dict, after checking its keys."""
+    """Return the items of a list, or validate the keys of a dict and return its values."""
     if kind not in (dict, list):
         raise InvalidInputError(f"{field} contains a {kind.__name__}, which is not a JSON value", field=field)
     if depth == 0:
@@ -214,16 +218,20 @@ def check_text(value: str, field: str) -> None:
             ) from None
 
 
-def _spell_out(value: JSON) -> str:
+def _encode_without_exponents(value: JSON) -> str:
     kind = _kind(value)
     if kind is dict:
         members: dict[str, JSON] = value
-        return "{" + ",".join(f"{_encode(key)}:{_spell_out(member)}" for key, member in members.items()) + "}"
+        return (
+            "{"
+            + ",".join(f"{_encode(key)}:{_encode_without_exponents(member)}" for key, member in members.items())
+            + "}"
+        )
     if kind is list:
         elements: list[JSON] = value
-        return "[" + ",".join(map(_spell_out, elements)) + "]"
+        return "[" + ",".join(map(_encode_without_exponents, elements)) + "]"
     if kind is float and not value:
-        return "0.0"  # numeric has no negative zero
+        return "0.0"  # PostgreSQL's `numeric` type has no negative zero.
     if kind is float and abs(value) >= _EXPONENT_FROM:
         return format(Decimal(repr(value)), "f") + ".0"
     return _encode(value)
@@ -234,8 +242,8 @@ def _encode(value: JSON) -> str:
 
 
 def _may_be_changed(text: str) -> bool:
-    """Return whether JSON may have what jsonb refuses or changes: NUL, negative zero, an exponent of 16 or more."""
-    # A single character is found several times as fast as a longer text.
+    """Return whether JSON text may contain NUL, negative zero or a large exponent, which jsonb rejects or changes."""
+    # Search for a single character first, which is several times as fast as searching for a substring.
     return (
         ("\\" in text and r"\u0000" in text)
         or (_EXPONENT[-1] in text and _EXPONENT in text)
@@ -244,5 +252,5 @@ def _may_be_changed(text: str) -> bool:
 
 
 _EXPONENT = _encode(_EXPONENT_FROM).strip("0123456789.")
-"""How this version of pydantic-core begins one."""
+"""The exponent marker that the installed version of pydantic-core writes."""
 _NEGATIVE_ZERO = re.compile(r"-0\.0[,\]}]")

@@ -1,4 +1,4 @@
-"""Timestamps outside the range of Python's datetime, which are loaded as its minimum or maximum."""
+"""Load timestamps outside the range of Python's `datetime` as `datetime.min` or `datetime.max`."""
 
 from __future__ import annotations
 
@@ -14,9 +14,9 @@ from psycopg.pq import Format
 from psycopg.pq.abc import PGresult
 
 MIN_TIME = datetime.min.replace(tzinfo=UTC)
-"""Loaded for `-infinity` and times before the year 1."""
+"""The value returned for `-infinity` and for timestamps before the year 1."""
 MAX_TIME = datetime.max.replace(tzinfo=UTC)
-"""Loaded for `infinity` and times after the year 9999."""
+"""The value returned for `infinity` and for timestamps after the year 9999."""
 
 _TYPE = "timestamptz"
 _OUT_OF_RANGE = re.compile(rb"(-infinity|.* BC)|infinity|\d{5,}-.*")
@@ -65,22 +65,22 @@ class _Context(NamedTuple):
 
 
 def register(cursor: psycopg.Cursor[Any] | psycopg.AsyncCursor[Any]) -> None:
-    """Register a loader of such times on the connection of the repositories' cursor, for sessions.
+    """Register a loader for out-of-range timestamps on the cursor's connection, for use by SQLAlchemy sessions.
 
-    The cursor keeps psycopg's own, since one in Python takes half as much again as the rest of a row. Repositories
-    call `read_again` instead.
+    The cursor itself keeps psycopg's loader, because a loader written in Python adds about 50% to the cost of loading a
+    row. Repositories call `read_again` instead when psycopg's loader fails.
     """
     cursor.connection.adapters.register_loader(_TYPE, _TextLoader)
 
 
 def nearest(time: str, kind: str = _TYPE) -> str:
-    """Return SQL for a time, or a date, that is at least `MIN_TIME` and at most `MAX_TIME`."""
+    """Return an SQL expression that clamps a timestamp or date to the range from `MIN_TIME` to `MAX_TIME`."""
     first, last = (f"CAST('{limit.isoformat()}' AS {kind})" for limit in (MIN_TIME, MAX_TIME))
     return f"CASE WHEN {time} < {first} THEN {first} WHEN {time} > {last} THEN {last} ELSE {time} END"
 
 
 def read_again(result: PGresult, context: AdaptContext) -> list[tuple[Any, ...]]:
-    """Return all rows of a result in which psycopg's own loader failed on such a time."""
+    """Reload all rows of a result after psycopg's loader has failed on an out-of-range timestamp."""
     adapters = AdaptersMap(context.adapters)
     adapters.register_loader(_TYPE, _BinaryLoader)
     adapters.register_loader(_TYPE, _TextLoader)

@@ -1,7 +1,7 @@
 """Measure a nested value without expanding it.
 
 A list or dict may contain the same object many times, so a value that takes a few hundred bytes of memory can take
-terabytes as JSON or as an array. Every serializer would write all of that before it fails.
+terabytes as JSON or as an array. A serializer would try to produce all of that output before it fails.
 """
 
 from __future__ import annotations
@@ -15,36 +15,37 @@ from typing import Any, NoReturn
 from mesh_storage.errors import InvalidInputError
 
 MAX_DEPTH = 200
-"""Maximum nesting depth of lists and dicts: the limit of pydantic-core's fast parser."""
+"""Maximum nesting depth of lists and dicts. This is the limit of pydantic-core's fast parser."""
 MAX_VALUE_BYTES = 2**28 - 1
-"""Maximum size of a nested value: the capacity of jsonb (PostgreSQL manual, 8.14)."""
+"""Maximum size of a nested value in bytes. This is the size limit of jsonb (PostgreSQL manual, 8.14)."""
 MAX_STATEMENT_BYTES = 2**30 - 2**20
 """Maximum size of one parameter. The server closes the connection if a message exceeds 1 GiB."""
 
 _SMALL_BYTES = 2**23
 _MEMBER_BYTES = 4
-"""The overhead in jsonb of each key, value and container."""
+"""The storage overhead in bytes of each key, value and container in jsonb."""
 _NUMBER_BYTES = 6
-"""The smallest size of a number in jsonb."""
+"""The minimum size in bytes of a number in jsonb."""
 _CHUNK = 4096
 _LARGE_NUMBER = 1e16
-"""From this value on, a number counts with its digits, because JSON for jsonb is written without an exponent."""
+"""Numbers of this magnitude or greater are measured by their digit count, because they are written without an exponent.
+"""
 _CONTAINERS = (dict, list, tuple, set, frozenset)
 
 
 class CallTooLargeError(InvalidInputError):
-    """The values of one call are too large together, so that no single value is at fault."""
+    """The combined size of the values passed to one call is too large, although no single value is."""
 
 
 class _BuiltinPickler(pickle.Pickler):
-    """A pickler that rejects all but built-in types, so that it runs no code of the application."""
+    """A pickler that accepts only built-in types, so that it never runs application code."""
 
     def reducer_override(self, _: object, /) -> NoReturn:
         raise ValueError
 
 
 class _Counter:
-    """A file that discards its data, and raises `ValueError` after `_SMALL_BYTES`."""
+    """A file-like object that discards its input and raises `ValueError` after `_SMALL_BYTES` bytes."""
 
     size = 0
 
@@ -57,10 +58,10 @@ class _Counter:
 def _is_small_builtin(value: object) -> bool:
     """Return whether a value consists of built-in types and expands to at most 8 MiB.
 
-    This test runs in C, and spares ordinary values the much slower `_check_expanded_size`.
+    This check runs in C, and lets ordinary values skip the much slower `_check_expanded_size`.
     """
     pickler = _BuiltinPickler(_Counter(), 4)
-    pickler.fast = True  # no memo: a repeated object is written each time
+    pickler.fast = True  # Disable the memo, so that a repeated object is written each time.
     try:
         pickler.dump(value)
     except (ValueError, RecursionError, MemoryError):
@@ -82,14 +83,14 @@ def check_nested_size(values: list[Any], field: str) -> bool:
 
 
 class _Measurer:
-    """Computes expanded sizes, and remembers the size of each container so that a repeated one is walked once."""
+    """Computes expanded sizes, caching each container's size so that a repeated container is traversed only once."""
 
     def __init__(self, field: str) -> None:
         self._field = field
         self._known: dict[int, int] = {}
 
     def size(self, item: Any, depth: int = MAX_DEPTH) -> int:
-        """Return the size of a value, or a lower bound if that exceeds `MAX_VALUE_BYTES`."""
+        """Return the size of a value. If the size exceeds `MAX_VALUE_BYTES`, the result may be only a lower bound."""
         if not issubclass(item.__class__, (str, *_CONTAINERS)):
             return _scalar_size(item)
         size = len(item) if isinstance(item, str) and item.isascii() else self._known.get(id(item))
@@ -127,7 +128,7 @@ def _check_expanded_size(values: Iterable[object], field: str) -> None:
 
 
 def check_statement_size(field: str, size: int) -> None:
-    """Reject values that together do not fit into one statement."""
+    """Reject values whose combined size is too large for one statement."""
     if size > MAX_STATEMENT_BYTES:
         raise CallTooLargeError(
             f"{field} exceeds the limit of {MAX_STATEMENT_BYTES} bytes for one call; pass fewer or smaller values",
@@ -136,7 +137,7 @@ def check_statement_size(field: str, size: int) -> None:
 
 
 def _flat_size(members: list[Any]) -> int | None:
-    """Return the size of members that are all ASCII strings or all small numbers, computed in C; otherwise None."""
+    """Return the total size of a list that has only ASCII strings or only small numbers, or None for any other list."""
     types = set(map(type, members))
     if types == {str} and all(map(str.isascii, members)):
         return sum(map(len, members))
@@ -154,7 +155,7 @@ def _scalar_size(value: object) -> int:
 
 
 def _utf8_size(text: str) -> int:
-    """Return the size of a string in UTF-8, or a lower bound above the limit, without copying all of the string."""
+    """Return a string's size in UTF-8 without copying the whole string. For oversized strings, return a lower bound."""
     if len(text) > MAX_VALUE_BYTES:
         return len(text)
     step = 2**20
