@@ -26,6 +26,7 @@ from mesh_storage.messaging.sql import delete as delete_sql
 from mesh_storage.messaging.sql import discard as discard_sql
 from mesh_storage.messaging.sql import enqueue as enqueue_sql
 from mesh_storage.messaging.sql import settle as settle_sql
+from mesh_storage.models import table_names
 from mesh_storage.models.base import Base
 from mesh_storage.nodes import heartbeat_sql
 from mesh_storage.postgres.statement import Statement
@@ -193,7 +194,7 @@ def test_nobody_gets_a_message_of_the_same_id_to_another(keyed: MeshStorage, key
 
 
 def test_every_table_is_distributed_or_stays() -> None:
-    assert {*COLUMNS, *LOCAL} == {*schema.tables.TABLES}
+    assert {*COLUMNS, *LOCAL} == {*table_names.TABLES}
     for name, table in Base.metadata.tables.items():
         assert not (name in COLUMNS and table.foreign_keys), name
         assert not [key for key in table.foreign_keys if key.column.table.name in COLUMNS], name

@@ -21,6 +21,7 @@ from mesh_storage.errors import (
     SchemaMismatchError,
     StorageTimeoutError,
 )
+from mesh_storage.models import table_names
 from mesh_storage.schema import distribution
 from mesh_storage.schema.distribution import COLUMNS, LOCAL
 from mesh_storage.schema.migrations import lock_timeouts, runner
@@ -198,7 +199,7 @@ def test_what_goes_with_the_tables_is_in_the_way_of_nothing(mesh_storage_url: st
         "CREATE POLICY p ON mesh_messages USING (from_node = 'x')",
     )
     schema.distribute(mesh_storage_url)
-    assert len(citus.methods) == len(schema.tables.TABLES)
+    assert len(citus.methods) == len(table_names.TABLES)
 
 
 @pytest.mark.usefixtures("citus")
@@ -226,7 +227,7 @@ def test_who_may_not_do_it_is_told_who_may(mesh_storage_url: str) -> None:
 
 @pytest.mark.usefixtures("citus")
 def test_rows_that_are_hidden_are_not_taken_for_none(mesh_storage_url: str) -> None:
-    owned = [f"ALTER TABLE {table} OWNER TO" for table in schema.tables.TABLES]
+    owned = [f"ALTER TABLE {table} OWNER TO" for table in table_names.TABLES]
     with new_role(mesh_storage_url, "GRANT CREATE ON SCHEMA public TO", *owned) as role:
         execute(mesh_storage_url, "ALTER TABLE mesh_deliveries ENABLE ROW LEVEL SECURITY, FORCE ROW LEVEL SECURITY")
         assert [each for each in lacking(acting_as(mesh_storage_url, role)) if "owns the database" not in each] == [

@@ -9,6 +9,7 @@ import psycopg
 import pytest
 
 from mesh_storage import ConflictError, InvalidInputError, MeshStorage, Message, SchemaMismatchError, backup, schema
+from mesh_storage.models import table_names
 from mesh_storage.testing import Databases, NodeFactory
 from tests.support.schema_helpers import execute, rows, run_alembic, server
 
@@ -87,7 +88,7 @@ def test_backup_of_a_later_schema_includes_its_new_tables(
         "CREATE TABLE meshes_of_others (id int)",
     )
     manifest = backup.backup(server(later_url), tmp_path / "backup")
-    assert manifest.rows.keys() - {*schema.tables.TABLES} == {"mesh_later"}
+    assert manifest.rows.keys() - {*table_names.TABLES} == {"mesh_later"}
     with mesh_storage_databases.fresh(with_schema=False) as url:
         for overwrite in (False, True):
             backup.restore(server(url), tmp_path / "backup", overwrite=overwrite)
@@ -150,7 +151,7 @@ def contents(url: str) -> dict[str, list[tuple[object, ...]]]:
             url,
             f"SELECT to_jsonb(t) - '{{{NEW_COLUMNS}}}'::text[] FROM {table} AS t ORDER BY 1",
         )
-        for table, since in schema.tables.SINCE.items()
+        for table, since in table_names.SINCE.items()
         if since <= "0006"
     }
 
