@@ -1,38 +1,47 @@
-# The site that `make docs` builds: README and docs/.
+# Configuration of the documentation site that `make docs` builds from README.md and docs/.
 site_name: mesh_storage
 docs_dir: docs
 site_dir: build/site
-use_directory_urls: false  # pages are to open from a disk, too
+use_directory_urls: false  # The pages must also open from the local disk.
 theme:
   name: mkdocs
-  highlightjs: false  # it would come from a server of others
+  highlightjs: false  # The site must not load scripts from third-party servers.
 hooks: [tools/site_hooks.py]
 nav:
   - Overview: index.md
   - Use:
       - Guide: guide.md
-      - Own models: own-models.md
+      - Application models: application-models.md
       - Semantics: semantics.md
-      - Coordination: coordination.md
-      - Delivery: delivery.md
+      - Versions and leases: leases.md
+      - Watching for changes: watching.md
+      - Message delivery: delivery.md
+      - Queue comparison: queue-comparison.md
       - Raft: raft.md
       - Caching: caching.md
       - Replicas: replicas.md
       - Errors: errors.md
       - Testing: testing.md
-      - Other tools: ecosystem.md
+      - Third-party tools: ecosystem.md
       - Performance: performance.md
+      - Glossary: glossary.md
   - Operate:
       - Operations: operations.md
-      - Rolling releases: rolling.md
       - Settings: settings.md
-      - Backup: backup.md
-      - Schema: schema.md
+      - Schema and migrations: schema.md
+      - Table design: tables.md
+      - Upgrading and rolling back: rolling.md
+      - Roles and grants: roles.md
+      - Backup and restore: backup.md
+      - High availability: high-availability.md
+      - PgBouncer: pgbouncer.md
       - Scaling: scaling.md
+      - Citus: citus.md
       - Logging: logging.md
       - Telemetry: telemetry.md
       - Bundled server: bundled-server.md
-  - Changes: CHANGELOG.md
+      - Migrating from the Go service: migrating-from-go.md
+  - Changelog: CHANGELOG.md
   - Architecture: architecture.md
   - Contributing: contributing.md
   - Reference:
@@ -56,7 +65,7 @@ nav:
       - backup: reference/backup.md
       - testing: reference/testing.md
       - Models: models.md
-validation:  # each becomes an error by --strict
+validation:  # --strict turns each warning into an error.
   omitted_files: warn
   absolute_links: warn
   unrecognized_links: warn
