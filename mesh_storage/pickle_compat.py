@@ -44,6 +44,7 @@ def pickled_in(module: str = "mesh_storage") -> Callable[[C], C]:
     """Return a class decorator that makes pickles name the class in `module`.
 
     The class must not use postponed annotations, because libraries such as pydantic would resolve them in `module`.
+    `inspect.getsource` cannot find such a class; `SOURCE_MODULES` has the module that defines it.
     """
 
     def decorate(cls: C) -> C:

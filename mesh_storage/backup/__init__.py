@@ -7,9 +7,10 @@ reloaded (see the `overwriting` module). Within one transaction, only index buil
 server's parallel workers.
 """
 
-from mesh_storage.backup.options import JOBS, Progress, Report, check_jobs, checked_report
+from mesh_storage.backup.arguments import JOBS, Progress, Report, check_jobs, checked_report
 from mesh_storage.backup.restoring import restore
 from mesh_storage.backup.verifying import verify
 from mesh_storage.backup.writing import backup
 
+# `check_jobs` and `checked_report` are internal, but stay exported because an earlier release documented them.
 __all__ = ["JOBS", "Progress", "Report", "backup", "check_jobs", "checked_report", "restore", "verify"]

@@ -14,7 +14,7 @@ import psycopg
 
 from mesh_storage.backup import client_tools, overwriting
 from mesh_storage.backup.catalog import Name
-from mesh_storage.backup.options import Progress, Report
+from mesh_storage.backup.arguments import Progress, Report
 from mesh_storage.errors import ConfigurationError, InvalidInputError
 from mesh_storage.schema.sql_helpers import Driver, column, value
 from mesh_storage.schema.triggers import library_tables as library_triggers

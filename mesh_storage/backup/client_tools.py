@@ -17,7 +17,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import IO
 
-from mesh_storage.backup.options import DISK_FULL, disk_full
+from mesh_storage.backup.arguments import DISK_FULL, disk_full
 from mesh_storage.embedded.server import programs
 from mesh_storage.errors import ConfigurationError, MeshStorageError, UnavailableError
 from mesh_storage.postgres.connect.libpq_env import for_programs

@@ -16,7 +16,7 @@ from typing import Annotated, Self, cast
 from pydantic import BaseModel, ConfigDict, Field
 
 from mesh_storage.backup.client_tools import major
-from mesh_storage.backup.options import path_errors
+from mesh_storage.backup.arguments import path_errors
 from mesh_storage.errors import InvalidInputError, NotFoundError
 
 FORMAT = 1
@@ -42,6 +42,11 @@ class Dependency(_Strict):
     arguments: list[str]
     """Together with `kind` and `names`, identifies the object for PostgreSQL's `pg_get_object_address`."""
     definition: str
+
+
+# Pickled manifests of earlier releases name the class `Need`, and those releases must be able to load new pickles.
+Need = Dependency
+Dependency.__qualname__ = "Need"
 
 
 class SequenceState(_Strict):

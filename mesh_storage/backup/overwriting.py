@@ -18,7 +18,7 @@ from mesh_storage import schema
 from mesh_storage.backup import catalog, locks
 from mesh_storage.backup.app_tables import is_version
 from mesh_storage.backup.catalog import Name
-from mesh_storage.backup.options import Progress, Report
+from mesh_storage.backup.arguments import Progress, Report
 from mesh_storage.errors import ConflictError, MissingReferenceError
 from mesh_storage.models import table_names
 from mesh_storage.schema.sql_helpers import Driver, column, execute, oid_of, quoted, rows, value

@@ -22,7 +22,7 @@ from mesh_storage.backup import (
 )
 from mesh_storage.backup.catalog import Name
 from mesh_storage.backup.manifest import Manifest
-from mesh_storage.backup.options import JOBS, Progress, Report, check_flag, check_jobs, checked_path, checked_report
+from mesh_storage.backup.arguments import JOBS, Progress, Report, check_flag, check_jobs, checked_path, checked_report
 from mesh_storage.errors import ConfigurationError, ConflictError, InvalidInputError, SchemaMismatchError
 from mesh_storage.models import table_names
 from mesh_storage.postgres.connect.target import Server

@@ -16,7 +16,7 @@ from mesh_storage.backup.app_tables import ServiceTables
 from mesh_storage.backup.catalog import Name
 from mesh_storage.backup.client_tools import ClientTools
 from mesh_storage.backup.manifest import FORMAT_WITH_OWN, Manifest
-from mesh_storage.backup.options import (
+from mesh_storage.backup.arguments import (
     JOBS,
     Progress,
     Report,
