@@ -1,6 +1,7 @@
-"""A service's own tables that are watched: how they are found by name, and what becomes of their rows.
+"""Look up watched application tables by name, and load their rows.
 
-Their columns are those of the catalog. A statement says whether it still knows them, so that a migration is noticed.
+The columns of each table are read from the system catalog. The change query checks that the columns are unchanged, so a
+watcher notices a migration.
 """
 
 from __future__ import annotations
@@ -23,7 +24,7 @@ from mesh_storage.postgres.types import jsonb, timestamps
 
 
 def _columns(relation: str) -> str:
-    """Return SQL for what stands for the names and types of a table's columns, given SQL for its OID."""
+    """Return SQL for a hash of a table's column names and types. `relation` is a SQL expression for the table's OID."""
     return f"""(
         SELECT md5(string_agg(concat_ws(' ', attnum, atttypid, attname), ', ' ORDER BY attnum))
         FROM pg_attribute WHERE attrelid = {relation} AND attnum > 0 AND NOT attisdropped
@@ -34,25 +35,25 @@ class _CatalogRow(NamedTuple):
     """A row of `LOOK_UP`."""
 
     name: str
-    """As the caller has written it."""
+    """The table name as the caller wrote it."""
     oid: int
     place: str
-    """The name with that of the schema, quoted."""
+    """The quoted, schema-qualified table name."""
     key: str | None
-    """The SQL for the text of the key of a row that is called `own`; None if there is no primary key any more."""
+    """SQL for the primary key, as text, of the row aliased `own`. None if the table no longer has a primary key."""
     key_columns: list[str]
     casts: list[str]
-    """What stands behind the text of a value, and makes it one of the key column."""
+    """For each primary key column, the SQL suffix that completes a CAST from text to the column's type."""
     signature: str
-    """What stands for the key."""
+    """A hash of the names and types of the primary key columns."""
     is_logged: bool
-    """Whether that is the key by which changes are logged."""
+    """Whether the trigger logs changes under the table's current primary key."""
     names: list[str]
     types: list[int]
     columns: str
-    """What stands for the columns."""
+    """A hash of the names and types of all columns."""
     has_hidden: bool
-    """Whether policies may hide rows from this role."""
+    """Whether row-level security policies may hide rows from the current role."""
 
 
 LOOK_UP = Statement(
@@ -82,19 +83,19 @@ LOOK_UP = Statement(
     ) AS listed
     """,
 )
-"""Returns the tables of these `names` that are watched, for `service_tables`."""
+"""Selects the watched tables among `names`. `service_tables` parses the result."""
 
 
 @dataclass(frozen=True)
 class ServiceTable(Watched):
-    """A table of a service's own."""
+    """A watched application table."""
 
     names: tuple[str, ...] = ()
     json: tuple[bool, ...] = ()
-    """Whether each column comes as JSON that is not decoded."""
+    """For each column, whether its values arrive as undecoded JSON."""
 
     def load(self, rows: Sequence[Row], *, binary: bool) -> Iterator[Entry]:
-        """Yield the rows as objects of the model, or else as dicts of their columns."""
+        """Yield the rows as model instances, or as dicts keyed by column name if the table has no model."""
         if self.model is not None:
             return model_of(self.model).load([row[1:] for row in rows])
         columns = [
@@ -105,7 +106,7 @@ class ServiceTable(Watched):
 
 
 def service_tables(names: Mapping[str, Any], rows: Sequence[Row]) -> list[Watched]:
-    """Return the tables of some names, each with its model or None, from the rows of `LOOK_UP`."""
+    """Build the watched tables from the rows of `LOOK_UP`. `names` maps each table name to its model or None."""
     tables = {row[0]: _CatalogRow(*row) for row in rows}
     if unknown := [name for name in names if name not in tables]:
         raise InvalidInputError(
@@ -121,15 +122,15 @@ def service_tables(names: Mapping[str, Any], rows: Sequence[Row]) -> list[Watche
         )
     if hiding := [each.name for each in tables.values() if each.has_hidden]:
         raise ConfigurationError(
-            f"row-level security hides rows of {', '.join(hiding)} from this role, and their changes would show: watch "
-            "as a role with BYPASSRLS"
+            f"row-level security hides rows of {', '.join(hiding)} from this role, but watching would reveal their "
+            "changes: use a role with BYPASSRLS"
         )
     return [_service_table(each, names[each.name]) for each in tables.values()]
 
 
 def _service_table(table: _CatalogRow, model: Any) -> ServiceTable:
     alias, logged = f"own_{table.oid}", f"{table.oid}.{table.signature}"
-    # What other aggregates have as a key need not be a value of these types.
+    # The keys logged for other tables may not be valid values of this table's key types, so they must not be cast.
     key = f"CASE changed.aggregate WHEN '{logged}' THEN changed.key END"
     several = len(table.casts) > 1
     texts = [f"CAST({key} AS jsonb) ->> {n}" if several else key for n in range(len(table.casts))]
@@ -148,7 +149,7 @@ def _service_table(table: _CatalogRow, model: Any) -> ServiceTable:
         alias=alias,
         table=_plain(f"{table.place} AS own"),
         key=_plain(table.key or ""),
-        # Of equal values, such as 1.0 and 1.00, only one has this text.
+        # Equal values such as 1.0 and 1.00 have different text forms, so the key is also compared as text.
         has_key=_plain(" AND ".join([*equal, f"{table.key} = changed.key"])),
         columns=("true AS c0", *columns),
         readable=tuple(f"{alias}.c{number}" for number in range(len(columns) + 1)),
@@ -164,7 +165,7 @@ _TIMES = {psycopg.adapters.types[name].oid: name for name in ("timestamptz", "ti
 
 
 def _readable(column: str, kind: int) -> str:
-    """Return the SQL for a column of a type that psycopg knows, with values that Python has room for."""
+    """Return SQL that converts a column to a type that psycopg can load and to values that Python can represent."""
     if kind in _TIMES:
         return timestamps.nearest(column, _TIMES[kind])
     if kind == _JSONB.array_oid:
@@ -178,5 +179,5 @@ def _decoded(received: list[str | None]) -> list[JSON]:
 
 
 def _plain(names: str) -> str:
-    """Return SQL with names in which SQLAlchemy finds no parameters."""
+    """Escape the colons in SQL identifiers so that SQLAlchemy does not treat them as bind parameters."""
     return names.replace(":", "\\:")

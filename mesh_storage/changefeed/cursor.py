@@ -1,10 +1,10 @@
-"""Cursors: where in the history of one database a watcher is.
+"""Change feed cursors, which record a watcher's position in the history of one database.
 
-A cursor is a snapshot of PostgreSQL (manual, 9.27, "Transaction ID and Snapshot Information"), with what tells this
-history from all others.
+A cursor consists of a PostgreSQL snapshot (see "Transaction ID and Snapshot Information", section 9.27 of the
+PostgreSQL manual) and values that identify the database and its timeline.
 
-A server that crashes forgets the ids of transactions that it had not written to disk, for example of one that was just
-rolled back, and gives them to others. So a cursor sees only ids below the latest one that is known to be on disk.
+After a crash, the server reuses transaction ids that it had not written to disk, such as the id of a transaction that
+had just rolled back. A cursor therefore covers only transaction ids up to the latest id that is known to be on disk.
 """
 
 from __future__ import annotations
@@ -18,32 +18,33 @@ from mesh_storage.errors import CompactedError, ConfigurationError, InvalidInput
 from mesh_storage.postgres.statement import Row, Statement
 
 BEGINNING = "0"
-"""The cursor from before everything, the same as none."""
+"""The cursor that precedes all changes. Passing it is equivalent to passing None."""
 
 _CURSOR = re.compile(r"([0-9a-f]{8}(?:-[0-9a-f]{4}){3}-[0-9a-f]{12})\.([0-9A-F]{8})\.(\d{1,20}:\d{1,20}:[\d,]*)")
-_LONGEST = 2**18
-"""Longer than any cursor: even 10,000 running transactions take half of it."""
+_MAX_LENGTH = 2**18
+"""The maximum cursor length. Even a cursor with 10,000 running transactions is only about half as long."""
 _FIRST_XID = 3
 _XID_LIMIT = 2**63
 _XIDS = 2**32
-"""The number of transaction ids before they begin anew, with a zero that is none."""
+"""The period of 32-bit transaction id wraparound. A multiple of this number is not a valid transaction id."""
 
 
 class Cursor(NamedTuple):
-    """A moment in the history of one database."""
+    """A position in the history of one database."""
 
     epoch: str
     timeline: str
-    """That of the write-ahead log: after a failover, transaction ids may mean other transactions."""
+    """The WAL timeline. After a failover, the same transaction id may refer to a different transaction."""
     xmin: int
     xmax: int
     running: tuple[int, ...]
     ahead: tuple[int, int] | None = None
-    """Where `xmax` may go as soon as the write-ahead log is on disk up to a position; not part of the text."""
+    """A pair (xmax, LSN): `xmax` may advance to that value once the WAL is flushed up to the LSN. The pair is not
+    included in the cursor string."""
 
     @property
     def snapshot(self) -> str:
-        """The text of the `pg_snapshot`."""
+        """The snapshot in the text format of `pg_snapshot`."""
         return f"{self.xmin}:{self.xmax}:{','.join(map(str, self.running))}"
 
     def __str__(self) -> str:
@@ -51,10 +52,10 @@ class Cursor(NamedTuple):
 
 
 def decode(field: str, cursor: object) -> Cursor | None:
-    """Return the cursor of a text; None is before everything."""
+    """Parse a cursor string. Return None for the position that precedes all changes."""
     if cursor is None or cursor == BEGINNING:
         return None
-    is_text = isinstance(cursor, str) and len(cursor) <= _LONGEST and cursor.isascii()
+    is_text = isinstance(cursor, str) and len(cursor) <= _MAX_LENGTH and cursor.isascii()
     match = _CURSOR.fullmatch(str(cursor)) if is_text else None
     decoded = _read(*match.groups()) if match else None
     if decoded is None or str(decoded) != cursor or not _is_snapshot(decoded):
@@ -63,7 +64,7 @@ def decode(field: str, cursor: object) -> Cursor | None:
 
 
 def _is_snapshot(cursor: Cursor) -> bool:
-    """Return whether PostgreSQL accepts the snapshot, of which it checks the same."""
+    """Return whether the cursor's snapshot is valid, using the same checks as PostgreSQL."""
     if not 0 < cursor.xmin <= cursor.xmax < _XID_LIMIT or not cursor.xmin % _XIDS or not cursor.xmax % _XIDS:
         return False
     running = cursor.running
@@ -78,10 +79,11 @@ def _read(epoch: str, timeline: str, snapshot: str) -> Cursor:
 
 
 def cursor_of(row: Row, since: Cursor | None = None) -> Cursor:
-    """Return the cursor of a row of `CURSOR`, if it can follow an earlier one.
+    """Build a cursor from a `CURSOR` result row, and check that it can follow the cursor `since`.
 
     Raises:
-        CompactedError: The changes since the earlier cursor are no longer kept, or it is from another history.
+        CompactedError: The changes after `since` are no longer retained, or `since` belongs to a different database
+            history.
         ConfigurationError: The server is a standby.
     """
     answer = CursorRow(*row)
@@ -99,7 +101,8 @@ def cursor_of(row: Row, since: Cursor | None = None) -> Cursor:
         raise CompactedError
     running = set(now.running)
     if answer.own_xid is not None:
-        # A snapshot counts its own transaction as finished, but what that writes from now on comes later.
+        # A snapshot treats its own transaction as finished, but the transaction's later writes belong after this
+        # cursor.
         running.add(answer.own_xid)
     xmax = min(now.xmax, _on_disk(answer, now, since))
     return now._replace(
@@ -111,9 +114,10 @@ def cursor_of(row: Row, since: Cursor | None = None) -> Cursor:
 
 
 def _on_disk(answer: CursorRow, now: Cursor, since: Cursor | None) -> int:
-    """Return an id that is above all that the cursor must have seen, and below which none is ever used anew.
+    """Return a transaction id above all ids that the cursor must cover, and below which no id can be reused.
 
-    The latest change is on disk, since others see a transaction only when its commit is (unless it is asynchronous).
+    The latest visible change is on disk, because a transaction becomes visible only after its commit is flushed (unless
+    it commits asynchronously).
     """
     if answer.flushed >= answer.inserted:
         return now.xmax
@@ -128,7 +132,7 @@ def _on_disk(answer: CursorRow, now: Cursor, since: Cursor | None) -> int:
 
 
 class CursorRow(NamedTuple):
-    """The row from which `cursor_of` makes a cursor."""
+    """The result row from which `cursor_of` builds a cursor."""
 
     epoch: str
     timeline: str | None
@@ -142,10 +146,11 @@ class CursorRow(NamedTuple):
 
 
 def select_cursor(latest: str, asked: Iterable[str] = ()) -> str:
-    """Return the SQL of a `CursorRow`, with the expression for the id of the latest change, for who asks for these.
+    """Return the SQL that selects a `CursorRow`. `latest` is the SQL for the transaction id of the latest change.
 
-    What the transaction itself has written is a matter of the changes that the log calls so. A heartbeat that brings a
-    lost node back is a change for nobody else.
+    The `written` column reports whether the current transaction has logged a change to a library table or to a table in
+    `asked`. Node states count only if they are in `asked`, because a heartbeat from a lost node is not a change for
+    other watchers.
     """
     names = ", ".join(f"'{name}'" for name in sorted({*AGGREGATES} - {"node_states"} | {*asked}))
     return f"""
@@ -166,19 +171,20 @@ def select_cursor(latest: str, asked: Iterable[str] = ()) -> str:
     """
 
 
-# A copy of the database has the epoch of the original, but transaction ids of its own.
+# A copy of the database has the same epoch as the original, but its transaction ids are independent.
 DATABASE = """
     (SELECT system_identifier FROM pg_control_system()), '/',
     (SELECT oid FROM pg_database WHERE datname = current_database())
 """
-"""What is listed in SQL to tell one database from all others."""
+"""The SQL expressions that together identify a database uniquely."""
 
 
 def select_unseen(columns: str, snapshot: str, wanted: str, *, order: str = "", limit: str = "") -> str:
-    """Return the SQL of the changes in the log that a snapshot did not see, and that of the statement sees.
+    """Return the SQL that selects the change log rows that are visible now but were not visible in `snapshot`.
 
-    These are of the transactions that began after it, by the index on `xid`, and of those that were running then, one
-    by one by the same index. Of those that are still running, nothing is even looked for: it may be much.
+    These rows belong to transactions that started after the snapshot, which are found by a range scan of the index on
+    `xid`, or to transactions that were running at the snapshot, which are looked up individually in the same index.
+    Transactions that are still running are not looked up, because they may have written many rows.
     """
     return f"""
         (SELECT {columns} FROM mesh_changes
@@ -199,13 +205,13 @@ def _lsn(kind: str) -> str:
 
 
 _XID_ASSIGNED = f"xid < {as_number('pg_snapshot_xmax(pg_current_snapshot())')}"
-"""The condition that leaves out changes that somebody has copied from another database, with ids yet to come here."""
+"""A condition that excludes changes copied from another database whose transaction ids are not yet assigned here."""
 LATEST = f"(SELECT xid FROM mesh_changes WHERE {_XID_ASSIGNED} ORDER BY xid DESC LIMIT 1)"
-# Not the end of the index, where the many changes of a transaction that is still running may be.
+# Avoid scanning from the end of the index, which may hold many changes of a transaction that is still running.
 LATEST_READ = f"""greatest(
     (SELECT max(xid) FROM log),
     (SELECT xid FROM mesh_changes WHERE xid < {as_number("pg_snapshot_xmin(pg_current_snapshot())")}
         ORDER BY xid DESC LIMIT 1)
 )"""
 CURSOR = Statement(select_cursor(LATEST))
-"""Returns the row from which `cursor_of` makes a cursor."""
+"""Returns the row from which `cursor_of` builds a cursor."""

@@ -1,4 +1,4 @@
-"""What can be watched, as the statements of changelog.py see it: SQL about its rows, and what becomes of them."""
+"""Describe watched tables for the statements in `changefeed/sql.py`, and load the rows of library tables."""
 
 from __future__ import annotations
 
@@ -22,34 +22,36 @@ class Watched:
     """A table whose changes are logged."""
 
     name: str
-    """What a change calls it."""
+    """The name that `Change.aggregate` reports for the table."""
     logged: str
-    """What the log calls it."""
+    """The name of the table in the change log."""
     alias: str
-    """What the statements call its rows."""
+    """The SQL alias of the table's rows."""
     table: str
     key: str
-    """The text of the key."""
+    """SQL for the primary key as text."""
     has_key: str
-    """Whether a row is that of `changed.key`, which is a key of this table."""
+    """The SQL condition that a row's primary key equals `changed.key`, which must be a key of this table."""
     columns: tuple[str, ...]
-    """What is selected of a row; the first one is not NULL."""
+    """The SQL expressions to select from each row. The first expression is never NULL."""
     readable: tuple[str, ...]
-    """The same behind the alias, such that Python has room for it."""
+    """The selected columns, qualified by the alias and converted to values that Python can represent."""
     version: str = ""
-    """The version of a row, if it has one."""
+    """SQL for the row version, or an empty string if the table has no version column."""
     live: str = "true"
-    """Whether a row is there for readers."""
+    """The SQL condition that a row is visible to watchers."""
     lost: str = ""
-    """What the log says if everything may have changed; not of ours, whose cursors end then."""
+    """The change log name that signals that every row may have changed. Empty for library tables, where such a change
+    invalidates all cursors."""
     is_as_known: str = ""
-    """Whether the table still has the columns for which this was made; not of ours, which have them."""
+    """The SQL condition that the table's columns are unchanged since the lookup. Empty for library tables, whose
+    columns are fixed."""
 
     model: Any = None
-    """The class of its entries, if it was asked for by one."""
+    """The model class for the table's rows, if the caller specified the table by its model."""
 
     def load(self, rows: Sequence[Row], *, binary: bool) -> Iterator[Entry]:
-        """Yield the entries of rows of the columns; in the text format, their JSON is decoded."""
+        """Yield one entry per row. If `binary` is False, the JSON values in the rows are already decoded."""
         if self.model is not None:
             return model_of(self.model).load(rows)
         loader = AGGREGATES[self.name].load
@@ -58,7 +60,7 @@ class Watched:
 
 @cache
 def ours(name: str, model: Any = None) -> Watched:
-    """Return what is known of one of our repositories, for its model or for a service's that derives from it."""
+    """Describe the library table of the repository `name`. `model` is an optional application subclass of its model."""
     table = AGGREGATES[name].table
     key = f"{name}.{table.primary_key.columns[0].name}"
     stored = AGGREGATES[name].stored if model is None else model_of(model).columns.values()
@@ -86,5 +88,5 @@ def ours(name: str, model: Any = None) -> Watched:
 
 
 def quoted(name: str) -> str:
-    """Return the name of a column for SQL in which SQLAlchemy looks for parameters."""
+    """Quote a column name, and escape its colons so that SQLAlchemy does not treat them as bind parameters."""
     return sql.Identifier(name).as_string().replace(":", "\\:")

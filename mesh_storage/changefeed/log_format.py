@@ -1,4 +1,4 @@
-"""What the log of changes calls tables and keys: the triggers in schema/ write it so, and watchers read it."""
+"""The format of table names and keys in the change log, shared by watchers and the triggers in `schema/triggers/`."""
 
 from __future__ import annotations
 
@@ -12,21 +12,23 @@ WATCHED: Mapping[str, tuple[str, str]] = {
     "mesh_runtime_config": ("runtime_config", "key"),
     "mesh_routing_table": ("routing_table", "destination"),
 }
-"""The tables whose changes are logged, with the name of the repository and the key column."""
+"""Maps each table whose changes are logged to its repository name and key column."""
 EXPIRING = ("mesh_state", "mesh_runtime_config")
 """The tables whose rows may expire."""
 EXPIRY = {table: f"{WATCHED[table][0]}.expiry" for table in EXPIRING}
-"""What the log calls a new expiry alone: no change to those who watch, but what a cache holds is no longer true."""
+"""The change log names for updates that change only the expiry time. Watchers ignore these updates, but caches must
+invalidate the entry."""
 REPOSITORIES = (*(name for name, _ in WATCHED.values()), "messages", "node_states", "consensus_log")
-"""The names that mean ours, whether they can be watched or not."""
+"""The names of all library repositories, including repositories that cannot be watched."""
 ROWS, TRUNCATE = "mesh_watch_rows", "mesh_watch_truncate"
-"""The triggers of each table."""
+"""The names of the triggers on each watched table."""
 OF_PARTITIONS = "mesh_watch_partitions"
-"""The first one of a partitioned table: its partitions get it too, and may have one of their own."""
+"""The name of the row trigger on a partitioned table. Partitions inherit this trigger, and may also have their own row
+trigger."""
 
 
 def found(name: str) -> str:
-    """Return SQL for the OID of what is called `sites` or `app.sites`, or NULL, given SQL for the name."""
+    """Return SQL for the OID of a table, or NULL. `name` is SQL for a table name such as `sites` or `app.sites`."""
     return f"""coalesce(to_regclass(quote_ident({name}))::oid, (
         SELECT pg_class.oid FROM pg_class JOIN pg_namespace ON pg_namespace.oid = relnamespace
         WHERE nspname || '.' || relname = {name} LIMIT 1
@@ -34,9 +36,9 @@ def found(name: str) -> str:
 
 
 def key(relation: str) -> str:
-    """Return SQL for the columns of a primary key, given SQL for the OID of the table.
+    """Return SQL that selects the primary key columns of a table. `relation` is SQL for the table's OID.
 
-    A type is known by its output function, which a domain has from the type below it.
+    Types are identified by their output function, which a domain inherits from its base type.
     """
     return f"""(
         SELECT place, attname, quote_ident(nspname) || '.' || quote_ident(typname) AS type,
@@ -54,13 +56,14 @@ def key(relation: str) -> str:
 
 
 SIGNATURE = "substr(md5(string_agg(attname || ' ' || type, ', ' ORDER BY place)), 1, 8)"
-"""SQL that aggregates the columns of a `key` to what stands for them."""
+"""SQL that aggregates the primary key columns selected by `key` into a short hash."""
 
 
 def key_text(row: str) -> str:
-    """Return SQL that aggregates the columns of a `key` to the SQL for its text, given the name of a row.
+    """Return SQL that generates the expression for the primary key, as text, of the row aliased `row`.
 
-    JSON writes a time in one way only, once it has no zone; for a single number or text, it would take longer.
+    The expression uses JSON, which formats a timestamp without a time zone in only one way. A key that is a single
+    number or string is cast directly, which is faster.
     """
     return f"""CASE
         WHEN count(*) = 1 AND bool_and(plain) THEN string_agg('{row}.' || quote_ident(attname) || '::text', '')

@@ -1,4 +1,4 @@
-"""What a mirror shows: aggregates by key, all as of one moment, until those of a later one take their place."""
+"""Read-only views of a mirror's objects, backed by a consistent snapshot that is replaced as a whole."""
 
 from abc import abstractmethod
 from collections.abc import ItemsView, Iterator, KeysView, Mapping, ValuesView
@@ -10,9 +10,9 @@ from mesh_storage.pickle_compat import FORMER_PACKAGE, pickled_in
 
 @pickled_in(f"{FORMER_PACKAGE}.mirrored")  # The class has no public import path.
 class Snapshot(dict[str, Any]):
-    """What was there at one moment, for all who read it, and for other processes."""
+    """A read-only dict of a mirror's contents at one point in time, which can be shared and pickled."""
 
-    # What can be done with it, for tools that list a class without its built-in base.
+    # List the read methods explicitly, for tools that omit members inherited from a built-in base class.
     if not TYPE_CHECKING:
         get, items, values = dict.get, dict.items, dict.values
 
@@ -22,33 +22,33 @@ class Snapshot(dict[str, Any]):
     def __missing__(self, key: object) -> Any:
         if not isinstance(key, type):
             raise KeyError(key)
-        return self[name_of(key)]  # one of several kinds, by its model
+        return self[name_of(key)]  # In a mirror of several tables, a model class selects its table.
 
     def take(self, key: str, entry: object) -> None:
-        """Take in a change, as long as nobody reads it."""
+        """Apply a change in place. Call this method only before the snapshot is shared with readers."""
         if entry is None:
             super().pop(key, None)
         else:
             super().__setitem__(key, entry)
 
 
-def _refuse(_snapshot: Snapshot, *_: object, **__: object) -> NoReturn:
-    raise TypeError("what a mirror shows cannot be changed; change a copy, such as dict(mirror.items())")
+def _reject_change(_snapshot: Snapshot, *_: object, **__: object) -> NoReturn:
+    raise TypeError("a mirror's contents cannot be changed; change a copy, such as dict(mirror.items())")
 
 
 for _name in ("__setitem__", "__delitem__", "__ior__", "clear", "pop", "popitem", "setdefault", "update"):
-    setattr(Snapshot, _name, _refuse)
+    setattr(Snapshot, _name, _reject_change)
 
 
 class Mirrored(Mapping[str, Any]):
-    """A mapping whose content is replaced as a whole, so that each call, and each loop, sees one moment."""
+    """A mapping whose contents are replaced atomically, so that each call or iteration sees one consistent snapshot."""
 
     def __reduce__(self) -> tuple[Any, ...]:
-        return self.snapshot().__reduce__()  # another process gets what it shows now
+        return self.snapshot().__reduce__()  # Pickling a mirror produces its current snapshot.
 
     @abstractmethod
     def snapshot(self) -> Snapshot:
-        """Return the content of this moment, which stays as it is, for several lookups that must fit together."""
+        """Return an immutable snapshot of the current contents. Use it when several lookups must be consistent."""
 
     def __getitem__(self, key: str) -> Any:
         return self.snapshot()[key]
@@ -60,20 +60,20 @@ class Mirrored(Mapping[str, Any]):
         return len(self.snapshot())
 
     def keys(self) -> KeysView[str]:
-        """Return the keys of this moment."""
+        """Return the keys of the current snapshot."""
         return self.snapshot().keys()
 
     def values(self) -> ValuesView[Any]:
-        """Return the aggregates of this moment."""
+        """Return the objects in the current snapshot."""
         return self.snapshot().values()
 
     def items(self) -> ItemsView[str, Any]:
-        """Return the keys and the aggregates of this moment."""
+        """Return the (key, object) pairs of the current snapshot."""
         return self.snapshot().items()
 
 
 class MirroredAggregate(Mirrored):
-    """One of several kinds of aggregates in a mirror."""
+    """A view of one table in a mirror of several tables."""
 
     def __init__(self, mirror: Mirrored, name: str) -> None:
         self._mirror = mirror

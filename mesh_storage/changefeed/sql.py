@@ -1,8 +1,8 @@
-"""The statements that read what changed since a cursor, from the log of changes.
+"""SQL statements that read the changes after a cursor from the change log.
 
-What the snapshot of the cursor did not see and that of a statement sees, is the batch of that statement. So nothing is
-lost, nothing comes twice, and a transaction that stays open delays no other. See schema/changes.py for how the log is
-written.
+A batch consists of the changes that are visible to the statement's snapshot but not to the cursor's snapshot. As a
+result, no change is lost or repeated, and a long-running transaction does not delay the changes of other transactions.
+The triggers in `schema/triggers/` write the change log.
 """
 
 from __future__ import annotations
@@ -28,56 +28,60 @@ from mesh_storage.postgres.statement import Row, Statement
 from mesh_storage.tables import validation
 
 LARGEST_WHOLE = 1000
-"""The number of changes up to which a batch is read as a whole."""
+"""The maximum number of changes in a batch that is read in one piece."""
 PART_SIZE = 250
-"""The number of changes in a part of a larger one.
+"""The number of changes in each part of a larger batch.
 
-Of so few objects, most are gone before Python's garbage collector has seen them twice; parts of 1,000 take half as much
-CPU again.
+With parts this small, most objects are freed before Python's garbage collector has examined them twice. Parts of 1,000
+changes use about 50% more CPU.
 """
 
 
 class ChangeQuery:
-    """Some aggregates, and the statements that read their changes."""
+    """The SQL statements that read the changes of a set of watched tables."""
 
     def __init__(self, watched: tuple[Watched, ...]) -> None:
         self._watched = watched
         self._columns: list[slice] = []
-        """Where the columns of each aggregate are in a row of changes, after its name, key and version."""
+        """The slice of each table's columns in a change row. These columns follow the table name, key and version."""
         end = 3
         for each in watched:
             self._columns.append(slice(end, end + len(each.columns)))
             end += len(each.columns)
         self._names = {each.logged: each.name for each in watched}
         self._lost = {each.lost for each in watched if each.lost}
-        self._binary = all(each.model is None for each in watched)  # a service's model is read as its repository does
+        # Application models are read in text format, as their repositories read them.
+        self._binary = all(each.model is None for each in watched)
         self.whole = {
             True: self._statement(self._with_cursor(self._tables(limited=True), _ALL, LATEST)),
             False: self._statement(self._with_cursor(self._log(limited=True), _LAST, LATEST_READ)),
         }
-        """Reads a batch with its cursor, or only that from `limit` changes on; by whether it is the first batch."""
+        """Statements that read a batch and its cursor, or only the cursor if there are `limit` or more changes. The key
+        is True for the first batch."""
         self.streamed = {
             True: self._statement(self._of_any_size(self._tables(limited=False), _ALL)),
             False: self._statement(self._of_any_size(self._log(limited=False), _LAST)),
         }
-        """The same for a batch of any size, without its cursor."""
+        """Statements that read a batch of any size without its cursor. The key is True for the first batch."""
 
     def read(self, rows: Sequence[Row], since: Cursor | None) -> tuple[Cursor, int | None, list[Row]]:
-        """Return the cursor, the number of changes in the log, and the rows of `changes`, from those of `whole`.
+        """Parse the result of a `whole` statement into the cursor, the change count and the rows for `changes`.
 
-        The number is None, and the rest of no use, if the columns of an own table are not those that were looked up.
+        If an application table's columns have changed since they were looked up, the count is None and the other values
+        must be ignored.
 
         Raises:
-            CompactedError: As `cursor_of` and `check`; ConfigurationError likewise.
-            InvalidInputError: The transaction itself changed what can be watched, which others may never see.
+            CompactedError: The changes after `since` are not available (see `cursor_of` and `check`).
+            ConfigurationError: The server is a standby.
+            InvalidInputError: The current transaction has changed a watchable table, and might still roll back.
         """
         end = len(CursorRow._fields)
         cursor, number, first = rows[0][:end], rows[0][end], rows[0][end + 1]
         now = cursor_of(cursor, since)
         if CursorRow(*cursor).written:
             raise InvalidInputError(
-                "since() must come before the changes of its own unit of work, which are in no batch before they are "
-                "committed",
+                "since() must come before any writes in the same unit of work, because a batch cannot include "
+                "uncommitted changes",
                 field="cursor",
             )
         changed = [] if first is None else [row[end + 1 :] for row in rows]
@@ -85,14 +89,14 @@ class ChangeQuery:
         return now, number, changed
 
     def check(self, rows: Sequence[Row]) -> None:
-        """Raise `CompactedError` if rows say that an own table was truncated, or is logged in another way since."""
+        """Raise `CompactedError` if an application table was truncated or is now logged in a different way."""
         if self._lost and not self._lost.isdisjoint(row[0] for row in rows):
             raise CompactedError
 
     def changes(self, rows: Sequence[Row]) -> list[Change]:
         entries: list[Entry | None] = [None] * len(rows)
         for watched, columns in zip(self._watched, self._columns, strict=True):
-            # The first column is NULL where there is no entry.
+            # The first column is NULL if the change has no entry.
             present = [n for n, row in enumerate(rows) if row[0] == watched.logged and row[columns.start] is not None]
             loaded = watched.load([rows[n][columns] for n in present], binary=self._binary)
             for n, entry in zip(present, loaded, strict=True):
@@ -105,9 +109,9 @@ class ChangeQuery:
         return statement
 
     def _with_cursor(self, log: str, changed: str, latest: str) -> str:
-        """Return the SQL of a batch with its moment, which costs little if there is nothing, however full the tables.
+        """Return the SQL that selects a batch and its cursor. An empty batch is cheap, however large the tables are.
 
-        It is planned once, since the parameters behind `given` tell the planner nothing.
+        The statement is planned only once, because the CTE `given` hides the parameter values from the planner.
         """
         return f"""
             WITH clock AS MATERIALIZED (SELECT clock_timestamp() AS now), given AS MATERIALIZED ({_GIVEN}),
@@ -119,19 +123,22 @@ class ChangeQuery:
         """
 
     def _of_any_size(self, log: str, changed: str) -> str:
-        """Return the SQL of a batch of any size, of which only numbers and keys are sorted, so rows come soon."""
+        """Return the SQL for a batch of any size. Only change numbers and keys are sorted, so rows arrive early."""
         return f"""
             WITH clock AS MATERIALIZED (SELECT clock_timestamp() AS now), log AS NOT MATERIALIZED ({log})
             {self._batch(changed)} ORDER BY changed.number
         """
 
     def _number(self) -> str:
-        """Return the SQL of the number of changes in the log, if the columns of all tables are as known."""
+        """Return SQL for the number of logged changes, which is NULL if the columns of any table have changed."""
         known = " AND ".join(each.is_as_known for each in self._watched if each.is_as_known)
         return f"CASE WHEN {known or 'true'} THEN (SELECT count(*) FROM log) END"
 
     def _batch(self, changed: str) -> str:
-        """Return the SQL of the changes, each with its entry, found by its key: the planner unfolds no OFFSET."""
+        """Return the SQL that looks up each change's row by key.
+
+        OFFSET 0 stops the planner from flattening the joins.
+        """
         versions = [each.version for each in self._watched if each.version]
         version = f"coalesce({', '.join([*versions, 'changed.number'])}) AS version"
         readable = [column for each in self._watched for column in each.readable]
@@ -140,7 +147,7 @@ class ChangeQuery:
         return f"SELECT {lists} FROM ({changed} ORDER BY number OFFSET 0) AS changed {entries}"
 
     def _log(self, *, limited: bool) -> str:
-        """Return the SQL of what was logged since a snapshot."""
+        """Return the SQL that selects the changes logged after a snapshot."""
         snapshot, start, stop, limit = _LIMITED if limited else _UNLIMITED
         wanted = f'aggregate IN ({_listed(self._names)}) AND key COLLATE "C" >= {start} AND key COLLATE "C" < {stop}'
         if self._lost:
@@ -149,7 +156,7 @@ class ChangeQuery:
         return select_unseen("xid, aggregate, key, number", snapshot, wanted, order=order, limit=limit)
 
     def _tables(self, *, limited: bool) -> str:
-        """Return the SQL of all that is there, as if it had just been logged."""
+        """Return the SQL that selects all existing rows in the same format as change log rows."""
         _, start, stop, limit = _LIMITED if limited else _UNLIMITED
         present = " UNION ALL ".join(
             f"""
@@ -166,10 +173,10 @@ _GIVEN = """
     SELECT CAST(:snapshot AS pg_snapshot) AS snapshot, CAST(:start AS text) AS start, CAST(:stop AS text) AS stop,
         CAST(:limit AS bigint) AS most
 """
-# Keys differ, which aggregates rarely do, so that they are sorted by the key first.
+# Group by the key first, because keys usually differ and table names rarely do, which makes sorting cheaper.
 _LAST = "SELECT aggregate, key, max(number) AS number FROM log GROUP BY key, aggregate"
 _ALL = "SELECT aggregate, key, number FROM log"
-# The snapshot, the bounds of the keys and the limit; without a limit the planner may know them.
+# SQL for the snapshot, the key range and the limit. Only the unlimited variant shows the values to the planner.
 _LIMITED = (
     "(SELECT snapshot FROM given)",
     "(SELECT start FROM given)",
@@ -194,7 +201,7 @@ def _entry(watched: Watched) -> str:
 
 @cache
 def query_of(*watched: Watched) -> ChangeQuery:
-    """Return the statements for some aggregates: always the same ones, since connections have prepared them."""
+    """Return the statements for the given tables. The result is cached, because connections prepare the statements."""
     return ChangeQuery(watched)
 
 
@@ -202,20 +209,22 @@ _UNWATCHED = {*REPOSITORIES} - AGGREGATES.keys()
 
 
 def split_names(aggregates: Iterable[Watchable]) -> tuple[list[Watched], dict[str, Any]]:
-    """Return which of our aggregates are named, and the names of own tables, each with its model or None."""
-    asked: list[Any] = validation.many("aggregates", aggregates)
-    named = [(name_of(each), each if isinstance(each, type) else None) for each in asked]
+    """Split `aggregates` into library tables and a dict that maps application table names to their model or None."""
+    requested: list[Any] = validation.many("aggregates", aggregates)
+    named = [(name_of(each), each if isinstance(each, type) else None) for each in requested]
     unknown = [name for name, _ in named if not isinstance(name, str) or not name or name in _UNWATCHED]
-    if unknown or not asked:
+    if unknown or not requested:
         names = ", ".join(AGGREGATES)
         raise InvalidInputError(
-            f"aggregates must be one or more of {names} and the service's own tables; not {unknown}", field="aggregates"
+            f"aggregates must be one or more of {names} and application tables; not {unknown}", field="aggregates"
         )
     models: dict[str, Any] = dict(named)
     if len(models) < len(set(named)):
-        raise InvalidInputError("aggregates must not name a table in two ways; watch twice", field="aggregates")
+        raise InvalidInputError(
+            "aggregates must not name a table in two ways; use a separate watch for each", field="aggregates"
+        )
     subclasses = {name: model for name, each in AGGREGATES.items() if (model := models.get(name)) is not each.model}
-    of_service = {
+    app_tables = {
         validation.text("aggregates", name): model for name, model in models.items() if name not in AGGREGATES
     }
-    return [ours(name, subclasses.get(name)) for name in AGGREGATES if name in models], of_service
+    return [ours(name, subclasses.get(name)) for name in AGGREGATES if name in models], app_tables

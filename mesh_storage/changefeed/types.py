@@ -1,4 +1,4 @@
-"""What `watch` yields: which aggregates can be watched, a change, and a batch of them."""
+"""The `Change` and `Batch` types that `watch` yields, and the library tables that can be watched."""
 
 from dataclasses import dataclass
 from typing import Any, NamedTuple, TypeAlias, cast
@@ -10,9 +10,9 @@ from mesh_storage.pickle_compat import pickled_in
 from mesh_storage.tables.sql import TableStatements
 
 Entry: TypeAlias = Mesh | Node | NodeState | Route | StateEntry | ConfigEntry | RoutingEntry | dict[str, Any] | Any
-"""One of ours, an object of a service's model, or a row of its table: its values by the names of the columns."""
+"""An instance of a library or application model, or an application table row as a dict keyed by column name."""
 Watchable: TypeAlias = str | type[Any]
-"""The name of a repository or of a service's own table, or a model."""
+"""A repository name, an application table name, or a model class."""
 
 AGGREGATES: dict[str, TableStatements[Any]] = {
     "meshes": TableStatements(Mesh),
@@ -23,11 +23,14 @@ AGGREGATES: dict[str, TableStatements[Any]] = {
     "routing_table": TableStatements(RoutingEntry),
     "node_states": TableStatements(NodeState),
 }
-"""What can be watched, by the names of the repositories; of the node states, those of lost nodes."""
+"""The library tables that can be watched, keyed by repository name. `node_states` includes only lost nodes."""
 
 
 def name_of(aggregate: Any) -> Any:
-    """Return what changes call a model: the name of our repository, or of its table; a name as it is."""
+    """Return the name under which a model's changes are reported: its library repository name or its table name.
+
+    An argument that is not a class is returned unchanged.
+    """
     if not isinstance(aggregate, type):
         return aggregate
     model: Model[Any] = model_of(cast("Any", aggregate))
@@ -36,39 +39,40 @@ def name_of(aggregate: Any) -> Any:
         or not model.has_one_table
         or any(each.type.column_expression(each) is not None for each in model.columns.values())
     ):
-        refusal = (
+        message = (
             f"{model.name} shares its table with other classes, has several tables, or has a column that the server "
             "decodes; watch the table by its name"
         )
-        raise InvalidInputError(refusal, field="aggregates")
+        raise InvalidInputError(message, field="aggregates")
     return next((name for name, each in AGGREGATES.items() if each.table is model.table), model.table.fullname)
 
 
 @pickled_in()
 class Change(NamedTuple):
-    """The last change of a key in a batch."""
+    """The most recent change to one key within a batch."""
 
     aggregate: str
-    """The name of the repository, such as `state`, or of a service's own table."""
+    """The name of the repository, such as `state`, or the name of an application table."""
     key: str
-    """The key of the aggregate: its id, key or destination. Of an own table it is the primary key as text, and if that
-    has several columns, a JSON array."""
+    """The id, key or destination of the changed object. For an application table, this is the primary key as a string,
+    or a JSON array if the primary key has several columns."""
     version: int
-    """The version of the row, or the number of its deletion, which is larger. Of an own table or a node state it is the
-    number of the change, and 1 in the first batch."""
+    """The row version, or a larger number if the row was deleted. For application tables and node states, this is the
+    sequence number of the change, or 1 in the first batch."""
     entry: Entry | None
-    """The aggregate at the moment of the batch; None if it was deleted, had expired, or is a node no longer lost."""
+    """The object as of the batch's snapshot. None if the object was deleted or has expired, or if a lost node has
+    recovered."""
 
 
 @pickled_in()
 @dataclass(frozen=True, slots=True)
 class Batch:
-    """All keys that changed since a cursor, each with its last change, as of one moment."""
+    """The most recent change to each key that changed after a cursor, read from one consistent snapshot."""
 
     changes: list[Change]
-    """In the order in which the keys changed last."""
+    """The changes, ordered by when each key last changed."""
     cursor: str
-    """Where to go on after this batch. Its format is opaque."""
+    """The opaque cursor from which to resume after this batch."""
     more: bool = False
-    """Whether further parts of the same batch follow, as `watch` splits a large one; `cursor` is then still the one
-    before all of it."""
+    """True if `watch` has split a large batch and more parts follow. In that case, `cursor` still points to the
+    position before the whole batch."""

@@ -1,4 +1,4 @@
-"""How long a lease is held, by the clock of this process alone."""
+"""Track the remaining time of a lease using only the local process's clock."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ from mesh_storage.util.fork_safety import Process
 
 
 class LeaseTerm:
-    """How long one holder has the lease, counted from before each request, so that it ends before the server's does."""
+    """The client-side timer of a lease. It starts before each request, so it expires before the lease on the server."""
 
     def __init__(self, token: int, seconds: float, asked: float) -> None:
         self.process = Process.current
@@ -15,17 +15,17 @@ class LeaseTerm:
         self._seconds = seconds
         self._end = asked + seconds
         self.over = False
-        """Whether it was given up or taken by another."""
+        """Whether the lease was released or taken over by another holder."""
 
     @property
     def left(self) -> float:
-        """The seconds until it is over unless it is renewed; 0 once it is over, and in a forked child."""
+        """Seconds until the lease expires unless it is renewed. 0 after the lease has ended, and in a forked child."""
         if self.over or self.process.is_inherited:
             return 0.0
         return max(0.0, self._end - now())
 
     def renew(self, asked: float) -> None:
-        """Count from a later request; once it is over, it stays so."""
+        """Restart the timer from `asked`, the time of the renewal request. An expired lease stays expired."""
         if self.left:
             self._end = asked + self._seconds
 

@@ -1,4 +1,4 @@
-"""The range of the keys that start with a prefix, in code point order; `%` and `_` are literal characters."""
+"""Compute the range of keys that start with a prefix, in code point order. `%` and `_` are not wildcards."""
 
 from __future__ import annotations
 
@@ -9,15 +9,15 @@ _SURROGATES = range(0xD800, 0xE000)
 
 
 def key_range(prefix: str) -> dict[str, str]:
-    """Return the bounds of the keys with a prefix, as parameters of a statement."""
+    """Return the `start` and `stop` statement parameters that bound the keys starting with `prefix`."""
     validation.text("prefix", prefix, empty=True)
     return {"start": prefix, "stop": _upper_bound(prefix)}
 
 
 def _upper_bound(prefix: str) -> str:
-    """Return the smallest string, in code point order, that is greater than all with this prefix."""
+    """Return the smallest string, in code point order, that is greater than every string starting with `prefix`."""
     stem = prefix.rstrip(_LAST_CHARACTER)
     if not stem:
-        return _LAST_CHARACTER * 256  # greater than every key of up to 255 characters
+        return _LAST_CHARACTER * 256  # This bound exceeds every key of up to 255 characters.
     following = ord(stem[-1]) + 1
     return stem[:-1] + chr(_SURROGATES.stop if following in _SURROGATES else following)

@@ -1,4 +1,4 @@
-"""The statements of entries that may expire, and whose version is compared before they are written."""
+"""SQL statements for key-value entries that support expiry and compare-and-set."""
 
 from __future__ import annotations
 
@@ -13,12 +13,12 @@ _LIVE = f"(expires_at IS NULL OR expires_at > {CLOCK_TIMESTAMP})"
 _FOUND = f"key = :key AND {_LIVE}"
 _EXPECTED = f"{_FOUND} AND version = :expected_version"
 _IN_RANGE = f'key COLLATE "C" >= :start AND key COLLATE "C" < :stop AND {_LIVE}'
-# Not the clock again: Citus accepts no volatile function in ON CONFLICT.
+# Use `excluded.updated_at` as the current time, because Citus does not accept volatile functions in ON CONFLICT.
 _HAS_EXPIRED = "entry.expires_at <= excluded.updated_at"
 
 
 class ExpiringEntries(KeyValueStatements[M]):
-    """The statements of a key-value table whose entries may expire, in the order of their keys by code point."""
+    """SQL statements for a key-value table whose entries can expire. Keys are sorted in code point order."""
 
     def __init__(self, model: type[M]) -> None:
         created_at = f"CASE WHEN {_HAS_EXPIRED} THEN excluded.created_at ELSE entry.created_at END"
@@ -31,7 +31,8 @@ class ExpiringEntries(KeyValueStatements[M]):
         self.select = statement(
             f"SELECT {columns} FROM {table} WHERE key = :key AND (expires_at IS NULL OR expires_at > clock_timestamp())"
         )
-        """Without a subquery, which the server would set up for each execution."""
+        """Selects one entry. It avoids a subquery for the current time, which the server would initialize on each run.
+        """
         self.select_expected = statement(f"SELECT {columns} FROM {table} WHERE {_EXPECTED}")
         self.select_many = Statement(
             f"SELECT {columns} FROM unnest(:key) AS input (wanted) JOIN {table} ON key = wanted WHERE {_LIVE}",
@@ -47,11 +48,11 @@ class ExpiringEntries(KeyValueStatements[M]):
         self.delete_range.may_write = lambda bounds, key: bounds["start"] <= key[0] < bounds["stop"]
 
         insert = f"INSERT INTO {table} AS entry (key, value, created_at, updated_at, expires_at)"
-        # No subqueries: Citus accepts none among VALUES.
+        # Citus does not accept subqueries in VALUES.
         one = "VALUES (:key, :value, clock_timestamp(), clock_timestamp(), clock_timestamp() + :ttl)"
         self.put_expiring = statement(f"{insert} {one} {self._replacing} {returning}")
         self.put_new = statement(f"{insert} {one} {self._replacing} WHERE {_HAS_EXPIRED} {returning}")
-        """Inserts an entry, or takes the place of an expired one."""
+        """Inserts an entry, or replaces an expired entry with the same key."""
         self.put_many_expiring = self.of_many(
             f"""
             {insert} SELECT input.key, input.value::{self._kind},
@@ -66,9 +67,9 @@ class ExpiringEntries(KeyValueStatements[M]):
         self.touch = statement(
             f"{update} WHERE {_EXPECTED} AND (expires_at IS NOT NULL OR :ttl IS NOT NULL) RETURNING {columns}"
         )
-        """Changes nothing but the expiry, not even the time of the last update: that gives no new version."""
+        """Updates only the expiry time. `updated_at` is left unchanged so that the entry keeps its version."""
 
 
 def check_ttl(ttl: object) -> timedelta | None:
-    """Return a time to live of more than 0, up to 100 years; None is for ever."""
+    """Validate a time to live, which must be positive and at most 100 years. None means no expiry."""
     return None if ttl is None else check_duration("ttl", ttl, CENTURY_S)

@@ -1,4 +1,4 @@
-"""The arguments of `consume`, and what is said of a delivery that failed."""
+"""Validate the arguments of `consume`, and log failed deliveries."""
 
 from __future__ import annotations
 
@@ -17,21 +17,21 @@ from mesh_storage.util.durations import CENTURY_S, Duration, check_duration, che
 
 logger = logging.getLogger("mesh_storage")
 
-_SHORTEST_LEASE_S = 0.1
-"""So that there is time to extend it."""
-_LONGEST_POLL_S = 60.0
+_MIN_LEASE_S = 0.1
+"""The minimum lease duration, in seconds. A shorter lease could expire before the consumer extends it."""
+_MAX_POLL_S = 60.0
 _REASON_LENGTH = 1_000
 _PACKAGE = f"{Path(__file__).parents[1]}{os.sep}"
 
 
 class Stop(Protocol):
-    """What ends a worker once it is set: an `Event` of threading, multiprocessing or asyncio."""
+    """An `Event` from threading, multiprocessing or asyncio. Setting the event stops the consumer."""
 
     def is_set(self) -> bool: ...
 
 
 class ConsumeOptions:
-    """The arguments of `consume`, checked."""
+    """The validated arguments of `consume`."""
 
     def __init__(
         self,
@@ -44,11 +44,11 @@ class ConsumeOptions:
         stop: Stop | None,
         concurrency: int,
     ) -> None:
-        self.lease = check_duration("lease", lease, CENTURY_S, shortest=_SHORTEST_LEASE_S)
-        self.poll = check_seconds("poll", poll, _LONGEST_POLL_S)
+        self.lease = check_duration("lease", lease, CENTURY_S, shortest=_MIN_LEASE_S)
+        self.poll = check_seconds("poll", poll, _MAX_POLL_S)
         self.receivers = check_receivers("receiver", receiver)
         if not self.receivers:
-            raise InvalidInputError("receiver must be at least one name", field="receiver")
+            raise InvalidInputError("receiver must contain at least one name", field="receiver")
         self.batch = validation.integer("batch", batch, 1, MAX_ROWS)
         self.concurrency = validation.integer("concurrency", concurrency, 1, MAX_ROWS)
         self.max_attempts = validation.integer("max_attempts", max_attempts, 1, MOST_ATTEMPTS)
@@ -57,34 +57,34 @@ class ConsumeOptions:
         self.stop = stop
         first, *others = self.receivers
         self.title = f"{first} and {len(others)} more" if others else first
-        """For whom the worker is, as a log record says it."""
+        """A short description of the consumer's receivers, for log messages."""
 
 
 def reason_of(failure: Exception) -> str:
-    """Return the reason for which a delivery is set aside: the error and its text, as far as it can be stored."""
+    """Format an exception as a dead-letter reason, truncated and without characters that PostgreSQL cannot store."""
     try:
         text = str(failure)
-    except Exception:  # noqa: BLE001 - an error that cannot say what it is must not end the worker
+    except Exception:  # noqa: BLE001 - a failing __str__ must not stop the consumer
         text = "no text"
     reason = f"{type(failure).__name__}: {text}".replace("\0", "")
     return reason.encode("utf-8", "replace").decode()[:_REASON_LENGTH]
 
 
-def _place(error: Exception) -> str:
-    """Return where a handler raised an error: in its own code, not in a library that this has called."""
+def _raise_location(error: Exception) -> str:
+    """Return the file and line in the handler's code where an exception was raised, ignoring library frames."""
     frames = traceback.extract_tb(error.__traceback__)
     first, *called = [frame for frame in frames if not frame.filename.startswith(_PACKAGE)] or frames
-    home = f"{Path(first.filename).parent}{os.sep}"
-    of_handler = [
+    handler_directory = f"{Path(first.filename).parent}{os.sep}"
+    handler_frames = [
         first,
-        *(each for each in called if each.filename == first.filename or each.filename.startswith(home)),
+        *(each for each in called if each.filename == first.filename or each.filename.startswith(handler_directory)),
     ]
-    return f"{of_handler[-1].filename}:{of_handler[-1].lineno}"
+    return f"{handler_frames[-1].filename}:{handler_frames[-1].lineno}"
 
 
 def log_failed(delivery: Delivery, error: Exception, *, is_dead: bool) -> None:
-    """Log that a handler failed, and where, without the text of the error, which may hold the message."""
-    raised_at = _place(error)
+    """Log a handler failure and its location. The warning omits the error text, which may contain message content."""
+    raised_at = _raise_location(error)
     logger.warning(
         "delivery of %r to %r failed, attempt %d: %s, raised at %s",
         delivery.message.id,
@@ -106,12 +106,14 @@ def log_failed(delivery: Delivery, error: Exception, *, is_dead: bool) -> None:
 
 
 def log_lost(delivery: Delivery, *, is_open: bool) -> None:
-    """Log that a delivery was no longer the worker's own when its handler was done."""
+    """Log that the consumer no longer held the lease on a delivery when the handler finished."""
     logger.warning(
         "delivery of %r to %r lost, so its effects were rolled back: %s",
         delivery.message.id,
         delivery.receiver,
-        "its lease was over before the end" if is_open else "it was acknowledged or deleted before the end",
+        "its lease expired before the handler finished"
+        if is_open
+        else "it was acknowledged or deleted before the handler finished",
         extra={
             "event": "consume",
             "receiver": delivery.receiver,

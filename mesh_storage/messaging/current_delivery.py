@@ -1,4 +1,4 @@
-"""The delivery that a consumer's handler is working on, for each transaction in which a handler runs.
+"""Track the delivery that a consumer's handler is processing in each transaction.
 
 The consumer acknowledges that delivery when the handler returns, unless the handler has settled the delivery itself.
 """

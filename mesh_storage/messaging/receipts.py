@@ -1,4 +1,7 @@
-"""Receipts: a claim as a text, which a device can hand to any process. It is no secret, and proves nothing."""
+"""Encode and decode receipts, which are strings that identify a claimed delivery.
+
+A device can pass a receipt to any process. A receipt is not a secret and does not authenticate its holder.
+"""
 
 from __future__ import annotations
 
@@ -9,21 +12,23 @@ from zlib import crc32
 
 from mesh_storage.errors import InvalidInputError
 
-_LONGEST = 2_000
-"""Characters, more than the longest names take."""
+_MAX_LENGTH = 2_000
+"""The maximum receipt length in characters, which is enough for the longest receiver name and message id."""
 
 
 def encode(receiver: str, message_id: str, token: int) -> str:
-    """Return the receipt of a claim; with a checksum, since one that was cut might be that of another message."""
+    """Return the receipt for a claim. A checksum prevents a truncated receipt from matching another message."""
     claim = struct.pack("!q", token) + f"{receiver}\0{message_id}".encode()
     return base64.urlsafe_b64encode(struct.pack("!I", crc32(claim)) + claim).rstrip(b"=").decode()
 
 
 def decode(receipt: str) -> tuple[str, str, int]:
-    """Return the receiver, the id of the message and the token."""
+    """Return the receiver, message id and lease token that a receipt encodes."""
     with suppress(ValueError, struct.error):
-        whole = base64.urlsafe_b64decode(f"{receipt[:_LONGEST]}==")
-        (token,), (receiver, message_id) = struct.unpack_from("!q", whole, 4), whole[12:].decode().split("\0")
+        decoded = base64.urlsafe_b64decode(f"{receipt[:_MAX_LENGTH]}==")
+        (token,), (receiver, message_id) = struct.unpack_from("!q", decoded, 4), decoded[12:].decode().split("\0")
         if receiver and message_id and encode(receiver, message_id, token) == receipt:
             return receiver, message_id, token
-    raise InvalidInputError("this is no receipt of a delivery, or it was cut or changed", field="deliveries")
+    raise InvalidInputError(
+        "the string is not a delivery receipt, or the receipt was truncated or modified", field="deliveries"
+    )

@@ -1,7 +1,7 @@
-"""Low-water marks: where the scan of an index for its first rows starts, so that it skips dead entries.
+"""Low-water marks, which let an index scan start after the dead entries at the beginning of the index.
 
-Each row that was claimed or removed leaves a dead entry, until vacuum removes it, which an old snapshot elsewhere
-prevents. A scan from the start of the index reads all of them.
+Each claimed or deleted row leaves a dead index entry until vacuum removes it, and an old snapshot in another session
+prevents that cleanup. A scan from the beginning of the index has to read all of the dead entries.
 """
 
 from __future__ import annotations
@@ -16,16 +16,16 @@ from mesh_storage.util import clock
 
 BEGINNING = datetime.min.replace(tzinfo=UTC)
 _FROM_THE_BEGINNING_S = 0.25
-"""How often a scan starts at the beginning, for rows that were committed late with an early time."""
+"""Seconds between scans from the beginning of the index, which find rows that committed late with an early due time."""
 LONG_S, _PAUSE = 0.005, 50
-"""From how many more seconds than others a scan from the beginning counts as long, and how many times as long passes
-until the next one."""
-_MOST = 1_000
+"""A scan from the beginning is slow if it takes over `LONG_S` seconds longer than a scan from the low-water mark. The
+next scan from the beginning is then delayed by up to `_PAUSE` times the extra duration."""
+_MAX_MARKS = 1_000
 _REMOVING_S = 10.0
 
 
 class MessagePosition(NamedTuple):
-    """Where a message is in the order of time."""
+    """The sort key of a message in chronological order."""
 
     timestamp: int = -(2**63)
     id: str = ""
@@ -36,61 +36,61 @@ FIRST = MessagePosition()
 
 @dataclass(slots=True)
 class _Mark:
-    """Where the scans of a queue start, and what one from the beginning costs."""
+    """The low-water mark of one queue, and the timing of its scans from the beginning of the index."""
 
     due_at: datetime
     """The earliest due time that the last scan found."""
     rescan_at: float = 0.0
-    """When the next scan starts at the beginning, by `clock.now()`."""
+    """The time, from `clock.now()`, at which the next scan starts at the beginning of the index."""
     not_before: float = 0.0
-    """When one may do so at the earliest, because a scan has found less than was asked for."""
+    """The earliest time at which a scan that found too few rows may be repeated from the beginning of the index."""
     pause: float = 0.0
-    """The seconds that were between them because the last one took long."""
+    """The current backoff, in seconds, after a slow scan from the beginning of the index."""
     last_scan: tuple[int, float] = (0, 0.0)
-    """How many rows the last scan from here found, and the seconds that it took."""
+    """The row count and the duration in seconds of the last scan that started at the low-water mark."""
 
 
 def queue_of(receivers: Sequence[str]) -> str | int:
-    """Return what stands for some receivers; two lists with the same hash share a mark, but not for long."""
+    """Return the low-water mark key for a list of receivers. Lists whose hashes collide briefly share a mark."""
     return receivers[0] if len(receivers) == 1 else hash(tuple(receivers))
 
 
 class LowWaterMarks:
-    """The earliest due time of each queue, as one connection saw it a moment ago."""
+    """The earliest due time of each queue, as recently seen by one connection."""
 
     def __init__(self) -> None:
         self._known: dict[str | int, _Mark] = {}
 
     def of(self, queue: str | int) -> datetime:
-        """Return where to start."""
+        """Return the due time at which the next scan of `queue` should start."""
         mark = self._known.get(queue)
         return BEGINNING if mark is None or clock.now() >= mark.rescan_at else mark.due_at
 
     def note(self, queue: str | int, due_at: datetime, begun: datetime, rows: int, seconds: float) -> None:
-        """Note the first row that a scan found, where that scan had started, how many it found, and how long it took.
+        """Record a scan's earliest due time, starting point, row count and duration.
 
-        Scans from the beginning that take long again and again take a fiftieth of the time in the end, for however long
-        dead entries pile up; what was committed late waits for the next one. A single one may have taken long because
-        the server stood still, so each pause is at most twice the one before.
+        If scans from the beginning of the index are repeatedly slow, they back off until they take 2% of the elapsed
+        time, however many dead entries accumulate. Rows that committed late are not found until the next such scan. A
+        single scan may be slow only because the server stalled, so each backoff is at most twice the previous backoff.
         """
         mark = self._known.get(queue)
         if mark is None:
-            if len(self._known) >= _MOST:
+            if len(self._known) >= _MAX_MARKS:
                 self._known.clear()
             mark = self._known[queue] = _Mark(due_at)
         mark.due_at = due_at
         if begun != BEGINNING:
             mark.last_scan = rows, seconds
             return
-        longer = seconds - mark.last_scan[1] if rows <= mark.last_scan[0] else 0.0
-        longest = max(_FROM_THE_BEGINNING_S, 2 * mark.pause)
-        mark.pause = min(longer * _PAUSE, longest) if longer > LONG_S else 0.0
+        extra_seconds = seconds - mark.last_scan[1] if rows <= mark.last_scan[0] else 0.0
+        max_pause = max(_FROM_THE_BEGINNING_S, 2 * mark.pause)
+        mark.pause = min(extra_seconds * _PAUSE, max_pause) if extra_seconds > LONG_S else 0.0
         now = clock.now()
         mark.not_before = now + mark.pause
         mark.rescan_at = max(mark.not_before, now + _FROM_THE_BEGINNING_S)
 
     def restart_scan(self, queue: str | int) -> bool:
-        """Start the next scan at the beginning, unless one took long a moment ago; return whether it does."""
+        """Start the next scan at the beginning of the index and return True, or return False during a backoff."""
         mark = self._known.get(queue)
         if mark is not None:
             if clock.now() < mark.not_before:
@@ -100,7 +100,7 @@ class LowWaterMarks:
 
 
 class PurgeProgress:
-    """How far the purge of one connection has got, so that its next step continues there."""
+    """The position that one connection's purge has reached, so that the next batch can resume there."""
 
     def __init__(self) -> None:
         self._last = FIRST
@@ -108,11 +108,11 @@ class PurgeProgress:
 
     @property
     def last(self) -> MessagePosition:
-        """The last one that was scanned; `FIRST` if that was a while ago, for what was committed late."""
+        """The position of the last scanned message. Periodically resets to `FIRST` to find rows that committed late."""
         return self._last if clock.now() < self._until else FIRST
 
     def note(self, last: MessagePosition, begun: MessagePosition) -> None:
-        """Note the last one that a scan found, and behind which that scan had started."""
+        """Record the position of the last message that a scan found, and the position at which the scan started."""
         self._last = last
         if begun == FIRST:
             self._until = clock.now() + _REMOVING_S

@@ -1,4 +1,4 @@
-"""Deliveries of messages: what a receiver gets, and the checks of what it may say about one."""
+"""The `Delivery` and `Backlog` types, and validation of the arguments of queue operations."""
 
 from collections.abc import Iterable
 from dataclasses import dataclass, field
@@ -14,72 +14,76 @@ from mesh_storage.tables import validation
 from mesh_storage.util.durations import CENTURY_S, check_duration
 
 LEASE = timedelta(seconds=30)
-"""How long a lease lasts by default."""
+"""The default lease duration."""
 MOST_ATTEMPTS = 1_000_000
-_MOST_RECEIVERS = 10_000
+_MAX_RECEIVERS = 10_000
 State: TypeAlias = Literal["due", "delayed", "leased", "waiting", "dead"]
-"""What an open delivery is: to be claimed now or later, claimed, behind another one of its key, or set aside."""
+"""The state of an unacknowledged delivery: claimable now (`due`), claimable later (`delayed`), claimed (`leased`),
+blocked by an earlier delivery with the same key (`waiting`), or dead-lettered (`dead`)."""
 _REASON_LENGTH = 10_000
 
 
 @pickled_in()
 @dataclass(frozen=True, slots=True)
 class Delivery:
-    """A message on its way to one receiver, as it was when it was claimed or listed."""
+    """The delivery of a message to one receiver, as of the time it was claimed or listed."""
 
     message: Message
-    """What is delivered."""
+    """The message being delivered."""
     receiver: str
-    """Whom it is for."""
+    """The name of the receiver."""
     attempts: int
-    """How often it was claimed, this time included."""
+    """The number of times the delivery has been claimed, including the current claim."""
     token: int
-    """Identifies the lease; larger for each later claim of this delivery."""
+    """The token that identifies the lease. Each later claim of the same delivery gets a larger token."""
     leased_until: datetime | None
-    """When the lease is over, by the database's clock; None if nobody holds one."""
+    """The server time at which the lease expires, or None if the delivery is not leased."""
     key: str | None = None
-    """Those of one key are delivered one at a time, in the order of sending; None if the order does not matter."""
+    """The ordering key, or None if order does not matter. Messages with the same key are delivered one at a time, in
+    the order they were sent."""
     reason: str | None = None
-    """Why it was set aside as dead."""
+    """The reason why the delivery was dead-lettered."""
     dead_at: datetime | None = None
-    """When it was set aside, by the database's clock."""
+    """The server time at which the delivery was dead-lettered."""
     state: State = field(default="leased", compare=False)
-    """What it was at that moment: `due`, `delayed`, `leased`, `waiting` behind another one of its key, or `dead`."""
+    """The state when the delivery was claimed or listed: `due`, `delayed`, `leased`, `waiting` (for an earlier delivery
+    with the same key) or `dead`."""
 
     @property
     def receipt(self) -> str:
-        """A URL-safe text that stands for this claim, which any process may settle it by; no secret."""
+        """A URL-safe string that any process can use to settle this delivery. A receipt is not a secret."""
         return receipts.encode(self.receiver, self.message.id, self.token)
 
 
 Claims: TypeAlias = Iterable[Delivery | str] | Delivery | str
-"""Deliveries that were claimed, or their receipts; or a single one."""
+"""A claimed delivery, a receipt, or an iterable of deliveries and receipts."""
 
 
 @pickled_in()
 @dataclass(frozen=True, slots=True)
 class Backlog:
-    """How many deliveries are open for one receiver, or for all."""
+    """Counts of unacknowledged deliveries, for one receiver or for all receivers."""
 
     due: int
-    """Those that a claim would return now."""
+    """The number of deliveries that can be claimed now."""
     leased: int
-    """Those that are claimed, with a lease that is not over."""
+    """The number of claimed deliveries whose lease has not expired."""
     delayed: int
-    """Those that are due later: sent with a delay, or to be tried again."""
+    """The number of deliveries that become due later, because they were sent with a delay or are awaiting a retry."""
     waiting: int
-    """Those behind another one of their key."""
+    """The number of deliveries that are waiting for an earlier delivery with the same ordering key."""
     dead: int
-    """Those that were set aside."""
+    """The number of dead-lettered deliveries."""
     oldest_due: timedelta | None
-    """For how long the first of them has been due; None if none is."""
+    """How long the oldest due delivery has been due, or None if no delivery is due."""
     held: tuple[str, ...]
-    """The keys whose first message failed, so that the others wait until it is tried again or, if it is dead, driven
-    back or deleted: up to 1,000, in the order of sending."""
+    """Up to 1,000 ordering keys that are blocked because their first delivery failed, in send order. Later deliveries
+    with such a key wait until the failed delivery is retried or, if it was dead-lettered, until it is redriven or
+    deleted."""
 
 
 def by_receiver(deliveries: Claims) -> dict[str, list[Delivery]]:
-    """Group deliveries, or a single one, by receiver: each once, in the order in which rows are locked."""
+    """Group deliveries or receipts by receiver, remove duplicates, and sort them in row lock order."""
     groups: dict[str, dict[tuple[str, int], Delivery]] = {}
     for claim in [deliveries] if isinstance(deliveries, (Delivery, str)) else validation.many("deliveries", deliveries):
         each = _of_receipt(claim) if isinstance(claim, str) else claim
@@ -92,7 +96,7 @@ def by_receiver(deliveries: Claims) -> dict[str, list[Delivery]]:
 
 
 def _of_receipt(receipt: str) -> Delivery:
-    """Return a delivery whose message has nothing but its id, and so no `to_node`."""
+    """Build a `Delivery` from a receipt. Its message has only an id, and an empty `to_node`."""
     receiver, message_id, token = receipts.decode(receipt)
     return Delivery(Message(id=message_id, from_node="", to_node="", content=b""), receiver, 0, token, None)
 
@@ -102,15 +106,15 @@ def check_receiver(field: str, receiver: object) -> str:
 
 
 def distinct_names(field: str, receivers: Iterable[str]) -> list[str]:
-    """Check the names of receivers, and return each once, in an order that is always the same."""
+    """Validate receiver names and return them sorted, without duplicates."""
     return sorted({check_receiver(field, each) for each in validation.many(field, receivers)})
 
 
 def check_receivers(field: str, receivers: str | Iterable[str]) -> list[str]:
-    """Check whom a claim is for: a name, or several."""
+    """Validate one receiver name or several, and return the names as a list."""
     names = [check_receiver(field, receivers)] if isinstance(receivers, str) else distinct_names(field, receivers)
-    if len(names) > _MOST_RECEIVERS:
-        raise InvalidInputError(f"{field} has {len(names)} names; {_MOST_RECEIVERS} is the limit", field=field)
+    if len(names) > _MAX_RECEIVERS:
+        raise InvalidInputError(f"{field} has {len(names)} names; {_MAX_RECEIVERS} is the limit", field=field)
     return names
 
 
@@ -127,8 +131,8 @@ def check_delay(delay: object) -> timedelta:
 
 
 def check_times(delay: object, expires: object) -> dict[str, timedelta]:
-    """Return the parameters that say when a message is due and, if it does, expires: it is due then at the latest."""
+    """Validate `delay` and `expires`, and return them as statement parameters. The delay is capped at `expires`."""
     if expires is None:
         return {"delay": check_delay(delay)}
-    lasting = check_duration("expires", expires, CENTURY_S)
-    return {"delay": min(check_delay(delay), lasting), "expires": lasting}
+    lifetime = check_duration("expires", expires, CENTURY_S)
+    return {"delay": min(check_delay(delay), lifetime), "expires": lifetime}

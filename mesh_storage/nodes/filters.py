@@ -1,4 +1,4 @@
-"""Nodes by the filters and orders that have names, such as `status=` and `"last_seen"`, as criteria of a listing."""
+"""Convert named node filters and sort orders, such as `status=` and `"last_seen"`, to listing criteria."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ from mesh_storage.tables import pagination, validation
 NODES = model_of(Node)
 
 NodeOrder: TypeAlias = Literal["id", "name", "created", "last_seen"]
-"""By id, by name, the oldest first, or the longest silent first."""
+"""The named sort orders for nodes: by id, by name, oldest first, or least recently seen first."""
 
 _STATES = [table_of(NodeState).alias(name) for name in ("by_id", "by_name")]
 
@@ -42,7 +42,7 @@ def with_states(model: Model[Any]) -> Rows:
 
 
 def _time(sql: str) -> sa.Column[Any]:
-    """Return a time as the index has it: never NULL, since what has none comes last."""
+    """Return a timestamp expression in the form that the index uses. It is never NULL, and missing values sort last."""
     return sa.Column(sa.quoted_name(in_python(sql), quote=False), sa.DateTime(timezone=True), nullable=False)
 
 
@@ -52,12 +52,12 @@ _ORDERS: dict[str, Any] = {
     "created": _time("nodes.created"),
     "last_seen": _time("greatest(by_id.updated_at, by_name.updated_at)"),
 }
-_LOOKED_AT = sa.literal_column("10000", sa.Integer)
+_SCAN_LIMIT = sa.literal_column("10000", sa.Integer)
 _MICROSECOND = timedelta(microseconds=1)
 
 
 class NodeListing(Listing[M]):
-    """The nodes that match all that is given."""
+    """A listing of the nodes that match all of the given filters."""
 
     def __init__(
         self,
@@ -97,7 +97,7 @@ class NodeListing(Listing[M]):
         self._may_walk_far = not indexed.get(self._named or "", set(filters)).issuperset(filters)
 
     def after(self, cursor: str) -> KeysetPosition:
-        """Return the place of a cursor, also of one that an earlier release has made."""
+        """Decode a cursor into a keyset position. Cursors from earlier releases are also accepted."""
         position = pagination.decode(cursor)
         kinds, is_marked = (
             [*map(type, position)],
@@ -106,7 +106,7 @@ class NodeListing(Listing[M]):
         if self._named == "id" and kinds == [str]:
             return position
         if self._named == "name" and is_marked and kinds == [str, str]:
-            return position[1], "z" * 11  # behind all ids
+            return position[1], "z" * 11  # This value sorts after every node id.
         if self._named in ("created", "last_seen") and is_marked and kinds == [str, int, str]:
             time = (
                 MIN_TIME
@@ -129,14 +129,15 @@ class NodeListing(Listing[M]):
         return self._may_walk_far
 
     def _part(self, rows: Rows, conditions: list[Any], order: list[Any]) -> Any:
-        """Where no index has both the order and the filters, look at the next 10,000 nodes in their order.
+        """Build the query for one page. If no index covers both the sort order and the filters, use two steps.
 
-        Only if too few of these match, look for all that do and sort them: no index has the order that this asks for.
+        The first step scans the next 10,000 nodes in sort order. If too few of them match, the second step finds all
+        matching nodes and sorts them, using an ORDER BY that no index can satisfy.
         """
         if not self._may_walk_far:
             return super()._part(rows, conditions, order)
         matches = sa.and_(*conditions)
-        ahead = rows.add_columns(matches.label(internal("matches"))).order_by(*order).limit(_LOOKED_AT).subquery()
+        ahead = rows.add_columns(matches.label(internal("matches"))).order_by(*order).limit(_SCAN_LIMIT).subquery()
         near = sa.select(*list(ahead.c)[:-1]).where(ahead.c[internal("matches")]).limit(LIMIT).cte()
         enough = sa.select(sa.func.count() == LIMIT).select_from(near).scalar_subquery()
         far = rows.where(matches, ~enough).order_by(matches, *order).limit(LIMIT)

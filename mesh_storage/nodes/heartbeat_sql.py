@@ -1,4 +1,4 @@
-"""The statements of node states: heartbeats, which nodes are silent, and which are lost."""
+"""SQL statements that record heartbeats, find nodes that have missed their heartbeats, and mark nodes as lost."""
 
 from __future__ import annotations
 
@@ -23,10 +23,10 @@ MERGE = Statement(
     patch="jsonb",
 )
 
-# Deliberately without an index: with one on a time that each heartbeat changes, no update would be HOT.
-_SILENT = "s.updated_at < now() - :older_than"
+# `updated_at` is deliberately not indexed. Every heartbeat changes it, so an index would prevent HOT updates.
+_IS_STALE = "s.updated_at < now() - :older_than"
 _TIME = in_python("s.updated_at")
-# A node may report under its id or its name. Where there are states under both, the later one counts.
+# A node may report under its id or its name. If a state exists under both, the more recent state is used.
 _OF_NODE = """(
     EXISTS (SELECT FROM nodes AS n WHERE n.node_id = s.node_id)
     OR EXISTS (SELECT FROM nodes AS n WHERE n.node_name = s.node_id)
@@ -49,7 +49,7 @@ def _stale(source: str, condition: str) -> Statement:
     return Statement(
         f"""
         SELECT {_COLUMNS} FROM {source} AS s
-        WHERE {_SILENT} AND ({_TIME}, s.node_id) > (:time, :key) AND {condition}
+        WHERE {_IS_STALE} AND ({_TIME}, s.node_id) > (:time, :key) AND {condition}
         ORDER BY {_TIME}, s.node_id LIMIT :limit
         """,
         older_than="interval",
@@ -58,17 +58,17 @@ def _stale(source: str, condition: str) -> Statement:
     )
 
 
-# Citus joins no table that it has distributed with one that it has not, but the result of a query with either. There,
-# each state under a key of a node counts by itself.
-_SILENT_ONES = f"(SELECT * FROM mesh_node_state AS s WHERE {_SILENT} OFFSET 0)"
+# Citus cannot join a distributed table to a local table, but it can join a subquery result to either. In a distributed
+# database, the states stored under a node's id and name are therefore evaluated independently.
+_STALE_STATES = f"(SELECT * FROM mesh_node_state AS s WHERE {_IS_STALE} OFFSET 0)"
 STALE = _stale("mesh_node_state", "true")
-"""Returns the silent ones behind a place, the longest silent first."""
-STALE_EXISTING = {False: _stale("mesh_node_state", _LATEST_OF_NODE), True: _stale(_SILENT_ONES, _OF_NODE)}
-"""The same of existing nodes, on one server and in a distributed database."""
+"""Selects the stale node states after a given position, least recently updated first."""
+STALE_EXISTING = {False: _stale("mesh_node_state", _LATEST_OF_NODE), True: _stale(_STALE_STATES, _OF_NODE)}
+"""Variants of `STALE` that include only existing nodes. The key is True for a distributed database."""
 
 
 def behind(after: object) -> dict[str, object]:
-    """Return the parameters that let `STALE` begin behind a state that it returned, or at the beginning."""
+    """Return the parameters that make `STALE` resume after the given node state, or start at the beginning."""
     if after is None:
         return {"time": MIN_TIME, "key": ""}
     if not isinstance(after, NodeState) or after.updated_at is None:
@@ -76,8 +76,9 @@ def behind(after: object) -> dict[str, object]:
     return {"time": validation.time("after", after.updated_at), "key": validation.text("after", after.node_id)}
 
 
-# It waits for nobody: who is being written is not silent, or found by another. Where Citus has the table, it takes no
-# trigger, and so what an earlier version writes leaves the mark.
+# Marking skips locked rows, because a locked state is either receiving a heartbeat or being marked by another
+# transaction. A table distributed by Citus cannot have triggers, so a heartbeat written by an earlier release does not
+# clear `lost_at` there.
 _NOT_LOST = "(s.lost_at IS NULL OR s.lost_at < s.updated_at)"
 
 
@@ -85,10 +86,10 @@ def _mark_lost(source: str, condition: str, lock: str = "") -> Statement:
     return Statement(
         f"""
         WITH silent AS MATERIALIZED (
-            SELECT s.node_id FROM {source} AS s WHERE {_SILENT} AND {_NOT_LOST} AND {condition} LIMIT :limit {lock}
+            SELECT s.node_id FROM {source} AS s WHERE {_IS_STALE} AND {_NOT_LOST} AND {condition} LIMIT :limit {lock}
         )
         UPDATE mesh_node_state AS s SET lost_at = {CLOCK_TIMESTAMP} FROM silent
-        WHERE s.node_id = silent.node_id AND {_SILENT} AND {_NOT_LOST} RETURNING {_COLUMNS}
+        WHERE s.node_id = silent.node_id AND {_IS_STALE} AND {_NOT_LOST} RETURNING {_COLUMNS}
         """,
         older_than="interval",
     )
@@ -96,6 +97,6 @@ def _mark_lost(source: str, condition: str, lock: str = "") -> Statement:
 
 MARK_LOST = {
     False: _mark_lost("mesh_node_state", _LATEST_OF_NODE, "FOR UPDATE OF s SKIP LOCKED"),
-    True: _mark_lost(_SILENT_ONES, _OF_NODE),
+    True: _mark_lost(_STALE_STATES, _OF_NODE),
 }
-"""Marks silent nodes and returns their states, on one server and in a distributed database, where it may wait."""
+"""Marks stale nodes as lost and returns their states. The distributed variant (True) may wait for row locks."""

@@ -1,4 +1,4 @@
-"""Entries for the consensus log: checked, and turned into columns to be sent."""
+"""Validate Raft log entries and convert them to column arrays for the INSERT statements."""
 
 from __future__ import annotations
 
@@ -17,21 +17,21 @@ CHECK_TERM, CHECK_INDEX = validation.integer_check("LogEntry.term", 0), validati
 
 
 class NewEntries(NamedTuple):
-    """Entries with consecutive indexes and terms that never fall, as columns."""
+    """Log entries with consecutive indexes and non-decreasing terms, stored as one list per column."""
 
     first_index: int
     terms: list[int]
     texts: list[str]
-    """The entries as JSON text; `null` for those of bytes."""
+    """The JSON text of each entry, or `null` for a binary entry."""
     data: list[bytes | None]
-    """The entries of bytes; empty if there are none."""
+    """The bytes of each binary entry. The list is empty if there are no binary entries."""
 
     @property
     def last_index(self) -> int:
         return self.first_index + len(self.terms) - 1
 
     def parameters(self) -> dict[str, Any]:
-        """Return the parameters of a statement that appends them."""
+        """Return the parameters for a statement that appends these entries."""
         return {
             "previous_index": self.first_index - 1,
             "terms": self.terms,
@@ -42,23 +42,23 @@ class NewEntries(NamedTuple):
         }
 
     def after(self, index: int) -> NewEntries:
-        """Return the entries with higher indexes."""
+        """Return the entries whose index is greater than `index`."""
         skipped = max(0, index + 1 - self.first_index)
         return NewEntries(self.first_index + skipped, self.terms[skipped:], self.texts[skipped:], self.data[skipped:])
 
     def is_at(self, stored: LogEntry) -> bool:
-        """Return whether a stored entry is the one of these with its index."""
-        place = stored.index - self.first_index
-        if stored.term != self.terms[place]:
+        """Return whether a stored entry has the same term and value as the new entry at the same index."""
+        offset = stored.index - self.first_index
+        if stored.term != self.terms[offset]:
             return False
-        data = self.data[place] if self.data else None
+        data = self.data[offset] if self.data else None
         if data is not None or isinstance(stored.entry, bytes):
             return bool(stored.entry == data)
-        return jsonb.same(stored.entry, jsonb.loads(self.texts[place]))
+        return jsonb.same(stored.entry, jsonb.loads(self.texts[offset]))
 
 
 def one(term: int, index: int, entry: JSON) -> tuple[NewEntries, JSON]:
-    """Return a single entry, and its value as it is stored."""
+    """Validate and encode a single entry. Also return its value as it will be read back from the database."""
     CHECK_TERM.one(term)
     CHECK_INDEX.one(index)
     texts, data, stored = _values([entry])
@@ -66,11 +66,11 @@ def one(term: int, index: int, entry: JSON) -> tuple[NewEntries, JSON]:
 
 
 def many(entries: Iterable[LogEntry | tuple[int, int, JSON]], after: int | None = None) -> NewEntries | None:
-    """Return entries, or None if there are none; `after` is the index that the first one must follow.
+    """Validate and encode entries, or return None if there are none. The first entry must follow the index `after`.
 
     Raises:
-        ConflictError: An index does not follow the one before it, or a term is lower.
-        InvalidInputError: One cannot be stored; names the field.
+        ConflictError: The indexes are not consecutive, or a term is lower than the preceding term.
+        InvalidInputError: An entry cannot be stored. The error names the invalid field.
     """
     listed = validation.many("entries", entries)
     if not listed:
@@ -87,7 +87,7 @@ def many(entries: Iterable[LogEntry | tuple[int, int, JSON]], after: int | None 
 
 
 def _values(values: list[Any], indexes: Sequence[int] = ()) -> tuple[list[str], list[bytes | None], list[Any]]:
-    """Return values as JSON texts and as bytes, and as they are read back."""
+    """Return three lists for the given values: their JSON text, their bytes, and the values as they are read back."""
     if bytes not in map(type, values):
         texts, stored = written(values, "LogEntry.entry", indexes)
         return texts, [], stored
@@ -97,7 +97,7 @@ def _values(values: list[Any], indexes: Sequence[int] = ()) -> tuple[list[str], 
 
 
 def _columns(entries: list[Any]) -> Iterable[list[Any]]:
-    """Return the terms, indexes and values of entries; by functions in C if all are objects that have an `entry`."""
+    """Return the terms, indexes and values of entries, using a fast path if all are `LogEntry` objects with JSON."""
     if set(map(type, entries)) == {LogEntry}:
         attributes: list[Any] = list(map(vars, entries))
         if NoneType not in map(type, values := values_of("entry", attributes)):
@@ -107,10 +107,11 @@ def _columns(entries: list[Any]) -> Iterable[list[Any]]:
 
 def _parts(entry: LogEntry | tuple[int, int, JSON]) -> tuple[Any, Any, JSON]:
     if isinstance(entry, LogEntry):
-        attributes = vars(entry)  # nothing to load, and instrumented access is five times slower
+        # No attribute needs lazy loading, and instrumented attribute access is five times slower.
+        attributes = vars(entry)
         value = attributes.get("entry")
         return attributes.get("term"), attributes.get("index"), attributes.get("data") if value is None else value
-    if isinstance(entry, (tuple, list)) and len(entry) == 3:  # noqa: PLR2004 - term, index, entry; lists come from JSON
+    if isinstance(entry, (tuple, list)) and len(entry) == 3:  # noqa: PLR2004 - term, index, entry (JSON gives lists)
         return entry[0], entry[1], entry[2]
     raise InvalidInputError(
         f"each entry must be a LogEntry or (term, index, entry), not {_form(entry)}", field="entries"

@@ -1,11 +1,13 @@
-"""The SQL of the Raft store: a log, and the state of its group in a row of its own.
+"""SQL statements for the Raft store, which keeps a log and a separate state row for each Raft group.
 
-Every change of a log also changes the row of its group, from the version that the statement has seen. So of two writers
-at once one changes nothing, also if it has waited for the other: PostgreSQL then looks at the new row again, but not at
-the log (manual, 13.2.1).
+Every change to a log also updates the group's state row, on the condition that the row still has the version that the
+statement read. If two writers run concurrently, one of them therefore changes nothing, even if it waited for the
+other's lock. After such a wait, PostgreSQL rechecks the updated row but does not reread the log (section 13.2.1 of the
+PostgreSQL manual).
 
-A log has no gaps, so its ends are those in the row as long as there is an entry at each and none beyond. Where the Go
-service or an earlier release has written since, they are looked up, and the next writer corrects the row.
+A log has no gaps, so the first and last indexes in the state row are correct as long as an entry exists at each of them
+and no entry exists beyond them. If the legacy Go service or an earlier release has written to the log since, the
+indexes are read from the log instead, and the next writer corrects the state row.
 """
 
 from __future__ import annotations
@@ -28,18 +30,19 @@ _LAST = validation.INT64_MAX
 _NAMES = StoredState._fields[1:-1]
 _STATE = ", ".join(_NAMES)
 STEP = 1_000
-"""Compacted entries that one transaction deletes at most, beside appends that wait for the same disk."""
+"""The maximum number of compacted entries to delete per transaction, because concurrent appends wait for the same disk.
+"""
 _ENTRY = "log.term, log.index, log.entry, log.created_at, log.data"
-# Of a log whose commit index is unknown nothing was compacted: what was before it is gone.
+# A log with an unknown commit index has never been compacted, so any entries before its start no longer exist.
 _COMPACTED = "CASE WHEN commit_index > 0 THEN snapshot_index ELSE 0 END"
 _NEWEST = "FROM mesh_consensus_state WHERE group_name = :group ORDER BY version DESC LIMIT 1"
-# The version is compared with a subquery, not with a joined row: so it is a condition of the index, beside which a long
-# transaction may keep many earlier versions.
+# Comparing the version with a subquery instead of a joined row makes the comparison an index condition. This matters
+# because a long-running transaction can keep many old row versions in the index.
 _UPDATE = "UPDATE mesh_consensus_state AS state SET version = state.version + 1,"
 
 
 def _statement(sql: str) -> Statement:
-    """Return a statement whose parameters are numbers, except for those in `_TYPES`."""
+    """Build a statement whose parameters are of type bigint, unless `_TYPES` lists another type."""
     types = dict.fromkeys(re.findall(r"(?<!:):(\w+)", sql), "bigint") | _TYPES
     statement = Statement(sql, planned_by_length=False, **types)
     statement.may_write = _may_write
@@ -47,14 +50,14 @@ def _statement(sql: str) -> Statement:
 
 
 def _may_write(parameters: Parameters, identity: Identity) -> bool:
-    """Return whether a statement with these parameters may write a log entry."""
+    """Return whether a statement with these parameters may write the log entry that has the given identity."""
     _, index = identity
     first = parameters.get("start", parameters.get("index", parameters.get("previous_index", -1) + 1))
     return bool(first <= index <= parameters.get("end", index))
 
 
 LOCK = _statement(f"SELECT version {_NEWEST} FOR UPDATE")
-"""Keeps other writers of the group out until the transaction ends; selects nothing if there is no such group yet."""
+"""Locks the group against other writers until the transaction ends. Returns no row if the group does not exist yet."""
 CREATE = _statement(
     """
     WITH made AS (
@@ -63,8 +66,9 @@ CREATE = _statement(
     INSERT INTO mesh_consensus_state (group_name, version) SELECT group_name, generate_series(0, 1) FROM made
     """
 )
-"""Creates a group with two rows, of which the first never changes. Since PostgreSQL then expects several, it takes the
-newest one by the index, rather than sort all versions that a long transaction keeps."""
+"""Creates a group with two state rows, the first of which never changes. The planner then expects several rows per
+group and finds the newest through the index, instead of sorting all row versions that a long-running transaction
+retains."""
 ALL_GROUPS = _statement("SELECT '' UNION SELECT group_name FROM mesh_consensus_groups ORDER BY 1")
 SAVE = _statement(
     f"{_UPDATE} {', '.join(f'{name} = :{name}' for name in _NAMES)} WHERE group_name = :group AND version = :version"
@@ -85,17 +89,17 @@ KEEP_SNAPSHOT = _statement(
 
 
 class Log:
-    """The statements for one table of logs."""
+    """The SQL statements for one Raft log table."""
 
     def __init__(self, table: str, *, shared: bool) -> None:
-        """Build the statements; a shared table has the logs of several groups."""
+        """Build the statements for `table`. If `shared` is True, the table stores the logs of several groups."""
         self._table, self._shared = table, shared
         self._mine = "log.group_name = :group AND " if shared else ""
         self._column, self._name = ("group_name, ", ":group, ") if shared else ("", "")
         self._entries = entries = f"FROM {table} AS log WHERE {self._mine}log.index"
         kept = f"coalesce((SELECT {_COMPACTED} {_NEWEST}), 0)"
         self.state = self._state()
-        """Selects a `StoredState`, as it is whoever has written the log."""
+        """Selects a `StoredState` that is correct even if another application has written to the log."""
         self.find = _statement(f"SELECT {_ENTRY} {entries} = :index AND log.index > {kept}")
         self.term = _statement(f"SELECT log.term {entries} = :index AND log.index > {kept}")
         self.count = _statement(f"SELECT count(*) {entries} > {kept}")
@@ -106,19 +110,19 @@ class Log:
         self.sweep = _statement(
             f"DELETE {entries} = ANY(ARRAY(SELECT log.index {entries} <= :end ORDER BY log.index LIMIT :limit))"
         )
-        """Deletes the first entries up to an index."""
+        """Deletes up to `limit` of the oldest entries whose index is at most `end`."""
         self.clean = self._clean()
         self.verify = self._verify()
         self.extend = self._extend(
             ":previous_index", ":new_first_term", ":new_last_index", ":new_last_term", self._append("0")
         )
         self.extend_by_one = self._extend(":index - 1", ":term", ":index", ":term", self._append_one())
-        """The same for a single entry, without arrays."""
+        """The variant of `extend` that appends a single entry without array parameters."""
         self.follow = self._follow()
 
     @property
     def _is_known(self) -> str:
-        """The condition that the ends of the log are those in the row."""
+        """The SQL condition that the first and last indexes in the state row match the log."""
         return f"""CASE WHEN last_index = 0
             THEN (SELECT log.index {self._entries} > last_index ORDER BY log.index LIMIT 1) IS NULL
             ELSE {self._term(f"least(last_index, {_LAST - 1}) + 1")} IS NULL AND (
@@ -128,9 +132,9 @@ class Log:
             ) END"""
 
     def _term(self, index: str) -> str:
-        """Return the term of an entry, NULL if there is none.
+        """Return a subquery for the term of the entry at `index`, which is NULL if the entry does not exist.
 
-        With EXISTS in its place, PostgreSQL may read the whole log into a hash table, for a single look.
+        With EXISTS instead of this subquery, PostgreSQL may read the whole log into a hash table for a single lookup.
         """
         return f"(SELECT log.term {self._entries} = {index})"
 
@@ -167,7 +171,7 @@ class Log:
         )
 
     def _range_within(self, between: str) -> Statement:
-        """Return the statement that selects the entries of a range with up to so many bytes, but at least one."""
+        """Return the statement that selects a range of entries up to `max_bytes` in total, but at least one entry."""
         size = "coalesce(octet_length(log.data), octet_length(log.entry::text))"
         return _statement(
             f"""
@@ -183,7 +187,7 @@ class Log:
         )
 
     def _clean(self) -> Statement:
-        """Return the statement that deletes some of what was compacted, of all groups in the table."""
+        """Return the statement that deletes up to `limit` compacted entries across all groups in the table."""
         same = "log.group_name = state.group_name AND " if self._shared else ""
         return _statement(
             f"""
@@ -198,7 +202,7 @@ class Log:
         )
 
     def _verify(self) -> Statement:
-        """Return the statement that selects what is wrong with a log: a name, the index, and two numbers about it."""
+        """Return the statement that finds log inconsistencies, as rows of (name, index, actual, expected)."""
         return _statement(
             f"""
             WITH head AS MATERIALIZED (
@@ -228,7 +232,7 @@ class Log:
         )
 
     def _extend(self, previous_index: str, first_term: str, last_index: str, last_term: str, added: str) -> Statement:
-        """Return the statement that appends entries behind the last one, if the row has the ends of the log."""
+        """Return the statement that appends entries to the end of the log if the state row is up to date."""
         return _statement(
             f"""
             WITH head AS MATERIALIZED (SELECT *, {self._is_known} AS is_known {_NEWEST}),
@@ -246,11 +250,11 @@ class Log:
         )
 
     def _follow(self) -> Statement:
-        """Return the statement that does what a leader asks of a follower (Raft, 5.3).
+        """Return the statement that applies a leader's AppendEntries request on a follower (Raft paper, section 5.3).
 
-        It selects whether the row was as expected, whether that is allowed, whether the previous entry is there, the
-        first index with an entry of another term, and the state. `:previous_index` is compared first with the last
-        index, which is where a leader mostly goes on.
+        The statement returns whether the state row was as expected, whether the request is allowed, whether the
+        previous entry exists, the first index with a conflicting term, and the group's state. `:previous_index` is
+        compared with the last index first, because a leader usually appends at the end of the log.
         """
         entries = self._entries
         return _statement(
@@ -305,14 +309,14 @@ class Log:
         )
 
     def _append_one(self) -> str:
-        """Return the INSERT of one entry, if the state was saved."""
+        """Return the INSERT for one entry, which takes effect only if the state row was updated."""
         return f"""
                 INSERT INTO {self._table} ({self._column}term, index, entry, data)
                 SELECT {self._name}:term, :index, (:text)::jsonb, :content WHERE EXISTS (SELECT FROM saved)
         """
 
     def _append(self, behind: str) -> str:
-        """Return the INSERT of the given entries behind an index, if the state was saved."""
+        """Return the INSERT for the entries after index `behind`, which takes effect only if the state was updated."""
         return f"""
                 INSERT INTO {self._table} ({self._column}term, index, entry, data)
                 SELECT {self._name}given.term, :previous_index + given.number, given.entry::jsonb, given.data
@@ -322,6 +326,6 @@ class Log:
 
 
 SEED = Log("mesh_consensus_log", shared=False)
-"""The log of the group "", which others write too."""
+"""The log of the group "", which the legacy Go service and earlier releases also write to."""
 GROUPS = Log("mesh_consensus_entries", shared=True)
-"""The logs of all other groups."""
+"""The logs of all named groups."""

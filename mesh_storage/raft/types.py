@@ -1,4 +1,4 @@
-"""What a Raft server keeps beside its log: the hard state and the latest snapshot."""
+"""The data that a Raft server persists in addition to its log: the hard state and the latest snapshot."""
 
 from dataclasses import dataclass
 from typing import NamedTuple
@@ -9,24 +9,25 @@ from mesh_storage.pickle_compat import pickled_in
 @pickled_in()
 @dataclass(frozen=True, slots=True)
 class HardState:
-    """The hard state of a Raft group, and the ends of its log; zeros and None at first."""
+    """The hard state of a Raft group and the bounds of its log. For a new group, every field is 0 or None."""
 
     term: int
-    """The latest term seen, at least that of the last entry."""
+    """The latest term that the server has seen. It is never lower than the term of the last log entry."""
     vote: str | None
-    """The candidate that got the vote in this term; None if nobody did."""
+    """The candidate that this server voted for in the current term, or None if it has not voted."""
     commit_index: int
     """The highest index known to be committed."""
     snapshot_index: int
-    """The last index before the log, whose entries were compacted or deleted."""
+    """The index just before the first log entry. Entries up to this index were compacted or deleted."""
     snapshot_term: int
-    """The term of that index; 0 if it is unknown, as where others deleted the entry."""
+    """The term of the entry at `snapshot_index`, or 0 if unknown, for example because another application deleted it.
+    """
     first_index: int
-    """The index after `snapshot_index`, also if no entry is there; 0 if there never was one."""
+    """`snapshot_index + 1`, even if no entry exists at that index, or 0 if the log has never had an entry."""
     last_index: int
-    """The index of the last entry, or `snapshot_index` if there is none."""
+    """The index of the last entry, or `snapshot_index` if the log is empty."""
     last_term: int
-    """The term of that index."""
+    """The term of the entry at `last_index`."""
 
 
 @pickled_in()
@@ -35,35 +36,35 @@ class Snapshot:
     """The state of a state machine after it has applied all entries up to an index."""
 
     index: int
-    """The index of the last entry that is in it."""
+    """The index of the last log entry that the snapshot includes."""
     term: int
-    """The term of that entry."""
+    """The term of the last log entry that the snapshot includes."""
     data: bytes
-    """The state, in bytes that only the state machine needs to understand."""
+    """The serialized state, in a format that only the state machine needs to understand."""
 
 
 class StoredState(NamedTuple):
-    """A hard state as its row has it."""
+    """The hard state of a Raft group as it is stored in the state row."""
 
     version: int
-    """Grows with every change of the state or the log; -1 if there is no row yet."""
+    """Increases with every change to the state or the log. The value is -1 if the state row does not exist yet."""
     term: int
     vote: str | None
     commit_index: int
     snapshot_index: int
     snapshot_term: int | None
-    """None if it is unknown."""
+    """The term of the entry at `snapshot_index`, or None if the term is unknown."""
     last_index: int
     last_term: int
     is_known: bool = True
-    """Whether the row has the ends of the log; others may have written since."""
+    """Whether the log bounds in the state row are up to date. Another application may have written to the log."""
 
     @property
     def is_empty(self) -> bool:
         return self.last_index == self.snapshot_index
 
     def public(self) -> HardState:
-        """Return what callers get."""
+        """Convert the stored state to the public `HardState` type."""
         return HardState(
             term=self.term,
             vote=self.vote,
@@ -77,10 +78,10 @@ class StoredState(NamedTuple):
 
 
 def broken(name: str, index: int, actual: int, expected: int) -> str:
-    """Return in words what is wrong with a log."""
+    """Return a readable description of a log inconsistency."""
     return {
         "gap": f"gap: entry {index} follows index {actual}",
-        "falling term": f"falling term: entry {index} is of term {actual}, the one before it of {expected}",
+        "falling term": f"falling term: entry {index} has term {actual}, but the preceding entry has term {expected}",
         "lost entry": f"lost entry: {index} to {expected} are committed, but the log ends at {actual}",
         "lost boundary": f"lost boundary: there is a snapshot of index {index}, but the log begins after {actual}",
         "lost state": "lost state: the term, vote and commit index are gone",

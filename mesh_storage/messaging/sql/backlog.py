@@ -1,4 +1,4 @@
-"""The statements that list, count and drive back the deliveries that are open, and the reading of their rows."""
+"""SQL statements that list, count and redrive unacknowledged deliveries, and functions that parse their rows."""
 
 from __future__ import annotations
 
@@ -23,7 +23,8 @@ from mesh_storage.tables.sql import CLOCK_TIMESTAMP
 from mesh_storage.tables.validation import INT64_MAX, INT64_MIN
 
 Listed: TypeAlias = dict[bool, Statement]
-"""A listing, keyed by whether it skips deliveries whose message was deleted; only a single server supports that."""
+"""Two variants of a listing statement. The True variant skips deliveries whose message was deleted, and is not
+supported in a distributed database."""
 
 _WITH_MESSAGE = {False: "", True: f"AND {message_exists('d', several=True)}"}
 _JOINED = f"LEFT JOIN mesh_messages AS m ON m.to_node = {unindexed('d.receiver')} AND m.id = d.message_id"
@@ -39,26 +40,26 @@ _STORED: dict[State | None, tuple[str, ...]] = {
     "waiting": (_WAITING,),
     "dead": (_DEAD,),
 }
-"""What is stored of those that are in a state."""
+"""Maps each public delivery state to the SQL conditions that select deliveries in that state."""
 
 
-# Each part is in the order of an index, or few by the planner's statistics: these know the time of the statement, but
-# not that of the clock. Those of all receivers come without their messages, since a distributed database has no join of
-# a part with a whole.
+# Each UNION branch either reads in index order or is estimated to return few rows. The planner can use its statistics
+# with statement_timestamp(), but not with clock_timestamp(). A listing for all receivers omits the messages, because a
+# distributed database cannot join a subquery that has a LIMIT to a distributed table.
 def _open(stored: tuple[str, ...], also: str, *, of_one: bool, newest_first: bool) -> Statement:
-    receiver, behind, order = "d.receiver = :receiver AND " if of_one else "", *_ORDER[newest_first]
+    receiver, comparison, order = "d.receiver = :receiver AND " if of_one else "", *_ORDER[newest_first]
     parts = " UNION ALL ".join(
         f"""(
-            SELECT d.* FROM mesh_deliveries AS d WHERE {receiver}d.{condition} AND d.seq {behind} :seq
+            SELECT d.* FROM mesh_deliveries AS d WHERE {receiver}d.{condition} AND d.seq {comparison} :seq
             AND {HAS_EXPIRED} IS NOT TRUE {also}
             ORDER BY d.seq {order} LIMIT :limit
         )"""
         for condition in stored
     )
     messages = f"{MESSAGE_COLUMNS}, {_IS_DUE} FROM ({parts}) AS d {_JOINED}"
-    lacking = f"{', '.join(['NULL'] * len(MESSAGES.names))}, {_IS_DUE} FROM ({parts}) AS d"
+    without_messages = f"{', '.join(['NULL'] * len(MESSAGES.names))}, {_IS_DUE} FROM ({parts}) AS d"
     return statement(
-        f"SELECT {DELIVERY_COLUMNS}, {messages if of_one else lacking} ORDER BY d.seq {order} LIMIT :limit"
+        f"SELECT {DELIVERY_COLUMNS}, {messages if of_one else without_messages} ORDER BY d.seq {order} LIMIT :limit"
     )
 
 
@@ -74,7 +75,7 @@ _OPEN = {
 
 
 def listing(state: State | None, *, of_one: bool, newest_first: bool) -> tuple[int, Listed]:
-    """Return the number behind which a listing of open deliveries begins, and its statement."""
+    """Return the initial sequence number and the statements for a listing of unacknowledged deliveries."""
     if state is not None and state not in get_args(State):
         raise InvalidInputError(f"state must be None or one of {', '.join(get_args(State))}", field="state")
     newest_first = validation.flag("newest_first", newest_first)
@@ -112,8 +113,9 @@ DEAD_OF_ALL = _dead("(d.receiver, d.seq) > (:receiver, :seq) ORDER BY d.receiver
 
 def _backlog(whose: str) -> Statement:
     condition = f"{whose} AND {HAS_EXPIRED} IS NOT TRUE"
-    # One part for each index. The time comes from a CTE, since Citus pushes down no subquery beside an aggregate.
-    # What waits behind an expired one is `freed`: a claim would return it.
+    # The query has one CTE per index. The current time comes from a CTE, because Citus does not push down a subquery in
+    # a query with aggregates. `freed` counts deliveries that wait behind an expired delivery, because a claim would
+    # return them.
     return statement(
         f"""
         WITH clock AS MATERIALIZED (SELECT clock_timestamp() AS moment),
@@ -165,7 +167,7 @@ def read_open(row: Row) -> Delivery:
 
 
 def place(row: Row) -> tuple[str, int]:
-    """Return the receiver and the number of a row: its place among the dead ones of all."""
+    """Return a row's receiver and sequence number, which form the sort key for dead-lettered deliveries."""
     return row[0], row[len(DELIVERY) - 1]
 
 

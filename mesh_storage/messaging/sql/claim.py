@@ -1,4 +1,4 @@
-"""The statements by which a receiver claims deliveries, and the reading of their rows."""
+"""SQL statements that claim deliveries for a receiver, and functions that parse their rows."""
 
 from __future__ import annotations
 
@@ -19,15 +19,16 @@ HAS_EXPIRED = """(
     expires_at <= statement_timestamp() AND state <> 'dead'
     AND (state <> 'leased' OR available_at <= statement_timestamp())
 )"""
-"""Whether an open delivery is handed out no more, and only waits to be removed; NULL if it never expires."""
+"""SQL condition that is true if a delivery has expired and only awaits removal. The expiry comparison is NULL for a
+delivery that never expires."""
 MESSAGE_COLUMNS = ", ".join(f"m.{column.name}" for column in columns_of(Message))
 MESSAGES = TableStatements(Message)
-# In a distributed database an id may stand for thousands of messages, and any one will do.
+# In a distributed database, thousands of messages may share an id, and the query may return any of them.
 MESSAGES.select = Statement(f"SELECT {MESSAGES.columns} FROM mesh_messages WHERE id = :key LIMIT 1")
 DELIVERY = ("receiver", "attempts", "token", "available_at", "key", "reason", "dead_at", "state", "message_id", "seq")
 _MESSAGE_ID, _STATE = DELIVERY.index("message_id"), DELIVERY.index("state")
 _BEGIN, _END = len(DELIVERY), len(DELIVERY) + len(MESSAGES.names)
-"""Where the message is in the row of a delivery."""
+"""The start and end offsets of the message columns in a delivery row."""
 DELIVERY_COLUMNS = ", ".join(f"d.{name}" for name in DELIVERY)
 _CLAIMED_MESSAGE = MESSAGE_COLUMNS.replace(
     "m.content", "CASE WHEN d.state = 'leased' AND d.has_expired IS NOT TRUE THEN m.content END"
@@ -36,7 +37,7 @@ _CLAIMED_MESSAGE = MESSAGE_COLUMNS.replace(
 
 
 def message_exists(delivery: str, *, several: bool) -> str:
-    """Return the condition that the message of a delivery exists; `several` is False in a distributed database."""
+    """Return the SQL condition that a delivery's message exists. `several` is False in a distributed database."""
     in_shard = "" if several else "m.to_node = :receiver AND "
     # OFFSET 0 makes the server look up each message instead of reading all messages.
     return f"EXISTS (SELECT FROM mesh_messages AS m WHERE {in_shard}m.id = {delivery}.message_id OFFSET 0)"
@@ -58,26 +59,27 @@ def _is_deliverable(*, several: bool) -> str:
     return f"(expires_at <= statement_timestamp()) IS NOT TRUE AND {message_exists('mesh_deliveries', several=several)}"
 
 
-# A token is the time in microseconds, but larger than the one before it, so it only grows for a delivery, also across a
-# restore or a failover. What was claimed too often is set aside instead. All times come from the SELECT: Citus accepts
-# only immutable functions within CASE and greatest() of an UPDATE. The message is joined by its receiver, so that all
-# is in one shard; `MESSAGES_OF` has those that were sent to others than their `to_node`. An expired delivery keeps its
+# A lease token is the current time in microseconds, or the previous token plus 1 if that is larger. A delivery's token
+# therefore always increases, even across a restore or a failover. A delivery that has reached `max_attempts` is
+# dead-lettered instead of leased. All timestamps come from the SELECT, because Citus accepts only immutable functions
+# inside CASE and greatest() in an UPDATE. The message is joined on the receiver so that the statement stays within one
+# shard. `MESSAGES_OF` fetches messages whose receiver differs from their `to_node`. An expired delivery keeps its
 # `available_at`, so it gets no lease and any transaction can remove it.
 def _claim(due: str, *, several: bool) -> Statement:
-    """Return the statement that claims what the CTE `due` has locked, with the messages."""
+    """Return the statement that claims the deliveries locked by the CTE `due` and selects their messages."""
     claimed_by, to_node = ("due.receiver", "d.receiver") if several else (":receiver", "CAST(:receiver AS text)")
     return statement(
         f"""
         WITH {due}, claimed AS (
             UPDATE mesh_deliveries AS d SET
-                state = CASE WHEN {_IS_SPENT} THEN 'dead' ELSE 'leased' END,
+                state = CASE WHEN {_IS_EXHAUSTED} THEN 'dead' ELSE 'leased' END,
                 attempts = attempts + CASE
                     WHEN attempts >= :max_attempts THEN 0 WHEN due.has_lapsed THEN :counted_again ELSE :counted
                 END,
                 token = greatest(token + 1, due.number),
                 available_at = CASE WHEN expires_at <= due.moment THEN available_at ELSE due.leased_until END,
-                reason = CASE WHEN {_IS_SPENT} THEN {_SPENT_REASON} END,
-                dead_at = CASE WHEN {_IS_SPENT} THEN due.moment END
+                reason = CASE WHEN {_IS_EXHAUSTED} THEN {_EXHAUSTED_REASON} END,
+                dead_at = CASE WHEN {_IS_EXHAUSTED} THEN due.moment END
             FROM due WHERE d.receiver = {claimed_by} AND d.message_id = due.message_id
             RETURNING {DELIVERY_COLUMNS}, d.expires_at <= due.moment AS has_expired, due.has_lapsed, due.due_at
         )
@@ -89,21 +91,22 @@ def _claim(due: str, *, several: bool) -> Statement:
     )
 
 
-_IS_SPENT = "attempts >= :max_attempts AND (expires_at <= due.moment) IS NOT TRUE"
-_SPENT_REASON = "'not acknowledged in ' || CAST(attempts AS text) || ' claims'"
+_IS_EXHAUSTED = "attempts >= :max_attempts AND (expires_at <= due.moment) IS NOT TRUE"
+_EXHAUSTED_REASON = "'not acknowledged in ' || CAST(attempts AS text) || ' claims'"
 _COLUMNS = "message_id, available_at AS due_at, state = 'leased' AS has_lapsed"
 _CLAIMABLE = "state IN ('queued', 'leased')"
 _CLAIMABLE_OF_ALL = f"{STATE_OF_LISTS} IN ('queued', 'leased')"
-"""The same for the index of all receivers."""
+"""The `_CLAIMABLE` condition, written to match the index that covers all receivers."""
 _NEW_LEASE = f"""
     {CLOCK_TIMESTAMP} AS moment, {CLOCK_TIMESTAMP} + :lease AS leased_until,
     (extract(epoch FROM {CLOCK_TIMESTAMP}) * 1000000)::bigint AS number
 """
 
 
-# The longest due first. What another has claimed since the snapshot is checked again once its row is locked, and is no
-# longer due. The inner limit is what the planner sees, which would plan each claim anew for its own: that took longer
-# than a claim. The outer one ends the locking.
+# Deliveries are claimed in order of due time. If another transaction has claimed a delivery since the snapshot,
+# PostgreSQL rechecks the locked row and finds that it is no longer due. The planner sees only the constant inner LIMIT.
+# With a parameter there, it would replan every claim, which took longer than the claim itself. The outer LIMIT stops
+# the scan from locking more rows than requested.
 def _claim_of_one(also: str = "") -> Statement:
     return _claim(
         f"""
@@ -122,16 +125,17 @@ def _claim_of_one(also: str = "") -> Statement:
 
 CLAIM = _claim_of_one()
 AHEAD = 1000
-"""How many more than asked for are looked at, whoever they are for, before each receiver is looked up."""
+"""The number of due deliveries beyond the limit that a claim scans, across all receivers, before it falls back to one
+index lookup per receiver."""
 _IS_DUE = "available_at <= (SELECT now FROM clock)"
 _DUE = f"{_CLAIMABLE} AND {_IS_DUE}"
 _DUE_OF_ALL = f"{_CLAIMABLE_OF_ALL} AND {_IS_DUE}"
 
 
-# First come those that have been due for longest, whoever they are for. If too few of them are for these receivers, and
-# others are due behind them, the first ones of each receiver say up to when to look, and all that are due up to then
-# are candidates. In the first step no receiver is looked up by an index, and the row comparison keeps the server
-# from reading what is due as a whole.
+# The first step scans the deliveries that have been due the longest, across all receivers. If too few of them belong to
+# the requested receivers and more deliveries are due, a second step runs. That step uses each receiver's earliest
+# delivery to compute a cutoff time, and treats all deliveries due by the cutoff as candidates. The first step does not
+# look up receivers in an index, and its row comparison prevents the server from reading all due deliveries.
 def _claim_of_several(also: str = "") -> Statement:
     return _claim(
         f"""
@@ -182,12 +186,12 @@ def _claim_of_several(also: str = "") -> Statement:
 
 
 CLAIM_OF_SEVERAL = _claim_of_several()
-"""The same for several receivers, which a distributed database refuses."""
+"""The variant of `CLAIM` for several receivers. A distributed database rejects this statement."""
 CLAIM_DELIVERABLE = {
     False: _claim_of_one(f"AND {_is_deliverable(several=False)}"),
     True: _claim_of_several(f"AND {_is_deliverable(several=True)}"),
 }
-"""Claims like `CLAIM`, but skips expired and orphaned deliveries. The key is False in a distributed database."""
+"""Variants of `CLAIM` that skip expired and orphaned deliveries. Use the key False in a distributed database."""
 
 
 def _bury_exhausted(*, several: bool) -> Statement:
@@ -207,7 +211,7 @@ def _bury_exhausted(*, several: bool) -> Statement:
                 FOR UPDATE SKIP LOCKED
             ) AS locked WHERE ranked.attempts >= :max_attempts AND ranked.claimable_before < :wanted
         )
-        UPDATE mesh_deliveries AS d SET state = 'dead', reason = {_SPENT_REASON}, dead_at = spent.moment
+        UPDATE mesh_deliveries AS d SET state = 'dead', reason = {_EXHAUSTED_REASON}, dead_at = spent.moment
         FROM spent WHERE d.receiver = {receiver.format("spent")} AND d.message_id = spent.message_id
         AND {expecting_one("spent.seq", 0)}
         """,
@@ -215,7 +219,8 @@ def _bury_exhausted(*, several: bool) -> Statement:
 
 
 BURY_EXHAUSTED = {several: _bury_exhausted(several=several) for several in (False, True)}
-"""Dead-letters the deliveries without attempts left that a claim of `wanted` deliveries would meet one by one."""
+"""Dead-letters, in one statement, the deliveries with no attempts left that precede the first `wanted` claimable
+deliveries."""
 NEXT_DUE = statement(
     f"""
     WITH clock AS MATERIALIZED (SELECT clock_timestamp() AS now),
@@ -233,7 +238,7 @@ NEXT_DUE = statement(
     FROM clock LEFT JOIN first ON true
     """,
 )
-"""Returns the time, and another before which nothing is due for some receivers; NULL if nothing will be."""
+"""Returns the current time and a lower bound for the given receivers' next due time (NULL if nothing is queued)."""
 DUE_BY_RECEIVER = statement(
     f"""
     SELECT receiver, count(*) FROM (
@@ -242,32 +247,32 @@ DUE_BY_RECEIVER = statement(
         ORDER BY available_at, seq LIMIT :limit
     ) AS due GROUP BY receiver ORDER BY min(available_at), min(seq)
     """,
-    planned_by_length=True,  # Citus asks only the workers that have these receivers
+    planned_by_length=True,  # Citus queries only the workers that store these receivers.
 )
-"""Returns how many of those that have been due for longest are for which receivers, without a lock on any."""
+"""Counts the longest-due deliveries per receiver, without locking any rows."""
 BEFORE = statement("SELECT clock_timestamp() - make_interval(secs => :seconds)")
-"""The time some seconds ago: when a claim began that found nothing."""
+"""Returns the server time `seconds` ago, which is used as the start time of a claim that found no deliveries."""
 DISTRIBUTED = "SELECT indnkeyatts > 1 FROM pg_index WHERE indrelid = 'mesh_messages'::regclass AND indisprimary"
-"""Selects whether an id is unique for each receiver only, as in a distributed database."""
+"""Selects whether message ids are unique only per receiver, which is the case in a distributed database."""
 MESSAGES_OF = statement(
     f"""
     WITH key (by_receiver) AS MATERIALIZED ({DISTRIBUTED})
     SELECT key.by_receiver, {MESSAGE_COLUMNS} FROM mesh_messages AS m CROSS JOIN key WHERE m.id = ANY(:id)
     """,
 )
-"""Messages by id, which a row of `CLAIM` or of a list lacks if its receiver is not the message's `to_node`, or if the
-message was stored anew since the snapshot. Each says whether it is its `to_node`'s alone."""
+"""Selects messages by id. A claim or listing row has no message if the receiver is not the message's `to_node`, or if
+the message was stored again after the snapshot. The first column is true if ids are unique only per `to_node`."""
 
 
 class Claimed(NamedTuple):
-    """What a row of `CLAIM` is."""
+    """A parsed result row of `CLAIM`."""
 
     delivery: Delivery
     due_at: datetime
     outcome: str
-    """`leased`, `dead`, `expired`, or `gone` if somebody deleted the message beside this library."""
+    """One of `leased`, `dead`, `expired` or `gone`. `gone` means that the message was deleted outside this library."""
     has_lapsed: bool
-    """Whether somebody had it before, and said nothing until the lease was over."""
+    """Whether an earlier lease on the delivery expired without being settled."""
 
 
 def read_claimed(row: Row) -> Claimed:
@@ -282,7 +287,7 @@ def has_expired(row: Row) -> bool:
 
 
 def read_delivery(row: Row, state: State | None = None) -> Delivery:
-    """Read a row that begins with the columns of a delivery and of its message; its state is as stored, or as given."""
+    """Build a `Delivery` from a row of delivery and message columns. `state` overrides the stored state."""
     receiver, attempts, token, available_at, key, reason, dead_at, stored, message_id, _ = row[:_BEGIN]
     message = MESSAGES.load.of_values((message_id, *row[_BEGIN + 1 : _END]))
     shown: State = state or stored
@@ -295,7 +300,7 @@ def lacking_message_ids(rows: Iterable[Row]) -> list[str]:
 
 
 def with_messages(rows: Iterable[Row], messages: Iterable[Row]) -> list[Row]:
-    """Add messages of `MESSAGES_OF` to those rows of deliveries that came without."""
+    """Fill in the missing message columns of delivery rows from the result of `MESSAGES_OF`."""
     to_node = MESSAGES.names.index("to_node")
     by_key = {(message[0], message[to_node] if by_receiver else None): message for by_receiver, *message in messages}
 

@@ -1,6 +1,7 @@
-"""What the statements about deliveries share: the types of their parameters, and spellings that steer the planner.
+"""Helpers shared by the delivery statements: parameter types, and SQL expressions that steer the query planner.
 
-A later version of PostgreSQL may see through such a spelling; tests/repositories/test_query_plans.py would tell.
+A future PostgreSQL version may optimize these expressions away. tests/repositories/test_query_plans.py would detect
+that.
 """
 
 from __future__ import annotations
@@ -21,28 +22,30 @@ _OF_ARRAYS = re.compile(r"(?:unnest|ANY)\((:[\w:, ]+)\)")
 
 
 def statement(sql: str, *, planned_by_length: bool = False, **types: str) -> Statement:
-    """Return a statement whose parameters are typed by their names; those of `unnest` and `ANY` are arrays."""
+    """Build a statement, inferring parameter types from their names. Parameters of `unnest` and `ANY` are arrays."""
     arrays = {name: f"{_ELEMENTS[name]}[]" for name in re.findall(r"\w+", " ".join(_OF_ARRAYS.findall(sql)))}
     return Statement(sql, planned_by_length=planned_by_length, **(_TYPES | arrays | types))
 
 
 def not_by_index(condition: str) -> str:
-    """Return a condition so spelled that no index fits it, such as a partial one that would be read as a whole."""
+    """Wrap a condition so that the planner cannot match it to an index, such as a partial index it would scan fully."""
     return f"({condition}) IS TRUE"
 
 
 def unindexed(value: str) -> str:
-    """Return a text that is compared without an index: an adopted column may have the collation "C", hardly its alias.
+    """Return a text expression with a collation that prevents the comparison from using an index.
 
-    By the index of their receivers, a single server would read all messages of one for each that it looks for.
+    A column of an adopted database may have the collation "C", but is unlikely to have its alias "POSIX". If a single
+    server used the index on the receiver, it would read all of a receiver's messages for each message lookup.
     """
     return f'{value} COLLATE "POSIX"'
 
 
 def expecting_one(number: str, lowest: int) -> str:
-    """Return a condition on the rows of an array that always holds, and makes the planner expect only one of them.
+    """Return an always-true condition that makes the planner estimate one row for an unnested array.
 
-    Then it looks each up by an index, rather than compare all with each row of a table that was small a moment ago.
+    The planner then uses an index lookup for each element. Otherwise it might compare every element with every row of a
+    table that was small until recently.
     """
     return f"{number} BETWEEN {lowest} AND {2**63 - 1}"
 
@@ -51,9 +54,10 @@ GIVEN_IDS = f"""(
     SELECT given.id FROM unnest(:id) WITH ORDINALITY AS given (id, number) WHERE {expecting_one("number", 1)}
 )"""
 LANES_ARE_LOCKED = "(SELECT count(*) FROM lanes) >= 0"
-"""A condition that always holds, and makes the server run all of the CTE `lanes` first."""
+"""An always-true condition that forces the server to run the CTE `lanes` to completion first."""
 LOCK_IN_ORDER = 'ORDER BY receiver COLLATE "C", message_id COLLATE "C" FOR UPDATE'
-"""Locks deliveries in the order of `deliveries.by_receiver`.
+"""SQL clause that locks deliveries in the order that `messaging.types.by_receiver` returns them.
 
-Every call that waits for locks takes lanes first, then deliveries in this order, then messages, and outcomes last.
+Every call that waits for locks takes them in the same order: rows of `mesh_delivery_lanes`, then deliveries, then
+messages, and finally outcomes.
 """

@@ -1,4 +1,4 @@
-"""The statements that delete messages with their deliveries."""
+"""SQL statements that delete messages together with their deliveries."""
 
 from __future__ import annotations
 
@@ -8,16 +8,16 @@ from mesh_storage.models.delivery_tables import STATE_OF_LISTS
 from mesh_storage.postgres.statement import Statement
 from mesh_storage.tables.sql import CLOCK_TIMESTAMP
 
-# Upserting the lanes locks them until the commit. One that is created here belonged to a delivery that is gone, and is
-# deleted again with the empty ones.
+# The upsert locks the rows of `mesh_delivery_lanes` until the commit. If it inserts a row, the corresponding delivery
+# no longer exists, and the row is deleted later along with those of other empty ordering groups.
 _LANES = f"""
     INSERT INTO mesh_delivery_lanes (receiver, key)
     SELECT receiver, key FROM mesh_deliveries WHERE message_id IN {GIVEN_IDS} AND key IS NOT NULL
     GROUP BY receiver, key ORDER BY receiver COLLATE "C", key COLLATE "C"
     ON CONFLICT (receiver, key) DO UPDATE SET key = excluded.key RETURNING receiver, key, xmax = 0 AS is_new
 """
-# A message that was queued since the snapshot, and whose deliveries are not seen therefore, is found to be so once its
-# row is locked.
+# If a message was queued after the snapshot, its deliveries are not visible. PostgreSQL rechecks `queued` after it
+# locks the row, so such a message is not deleted.
 _DELETED = """
     queued AS (
         DELETE FROM mesh_messages WHERE id IN (SELECT id FROM old WHERE queued) AND queued RETURNING id
@@ -28,25 +28,25 @@ _DELETED = """
     ),
     deleted AS (SELECT id FROM queued UNION ALL SELECT id FROM others)
 """
-_FORGOTTEN = "forgotten AS (DELETE FROM mesh_outcomes WHERE message_id = ANY(ARRAY(SELECT id FROM deleted)))"
+_DELETE_OUTCOMES = "forgotten AS (DELETE FROM mesh_outcomes WHERE message_id = ANY(ARRAY(SELECT id FROM deleted)))"
 
 
 _ARE_LOCKED = "(SELECT count(*) FROM locks) >= 0"
-"""A condition that always holds, and makes the server take the locks of `_deleting` first."""
+"""An always-true condition that forces the server to take the locks in `_deleting` first."""
 
 
 def _deleting(sql: str, condition: str = "true") -> dict[bool, Statement]:
-    """Return the statements that run the CTEs and the query `sql`, on one server and in a distributed database.
+    """Return the single-server and distributed variants of the statement whose CTEs and final query are `sql`.
 
-    Both forms lock the lanes of the given messages first. On one server, the statement then locks their deliveries
-    that meet `condition`, and also deletes their outcomes. In a distributed database, no statement can lock rows of
-    several shards, and `maintain` removes the outcomes.
+    Both variants first lock the ordering groups (`mesh_delivery_lanes`) of the given messages. The single-server
+    variant then locks the deliveries that match `condition`, and also deletes the outcomes of the deleted messages. In
+    a distributed database, a statement cannot lock rows in several shards, and `maintain` removes the outcomes.
     """
     deliveries = f"""
         SELECT FROM mesh_deliveries WHERE {LANES_ARE_LOCKED} AND message_id IN {GIVEN_IDS} AND {condition}
         {LOCK_IN_ORDER}
     """
-    with_outcomes = sql.replace(_DELETED, f"{_DELETED}, {_FORGOTTEN}")
+    with_outcomes = sql.replace(_DELETED, f"{_DELETED}, {_DELETE_OUTCOMES}")
     return {
         False: statement(f"WITH lanes AS ({_LANES}), locks AS MATERIALIZED ({deliveries}), {with_outcomes}"),
         True: statement(f"WITH lanes AS ({_LANES}), {sql.replace(_ARE_LOCKED, LANES_ARE_LOCKED)}"),
@@ -70,11 +70,12 @@ DELETE = _deleting(
     SELECT (SELECT count(*) FROM deleted), {_HEADS}
     """,
 )
-"""Deletes messages with their deliveries; returns how many, and the removed first ones of keys."""
+"""Deletes messages and their deliveries. Returns the message count and the deleted deliveries that were first in their
+ordering groups."""
 
 
 def _cancel(condition: str, *, held: bool) -> Statement:
-    # Whoever has locked a delivery is claiming or settling it, so somebody holds it.
+    # A locked delivery is being claimed or settled by another transaction, so it is treated as leased.
     free = (
         f"AND (state <> 'leased' OR available_at <= {CLOCK_TIMESTAMP}) AND {HAS_EXPIRED} IS NOT TRUE "
         "FOR UPDATE SKIP LOCKED"
@@ -104,27 +105,28 @@ def _cancel(condition: str, *, held: bool) -> Statement:
     )
 
 
-# All there are, so named that the index of lists fits.
+# This condition matches every state. Listing the states lets the planner use the listing index.
 _IN_ANY_STATE = f"{STATE_OF_LISTS} IN ('queued', 'leased', 'waiting', 'dead')"
 CANCEL = {
     (some, held): _cancel(f"message_id IN {GIVEN_IDS}" if some else _IN_ANY_STATE, held=held)
     for some in (False, True)
     for held in (False, True)
 }
-"""Removes open deliveries of a receiver, all or those of some messages, only those that nobody holds or these as well;
-returns how many, and the removed first ones of keys."""
-_IS_OVER = f"state = 'dead' OR {HAS_EXPIRED}"
-# Updating a dead delivery locks it: one that was driven back since the snapshot is no longer dead then.
+"""Deletes a receiver's unacknowledged deliveries. The first element of the key restricts the statement to given
+messages, and the second includes leased deliveries. Returns the count and the deleted deliveries that were first in
+their ordering groups."""
+_IS_DEAD_OR_EXPIRED = f"state = 'dead' OR {HAS_EXPIRED}"
+# The no-op UPDATE locks each dead-lettered delivery, and skips any delivery that was redriven after the snapshot.
 DELETE_UNDELIVERED = _deleting(
     f"""
     dead AS (
         UPDATE mesh_deliveries SET state = state
         WHERE {_ARE_LOCKED} AND message_id IN {GIVEN_IDS}
-        AND {not_by_index(_IS_OVER)}
+        AND {not_by_index(_IS_DEAD_OR_EXPIRED)}
         RETURNING message_id, receiver
     ),
     seen AS MATERIALIZED (
-        SELECT message_id, receiver, {not_by_index(_IS_OVER)} AS is_over FROM mesh_deliveries
+        SELECT message_id, receiver, {not_by_index(_IS_DEAD_OR_EXPIRED)} AS is_over FROM mesh_deliveries
         WHERE message_id IN {GIVEN_IDS}
     ),
     found AS MATERIALIZED (SELECT id, queued FROM mesh_messages WHERE {_ARE_LOCKED} AND id IN {GIVEN_IDS}),
@@ -142,32 +144,33 @@ DELETE_UNDELIVERED = _deleting(
         ARRAY(SELECT message_id FROM settled WHERE is_unchanged ORDER BY message_id),
         ARRAY(SELECT message_id FROM settled WHERE NOT is_unchanged ORDER BY message_id), {_HEADS}
     """,
-    not_by_index(_IS_OVER),
+    not_by_index(_IS_DEAD_OR_EXPIRED),
 )
-"""Deletes the messages that have no delivery, and returns their number and two arrays of ids.
+"""Deletes the messages that have no deliveries, and returns their count and two arrays of message ids.
 
-The first array has the messages with only dead or expired deliveries, which are now locked. The second has such
-messages of which a concurrent transaction removed or redrove a delivery, so that they must be examined again.
+The first array lists the messages whose deliveries are all dead-lettered or expired, and are now locked. The second
+array lists such messages that must be checked again, because a concurrent transaction removed or redrove a delivery.
 """
 
 
 def purge(condition: str) -> dict[bool, Statement]:
-    """Return the statements that delete old messages without a delivery, on one server and in a distributed database.
+    """Return the single-server and distributed statements that delete old messages that have no deliveries.
 
-    They look behind a place, and return how many were deleted, how many were found, and the last of these. A message
-    that was queued since the snapshot is checked again once its row is locked: `queued` is another then.
+    Each statement scans from a given position, and returns the number of messages deleted, the number found, and the
+    position of the last message found. A message that was queued after the snapshot is not deleted, because PostgreSQL
+    rechecks `queued` after it locks the row.
     """
-    behind = "(timestamp, id) > (:timestamp, :id)"
+    after_position = "(timestamp, id) > (:timestamp, :id)"
     counts = """
         SELECT (SELECT count(*) FROM deleted), (SELECT count(*) FROM old), last.timestamp, last.id
         FROM (SELECT) AS always LEFT JOIN (
             SELECT timestamp, id FROM old ORDER BY timestamp DESC, id DESC LIMIT 1
         ) AS last ON true
     """
-    # OFFSET 0 keeps the server from reading all deliveries instead of those of each message.
+    # OFFSET 0 makes the server look up the deliveries of each message instead of scanning all deliveries.
     one_server = f"""
         WITH old AS MATERIALIZED (
-            SELECT id, timestamp, queued FROM mesh_messages AS m WHERE {condition} AND {behind}
+            SELECT id, timestamp, queued FROM mesh_messages AS m WHERE {condition} AND {after_position}
             AND NOT EXISTS (SELECT FROM mesh_deliveries AS d WHERE d.message_id = m.id OFFSET 0)
             ORDER BY timestamp, id LIMIT :limit
         ),
@@ -178,12 +181,12 @@ def purge(condition: str) -> dict[bool, Statement]:
             ) AS locked
         ),
         deleted AS (DELETE FROM mesh_messages WHERE id = ANY(ARRAY(SELECT id FROM free)) RETURNING id),
-        {_FORGOTTEN}
+        {_DELETE_OUTCOMES}
         {counts}
     """
     distributed = f"""
         WITH old AS MATERIALIZED (
-            SELECT id, timestamp, to_node, queued FROM mesh_messages AS m WHERE {condition} AND {behind}
+            SELECT id, timestamp, to_node, queued FROM mesh_messages AS m WHERE {condition} AND {after_position}
             AND NOT EXISTS (
                 SELECT FROM mesh_deliveries AS d WHERE d.receiver = m.to_node AND d.message_id = m.id OFFSET 0
             )

@@ -1,13 +1,15 @@
-"""Statements that remove undeliverable deliveries without ever waiting for a lock.
+"""SQL statements that remove undeliverable deliveries without waiting for any lock.
 
-A delivery is undeliverable if it has expired, or if it is *orphaned*: another service has deleted its message.
+A delivery is undeliverable if it has expired, or if it is *orphaned*, which means that another service has deleted its
+message.
 
-Other transactions lock the lane of an ordering key first and its deliveries second. A claim already holds delivery
-locks when it finds an undeliverable delivery, so waiting for a lane could deadlock. These statements therefore take
-every lock with SKIP LOCKED, and leave a blocked delivery to a later claim or to `maintain`.
+Other transactions lock an ordering group's row in `mesh_delivery_lanes` before they lock its deliveries. A claim
+already holds delivery locks when it finds an undeliverable delivery, so waiting for the ordering group's lock could
+deadlock. These statements therefore take every lock with SKIP LOCKED, and leave a blocked delivery to a later claim or
+to `maintain`.
 
-Each dictionary is keyed by `several`: True is the form for a single server, which takes an array of receivers, and
-False is the form for a distributed database, which takes one receiver.
+Each dictionary holds two variants of a statement. The True variant is for a single server and takes an array of
+receivers. The False variant is for a distributed database and takes one receiver.
 """
 
 from __future__ import annotations
@@ -26,10 +28,11 @@ def _both_forms(build: Callable[..., str]) -> dict[bool, Statement]:
 
 
 def _discard(condition: str, *, several: bool) -> str:
-    """Return the SQL that deletes the given deliveries if they meet `condition` and all their locks are free.
+    """Return the SQL that deletes the given deliveries if they match `condition` and can be locked without waiting.
 
-    The statement locks the lane, the delivery, and the next delivery of the key, which `settling.ADVANCE` updates
-    afterwards. Comparing `available_at` detects a delivery that was extended or sent again since the snapshot.
+    The statement locks the ordering group, the delivery, and the next delivery with the same key, which
+    `settle.ADVANCE` updates afterwards. Comparing `available_at` detects a delivery that was extended or sent again
+    after the snapshot.
     """
 
     def receiver(alias: str) -> str:
@@ -101,9 +104,9 @@ def _find_orphaned(*, several: bool) -> str:
 DISCARD_EXPIRED = _both_forms(_discard_expired)
 DISCARD_ORPHANED = _both_forms(_discard_orphaned)
 RELEASE = _both_forms(_release)
-"""Makes orphaned deliveries due again that a claim has leased but could not remove, so that the next claim retries."""
+"""Requeues orphaned deliveries that a claim leased but could not remove, so that the next claim retries the removal."""
 FIND_ORPHANED = _both_forms(_find_orphaned)
-"""Selects the orphaned deliveries among the first `limit` due or waiting deliveries of some receivers."""
+"""Selects the orphaned deliveries among the first `limit` due or waiting deliveries of the given receivers."""
 
 
 def _find_abandoned(condition: str) -> Statement:
@@ -120,4 +123,4 @@ FIND_ABANDONED = {
     True: _find_abandoned("m.id = d.message_id OFFSET 0"),  # OFFSET 0 prevents a scan of all messages.
     False: _find_abandoned("m.to_node = d.receiver AND m.id = d.message_id"),
 }
-"""Selects orphaned dead deliveries that block their ordering key."""
+"""Selects orphaned, dead-lettered deliveries that block their ordering key."""

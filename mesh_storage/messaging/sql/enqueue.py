@@ -1,4 +1,4 @@
-"""The statements that queue messages for their receivers."""
+"""SQL statements that queue messages for their receivers."""
 
 from __future__ import annotations
 
@@ -13,17 +13,19 @@ from mesh_storage.tables.sql import CLOCK_TIMESTAMP
 
 KEY_LENGTH = 255
 NO_SUCH_KEY = "42P10"
-"""The SQLSTATE of a conflict target that is no key of the table."""
+"""The SQLSTATE for an ON CONFLICT target that does not match a unique constraint of the table."""
 _TIMESTAMP = "coalesce({}, floor(extract(epoch FROM now()))::bigint)"
 _NEW = f"""
     INSERT INTO mesh_messages (id, from_node, to_node, content, timestamp, queued)
     VALUES (:id, :from_node, :to_node, :content, {_TIMESTAMP.format("CAST(:timestamp AS bigint)")}, true)
     ON CONFLICT DO NOTHING RETURNING id, timestamp, created_at
 """
-# A message that goes to others than its `to_node` needs an id that is unique among all of them: a distributed database,
-# where it is not, refuses this conflict target, rather than keep deliveries apart from their message.
+# A message with receivers other than its `to_node` needs a globally unique id. Ids are not globally unique in a
+# distributed database, which therefore rejects this conflict target instead of storing deliveries and their message in
+# different shards.
 _NEW_TO_OTHERS = _NEW.replace("ON CONFLICT", "ON CONFLICT (id)")
-# Of two that queue the same message at once, one waits for the other here and then finds it queued.
+# If two transactions queue the same message concurrently, the second waits for the row lock and then finds the message
+# already queued.
 _STORED = f"""
     UPDATE mesh_messages SET queued = true
     WHERE to_node = {unindexed("CAST(:to_node AS text)")} AND id = :id AND NOT queued
@@ -32,11 +34,11 @@ _STORED = f"""
 
 
 def _queue(values: str, source: str, *, expires: bool, more: str = "", due: str = f"{CLOCK_TIMESTAMP} + :delay") -> str:
-    """Return the SQL that inserts deliveries, whose `values` are the message's id, the receiver, and `more` columns."""
+    """Return the SQL that inserts deliveries. `values` lists the message id, the receiver and the `more` columns."""
     if expires:
         more, values = f"{more} expires_at,", f"{values}, {CLOCK_TIMESTAMP} + :expires"
-    # Another service may have deleted an earlier message with this id, and nobody has noticed yet: then its delivery
-    # becomes that of the new one, in its old place.
+    # Another service may have deleted an earlier message with the same id and left its delivery behind. That delivery
+    # is then reused for the new message and keeps its position in the queue.
     return f"""
         INSERT INTO mesh_deliveries AS d (message_id, receiver, {more} available_at)
         SELECT {values}, {due} FROM {source}
@@ -48,7 +50,7 @@ def _queue(values: str, source: str, *, expires: bool, more: str = "", due: str 
 
 
 def _queueing(stored: str, values: str, source: str, answer: str) -> dict[bool, Statement]:
-    """Return a statement that queues the messages that are `stored`, by whether the deliveries expire."""
+    """Return the statements that queue the messages returned by `stored`, keyed by whether the deliveries expire."""
     return {
         expires: statement(
             f"""
@@ -67,10 +69,10 @@ def _send(stored: str) -> dict[bool, Statement]:
 
 
 def _send_keyed(stored: str) -> dict[bool, Statement]:
-    # A lane is there for as long as its key has a delivery, and is locked until the commit, so the numbers that the
-    # deliveries of a key get are in the order of their commits. One that is there is written all the same: so who
-    # acknowledges in a snapshot from before cannot take it for empty, but has a serialization failure. Only the xmax of
-    # a row that was just inserted is 0.
+    # A row in `mesh_delivery_lanes` exists while its ordering key has a delivery. The row stays locked until the
+    # commit, so the deliveries of a key are numbered in commit order. An existing row is updated anyway, so that a
+    # transaction that acknowledges with an older snapshot gets a serialization failure instead of treating the ordering
+    # group as empty. Only a newly inserted row has xmax = 0.
     key = "CAST(:key AS text)"
     values = f"stored.id, lanes.receiver, {key}, CASE WHEN lanes.is_new THEN 'queued' ELSE 'waiting' END"
     return {
@@ -96,12 +98,13 @@ SEND = {
     (False, True): _send(_NEW_TO_OTHERS),
     (True, True): _send_keyed(_NEW_TO_OTHERS),
 }
-"""Stores a message and queues it, without a key or with one, for its `to_node` or for others as well.
+"""Stores and queues a message, and returns no row if the id already exists.
 
-Returns no row if the id is taken.
+The dictionary key specifies whether the message has an ordering key, and whether it has receivers other than its
+`to_node`.
 """
 QUEUE = {False: _send(_STORED), True: _send_keyed(_STORED)}
-"""The same for a message that is there already; returns no row if it was queued before."""
+"""Queues a message that is already stored. Returns no row if the message has been queued before."""
 SEND_MANY = _queueing(
     f"""
     INSERT INTO mesh_messages (id, from_node, to_node, content, timestamp, queued)
@@ -124,9 +127,9 @@ QUEUE_MANY = _queueing(
     answer="count(*)",
 )
 IS_DISTRIBUTED = statement(DISTRIBUTED)
-"""Returns whether an id is unique for each receiver only, as in a distributed database.
+"""Returns whether message ids are unique only per receiver, which is the case in a distributed database.
 
-Citus locks no rows of several receivers, so it takes no SKIP LOCKED there.
+Citus cannot lock rows of several receivers in one query, so it does not accept SKIP LOCKED in such a query.
 """
 
 
@@ -157,11 +160,14 @@ ENQUEUE = {
         """,
     ),
 }
-"""Queues what never was, on one server and in a distributed database, where it waits for who has locked a message."""
+"""Queues stored messages that have never been queued. The distributed variant (True) waits for locked messages instead
+of skipping them."""
 
 
 def receivers_of(receivers: Iterable[str] | None, to_node: str) -> list[str]:
     names = [to_node] if receivers is None else distinct_names("receivers", receivers)
     if not names:
-        raise InvalidInputError("receivers must be at least one name; None means the to_node", field="receivers")
+        raise InvalidInputError(
+            "receivers must contain at least one name, or be None to use the message's to_node", field="receivers"
+        )
     return names

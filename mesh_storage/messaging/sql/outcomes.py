@@ -1,6 +1,7 @@
-"""What became of deliveries that were answered or have expired, and the statements that keep and list it.
+"""SQL statements that store and list outcomes of deliveries that expired or were acknowledged with a result.
 
-A distributed database has them on its coordinator, so no statement there is about them and the queue together.
+A distributed database stores outcomes on the coordinator, so a statement there cannot access both the outcomes and the
+queue.
 """
 
 from collections.abc import Sequence
@@ -19,22 +20,22 @@ from mesh_storage.tables.sql import CLOCK_TIMESTAMP
 @pickled_in()
 @dataclass(frozen=True, slots=True)
 class Result:
-    """What became of a message for one receiver."""
+    """The outcome or current delivery state of a message for one receiver."""
 
     receiver: str
-    """Whom it is for."""
+    """The name of the receiver."""
     state: Literal["done", "expired"] | State
-    """`done`, `expired`, or the state of its open delivery, such as `dead`."""
+    """`done`, `expired`, or the state of the unacknowledged delivery, such as `dead`."""
     result: bytes | None
-    """What it was acknowledged with."""
+    """The result that the receiver passed when it acknowledged the delivery."""
     reason: str | None
-    """Why it was set aside as dead."""
+    """The reason why the delivery was dead-lettered."""
     at: datetime | None
-    """When it was done, expired or was set aside, by the database's clock; None while it is on its way."""
+    """The server time when the delivery was acknowledged, expired or was dead-lettered. None while it is pending."""
 
 
 _GIVEN = "unnest(:receiver, :message_id, :token) AS given (receiver, message_id, token)"
-# One that is there is of an earlier message with this id, which somebody has deleted beside this library.
+# A conflicting row belongs to an earlier message with the same id that was deleted outside this library.
 KEEP = statement(
     f"""
     INSERT INTO mesh_outcomes (receiver, message_id, token, state, result, settled_at)
@@ -51,7 +52,7 @@ WRITABLE = statement(
     WHERE NOT EXISTS ({_OF_GIVEN} OFFSET 0) OR EXISTS ({_OF_GIVEN} FOR UPDATE SKIP LOCKED)
     """,
 )
-"""Selects the given deliveries for which `KEEP` will not wait, and locks the earlier outcomes that it will replace."""
+"""Selects the given deliveries for which `KEEP` will not block, and locks the old outcomes that `KEEP` will replace."""
 ANSWERED = statement(
     f"""
     SELECT given.receiver, given.message_id, o.result = :result FROM {_GIVEN} CROSS JOIN LATERAL (
@@ -61,31 +62,33 @@ ANSWERED = statement(
     ) AS o
     """,
 )
-"""Selects those claims that were acknowledged with a result, and whether with this one."""
-_BEHIND = 'message_id = :message_id AND receiver COLLATE "C" > :after ORDER BY receiver COLLATE "C" LIMIT :limit'
+"""Selects the given claims that were acknowledged with a result, and whether that result equals `:result`."""
+_AFTER_RECEIVER = (
+    'message_id = :message_id AND receiver COLLATE "C" > :after ORDER BY receiver COLLATE "C" LIMIT :limit'
+)
 OPEN = statement(
     f"""
     SELECT receiver, CASE
             WHEN {HAS_EXPIRED} THEN 'expired' WHEN state IN ('dead', 'waiting') THEN state
             WHEN available_at <= statement_timestamp() THEN 'due' WHEN state = 'queued' THEN 'delayed' ELSE state
         END, NULL, reason, CASE WHEN {HAS_EXPIRED} THEN expires_at ELSE dead_at END
-    FROM mesh_deliveries AS d WHERE {_BEHIND}
+    FROM mesh_deliveries AS d WHERE {_AFTER_RECEIVER}
     """,
 )
 SETTLED = statement(
     f"""
     SELECT receiver, state, result, NULL, settled_at FROM mesh_outcomes
-    WHERE (settled_at < :stored_at) IS NOT TRUE AND {_BEHIND}
+    WHERE (settled_at < :stored_at) IS NOT TRUE AND {_AFTER_RECEIVER}
     """,
 )
-"""The same of the outcomes, without those of an earlier message with this id."""
+"""Lists the stored outcomes of a message, excluding the outcomes of an earlier message with the same id."""
 _EXPIRED = f"""
     SELECT receiver, message_id, token FROM mesh_deliveries WHERE {HAS_EXPIRED} {{}} ORDER BY expires_at LIMIT :limit
 """
 EXPIRED = statement(_EXPIRED.format(""))
 EXPIRED_OF = {
     False: statement(_EXPIRED.format("AND receiver = :receiver")),
-    # The server hashes the subquery. It would compare each row with every element of a plain array.
+    # The server builds a hash table for the subquery. With a plain array, it would compare each row with every element.
     True: statement(_EXPIRED.format(f"AND {not_by_index('receiver = ANY (SELECT unnest(:receiver))')}")),
 }
 """Selects the expired deliveries of one receiver (False) or of several receivers (True)."""
@@ -95,12 +98,12 @@ SOME = statement(
     TABLESAMPLE SYSTEM (least(100, 100 * 2.0 ^ 20 / greatest(pg_relation_size('mesh_outcomes'), 1))::real)
     """,
 )
-"""Selects the messages of a megabyte of outcomes, by chance: to look at all of them each time would take long."""
+"""Selects the message ids in a random sample of about 1 MiB of outcomes, because a full scan on every run is slow."""
 FORGET = statement(
     "DELETE FROM mesh_outcomes WHERE message_id = ANY(:id) AND settled_at < :before", before="timestamptz"
 )
 STORED = statement("SELECT statement_timestamp(), ARRAY(SELECT id FROM mesh_messages WHERE id = ANY(:id))")
-"""Selects the time, and which of some messages there are."""
+"""Selects the current time, and the given message ids that exist."""
 
 
 def claims(deliveries: Sequence[Delivery]) -> dict[str, object]:
@@ -112,6 +115,6 @@ def claims(deliveries: Sequence[Delivery]) -> dict[str, object]:
 
 
 def of_removed(rows: Sequence[Row]) -> dict[str, object]:
-    """Return the parameters of `KEEP` for deliveries that were removed since they had expired."""
+    """Return the parameters of `KEEP` for expired deliveries that were removed."""
     receivers, ids, _, _, tokens, times = map(list, zip(*rows, strict=True))
     return {"receiver": receivers, "message_id": ids, "token": tokens, "at": times, "state": "expired", "result": None}

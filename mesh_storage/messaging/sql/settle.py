@@ -1,7 +1,9 @@
-"""The statements by which leases of deliveries are acknowledged, extended, given back or set aside.
+"""SQL statements that acknowledge, extend, requeue or dead-letter leased deliveries.
 
-Those about many have two forms, since a distributed database takes only one receiver, and a single server settles
-those of a fleet in one statement. A *lane* is a key of one receiver, its *head* the delivery that does not wait.
+Each bulk statement has two variants, because a distributed database accepts only one receiver per statement, while a
+single server can settle the deliveries of many receivers together. A *lane* is an ordering group: the deliveries that
+share a receiver and an ordering key. The *head* of a lane is its first delivery, which is the only delivery in the lane
+that is not waiting.
 """
 
 from __future__ import annotations
@@ -15,12 +17,13 @@ from mesh_storage.postgres.statement import Row, Statement
 from mesh_storage.tables.sql import CLOCK_TIMESTAMP
 
 ByReceivers: TypeAlias = dict[bool, Statement]
-"""The two forms of a statement, by whether it is about several receivers."""
+"""The two variants of a statement, keyed by whether the statement handles several receivers."""
 
-_FIRST_PAUSE_S, _LONGEST_PAUSE_S = 1, 300
-"""Between the first two attempts, and at most."""
+_MIN_BACKOFF_S, _MAX_BACKOFF_S = 1, 300
+"""The initial and the maximum retry backoff, in seconds."""
 _IS_HELD = f"""{not_by_index("d.state = 'leased'")} AND d.available_at > {CLOCK_TIMESTAMP}"""
-# What expires is due then at the latest, so that the next of its key follows. Citus wants the time from a SELECT.
+# A delayed delivery becomes due no later than its expiry time, so that the next delivery with the same key can proceed.
+# Citus requires the timestamp to come from a SELECT.
 _DELAY = f"""
     WITH later AS MATERIALIZED (SELECT {CLOCK_TIMESTAMP} + :delay AS due_at)
     UPDATE mesh_deliveries AS d SET state = 'queued', available_at = least(d.expires_at, later.due_at)
@@ -29,17 +32,17 @@ _EXTEND = f"UPDATE mesh_deliveries AS d SET available_at = {CLOCK_TIMESTAMP} + :
 
 
 def _rows(alias: str, *names: str) -> str:
-    """Return the SQL of rows whose columns are given as arrays."""
+    """Return an `unnest` expression that builds rows from one array parameter per column."""
     return f"unnest({', '.join(f':{name}' for name in names)}) AS {alias} ({', '.join(names)})"
 
 
 def lease_rows(*more: str, several: bool = False) -> str:
-    """Return the SQL of the rows `lease`, which identify claims by array parameters."""
+    """Return the FROM item `lease`, which builds one row per claim from array parameters."""
     return _rows("lease", *(["receiver"] if several else []), "message_id", "token", *more)
 
 
 def is_of_lease(*, several: bool = False) -> str:
-    """Return the condition that a delivery `d` is that of a `lease`, whether or not this is over."""
+    """Return the condition that the delivery `d` matches the row `lease`, whether or not the lease has expired."""
     return f"""
         d.receiver = {"lease.receiver" if several else ":receiver"} AND d.message_id = lease.message_id
         AND d.token = lease.token AND {expecting_one("lease.token", 0)}
@@ -47,7 +50,11 @@ def is_of_lease(*, several: bool = False) -> str:
 
 
 def _settle(sql: str, *more: str, returning: str = "d.receiver, d.message_id") -> ByReceivers:
-    """Return a statement about `{leases}`, each with what `more` there is of it, that are `{held}`."""
+    """Build both variants of a statement from a SQL template.
+
+    `{leases}` expands to the lease rows, including the `more` columns. `{held}` expands to the condition that the lease
+    is still valid.
+    """
 
     def form(*, several: bool) -> Statement:
         leases, held = lease_rows(*more, several=several), f"{is_of_lease(several=several)} AND {_IS_HELD}"
@@ -57,13 +64,13 @@ def _settle(sql: str, *more: str, returning: str = "d.receiver, d.message_id") -
 
 
 ACK = _settle("DELETE FROM mesh_deliveries AS d USING {leases} WHERE {held} AND d.key IS NULL")
-"""Removes those without a key."""
+"""Deletes the given leased deliveries that have no ordering key."""
 NACK = _settle(f"{_DELAY} FROM later, {{leases}} WHERE {{held}}")
 RETRY = _settle(
     f"""
     WITH lease AS MATERIALIZED (
         SELECT lease.*, {CLOCK_TIMESTAMP} + lease.share * interval '1 second'
-            * least({_LONGEST_PAUSE_S}, {_FIRST_PAUSE_S} * power(2.0, least(greatest(d.attempts, 1) - 1, 20))) AS due_at
+            * least({_MAX_BACKOFF_S}, {_MIN_BACKOFF_S} * power(2.0, least(greatest(d.attempts, 1) - 1, 20))) AS due_at
         FROM mesh_deliveries AS d, {{leases}} WHERE {{held}}
     )
     UPDATE mesh_deliveries AS d SET state = 'queued', available_at = least(d.expires_at, lease.due_at)
@@ -71,9 +78,9 @@ RETRY = _settle(
     """,
     "share",
 )
-"""Gives deliveries back for a share of the pause after as many attempts as they have had."""
+"""Requeues deliveries with an exponential backoff that depends on their attempt count and is scaled by `share`."""
 PUT_BACK = _settle(f"{_DELAY}, attempts = lease.attempts FROM later, {{leases}} WHERE {{held}}", "attempts")
-"""Gives deliveries back with the numbers of attempts that they had before."""
+"""Requeues deliveries and restores their previous attempt counts."""
 EXTEND = _settle(
     f"{_EXTEND} FROM {{leases}} WHERE {{held}}",
     returning="d.receiver, d.message_id, d.token, d.attempts, d.available_at, d.key",
@@ -87,8 +94,8 @@ EXTEND_UNLOCKED = _settle(
     {_EXTEND} FROM lease WHERE {{held}}
     """,
 )
-"""Extends leases but those that are just being settled: nobody else gets what is locked. Citus fails to read the
-rows of a join that locks, hence the subquery."""
+"""Extends leases, skipping deliveries that are locked because they are being settled. No other consumer can claim a
+locked delivery. The lock is taken in a subquery because Citus fails to read the rows of a join with FOR UPDATE."""
 BURY = _settle(
     f"""
     UPDATE mesh_deliveries AS d SET state = 'dead', reason = :reason, dead_at = {CLOCK_TIMESTAMP}
@@ -97,7 +104,7 @@ BURY = _settle(
 )
 
 
-# One delivery after the other, by statements without arrays, which cost the client less
+# The following statements handle one delivery at a time. They avoid array parameters, which cost more on the client.
 
 
 def _of_one(which: str = "", *, receiver: str = ":receiver") -> str:
@@ -124,21 +131,23 @@ ACK_AND_ATTEMPT = {
     for several in (False, True)
     for next_first in (False, True)
 }
-"""Acknowledges a delivery, and counts an attempt at the following one; returns how many were held of each.
+"""Acknowledges a delivery and counts an attempt for the next delivery. Returns the row count of each operation.
 
-The server locks the two rows in the order of the returned counts. With `next_first`, the following delivery is first.
+The server locks the two rows in the order of the returned counts. With `next_first`, the next delivery is locked first.
 """
 IS_OPEN = statement("SELECT state FROM mesh_deliveries WHERE receiver = :receiver AND message_id = :message_id")
 
 
-# Keys, whose next delivery follows the one that is removed. They are read from the rows, never taken from the caller.
+# When a delivery with an ordering key is removed, the next delivery with that key is promoted. Ordering keys are always
+# read from the rows, never taken from the caller.
 
 REMOVED = "d.receiver, d.message_id, CASE WHEN d.state <> 'waiting' THEN d.key END, d.seq, d.token, d.expires_at"
 
 
 def _ack_any(*, several: bool) -> Statement:
     """Return the statement that removes leased deliveries, with or without an ordering key."""
-    # The lanes are locked before: whoever was sending to one has committed by the time of the next statement.
+    # The ordering groups are locked first, so any transaction that was sending to them has committed before the next
+    # statement runs.
     leases, condition = lease_rows(several=several), f"{is_of_lease(several=several)} AND {_IS_HELD}"
     lanes = f"""
         SELECT key FROM mesh_delivery_lanes WHERE receiver = :receiver
@@ -165,17 +174,17 @@ def _ack_any(*, several: bool) -> Statement:
 
 
 ACK_ANY = {several: _ack_any(several=several) for several in (False, True)}
-"""Removes those with a key as well."""
+"""Deletes the given leased deliveries, including deliveries that have an ordering key."""
 
 
-# Starts behind the removed first delivery of a key, since dead index entries lie before it. The next one is updated
-# even if it does not wait, so that a transaction with an older snapshot gets a serialization failure, and does not keep
-# the lane of an empty key.
+# The scan starts after the removed delivery, to skip the dead index entries before it. The next delivery is updated
+# even if it is not waiting. A transaction with an older snapshot then gets a serialization failure instead of leaving
+# an empty ordering group behind.
 def _advance(*, several: bool) -> Statement:
     names = ["receiver", "key", "seq"] if several else ["key", "seq"]
     lane, following = ("lane.receiver", "following.receiver") if several else (":receiver", ":receiver")
-    # `following` has a row for every lane, with a NULL `message_id` if the lane is empty. Joining two CTEs to find the
-    # empty lanes would take quadratic time, because the planner expects only a few rows in each.
+    # `following` has a row for every ordering group, with a NULL `message_id` if the group is empty. Joining two CTEs
+    # to find the empty groups would take quadratic time, because the planner expects only a few rows in each.
     return statement(
         f"""
         WITH following AS MATERIALIZED (
@@ -200,12 +209,12 @@ ADVANCE = {several: _advance(several=several) for several in (False, True)}
 
 
 def of_several(deliveries: Sequence[Delivery]) -> bool:
-    """Return whether deliveries, which are in the order of receivers, are for several."""
+    """Return whether the deliveries, which must be sorted by receiver, belong to more than one receiver."""
     return deliveries[0].receiver != deliveries[-1].receiver
 
 
 def leases(deliveries: Sequence[Delivery]) -> dict[str, object]:
-    """Return the parameters that identify leases, which are in the order of receivers."""
+    """Return the parameters that identify the leases of the deliveries, which must be sorted by receiver."""
     return {
         "receiver": [each.receiver for each in deliveries] if of_several(deliveries) else deliveries[0].receiver,
         "message_id": [each.message.id for each in deliveries],
@@ -218,10 +227,10 @@ def lease(delivery: Delivery) -> dict[str, object]:
 
 
 def claim_arrays(claims: Sequence[Row]) -> dict[str, object]:
-    """Return the array parameters for rows of a receiver, a message id, a token and, optionally, a time."""
+    """Convert rows of (receiver, message id, token, optional timestamp) to array parameters."""
     return dict(zip(("receiver", "message_id", "token", "at"), map(list, zip(*claims, strict=True)), strict=False))
 
 
 def heads(removed: Sequence[Row]) -> list[tuple[str, str, int]]:
-    """Return the receivers, keys and numbers of those removed deliveries that were the heads of their lanes."""
+    """Return (receiver, key, sequence number) for each removed delivery that was first in its ordering group."""
     return [(receiver, key, seq) for receiver, _, key, seq, *_ in removed if key is not None]

@@ -1,4 +1,4 @@
-"""The statements that store messages and list them in the order of time, and what they are given."""
+"""SQL statements that store messages and list them chronologically, and helpers that build their parameters."""
 
 from __future__ import annotations
 
@@ -22,10 +22,10 @@ _NAMES = "id, from_node, to_node, content, timestamp"
 CHECKS = {name: validation.of_column(f"Message.{name}", _TABLE.c[name]) for name in _NAMES.split(", ")}
 CHECKS["timestamp"] = CHECKS["timestamp"].optional()
 GENERATED = ("timestamp", "created_at", "queued")
-"""The attributes that the database gives, the first one only where it is missing."""
+"""The attributes that the database generates. `timestamp` is generated only if the caller omits it."""
 QUEUED = MESSAGES.names.index("queued")
 MAPPED = model_of(Message)
-MAPPED.ties.append(_TABLE.c.to_node)  # in a distributed database, an id is unique for each receiver
+MAPPED.ties.append(_TABLE.c.to_node)  # In a distributed database, a message id is unique only per receiver.
 
 _NOW = "floor(extract(epoch FROM now()))::bigint"
 STORE = Statement(
@@ -50,27 +50,30 @@ STORE_MANY = Statement(
     content="bytea[]",
     timestamp="bigint[]",
 )
-"""Returns how many are new: of an INSERT ... SELECT, Citus reports the number selected."""
+"""Stores messages and selects the number inserted, because Citus reports the number of selected rows as the row count
+of an INSERT ... SELECT."""
 _SELECT = f"SELECT {MESSAGE_COLUMNS} FROM mesh_messages AS m"
-# A comparison with a stored message needs only a digest of its content, which may have 256 MiB.
+# Comparing against a stored message needs only a digest of the content, which can be as large as 256 MiB.
 _SELECT_DIGEST = _SELECT.replace("m.content", "sha256(m.content)")
-# By receiver as well, since in a distributed database others may have messages of the same id.
+# The query also filters by receiver, because in a distributed database other receivers may have messages with the same
+# id.
 SELECT_STORED = Statement(f'{_SELECT_DIGEST} WHERE to_node = :to_node COLLATE "POSIX" AND id = :id', to_node="text")
 SELECT_MANY = Statement(f"{_SELECT_DIGEST} WHERE id IN {GIVEN_IDS}", id="text[]")
 CREATED_AT = Statement("SELECT created_at FROM mesh_messages WHERE id = :id LIMIT 1")
-"""Returns one row if a message has this id."""
+"""Returns one row if a message with the given id exists."""
 IDS = MAPPED.selected.with_only_columns(_TABLE.c.id)
 """Selects only the ids of messages, for a `Listing`."""
 
 START = ("time", "id", "receiver")
-"""The place that a listing starts behind. If the receiver is NULL, that is behind all messages of this id."""
+"""The parameters that give the position after which a listing starts. A NULL receiver skips all messages with that id.
+"""
 _ORDER = {False: ("timestamp", "id"), True: ("timestamp", "id", "to_node")}
 PLACE = {by_receiver: itemgetter(*map(MESSAGES.names.index, order)) for by_receiver, order in _ORDER.items()}
-"""Returns the place of a row, without its receiver or with it."""
+"""Functions that return the sort key of a row, keyed by whether the sort key includes the receiver."""
 
 
 class MessageListingStatements:
-    """The statements that list all messages, or those to a node, from a node, or between two nodes."""
+    """SQL statements that list messages, optionally filtered by sender, recipient or both."""
 
     def __init__(self, *ends: str) -> None:
         self._ends = "".join(f"{end} = :{end} AND " for end in ends)
@@ -79,15 +82,16 @@ class MessageListingStatements:
             for by_receiver, order in _ORDER.items()
             for newest_first, behind in ((False, True), (True, True), (True, False))
         }
-        """By whether receivers count for the order, whether the newest come first, and whether there is a place behind
-        which the listing starts: the oldest first, there always is."""
+        """The page statements, keyed by three flags: whether the sort key includes the receiver, whether the newest
+        messages come first, and whether there is a start position. An oldest-first listing always has a start position.
+        """
         self.count = self._within("SELECT count(*) FROM mesh_messages", "(timestamp, id) > (:time, :id)")
 
     def _listing(self, order: tuple[str, ...], *, newest_first: bool, behind: bool) -> Statement:
-        place, start = ", ".join(order), ", ".join(f":{name}" for name in START[: len(order)])
+        sort_key, start = ", ".join(order), ", ".join(f":{name}" for name in START[: len(order)])
         if not newest_first:
-            return self._within(_SELECT, f"({place}) > ({start})", f"ORDER BY {place} LIMIT :limit")
-        condition = f"({place}) < ({start}) AND " * behind + "timestamp >= :first"
+            return self._within(_SELECT, f"({sort_key}) > ({start})", f"ORDER BY {sort_key} LIMIT :limit")
+        condition = f"({sort_key}) < ({start}) AND " * behind + "timestamp >= :first"
         return self._within(_SELECT, condition, f"ORDER BY {' DESC, '.join(order)} DESC LIMIT :limit")
 
     def _within(self, select: str, condition: str, order: str = "") -> Statement:
@@ -104,13 +108,13 @@ _TRAFFIC = {
 
 
 def columns_of(messages: Iterable[Message]) -> dict[str, list[Any]]:
-    """Return the checked values of messages by column."""
+    """Validate messages and return their values as one list per column."""
     attributes = MESSAGES.attributes("message", messages)
     return {name: check.column(values_of(name, attributes), attributes) for name, check in CHECKS.items()}
 
 
 def in_order(columns: dict[str, list[Any]]) -> dict[str, list[Any]]:
-    """Deduplicate messages and sort them by id, so that concurrent stores cannot deadlock.
+    """Deduplicate messages and sort them by id, so that concurrent inserts cannot deadlock.
 
     Raises:
         AlreadyExistsError: Two different messages have the same id.
@@ -127,13 +131,13 @@ def in_order(columns: dict[str, list[Any]]) -> dict[str, list[Any]]:
 
 
 def arrays(columns: dict[str, list[Any]]) -> dict[str, list[Any]]:
-    """Return columns as they are sent: without timestamps if none has one, for which `unnest` fills in NULL."""
+    """Return the columns as array parameters. If all timestamps are None, send an empty array, which `unnest` pads."""
     timestamps = columns["timestamp"]
     return columns | {"timestamp": []} if timestamps.count(None) == len(timestamps) else columns
 
 
 def is_same(stored: Message, values: dict[str, Any]) -> bool:
-    """Return whether a message of `SELECT_STORED` or `SELECT_MANY` has these values; the timestamp may be None."""
+    """Return whether a message from `SELECT_STORED` or `SELECT_MANY` has these values, ignoring a None timestamp."""
     values = values | {"content": sha256(values["content"]).digest()}
     return all(
         getattr(stored, name) == value for name, value in values.items() if value is not None or name != "timestamp"
@@ -143,7 +147,10 @@ def is_same(stored: Message, values: dict[str, Any]) -> bool:
 def traffic_of(
     to_node: str | None, from_node: str | None, since: int | None, until: int | None
 ) -> tuple[MessageListingStatements, dict[str, Any]]:
-    """Return the statements for a filter and their parameters; ids are never empty, so ('since', '') sorts first."""
+    """Return the listing statements and parameters for a message filter.
+
+    Message ids are never empty, so the start position `(since, '')` sorts before every message with that timestamp.
+    """
     first = validation.INT64_MIN if since is None else validation.integer("since", since)
     parameters: dict[str, Any] = {
         "first": first,
@@ -151,7 +158,7 @@ def traffic_of(
         "id": "",
         "last": validation.INT64_MAX if until is None else validation.integer("until", until) - 1,
     }
-    if parameters["last"] < validation.INT64_MIN:  # an empty range below the smallest bigint
+    if parameters["last"] < validation.INT64_MIN:  # `until` is the smallest bigint, so use an empty range.
         parameters |= {"time": validation.INT64_MAX, "last": validation.INT64_MIN}
     for name, node in (("to_node", to_node), ("from_node", from_node)):
         if node is not None:
@@ -160,14 +167,14 @@ def traffic_of(
 
 
 def criteria_of(to_node: str | None, from_node: str | None, since: int | None, until: int | None) -> list[Any]:
-    """Return the same filter as criteria."""
+    """Return a message filter as a list of SQLAlchemy criteria."""
     _, parameters = traffic_of(to_node, from_node, since, until)
     ends = [_TABLE.c[name] == parameters[name] for name in ("to_node", "from_node") if name in parameters]
     return [*ends, _TABLE.c.timestamp.between(parameters["time"], parameters["last"])]
 
 
-def order_of(order_by: Any, newest_first: bool) -> Any:  # noqa: FBT001 - as the caller has named it
-    """Return the order of a listing by criteria: that of time, unless another is given."""
+def order_of(order_by: Any, newest_first: bool) -> Any:  # noqa: FBT001 - passed through from the public method
+    """Return the sort order for a listing with criteria: `order_by` if given, otherwise the message timestamp."""
     if validation.flag("newest_first", newest_first) and order_by is not None:
-        raise InvalidInputError("newest_first and order_by are two orders; give one", field="order_by")
+        raise InvalidInputError("newest_first and order_by cannot be combined; pass only one of them", field="order_by")
     return order_by if order_by is not None else Message.timestamp.desc() if newest_first else Message.timestamp
