@@ -1,4 +1,4 @@
-"""Runs coroutines on an event loop, and watches the server from outside of the library."""
+"""Fixtures that run coroutines on an event loop and observe the server through independent connections."""
 
 from __future__ import annotations
 
@@ -20,24 +20,24 @@ T = TypeVar("T")
 
 
 class Run(Protocol):
-    """Runs a coroutine on one of the event loops."""
+    """Runs a coroutine on the test's event loop."""
 
     def __call__(self, main: Coroutine[Any, Any, T]) -> T:
-        """Return what it returns."""
+        """Run `main` and return its result."""
         ...
 
 
 class RunAtRest(Protocol):
-    """Runs work with a storage of one connection, unless told otherwise, of which nothing may be left."""
+    """Runs work with a storage (one connection by default), and checks that no transaction or connection leaks."""
 
     def __call__(self, work: Callable[[AsyncMeshStorage], Awaitable[None]], **settings: Any) -> None:
-        """Take settings beside the URL."""
+        """Run `work` with a storage that is opened with the given settings."""
         ...
 
 
 @pytest.fixture
 def loop() -> str:
-    """Return on which event loop tests run; those of what loops do differently take `each_loop`."""
+    """Return the name of the default event loop; tests of loop-specific behavior override it with `each_loop`."""
     return "asyncio"
 
 
@@ -46,7 +46,7 @@ each_loop = pytest.mark.parametrize("loop", ["asyncio", pytest.param("uvloop", m
 
 @pytest.fixture
 def run(loop: str) -> Run:
-    """Return what runs a coroutine; nothing may be left for the loop to report."""
+    """Return a function that runs a coroutine and checks that the event loop reports no unhandled errors."""
 
     def run_with_care(main: Coroutine[Any, Any, T]) -> T:
         complaints: list[dict[str, Any]] = []
@@ -60,7 +60,7 @@ def run(loop: str) -> Run:
 
 
 class Watch:
-    """Two connections that are none of the library's: one sees all that goes on, the other gets in its way."""
+    """Two connections outside the library: one observes the server, and the other takes locks."""
 
     def __init__(self, connection: psycopg.Connection[Any], other: psycopg.Connection[Any]) -> None:
         self.connection = connection
@@ -69,21 +69,21 @@ class Watch:
 
     @contextmanager
     def locked(self, table: str) -> Generator[None]:
-        """Let the library wait for a table."""
+        """Lock a table during the `with` block, so that the library's statements on it must wait."""
         with self.other.transaction():
             self.other.execute(f"LOCK TABLE {table}")
             yield
 
     def busy(self) -> list[tuple[Any, ...]]:
-        """Return the other connections that are in a transaction or execute a statement."""
+        """Return the other connections that are in a transaction or executing a statement."""
         return self._others("state <> 'idle'")
 
     def connections(self) -> int:
-        """Count the other connections."""
+        """Count the client connections to the database, excluding this object's two connections."""
         return len(self._others("true"))
 
     def waiting(self) -> int:
-        """Count the others that wait for a lock."""
+        """Count the connections that are waiting for a lock."""
         query = (
             "SELECT pid FROM pg_locks JOIN pg_stat_activity USING (pid)"
             " WHERE NOT granted AND datname = current_database()"
@@ -91,7 +91,7 @@ class Watch:
         return len(self.connection.execute(query).fetchall())
 
     def keys(self) -> list[str]:
-        """Return the keys of the shared state that are committed."""
+        """Return the committed keys of `mesh_state`."""
         return [row[0] for row in self.connection.execute('SELECT key FROM mesh_state ORDER BY key COLLATE "C"')]
 
     def _others(self, condition: str) -> list[tuple[Any, ...]]:
@@ -104,7 +104,7 @@ class Watch:
 
 @pytest.fixture
 def watch(mesh_storage_url: str) -> Iterator[Watch]:
-    """Yield a view of the server."""
+    """Yield a `Watch` that observes the test database."""
     with (
         psycopg.connect(mesh_storage_url, autocommit=True) as connection,
         psycopg.connect(mesh_storage_url, autocommit=True) as other,
@@ -114,7 +114,7 @@ def watch(mesh_storage_url: str) -> Iterator[Watch]:
 
 @pytest.fixture
 def run_at_rest(run: Run, mesh_storage_url: str, watch: Watch) -> RunAtRest:
-    """Return what runs work with a storage that must be as good as new afterwards."""
+    """Return a function that runs work with a storage and then checks for leaked transactions and connections."""
 
     def run_with_storage(work: Callable[[AsyncMeshStorage], Awaitable[None]], **settings: Any) -> None:
         async def main() -> None:
@@ -127,7 +127,7 @@ def run_at_rest(run: Run, mesh_storage_url: str, watch: Watch) -> RunAtRest:
 
 
 async def eventually(condition: Callable[[], object], seconds: float = 10) -> None:
-    """Wait until something holds."""
+    """Wait until `condition()` is true, and fail after `seconds` seconds."""
     deadline = time.monotonic() + seconds
     while not condition():
         assert time.monotonic() < deadline, "it does not come about"
@@ -135,18 +135,18 @@ async def eventually(condition: Callable[[], object], seconds: float = 10) -> No
 
 
 def opened(url: str, **settings: Any) -> Any:
-    """Open a storage with some settings."""
+    """Open an async storage with the given settings."""
     return AsyncMeshStorage.open(settings=Settings(url=SecretStr(url), **settings))
 
 
 async def put(storage: AsyncMeshStorage, key: str, **given: Any) -> None:
-    """Store an entry in a unit of work of its own."""
+    """Store a state entry in a separate unit of work."""
     async with storage.begin(**given) as uow:
         await uow.state.put(key, b"")
 
 
 async def add_nodes(storage: AsyncMeshStorage, count: int, *last: str) -> None:
-    """Add many nodes at once."""
+    """Add `count` numbered nodes and the nodes named in `last` with one `add_many` call."""
     names = [*(f"node-{number}" for number in range(count)), *last]
     async with storage.begin() as uow:
         await uow.nodes.add_many(Node(name=name, ip_address="::1") for name in names)
@@ -154,7 +154,7 @@ async def add_nodes(storage: AsyncMeshStorage, count: int, *last: str) -> None:
 
 @asynccontextmanager
 async def storage_at_rest(url: str, watch: Watch, **settings: Any) -> AsyncGenerator[AsyncMeshStorage]:
-    """Yield a storage for a block, after which nothing of it may be left: it is as good as new at once."""
+    """Yield a storage, and check afterward that no transaction or connection has leaked."""
     async with opened(url, **settings) as storage:
         yield storage
         await assert_at_rest(storage, watch)
@@ -162,7 +162,7 @@ async def storage_at_rest(url: str, watch: Watch, **settings: Any) -> AsyncGener
 
 
 async def assert_at_rest(storage: AsyncMeshStorage, watch: Watch) -> None:
-    """Check that no transaction is open, no connection is lent, and every one may be had at once."""
+    """Check that no transaction is open, no connection is checked out, and the whole pool can be used."""
     await eventually(lambda: not watch.busy())
     deadline = time.monotonic() + 10
     while (health := await storage.health()).pool_in_use:

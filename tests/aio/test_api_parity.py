@@ -1,4 +1,4 @@
-"""Both sides offer the same, and neither needs what only the other one does."""
+"""The sync and async APIs offer the same classes, and the sync API does not need the async dependencies."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ def methods(class_: type) -> dict[str, list[tuple[str, Any, Any]]]:
     }
 
 
-def test_the_asyncio_side_exports_a_twin_of_each_class() -> None:
+def test_aio_package_exports_async_version_of_every_sync_class() -> None:
     expected = {
         f"Async{name}" for name in [*repositories.__all__, "Cached", "Lease", "MeshStorage", "Mirror", "UnitOfWork"]
     }
@@ -41,20 +41,20 @@ def test_the_asyncio_side_exports_a_twin_of_each_class() -> None:
 
 
 @pytest.mark.parametrize("name", ORIGINALS)
-def test_what_is_cached_has_the_signatures_of_its_repository(name: str) -> None:
+def test_cached_repository_methods_match_signatures_of_original_repository(name: str) -> None:
     original = getattr(repositories, ORIGINALS[name])
     found = methods(getattr(cached, name))
     assert found
     for method, parameters in found.items():
         expected = dict(inspect.signature(getattr(original, method)).parameters)
-        expected.pop("load", None)  # a cache has no relationships
+        expected.pop("load", None)  # The cache does not load relationships.
         assert parameters == [(each.name, each.kind, each.default) for each in expected.values()], method
 
 
 # Imports
 
 
-def test_the_sync_side_imports_neither_the_async_side_nor_greenlet() -> None:
+def test_sync_api_imports_neither_aio_package_nor_greenlet() -> None:
     imported = python(
         "import sys, mesh_storage, mesh_storage.schema\n"
         "unwanted = ('mesh_storage.aio', 'greenlet', 'sqlalchemy.ext.asyncio')\n"
@@ -63,7 +63,7 @@ def test_the_sync_side_imports_neither_the_async_side_nor_greenlet() -> None:
     assert imported == "[]"
 
 
-def test_without_greenlet_the_sync_side_works_and_the_async_side_names_the_extra() -> None:
+def test_importing_aio_without_greenlet_suggests_async_extra() -> None:
     code = """
 import sys
 sys.modules["greenlet"] = None

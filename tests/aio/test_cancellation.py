@@ -1,4 +1,4 @@
-"""A task may be cancelled at any await: nothing stays open, nothing leaks, and nothing is half done."""
+"""Canceling a task at any `await` leaves no open transaction, leaked connection or partial write."""
 
 from __future__ import annotations
 
@@ -38,7 +38,7 @@ ID = new_id("node")
 
 
 async def cancelled(task: asyncio.Task[Any], times: int = 1) -> None:
-    """Cancel a task and wait for its end."""
+    """Cancel a task and wait for it to finish."""
     for _ in range(times):
         task.cancel()
         await asyncio.sleep(0)
@@ -47,14 +47,14 @@ async def cancelled(task: asyncio.Task[Any], times: int = 1) -> None:
 
 
 async def cancelled_at_the_lock(task: asyncio.Task[Any], watch: Watch, times: int = 1) -> None:
-    """Cancel a task once the server waits for a lock, which ends that as well."""
+    """Cancel a task once its statement waits for a lock, and check that the server stops waiting too."""
     await eventually(watch.waiting)
     await cancelled(task, times)
     await eventually(lambda: not watch.waiting() and not watch.busy())
 
 
 async def write_in_two_places(storage: AsyncMeshStorage, number: int, chance: random.Random) -> None:
-    """Do a bit of everything; both keys are committed, or none."""
+    """Run a mix of operations in a transaction that must commit either both of its keys or neither."""
     async with storage.begin(timeout=chance.choice([None, 30.0])) as uow:
         await uow.state.put(f"first {number}", b"")
         with suppress(MeshStorageError):
@@ -72,7 +72,7 @@ async def write_in_two_places(storage: AsyncMeshStorage, number: int, chance: ra
 
 
 async def cancel_at_random(storage: AsyncMeshStorage, numbers: range, chance: random.Random) -> tuple[set[int], int]:
-    """Start a task for each number and cancel most; give the numbers of those that came to their end."""
+    """Start a task per number and cancel tasks at random; return the completed numbers and the cancel count."""
     tasks = {number: asyncio.create_task(write_in_two_places(storage, number, chance)) for number in numbers}
     hits = 0
     while pending := [task for task in tasks.values() if not task.done()]:
@@ -87,14 +87,17 @@ async def cancel_at_random(storage: AsyncMeshStorage, numbers: range, chance: ra
 
 
 @pytest.mark.slow
-def test_a_thousand_random_cancellations_leave_nothing(run: Run, mesh_storage_url: str, watch: Watch) -> None:
+def test_random_task_cancellations_leave_no_leaks_or_partial_commits(
+    run: Run, mesh_storage_url: str, watch: Watch
+) -> None:
     rounds, tasks = 10, 120
     chance = random.Random(7)
     done: set[int] = set()
 
     async def main() -> int:
         hits = 0
-        for round_ in range(rounds):  # Each with a pool that is empty, so that connecting is cancelled too.
+        # Each round starts with an empty pool, so that connection attempts are canceled too.
+        for round_ in range(rounds):
             async with storage_at_rest(mesh_storage_url, watch, pool_size=5) as storage:
                 await storage.run(fill)
                 numbers = range(round_ * tasks, (round_ + 1) * tasks)
@@ -115,11 +118,13 @@ def test_a_thousand_random_cancellations_leave_nothing(run: Run, mesh_storage_ur
     assert {f"first {number}" for number in done} <= first
 
 
-# While the server waits
+# Cancellation while a statement waits on the server
 
 
 @pytest.mark.parametrize("times", [1, 2, 3])
-def test_cancelled_while_a_statement_waits_for_a_lock(run_at_rest: RunAtRest, watch: Watch, times: int) -> None:
+def test_canceling_task_during_lock_wait_cancels_its_statement(
+    run_at_rest: RunAtRest, watch: Watch, times: int
+) -> None:
     async def work(storage: AsyncMeshStorage) -> None:
         await put(storage, "before")
         with watch.locked("mesh_state"):
@@ -132,7 +137,9 @@ def test_cancelled_while_a_statement_waits_for_a_lock(run_at_rest: RunAtRest, wa
 
 
 @pytest.mark.parametrize("times", [1, 2])
-def test_cancelled_while_the_commit_waits(run_at_rest: RunAtRest, watch: Watch, times: int) -> None:
+def test_canceling_task_during_blocked_commit_rolls_back_transaction(
+    run_at_rest: RunAtRest, watch: Watch, times: int
+) -> None:
     at_commit(watch.connection, "mesh_state", "PERFORM pg_advisory_xact_lock_shared(42)")
 
     async def work(storage: AsyncMeshStorage) -> None:
@@ -147,7 +154,9 @@ def test_cancelled_while_the_commit_waits(run_at_rest: RunAtRest, watch: Watch, 
 
 @pytest.mark.parametrize("times", [1, 2])
 @pytest.mark.parametrize("when", ["before the rows", "behind the rows"])
-def test_cancelled_while_many_rows_are_added(run_at_rest: RunAtRest, watch: Watch, when: str, times: int) -> None:
+def test_canceling_task_during_add_many_stores_no_rows(
+    run_at_rest: RunAtRest, watch: Watch, when: str, times: int
+) -> None:
     async def work(storage: AsyncMeshStorage) -> None:
         await add_nodes(storage, 0, "warm")
         with watch.locked("nodes" if when == "before the rows" else "mesh"):
@@ -162,7 +171,7 @@ def test_cancelled_while_many_rows_are_added(run_at_rest: RunAtRest, watch: Watc
     run_at_rest(work)
 
 
-def test_cancelled_while_streaming(run_at_rest: RunAtRest, watch: Watch) -> None:
+def test_canceling_task_during_stream_releases_connection(run_at_rest: RunAtRest, watch: Watch) -> None:
     async def work(storage: AsyncMeshStorage) -> None:
         await put(storage, "a")
         await put(storage, "b")
@@ -171,7 +180,7 @@ def test_cancelled_while_streaming(run_at_rest: RunAtRest, watch: Watch) -> None
         async def read() -> None:
             async with storage.begin() as uow:
                 async for _ in uow.state.stream(batch_size=1):
-                    await uow.commit()  # So that the lock below is to be had.
+                    await uow.commit()  # Commit so that the test can lock the table.
                     reached.set()
                     await go_on.wait()
 
@@ -191,7 +200,7 @@ def test_cancelled_while_streaming(run_at_rest: RunAtRest, watch: Watch) -> None
 
 @pytest.mark.slow
 @pytest.mark.parametrize("rows", [0, 10_000])
-def test_cancelled_while_watching(run_at_rest: RunAtRest, watch: Watch, rows: int) -> None:
+def test_canceling_task_during_watch_releases_connection(run_at_rest: RunAtRest, watch: Watch, rows: int) -> None:
     watch.other.execute("INSERT INTO mesh_state (key, value) SELECT n, 'x' FROM generate_series(1, %s) n", [rows])
 
     async def work(storage: AsyncMeshStorage) -> None:
@@ -217,19 +226,19 @@ def test_cancelled_while_watching(run_at_rest: RunAtRest, watch: Watch, rows: in
     run_at_rest(work)
 
 
-# While the task waits for something else
+# Cancellation while the task waits in the client
 
 
-def test_cancelled_while_waiting_for_the_pool(run_at_rest: RunAtRest, watch: Watch) -> None:
+def test_canceling_task_waiting_for_pool_leaks_no_connection(run_at_rest: RunAtRest, watch: Watch) -> None:
     async def work(storage: AsyncMeshStorage) -> None:
         async with storage.begin() as held:
             tasks = [asyncio.create_task(put(storage, f"waiter {number}")) for number in range(10)]
-            await asyncio.sleep(0)  # All begin to wait.
+            await asyncio.sleep(0)  # Let all tasks start waiting for the pool.
             for task in tasks[:9]:
                 await cancelled(task)
             await held.state.put("held", b"")
             assert not tasks[9].done()
-        # The permit comes free and its waiter is cancelled in the same turn of the loop.
+        # The connection is released and its waiter is canceled in the same event loop iteration.
         tasks[9].cancel()
         with suppress(asyncio.CancelledError):
             await tasks[9]
@@ -238,7 +247,9 @@ def test_cancelled_while_waiting_for_the_pool(run_at_rest: RunAtRest, watch: Wat
     run_at_rest(work)
 
 
-def test_cancelled_while_connecting(run: Run, mesh_storage_url: str, watch: Watch, tmp_path: Path) -> None:
+def test_canceling_task_while_connecting_leaves_pool_usable(
+    run: Run, mesh_storage_url: str, watch: Watch, tmp_path: Path
+) -> None:
     kinds: list[dict[str, Any]] = [{}, {"timeout": 30.0}, {"isolation": "serializable"}, {"read_only": True}]
 
     async def main(relay: Relay) -> None:
@@ -246,7 +257,8 @@ def test_cancelled_while_connecting(run: Run, mesh_storage_url: str, watch: Watc
             relay.cut()
             before = len(relay._open)
             tasks = [asyncio.create_task(put(storage, "never", **given)) for given in kinds * 2]
-            await eventually(lambda: len(relay._open) == before + 2 * len(kinds))  # the two ends of each
+            # The relay opens two sockets per connection.
+            await eventually(lambda: len(relay._open) == before + 2 * len(kinds))
             for task in tasks:
                 await cancelled(task)
             relay.mend()
@@ -259,7 +271,9 @@ def test_cancelled_while_connecting(run: Run, mesh_storage_url: str, watch: Watc
 
 
 @pytest.mark.parametrize("times", [1, 2, 3])
-def test_cancelled_between_two_statements_in_a_savepoint(run_at_rest: RunAtRest, watch: Watch, times: int) -> None:
+def test_canceling_idle_task_inside_savepoint_rolls_back_whole_transaction(
+    run_at_rest: RunAtRest, watch: Watch, times: int
+) -> None:
     async def work(storage: AsyncMeshStorage) -> None:
         reached = asyncio.Event()
 
@@ -280,7 +294,7 @@ def test_cancelled_between_two_statements_in_a_savepoint(run_at_rest: RunAtRest,
     run_at_rest(work)
 
 
-def test_cancelled_in_the_pause_of_run(run_at_rest: RunAtRest, watch: Watch) -> None:
+def test_canceling_run_during_retry_backoff_commits_nothing(run_at_rest: RunAtRest, watch: Watch) -> None:
     async def work(storage: AsyncMeshStorage) -> None:
         tried = 0
 
@@ -298,10 +312,10 @@ def test_cancelled_in_the_pause_of_run(run_at_rest: RunAtRest, watch: Watch) -> 
     run_at_rest(work)
 
 
-# asyncio.timeout, which cancels a part of a task
+# Cancellation of part of a task by `asyncio.timeout`
 
 
-def test_a_timeout_in_a_savepoint_undoes_the_savepoint_alone(run_at_rest: RunAtRest, watch: Watch) -> None:
+def test_asyncio_timeout_inside_savepoint_rolls_back_only_that_savepoint(run_at_rest: RunAtRest, watch: Watch) -> None:
     async def work(storage: AsyncMeshStorage) -> None:
         async with storage.begin() as uow:
             await uow.state.put("kept", b"")
@@ -315,7 +329,7 @@ def test_a_timeout_in_a_savepoint_undoes_the_savepoint_alone(run_at_rest: RunAtR
     run_at_rest(work)
 
 
-def test_after_a_timeout_around_a_statement_nothing_is_committed(run_at_rest: RunAtRest, watch: Watch) -> None:
+def test_asyncio_timeout_during_statement_prevents_commit(run_at_rest: RunAtRest, watch: Watch) -> None:
     async def work(storage: AsyncMeshStorage) -> None:
         with pytest.raises(TimeoutError):
             async with asyncio.timeout(0.05), storage.begin() as uow:
@@ -336,7 +350,7 @@ def test_after_a_timeout_around_a_statement_nothing_is_committed(run_at_rest: Ru
     run_at_rest(work)
 
 
-# While the server stands still
+# Cancellation while the server is frozen
 
 
 async def call(uow: AsyncUnitOfWork, freeze: Callable[[float], None]) -> None:
@@ -346,7 +360,7 @@ async def call(uow: AsyncUnitOfWork, freeze: Callable[[float], None]) -> None:
 
 async def send_much(uow: AsyncUnitOfWork, freeze: Callable[[float], None]) -> None:
     freeze(0.5)
-    await uow.state.put("k", bytes(60_000_000))  # more than the socket takes
+    await uow.state.put("k", bytes(60_000_000))  # This value is larger than the socket buffer.
 
 
 async def pause(uow: AsyncUnitOfWork, freeze: Callable[[float], None]) -> None:
@@ -364,7 +378,7 @@ async def undo(uow: AsyncUnitOfWork, freeze: Callable[[float], None]) -> None:
 
 @pytest.mark.slow
 @pytest.mark.parametrize(("act", "timeout"), [(call, 0.5), (send_much, None), (pause, None), (undo, None)])
-def test_cancelled_while_the_server_stands_still(run: Run, act: Any, timeout: float | None) -> None:
+def test_task_cancellation_does_not_hang_when_server_is_frozen(run: Run, act: Any, timeout: float | None) -> None:
     async def main() -> None:
         def freeze(cancel_after: float) -> None:
             thaw.enter_context(frozen(pid))

@@ -1,4 +1,4 @@
-"""Workers in tasks: how a cancelled one ends, and what is a handler."""
+"""Tests of the async consumer: cancellation and handler validation."""
 
 from __future__ import annotations
 
@@ -16,9 +16,9 @@ from tests.support.helpers import message
 
 
 async def with_messages(url: str, count: int, work: Callable[[AsyncMeshStorage], Any]) -> tuple[list[str], int, str]:
-    """Let work consume, and return the keys it has stored, what is due, and why something was set aside.
+    """Send messages and run `work`; return the stored keys, the number of due deliveries and the dead-letter reasons.
 
-    Nothing may be leased any more.
+    The function also checks that no delivery is still leased.
     """
     async with AsyncMeshStorage.open(url) as storage:
         async with storage.begin() as uow:
@@ -36,7 +36,7 @@ async def with_messages(url: str, count: int, work: Callable[[AsyncMeshStorage],
     [(1, ["m-1"], 2), (2, [], 3)],
     ids=["once: it ends after the message in hand", "twice: that is cancelled too"],
 )
-def test_a_cancelled_task_gives_back_the_rest(
+def test_canceling_async_consumer_requeues_unhandled_deliveries(
     run: Run, mesh_storage_url: str, cancellations: int, stored: list[str], due: int
 ) -> None:
     async def work(storage: AsyncMeshStorage) -> None:
@@ -59,9 +59,7 @@ def test_a_cancelled_task_gives_back_the_rest(
     assert run(with_messages(mesh_storage_url, 3, work)) == (stored, due, "")
 
 
-def test_a_second_cancellation_reaches_all_handlers_and_gives_their_deliveries_back(
-    run: Run, mesh_storage_url: str
-) -> None:
+def test_second_cancellation_stops_concurrent_handlers_and_requeues_deliveries(run: Run, mesh_storage_url: str) -> None:
     async def work(storage: AsyncMeshStorage) -> None:
         begun = asyncio.Barrier(4)
 
@@ -80,7 +78,7 @@ def test_a_second_cancellation_reaches_all_handlers_and_gives_their_deliveries_b
     assert run(with_messages(mesh_storage_url, 3, work)) == ([], 3, "")
 
 
-def test_what_a_handler_awaits_is_cancelled_and_the_worker_goes_on(run: Run, mesh_storage_url: str) -> None:
+def test_async_consumer_survives_handler_that_awaits_canceled_task(run: Run, mesh_storage_url: str) -> None:
     async def work(storage: AsyncMeshStorage) -> None:
         stop = asyncio.Event()
 
@@ -97,7 +95,7 @@ def test_what_a_handler_awaits_is_cancelled_and_the_worker_goes_on(run: Run, mes
     assert (due, reason[:16]) == (0, "CancelledError: ")
 
 
-def test_several_tasks_share_the_work(run: Run, mesh_storage_url: str) -> None:
+def test_several_async_consumers_handle_each_message_once(run: Run, mesh_storage_url: str) -> None:
     handled: list[str] = []
 
     async def work(storage: AsyncMeshStorage) -> None:
@@ -132,7 +130,7 @@ async def lazy(uow: AsyncUnitOfWork, *_: object) -> Any:
 
 
 class Handler:
-    """What is called as a coroutine function is, although it is none."""
+    """A callable object whose `__call__` method is a coroutine function."""
 
     async def __call__(self, uow: AsyncUnitOfWork, *_: object) -> None:
         await put(uow)
@@ -153,7 +151,7 @@ HANDLERS: dict[str, tuple[Any, str]] = {
 
 
 @pytest.mark.parametrize(("function", "refused"), HANDLERS.values(), ids=list(HANDLERS))
-def test_what_was_awaited_is_committed_and_what_was_only_promised_is_not(
+def test_async_handler_returning_unawaited_coroutine_or_task_is_not_committed(
     run: Run, mesh_storage_url: str, function: Any, refused: str
 ) -> None:
     async def work(storage: AsyncMeshStorage) -> None:
@@ -177,7 +175,7 @@ def test_what_was_awaited_is_committed_and_what_was_only_promised_is_not(
 @pytest.mark.parametrize(
     ("function", "words"), [(None, "coroutine function"), (lambda *_: None, "coroutine function"), (lazy, "yield")]
 )
-def test_what_is_no_handler_is_refused_before_anything_is_claimed(
+def test_async_consume_rejects_invalid_handler_before_claiming_deliveries(
     run: Run, mesh_storage_url: str, function: Any, words: str
 ) -> None:
     async def work(storage: AsyncMeshStorage) -> None:

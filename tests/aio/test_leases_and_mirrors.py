@@ -1,4 +1,4 @@
-"""Leases and mirrors in tasks: cancelled at any moment they leave nothing, and they share the event loop."""
+"""Async leases and mirrors clean up after cancellation and do not block the event loop."""
 
 from __future__ import annotations
 
@@ -35,7 +35,9 @@ async def hold(block: Any, entered: asyncio.Event) -> None:
 
 
 @pytest.mark.parametrize("block", [leader, lambda storage: storage.mirror("state", poll=POLL)], ids=["lease", "mirror"])
-def test_cancelled_at_any_moment_it_leaves_nothing(run_at_rest: RunAtRest, watch: Watch, block: Any) -> None:
+def test_canceling_async_lease_or_mirror_at_any_point_leaks_nothing(
+    run_at_rest: RunAtRest, watch: Watch, block: Any
+) -> None:
     moments = 40
 
     async def work(storage: AsyncMeshStorage) -> None:
@@ -61,7 +63,7 @@ def test_cancelled_at_any_moment_it_leaves_nothing(run_at_rest: RunAtRest, watch
 # Leases
 
 
-def test_cancelled_twice_it_is_given_back_all_the_same(run_at_rest: RunAtRest, watch: Watch) -> None:
+def test_async_lease_is_released_despite_repeated_cancellation(run_at_rest: RunAtRest, watch: Watch) -> None:
     async def work(storage: AsyncMeshStorage) -> None:
         leads = asyncio.Event()
         task = asyncio.create_task(hold(leader(storage), leads))
@@ -77,7 +79,7 @@ def test_cancelled_twice_it_is_given_back_all_the_same(run_at_rest: RunAtRest, w
     run_at_rest(work)
 
 
-def test_cancelled_while_it_waits_it_does_not_disturb_the_holder(run_at_rest: RunAtRest, watch: Watch) -> None:
+def test_canceling_lease_waiters_does_not_affect_current_holder(run_at_rest: RunAtRest, watch: Watch) -> None:
     async def work(storage: AsyncMeshStorage) -> None:
         async with storage.lease("leader", b"holder", ttl=TTL) as lease:
             tasks = [asyncio.create_task(hold(leader(storage), asyncio.Event())) for _ in range(5)]
@@ -93,7 +95,7 @@ def test_cancelled_while_it_waits_it_does_not_disturb_the_holder(run_at_rest: Ru
     run_at_rest(work)
 
 
-def test_the_task_ends_with_the_block_or_the_lease(run_at_rest: RunAtRest) -> None:
+def test_lease_renewal_task_ends_on_exit_or_garbage_collection(run_at_rest: RunAtRest) -> None:
     async def work(storage: AsyncMeshStorage) -> None:
         async with storage.lease("leader", b"a", ttl=HOUR):
             assert len(background()) == 1
@@ -109,10 +111,10 @@ def test_the_task_ends_with_the_block_or_the_lease(run_at_rest: RunAtRest) -> No
     run_at_rest(work)
 
 
-def test_it_is_lost_while_the_event_loop_stands_still(run_at_rest: RunAtRest) -> None:
+def test_async_lease_is_lost_when_event_loop_blocks_past_ttl(run_at_rest: RunAtRest) -> None:
     async def work(storage: AsyncMeshStorage) -> None:
         async with storage.lease("leader", b"a", ttl=TTL) as lease:
-            time.sleep(TTL.total_seconds())  # noqa: ASYNC251 - this is what must not be done
+            time.sleep(TTL.total_seconds())  # noqa: ASYNC251 - blocks the loop on purpose
             assert not lease.held
             async with storage.lease("leader", b"b", ttl=HOUR, wait=5) as following:
                 assert following.token > lease.token
@@ -126,7 +128,7 @@ def test_it_is_lost_while_the_event_loop_stands_still(run_at_rest: RunAtRest) ->
 # Mirrors
 
 
-def test_each_task_that_waits_learns_of_each_change_also_while_it_works(run_at_rest: RunAtRest) -> None:
+def test_async_mirror_wait_reports_changes_made_while_task_was_busy(run_at_rest: RunAtRest) -> None:
     async def work(storage: AsyncMeshStorage) -> None:
         async with storage.mirror("state", poll=POLL) as mirror:
             go_on, seen = asyncio.Event(), list[str]()
@@ -153,7 +155,7 @@ def test_each_task_that_waits_learns_of_each_change_also_while_it_works(run_at_r
     run_at_rest(work)
 
 
-def test_filling_a_large_one_lets_others_of_the_event_loop_go_on(run_at_rest: RunAtRest) -> None:
+def test_loading_large_mirror_does_not_block_event_loop(run_at_rest: RunAtRest) -> None:
     async def work(storage: AsyncMeshStorage) -> None:
         async with storage.begin() as uow:
             await uow.routing_table.replace_all({f"{n}": n for n in range(20_000)})

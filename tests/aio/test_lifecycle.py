@@ -1,4 +1,4 @@
-"""How a storage opens, streams and closes without blocking the event loop or leaving anything behind."""
+"""An async storage opens, streams and closes without blocking the event loop or leaking resources."""
 
 from __future__ import annotations
 
@@ -51,19 +51,19 @@ else:
 """
 
 
-def test_opening_and_closing_never_block_the_event_loop(loop: str) -> None:
-    # Other processes take the processor away from the ticking task at times, which looks like a blocked loop. What the
-    # library itself does happens each time, so the best of a few runs shows it; each is a fresh process, since the
-    # first opening imports the most.
+def test_async_open_and_close_do_not_block_event_loop(loop: str) -> None:
+    # CPU contention from other processes can look like a blocked event loop. Blocking by the library would occur in
+    # every run, so the test uses the best of several runs. Each run is a new process, because the first open imports
+    # the most modules.
     gaps: list[float] = []
-    # Nor does the measurement of coverage count, which slows every line, nor a full collection of garbage, which comes
-    # after so many new objects, whoever made them, and takes 50 ms with all of SQLAlchemy loaded.
+    # The measurement excludes coverage tracing, which slows every line, and full garbage collections, which any
+    # allocation can trigger and which take 50 ms once SQLAlchemy is loaded.
     while not gaps or (min(gaps) > 0.05 and len(gaps) < 10):
         gaps.append(float(python(COLD_START, loop)))
     assert min(gaps) <= 0.05, gaps
 
 
-def test_a_storage_is_awaited_or_entered_and_closed_often_and_at_once(
+def test_async_storage_supports_await_async_with_and_concurrent_close(
     run: Run, mesh_storage_url: str, watch: Watch
 ) -> None:
     async def main() -> None:
@@ -81,14 +81,14 @@ def test_a_storage_is_awaited_or_entered_and_closed_often_and_at_once(
     run(main())
 
 
-def test_who_waits_for_a_connection_learns_at_once_that_the_storage_was_closed(
+def test_closing_async_storage_immediately_fails_tasks_waiting_for_connection(
     run: Run, mesh_storage_url: str, watch: Watch
 ) -> None:
     async def main() -> None:
         storage = await opened(mesh_storage_url, pool_size=1, pool_timeout=60)
         async with storage.begin() as uow:
             waiters = [asyncio.create_task(put(storage, "never")) for _ in range(3)]
-            await asyncio.sleep(0)  # They begin to wait.
+            await asyncio.sleep(0)  # Let the tasks start waiting for the pool.
             await storage.close()
             for ended in await asyncio.wait_for(asyncio.gather(*waiters, return_exceptions=True), 10):
                 assert isinstance(ended, ClosedError)
@@ -99,7 +99,7 @@ def test_who_waits_for_a_connection_learns_at_once_that_the_storage_was_closed(
     run(main())
 
 
-def test_a_cancelled_close_comes_to_its_end(run: Run, tmp_path: Path) -> None:
+def test_canceled_close_still_stops_embedded_server(run: Run, tmp_path: Path) -> None:
     async def main() -> None:
         storage = await AsyncMeshStorage.open(f"embedded:{tmp_path}")
         await storage.health()
@@ -116,7 +116,7 @@ def test_a_cancelled_close_comes_to_its_end(run: Run, tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("begun", ["control", "data/postmaster.pid", "data/global/pg_control"])
-def test_a_cancelled_opening_leaves_no_server(run: Run, tmp_path: Path, begun: str) -> None:
+def test_canceled_open_leaves_no_embedded_server_running(run: Run, tmp_path: Path, begun: str) -> None:
     async def main() -> None:
         opening = asyncio.ensure_future(AsyncMeshStorage.open(f"embedded:{tmp_path}"))
         await eventually((tmp_path / begun).exists, seconds=60)
@@ -131,7 +131,7 @@ def test_a_cancelled_opening_leaves_no_server(run: Run, tmp_path: Path, begun: s
     run(main())
 
 
-def test_a_stream_that_is_left_early_leaves_nothing_open(run_at_rest: RunAtRest, watch: Watch) -> None:
+def test_abandoned_async_stream_leaves_no_open_transaction(run_at_rest: RunAtRest, watch: Watch) -> None:
     async def work(storage: AsyncMeshStorage) -> None:
         await storage.run(lambda uow: uow.state.put_many({str(number): b"" for number in range(10)}))
         async with storage.begin(read_only=True) as uow:
@@ -148,7 +148,7 @@ def test_a_stream_that_is_left_early_leaves_nothing_open(run_at_rest: RunAtRest,
     run_at_rest(work)
 
 
-def test_memory_stays_bounded_while_streaming(run_at_rest: RunAtRest, watch: Watch) -> None:
+def test_async_stream_memory_use_stays_bounded(run_at_rest: RunAtRest, watch: Watch) -> None:
     rows = 100_000
     watch.connection.execute(
         "INSERT INTO mesh_messages (id, from_node, to_node, content, timestamp)"
@@ -168,14 +168,12 @@ def test_memory_stays_bounded_while_streaming(run_at_rest: RunAtRest, watch: Wat
             finally:
                 tracemalloc.stop()
         assert seen == rows
-        assert peak < rows * 100 / 2  # less than half of the contents alone
+        assert peak < rows * 100 / 2  # The peak must be less than half the total size of the message contents.
 
     run_at_rest(work)
 
 
-def test_checking_a_join_key_does_not_block_the_event_loop(
-    run_at_rest: RunAtRest, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_join_key_check_does_not_block_event_loop(run_at_rest: RunAtRest, monkeypatch: pytest.MonkeyPatch) -> None:
     hash_, threads = hashlib.scrypt, list[int]()
 
     def watched(*args: Any, **kwargs: Any) -> bytes:
@@ -195,7 +193,7 @@ def test_checking_a_join_key_does_not_block_the_event_loop(
 
 
 @pytest.mark.filterwarnings("ignore:This process .* is multi-threaded")
-def test_a_forked_child_waits_for_no_connection_that_its_parent_is_making(run: Run, mesh_storage_url: str) -> None:
+def test_forked_child_does_not_wait_for_pending_parent_connection(run: Run, mesh_storage_url: str) -> None:
     async def use_and_close(storage: AsyncMeshStorage) -> None:
         await put(storage, "child")
         await asyncio.wait_for(storage.close(), 20)

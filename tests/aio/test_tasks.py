@@ -1,4 +1,4 @@
-"""Tasks side by side: they share the pool and the event loop, but never a unit of work."""
+"""Concurrent tasks share the pool and the event loop, but must not share a unit of work."""
 
 from __future__ import annotations
 
@@ -14,9 +14,10 @@ from mesh_storage.aio import AsyncMeshStorage, AsyncUnitOfWork, concurrency
 from tests.aio.conftest import Run, RunAtRest, Watch, eventually, put
 
 
-def test_two_hundred_tasks_share_a_pool_of_ten(run_at_rest: RunAtRest, watch: Watch) -> None:
+def test_200_tasks_share_pool_of_ten_connections(run_at_rest: RunAtRest, watch: Watch) -> None:
     async def work(storage: AsyncMeshStorage) -> None:
-        await eventually(lambda: watch.connections() == 0)  # the one that looked at the schema has ended
+        # Wait until the connection that checked the schema has closed.
+        await eventually(lambda: watch.connections() == 0)
         counts = set[int]()
 
         async def write(number: int) -> None:
@@ -52,7 +53,7 @@ INTRUSIONS: dict[str, Callable[[AsyncUnitOfWork], Awaitable[object]]] = {
 
 
 @pytest.mark.parametrize("intrude", INTRUSIONS.values(), ids=list(INTRUSIONS))
-def test_two_tasks_on_one_unit_of_work_get_a_clear_error(
+def test_concurrent_use_of_unit_of_work_by_two_tasks_raises_error(
     run_at_rest: RunAtRest, watch: Watch, intrude: Callable[[AsyncUnitOfWork], Awaitable[object]]
 ) -> None:
     async def work(storage: AsyncMeshStorage) -> None:
@@ -61,7 +62,7 @@ def test_two_tasks_on_one_unit_of_work_get_a_clear_error(
             with watch.locked("mesh_node_state"):
                 owner = asyncio.create_task(uow.node_states.put("n", {}))
                 await eventually(watch.waiting)
-                async with asyncio.timeout(2):  # it does not wait
+                async with asyncio.timeout(2):  # The second call must fail without waiting for the first call.
                     with pytest.raises(MeshStorageError, match="two threads or tasks") as error:
                         await intrude(uow)
             assert type(error.value) is MeshStorageError
@@ -74,8 +75,10 @@ def test_two_tasks_on_one_unit_of_work_get_a_clear_error(
     run_at_rest(work)
 
 
-def test_a_call_that_outlives_its_unit_of_work_disturbs_no_other(run_at_rest: RunAtRest, watch: Watch) -> None:
-    """As the others that `gather` started do, once the first one has failed."""
+def test_task_outliving_its_unit_of_work_does_not_affect_later_transactions(
+    run_at_rest: RunAtRest, watch: Watch
+) -> None:
+    """When one call in `asyncio.gather` fails, the remaining calls keep running after the block has exited."""
 
     async def work(storage: AsyncMeshStorage) -> None:
         for number in range(10):
@@ -89,12 +92,12 @@ def test_a_call_that_outlives_its_unit_of_work_disturbs_no_other(run_at_rest: Ru
 
 
 @pytest.mark.slow
-def test_what_is_cancelled_while_its_objects_are_filled_in_is_not_committed(run_at_rest: RunAtRest) -> None:
+def test_canceling_add_many_while_it_populates_objects_prevents_commit(run_at_rest: RunAtRest) -> None:
     async def work(storage: AsyncMeshStorage) -> None:
         nodes = [Node(name=f"n-{number}", ip_address="10.0.0.1") for number in range(5000)]
         async with storage.unit_of_work() as uow:
             task = asyncio.create_task(uow.nodes.add_many(nodes))
-            while nodes[0].id is None:  # noqa: ASYNC110 - at the first turn after it
+            while nodes[0].id is None:  # noqa: ASYNC110 - must react immediately
                 await asyncio.sleep(0)
             task.cancel()
             await asyncio.wait([task])
@@ -105,7 +108,7 @@ def test_what_is_cancelled_while_its_objects_are_filled_in_is_not_committed(run_
     run_at_rest(work)
 
 
-def test_other_tasks_go_on_while_many_rows_are_added(run_at_rest: RunAtRest) -> None:
+def test_large_add_many_does_not_block_event_loop(run_at_rest: RunAtRest) -> None:
     async def work(storage: AsyncMeshStorage) -> None:
         nodes = [Node(name=f"n-{number}", ip_address="10.0.0.1") for number in range(20_000)]
         async with storage.begin() as uow:
@@ -118,7 +121,7 @@ def test_other_tasks_go_on_while_many_rows_are_added(run_at_rest: RunAtRest) -> 
     run_at_rest(work)
 
 
-def test_an_ordinary_unit_of_work_takes_no_task_of_its_own_and_leaves_none(run: Run, mesh_storage_url: str) -> None:
+def test_simple_async_unit_of_work_creates_no_extra_tasks(run: Run, mesh_storage_url: str) -> None:
     async def main() -> None:
         loop = asyncio.get_running_loop()
         made = list[asyncio.Task[Any]]()
@@ -128,7 +131,7 @@ def test_an_ordinary_unit_of_work_takes_no_task_of_its_own_and_leaves_none(run: 
             return made[-1]
 
         async with AsyncMeshStorage.open(mesh_storage_url) as storage:
-            await put(storage, "k")  # It connects, which is a task.
+            await put(storage, "k")  # Open the connection first, because connecting uses a task.
             loop.set_task_factory(note)
             await put(storage, "k")
             async with storage.unit_of_work(read_only=True) as uow:

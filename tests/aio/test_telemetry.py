@@ -1,4 +1,4 @@
-"""Telemetry of tasks: spans of their own, also of what is cancelled, and the metrics of the pool of connections."""
+"""Tests of async telemetry: per-task spans, spans of canceled calls, and connection pool metrics."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ def opened(url: str, recorder: Recorder, *, statistics: bool = False, **settings
     return AsyncMeshStorage.open(settings=given, telemetry=recorder.telemetry(statistics=statistics))
 
 
-def test_each_task_has_spans_of_its_own(run: Run, mesh_storage_url: str) -> None:
+def test_concurrent_tasks_get_separate_parent_spans(run: Run, mesh_storage_url: str) -> None:
     recorder = Recorder()
 
     async def main() -> None:
@@ -47,7 +47,7 @@ def test_each_task_has_spans_of_its_own(run: Run, mesh_storage_url: str) -> None
     assert len(parents) == 2
 
 
-def test_a_cancelled_call_and_a_stream_that_is_left_end_their_spans(run: Run, mesh_storage_url: str) -> None:
+def test_canceled_call_and_closed_stream_end_their_spans(run: Run, mesh_storage_url: str) -> None:
     recorder = Recorder()
 
     async def main() -> None:
@@ -72,7 +72,7 @@ def test_a_cancelled_call_and_a_stream_that_is_left_end_their_spans(run: Run, me
     assert len(recorder.spans()) == 4 + 3
 
 
-def test_attempts_connections_and_waits_are_counted(run: Run, mesh_storage_url: str) -> None:
+def test_async_metrics_count_retries_connections_and_pool_waits(run: Run, mesh_storage_url: str) -> None:
     recorder = Recorder()
     failures: list[Exception] = [SerializationError()]
 
@@ -92,7 +92,7 @@ def test_attempts_connections_and_waits_are_counted(run: Run, mesh_storage_url: 
                 assert recorder.by(f"{POOL}pending_requests") == {(): 0}
                 assert recorder.by(f"{POOL}count", f"{POOL}state") == {"idle": 0, "used": 1}
             assert recorder.by(f"{POOL}count", f"{POOL}state") == {"idle": 1, "used": 0}
-            # In the thread of the event loop, and in another.
+            # Metrics can be collected both in the event loop's thread and in another thread.
             assert "mesh_storage.changes.length" in recorder.metrics()
             assert "mesh_storage.changes.length" in await asyncio.to_thread(recorder.metrics)
 
@@ -101,12 +101,12 @@ def test_attempts_connections_and_waits_are_counted(run: Run, mesh_storage_url: 
     assert recorder.by(f"{POOL}timeouts") == {(): 1}
     assert recorder.by(f"{POOL}wait_time") == recorder.by(f"{POOL}use_time") == {(): 3}
     assert recorder.by(f"{POOL}create_time") == {(): 1}
-    assert recorder.by(f"{POOL}max") == {}  # closed
+    assert recorder.by(f"{POOL}max") == {}  # A closed storage reports no pool size.
     spans = recorder.spans("unit_of_work work")
     assert [(span.attributes or {})["mesh_storage.attempt"] for span in spans] == [1, 2]
 
 
-def test_the_log_of_another_group_is_measured_too(run: Run, mesh_storage_url: str) -> None:
+def test_calls_on_named_raft_group_create_spans(run: Run, mesh_storage_url: str) -> None:
     recorder = Recorder()
 
     async def main() -> None:
@@ -119,7 +119,7 @@ def test_the_log_of_another_group_is_measured_too(run: Run, mesh_storage_url: st
     assert [span.name.split()[0] for span in recorder.spans()] == ["consensus_log.append", "unit_of_work"]
 
 
-def test_each_method_of_a_repository_is_awaited_or_known_to_be_none() -> None:
+def test_async_repository_methods_are_coroutines_except_known_exceptions() -> None:
     kinds = [getattr(aio, name) for name in aio.__all__ if name.endswith("Repository")]
     methods = [(name, getattr(kind, name)) for kind in kinds for name in dir(kind) if not name.startswith("_")]
     assert {name for name, method in methods if not inspect.iscoroutinefunction(method)} == STREAMS | {

@@ -1,4 +1,4 @@
-"""Opens storages of either API, and a Redis that a test may disturb."""
+"""Fixtures for sync and async storages and for a Redis server that tests may kill or freeze."""
 
 from __future__ import annotations
 
@@ -13,13 +13,13 @@ from tests.support.redis_server import RedisServer, redis_server
 
 POLL = 0.1
 LATEST = POLL + 0.1
-"""The seconds after which everybody sees a commit, by the promise."""
+"""The documented maximum number of seconds until every process sees a commit."""
 NEVER = 60.0
 
 
 @pytest.fixture(params=["sync", "asyncio"])
 def open_storage(request: pytest.FixtureRequest) -> Iterator[Open]:
-    """Yield what opens a storage of either API, behind the names of the sync one."""
+    """Yield a function that opens a sync storage, or an async storage wrapped in the sync interface."""
     with opener(request.param) as opens:
         yield opens
 
@@ -32,7 +32,7 @@ def storage(open_storage: Open, mesh_storage_url: str) -> Iterator[MeshStorage]:
 
 @pytest.fixture
 def other(open_storage: Open, mesh_storage_url: str) -> Iterator[MeshStorage]:
-    """Yield a second storage on the same database, which stands for another process: the two share nothing."""
+    """Yield a second, independent storage on the same database, which simulates another process."""
     with open_storage(mesh_storage_url) as opened:
         yield opened
 
@@ -49,5 +49,5 @@ def put(storage: MeshStorage, value: Any, key: str = "a", **given: Any) -> None:
 
 
 def entries_of(cached: Any) -> Any:
-    """Return what reads and writes the entries in Redis; a cache of the asyncio side is behind other names."""
+    """Return the object that reads and writes a cache's Redis entries, unwrapping an async cache if needed."""
     return unwrapped(cached)._reader._entries

@@ -1,4 +1,4 @@
-"""Reads through the cache: the results of the database, none that has been replaced or has expired."""
+"""Cached reads return the same results as the database, and never return replaced or expired values."""
 
 from __future__ import annotations
 
@@ -37,10 +37,10 @@ storage = both_apis.storage
 
 POLL = 0.1
 LATEST = POLL + 0.1
-"""The seconds after which everybody sees a commit, by the promise."""
+"""The documented maximum number of seconds until every process sees a commit."""
 NEVER = 60.0
 LOOK = "mesh_changes"
-"""What the statement that looks at what has changed is known by."""
+"""A substring that identifies the statement with which the cache polls for changes."""
 JSON = [1, 1.0, -0.5, 10**40, 1e308, 5e-324, True, None, "é\U0001f600\u2028", {"": [], "a": {"b": [{}]}}, [[]]]
 
 
@@ -51,7 +51,7 @@ def cached(storage: MeshStorage, redis_url: str) -> Cached:
 
 @pytest.fixture
 def unpolled(storage: MeshStorage, redis_url: str) -> Cached:
-    """Return a cache that hardly ever looks for what others commit."""
+    """Return a cache that polls for other processes' commits only once a minute."""
     return storage.cached(redis_url, poll=NEVER)
 
 
@@ -62,7 +62,7 @@ def statements() -> Iterator[list[str]]:
 
 
 def typed(value: Any) -> Any:
-    """Return a value with the types of all its parts, since 1, 1.0 and True are equal."""
+    """Return a value together with the types of all its parts, because 1, 1.0 and True compare equal."""
     if isinstance(value, dict):
         return {key: typed(member) for key, member in value.items()}
     if isinstance(value, list):
@@ -73,7 +73,7 @@ def typed(value: Any) -> Any:
 
 
 def outcome(read: Callable[[], Any]) -> Any:
-    """Return what a call returns or raises."""
+    """Return the result of a call, or the details of the error that it raises."""
     try:
         return typed(read())
     except (NotFoundError, InvalidInputError) as error:
@@ -81,7 +81,7 @@ def outcome(read: Callable[[], Any]) -> Any:
 
 
 def fill(storage: MeshStorage) -> dict[str, str]:
-    """Store something of each kind, and return the ids."""
+    """Store objects of every cached model, and return their ids."""
     with storage.begin() as uow:
         mesh = uow.meshes.add(Mesh(name="m", description="é", allow_join=True, public_key="p"))
         uow.meshes.set_join_key(mesh.id, "secret")
@@ -131,7 +131,7 @@ CALLS: dict[str, Callable[[Any, dict[str, str]], Any]] = {
 }
 
 
-def test_results_and_errors_are_those_of_the_repositories_from_redis_as_well(
+def test_cached_reads_return_same_results_and_errors_as_repositories(
     storage: MeshStorage, cached: Cached, statements: list[str]
 ) -> None:
     ids = fill(storage)
@@ -144,7 +144,7 @@ def test_results_and_errors_are_those_of_the_repositories_from_redis_as_well(
         assert [each for each in statements if LOOK not in each] == [], name
 
 
-def test_every_method_is_one_of_the_repository_and_was_called() -> None:
+def test_cache_test_table_covers_every_cached_method() -> None:
     kinds = {
         "meshes": module.CachedMeshes,
         "nodes": module.CachedNodes,
@@ -157,7 +157,7 @@ def test_every_method_is_one_of_the_repository_and_was_called() -> None:
     assert {name.split()[0] for name in CALLS} == offered
 
 
-def test_what_is_absent_is_remembered_until_it_is_created(
+def test_cache_remembers_missing_key_until_key_is_created(
     storage: MeshStorage, unpolled: Cached, statements: list[str]
 ) -> None:
     assert unpolled.state.find("a") is None
@@ -170,7 +170,7 @@ def test_what_is_absent_is_remembered_until_it_is_created(
     assert unpolled.state.get("a").value == b"1"
 
 
-def test_another_process_is_served_what_one_has_read(
+def test_cache_entry_filled_by_one_process_is_served_to_another(
     storage: MeshStorage, open_storage: Open, mesh_storage_url: str, redis_url: str, statements: list[str]
 ) -> None:
     with storage.begin() as uow:
@@ -185,7 +185,7 @@ def test_another_process_is_served_what_one_has_read(
         assert [each for each in statements if LOOK not in each] == []
 
 
-# What this process has committed
+# Commits by the same process
 
 
 def version(entry: Any) -> int:
@@ -211,7 +211,7 @@ WRITES: dict[str, Callable[[Any, int], Any]] = {
 
 
 @pytest.mark.parametrize("way", WRITES)
-def test_the_process_sees_what_it_has_committed(storage: MeshStorage, unpolled: Cached, way: str) -> None:
+def test_cache_sees_own_process_commits_immediately(storage: MeshStorage, unpolled: Cached, way: str) -> None:
     for n in range(1, 6):
         with storage.begin() as uow:
             WRITES[way](uow, n)
@@ -225,7 +225,7 @@ def test_the_process_sees_what_it_has_committed(storage: MeshStorage, unpolled: 
     assert unpolled.state.find("a") is None
 
 
-def test_it_sees_an_explicit_commit_at_once_and_nothing_before(storage: MeshStorage, unpolled: Cached) -> None:
+def test_cache_sees_write_after_explicit_commit_but_not_before(storage: MeshStorage, unpolled: Cached) -> None:
     with storage.unit_of_work() as uow:
         for n in range(3):
             uow.runtime_config.put("a", n)
@@ -236,13 +236,13 @@ def test_it_sees_an_explicit_commit_at_once_and_nothing_before(storage: MeshStor
     assert unpolled.runtime_config.value("a") == 2
 
 
-def test_it_sees_what_it_did_to_listings(storage: MeshStorage, unpolled: Cached) -> None:
+def test_cached_listings_reflect_own_process_writes(storage: MeshStorage, unpolled: Cached) -> None:
     ids = fill(storage)
     assert unpolled.nodes.get_by_name("b").ip_address == "::1"
     assert len(unpolled.routes.for_node(ids["a"])) == 2
     assert len(unpolled.routes.between(ids["a"], ids["b"])) == 2
     with storage.begin() as uow:
-        uow.nodes.delete(ids["b"])  # its routes go with it
+        uow.nodes.delete(ids["b"])  # Deleting the node also deletes its routes.
         uow.routing_table.replace_all({"b": 1})
         uow.runtime_config.delete_prefix("j")
     assert unpolled.routes.for_node(ids["a"]) == []
@@ -255,14 +255,14 @@ def test_it_sees_what_it_did_to_listings(storage: MeshStorage, unpolled: Cached)
     assert unpolled.nodes.get_by_name("b").ip_address == "10.0.0.9"
 
 
-def test_it_sees_its_lease(storage: MeshStorage, unpolled: Cached) -> None:
+def test_cache_sees_own_lease_acquisition_and_release(storage: MeshStorage, unpolled: Cached) -> None:
     assert unpolled.state.find("leader") is None
     with storage.lease("leader", b"me", ttl=timedelta(seconds=30)) as lease:
         assert unpolled.state.get("leader").version == lease.token
     assert unpolled.state.find("leader") is None
 
 
-def test_what_others_do_not_read_costs_readers_nothing(
+def test_writes_to_uncached_tables_do_not_trigger_cache_poll(
     storage: MeshStorage, unpolled: Cached, statements: list[str]
 ) -> None:
     assert unpolled.state.find("a") is None
@@ -275,10 +275,10 @@ def test_what_others_do_not_read_costs_readers_nothing(
     assert [each for each in statements if LOOK in each] == []
 
 
-# What others have committed
+# Commits by other processes
 
 
-def test_what_others_commit_is_seen_in_time_whoever_they_are(cached: Cached, raw: Raw) -> None:
+def test_cache_sees_external_commits_within_poll_interval(cached: Cached, raw: Raw) -> None:
     for n in range(4):
         assert cached.runtime_config.value("a", None) == (n - 1 if n else None)
         raw.execute(
@@ -295,7 +295,7 @@ def test_what_others_commit_is_seen_in_time_whoever_they_are(cached: Cached, raw
     assert cached.runtime_config.all() == {}
 
 
-def test_a_long_transaction_is_seen_after_its_commit(storage: MeshStorage, cached: Cached, raw: Raw) -> None:
+def test_cache_sees_long_transaction_after_it_commits(storage: MeshStorage, cached: Cached, raw: Raw) -> None:
     with raw.transaction():
         raw.execute("INSERT INTO mesh_state (key, value) VALUES ('a', '')")
         for n in range(3):
@@ -308,7 +308,7 @@ def test_a_long_transaction_is_seen_after_its_commit(storage: MeshStorage, cache
 
 
 @pytest.mark.one_server
-def test_a_truncate_is_seen(storage: MeshStorage, cached: Cached, raw: Raw) -> None:
+def test_cache_is_invalidated_by_truncate(storage: MeshStorage, cached: Cached, raw: Raw) -> None:
     fill(storage)
     assert cached.routing_table.find("z") is not None
     raw.execute("TRUNCATE mesh_routing_table")
@@ -317,14 +317,16 @@ def test_a_truncate_is_seen(storage: MeshStorage, cached: Cached, raw: Raw) -> N
     assert cached.routing_table.all() == {}
 
 
-def test_more_changes_than_are_read_at_once_are_seen(cached: Cached, raw: Raw) -> None:
+def test_cache_sees_change_of_20000_rows(cached: Cached, raw: Raw) -> None:
     assert cached.state.find("20000") is None
     raw.execute("INSERT INTO mesh_state (key, value) SELECT number::text, '' FROM generate_series(1, 20000) AS number")
     time.sleep(LATEST)
     assert cached.state.find("20000") is not None
 
 
-def test_compacted_changes_are_no_loss(storage: MeshStorage, unpolled: Cached, raw: Raw) -> None:
+def test_cache_sees_write_whose_change_log_entry_was_compacted(
+    storage: MeshStorage, unpolled: Cached, raw: Raw
+) -> None:
     assert unpolled.state.find("a") is None
     raw.execute("INSERT INTO mesh_state (key, value) VALUES ('a', '')")
     assert eventually(lambda: changes_are_over(raw))
@@ -335,7 +337,7 @@ def test_compacted_changes_are_no_loss(storage: MeshStorage, unpolled: Cached, r
 # Expiry
 
 
-def test_what_has_expired_is_seen_by_no_read(storage: MeshStorage, cached: Cached, raw: Raw) -> None:
+def test_cache_never_returns_expired_entry(storage: MeshStorage, cached: Cached, raw: Raw) -> None:
     with storage.begin() as uow:
         uow.state.put("a", b"", ttl=timedelta(seconds=0.5))
         uow.runtime_config.put("a", 1, ttl=timedelta(seconds=0.5))
@@ -354,7 +356,7 @@ def test_what_has_expired_is_seen_by_no_read(storage: MeshStorage, cached: Cache
 
 
 @pytest.mark.parametrize("before", [timedelta(hours=1), None])
-def test_an_earlier_expiry_by_others_is_kept(
+def test_cache_honors_expiry_shortened_by_another_process(
     storage: MeshStorage, cached: Cached, raw: Raw, before: timedelta | None
 ) -> None:
     with storage.begin() as uow:
@@ -365,10 +367,12 @@ def test_an_earlier_expiry_by_others_is_kept(
     assert cached.state.find("a") is None
 
 
-# The end
+# Closing a cache
 
 
-def test_it_ends_by_itself_or_with_its_storage(open_storage: Open, mesh_storage_url: str, redis_url: str) -> None:
+def test_cache_is_closed_explicitly_or_with_its_storage(
+    open_storage: Open, mesh_storage_url: str, redis_url: str
+) -> None:
     with open_storage(mesh_storage_url) as opened:
         one, two = opened.cached(redis_url), opened.cached(redis_url)
         assert (one.state.find("a"), two.state.find("a")) == (None, None)
@@ -383,7 +387,7 @@ def test_it_ends_by_itself_or_with_its_storage(open_storage: Open, mesh_storage_
         opened.cached(redis_url)
 
 
-def test_many_changes_of_an_own_table_leave_the_entries_alone(
+def test_app_table_changes_do_not_invalidate_cache_entries(
     storage: MeshStorage, cached: Cached, raw: Raw, mesh_storage_url: str, statements: list[str]
 ) -> None:
     with storage.begin() as uow:

@@ -1,4 +1,4 @@
-"""The extra `redis`: nothing but `cached` needs it, and that names it."""
+"""Only `cached` needs the `redis` extra, and its error message names the extra."""
 
 from __future__ import annotations
 
@@ -14,13 +14,13 @@ from tests.support.redis_server import RedisServer
 
 
 @pytest.mark.slow
-def test_nothing_imports_redis_before_a_cache_is_made() -> None:
+def test_importing_library_does_not_import_redis() -> None:
     made = python("import sys, mesh_storage, mesh_storage.aio; mesh_storage.Cached; print('redis' in sys.modules)")
     assert made == "False"
 
 
 @pytest.mark.slow
-def test_without_redis_only_a_cache_fails_and_names_the_extra(mesh_storage_url: str) -> None:
+def test_cached_without_redis_package_suggests_installing_extra(mesh_storage_url: str) -> None:
     code = f"""
 import sys
 sys.modules["redis"] = None
@@ -42,7 +42,7 @@ with MeshStorage.open({mesh_storage_url!r}) as storage:
 @pytest.mark.parametrize(
     ("url", "named"),
     [
-        ("redis://:hush@127.0.0.1:1/0?ssl_cert_reqs=none", "ssl_cert_reqs"),  # it needs rediss://
+        ("redis://:hush@127.0.0.1:1/0?ssl_cert_reqs=none", "ssl_cert_reqs"),  # This option requires a rediss:// URL.
         ("redis://:hush@127.0.0.1:1/0?socket_timeout=0.5&timeout=20", "timeout"),
         ("redis://127.0.0.1:1/0?socket_timeout=0", "socket_timeout"),
         ("redis://127.0.0.1:1/0?socket_connect_timeout=nan", "socket_connect_timeout"),
@@ -52,19 +52,21 @@ with MeshStorage.open({mesh_storage_url!r}) as storage:
         ("redis://:not?hush=percent-encoded@127.0.0.1:1/0", "redis_url"),
     ],
 )
-def test_invalid_redis_url_is_refused_at_once(connect: Callable[[str], object], url: str, named: str) -> None:
+def test_invalid_redis_url_option_is_rejected_before_connecting(
+    connect: Callable[[str], object], url: str, named: str
+) -> None:
     with pytest.raises(ConfigurationError, match=rf"\b{named}\b") as refused:
         connect(url)
     assert "hush" not in str(refused.value)
 
 
 @pytest.mark.parametrize("connect", [redis_client.connect, redis_client.connect_async])
-def test_no_maintenance_of_redis_makes_a_read_wait(connect: Callable[[str], Any]) -> None:
+def test_redis_client_forces_protocol_2_to_avoid_maintenance_delays(connect: Callable[[str], Any]) -> None:
     made = connect("redis://127.0.0.1:1/0?protocol=3&socket_timeout=0.5")
-    assert made.connection_pool.connection_kwargs["protocol"] == 2  # which has no announcements
+    assert made.connection_pool.connection_kwargs["protocol"] == 2  # Protocol 2 has no maintenance notifications.
 
 
-def test_what_a_url_says_for_other_readers_changes_no_entry(storage: MeshStorage, redis: RedisServer) -> None:
+def test_redis_url_encoding_options_do_not_affect_cache_entries(storage: MeshStorage, redis: RedisServer) -> None:
     cached = storage.cached(f"{redis.url}&decode_responses=true&encoding=utf-16&encoding_errors=none")
     assert cached.runtime_config.find("\u00e9") is None
     with redis.client as client:

@@ -1,4 +1,4 @@
-"""What readers get while Redis or the database is away, slow, full, or has lost or kept what it should not."""
+"""Tests of cached reads when Redis or the database is down, slow or full, or when Redis has stale or corrupt data."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ DOCUMENT = Path(__file__).parents[2] / "docs" / "caching.md"
 
 
 def warnings(caplog: pytest.LogCaptureFixture) -> list[dict[str, Any]]:
-    """Return the records about caches, none of which may name a secret."""
+    """Return the cache log records, after checking that they do not contain the password."""
     found = [vars(record) for record in caplog.records if vars(record).get("event") == "cache"]
     assert PASSWORD not in repr(found)
     assert PASSWORD not in caplog.text
@@ -35,28 +35,30 @@ def warnings(caplog: pytest.LogCaptureFixture) -> list[dict[str, Any]]:
 
 
 def check_all_is_well(storage: MeshStorage, cached: Cached, start: int = 0) -> None:
-    """Check that whatever is written is read."""
+    """Write several values, and check that the cache returns each of them."""
     for n in range(start, start + 4):
         put(storage, n)
         for _ in range(3):
             assert cached.runtime_config.value("a") == n
 
 
-def test_reads_while_redis_is_down(storage: MeshStorage, redis: RedisServer, caplog: pytest.LogCaptureFixture) -> None:
+def test_cached_reads_fall_back_to_database_while_redis_is_down(
+    storage: MeshStorage, redis: RedisServer, caplog: pytest.LogCaptureFixture
+) -> None:
     cached = storage.cached(redis.url, poll=POLL)
     check_all_is_well(storage, cached)
     redis.kill()
     check_all_is_well(storage, cached, 10)
     assert [record["levelname"] for record in warnings(caplog)] == ["WARNING"]
     redis.start()
-    time.sleep(1.1)  # it is left alone for a second
+    time.sleep(1.1)  # After a failure, the cache does not contact Redis for one second.
     check_all_is_well(storage, cached, 20)
     with redis.client as client:
         assert client.dbsize() == 1
     assert len(warnings(caplog)) == 1
 
 
-def test_unreachable_redis_is_no_error(
+def test_cache_tolerates_unreachable_redis_and_wrong_password(
     storage: MeshStorage, redis: RedisServer, tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
     for url in (f"unix://:s3cret%2Fof%3Aredis@{tmp_path}/none.sock", redis.url.replace("@", "x@")):
@@ -67,7 +69,9 @@ def test_unreachable_redis_is_no_error(
         assert PASSWORD not in repr(cached)
 
 
-def test_frozen_redis_delays_little(storage: MeshStorage, redis: RedisServer, caplog: pytest.LogCaptureFixture) -> None:
+def test_frozen_redis_only_briefly_delays_cached_reads(
+    storage: MeshStorage, redis: RedisServer, caplog: pytest.LogCaptureFixture
+) -> None:
     cached = storage.cached(redis.hasty_url)
     check_all_is_well(storage, cached)
     with redis.frozen():
@@ -79,13 +83,13 @@ def test_frozen_redis_delays_little(storage: MeshStorage, redis: RedisServer, ca
         put(storage, 4)
         assert cached.runtime_config.value("a") == 4
     assert len(warnings(caplog)) == 1
-    assert reads > 20  # it is asked about once a second, and given 0.1 s
+    assert reads > 20  # The cache retries Redis about once per second, with a timeout of 0.1 s.
     assert cached.runtime_config.value("a") == 4
     time.sleep(1.1)
     check_all_is_well(storage, cached, 20)
 
 
-def test_readers_wait_for_redis_as_long_as_its_url_says(storage: MeshStorage, redis: RedisServer) -> None:
+def test_cache_honors_socket_timeout_in_redis_url(storage: MeshStorage, redis: RedisServer) -> None:
     cached = storage.cached(f"{redis.hasty_url}?socket_timeout=0.6&socket_connect_timeout=20")
     put(storage, 1)
     assert cached.runtime_config.value("a") == 1
@@ -95,7 +99,9 @@ def test_readers_wait_for_redis_as_long_as_its_url_says(storage: MeshStorage, re
         assert time.monotonic() >= begun + 0.6
 
 
-def test_redis_that_takes_no_writes(storage: MeshStorage, redis: RedisServer, caplog: pytest.LogCaptureFixture) -> None:
+def test_cached_reads_work_when_redis_rejects_writes(
+    storage: MeshStorage, redis: RedisServer, caplog: pytest.LogCaptureFixture
+) -> None:
     cached = storage.cached(redis.url)
     check_all_is_well(storage, cached)
     with redis.client as client:
@@ -109,7 +115,7 @@ def test_redis_that_takes_no_writes(storage: MeshStorage, redis: RedisServer, ca
     assert len(warnings(caplog)) == 1
 
 
-def test_the_documented_rights_suffice_and_with_less_redis_is_hardly_asked(
+def test_documented_redis_acl_suffices_and_denied_writes_are_throttled(
     storage: MeshStorage, redis: RedisServer
 ) -> None:
     (rule,) = re.findall(r"`ACL SETUSER mesh on >PASSWORD (.*?)`", DOCUMENT.read_text())
@@ -133,7 +139,7 @@ def test_the_documented_rights_suffice_and_with_less_redis_is_hardly_asked(
         assert count("eval", "rejected_calls") <= 1 + (time.monotonic() - begun)
 
 
-def test_a_cluster_keeps_all_entries_whichever_node_is_named(storage: MeshStorage) -> None:
+def test_cache_works_through_any_redis_cluster_node(storage: MeshStorage) -> None:
     put(storage, 1)
     with redis_cluster() as nodes:
         for node in nodes:
@@ -147,7 +153,7 @@ def test_a_cluster_keeps_all_entries_whichever_node_is_named(storage: MeshStorag
         assert sorted(sizes) == [0, 8]
 
 
-def test_calls_that_find_the_node_of_a_cluster_together_are_no_failure(
+def test_concurrent_redis_cluster_redirects_are_not_logged_as_failures(
     storage: MeshStorage, mesh_storage_url: str, caplog: pytest.LogCaptureFixture
 ) -> None:
     async def read_at_once(url: str) -> None:
@@ -163,7 +169,7 @@ def test_calls_that_find_the_node_of_a_cluster_together_are_no_failure(
     assert not [record for record in caplog.records if vars(record).get("event") == "cache"]
 
 
-def test_a_redis_that_starts_anew_with_old_data_is_not_believed(storage: MeshStorage, redis: RedisServer) -> None:
+def test_cache_ignores_stale_data_after_redis_restarts_from_snapshot(storage: MeshStorage, redis: RedisServer) -> None:
     cached = storage.cached(redis.url, poll=NEVER)
     put(storage, "old")
     assert (cached.runtime_config.value("a"), cached.runtime_config.all()) == ("old", {"a": "old"})
@@ -174,7 +180,7 @@ def test_a_redis_that_starts_anew_with_old_data_is_not_believed(storage: MeshSto
     assert (cached.runtime_config.value("a"), cached.runtime_config.all()) == ("new", {"a": "new"})
 
 
-def test_what_others_write_there_is_no_harm(storage: MeshStorage, redis: RedisServer) -> None:
+def test_cache_ignores_corrupt_redis_entries(storage: MeshStorage, redis: RedisServer) -> None:
     cached = storage.cached(redis.url, poll=NEVER)
     put(storage, "right")
     assert cached.runtime_config.value("a") == "right"
@@ -192,7 +198,7 @@ def test_what_others_write_there_is_no_harm(storage: MeshStorage, redis: RedisSe
     assert cached.runtime_config.value("a") == "later"
 
 
-def test_no_secret_of_the_database_is_in_redis(storage: MeshStorage, redis: RedisServer) -> None:
+def test_join_key_hash_is_never_stored_in_redis(storage: MeshStorage, redis: RedisServer) -> None:
     with storage.begin() as uow:
         mesh = uow.meshes.add(Mesh(name="m"))
         uow.meshes.set_join_key(mesh.id, "secret")
@@ -204,7 +210,7 @@ def test_no_secret_of_the_database_is_in_redis(storage: MeshStorage, redis: Redi
     assert not any(b"scrypt" in entry for entry in entries)
 
 
-def test_a_large_value_stays_in_the_database(storage: MeshStorage, redis: RedisServer) -> None:
+def test_large_values_are_not_cached(storage: MeshStorage, redis: RedisServer) -> None:
     cached = storage.cached(redis.url)
     with storage.begin() as uow:
         uow.state.put("large", bytes(2**20))
@@ -218,7 +224,7 @@ def test_a_large_value_stays_in_the_database(storage: MeshStorage, redis: RedisS
         assert client.dbsize() == 1
 
 
-def test_unusually_large_number_is_not_cached(storage: MeshStorage, redis: RedisServer, raw: Raw) -> None:
+def test_very_large_json_number_is_not_cached(storage: MeshStorage, redis: RedisServer, raw: Raw) -> None:
     cached = storage.cached(redis.url)
     raw.execute("INSERT INTO mesh_runtime_config (key, value) VALUES ('a', ('1' || repeat('0', 5000))::jsonb)")
     for _ in range(2):
@@ -227,7 +233,7 @@ def test_unusually_large_number_is_not_cached(storage: MeshStorage, redis: Redis
         assert client.dbsize() == 0
 
 
-def test_entries_live_for_max_age_at_most(storage: MeshStorage, redis: RedisServer) -> None:
+def test_redis_entry_ttl_is_capped_by_max_age_and_row_expiry(storage: MeshStorage, redis: RedisServer) -> None:
     cached = storage.cached(redis.url, max_age=20)
     put(storage, 1)
     put(storage, 2, "b", ttl=timedelta(seconds=5))
@@ -250,7 +256,7 @@ def storage_by_relay(open_storage: Open, relay: Relay) -> Iterator[MeshStorage]:
         yield opened
 
 
-def test_cache_answers_for_max_age_during_an_outage(
+def test_cache_serves_reads_for_max_age_during_database_outage(
     storage_by_relay: MeshStorage,
     relay: Relay,
     raw: Raw,
@@ -274,7 +280,9 @@ def test_cache_answers_for_max_age_during_an_outage(
     assert len(warnings(caplog)) == 1
 
 
-def test_frozen_database_delays_little(storage_by_relay: MeshStorage, relay: Relay, redis: RedisServer) -> None:
+def test_frozen_database_only_briefly_delays_cached_reads(
+    storage_by_relay: MeshStorage, relay: Relay, redis: RedisServer
+) -> None:
     cached = storage_by_relay.cached(redis.url, max_age=30, poll=POLL)
     assert cached.runtime_config.value("a") == 1
     relay.cut()
@@ -289,7 +297,9 @@ def test_frozen_database_delays_little(storage_by_relay: MeshStorage, relay: Rel
     assert cached.runtime_config.value("a") == 2
 
 
-def test_own_commit_outdates_the_cache(storage_by_relay: MeshStorage, relay: Relay, redis: RedisServer) -> None:
+def test_cache_does_not_serve_stale_value_after_own_commit_during_outage(
+    storage_by_relay: MeshStorage, relay: Relay, redis: RedisServer
+) -> None:
     cached = storage_by_relay.cached(redis.url, poll=NEVER)
     assert cached.runtime_config.value("a") == 1
     put(storage_by_relay, 2)
@@ -298,7 +308,9 @@ def test_own_commit_outdates_the_cache(storage_by_relay: MeshStorage, relay: Rel
         cached.runtime_config.value("a")
 
 
-def test_own_messages_outdate_nothing(storage_by_relay: MeshStorage, relay: Relay, redis: RedisServer) -> None:
+def test_storing_messages_does_not_invalidate_cache(
+    storage_by_relay: MeshStorage, relay: Relay, redis: RedisServer
+) -> None:
     cached = storage_by_relay.cached(redis.url, poll=NEVER)
     assert cached.runtime_config.value("a") == 1
     with storage_by_relay.begin() as uow:

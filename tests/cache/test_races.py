@@ -1,4 +1,4 @@
-"""What could make a cached read too old: late fills, threads, forks, restores, crashes, other databases."""
+"""Tests that late fills, threads, forks, restores, crashes and other databases do not cause stale cached reads."""
 
 from __future__ import annotations
 
@@ -36,7 +36,7 @@ def delete(storage: MeshStorage, _: Any = None) -> None:
 
 @pytest.mark.parametrize("flushed", [False, True], ids=["replaced", "flushed"])
 @pytest.mark.parametrize("write", [put, delete])
-def test_late_fill_replaces_nothing_newer(
+def test_late_cache_fill_does_not_overwrite_newer_entry(
     mesh_storage_url: str, redis: RedisServer, monkeypatch: pytest.MonkeyPatch, write: Any, flushed: bool
 ) -> None:
     with MeshStorage.open(mesh_storage_url) as storage, MeshStorage.open(mesh_storage_url) as other:
@@ -62,8 +62,10 @@ def test_late_fill_replaces_nothing_newer(
         assert (slow.runtime_config.value("a", None), slow.runtime_config.all()) == expected
 
 
-def test_recreated_key_is_seen(storage: MeshStorage, redis_url: str, raw: Raw, mesh_storage_url: str) -> None:
-    """An INSERT draws its version before it waits for the key; docs/coordination.md says so."""
+def test_cache_sees_recreated_key_despite_out_of_order_version(
+    storage: MeshStorage, redis_url: str, raw: Raw, mesh_storage_url: str
+) -> None:
+    """An INSERT allocates its version before it waits for a conflicting key, so the version can be out of order."""
     cached = storage.cached(redis_url, poll=POLL)
     insert = "INSERT INTO mesh_state (key, value) VALUES ('a', %s) RETURNING version"
     with psycopg.connect(mesh_storage_url, autocommit=True) as waiting, ThreadPoolExecutor(1) as thread:
@@ -84,7 +86,9 @@ def test_recreated_key_is_seen(storage: MeshStorage, redis_url: str, raw: Raw, m
 
 
 @pytest.mark.slow
-def test_threads_see_nothing_older(storage: MeshStorage, other: MeshStorage, redis: RedisServer) -> None:
+def test_concurrent_cached_reads_never_go_back_in_time(
+    storage: MeshStorage, other: MeshStorage, redis: RedisServer
+) -> None:
     caches = [storage.cached(redis.url, poll=POLL), other.cached(redis.url, poll=POLL)]
     put(storage, 0)
     ended = threading.Event()
@@ -124,7 +128,7 @@ def test_threads_see_nothing_older(storage: MeshStorage, other: MeshStorage, red
         flushing.result(10)
 
 
-def test_a_forked_child_reads_and_writes_by_itself(mesh_storage_url: str, redis_url: str) -> None:
+def test_cache_works_independently_in_forked_child(mesh_storage_url: str, redis_url: str) -> None:
     with MeshStorage.open(mesh_storage_url) as storage:
         cached: Cached = storage.cached(redis_url, poll=POLL)
         put(storage, 1)
@@ -145,7 +149,7 @@ def test_a_forked_child_reads_and_writes_by_itself(mesh_storage_url: str, redis_
         assert cached.runtime_config.value("a") == 3
 
 
-def test_what_has_expired_is_seen_by_no_read_though_redis_keeps_it(storage: MeshStorage, redis: RedisServer) -> None:
+def test_cache_hides_expired_entry_that_redis_still_stores(storage: MeshStorage, redis: RedisServer) -> None:
     cached = storage.cached(redis.url, poll=NEVER)
     with storage.begin() as uow:
         uow.state.put("a", b"", ttl=timedelta(seconds=1))
@@ -159,8 +163,10 @@ def test_what_has_expired_is_seen_by_no_read_though_redis_keeps_it(storage: Mesh
 
 
 @pytest.mark.slow
-def test_two_databases_may_share_a_redis(open_storage: Open, mesh_storage_databases: Databases, redis_url: str) -> None:
-    """Their logs have the same epoch, since both are copies of one database."""
+def test_two_databases_can_share_one_redis(
+    open_storage: Open, mesh_storage_databases: Databases, redis_url: str
+) -> None:
+    """The two change logs have the same epoch, because both databases are copies of one template."""
     with (
         mesh_storage_databases.fresh() as one_url,
         mesh_storage_databases.fresh() as two_url,
@@ -176,7 +182,9 @@ def test_two_databases_may_share_a_redis(open_storage: Open, mesh_storage_databa
 
 
 @pytest.mark.slow
-def test_restore_invalidates_caches(storage: MeshStorage, other: MeshStorage, redis_url: str, tmp_path: Path) -> None:
+def test_backup_restore_invalidates_caches(
+    storage: MeshStorage, other: MeshStorage, redis_url: str, tmp_path: Path
+) -> None:
     mine, theirs = storage.cached(redis_url, poll=NEVER), other.cached(redis_url, poll=POLL)
     put(storage, "old")
     storage.backup(tmp_path / "backup")
@@ -196,23 +204,23 @@ def kill_the_server(home: Path, _: Raw) -> None:
 
 
 def kill_a_session(_: Path, connection: Raw) -> None:
-    """Make the server recover, without a new postmaster."""
+    """Kill a backend, which forces crash recovery without restarting the postmaster."""
     os.kill(connection.info.backend_pid, signal.SIGKILL)
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("kill", [kill_the_server, kill_a_session])
-def test_transaction_ids_reused_after_a_crash(
+def test_cache_stays_correct_when_crash_causes_transaction_id_reuse(
     tmp_path: Path, redis_url: str, kill: Callable[[Path, Raw], None]
 ) -> None:
-    """A cached read is from a position that the server forgets, and at which it is again after a commit."""
+    """The cache reads at a snapshot whose transaction ids the server forgets in a crash and then reuses."""
     home = tmp_path / "mesh"
     with MeshStorage.open(f"embedded:{home}") as storage:
         put(storage, 1)
         cached = storage.cached(redis_url, poll=NEVER)
         with psycopg.connect(**storage._server.connect, autocommit=True) as connection:
             connection.execute("CHECKPOINT")
-            for _ in range(20):  # nothing of which needs to be on disk
+            for _ in range(20):  # These rolled-back transactions do not need to be flushed to disk.
                 with connection.transaction(force_rollback=True):
                     connection.execute("SELECT pg_current_xact_id()")
             assert cached.runtime_config.value("a") == 1
@@ -238,13 +246,13 @@ def test_transaction_ids_reused_after_a_crash(
 
 
 def begin_time(connection: Raw) -> Any:
-    """Return what is new once the server has recovered."""
+    """Return values that change when the server restarts or recovers from a crash."""
     query = "SELECT pg_postmaster_start_time(), pg_last_wal_replay_lsn()"
     return connection.execute(query).fetchone()
 
 
 @pytest.mark.slow
-def test_a_standby_cannot_tell_and_says_so(open_storage: Open, programs: Path, redis_url: str) -> None:
+def test_cached_read_on_standby_raises_configuration_error(open_storage: Open, programs: Path, redis_url: str) -> None:
     with deployed(programs, standbys=1) as servers, open_storage(servers.url(*servers.standbys)) as storage:
         cached = storage.cached(redis_url)
         with pytest.raises(ConfigurationError, match="target_session_attrs=read-write"):

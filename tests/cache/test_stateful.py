@@ -1,4 +1,4 @@
-"""A model of two processes that share a cache: every read is of a state that this process may see."""
+"""A model of two processes that share a cache; every read must return a state that its process is allowed to see."""
 
 from __future__ import annotations
 
@@ -32,11 +32,11 @@ ttls = st.sampled_from([None, timedelta(hours=1), timedelta(hours=2)])
 
 
 class Machine(RuleBasedStateMachine):
-    """Two storages stand for the processes, and a third one for a process that only writes.
+    """Two storages simulate processes that use the cache, and a third simulates a process that only writes.
 
-    All states of the table are known, and which of them each process has seen or made at least. What it reads must be
-    from one of those or a later one, whatever it reads next, and with a short `poll`, from none that was replaced
-    longer ago than the promise says.
+    The machine records every state of the table and the latest state that each process has seen or written. A read must
+    return that state or a later state. With a short `poll`, a read must also not return a state that was replaced
+    longer ago than the documented staleness bound.
     """
 
     storages: list[MeshStorage]
@@ -62,7 +62,7 @@ class Machine(RuleBasedStateMachine):
         self.client.close()
 
     def commit(self, writer: int, change: Callable[[Any], object]) -> None:
-        """Change the table by a process, and note the state."""
+        """Change the table through the given process, and record the new state."""
         with self.storages[writer].begin() as uow:
             change(uow.runtime_config)
         rows = self.raw.execute("SELECT key, value, expires_at FROM mesh_runtime_config").fetchall()
@@ -91,12 +91,12 @@ class Machine(RuleBasedStateMachine):
 
     @rule()
     def keep(self) -> None:
-        """Keep what is in Redis, for later."""
+        """Save a copy of the Redis contents for `bring_back`."""
         self.kept.append({name: self.client.get(name) for name in self.client.scan_iter()})
 
     @rule(number=st.integers(0, 9), some=st.sets(st.integers(0, 9)))
     def bring_back(self, number: int, some: set[int]) -> None:
-        """Bring some of that back, as a Redis does that starts with old data, or a fill that comes late."""
+        """Restore some saved Redis entries, simulating a restart with old data or a late cache fill."""
         if self.kept:
             for place, (name, entry) in enumerate(self.kept[number % len(self.kept)].items()):
                 if place % 10 not in some:
@@ -104,7 +104,7 @@ class Machine(RuleBasedStateMachine):
 
     @rule(process=processes)
     def lose_redis(self, process: int) -> None:
-        """Let a process find Redis away, until it looks again."""
+        """Make a process treat Redis as unavailable until `find_redis` runs."""
         entries_of(self.caches[process])._next = float("inf")
 
     @rule(process=processes)
@@ -133,7 +133,7 @@ class Machine(RuleBasedStateMachine):
         )
 
     def check(self, process: int, read: Callable[[Any], Any], of: Callable[[State], Any]) -> None:
-        """Check a read, and note the earliest state that it may be from."""
+        """Check a read's result, and record the earliest table state that could have produced it."""
         in_time = time.monotonic() - self.poll - 0.1
         oldest = max([self.seen[process], *(n for n, at in enumerate(self.replaced, 1) if at <= in_time)])
         found = read(self.caches[process].runtime_config)
@@ -152,12 +152,12 @@ def machine(
         yield type("Here", (Machine,), parts)
 
 
-def test_every_read_is_of_a_state_that_the_process_may_see(machine: type[Machine]) -> None:
+def test_cached_reads_stay_within_staleness_bounds_under_random_operations(machine: type[Machine]) -> None:
     usual = settings(max_examples=10, stateful_step_count=40, deadline=None, suppress_health_check=list(HealthCheck))
     run_state_machine_as_test(machine, settings=usual)
 
 
-def test_nothing_older_follows_a_read_past_redis(machine: type[Machine]) -> None:
+def test_cached_reads_stay_monotonic_after_read_that_bypassed_redis(machine: type[Machine]) -> None:
     here = machine()
     here.put(0, "a")
     here.find(0, "a")
@@ -168,7 +168,7 @@ def test_nothing_older_follows_a_read_past_redis(machine: type[Machine]) -> None
     here.find(0, "a")
 
 
-def test_nothing_older_follows_an_entry_of_another_process(machine: type[Machine]) -> None:
+def test_cached_reads_stay_monotonic_after_entry_from_another_process(machine: type[Machine]) -> None:
     here = machine()
     for _ in range(2):
         here.put(0, "a")

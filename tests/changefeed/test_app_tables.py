@@ -1,4 +1,4 @@
-"""A service's own tables are watched as ours are, whoever writes them."""
+"""Tests that application tables can be watched like library tables, regardless of which client writes to them."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ CREATE = f"""
 
 @pytest.fixture
 def sites(mesh_storage_url: str, raw: Raw) -> None:
-    """Create a table of two rows that is watched."""
+    """Create a watched table with two rows."""
     raw.execute(CREATE)
     raw.execute("INSERT INTO sites VALUES (1, 'north'), (2, 'south')")
     migrate(mesh_storage_url, lambda op: schema.watch_table(op, "sites"))
@@ -43,7 +43,7 @@ def rows(batch: Batch) -> dict[str, Any]:
 pytestmark = pytest.mark.usefixtures("sites")
 
 
-def test_a_watch_begins_with_all_rows_and_goes_on_with_whole_transactions(storage: MeshStorage, raw: Raw) -> None:
+def test_watch_of_app_table_yields_all_rows_then_whole_transactions(storage: MeshStorage, raw: Raw) -> None:
     watch = storage.watch("sites", poll=POLL)
     first = next(watch)
     assert rows(first) == {"1": {"id": 1, "name": "north"}, "2": {"id": 2, "name": "south"}}
@@ -67,7 +67,7 @@ def test_a_watch_begins_with_all_rows_and_goes_on_with_whole_transactions(storag
     assert rows(since(storage, second.cursor, ["sites"])) == {"3": {"id": 3, "name": "far"}}
 
 
-def test_beside_ours_in_the_order_of_changes(storage: MeshStorage, raw: Raw) -> None:
+def test_changes_to_app_and_library_tables_are_returned_in_order(storage: MeshStorage, raw: Raw) -> None:
     start = cursor(storage)
     put(storage, "a")
     raw.execute("UPDATE sites SET name = 'changed' WHERE id = 2")
@@ -84,7 +84,7 @@ def test_beside_ours_in_the_order_of_changes(storage: MeshStorage, raw: Raw) -> 
     ]
 
 
-def test_a_truncate_ends_its_cursors_alone(storage: MeshStorage, raw: Raw) -> None:
+def test_truncate_of_app_table_invalidates_cursors_only_for_that_table(storage: MeshStorage, raw: Raw) -> None:
     start = cursor(storage)
     watch = storage.watch("sites", "state", after=start, poll=POLL)
     put(storage, "a")
@@ -98,7 +98,7 @@ def test_a_truncate_ends_its_cursors_alone(storage: MeshStorage, raw: Raw) -> No
     assert since(storage, None, ["sites"]).changes == []
 
 
-def test_a_watch_has_the_columns_of_each_moment(storage: MeshStorage, raw: Raw) -> None:
+def test_watch_reflects_column_changes_made_by_alter_table(storage: MeshStorage, raw: Raw) -> None:
     watch = storage.watch("sites", poll=POLL)
     next(watch)
     for change, name, value in (
@@ -113,7 +113,7 @@ def test_a_watch_has_the_columns_of_each_moment(storage: MeshStorage, raw: Raw) 
     assert entry == {"id": 1, "called": "north"}
 
 
-def test_a_large_batch_comes_in_parts(storage: MeshStorage, raw: Raw) -> None:
+def test_watch_splits_large_app_table_change_into_several_batches(storage: MeshStorage, raw: Raw) -> None:
     watch = storage.watch("sites", "state", poll=POLL)
     next(watch)
     raw.execute("INSERT INTO sites SELECT n, 'many' FROM generate_series(11, 1510) AS n")
@@ -126,7 +126,7 @@ def test_a_large_batch_comes_in_parts(storage: MeshStorage, raw: Raw) -> None:
         assert all(change.entry["id"] == int(change.key) for change in seen)  # type: ignore[index, call-overload]
 
 
-def test_a_truncate_is_found_among_many_changes(storage: MeshStorage, raw: Raw) -> None:
+def test_watch_detects_truncate_after_many_row_changes(storage: MeshStorage, raw: Raw) -> None:
     start = cursor(storage)
     raw.execute("INSERT INTO sites SELECT n, 'many' FROM generate_series(11, 1510) AS n")
     raw.execute("TRUNCATE sites")
@@ -134,7 +134,7 @@ def test_a_truncate_is_found_among_many_changes(storage: MeshStorage, raw: Raw) 
         next(storage.watch("sites", after=start, poll=POLL))
 
 
-def test_changes_of_the_own_unit_of_work_are_refused(storage: MeshStorage) -> None:
+def test_changes_since_rejects_app_table_modified_in_same_transaction(storage: MeshStorage) -> None:
     start = cursor(storage)
     with storage.begin() as uow:
         uow.session.execute(text("UPDATE sites SET name = 'x'"))
@@ -143,7 +143,7 @@ def test_changes_of_the_own_unit_of_work_are_refused(storage: MeshStorage) -> No
             uow.changes.since(start, ["sites"])
 
 
-def test_names_that_cannot_be_watched_are_refused(storage: MeshStorage, raw: Raw) -> None:
+def test_watch_rejects_unknown_unwatched_and_duplicate_table_names(storage: MeshStorage, raw: Raw) -> None:
     raw.execute(f"CREATE TABLE plain (id int PRIMARY KEY); GRANT ALL ON plain TO {roles.NAME}".encode())
     for name in ("plain", "mesh_messages", "site", "public.site"):
         with refused("aggregates", match=f"watch_table; not {name}"):
@@ -155,7 +155,7 @@ def test_names_that_cannot_be_watched_are_refused(storage: MeshStorage, raw: Raw
         since(storage, None, ["sites", "public.sites"])
 
 
-def test_it_ends_where_the_table_is_no_longer_watched(storage: MeshStorage, mesh_storage_url: str) -> None:
+def test_watch_raises_compacted_error_after_unwatch_table(storage: MeshStorage, mesh_storage_url: str) -> None:
     watch = storage.watch("sites", poll=POLL)
     next(watch)
     migrate(mesh_storage_url, lambda op: schema.unwatch_table(op, "sites"))
@@ -165,7 +165,7 @@ def test_it_ends_where_the_table_is_no_longer_watched(storage: MeshStorage, mesh
         next(storage.watch("sites"))
 
 
-def test_a_key_that_was_changed_without_a_word_is_an_error(storage: MeshStorage, raw: Raw) -> None:
+def test_watch_raises_schema_mismatch_after_primary_key_column_is_renamed(storage: MeshStorage, raw: Raw) -> None:
     watch = storage.watch("sites", poll=POLL)
     next(watch)
     raw.execute("ALTER TABLE sites RENAME id TO number")
@@ -183,7 +183,7 @@ VALUES = {
     "uuid": UUID(int=5),
     "date": date(2024, 2, 29),
     "timestamptz": datetime(2024, 2, 29, 12, tzinfo=UTC),
-    "timestamp": datetime(2024, 2, 29, 12),  # noqa: DTZ001 - without a zone
+    "timestamp": datetime(2024, 2, 29, 12),  # noqa: DTZ001 - naive on purpose
     "jsonb": {"a": [1, 1.5, None]},
     "jsonb[]": [{"a": 1}, None],
     "text[]": ["a", None],
@@ -194,7 +194,7 @@ VALUES = {
 
 @pytest.fixture
 def kinds(mesh_storage_url: str, raw: Raw) -> dict[str, Any]:
-    """Return the values of a row that has one of each type, below another row without any."""
+    """Create a watched table with one row of sample values and one row of NULLs, and return the sample values."""
     columns = {f"c{number}": kind for number, kind in enumerate(VALUES)}
     raw.execute("CREATE TYPE mood AS ENUM ('fine', 'bad')")
     listed = ", ".join(f"{name} {kind}" for name, kind in columns.items())
@@ -208,7 +208,9 @@ def kinds(mesh_storage_url: str, raw: Raw) -> dict[str, Any]:
     return dict(zip(columns, VALUES.values(), strict=True))
 
 
-def test_values_have_the_types_of_python(storage: MeshStorage, raw: Raw, kinds: dict[str, Any]) -> None:
+def test_app_table_changes_convert_column_values_to_python_types(
+    storage: MeshStorage, raw: Raw, kinds: dict[str, Any]
+) -> None:
     assert rows(since(storage, None, ["kinds"])) == {
         "1": {"id": 1, **kinds},
         "2": {"id": 2, **dict.fromkeys(kinds)},
@@ -218,7 +220,7 @@ def test_values_have_the_types_of_python(storage: MeshStorage, raw: Raw, kinds: 
     assert [entry[name].year for name in ("c5", "c6", "c7")] == [9999, 1, 9999]
 
 
-def test_a_mirror_holds_the_rows_also_after_a_truncate(storage: MeshStorage, raw: Raw) -> None:
+def test_mirror_of_app_table_reloads_after_truncate(storage: MeshStorage, raw: Raw) -> None:
     with storage.mirror("sites", "state", poll=POLL) as mirror:
         assert mirror["sites"] == {"1": {"id": 1, "name": "north"}, "2": {"id": 2, "name": "south"}}
         raw.execute("TRUNCATE sites")

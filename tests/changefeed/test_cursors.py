@@ -1,4 +1,4 @@
-"""Cursors of changes: anybody can go on from one, unless changes since then are lost."""
+"""Tests that any client can resume from a change cursor, unless later changes have been lost."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ open_storage = both_apis.open_storage
 storage = both_apis.storage
 
 
-def test_a_cursor_goes_on_where_it_was_for_anybody(
+def test_watch_resumes_from_cursor_created_by_another_storage_instance(
     storage: MeshStorage, open_storage: Open, mesh_storage_url: str
 ) -> None:
     watch = storage.watch("state", poll=POLL)
@@ -48,7 +48,7 @@ LOST = {
 
 @pytest.mark.one_server
 @pytest.mark.parametrize("how", ["compacted", *LOST])
-def test_a_cursor_whose_changes_are_lost_is_refused(storage: MeshStorage, raw: Raw, how: str) -> None:
+def test_cursor_raises_compacted_error_when_later_changes_are_lost(storage: MeshStorage, raw: Raw, how: str) -> None:
     watch = storage.watch("state", poll=POLL)
     start = next(watch).cursor
     put(storage, "a")
@@ -71,7 +71,7 @@ def test_a_cursor_whose_changes_are_lost_is_refused(storage: MeshStorage, raw: R
     assert keys(since(storage, fresh.cursor)) == [("state", "b")]
 
 
-def test_a_cursor_that_is_young_enough_outlives_a_compaction(storage: MeshStorage, raw: Raw) -> None:
+def test_recent_cursor_stays_valid_after_change_log_compaction(storage: MeshStorage, raw: Raw) -> None:
     put(storage, "a")
     assert eventually(lambda: changes_are_over(raw))
     start = cursor(storage)
@@ -80,12 +80,12 @@ def test_a_cursor_that_is_young_enough_outlives_a_compaction(storage: MeshStorag
     assert keys(since(storage, start)) == [("state", "b")]
 
 
-def test_a_cursor_of_another_history_is_refused(storage: MeshStorage) -> None:
+def test_cursor_from_other_timeline_epoch_or_future_is_rejected(storage: MeshStorage) -> None:
     epoch, timeline, snapshot = cursor(storage).split(".")
     other = f"{int(timeline, 16) + 1:08X}"
     for foreign in (
-        f"{epoch}.{other}.{snapshot}",  # of a primary that failed
-        f"{epoch}.{timeline}.{2**40 + 9}:{2**40 + 9}:",  # of the future
+        f"{epoch}.{other}.{snapshot}",  # This cursor has a different timeline, like a cursor from a failed primary.
+        f"{epoch}.{timeline}.{2**40 + 9}:{2**40 + 9}:",  # This cursor has a snapshot from the future.
         f"{'0' * 8}-0000-0000-0000-{'0' * 12}.{timeline}.{snapshot}",
     ):
         with pytest.raises(CompactedError):
@@ -112,7 +112,7 @@ MALFORMED = [
 ]
 
 
-def test_what_is_no_cursor_is_refused_with_its_field(storage: MeshStorage) -> None:
+def test_malformed_cursor_raises_invalid_input_error_naming_argument(storage: MeshStorage) -> None:
     history = cursor(storage).rpartition(".")[0]
     for each in MALFORMED:
         malformed: Any = each.format(history) if isinstance(each, str) else each

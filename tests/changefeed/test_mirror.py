@@ -1,4 +1,4 @@
-"""Mirrors, by either API and by a pooler: what tables hold, in memory, always whole and as of one moment."""
+"""Tests of mirrors (consistent in-memory copies of tables) with the sync API, the async API and a pooler."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ open_storage = both_apis.open_storage
 storage = both_apis.storage
 
 MANY = 1500
-"""More than a batch holds that is read as a whole."""
+"""A row count that exceeds the size of a single batch."""
 COMPACT = "UPDATE mesh_changes_epoch SET epoch = gen_random_uuid()"
 TRUNCATE = "TRUNCATE mesh_runtime_config"
 
@@ -43,7 +43,7 @@ def via_of(routes: Mapping[str, RoutingEntry]) -> Any:
 
 @contextmanager
 def reading(look: Callable[[], object]) -> Generator[None]:
-    """Look again and again in another thread, for as long as the block lasts and at least once."""
+    """Call `look` repeatedly in another thread until the `with` block ends."""
     over = threading.Event()
 
     def read() -> None:
@@ -59,7 +59,7 @@ def reading(look: Callable[[], object]) -> Generator[None]:
         done.result(30)
 
 
-def test_it_follows_though_every_connection_of_the_pool_is_in_use(open_storage: Open, mesh_storage_url: str) -> None:
+def test_mirror_keeps_updating_while_connection_pool_is_exhausted(open_storage: Open, mesh_storage_url: str) -> None:
     with (
         open_storage(mesh_storage_url, pool_size=1, pool_timeout=0.1) as storage,
         open_storage(mesh_storage_url) as another,
@@ -77,7 +77,7 @@ def test_it_follows_though_every_connection_of_the_pool_is_in_use(open_storage: 
 
 @pytest.mark.slow
 @without_pooler
-def test_what_it_shows_can_be_given_to_another_process_and_not_be_changed(storage: MeshStorage) -> None:
+def test_mirror_snapshot_is_picklable_and_read_only(storage: MeshStorage) -> None:
     put(storage, a={"via": "b"})
     with storage.begin() as uow:
         uow.nodes.add(Node(name="a", ip_address="10.0.0.1"))
@@ -85,7 +85,7 @@ def test_what_it_shows_can_be_given_to_another_process_and_not_be_changed(storag
         shown = [one.snapshot(), several["routing_table"], several.snapshot()["routing_table"]]
         with ProcessPoolExecutor(1, get_context("spawn")) as processes:
             assert [*processes.map(via_of, shown)] == ["b"] * 3
-        (node,) = pickle.loads(pickle.dumps(several.snapshot()))["nodes"].values()  # noqa: S301 - our own
+        (node,) = pickle.loads(pickle.dumps(several.snapshot()))["nodes"].values()  # noqa: S301 - trusted data
         assert node.name == "a"
         now: Any = one.snapshot()
         for change in (
@@ -99,7 +99,7 @@ def test_what_it_shows_can_be_given_to_another_process_and_not_be_changed(storag
                 change()
 
 
-def test_it_holds_what_the_repository_returns_and_follows_each_change(storage: MeshStorage, raw: Raw) -> None:
+def test_mirror_matches_repository_and_applies_inserts_and_deletes(storage: MeshStorage, raw: Raw) -> None:
     put(storage, a={"via": "b"}, b={"via": "b"})
     with storage.mirror("routing_table", poll=POLL) as mirror:
         with storage.begin(read_only=True) as uow:
@@ -118,7 +118,7 @@ def test_it_holds_what_the_repository_returns_and_follows_each_change(storage: M
         assert set(mirror) == {"b", "c"}
 
 
-def test_of_several_each_has_its_name_and_goes_on(storage: MeshStorage) -> None:
+def test_mirror_of_several_tables_exposes_live_view_per_table_name(storage: MeshStorage) -> None:
     with storage.mirror("nodes", "routes", "state", poll=POLL) as mirror:
         nodes, routes = mirror["nodes"], mirror["routes"]
         assert (list(mirror), len(nodes), len(routes), len(mirror["state"])) == (["nodes", "routes", "state"], 0, 0, 0)
@@ -132,7 +132,7 @@ def test_of_several_each_has_its_name_and_goes_on(storage: MeshStorage) -> None:
             mirror["meshes"]
 
 
-def test_only_keys_with_the_prefix(storage: MeshStorage) -> None:
+def test_mirror_with_prefix_contains_only_matching_keys(storage: MeshStorage) -> None:
     with storage.begin() as uow:
         uow.runtime_config.put("gossip.fanout", 3)
         uow.runtime_config.put("other", 1)
@@ -140,8 +140,8 @@ def test_only_keys_with_the_prefix(storage: MeshStorage) -> None:
         assert {key: entry.value for key, entry in config.items()} == {"gossip.fanout": 3}
 
 
-def test_readers_see_one_moment_however_large_the_changes(storage: MeshStorage) -> None:
-    """Each transaction gives all entries its number, in batches that come in parts."""
+def test_mirror_readers_see_consistent_snapshot_during_large_changes(storage: MeshStorage) -> None:
+    """Each transaction writes its sequence number to all entries, and its changes span several batches."""
 
     def write(number: int) -> None:
         with storage.begin() as uow:
@@ -171,7 +171,7 @@ def test_readers_see_one_moment_however_large_the_changes(storage: MeshStorage) 
 @pytest.mark.parametrize(
     "loss", [COMPACT, TRUNCATE, END_OTHER_SESSIONS], ids=["compacted", "truncated", "disconnected"]
 )
-def test_nobody_sees_when_it_begins_anew_or_connects_again(storage: MeshStorage, raw: Raw, loss: str) -> None:
+def test_mirror_stays_complete_while_it_reloads_or_reconnects(storage: MeshStorage, raw: Raw, loss: str) -> None:
     raw.execute(
         "INSERT INTO mesh_routing_table (destination, route) SELECT n, 'true' FROM generate_series(1, %s) n", [MANY]
     )
@@ -191,7 +191,7 @@ def test_nobody_sees_when_it_begins_anew_or_connects_again(storage: MeshStorage,
                 assert "2" not in table
 
 
-def test_it_goes_on_when_what_was_wrong_is_put_right(storage: MeshStorage, raw: Raw) -> None:
+def test_mirror_resumes_after_missing_change_log_table_is_restored(storage: MeshStorage, raw: Raw) -> None:
     with storage.mirror("routing_table", poll=POLL) as mirror:
         raw.execute("ALTER TABLE mesh_changes RENAME TO elsewhere")
         assert eventually(lambda: mirror.age > 10 * POLL)
@@ -202,10 +202,10 @@ def test_it_goes_on_when_what_was_wrong_is_put_right(storage: MeshStorage, raw: 
         assert mirror.age < 30
 
 
-# Waiting
+# Waiting for changes
 
 
-def test_a_wait_misses_no_change_and_ends_in_time(storage: MeshStorage) -> None:
+def test_mirror_wait_reports_earlier_change_and_respects_timeout(storage: MeshStorage) -> None:
     with storage.mirror("routing_table", poll=POLL) as mirror:
         assert not mirror.wait(0)
         put(storage, a=1)
@@ -218,17 +218,17 @@ def test_a_wait_misses_no_change_and_ends_in_time(storage: MeshStorage) -> None:
             mirror.wait(-1)
 
 
-def test_all_who_wait_learn_of_a_change(storage: MeshStorage) -> None:
+def test_mirror_change_wakes_all_waiting_threads(storage: MeshStorage) -> None:
     with storage.mirror("routing_table", poll=POLL) as mirror, ThreadPoolExecutor(3) as threads:
         waiting = [threads.submit(mirror.wait) for _ in range(3)]
         put(storage, a=1)
         assert all(one.result(30) for one in waiting)
 
 
-# Beginning and end
+# Opening and closing a mirror
 
 
-def test_after_its_block_it_stays_as_it_is(storage: MeshStorage) -> None:
+def test_closed_mirror_keeps_its_data_but_stops_updating(storage: MeshStorage) -> None:
     put(storage, a=1)
     with storage.mirror("routing_table", poll=POLL) as mirror:
         pass
@@ -238,7 +238,7 @@ def test_after_its_block_it_stays_as_it_is(storage: MeshStorage) -> None:
         mirror.wait()
 
 
-def test_who_waits_learns_that_the_storage_was_closed(open_storage: Open, mesh_storage_url: str) -> None:
+def test_mirror_wait_raises_closed_error_when_storage_is_closed(open_storage: Open, mesh_storage_url: str) -> None:
     with open_storage(mesh_storage_url) as storage:
         with storage.mirror("state", poll=POLL) as mirror, ThreadPoolExecutor(1) as thread:
             waiting = thread.submit(mirror.wait)

@@ -1,6 +1,6 @@
-"""A copy that follows the changes equals the table at each moment, whoever writes and in whatever order they commit.
+"""A copy built from the change feed must equal the table at every snapshot, for any writers and commit order.
 
-It follows on the blocking side alone: both sides send the same statements.
+These tests use only the sync API, because the async API sends the same statements.
 """
 
 from __future__ import annotations
@@ -31,7 +31,7 @@ UPSERT = "INSERT INTO mesh_state (key, value) VALUES (%s, %s) ON CONFLICT (key) 
 
 
 class Follower:
-    """A copy of the shared state that is kept by batches, each of which is checked."""
+    """A copy of the `state` table that validates and applies batches of changes."""
 
     def __init__(self) -> None:
         self.copy: dict[str, bytes] = {}
@@ -53,7 +53,7 @@ class Follower:
 
 
 class Writers:
-    """Writers of all kinds, flat out."""
+    """Concurrent writers that perform many kinds of write as fast as possible."""
 
     RARE = ("several", "nothing", "savepoint", "late", "delete", "sql")
 
@@ -91,26 +91,27 @@ class Writers:
                 uow.commit()
 
 
-def test_nothing_is_lost_and_nothing_comes_twice_beside_eight_writers(
+def test_watch_neither_loses_nor_repeats_changes_with_eight_concurrent_writers(
     mesh_storage: MeshStorage, mesh_storage_url: str
 ) -> None:
-    """A follower that is killed and begins anew where it was equals the table at the moment of each batch."""
+    """A follower that is stopped and resumed from its cursor must equal the table at each checked snapshot."""
     chance = random.Random(7)
     follower, checked, restarts = Follower(), 0, 0
     with psycopg.connect(mesh_storage_url) as foreign, ThreadPoolExecutor(8) as threads:
-        foreign.execute("SELECT pg_current_xact_id()")  # open throughout, and it wrote
+        # This transaction has a transaction id and stays open for the whole test.
+        foreign.execute("SELECT pg_current_xact_id()")
         writers = Writers(mesh_storage, mesh_storage_url)
         running = [threads.submit(writers.work, seed) for seed in range(8)]
         try:
             end = time.monotonic() + SECONDS
             while time.monotonic() < end:
-                # Through the loop, until it is killed at some moment.
+                # Apply batches from `watch` until a random restart.
                 for batch in mesh_storage.watch("state", after=follower.cursor, poll=0.01):
                     follower.apply(batch)
                     if chance.random() < 0.2:
                         restarts += 1
                         break
-                # And at one moment together with the table.
+                # Read the changes and the table from the same snapshot.
                 with mesh_storage.begin(read_only=True, isolation="repeatable read") as uow:
                     batch = uow.changes.since(follower.cursor, ["state"])
                     table = {entry.key: entry.value for entry in uow.state.stream()}
@@ -130,11 +131,11 @@ def test_nothing_is_lost_and_nothing_comes_twice_beside_eight_writers(
     assert writers.written > 100
 
 
-# Transactions in any order
+# Interleaved transactions
 
 
 class Interleaved(RuleBasedStateMachine):
-    """Transactions that begin, write and end in any order, over a model of what is committed."""
+    """A state machine that interleaves transactions and tracks the committed data in a model."""
 
     CONNECTIONS = 3
 
@@ -175,7 +176,7 @@ class Interleaved(RuleBasedStateMachine):
             connection.execute("SAVEPOINT s")
             connection.execute("INSERT INTO mesh_state (key, value) VALUES (%s, '') ON CONFLICT DO NOTHING", [key])
             connection.execute("ROLLBACK TO s")
-            self.pending[number].setdefault("", None)  # it has begun
+            self.pending[number].setdefault("", None)  # The empty key records that the transaction has started.
 
     @rule(number=st.integers(0, CONNECTIONS - 1))
     def commit(self, number: int) -> None:
@@ -207,7 +208,9 @@ class Interleaved(RuleBasedStateMachine):
             connection.close()
 
 
-def test_transactions_that_end_in_any_order(mesh_storage: MeshStorage, mesh_storage_url: str) -> None:
+def test_change_feed_matches_committed_data_for_any_transaction_interleaving(
+    mesh_storage: MeshStorage, mesh_storage_url: str
+) -> None:
     run_state_machine_as_test(
         lambda: Interleaved(mesh_storage, mesh_storage_url),
         settings=settings(

@@ -1,4 +1,4 @@
-"""Watches: whole batches of the last changes, whoever wrote, and cursors from which anybody can go on."""
+"""Tests of `watch`: each batch has the latest change per key from any writer, and a cursor for resuming."""
 
 from __future__ import annotations
 
@@ -24,10 +24,10 @@ storage = both_apis.storage
 unchanged = both_apis.unchanged
 uow = both_apis.uow
 
-# What a batch is
+# Batch contents
 
 
-def test_the_first_batch_is_all_that_is_there_in_the_order_of_versions(storage: MeshStorage) -> None:
+def test_first_watch_batch_contains_all_existing_rows_in_version_order(storage: MeshStorage) -> None:
     with storage.begin() as uow:
         uow.state.put("b", b"1")
         uow.runtime_config.put("c", {"n": [1]})
@@ -55,7 +55,7 @@ def test_the_first_batch_is_all_that_is_there_in_the_order_of_versions(storage: 
     assert not batch.more
 
 
-def test_a_batch_has_the_last_change_of_every_key_in_the_order_of_those(storage: MeshStorage) -> None:
+def test_watch_batch_contains_latest_change_per_key_in_version_order(storage: MeshStorage) -> None:
     watch = storage.watch("state", "runtime_config", poll=POLL)
     next(watch)
     with storage.begin() as uow:
@@ -75,13 +75,13 @@ def test_a_batch_has_the_last_change_of_every_key_in_the_order_of_those(storage:
     assert again.changes[0].version > batch.changes[-1].version
 
 
-def test_a_batch_may_go_to_another_process(storage: MeshStorage) -> None:
+def test_change_batch_is_picklable_and_immutable(storage: MeshStorage) -> None:
     with storage.begin() as uow:
         uow.state.put("a", b"1")
         uow.state.put("b", b"1")
         uow.state.delete("b")
     batch = since(storage, None)
-    there = pickle.loads(pickle.dumps(batch))  # noqa: S301 - our own
+    there = pickle.loads(pickle.dumps(batch))  # noqa: S301 - trusted data
     assert isinstance(there, Batch)
     assert there.cursor == batch.cursor
     assert values(there) == {"a": b"1"}
@@ -90,7 +90,7 @@ def test_a_batch_may_go_to_another_process(storage: MeshStorage) -> None:
             setattr(what, name, "other")
 
 
-def test_only_the_keys_with_a_prefix_by_code_point(storage: MeshStorage) -> None:
+def test_change_prefix_filter_matches_literally_and_case_sensitively(storage: MeshStorage) -> None:
     start = cursor(storage)
     with storage.begin() as uow:
         for key in ("a", "a%", "a%b", "A%", "a_", "b", "a%\U0010ffff"):
@@ -107,7 +107,7 @@ def test_only_the_keys_with_a_prefix_by_code_point(storage: MeshStorage) -> None
     assert keys(next(storage.watch("state", prefix="a%", after=batch.cursor, poll=POLL))) == [("state", "a%")]
 
 
-def test_only_what_is_watched(storage: MeshStorage) -> None:
+def test_changes_since_returns_only_requested_tables(storage: MeshStorage) -> None:
     start = cursor(storage)
     with storage.begin() as uow:
         uow.state.put("a", b"")
@@ -120,7 +120,7 @@ def test_only_what_is_watched(storage: MeshStorage) -> None:
     assert keys(since(storage, start, ["nodes"])) == []
 
 
-# Whoever wrote
+# Changes from different kinds of writers
 
 
 def by_key(batch: Batch) -> dict[tuple[str, str], bool]:
@@ -128,13 +128,13 @@ def by_key(batch: Batch) -> dict[tuple[str, str], bool]:
 
 
 @pytest.mark.one_server
-def test_other_writers(storage: MeshStorage, raw: Raw) -> None:
+def test_change_feed_reports_writes_by_raw_sql_copy_and_session(storage: MeshStorage, raw: Raw) -> None:
     start = cursor(storage)
     raw.execute("INSERT INTO mesh_state (key, value) VALUES ('sql', 'x'), ('old name', 'x')")
     raw.execute("UPDATE mesh_state SET key = 'new name' WHERE key = 'old name'")
     with raw.cursor().copy("COPY mesh_routing_table (destination, route) FROM STDIN") as copy:
         copy.write_row(("copied", "{}"))
-    # As the earlier Go service puts a value.
+    # Store a value with the statement that the legacy Go service uses.
     raw.execute(
         "INSERT INTO mesh_runtime_config (key, value, updated_at) VALUES ('go', '1', now())"
         " ON CONFLICT (key) DO UPDATE SET value = EXCLUDED.value, updated_at = now()"
@@ -151,7 +151,7 @@ def test_other_writers(storage: MeshStorage, raw: Raw) -> None:
     }
 
 
-def test_what_goes_with_a_deleted_node(storage: MeshStorage) -> None:
+def test_change_feed_reports_routes_removed_by_cascading_node_delete(storage: MeshStorage) -> None:
     with storage.begin() as uow:
         here, there = (uow.nodes.add(Node(name=name, ip_address="10.0.0.1")) for name in "ab")
         route = uow.routes.add(Route(source_node_id=here.id, target_node_id=there.id))
@@ -161,7 +161,7 @@ def test_what_goes_with_a_deleted_node(storage: MeshStorage) -> None:
     assert by_key(since(storage, start)) == {("nodes", here.id): False, ("routes", route.id): False}
 
 
-def test_what_is_undone_or_changes_nothing_is_no_change(storage: MeshStorage, raw: Raw) -> None:
+def test_change_feed_omits_rolled_back_and_no_op_writes(storage: MeshStorage, raw: Raw) -> None:
     put(storage, "there")
     start = cursor(storage)
     with storage.unit_of_work() as uow:
@@ -175,7 +175,7 @@ def test_what_is_undone_or_changes_nothing_is_no_change(storage: MeshStorage, ra
     assert keys(since(storage, start)) == [("state", "after it")]
 
 
-def test_an_entry_that_expired_is_none_and_its_removal_a_change(storage: MeshStorage, raw: Raw) -> None:
+def test_change_feed_reports_expired_entry_as_deleted(storage: MeshStorage, raw: Raw) -> None:
     start = cursor(storage)
     with storage.begin() as uow:
         uow.state.put("short", b"", ttl=timedelta(milliseconds=1))
@@ -187,15 +187,15 @@ def test_an_entry_that_expired_is_none_and_its_removal_a_change(storage: MeshSto
     with storage.begin() as uow:
         long = uow.state.get("long")
         uow.state.touch("long", if_version=long.version, ttl=None)
-    assert keys(since(storage, batch.cursor)) == []  # a renewed lease is no change
+    assert keys(since(storage, batch.cursor)) == []  # Changing only the expiry time is not reported as a change.
     raw.execute("DELETE FROM mesh_state WHERE expires_at <= now()")
     assert values(since(storage, batch.cursor)) == {"short": None}
 
 
-# Whole transactions, and nobody waits
+# Transaction boundaries
 
 
-def test_a_transaction_that_stays_open_delays_no_other_and_comes_when_it_commits(storage: MeshStorage) -> None:
+def test_open_transaction_does_not_delay_other_changes_in_watch(storage: MeshStorage) -> None:
     watch = storage.watch("state", poll=POLL)
     next(watch)
     with storage.begin() as open_one:
@@ -207,10 +207,10 @@ def test_a_transaction_that_stays_open_delays_no_other_and_comes_when_it_commits
     assert keys(next(watch)) == [("state", "late"), ("state", "late too")]
 
 
-def test_a_cursor_within_a_unit_of_work_comes_before_its_changes(storage: MeshStorage) -> None:
+def test_cursor_taken_inside_transaction_precedes_all_writes_of_that_transaction(storage: MeshStorage) -> None:
     with storage.begin() as uow:
         uow.state.put("before", b"")
-        with storage.begin() as other:  # so that the snapshot is newer than this transaction
+        with storage.begin() as other:  # This commit makes the snapshot newer than the outer transaction.
             other.state.put("other", b"")
         start = uow.changes.cursor()
         with pytest.raises(InvalidInputError, match="before the changes of its own"), uow.savepoint():
@@ -220,7 +220,9 @@ def test_a_cursor_within_a_unit_of_work_comes_before_its_changes(storage: MeshSt
 
 
 @pytest.mark.parametrize("isolation", ["repeatable read", "serializable"])
-def test_a_cursor_and_a_listing_of_one_snapshot(storage: MeshStorage, isolation: Any) -> None:
+def test_cursor_and_queries_share_snapshot_in_repeatable_read_or_serializable(
+    storage: MeshStorage, isolation: Any
+) -> None:
     with storage.begin(read_only=True, isolation=isolation) as uow:
         start = uow.changes.cursor()
         put(storage, "a")
@@ -229,7 +231,7 @@ def test_a_cursor_and_a_listing_of_one_snapshot(storage: MeshStorage, isolation:
     assert keys(since(storage, start)) == [("state", "a")]
 
 
-def test_what_is_read_is_committed_with_what_comes_of_it(storage: MeshStorage) -> None:
+def test_cursor_can_be_stored_in_same_transaction_that_reads_changes(storage: MeshStorage) -> None:
     start = cursor(storage)
     with storage.begin() as uow:
         uow.state.put("task", b"1")
@@ -243,7 +245,7 @@ def test_what_is_read_is_committed_with_what_comes_of_it(storage: MeshStorage) -
 # Large batches
 
 
-def test_a_large_batch_comes_in_parts_of_one_moment(storage: MeshStorage, raw: Raw) -> None:
+def test_watch_splits_large_snapshot_into_batches_of_at_most_1000(storage: MeshStorage, raw: Raw) -> None:
     watch = storage.watch("state", "runtime_config", poll=POLL)
     start = next(watch).cursor
     with raw.transaction():
@@ -252,7 +254,8 @@ def test_a_large_batch_comes_in_parts_of_one_moment(storage: MeshStorage, raw: R
         raw.execute("INSERT INTO mesh_runtime_config (key, value) SELECT n, '1' FROM generate_series(1, 500) n")
     for parts, first, there in ((watch, start, 3000), (storage.watch("state", "runtime_config", poll=POLL), "0", 2750)):
         batches = [next(parts)]
-        raw.execute("UPDATE mesh_state SET value = 'changed' WHERE key = 'key 2499'")  # after the moment
+        # This update comes after the batch's snapshot.
+        raw.execute("UPDATE mesh_state SET value = 'changed' WHERE key = 'key 2499'")
         while batches[-1].more:
             batches.append(next(parts))
         assert len(batches) > 2
@@ -268,14 +271,14 @@ def test_a_large_batch_comes_in_parts_of_one_moment(storage: MeshStorage, raw: R
     assert len(since(storage, start).changes) == 3000
 
 
-# Arguments, and the end
+# Arguments and shutdown
 
 
-def test_since_takes_any_iterable(uow: UnitOfWork) -> None:
+def test_changes_since_accepts_any_iterable_of_table_names(uow: UnitOfWork) -> None:
     assert uow.changes.since(None, iter(("state", "state", "nodes"))).changes == []
 
 
-def test_it_ends_when_the_storage_is_closed(open_storage: Open, mesh_storage_url: str) -> None:
+def test_watch_ends_when_storage_is_closed(open_storage: Open, mesh_storage_url: str) -> None:
     with open_storage(mesh_storage_url) as storage:
         watch = storage.watch("state", poll=60)
         next(watch)
@@ -288,7 +291,7 @@ def test_it_ends_when_the_storage_is_closed(open_storage: Open, mesh_storage_url
             storage.watch("state")
 
 
-def test_it_uses_a_connection_only_while_it_looks(open_storage: Open, mesh_storage_url: str) -> None:
+def test_watch_holds_no_connection_between_batches(open_storage: Open, mesh_storage_url: str) -> None:
     with open_storage(mesh_storage_url, pool_size=1) as storage:
         watches = [storage.watch("state", poll=POLL) for _ in range(3)]
         for watch in watches:
@@ -299,5 +302,6 @@ def test_it_uses_a_connection_only_while_it_looks(open_storage: Open, mesh_stora
             )
         for watch in watches:
             assert next(watch).more
-        with storage.begin(timeout=5) as uow:  # in the middle of a batch, the connection is free
+        # The only connection is free even though the watches have more batches to yield.
+        with storage.begin(timeout=5) as uow:
             assert uow.state.count() == 1500

@@ -1,4 +1,4 @@
-"""Watches that meet outages and standbys, and batches of any size; what they promise is tested in test_watch.py."""
+"""Tests of `watch` with outages, standbys and very large batches; see test_watch.py for the guarantees."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ LARGE = int(os.environ.get("MESH_STORAGE_TEST_WATCH_ROWS", "20000"))
 
 
 def fill(raw: Raw, count: int) -> None:
-    """Store so many entries at once."""
+    """Insert `count` state entries in one statement."""
     raw.execute(
         "INSERT INTO mesh_state (key, value) SELECT n, repeat('x', 200)::bytea FROM generate_series(1, %s) n", [count]
     )
@@ -34,7 +34,7 @@ def fill(raw: Raw, count: int) -> None:
 # Outages
 
 
-def test_a_session_that_ends_in_the_middle_of_a_large_batch_is_replaced(
+def test_watch_recovers_when_session_is_terminated_during_large_batch(
     storage: MeshStorage, raw: Raw, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     fill(raw, 30_000)
@@ -55,7 +55,7 @@ def test_a_session_that_ends_in_the_middle_of_a_large_batch_is_replaced(
     assert next(parts) > 30_000 / 250
 
 
-def test_a_full_disk_is_an_error_that_leaves_the_connection_usable(
+def test_full_disk_during_watch_raises_error_and_keeps_connection_usable(
     storage: MeshStorage, raw: Raw, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def refuse(*_: Any) -> None:
@@ -74,7 +74,7 @@ def test_a_full_disk_is_an_error_that_leaves_the_connection_usable(
 
 
 @pytest.mark.slow
-def test_a_standby_is_refused_until_it_is_promoted(programs: Path) -> None:
+def test_watch_rejects_standby_until_it_is_promoted(programs: Path) -> None:
     with new_cluster(programs) as cluster:
         schema.upgrade(cluster.url)
         assert cluster.standby is not None
@@ -90,8 +90,8 @@ def test_a_standby_is_refused_until_it_is_promoted(programs: Path) -> None:
 
 
 @pytest.mark.slow
-def test_a_transaction_gets_the_id_of_one_that_was_rolled_back_and_forgotten(tmp_path: Path) -> None:
-    """The server is killed while it is watched, and nothing is lost."""
+def test_watch_misses_no_change_when_crash_causes_transaction_id_reuse(tmp_path: Path) -> None:
+    """The server is killed during a watch, and the watch loses no changes."""
     home = tmp_path / "mesh"
     reused = 0
     with MeshStorage.open(f"embedded:{home}") as storage:
@@ -113,7 +113,8 @@ def test_a_transaction_gets_the_id_of_one_that_was_rolled_back_and_forgotten(tmp
         for key in map(str, range(4)):
             with connect() as connection:
                 connection.execute("CHECKPOINT")
-                with connection.transaction(force_rollback=True):  # nothing of it needs to be on disk
+                # A rolled-back transaction does not need to be flushed to disk.
+                with connection.transaction(force_rollback=True):
                     connection.execute("INSERT INTO mesh_state (key, value) VALUES ('rolled back', '')")
                     forgotten = connection.execute("SELECT pg_current_xact_id()::text::bigint").fetchone()
                 with storage.begin(read_only=True) as uow:
@@ -132,7 +133,7 @@ def test_a_transaction_gets_the_id_of_one_that_was_rolled_back_and_forgotten(tmp
     assert reused, "no id was used anew, so nothing was tried"
 
 
-def test_a_new_cursor_comes_from_time_to_time_without_a_change(
+def test_idle_watch_periodically_yields_empty_batch_with_newer_cursor(
     storage: MeshStorage, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(watch, "_BOOKMARK_S", 0.1)
@@ -140,7 +141,7 @@ def test_a_new_cursor_comes_from_time_to_time_without_a_change(
     first = next(watching)
     put(storage, "other")
     second = next(watching)
-    while second.cursor == first.cursor:  # the other's commit is not on disk yet, on a server that does not wait for it
+    while second.cursor == first.cursor:  # With asynchronous commit, the other write may not be on disk yet.
         second = next(watching)
     assert second.changes == []
     put(storage, "mine/a")
@@ -148,11 +149,11 @@ def test_a_new_cursor_comes_from_time_to_time_without_a_change(
     assert keys(next(watching)) == [("state", "mine/a")]
 
 
-# Size
+# Memory use and cost of large changes
 
 
 @pytest.mark.slow
-def test_the_memory_does_not_grow_with_the_batch(storage: MeshStorage, raw: Raw) -> None:
+def test_watch_memory_use_stays_bounded_for_large_changes(storage: MeshStorage, raw: Raw) -> None:
     cursor = next(storage.watch("state", poll=POLL)).cursor
     fill(raw, LARGE)
     for after in (cursor, None):
@@ -173,7 +174,7 @@ def test_the_memory_does_not_grow_with_the_batch(storage: MeshStorage, raw: Raw)
 
 
 @pytest.mark.slow
-def test_changes_that_are_not_committed_cost_a_watcher_nothing(storage: MeshStorage, mesh_storage_url: str) -> None:
+def test_changes_since_does_not_scan_uncommitted_changes(storage: MeshStorage, mesh_storage_url: str) -> None:
     with psycopg.connect(mesh_storage_url) as writer:
         fill(writer, 20_000)
         put(storage, "other")

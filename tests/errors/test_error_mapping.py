@@ -1,4 +1,4 @@
-"""Errors: what the database says becomes the right class, with what a caller needs, and survives pickling."""
+"""Database errors are mapped to the right exception class, carry diagnostic details, and can be pickled."""
 
 from __future__ import annotations
 
@@ -37,7 +37,7 @@ CLASSES = [
 ]
 
 
-def test_there_are_all_classes_of_the_contract() -> None:
+def test_exported_exception_classes_have_expected_count_and_retryable_flags() -> None:
     assert len(CLASSES) == 13
     assert issubclass(InvalidInputError, ValueError)
     retryable = {kind for kind in CLASSES if kind is not NotFoundError and kind().retryable}
@@ -46,10 +46,10 @@ def test_there_are_all_classes_of_the_contract() -> None:
 
 
 @pytest.mark.parametrize("kind", CLASSES)
-def test_an_error_survives_pickling(kind: type[MeshStorageError]) -> None:
+def test_every_exception_class_can_be_pickled(kind: type[MeshStorageError]) -> None:
     given = {"sqlstate": "23505", "constraint": "c"}
     error = NotFoundError("Node", "n") if kind is NotFoundError else kind("what to do", **given)
-    again = pickle.loads(pickle.dumps(error))  # noqa: S301 - our own bytes
+    again = pickle.loads(pickle.dumps(error))  # noqa: S301 - trusted data
     assert (type(again), str(again), vars(again)) == (kind, str(error), vars(error))
 
 
@@ -74,17 +74,18 @@ def test_an_error_survives_pickling(kind: type[MeshStorageError]) -> None:
         ([Message(id="x" * 65, from_node="a", to_node="b", content=b"")], InvalidInputError, {"sqlstate": "22001"}),
     ],
 )
-def test_what_the_database_refuses_at_the_commit_says_why(
+def test_constraint_violation_at_commit_reports_sqlstate_and_constraint(
     uow: UnitOfWork, added: list[Any], kind: type[MeshStorageError], facts: dict[str, str]
 ) -> None:
-    uow.session.add_all(added)  # a repository would check some of it first
+    # Use the session, because a repository would reject some of these values before sending them.
+    uow.session.add_all(added)
     with pytest.raises(kind) as error:
         uow.commit()
     assert facts.items() <= vars(error.value).items()
     assert not error.value.retryable
     assert f"(SQLSTATE {facts['sqlstate']}" in str(error.value)
     assert facts.get("constraint", "") in str(error.value)
-    assert vars(pickle.loads(pickle.dumps(error.value))) == vars(error.value)  # noqa: S301 - our own bytes
+    assert vars(pickle.loads(pickle.dumps(error.value))) == vars(error.value)  # noqa: S301 - trusted data
 
 
 def fail(uow: UnitOfWork, sqlstate: str) -> None:
@@ -105,7 +106,7 @@ def fail(uow: UnitOfWork, sqlstate: str) -> None:
             "54000",
             InvalidInputError,
             False,
-        ),  # unless the server refuses all writes, see tests/storage/test_health_under_faults.py
+        ),  # The class differs if the server rejects all writes; see tests/storage/test_health_under_faults.py.
         ("54001", InvalidInputError, False),
         ("55P03", StorageTimeoutError, False),
         ("57014", StorageTimeoutError, False),
@@ -114,10 +115,10 @@ def fail(uow: UnitOfWork, sqlstate: str) -> None:
         ("XX000", MeshStorageError, False),
     ],
 )
-def test_an_error_is_told_by_its_sqlstate(
+def test_sqlstate_maps_to_expected_exception_class(
     uow: UnitOfWork, sqlstate: str, kind: type[MeshStorageError], retryable: bool
 ) -> None:
-    with pytest.raises(Exception) as raised:  # noqa: PT011 - any class may come, by the SQLSTATE
+    with pytest.raises(Exception) as raised:  # noqa: PT011 - class depends on the SQLSTATE
         fail(uow, sqlstate)
     translated = translate(raised.value)
     assert (type(translated), translated.sqlstate, translated.retryable) == (kind, sqlstate, retryable)
@@ -132,19 +133,17 @@ def test_an_error_is_told_by_its_sqlstate(
         ("another", MeshStorageError),
     ],
 )
-def test_an_internal_error_is_retryable_where_a_table_was_distributed_or_a_worker_failed(
-    function: str, kind: type[MeshStorageError]
-) -> None:
+def test_citus_metadata_and_worker_internal_errors_are_retryable(function: str, kind: type[MeshStorageError]) -> None:
     fields = {DiagnosticField.SQLSTATE: b"XX000", DiagnosticField.SOURCE_FUNCTION: function.encode()}
     error = translate(psycopg.errors.InternalError_(info={**fields}))
     assert (type(error), error.retryable, error.sqlstate) == (kind, kind is not MeshStorageError, "XX000")
 
 
 @pytest.mark.parametrize(("sqlstate", "stays"), [("53200", True), ("23514", True), ("26000", False), ("42P05", False)])
-def test_an_error_costs_the_connection_only_where_that_is_the_cause(
+def test_prepared_statement_errors_discard_connection_but_other_errors_do_not(
     mesh_storage_url: str, sqlstate: str, *, stays: bool
 ) -> None:
-    """Memory may be free again at once; a prepared statement that a session has not, it has not next time either."""
+    """An out-of-memory error may be transient, but a missing prepared statement would recur on the same connection."""
     with opened(mesh_storage_url, pool_size=1) as storage:
         with pytest.raises(MeshStorageError), storage.begin() as uow:
             before = backend(uow)
@@ -153,7 +152,7 @@ def test_an_error_costs_the_connection_only_where_that_is_the_cause(
             assert (backend(uow) == before) is stays
 
 
-def test_a_connection_that_died_in_the_pool_is_replaced_before_anybody_sees_it(storage: MeshStorage) -> None:
+def test_dead_pooled_connection_is_replaced_transparently(storage: MeshStorage) -> None:
     with storage.begin() as one, storage.begin() as two:
         before = {backend(uow) for uow in (one, two)}
     with storage.begin() as uow:
@@ -166,10 +165,10 @@ def test_a_connection_that_died_in_the_pool_is_replaced_before_anybody_sees_it(s
 
 
 @pytest.mark.parametrize(("sqlstate", "committed"), [("XX000", "unknown"), ("23514", "no")])
-def test_a_commit_that_ends_in_an_internal_error_may_have_happened(
+def test_internal_error_during_commit_reports_unknown_outcome(
     storage: MeshStorage, raw: Raw, sqlstate: str, committed: str
 ) -> None:
-    """So it does where a worker of a distributed database has committed, and was lost before it could say so."""
+    """Such an error occurs when a Citus worker commits and then fails before it can confirm the commit."""
     at_commit(raw, "nodes", f"RAISE SQLSTATE '{sqlstate}'")
     with pytest.raises(MeshStorageError) as error, storage.begin() as uow:
         uow.nodes.add(Node(name="n", ip_address="10.0.0.1"))

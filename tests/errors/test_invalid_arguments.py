@@ -1,4 +1,4 @@
-"""A wrong argument is refused by its name before anything is sent, and its unit of work or storage goes on."""
+"""An invalid argument raises an error that names it, sends no SQL, and leaves the unit of work or storage usable."""
 
 from __future__ import annotations
 
@@ -24,24 +24,25 @@ uow = both_apis.uow
 
 
 class Refusal(NamedTuple):
-    """Values that each of these methods of each of these repositories, or of the storage, refuses for an argument."""
+    """Invalid values for one argument, and the repositories (or storage) and methods that must reject them."""
 
     owners: str
     methods: str
     argument: str
     values: Sequence[Any]
     field: str = ""
-    """What the error names, if that is not the argument."""
+    """The expected `field` of the error, if it differs from the argument name."""
     words: str = ""
-    """What its message says, if that is not the field."""
+    """A pattern that the error message must match, if it differs from the field name."""
     beside: Mapping[str, Any] = {}
-    """Other arguments of the call."""
+    """Additional arguments for the call."""
 
 
 NAN, INFINITY, LONG = math.nan, math.inf, "x" * 256
 NO_KEYS = ("", "\0", "a\0", "\ud800", LONG, b"bytes", None, 5)
 NO_PREFIXES = ("\0", "a\0", "\ud800", None, 5, b"a")
-NO_SIZES = (-1, 10_001, 2**63, True, 1.0, "1", None, 0)  # 0 at the end: a loop that takes no rows has no end
+# Zero is invalid because a loop that fetches zero rows at a time would never end.
+NO_SIZES = (-1, 10_001, 2**63, True, 1.0, "1", None, 0)
 NO_INDEXES = (2**63, -(2**63) - 1, 1.0, "1", None, True)
 NO_ENTITIES = (None, "node", 5, {"name": "n"}, message(1))
 NO_ENTRIES = ([(1, 1, {}), (1, 2)], [{"term": 1}])
@@ -55,7 +56,7 @@ NO_AGGREGATES = ([], ["messages"], ["state", 7], [["state"]])
 CENTURY = timedelta(days=36_500, microseconds=1)
 KEYED, LISTING, READING = " ".join(KINDS), "page stream count", {"read_only": True, "replica": True}
 
-# What a call gets for the other arguments that it needs.
+# Valid values for the other required arguments of a call.
 RIGHT: dict[str, Any] = {
     **dict.fromkeys(("key", "name", "receiver", "candidate", "reason", "path"), "k"),
     **dict.fromkeys(("term", "index", "start", "end", "if_version", "version", "ttl", "lease", "older_than"), 1),
@@ -99,7 +100,7 @@ OF_REPOSITORIES = [
     Refusal("routes", "between", "a", NO_KEYS),
     Refusal("routes", "between", "b", NO_KEYS),
     Refusal("routes", "for_node", "node_id", NO_KEYS),
-    # Entries
+    # Key-value entries
     Refusal("state", LISTING, "prefix", NO_PREFIXES),
     Refusal("state", "put", "value", ["text"], "StateEntry.value"),
     Refusal("state", "put", "if_version", [-1, True]),
@@ -123,7 +124,7 @@ OF_REPOSITORIES = [
     Refusal("messages", LISTING, "until", [2**63, 1.5]),
     Refusal("messages", "page deliveries", "newest_first", NO_FLAGS),
     Refusal("messages", "deliveries", "after", ["x"]),
-    Refusal("messages", "dead", "after", ["WyJhIl0="]),  # of another listing
+    Refusal("messages", "dead", "after", ["WyJhIl0="]),  # This cursor belongs to a different listing.
     Refusal("messages", "deliveries", "state", ["queued"]),
     Refusal("messages", "send send_many nack", "delay", ["5 s", timedelta(seconds=-1), CENTURY]),
     Refusal("messages", "send", "expires", [0, -1, "1"]),
@@ -201,7 +202,7 @@ OF_THE_STORAGE = [
 
 
 def check(owner: Any, refusal: Refusal, **right: Any) -> None:
-    """Call each method of a repository or storage with each wrong value."""
+    """Check that each listed method rejects each invalid value without sending SQL."""
     for name, value in itertools.product(refusal.methods.split(), refusal.values):
         parameters = inspect.signature(getattr(unwrapped(owner), name)).parameters
         needed = {
@@ -225,7 +226,7 @@ def named(refusal: Refusal) -> str:
 
 
 @pytest.mark.parametrize("refusal", OF_REPOSITORIES, ids=named)
-def test_a_repository_refuses_a_wrong_argument_by_its_name(uow: UnitOfWork, refusal: Refusal) -> None:
+def test_repository_rejects_invalid_argument_and_names_it_in_error(uow: UnitOfWork, refusal: Refusal) -> None:
     for name in refusal.owners.split():
         check(getattr(uow, name), refusal, **RIGHT)
     if refusal.owners == "consensus_log":
@@ -234,7 +235,7 @@ def test_a_repository_refuses_a_wrong_argument_by_its_name(uow: UnitOfWork, refu
 
 
 @pytest.mark.parametrize("refusal", OF_THE_STORAGE, ids=named)
-def test_a_storage_refuses_a_wrong_argument_by_its_name(
+def test_storage_rejects_invalid_argument_and_names_it_in_error(
     unchanged: MeshStorage, redis_url: str, refusal: Refusal
 ) -> None:
     check(unchanged, refusal, **RIGHT, redis_url=redis_url)
@@ -242,5 +243,5 @@ def test_a_storage_refuses_a_wrong_argument_by_its_name(
     assert list(Path().iterdir()) == []
 
 
-def test_verify_refuses_what_is_no_path() -> None:
+def test_backup_verify_rejects_invalid_path() -> None:
     check(backup, Refusal("backup", "verify", "path", NO_PATHS))

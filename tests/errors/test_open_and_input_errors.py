@@ -1,4 +1,4 @@
-"""Errors of opening, and of what is refused before it is sent."""
+"""Tests of the errors raised when opening a storage and when passing invalid input."""
 
 from __future__ import annotations
 
@@ -41,20 +41,20 @@ uow = both_apis.uow
 
 
 @pytest.mark.parametrize("url", ["mysql://host/db", "postgresql:///db?no_such=1", "nonsense"])
-def test_a_bad_url_is_a_configuration_error_that_names_the_setting(open_storage: Open, url: str) -> None:
+def test_invalid_url_raises_configuration_error_naming_setting(open_storage: Open, url: str) -> None:
     with pytest.raises(ConfigurationError, match="url"), open_storage(url):
         pass
 
 
-def test_a_password_never_shows_in_an_error(open_storage: Open) -> None:
+def test_password_never_appears_in_connection_error(open_storage: Open) -> None:
     for url in ("postgresql://user:hidden word@host/db", "postgresql://user:hiddenword@127.0.0.1:1/db"):
         with pytest.raises((ConfigurationError, UnavailableError)) as error, open_storage(url):
             pass
         shown = "".join(traceback.TracebackException.from_exception(error.value).format())
-        assert "hidden" not in re.sub(r"(?m)^    .*$", "", shown)  # without the lines of source code
+        assert "hidden" not in re.sub(r"(?m)^    .*$", "", shown)  # Ignore the source code lines of the traceback.
 
 
-def test_a_server_that_is_not_there_is_unavailable(open_storage: Open, tmp_path: Path) -> None:
+def test_unreachable_server_raises_retryable_unavailable_error(open_storage: Open, tmp_path: Path) -> None:
     with socket.create_server(("127.0.0.1", 0)) as listening:
         port = listening.getsockname()[1]
     for url in (f"postgresql://user@127.0.0.1:{port}/mesh", f"postgresql:///mesh?host={tmp_path}"):
@@ -64,7 +64,7 @@ def test_a_server_that_is_not_there_is_unavailable(open_storage: Open, tmp_path:
         assert error.value.__cause__ is not None
 
 
-def test_a_database_without_the_schema_says_what_to_run(
+def test_missing_schema_error_suggests_upgrade_command(
     open_storage: Open, mesh_storage_databases: testing.Databases
 ) -> None:
     with mesh_storage_databases.fresh(with_schema=False) as url:
@@ -77,10 +77,10 @@ def test_a_database_without_the_schema_says_what_to_run(
             pass
 
 
-def test_a_taken_name_tells_the_constraint_and_pickles(uow: UnitOfWork) -> None:
+def test_duplicate_name_error_reports_constraint_and_is_picklable(uow: UnitOfWork) -> None:
     with pytest.raises(AlreadyExistsError) as error, uow.savepoint():
         uow.meshes.add_many([Mesh(name="taken"), Mesh(name="taken")])
-    copy = pickle.loads(pickle.dumps(error.value))  # noqa: S301 - our own bytes
+    copy = pickle.loads(pickle.dumps(error.value))  # noqa: S301 - trusted data
     for each in (error.value, copy):
         assert (each.sqlstate, each.constraint, each.retryable) == ("23505", "mesh_mesh_name_key", False)
         assert str(each) == str(error.value)
@@ -89,7 +89,7 @@ def test_a_taken_name_tells_the_constraint_and_pickles(uow: UnitOfWork) -> None:
 
 
 @pytest.mark.parametrize("url", ["http://:hush@host", "redis://:hush@host:port", "redis://:hush@host?socket_timeout=x"])
-def test_a_wrong_url_of_a_cache_is_refused_and_not_repeated(storage: MeshStorage, url: str) -> None:
+def test_invalid_redis_url_is_rejected_without_leaking_password(storage: MeshStorage, url: str) -> None:
     with pytest.raises(ConfigurationError, match="redis_url") as caught:
         storage.cached(url)
     assert "hush" not in f"{caught.value!r} {caught.value.__cause__!r}"
@@ -132,42 +132,40 @@ WHOSE: dict[str, tuple[Any, str]] = {
 
 
 @pytest.mark.parametrize("whose", WHOSE)
-def test_an_error_says_whose_value_it_is(uow: UnitOfWork, whose: str) -> None:
+def test_error_message_identifies_offending_field_and_object(uow: UnitOfWork, whose: str) -> None:
     call, said = WHOSE[whose]
     with pytest.raises(MeshStorageError, match=said):
         call(uow)
 
 
 @pytest.mark.parametrize("limit", [{"timeout": 0.3}, {}], ids=["timeout", "lock_timeout"])
-def test_an_error_says_for_which_table_a_lock_was_waited_for(
-    open_storage: Open, mesh_storage_url: str, limit: dict[str, Any]
-) -> None:
+def test_row_lock_timeout_error_names_table(open_storage: Open, mesh_storage_url: str, limit: dict[str, Any]) -> None:
     with open_storage(mesh_storage_url, **({} if limit else {"lock_timeout": 0.3})) as storage, storage.begin() as uow:
         uow.state.put("k", b"1")
         with pytest.raises(StorageTimeoutError, match="a row of mesh_state"), storage.begin(**limit) as other:
             other.state.put("k", b"2")
 
 
-def test_a_timeout_behind_the_lock_of_a_table_names_it(storage: MeshStorage) -> None:
+def test_table_lock_timeout_error_names_table(storage: MeshStorage) -> None:
     with storage.begin() as uow:
         uow.routing_table.replace_all({})
         with pytest.raises(StorageTimeoutError, match=r"mesh_routing_table.*lock"), storage.begin(timeout=0.3) as other:
             other.routing_table.put("a", 1)
 
 
-class Status(str, Enum):  # noqa: UP042 - a StrEnum is a plain str already
-    """As pydantic's users have it: a member is a str, and `str()` of it is something else."""
+class Status(str, Enum):  # noqa: UP042 - must not be a StrEnum
+    """A string enum as commonly used with pydantic: each member is a `str`, but `str(member)` is not its value."""
 
     CONNECTED = "STATUS_CONNECTED"
 
 
 class Port(IntEnum):
-    """Of an int, psycopg would send the name."""
+    """An integer enum, whose members psycopg would send by name."""
 
     HTTPS = 443
 
 
-def test_a_member_of_an_enum_is_its_value(storage: MeshStorage) -> None:
+def test_enum_members_are_stored_by_value(storage: MeshStorage) -> None:
     with storage.begin() as uow:
         uow.nodes.add(Node(name="a", ip_address="h", status=Status.CONNECTED, port=Port.HTTPS))
         uow.nodes.add_many([Node(name="b", ip_address="h", status=Status.CONNECTED, port=Port.HTTPS)])
@@ -185,6 +183,6 @@ def test_a_member_of_an_enum_is_its_value(storage: MeshStorage) -> None:
 
 
 @pytest.mark.parametrize("scope", [UnitOfWorkContext, AsyncUnitOfWorkContext])
-def test_a_unit_of_work_that_was_not_opened_says_how_it_is(scope: type[Any]) -> None:
+def test_unentered_unit_of_work_error_suggests_with_statement(scope: type[Any]) -> None:
     with pytest.raises(AttributeError, match=r"with statement.*uow\.nodes"):
         scope.__new__(scope).nodes  # noqa: B018

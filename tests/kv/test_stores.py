@@ -1,4 +1,4 @@
-"""The shared state, node states, routing table and runtime config: what all of them do, and what each does alone."""
+"""Tests of the key-value stores: shared state, node states, routing table and runtime config."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ def two_values(kind: str) -> tuple[Any, Any]:
 
 
 @every_kind
-def test_put_again_replaces_the_value_and_keeps_the_time_of_creation(
+def test_put_replaces_existing_value_and_keeps_creation_time(
     storage: MeshStorage, kind: str, key: str, value: str
 ) -> None:
     one, other = two_values(kind)
@@ -51,7 +51,7 @@ def test_put_again_replaces_the_value_and_keeps_the_time_of_creation(
 
 
 @every_kind
-def test_many_are_refused_for_one_and_nothing_changes(uow: UnitOfWork, kind: str, key: str, value: str) -> None:
+def test_put_many_writes_nothing_when_one_entry_is_invalid(uow: UnitOfWork, kind: str, key: str, value: str) -> None:
     repository, (one, other) = getattr(uow, kind), two_values(kind)
     model = type(repository.put("a", one)).__name__
     wrong: list[tuple[Any, str]] = [
@@ -68,7 +68,7 @@ def test_many_are_refused_for_one_and_nothing_changes(uow: UnitOfWork, kind: str
     assert [getattr(entry, value) for entry in repository.stream()] == [one]
 
 
-def test_a_cursor_of_another_prefix_never_leaves_the_one_that_is_asked_for(uow: UnitOfWork) -> None:
+def test_page_respects_prefix_when_given_cursor_from_another_prefix(uow: UnitOfWork) -> None:
     uow.state.put_many(dict.fromkeys(("%", "a", "ab", "\U0001f600", "\U0001f600x"), b""))
     cursor = uow.state.page("a", limit=1).next
     assert cursor is not None
@@ -77,7 +77,7 @@ def test_a_cursor_of_another_prefix_never_leaves_the_one_that_is_asked_for(uow: 
 
 
 def age(uow: UnitOfWork, **seconds: int) -> None:
-    """Let the states of nodes be as old as that."""
+    """Set the last update of each named node state to the given number of seconds ago."""
     for node_id, value in seconds.items():
         uow.session.execute(
             text("UPDATE mesh_node_state SET updated_at = now() - make_interval(secs => :s) WHERE node_id = :n"),
@@ -85,14 +85,14 @@ def age(uow: UnitOfWork, **seconds: int) -> None:
         )
 
 
-def test_merge_replaces_top_level_keys_and_keeps_the_rest(uow: UnitOfWork) -> None:
+def test_merge_replaces_given_top_level_keys_and_keeps_other_keys(uow: UnitOfWork) -> None:
     uow.node_states.put("n", {"status": "active", "load": {"cpu": 1, "ram": 2}, "gone": 1})
     merged = uow.node_states.merge("n", {"load": {"cpu": 3}, "gone": None, "new": [1.0]})
     assert merged.state == {"status": "active", "load": {"cpu": 3}, "gone": None, "new": [1.0]}
     assert vars(uow.node_states.get("n")) == vars(merged)
 
 
-def test_an_empty_patch_changes_no_key_but_is_a_sign_of_life(uow: UnitOfWork) -> None:
+def test_merge_with_empty_patch_keeps_state_and_counts_as_heartbeat(uow: UnitOfWork) -> None:
     uow.node_states.put("n", {"a": 1})
     age(uow, n=60)
     assert uow.node_states.merge("n", {}).state == {"a": 1}
@@ -100,7 +100,7 @@ def test_an_empty_patch_changes_no_key_but_is_a_sign_of_life(uow: UnitOfWork) ->
 
 
 @pytest.mark.parametrize("state", [None, 1, "text", [], [{"a": 1}]])
-def test_merge_into_what_is_no_object_is_a_conflict_and_changes_nothing(uow: UnitOfWork, state: Any) -> None:
+def test_merge_raises_conflict_when_stored_state_is_not_json_object(uow: UnitOfWork, state: Any) -> None:
     uow.node_states.put("n", state)
     with pytest.raises(ConflictError) as error:
         uow.node_states.merge("n", {"a": 1})
@@ -112,7 +112,9 @@ def test_merge_into_what_is_no_object_is_a_conflict_and_changes_nothing(uow: Uni
     ("seconds", "limit", "expected"),
     [(100, 1000, "bdc"), (100, 2, "bd"), (1, 1000, "bdca"), (0, 1000, "bdca"), (-1, 1000, "bdcae"), (86_400, 1, "")],
 )
-def test_stale_gives_the_silent_ones_oldest_first(uow: UnitOfWork, seconds: int, limit: int, expected: str) -> None:
+def test_stale_returns_outdated_node_states_oldest_first(
+    uow: UnitOfWork, seconds: int, limit: int, expected: str
+) -> None:
     uow.node_states.put_many({node_id: {} for node_id in "abcde"})
     age(uow, a=10, b=300, c=200, d=300)
     found = uow.node_states.stale(timedelta(seconds=seconds), limit=limit)
@@ -120,13 +122,13 @@ def test_stale_gives_the_silent_ones_oldest_first(uow: UnitOfWork, seconds: int,
 
 
 @pytest.mark.parametrize("after", [{}, {"a": 2, "z": 3}, {"a'b\\": None, "%": "{}", "\U0001f600": 10**30}])
-def test_replace_all_makes_the_table_exactly_that(uow: UnitOfWork, after: dict[str, Any]) -> None:
+def test_replace_all_replaces_entire_routing_table(uow: UnitOfWork, after: dict[str, Any]) -> None:
     uow.routing_table.put_many({"a": 1, "b": [2]})
     uow.routing_table.replace_all(after)
     assert uow.routing_table.all() == after
 
 
-def test_replace_all_writes_only_what_is_different(uow: UnitOfWork) -> None:
+def test_replace_all_writes_only_changed_routes(uow: UnitOfWork) -> None:
     before = {entry.destination: entry.version for entry in uow.routing_table.put_many({"same": 1, "other": 1})}
     uow.routing_table.replace_all({"same": 1, "other": 2})
     assert uow.routing_table.get("same").version == before["same"]
@@ -134,13 +136,13 @@ def test_replace_all_writes_only_what_is_different(uow: UnitOfWork) -> None:
 
 
 @pytest.mark.parametrize(("old", "new"), [(1, 1.0), (1.0, 1), ([0], [False]), (True, 1), ({"a": 1}, {"a": 1.0})])
-def test_replace_all_stores_a_number_of_another_type(uow: UnitOfWork, old: Any, new: Any) -> None:
+def test_replace_all_distinguishes_equal_values_of_different_types(uow: UnitOfWork, old: Any, new: Any) -> None:
     uow.routing_table.put("d", old)
     uow.routing_table.replace_all({"d": new})
     assert repr(uow.routing_table.all()["d"]) == repr(new)
 
 
-def test_a_stored_value_does_not_change_with_the_object_it_was_made_of(uow: UnitOfWork) -> None:
+def test_stored_value_is_unaffected_by_later_mutation_of_input(uow: UnitOfWork) -> None:
     value = {"list": [1]}
     entry = uow.runtime_config.put("k", value)
     value["list"].append(2)
@@ -148,7 +150,7 @@ def test_a_stored_value_does_not_change_with_the_object_it_was_made_of(uow: Unit
 
 
 @pytest.mark.parametrize("value", [None, False, 0, "", [], {}])
-def test_the_default_is_only_for_a_value_that_is_not_there(uow: UnitOfWork, value: Any) -> None:
+def test_config_value_returns_default_only_for_missing_key(uow: UnitOfWork, value: Any) -> None:
     with pytest.raises(NotFoundError) as error:
         uow.runtime_config.value("k")
     assert (error.value.entity, error.value.key) == ("ConfigEntry", "k")

@@ -1,4 +1,4 @@
-"""Versions, compare-and-set and expiry."""
+"""Tests of row versions, compare-and-set and entry expiry."""
 
 from __future__ import annotations
 
@@ -37,7 +37,7 @@ def own(request: pytest.FixtureRequest, uow: UnitOfWork) -> Any:
 
 @pytest.fixture
 def value(own: Any) -> Value:
-    """Return what makes a value for these entries: bytes would be no JSON, text no bytes."""
+    """Return a function that builds a valid value for the repository: bytes for state, JSON for config."""
     return (lambda number: b"%d" % number) if own._entries.model is StateEntry else (lambda number: number)
 
 
@@ -48,13 +48,13 @@ def refused(uow: UnitOfWork, work: Callable[[], Any]) -> ConflictError:
 
 
 def expire(uow: UnitOfWork, table: str, key: str) -> None:
-    """Let an entry have expired, by the database's clock."""
+    """Make an entry expire now, according to the database clock."""
     uow.session.execute(
         text(f"UPDATE {table} SET expires_at = (SELECT clock_timestamp()) WHERE key = :key"), {"key": key}
     )
 
 
-def test_a_version_changes_with_every_write_and_only_grows(storage: MeshStorage, raw: Raw) -> None:
+def test_row_version_increases_with_every_write_including_raw_sql(storage: MeshStorage, raw: Raw) -> None:
     def current() -> int:
         with storage.begin() as uow:
             version = uow.state.get("k").version
@@ -77,7 +77,7 @@ def test_a_version_changes_with_every_write_and_only_grows(storage: MeshStorage,
     assert versions == sorted(set(versions))
 
 
-def test_every_kind_with_a_version_has_a_new_one_after_each_write(storage: MeshStorage) -> None:
+def test_every_versioned_model_gets_new_version_on_each_write(storage: MeshStorage) -> None:
     with storage.begin() as uow:
         mesh, nodes = uow.meshes.add(Mesh(name="m")), uow.nodes.add_many([Node(name=n, ip_address="a") for n in "ab"])
         route = uow.routes.add(Route(source_node_id=nodes[0].id, target_node_id=nodes[1].id))
@@ -100,7 +100,7 @@ def test_every_kind_with_a_version_has_a_new_one_after_each_write(storage: MeshS
     assert StateEntry(key="k", value=b"").version is None
 
 
-def test_of_two_administrators_the_second_is_told(storage: MeshStorage) -> None:
+def test_update_of_stale_node_raises_version_conflict(storage: MeshStorage) -> None:
     with storage.begin() as uow:
         made = uow.nodes.add(Node(name="n", ip_address="10.0.0.1"))
     with storage.begin() as uow:
@@ -117,7 +117,7 @@ def test_of_two_administrators_the_second_is_told(storage: MeshStorage) -> None:
         assert (found.port, found.description) == (1, "")
         found.description = "mine"
         assert uow.nodes.update(found).port == 1
-        # One that was never read has no version to compare, and replaces what is there.
+        # An object that was never read has no version to compare, so it overwrites the stored row.
         written = uow.nodes.update(Node(id=made.id, name="n", ip_address="a"))
         names = ("name", "description", "region_id", "port", "status", "created", "updated", "row_version")
         stored = uow.nodes.get(made.id)
@@ -128,7 +128,9 @@ def test_of_two_administrators_the_second_is_told(storage: MeshStorage) -> None:
             uow.nodes.update(found)
 
 
-def test_the_session_compares_versions_too(storage: MeshStorage, open_storage: Open, mesh_storage_url: str) -> None:
+def test_session_flush_detects_version_conflict(
+    storage: MeshStorage, open_storage: Open, mesh_storage_url: str
+) -> None:
     with storage.begin() as uow:
         made = uow.meshes.add(Mesh(name="m"))
     with open_storage(mesh_storage_url) as other:
@@ -150,7 +152,7 @@ def test_the_session_compares_versions_too(storage: MeshStorage, open_storage: O
             uow.meshes.update(found)
 
 
-def test_a_put_with_a_version_replaces_that_one_only(uow: UnitOfWork, own: Any, value: Value) -> None:
+def test_put_and_delete_with_if_version_require_matching_version(uow: UnitOfWork, own: Any, value: Value) -> None:
     assert refused(uow, lambda: own.put("k", value(1), if_version=5)).actual == 0
     first = own.put("k", value(1), if_version=0)
     assert refused(uow, lambda: own.put("k", value(2), if_version=0)).actual == first.version
@@ -158,7 +160,7 @@ def test_a_put_with_a_version_replaces_that_one_only(uow: UnitOfWork, own: Any, 
     error = refused(uow, lambda: own.put("k", value(3), if_version=first.version))
     assert error.actual == second.version
     assert "'k'" in str(error)
-    assert pickle.loads(pickle.dumps(error)).actual == second.version  # noqa: S301 - its own
+    assert pickle.loads(pickle.dumps(error)).actual == second.version  # noqa: S301 - trusted data
     assert own.get("k").value == value(2)
     assert refused(uow, lambda: own.delete("k", if_version=first.version)).actual == second.version
     own.delete("k", if_version=second.version)
@@ -166,7 +168,7 @@ def test_a_put_with_a_version_replaces_that_one_only(uow: UnitOfWork, own: Any, 
     assert own.put("k", value(4), if_version=0).version > second.version
 
 
-def test_what_has_expired_is_not_there(uow: UnitOfWork, own: Any, value: Value) -> None:
+def test_expired_entry_is_treated_as_missing_by_reads_and_writes(uow: UnitOfWork, own: Any, value: Value) -> None:
     old, kept = own.put("a/1", value(1), ttl=DAY), own.put("a/2", value(2), ttl=DAY)
     assert own.get("a/1").expires_at == old.expires_at > old.updated_at + DAY - timedelta(seconds=1)
     expire(uow, own._entries.table.name, "a/1")
@@ -190,7 +192,7 @@ def test_what_has_expired_is_not_there(uow: UnitOfWork, own: Any, value: Value) 
     assert again.created_at > old.created_at
 
 
-def test_an_expiry_is_by_the_clock_not_by_the_start_of_the_transaction(uow: UnitOfWork) -> None:
+def test_ttl_uses_current_time_not_transaction_start_time(uow: UnitOfWork) -> None:
     uow.state.put("k", b"", ttl=CLOCK_TIMESTAMP)
     assert uow.state.find("k") is None
     uow.session.execute(text("SELECT pg_sleep(0.2)"))
@@ -200,7 +202,7 @@ def test_an_expiry_is_by_the_clock_not_by_the_start_of_the_transaction(uow: Unit
     assert entry.expires_at - started > timedelta(seconds=0.3)
 
 
-def test_a_put_without_a_ttl_never_expires_again(own: Any, value: Value) -> None:
+def test_put_without_ttl_clears_previous_expiry(own: Any, value: Value) -> None:
     first = own.put("k", value(1), ttl=DAY)
     assert own.put("k", value(1)).expires_at is None
     assert own.get("k").expires_at is None
@@ -213,19 +215,19 @@ def test_a_put_without_a_ttl_never_expires_again(own: Any, value: Value) -> None
     assert None not in [entry.expires_at for entry in several]
 
 
-def test_a_touch_keeps_the_version(uow: UnitOfWork, own: Any, value: Value) -> None:
+def test_touch_changes_expiry_but_keeps_version(uow: UnitOfWork, own: Any, value: Value) -> None:
     first = own.put("k", value(1), ttl=DAY)
     touched = own.touch("k", if_version=first.version, ttl=2 * DAY)
     assert (touched.version, touched.value, touched.updated_at) == (first.version, first.value, first.updated_at)
     assert touched.expires_at > first.expires_at + DAY - timedelta(seconds=1)
-    for _ in range(2):  # the second time, it never expires anyway
+    for _ in range(2):  # In the second iteration, the entry already has no expiry.
         lasting = own.touch("k", if_version=first.version, ttl=None)
         assert (lasting.version, lasting.expires_at) == (first.version, None)
     assert own.get("k").expires_at is None
     assert refused(uow, lambda: own.touch("k", if_version=first.version + 1, ttl=DAY)).actual == first.version
 
 
-def test_many_are_read_and_deleted_in_one_call(own: Any, value: Value) -> None:
+def test_get_many_and_delete_prefix_handle_several_keys_in_one_call(own: Any, value: Value) -> None:
     own.put_many({key: value(1) for key in ("a%", "ab", "b", "é")})
     assert [*own.get_many(["é", "nothing", "a%", "é"])] == ["é", "a%"]
     assert own.get_many([]) == {}
@@ -235,7 +237,7 @@ def test_many_are_read_and_deleted_in_one_call(own: Any, value: Value) -> None:
     assert own.count() == 0
 
 
-def test_a_check_holds_the_version_until_the_end(
+def test_state_check_locks_entry_until_transaction_ends(
     storage: MeshStorage, open_storage: Open, mesh_storage_url: str
 ) -> None:
     with storage.begin() as uow:
@@ -252,7 +254,7 @@ def test_a_check_holds_the_version_until_the_end(
         assert refused(uow, lambda: uow.state.check("nothing", version=1)).actual == 0
 
 
-def test_maintenance_removes_what_is_over(storage: MeshStorage, mesh_storage_url: str) -> None:
+def test_maintain_deletes_expired_entries_and_old_change_log_rows(storage: MeshStorage, mesh_storage_url: str) -> None:
     with storage.begin() as uow:
         uow.state.put_many({str(n): b"" for n in range(20)}, ttl=CLOCK_TIMESTAMP)
         uow.runtime_config.put("c", 1, ttl=CLOCK_TIMESTAMP)

@@ -1,6 +1,6 @@
-"""Elections among processes that die, stand still, are cut off and lose their server: never two holders at once.
+"""A lease never has two holders, even if processes are killed, frozen or disconnected, or the server crashes.
 
-How long they go on is set in seconds by the variable ELECTIONS.
+The environment variable ELECTIONS sets the test duration in seconds.
 """
 
 from __future__ import annotations
@@ -36,11 +36,11 @@ TERMINATE_SOME = (
     " WHERE datname = current_database() AND pid <> pg_backend_pid() AND random() < 0.5"
 )
 USURP = f"UPDATE mesh_state SET value = '0' WHERE key = '{NAME}'"
-"""Who held it learns of it by the next renewal, before it expires."""
+"""Takes over the lease. The previous holder notices at its next renewal, before the lease expires."""
 
 
 class Term(NamedTuple):
-    """The time for which one holder is known to have held the lease, which may have been longer."""
+    """The interval during which one process is known to have held the lease; the real interval may be longer."""
 
     token: int
     start: float
@@ -48,7 +48,7 @@ class Term(NamedTuple):
 
 
 class Voters:
-    """Processes that stand for election, each with a file of what it saw."""
+    """Processes that compete for the lease. Each process records its observations in a separate file."""
 
     def __init__(self, url: str, directory: Path, ttl: timedelta, seconds: float) -> None:
         self._url, self._directory, self._ttl, self._seconds = url, directory, ttl, seconds
@@ -64,7 +64,7 @@ class Voters:
         self.processes[process.pid] = process
 
     def ready(self) -> bool:
-        """Return whether all have started, which may take longer than they live."""
+        """Return whether all processes have started, which can take longer than their configured run time."""
         return all(path.exists() for path in self._paths)
 
     def kill(self, pid: int) -> None:
@@ -77,12 +77,13 @@ class Voters:
         threading.Timer(3 * self._ttl.total_seconds(), self.processes[pid].send_signal, [signal.SIGCONT]).start()
 
     def terms(self) -> list[Term]:
-        """Return the terms in the order of their tokens."""
+        """Return the observed lease terms, sorted by fencing token."""
         found: dict[int, Term] = {}
         for path in filter(Path.exists, self._paths):
             for line in path.read_text().splitlines(keepends=True):
-                if line.endswith("\n"):  # a killed one may leave half a line
-                    token, before, after = map(float, line.split())  # or what ended a voter
+                if line.endswith("\n"):  # A killed process may leave an incomplete line.
+                    # Parsing fails here if the process recorded an error instead.
+                    token, before, after = map(float, line.split())
                     start = found[int(token)].start if token in found else after
                     found[int(token)] = Term(int(token), start, before)
         return sorted(found.values())
@@ -101,14 +102,14 @@ def voters(url: str, directory: Path, number: int, ttl: timedelta, seconds: floa
 
 
 def holder(storage: MeshStorage) -> int:
-    """Return the process that holds it, or 0."""
+    """Return the PID of the lease holder, or 0 if no holder is found."""
     with suppress(MeshStorageError), storage.begin(read_only=True, timeout=2) as uow:
         entry = uow.state.find(NAME)
         return 0 if entry is None else int(entry.value)
     return 0
 
 
-def test_processes_hold_it_one_at_a_time_whatever_befalls_them(tmp_path: Path) -> None:
+def test_lease_stays_exclusive_when_processes_are_killed_or_frozen(tmp_path: Path) -> None:
     home = tmp_path / "mesh"
     url = f"embedded:{home}"
     with MeshStorage.open(url) as storage, voters(url, tmp_path, 8, TTL, 4 * TTL.total_seconds()) as found:
@@ -118,7 +119,7 @@ def test_processes_hold_it_one_at_a_time_whatever_befalls_them(tmp_path: Path) -
         while (passed := time.monotonic() - begun) < SECONDS:
             time.sleep(random.uniform(0, 0.5))
             if server_lives and passed > SECONDS / 2:
-                server_lives = False  # it is started anew
+                server_lives = False  # The embedded server is restarted automatically.
                 os.kill(int((home / "data" / "postmaster.pid").read_text().split()[0]), signal.SIGKILL)
                 continue
             pid = holder(storage)
@@ -134,14 +135,16 @@ def test_processes_hold_it_one_at_a_time_whatever_befalls_them(tmp_path: Path) -
                     with suppress(MeshStorageError), storage.begin(timeout=2) as uow:
                         uow.session.execute(text(statement))
         done = len(found.terms())
-        # Those that stood still go on, and see that they lost it.
+        # Frozen processes resume and notice that they lost the lease.
         assert eventually(lambda: len(found.terms()) > done + 2, 60)
         for one, other in pairwise(found.terms()):
             assert one.end < other.start, f"two held at once: {one} and {other}"
 
 
 @pytest.mark.parametrize("fate", ["killed", "frozen", "cut off"])
-def test_who_is_gone_is_followed_within_the_ttl_and_a_second(mesh_storage_url: str, tmp_path: Path, fate: str) -> None:
+def test_lease_of_failed_holder_is_taken_over_shortly_after_ttl(
+    mesh_storage_url: str, tmp_path: Path, fate: str
+) -> None:
     ttl = timedelta(seconds=1)
     with (
         relayed(mesh_storage_url, tmp_path) as relay,
@@ -150,7 +153,7 @@ def test_who_is_gone_is_followed_within_the_ttl_and_a_second(mesh_storage_url: s
     ):
         assert eventually(lambda: bool(found.terms()), 60)
         (process,) = found.processes.values()
-        time.sleep(random.uniform(0, 0.4))  # at any moment between two renewals
+        time.sleep(random.uniform(0, 0.4))  # Make the holder fail at a random time between two renewals.
         gone = time.monotonic()
         if fate == "cut off":
             relay.cut()
@@ -159,7 +162,7 @@ def test_who_is_gone_is_followed_within_the_ttl_and_a_second(mesh_storage_url: s
         with storage.lease(NAME, b"follower", ttl=ttl, wait=30) as lease:
             followed = time.monotonic()
             process.send_signal(signal.SIGCONT)
-            time.sleep(0.2)  # it would go on now
+            time.sleep(0.2)  # Give a frozen holder time to resume.
             assert lease.held
             found.kill(process.pid)
         (before,) = found.terms()

@@ -1,4 +1,4 @@
-"""Units of work under a lease, by either API: they are committed while it is held, or nothing of them is stored."""
+"""A unit of work that is fenced by a lease commits only while the lease is held, in the sync and async APIs."""
 
 from __future__ import annotations
 
@@ -87,7 +87,9 @@ WAYS = [by_begin, by_commit, by_run, by_session]
 
 
 @pytest.mark.parametrize("way", WAYS)
-def test_it_is_committed_while_the_lease_is_held(storage: MeshStorage, raw: Raw, way: Callable[..., None]) -> None:
+def test_fenced_transaction_commits_while_lease_is_held(
+    storage: MeshStorage, raw: Raw, way: Callable[..., None]
+) -> None:
     with storage.lease("it's \\ ours; COMMIT --", b"a", ttl=HOUR) as lease:
         way(storage, lease, lambda: None)
         assert there(raw) == 1
@@ -95,7 +97,7 @@ def test_it_is_committed_while_the_lease_is_held(storage: MeshStorage, raw: Raw,
 
 
 @pytest.mark.parametrize("way", WAYS)
-def test_if_another_took_the_lease_meanwhile_nothing_is_stored_and_the_error_tells_who(
+def test_fenced_commit_fails_and_reports_new_holder_after_lease_takeover(
     storage: MeshStorage, raw: Raw, way: Callable[..., None]
 ) -> None:
     with storage.lease("leader", b"a", ttl=HOUR) as lease:
@@ -104,12 +106,14 @@ def test_if_another_took_the_lease_meanwhile_nothing_is_stored_and_the_error_tel
         assert (error.value.holder, error.value.retryable, error.value.committed) == (b"usurper", False, "no")
         assert (error.value.actual or 0) > lease.token
         assert there(raw) == 0
-        with storage.begin() as uow:  # the storage is as good as before
+        with storage.begin() as uow:  # The storage is still usable.
             work(uow)
 
 
 @pytest.mark.parametrize("end", ["DELETE FROM mesh_state", "UPDATE mesh_state SET expires_at = now()"])
-def test_if_nobody_has_it_the_error_says_so(storage: MeshStorage, raw: Raw, end: str) -> None:
+def test_fenced_commit_reports_no_holder_when_lease_is_deleted_or_expired(
+    storage: MeshStorage, raw: Raw, end: str
+) -> None:
     with storage.lease("leader", b"a", ttl=HOUR) as lease:
         with pytest.raises(ConflictError, match="by nobody") as error, storage.begin(lease=lease) as uow:
             work(uow)
@@ -118,7 +122,7 @@ def test_if_nobody_has_it_the_error_says_so(storage: MeshStorage, raw: Raw, end:
     assert there(raw) == 0
 
 
-def test_after_the_block_of_the_lease_nothing_is_committed_not_even_nothing(storage: MeshStorage, raw: Raw) -> None:
+def test_fenced_commit_fails_after_lease_release_even_without_writes(storage: MeshStorage, raw: Raw) -> None:
     with storage.lease("leader", b"a", ttl=HOUR) as lease, storage.begin(lease=lease):
         pass
     with pytest.raises(ConflictError), storage.begin(lease=lease):
@@ -129,7 +133,7 @@ def test_after_the_block_of_the_lease_nothing_is_committed_not_even_nothing(stor
     assert there(raw) == 0
 
 
-def test_each_commit_of_a_unit_of_work_is_fenced(storage: MeshStorage, raw: Raw) -> None:
+def test_lease_is_checked_on_every_commit_of_unit_of_work(storage: MeshStorage, raw: Raw) -> None:
     with storage.lease("leader", b"a", ttl=HOUR) as lease, storage.unit_of_work(lease=lease) as uow:
         uow.routing_table.put("first", {})
         uow.commit()
@@ -140,7 +144,7 @@ def test_each_commit_of_a_unit_of_work_is_fenced(storage: MeshStorage, raw: Raw)
         assert [entry.destination for entry in uow.routing_table.stream()] == ["first"]
 
 
-def test_it_may_take_longer_than_the_lease_lasts_which_is_renewed_meanwhile(storage: MeshStorage, raw: Raw) -> None:
+def test_fenced_transaction_can_outlast_ttl_while_lease_is_renewed(storage: MeshStorage, raw: Raw) -> None:
     with storage.lease("leader", b"a", ttl=TTL) as lease:
         by_begin(storage, lease, lambda: time.sleep(2 * TTL.total_seconds()))
         assert lease.held
@@ -149,7 +153,7 @@ def test_it_may_take_longer_than_the_lease_lasts_which_is_renewed_meanwhile(stor
 
 @pytest.mark.one_server
 @pytest.mark.parametrize("isolation", ["repeatable read", "serializable"])
-def test_with_a_snapshot_a_renewal_meanwhile_is_a_concurrent_update(
+def test_lease_renewal_causes_serialization_error_in_fenced_snapshot_transaction(
     storage: MeshStorage, raw: Raw, isolation: Any
 ) -> None:
     with storage.lease("leader", b"a", ttl=HOUR) as lease:
@@ -162,10 +166,10 @@ def test_with_a_snapshot_a_renewal_meanwhile_is_a_concurrent_update(
     assert there(raw) == 1
 
 
-def test_who_takes_the_lease_waits_for_a_commit_that_has_found_it_held(
+def test_lease_takeover_waits_for_fenced_commit_in_progress(
     storage: MeshStorage, mesh_storage_url: str, raw: Raw
 ) -> None:
-    at_commit(raw, "mesh_routing_table", "PERFORM pg_advisory_xact_lock(7)")  # behind the check of the lease
+    at_commit(raw, "mesh_routing_table", "PERFORM pg_advisory_xact_lock(7)")  # This trigger runs after the lease check.
     waiting = "SELECT FROM pg_stat_activity WHERE wait_event_type = 'Lock' AND datname = current_database()"
     with (
         storage.lease("leader", b"a", ttl=HOUR) as lease,
@@ -186,14 +190,14 @@ def test_who_takes_the_lease_waits_for_a_commit_that_has_found_it_held(
 
 
 @pytest.mark.one_server
-def test_a_value_that_is_refused_only_at_the_commit_is_no_lost_lease(storage: MeshStorage, raw: Raw) -> None:
+def test_deferred_trigger_error_is_not_reported_as_lost_lease(storage: MeshStorage, raw: Raw) -> None:
     at_commit(raw, "mesh_routing_table", "PERFORM 1 / 0")
     with storage.lease("leader", b"a", ttl=HOUR) as lease, pytest.raises(InvalidInputError) as error:
         by_begin(storage, lease, lambda: None)
     assert error.value.sqlstate == "22012"
 
 
-def test_a_lease_that_does_not_fit_is_refused_at_once(
+def test_lease_argument_rejects_wrong_type_foreign_storage_and_read_only(
     storage: MeshStorage, open_storage: Open, mesh_storage_url: str
 ) -> None:
     wrong: Any = "leader"
@@ -207,9 +211,7 @@ def test_a_lease_that_does_not_fit_is_refused_at_once(
             pass
 
 
-def test_what_the_session_could_not_store_fails_the_unit_of_work_under_a_lease_too(
-    storage: MeshStorage, raw: Raw
-) -> None:
+def test_failed_session_flush_aborts_fenced_unit_of_work(storage: MeshStorage, raw: Raw) -> None:
     with storage.lease("leader", b"a", ttl=HOUR) as lease:
         with pytest.raises(MeshStorageError, match="an earlier call"), storage.begin(lease=lease) as uow:
             uow.session.add(Node(name="x" * 5000, ip_address="10.0.0.1"))

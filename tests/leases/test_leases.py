@@ -1,4 +1,4 @@
-"""Leases, by either API and by a pooler: one holder at a time, renewed, given back, and fenced."""
+"""Tests of lease exclusivity, renewal, release and fencing with the sync API, the async API and a pooler."""
 
 from __future__ import annotations
 
@@ -39,13 +39,13 @@ def events(caplog: pytest.LogCaptureFixture) -> list[str]:
 
 
 def taken(storage: MeshStorage, holder: bytes = b"other", **given: Any) -> Any:
-    """Return the error with which a lease is refused."""
+    """Try to acquire the lease while it is held, and return the `ConflictError`."""
     with pytest.raises(ConflictError) as error, storage.lease("leader", holder, **{"ttl": TTL, "wait": 0} | given):
         raise AssertionError("it is held")
     return error.value
 
 
-def test_it_is_an_entry_of_the_shared_state_which_is_gone_with_the_block(storage: MeshStorage) -> None:
+def test_lease_is_stored_as_state_entry_and_deleted_on_release(storage: MeshStorage) -> None:
     with storage.lease("leader", b"node-a", ttl=HOUR) as lease:
         entry = stored(storage)
         assert (entry.value, entry.version) == (b"node-a", lease.token)
@@ -58,7 +58,7 @@ def test_it_is_an_entry_of_the_shared_state_which_is_gone_with_the_block(storage
         assert again.token > lease.token
 
 
-def test_it_is_renewed_for_as_long_as_the_block_runs(storage: MeshStorage) -> None:
+def test_lease_is_renewed_until_with_block_ends(storage: MeshStorage) -> None:
     with storage.lease("leader", b"node-a", ttl=TTL) as lease:
         first = stored(storage)
         end = time.monotonic() + 3 * TTL.total_seconds()
@@ -70,7 +70,7 @@ def test_it_is_renewed_for_as_long_as_the_block_runs(storage: MeshStorage) -> No
 
 
 @pytest.mark.skipif(sys.platform != "linux", reason="other platforms have no such clock")
-def test_the_clock_goes_on_while_the_machine_is_suspended(
+def test_lease_clock_includes_time_while_machine_is_suspended(
     storage: MeshStorage, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     assert lease_timer.now() == pytest.approx(time.clock_gettime(time.CLOCK_BOOTTIME), abs=1)
@@ -80,7 +80,7 @@ def test_the_clock_goes_on_while_the_machine_is_suspended(
         assert not lease.held
 
 
-def test_it_is_not_held_beyond_its_time_however_long_a_renewal_takes(
+def test_lease_expires_on_time_when_renewal_is_blocked(
     storage: MeshStorage, raw: Raw, caplog: pytest.LogCaptureFixture
 ) -> None:
     with storage.lease("leader", b"a", ttl=TTL) as lease:
@@ -91,14 +91,14 @@ def test_it_is_not_held_beyond_its_time_however_long_a_renewal_takes(
             assert eventually(lambda: "lease lost" in caplog.text)
             leaving = time.monotonic()
         time.sleep(TTL.total_seconds())
-        assert not lease.held  # also now that it could be renewed
+        assert not lease.held  # The lease stays lost even though a renewal is no longer blocked.
     assert time.monotonic() - leaving < 5
     assert [vars(each)["reason"] for each in caplog.records if each.getMessage() == "lease lost"] == ["expired"]
 
 
-def test_who_does_not_get_it_learns_who_has_it(storage: MeshStorage) -> None:
+def test_failed_lease_acquisition_reports_current_holder(storage: MeshStorage) -> None:
     with storage.lease("leader", b"node-a", ttl=HOUR) as lease:
-        # The holder's name says nothing: another of the same name is another.
+        # The holder name is only a label, so a second caller with the same name is also rejected.
         for holder in (b"node-b", b"node-a"):
             refused = taken(storage, holder)
             assert (refused.holder, refused.actual) == (b"node-a", lease.token)
@@ -107,14 +107,14 @@ def test_who_does_not_get_it_learns_who_has_it(storage: MeshStorage) -> None:
             assert other.token > lease.token
 
 
-def test_a_wait_ends_when_it_is_over_and_not_before(storage: MeshStorage) -> None:
+def test_lease_acquisition_waits_for_full_timeout_before_failing(storage: MeshStorage) -> None:
     with storage.lease("leader", b"node-a", ttl=HOUR):
         begun = time.monotonic()
         assert taken(storage, wait=0.5).holder == b"node-a"
         assert time.monotonic() - begun >= 0.5
 
 
-def test_a_slow_look_does_not_end_the_wait_for_a_lease(storage: MeshStorage, mesh_storage_url: str) -> None:
+def test_slow_poll_does_not_end_lease_wait_early(storage: MeshStorage, mesh_storage_url: str) -> None:
     with storage.lease("lead", b"1", ttl=30), psycopg.connect(mesh_storage_url) as raw:
         raw.execute("LOCK mesh_state")
         unlocking, began = threading.Timer(0.5, raw.commit), time.monotonic()
@@ -126,7 +126,7 @@ def test_a_slow_look_does_not_end_the_wait_for_a_lease(storage: MeshStorage, mes
 
 
 @pytest.mark.parametrize("wait", [None, 30])
-def test_who_waits_gets_it_soon_after_it_is_given_back(storage: MeshStorage, wait: float | None) -> None:
+def test_waiting_caller_acquires_lease_soon_after_release(storage: MeshStorage, wait: float | None) -> None:
     def follow() -> tuple[float, int]:
         with storage.lease("leader", b"node-b", ttl=HOUR, wait=wait) as lease:
             assert lease.held
@@ -135,7 +135,7 @@ def test_who_waits_gets_it_soon_after_it_is_given_back(storage: MeshStorage, wai
     with ThreadPoolExecutor(1) as threads:
         with storage.lease("leader", b"node-a", ttl=HOUR) as lease:
             following = threads.submit(follow)
-            time.sleep(0.3)  # It waits by then; if not, the less is shown.
+            time.sleep(0.3)  # Give the thread time to start waiting; if it starts later, the test only proves less.
             assert not following.done()
         left = time.monotonic()
         followed, token = following.result(30)
@@ -144,7 +144,7 @@ def test_who_waits_gets_it_soon_after_it_is_given_back(storage: MeshStorage, wai
 
 
 @pytest.mark.parametrize("by", ["put", "delete", "SQL", "expiry"])
-def test_it_is_not_held_any_more_once_another_took_it(
+def test_lease_is_reported_lost_when_overwritten_deleted_or_expired(
     storage: MeshStorage, raw: Raw, caplog: pytest.LogCaptureFixture, by: str
 ) -> None:
     caplog.set_level(logging.INFO, "mesh_storage")
@@ -163,13 +163,13 @@ def test_it_is_not_held_any_more_once_another_took_it(
     assert events(caplog) == ["lease acquired", "lease lost"]
     _, lost = logged(caplog, "lease")
     assert (lost["levelno"], lost["reason"]) == (logging.WARNING, "taken")
-    # What another put there stays there.
+    # Releasing a lost lease does not delete the value of another writer.
     assert (stored(storage) is not None) == (by == "put")
     assert "secret" not in caplog.text
     assert not any("secret" in str(vars(each)) for each in caplog.records)
 
 
-def test_what_became_of_it_is_logged_and_a_renewal_is_one_statement_without_a_record(
+def test_lease_logs_acquire_and_release_but_not_single_statement_renewals(
     storage: MeshStorage, caplog: pytest.LogCaptureFixture
 ) -> None:
     caplog.set_level(logging.INFO, "mesh_storage")
@@ -184,7 +184,7 @@ def test_what_became_of_it_is_logged_and_a_renewal_is_one_statement_without_a_re
 
 
 @pytest.mark.slow
-def test_leaving_masks_nothing_whatever_became_of_the_entry(
+def test_failed_lease_release_neither_raises_nor_hides_block_exception(
     open_storage: Open, mesh_storage_url: str, raw: Raw
 ) -> None:
     def lose(_: MeshStorage) -> None:
@@ -209,7 +209,7 @@ def test_leaving_masks_nothing_whatever_became_of_the_entry(
         assert not lease.held
 
 
-def test_a_storage_that_is_closed_in_the_block_renews_no_longer(
+def test_closing_storage_stops_lease_renewal(
     open_storage: Open, mesh_storage_url: str, caplog: pytest.LogCaptureFixture
 ) -> None:
     caplog.set_level(logging.INFO, "mesh_storage")
@@ -224,7 +224,7 @@ def test_a_storage_that_is_closed_in_the_block_renews_no_longer(
             pass
 
 
-def test_no_connection_of_the_pool_is_needed(open_storage: Open, mesh_storage_url: str) -> None:
+def test_lease_works_while_connection_pool_is_exhausted(open_storage: Open, mesh_storage_url: str) -> None:
     with open_storage(mesh_storage_url, pool_size=1) as storage, storage.begin() as uow:
         uow.state.put("k", b"the only connection is in use")
         with storage.lease("leader", b"a", ttl=TTL) as lease:
@@ -236,7 +236,7 @@ def test_no_connection_of_the_pool_is_needed(open_storage: Open, mesh_storage_ur
             assert storage.health().pool_in_use == 1
 
 
-def test_what_has_expired_is_free_and_what_never_expires_is_not(storage: MeshStorage, raw: Raw) -> None:
+def test_lease_can_replace_expired_entry_but_not_permanent_entry(storage: MeshStorage, raw: Raw) -> None:
     with storage.begin() as uow:
         version = uow.state.put("leader", b"for ever").version
     refused = taken(storage, wait=0.3)
@@ -246,7 +246,7 @@ def test_what_has_expired_is_free_and_what_never_expires_is_not(storage: MeshSto
         assert lease.token > version
 
 
-def test_what_an_overtaken_holder_writes_late_is_refused(storage: MeshStorage, raw: Raw) -> None:
+def test_state_check_rejects_write_with_stale_fencing_token(storage: MeshStorage, raw: Raw) -> None:
     def write(token: int, value: bytes) -> None:
         with storage.begin() as uow:
             uow.state.check("leader", version=token)
@@ -256,7 +256,7 @@ def test_what_an_overtaken_holder_writes_late_is_refused(storage: MeshStorage, r
         write(lease.token, b"in time")
         raw.execute("UPDATE mesh_state SET expires_at = now() WHERE key = 'leader'")
         with storage.lease("leader", b"b", ttl=HOUR, wait=0) as following:
-            assert lease.held  # nobody told it yet
+            assert lease.held  # The first holder has not noticed the takeover yet.
             with pytest.raises(ConflictError) as error:
                 write(lease.token, b"late")
             assert error.value.actual == following.token
@@ -267,7 +267,7 @@ def test_what_an_overtaken_holder_writes_late_is_refused(storage: MeshStorage, r
     assert stored(storage, "written").value == b"by the next"
 
 
-def test_a_unit_of_work_that_stands_still_is_ended_so_that_another_can_follow(
+def test_stalled_transaction_of_lease_holder_is_terminated_to_allow_takeover(
     open_storage: Open, mesh_storage_url: str
 ) -> None:
     ttl = timedelta(seconds=1)
@@ -285,7 +285,7 @@ def test_a_unit_of_work_that_stands_still_is_ended_so_that_another_can_follow(
         assert stored(other, "written") is None
 
 
-def test_it_is_acquired_once_at_a_time(storage: MeshStorage) -> None:
+def test_only_one_of_eight_concurrent_callers_acquires_lease(storage: MeshStorage) -> None:
     together = threading.Barrier(8)
     held: list[int] = []
 

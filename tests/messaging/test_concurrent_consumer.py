@@ -1,4 +1,4 @@
-"""Fleets of slow devices, workers that die with many in hand, and what those who wait cost."""
+"""Tests of concurrent consumers: many slow handlers, worker crashes, and the query load of idle workers."""
 
 from __future__ import annotations
 
@@ -43,7 +43,9 @@ storage.consume("b", handle, concurrency=20, max_attempts=3, poll=0.02, stop=sto
 
 
 @pytest.mark.slow
-def test_a_message_that_kills_its_workers_takes_no_other_with_it(storage: MeshStorage, mesh_storage_url: str) -> None:
+def test_message_that_crashes_workers_does_not_dead_letter_other_messages(
+    storage: MeshStorage, mesh_storage_url: str
+) -> None:
     send(storage, *range(10))
     with psycopg.connect(mesh_storage_url, autocommit=True) as raw:
         for deaths in range(1, 5):
@@ -56,9 +58,7 @@ def test_a_message_that_kills_its_workers_takes_no_other_with_it(storage: MeshSt
 
 
 @pytest.mark.slow
-def test_a_thousand_devices_are_waited_for_at_once_over_ten_connections(
-    storage: MeshStorage, mesh_storage_url: str
-) -> None:
+def test_consume_runs_1000_concurrent_handlers_on_ten_connections(storage: MeshStorage, mesh_storage_url: str) -> None:
     fleet = [f"device-{number}" for number in range(1000)]
     with storage.begin() as uow:
         for name in ("first", "second"):
@@ -88,8 +88,8 @@ def test_a_thousand_devices_are_waited_for_at_once_over_ten_connections(
 
 
 @pytest.mark.slow
-def test_all_who_wait_share_one_question_and_hear_the_news() -> None:
-    """On a server of its own, since a commit in any database is news."""
+def test_idle_consumers_share_one_poll_query_and_wake_on_commit() -> None:
+    """This test uses a dedicated server, because a commit in any database wakes the waiting consumers."""
     stop, handled = threading.Event(), threading.Semaphore(0)
 
     def is_quiet() -> bool:
@@ -109,10 +109,11 @@ def test_all_who_wait_share_one_question_and_hear_the_news() -> None:
         assert eventually(is_quiet)
         begun, asked = time.monotonic(), len(sent)
         assert eventually(lambda: len(sent) > asked + 4)
-        assert (time.monotonic() - begun > 0.5, mirror.age < 1.5) == (True, True)  # each by itself, 5 come at once
+        # Without a shared poll, the five waiters would send five queries at the same time.
+        assert (time.monotonic() - begun > 0.5, mirror.age < 1.5) == (True, True)
         storage.run(lambda uow: uow.runtime_config.put("k", 1))
         assert mirror.wait(10)
-        send(storage, 1, delay=1.5)  # nothing is committed when it becomes due, nor when the lease expires
+        send(storage, 1, delay=1.5)  # No transaction commits when the message becomes due or when the lease expires.
         assert handled.acquire(timeout=10)
         storage.run(lambda uow: uow.state.put("leader", b"first", ttl=1.5))
         assert handled.acquire(timeout=10)

@@ -1,4 +1,4 @@
-"""Workers: what counts as an attempt, whose effects are committed, and what becomes of failures and lost leases."""
+"""Tests of `consume`: attempt counting, commits of handler writes, handler failures and lost leases."""
 
 from __future__ import annotations
 
@@ -49,7 +49,7 @@ open_storage = both_apis.open_storage
 storage = both_apis.storage
 
 
-def test_a_worker_handles_what_comes_and_nothing_stops_it(
+def test_consume_keeps_processing_messages_after_handler_raises(
     storage: MeshStorage, caplog: pytest.LogCaptureFixture
 ) -> None:
     stop = threading.Event()
@@ -80,7 +80,7 @@ def test_a_worker_handles_what_comes_and_nothing_stops_it(
 
 
 @pytest.mark.parametrize("fail", [lambda uow: uow.state.put("", b""), lambda _: json.loads("{")])
-def test_where_a_handler_failed_is_its_own_line_and_not_that_of_a_library(
+def test_handler_failure_log_points_to_handler_line_not_library_code(
     storage: MeshStorage, caplog: pytest.LogCaptureFixture, fail: Callable[[UnitOfWork], object]
 ) -> None:
     stop = threading.Event()
@@ -95,7 +95,7 @@ def test_where_a_handler_failed_is_its_own_line_and_not_that_of_a_library(
     assert str(record["raised_at"]).startswith(str(Path(__file__).parent))
 
 
-def test_a_slow_unit_of_work_names_its_handler(
+def test_slow_unit_of_work_warning_reports_caller_location_for_handlers(
     open_storage: Open, mesh_storage_url: str, caplog: pytest.LogCaptureFixture
 ) -> None:
     stop = threading.Event()
@@ -111,7 +111,7 @@ def test_a_slow_unit_of_work_names_its_handler(
     assert all(place.startswith(str(Path(__file__).parents[1])) for place in places)
 
 
-def test_a_lease_is_extended_for_as_long_as_it_is_handled(storage: MeshStorage) -> None:
+def test_consume_extends_lease_while_handler_is_running(storage: MeshStorage) -> None:
     lease, stop = timedelta(seconds=0.6), threading.Event()
     attempts: list[int] = []
 
@@ -134,7 +134,7 @@ def test_a_lease_is_extended_for_as_long_as_it_is_handled(storage: MeshStorage) 
     assert backlog(storage) == EMPTY
 
 
-def test_a_worker_ends_with_its_storage(open_storage: Open, mesh_storage_url: str) -> None:
+def test_consume_returns_when_storage_is_closed(open_storage: Open, mesh_storage_url: str) -> None:
     with ThreadPoolExecutor(1) as threads, open_storage(mesh_storage_url) as storage:
         send(storage, 1)
         handling, closed = threading.Event(), threading.Event()
@@ -154,7 +154,7 @@ def test_a_worker_ends_with_its_storage(open_storage: Open, mesh_storage_url: st
         assert backlog(storage) == EMPTY
 
 
-# What a handler says of its own delivery
+# Handlers that settle their own delivery
 
 SAYING: dict[str, tuple[Callable[[UnitOfWork, Delivery], object], Backlog]] = {
     "ack": (lambda uow, delivery: uow.messages.ack(delivery), EMPTY),
@@ -170,7 +170,9 @@ SAYING: dict[str, tuple[Callable[[UnitOfWork, Delivery], object], Backlog]] = {
 
 @pytest.mark.parametrize("how", SAYING)
 @pytest.mark.parametrize("batch", [1, 10])
-def test_what_a_handler_says_of_its_delivery_stands_if_it_returns(storage: MeshStorage, how: str, batch: int) -> None:
+def test_delivery_settled_by_handler_stays_settled_when_handler_returns(
+    storage: MeshStorage, how: str, batch: int
+) -> None:
     say, left = SAYING[how]
     handled: list[tuple[str, int]] = []
     stop = threading.Event()
@@ -195,12 +197,12 @@ def test_what_a_handler_says_of_its_delivery_stands_if_it_returns(storage: MeshS
 
 
 @pytest.mark.parametrize("how", SAYING)
-def test_what_a_handler_says_of_its_delivery_is_undone_with_all_else(storage: MeshStorage, how: str) -> None:
+def test_settling_delivery_inside_handler_is_undone_by_rollback(storage: MeshStorage, how: str) -> None:
     def handle(uow: UnitOfWork, delivery: Delivery) -> None:
         if delivery.message.id == "m-1":
             SAYING[how][0](uow, delivery)
             raise ValueError("no use")
-        with undone(uow):  # then it is acknowledged as usual
+        with undone(uow):  # After the savepoint is rolled back, the worker acknowledges the delivery as usual.
             SAYING[how][0](uow, delivery)
 
     send(storage, 1, 2)
@@ -210,15 +212,13 @@ def test_what_a_handler_says_of_its_delivery_is_undone_with_all_else(storage: Me
 
 
 @pytest.mark.parametrize("how", SAYING)
-def test_what_a_handler_says_of_a_delivery_that_it_has_lost_has_no_effect(
-    storage: MeshStorage, raw: Raw, how: str
-) -> None:
+def test_handler_that_settles_lost_delivery_commits_nothing(storage: MeshStorage, raw: Raw, how: str) -> None:
     stop = threading.Event()
 
     def handle(uow: UnitOfWork, delivery: Delivery) -> None:
         stop.set()
         uow.state.put("effect", b"")
-        raw.execute("UPDATE mesh_deliveries SET token = token + 1")  # as whoever claims it
+        raw.execute("UPDATE mesh_deliveries SET token = token + 1")  # Simulate a claim by another worker.
         SAYING[how][0](uow, delivery)
 
     send(storage, 1)
@@ -227,7 +227,7 @@ def test_what_a_handler_says_of_a_delivery_that_it_has_lost_has_no_effect(
     assert stored(storage) == []
 
 
-def test_who_settles_early_keeps_no_other_of_its_batch_from_being_extended(storage: MeshStorage) -> None:
+def test_batch_leases_are_still_extended_after_handler_acks_early(storage: MeshStorage) -> None:
     stop = threading.Event()
 
     def handle(uow: UnitOfWork, delivery: Delivery) -> None:
@@ -243,7 +243,7 @@ def test_who_settles_early_keeps_no_other_of_its_batch_from_being_extended(stora
 
 
 @pytest.mark.parametrize("key", [None, "k"])
-def test_what_a_handler_cancels_of_its_batch_is_not_handled(storage: MeshStorage, key: str | None) -> None:
+def test_consume_skips_batch_delivery_canceled_by_earlier_handler(storage: MeshStorage, key: str | None) -> None:
     handled: list[str] = []
 
     def handle(uow: UnitOfWork, delivery: Delivery) -> None:
@@ -251,16 +251,18 @@ def test_what_a_handler_cancels_of_its_batch_is_not_handled(storage: MeshStorage
         if delivery.message.id == "m-1":
             uow.messages.cancel("b", ["m-2"], held=True)
 
-    for number in (1, 2, 3):  # of each key, one is due at a time
+    for number in (1, 2, 3):  # Use distinct keys, because only one delivery per key is due at a time.
         send(storage, number, key=key and f"{key}{number}")
     consume_all(storage, handle, batch=3)
     assert handled == ["m-1", "m-3"]
 
 
-# What counts as an attempt: what the handler did, and nothing that others did
+# Attempt counting: handler failures count as attempts, but external failures do not
 
 
-def test_an_outage_elsewhere_is_waited_out(storage: MeshStorage, caplog: pytest.LogCaptureFixture) -> None:
+def test_consume_retries_unavailable_error_without_counting_attempt(
+    storage: MeshStorage, caplog: pytest.LogCaptureFixture
+) -> None:
     handled: list[tuple[str, int]] = []
 
     def handle(_: UnitOfWork, delivery: Delivery) -> None:
@@ -275,7 +277,7 @@ def test_an_outage_elsewhere_is_waited_out(storage: MeshStorage, caplog: pytest.
     assert (record["receiver"], record["error"]) == ("b", "UnavailableError")
 
 
-def test_waiting_for_a_lock_is_no_attempt(open_storage: Open, mesh_storage_url: str) -> None:
+def test_lock_timeout_in_handler_does_not_count_as_attempt(open_storage: Open, mesh_storage_url: str) -> None:
     attempts: list[int] = []
 
     def handle(uow: UnitOfWork, delivery: Delivery) -> None:
@@ -293,7 +295,7 @@ def test_waiting_for_a_lock_is_no_attempt(open_storage: Open, mesh_storage_url: 
     assert attempts == [1, 1, 1]
 
 
-def test_a_session_that_the_server_ends_is_no_attempt_and_has_no_effect(storage: MeshStorage, raw: Raw) -> None:
+def test_terminated_session_rolls_back_handler_without_counting_attempt(storage: MeshStorage, raw: Raw) -> None:
     handled: list[tuple[str, int]] = []
 
     def handle(uow: UnitOfWork, delivery: Delivery) -> None:
@@ -312,7 +314,7 @@ def test_a_session_that_the_server_ends_is_no_attempt_and_has_no_effect(storage:
         assert sorted(entry.entry for entry in uow.consensus_log.range(1, 9)) == ["m-1", "m-2", "m-3"]
 
 
-def test_who_loses_against_others_is_called_again_within_the_attempt(storage: MeshStorage) -> None:
+def test_serialization_failure_reruns_handler_without_counting_new_attempt(storage: MeshStorage) -> None:
     handled: list[int] = []
 
     def handle(_: UnitOfWork, delivery: Delivery) -> None:
@@ -326,7 +328,7 @@ def test_who_loses_against_others_is_called_again_within_the_attempt(storage: Me
 
 
 @pytest.mark.parametrize("key", [None, "k"])
-def test_of_a_batch_only_the_one_in_hand_pays_for_the_end_of_its_worker(
+def test_worker_crash_counts_attempt_only_for_delivery_being_handled(
     open_storage: Open, mesh_storage_url: str, key: str | None
 ) -> None:
     handled: list[tuple[str, int]] = []
@@ -335,11 +337,11 @@ def test_of_a_batch_only_the_one_in_hand_pays_for_the_end_of_its_worker(
     def handle(_: UnitOfWork, delivery: Delivery) -> None:
         handled.append((delivery.message.id, delivery.attempts))
         if delivery.message.id == "m-2":
-            ending.close()  # gives nothing back, as if it were killed
+            ending.close()  # Closing the storage simulates a killed worker, because no delivery is requeued.
             raise ValueError
 
     with open_storage(mesh_storage_url) as storage:
-        for number in range(1, 6):  # of each key, one is due at a time
+        for number in range(1, 6):  # Use distinct keys, because only one delivery per key is due at a time.
             send(storage, number, key=key and f"{key}{number}")
         with open_storage(mesh_storage_url) as ending:
             ending.consume("b", handle, **given)
@@ -348,7 +350,7 @@ def test_of_a_batch_only_the_one_in_hand_pays_for_the_end_of_its_worker(
     assert handled == [(f"m-{number}", 1) for number in range(1, 6)]
 
 
-def test_what_is_given_back_unbegun_has_lost_no_attempt(storage: MeshStorage) -> None:
+def test_stopping_consumer_requeues_unstarted_deliveries_without_counting_attempt(storage: MeshStorage) -> None:
     stop = threading.Event()
 
     def handle(_: UnitOfWork, delivery: Delivery) -> None:
@@ -366,9 +368,7 @@ def test_what_is_given_back_unbegun_has_lost_no_attempt(storage: MeshStorage) ->
 
 
 @pytest.mark.one_server
-def test_a_batch_whose_first_attempt_could_not_be_counted_does_not_wait_for_the_end_of_its_leases(
-    storage: MeshStorage, raw: Raw
-) -> None:
+def test_batch_is_retried_before_lease_expiry_when_counting_attempt_fails(storage: MeshStorage, raw: Raw) -> None:
     raw.execute(
         "CREATE SEQUENCE counted; GRANT USAGE ON SEQUENCE counted TO PUBLIC;"
         "CREATE FUNCTION refuse_once() RETURNS trigger LANGUAGE plpgsql AS $$ BEGIN"
@@ -383,10 +383,10 @@ def test_a_batch_whose_first_attempt_could_not_be_counted_does_not_wait_for_the_
     assert sorted(ids(handled)) == ["m-1", "m-2", "m-3"]
 
 
-# Failures, and leases that are lost
+# Handler failures and lost leases
 
 
-def test_a_failure_is_tried_again_later_and_the_last_time_set_aside(
+def test_failed_delivery_is_retried_then_dead_lettered_at_max_attempts(
     storage: MeshStorage, raw: Raw, caplog: pytest.LogCaptureFixture
 ) -> None:
     def handle(_: UnitOfWork, __: Delivery) -> None:
@@ -405,13 +405,13 @@ def test_a_failure_is_tried_again_later_and_the_last_time_set_aside(
 
 
 class SpeechlessError(Exception):
-    """An error without a text."""
+    """An exception whose `__str__` method raises an error."""
 
     def __str__(self) -> str:
         raise ValueError
 
 
-def test_an_error_without_a_text_stops_nothing(storage: MeshStorage) -> None:
+def test_consume_survives_handler_exception_whose_str_method_raises(storage: MeshStorage) -> None:
     def handle(_: UnitOfWork, delivery: Delivery) -> None:
         if delivery.message.id == "m-1":
             raise SpeechlessError
@@ -422,7 +422,7 @@ def test_an_error_without_a_text_stops_nothing(storage: MeshStorage) -> None:
 
 
 @pytest.mark.parametrize("how", ["its lease was over", "it was acknowledged or deleted"])
-def test_a_lost_delivery_has_no_effect_and_is_logged(
+def test_lost_delivery_rolls_back_handler_writes_and_is_logged(
     storage: MeshStorage, raw: Raw, caplog: pytest.LogCaptureFixture, how: str
 ) -> None:
     effects = ["effect 2"] if how == "its lease was over" else []
@@ -443,13 +443,14 @@ def test_a_lost_delivery_has_no_effect_and_is_logged(
     assert f"lost, so its effects were rolled back: {how} before the end" in record["message"]
 
 
-def test_what_others_have_meanwhile_is_not_handled(storage: MeshStorage, raw: Raw) -> None:
+def test_consume_skips_batch_deliveries_claimed_by_another_worker(storage: MeshStorage, raw: Raw) -> None:
     def handle(_: UnitOfWork, delivery: Delivery) -> None:
         handled.append(delivery.message.id)
         if delivery.message.id == "m-4":
             stop.set()
             return
-        raw.execute("UPDATE mesh_deliveries SET token = token + 1")  # as whoever claims them
+        # Simulate a claim of all deliveries by another worker.
+        raw.execute("UPDATE mesh_deliveries SET token = token + 1")
         send(storage, 4)
 
     handled: list[str] = []
@@ -459,7 +460,7 @@ def test_what_others_have_meanwhile_is_not_handled(storage: MeshStorage, raw: Ra
     assert handled == ["m-1", "m-4"]
 
 
-def test_one_of_a_batch_that_is_gone_keeps_none_of_the_others_from_being_given_back(storage: MeshStorage) -> None:
+def test_stopping_consumer_requeues_batch_even_if_one_message_was_deleted(storage: MeshStorage) -> None:
     stop = threading.Event()
 
     def handle(_uow: UnitOfWork, _delivery: Delivery) -> None:
@@ -472,7 +473,7 @@ def test_one_of_a_batch_that_is_gone_keeps_none_of_the_others_from_being_given_b
     assert (backlog(storage).due, backlog(storage).leased) == (3, 0)
 
 
-def test_one_of_a_batch_that_is_lost_keeps_no_other_from_being_extended(storage: MeshStorage, raw: Raw) -> None:
+def test_batch_leases_are_still_extended_after_one_lease_is_lost(storage: MeshStorage, raw: Raw) -> None:
     def end_of(number: int) -> Any:
         return raw.execute("SELECT available_at FROM mesh_deliveries WHERE message_id = %s", [f"m-{number}"]).fetchone()
 
@@ -488,8 +489,10 @@ def test_one_of_a_batch_that_is_lost_keeps_no_other_from_being_extended(storage:
     assert extended == [True]
 
 
-def test_a_conflict_of_the_effects_is_no_lost_lease(storage: MeshStorage, caplog: pytest.LogCaptureFixture) -> None:
-    """The session notices it only while the delivery is acknowledged."""
+def test_version_conflict_in_handler_is_not_reported_as_lost_lease(
+    storage: MeshStorage, caplog: pytest.LogCaptureFixture
+) -> None:
+    """The ORM session detects the version conflict only when the worker acknowledges the delivery."""
 
     def handle(uow: UnitOfWork, _: Delivery) -> None:
         entry = uow.session.get_one(StateEntry, "stock")

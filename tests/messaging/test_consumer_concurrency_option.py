@@ -1,4 +1,4 @@
-"""A worker with many deliveries in hand."""
+"""Tests of the `concurrency` option of `consume`, which runs several handlers at the same time."""
 
 from __future__ import annotations
 
@@ -21,12 +21,15 @@ open_storage = both_apis.open_storage
 storage = both_apis.storage
 
 
-def test_handlers_that_wait_hold_no_connection(open_storage: Open, mesh_storage_url: str) -> None:
+def test_concurrent_handlers_hold_no_connection_before_first_database_call(
+    open_storage: Open, mesh_storage_url: str
+) -> None:
     together, in_use = threading.Barrier(4), []
 
     def handle(uow: UnitOfWork, delivery: Delivery) -> None:
         together.wait(30)
-        in_use.append(storage.run(lambda other: other.state.count()))  # the only connection is free
+        # This call succeeds because the pool's only connection is free.
+        in_use.append(storage.run(lambda other: other.state.count()))
         uow.state.put(delivery.message.id, b"")
 
     with open_storage(mesh_storage_url, pool_size=1) as storage:
@@ -35,7 +38,7 @@ def test_handlers_that_wait_hold_no_connection(open_storage: Open, mesh_storage_
         assert (storage.run(lambda uow: uow.state.count()), backlog(storage), len(in_use)) == (8, EMPTY, 8)
 
 
-def test_a_first_call_may_be_any(storage: MeshStorage) -> None:
+def test_concurrent_handler_can_start_with_any_kind_of_database_call(storage: MeshStorage) -> None:
     def in_savepoint(uow: UnitOfWork) -> None:
         with uow.savepoint():
             uow.node_states.put("1", 1)
@@ -63,7 +66,7 @@ def test_a_first_call_may_be_any(storage: MeshStorage) -> None:
     assert storage.health().pool_in_use == 0
 
 
-def test_those_of_a_key_come_one_after_the_other_and_no_more_than_asked_for_at_once(storage: MeshStorage) -> None:
+def test_consume_preserves_key_order_and_respects_concurrency_limit(storage: MeshStorage) -> None:
     seen: list[tuple[Any, int]] = []
     room, together = threading.BoundedSemaphore(3), threading.Barrier(3)
 
@@ -80,9 +83,7 @@ def test_those_of_a_key_come_one_after_the_other_and_no_more_than_asked_for_at_o
     assert backlog(storage) == EMPTY
 
 
-def test_those_whose_workers_died_again_and_again_go_one_by_one_and_pay_nothing_while_they_wait(
-    storage: MeshStorage, raw: Raw
-) -> None:
+def test_deliveries_with_repeatedly_expired_leases_are_retried_one_at_a_time(storage: MeshStorage, raw: Raw) -> None:
     attempts: list[list[int]] = []
 
     def handle(_uow: UnitOfWork, _delivery: Delivery) -> None:
@@ -96,9 +97,7 @@ def test_those_whose_workers_died_again_and_again_go_one_by_one_and_pay_nothing_
     assert attempts == [[2, 2, 3], [2, 3], [3]]
 
 
-def test_it_stops_after_those_in_hand_whose_leases_it_extends_and_a_removed_receiver_has_no_effects(
-    storage: MeshStorage, raw: Raw
-) -> None:
+def test_stopping_consumer_waits_for_running_handlers_and_extends_their_leases(storage: MeshStorage, raw: Raw) -> None:
     begun, go_on, stop = threading.Barrier(3), threading.Event(), threading.Event()
 
     def handle(uow: UnitOfWork, delivery: Delivery) -> None:
@@ -122,7 +121,7 @@ def test_it_stops_after_those_in_hand_whose_leases_it_extends_and_a_removed_rece
     assert (storage.run(lambda uow: [each.key for each in uow.state.stream()]), backlog(storage).due) == (["m-1"], 1)
 
 
-def test_a_handler_that_got_no_connection_is_not_acknowledged(
+def test_delivery_is_not_acked_when_handler_hits_pool_timeout(
     storage: MeshStorage, open_storage: Open, mesh_storage_url: str
 ) -> None:
     has_it, was_refused, stop = threading.Event(), threading.Event(), threading.Event()

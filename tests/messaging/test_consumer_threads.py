@@ -1,4 +1,4 @@
-"""Workers in threads: how they end, and what is no handler; what they promise is tested in test_consumer.py."""
+"""Tests of worker shutdown and handler validation in the sync API; see test_consumer.py for delivery guarantees."""
 
 from __future__ import annotations
 
@@ -18,16 +18,17 @@ from tests.support.helpers import EMPTY, backlog, consume_all, dead, logged, ref
 
 
 @pytest.mark.parametrize("writes", [True, False])
-def test_an_acknowledgement_whose_commit_was_lost_is_not_made_again(
+def test_handler_is_not_rerun_when_commit_response_is_lost(
     storage: MeshStorage, monkeypatch: pytest.MonkeyPatch, writes: bool
 ) -> None:
-    """The server committed, but the client does not know: by COMMIT, or by the acknowledgement if that is all."""
+    """The server commits, but the client loses the response to COMMIT (or to the ack, if there is no other write)."""
 
     def losing(method: Callable[..., Any]) -> Callable[..., Any]:
         def call(connection: ServerConnection, *args: Any) -> Any:
             answer = method(connection, *args)
             committed = connection.pgconn.transaction_status == TransactionStatus.IDLE
-            if committed and threading.get_ident() in workers and not lost:  # others commit too
+            # Other threads commit too, so close only a worker's connection.
+            if committed and threading.get_ident() in workers and not lost:
                 lost.append(True)
                 connection.close()
                 raise psycopg.OperationalError("connection lost")
@@ -51,7 +52,7 @@ def test_an_acknowledgement_whose_commit_was_lost_is_not_made_again(
     assert (handled, lost) == ([1], [True])
 
 
-def test_an_interrupt_gives_back_what_is_in_hand(storage: MeshStorage) -> None:
+def test_keyboard_interrupt_in_handler_requeues_claimed_deliveries(storage: MeshStorage) -> None:
     def handle(uow: UnitOfWork, _: Delivery) -> None:
         uow.state.put("effect", b"")
         raise KeyboardInterrupt
@@ -63,7 +64,7 @@ def test_an_interrupt_gives_back_what_is_in_hand(storage: MeshStorage) -> None:
     assert stored(storage) == []
 
 
-def test_no_thread_is_left_behind(storage: MeshStorage) -> None:
+def test_consume_leaves_no_threads_running_after_it_returns(storage: MeshStorage) -> None:
     send(storage, 1)
     stop = threading.Event()
     before = threading.active_count()
@@ -71,7 +72,7 @@ def test_no_thread_is_left_behind(storage: MeshStorage) -> None:
     assert threading.active_count() == before
 
 
-# What is a handler
+# Handler validation
 
 
 async def coroutine(*_: object) -> None:
@@ -84,14 +85,14 @@ def lazy(uow: UnitOfWork, *_: object) -> Any:
 
 
 class CoroutineHandler:
-    """What is called as a coroutine function is, although it is none."""
+    """A callable object whose `__call__` method is a coroutine function."""
 
     async def __call__(self, uow: UnitOfWork, delivery: Delivery) -> None:
         await coroutine(uow, delivery)
 
 
 class LazyHandler:
-    """What is called as a generator function is, although it is none."""
+    """A callable object whose `__call__` method is a generator function."""
 
     __call__ = lazy
 
@@ -110,7 +111,7 @@ class LazyHandler:
         (partial(divmod, 1), r"called with \(uow, delivery\)"),
     ],
 )
-def test_what_is_no_handler_is_refused_before_anything_is_claimed(
+def test_consume_rejects_invalid_handler_before_claiming_deliveries(
     storage: MeshStorage, function: Any, words: str
 ) -> None:
     send(storage, 1)
@@ -120,8 +121,10 @@ def test_what_is_no_handler_is_refused_before_anything_is_claimed(
 
 
 @pytest.mark.parametrize(("function", "words"), [(lazy, "yield"), (coroutine, "AsyncMeshStorage")])
-def test_run_refuses_what_would_do_nothing_before_anything(storage: MeshStorage, function: Any, words: str) -> None:
-    storage.close()  # So to begin anything would be another error.
+def test_run_rejects_generator_and_coroutine_functions_before_starting_transaction(
+    storage: MeshStorage, function: Any, words: str
+) -> None:
+    storage.close()  # The storage is closed, so starting a transaction would raise a different error.
     with refused("work", match=words):
         storage.run(function)
 
@@ -137,7 +140,7 @@ PROMISES: dict[str, tuple[Callable[..., object], str]] = {
 
 
 @pytest.mark.parametrize(("function", "words"), PROMISES.values(), ids=list(PROMISES))
-def test_what_was_only_promised_is_not_committed(
+def test_run_and_consume_reject_functions_returning_lazy_iterator_or_future(
     storage: MeshStorage, function: Callable[..., object], words: str
 ) -> None:
     send(storage, 1)
@@ -147,7 +150,7 @@ def test_what_was_only_promised_is_not_committed(
         storage.run(function)
 
 
-def test_a_generator_that_its_decorator_runs_is_a_handler(storage: MeshStorage) -> None:
+def test_consume_accepts_generator_wrapped_by_decorator_that_exhausts_it(storage: MeshStorage) -> None:
     @wraps(lazy)
     def handle(uow: UnitOfWork, delivery: Delivery) -> None:
         list(lazy(uow, delivery))
@@ -157,9 +160,12 @@ def test_a_generator_that_its_decorator_runs_is_a_handler(storage: MeshStorage) 
     assert backlog(storage) == EMPTY
 
 
-def test_the_handler_may_have_been_typed_into_a_shell(storage: MeshStorage, caplog: pytest.LogCaptureFixture) -> None:
+def test_consume_logs_failure_location_for_handler_defined_in_repl(
+    storage: MeshStorage, caplog: pytest.LogCaptureFixture
+) -> None:
     typed: dict[str, Any] = {"stop": threading.Event()}
-    exec(compile("def handle(uow, delivery):\n    stop.set()\n    int('x')", "<stdin>", "exec"), typed)  # noqa: S102 - as a shell does
+    # simulates a REPL
+    exec(compile("def handle(uow, delivery):\n    stop.set()\n    int('x')", "<stdin>", "exec"), typed)  # noqa: S102
     send(storage, 1)
     storage.consume("b", typed["handle"], stop=typed["stop"])
     assert [record["raised_at"] for record in logged(caplog, "consume")] == ["<stdin>:3"]

@@ -1,4 +1,4 @@
-"""Deliveries: to each receiver, once, in the order of a key, leased, given back, set aside and removed."""
+"""Tests of deliveries: sending, ordering by key, leasing, requeuing, dead-lettering and deletion."""
 
 from __future__ import annotations
 
@@ -25,23 +25,23 @@ SETTLING: dict[str, tuple[Any, ...]] = {"ack": (), "nack": (), "extend": (LEASE,
 
 
 def lapse(raw: Raw, message_id: str = "%") -> None:
-    """Let leases and delays be over."""
+    """Make the leases and delays of the matching deliveries expire now."""
     raw.execute(
         "UPDATE mesh_deliveries SET available_at = now() WHERE state IN ('leased', 'queued') AND message_id LIKE %s",
         [message_id],
     )
 
 
-def test_a_message_is_delivered_once(storage: MeshStorage) -> None:
+def test_message_sent_twice_is_delivered_once(storage: MeshStorage) -> None:
     send(storage, 1, 2)
     (first, second) = claim(storage)
     assert (first.message.id, first.message.content, first.message.from_node) == ("m-1", b"1", "a")
     assert (first.receiver, first.attempts, first.key, first.reason) == ("b", 1, None, None)
     assert claim(storage) == []
-    restored = pickle.loads(pickle.dumps(second))  # noqa: S301 - our own
+    restored = pickle.loads(pickle.dumps(second))  # noqa: S301 - trusted data
     assert (restored.message.id, restored.token, restored.leased_until) == ("m-2", second.token, second.leased_until)
     settle(storage, "ack", [first, restored])
-    send(storage, 1, 2)  # the same again
+    send(storage, 1, 2)  # Send the same messages again.
     assert claim(storage) == []
     assert backlog(storage) == EMPTY
     with storage.begin() as uow:
@@ -52,7 +52,7 @@ def test_a_message_is_delivered_once(storage: MeshStorage) -> None:
     assert ids(claim(storage)) == ["m-3"]
 
 
-def test_what_is_rolled_back_was_neither_sent_nor_claimed(storage: MeshStorage) -> None:
+def test_rollback_undoes_send_and_claim(storage: MeshStorage) -> None:
     with storage.unit_of_work() as uow:
         uow.messages.send(message(1))
         assert ids(uow.messages.claim("b")) == ["m-1"]
@@ -65,7 +65,7 @@ def test_what_is_rolled_back_was_neither_sent_nor_claimed(storage: MeshStorage) 
 
 
 @pytest.mark.one_server
-def test_a_message_to_several_receivers_is_one_row_and_a_delivery_for_each(storage: MeshStorage) -> None:
+def test_send_to_several_receivers_stores_one_message_with_separate_deliveries(storage: MeshStorage) -> None:
     send(storage, 1, receivers=["c", "d", "c"])
     send(storage, 2)
     with storage.begin(read_only=True) as uow:
@@ -78,7 +78,9 @@ def test_a_message_to_several_receivers_is_one_row_and_a_delivery_for_each(stora
 
 
 @pytest.mark.parametrize("since", ["nobody", "another"])
-def test_a_lost_lease_is_refused_and_with_it_the_unit_of_work(storage: MeshStorage, raw: Raw, since: str) -> None:
+def test_settling_lost_lease_raises_conflict_and_aborts_unit_of_work(
+    storage: MeshStorage, raw: Raw, since: str
+) -> None:
     send(storage, 1, 2)
     lost, *held = claim(storage)
     lapse(raw, "m-1")
@@ -96,24 +98,24 @@ def test_a_lost_lease_is_refused_and_with_it_the_unit_of_work(storage: MeshStora
                 uow.state.get("effect")
             with pytest.raises(MeshStorageError, match="rolled back"):
                 uow.commit()
-    with storage.begin() as uow:  # what was refused changed nothing
+    with storage.begin() as uow:  # The rejected calls changed nothing.
         assert uow.state.find("effect") is None
         with pytest.raises(ConflictError), uow.savepoint():
             uow.messages.ack([lost])
         uow.messages.ack(held)
 
 
-def test_an_acknowledgement_that_is_open_keeps_the_delivery(storage: MeshStorage, raw: Raw) -> None:
+def test_uncommitted_ack_prevents_redelivery_after_lease_expires(storage: MeshStorage, raw: Raw) -> None:
     send(storage, 1)
     deliveries = claim(storage, lease=timedelta(seconds=0.3))
     with storage.begin() as uow:
         uow.messages.ack(deliveries)
         raw.execute("SELECT pg_sleep(0.4)")
-        assert claim(storage) == []  # its lease is over, but nobody gets it
+        assert claim(storage) == []  # The lease has expired, but the uncommitted ack still locks the delivery.
     assert backlog(storage).due == 0
 
 
-def test_given_back_it_waits_by_attempts_or_as_said(storage: MeshStorage, raw: Raw) -> None:
+def test_nack_uses_exponential_backoff_unless_delay_is_given(storage: MeshStorage, raw: Raw) -> None:
     send(storage, 1, 2)
     for attempt, longest in enumerate((1, 2, 4, 8), start=1):
         deliveries = claim(storage)
@@ -134,10 +136,10 @@ def test_given_back_it_waits_by_attempts_or_as_said(storage: MeshStorage, raw: R
 @pytest.mark.one_server
 @pytest.mark.parametrize("receivers", [["b"], ["b", "c"]])
 @pytest.mark.parametrize("number", [1, 2])
-def test_what_a_delivery_is_counts_and_not_what_its_holder_remembers(
+def test_settling_uses_stored_key_and_attempts_not_delivery_object_fields(
     storage: MeshStorage, raw: Raw, receivers: list[str], number: int
 ) -> None:
-    """As when another process makes it anew, of what identifies the lease."""
+    """The test rebuilds each `Delivery` from its message id, receiver and token, as another process would."""
 
     def rebuilt(found: list[Delivery]) -> list[Delivery]:
         return [
@@ -167,7 +169,7 @@ def test_what_a_delivery_is_counts_and_not_what_its_holder_remembers(
     assert 15 < waits <= 32
 
 
-def test_a_lease_is_extended(storage: MeshStorage) -> None:
+def test_extend_prolongs_lease_and_keeps_token(storage: MeshStorage) -> None:
     send(storage, 1)
     (delivery,) = claim(storage, lease=timedelta(seconds=5))
     (extended,) = settle(storage, "extend", [delivery], timedelta(hours=1))
@@ -176,7 +178,7 @@ def test_a_lease_is_extended(storage: MeshStorage) -> None:
     settle(storage, "ack", [delivery])
 
 
-def test_one_alone_is_settled_as_several_are(storage: MeshStorage) -> None:
+def test_ack_nack_extend_and_bury_accept_single_delivery(storage: MeshStorage) -> None:
     send(storage, 1, 2, 3, 4)
     with storage.begin() as uow:
         for delivery, (call, arguments) in zip(uow.messages.claim("b", limit=4), SETTLING.items(), strict=True):
@@ -185,7 +187,7 @@ def test_one_alone_is_settled_as_several_are(storage: MeshStorage) -> None:
     assert (found.leased, found.delayed, found.dead) == (1, 1, 1)
 
 
-def test_a_delay_is_kept(storage: MeshStorage, raw: Raw) -> None:
+def test_delayed_message_is_not_claimed_until_delay_has_passed(storage: MeshStorage, raw: Raw) -> None:
     with storage.begin() as uow:
         uow.messages.send(message(1), delay=timedelta(hours=1))
         uow.messages.send_many([message(2)], delay=timedelta(hours=1))
@@ -196,7 +198,7 @@ def test_a_delay_is_kept(storage: MeshStorage, raw: Raw) -> None:
     assert sorted(ids(claim(storage))) == ["m-1", "m-2", "m-3"]
 
 
-def test_the_dead_keep_what_there_is_to_know_and_come_back_one_by_one_or_all(storage: MeshStorage) -> None:
+def test_dead_letters_can_be_listed_and_redriven_individually_or_together(storage: MeshStorage) -> None:
     send(storage, 1, 2, 3, 4)
     first, *others = claim(storage)
     settle(storage, "bury", [first], "no use")
@@ -222,19 +224,17 @@ def test_the_dead_keep_what_there_is_to_know_and_come_back_one_by_one_or_all(sto
 
 
 @pytest.mark.one_server
-def test_a_message_may_have_any_number_of_receivers(storage: MeshStorage) -> None:
+def test_send_accepts_more_than_10000_receivers(storage: MeshStorage) -> None:
     send(storage, 1, key="k", receivers=(f"node-{number}" for number in range(10_001)))
     assert backlog(storage, None).due == 10_001
 
 
 @pytest.mark.parametrize("some", [None, ["m-1", "m-2"]])
-def test_who_cancels_what_others_hold_leaves_nothing_that_keeps_its_message(
-    storage: MeshStorage, some: list[str] | None
-) -> None:
+def test_cancel_with_held_option_removes_leased_deliveries(storage: MeshStorage, some: list[str] | None) -> None:
     send(storage, 1, 2, key="k")
     held = claim(storage)
     with storage.begin() as uow:
-        assert uow.messages.cancel("b", some) == 1  # the second one, which waits
+        assert uow.messages.cancel("b", some) == 1  # Only the second delivery, which is waiting, is canceled.
         assert uow.messages.cancel("b", some, held=True) == 1
     with pytest.raises(ConflictError):
         settle(storage, "ack", held)
@@ -245,7 +245,7 @@ def test_who_cancels_what_others_hold_leaves_nothing_that_keeps_its_message(
     assert ids(claim(storage)) == ["m-3"]
 
 
-def test_what_was_claimed_too_often_is_set_aside(storage: MeshStorage, raw: Raw) -> None:
+def test_claim_dead_letters_delivery_that_exceeds_max_attempts(storage: MeshStorage, raw: Raw) -> None:
     send(storage, 1)
     for attempts in (1, 2, 3):
         (delivery,) = claim(storage, max_attempts=3)
@@ -260,18 +260,18 @@ def test_what_was_claimed_too_often_is_set_aside(storage: MeshStorage, raw: Raw)
 
 
 @pytest.mark.one_server
-def test_those_of_a_key_go_one_at_a_time_in_the_order_of_sending(storage: MeshStorage) -> None:
+def test_deliveries_with_same_key_are_claimed_singly_in_send_order(storage: MeshStorage) -> None:
     send(storage, 1, 2, key="k")
     send(storage, 3, 4, key="other")
     send(storage, 5)
     send(storage, 6, key="k", receivers=["b", "c"])
-    assert ids(claim(storage, receiver="c")) == ["m-6"]  # another receiver has an order of its own
+    assert ids(claim(storage, receiver="c")) == ["m-6"]  # Each receiver has an independent order for the key.
     assert in_order(storage) == [["m-1", "m-3", "m-5"], ["m-2", "m-4"], ["m-6"]]
     send(storage, 7, key="k")
     assert [each.key for each in claim(storage)] == ["k"]
 
 
-def test_a_first_one_that_fails_holds_its_key_and_no_other(storage: MeshStorage, raw: Raw) -> None:
+def test_failed_delivery_blocks_only_deliveries_with_same_key(storage: MeshStorage, raw: Raw) -> None:
     send(storage, 1, 2, key="k")
     send(storage, 3, key="other")
     first, other = claim(storage)
@@ -293,7 +293,7 @@ def test_a_first_one_that_fails_holds_its_key_and_no_other(storage: MeshStorage,
 
 @pytest.mark.parametrize("key", [None, "k"])
 @pytest.mark.parametrize("claimed", [False, True])
-def test_a_message_that_another_service_deleted_is_passed_over(
+def test_claim_skips_delivery_whose_message_was_deleted_externally(
     storage: MeshStorage, raw: Raw, key: str | None, *, claimed: bool
 ) -> None:
     send(storage, 1, 2, 3, key=key)
@@ -306,7 +306,7 @@ def test_a_message_that_another_service_deleted_is_passed_over(
     assert backlog(storage) == EMPTY
 
 
-def test_old_messages_without_a_delivery_are_removed(storage: MeshStorage) -> None:
+def test_purge_deletes_only_old_messages_without_deliveries(storage: MeshStorage) -> None:
     with storage.begin() as uow:
         uow.messages.store(message(1, timestamp=OLD))
         for number in (2, 3, 4, 5):
@@ -322,14 +322,15 @@ def test_old_messages_without_a_delivery_are_removed(storage: MeshStorage) -> No
         assert [each.id for each in uow.messages.stream()] == ["m-3", "m-4", "m-5", "m-6"]
     assert storage.maintain(messages_older_than=timedelta(days=1)).messages == 0
     with storage.begin() as uow:
-        assert uow.messages.delete_many(["m-3", "m-4", "m-5", "m-6", "m-9"]) == 2  # a dead one, and one never sent
+        # Only the dead-lettered message and the unsent message are deleted.
+        assert uow.messages.delete_many(["m-3", "m-4", "m-5", "m-6", "m-9"]) == 2
         assert [each.id for each in uow.messages.stream()] == ["m-4", "m-5"]
         assert uow.messages.dead().items == []
 
 
 @pytest.mark.one_server
 @pytest.mark.parametrize("receivers", [None, ["b", "c"]])
-def test_a_dead_first_one_whose_message_another_service_deleted_holds_its_key_until_maintenance(
+def test_orphaned_dead_letter_blocks_its_key_until_maintain_runs(
     storage: MeshStorage, raw: Raw, receivers: list[str] | None
 ) -> None:
     send(storage, 1, 2, 3, key="k", receivers=receivers)
@@ -343,7 +344,7 @@ def test_a_dead_first_one_whose_message_another_service_deleted_holds_its_key_un
 
 
 @pytest.mark.one_server
-def test_what_was_only_stored_is_queued_once(storage: MeshStorage, raw: Raw) -> None:
+def test_enqueue_queues_each_stored_message_only_once(storage: MeshStorage, raw: Raw) -> None:
     with storage.begin() as uow:
         uow.messages.store_many([message(2, timestamp=OLD + 1), message(1, timestamp=OLD + 2)])
         uow.messages.store(message(3, timestamp=OLD - 1))
@@ -362,15 +363,17 @@ def test_what_was_only_stored_is_queued_once(storage: MeshStorage, raw: Raw) -> 
     settle(storage, "ack", deliveries)
     with storage.begin() as uow:
         assert uow.messages.enqueue(since=OLD) == 0
-        uow.messages.send(message(1, timestamp=OLD + 2))  # was queued before
-        uow.messages.send(message(3, timestamp=OLD - 1))  # was not
+        uow.messages.send(message(1, timestamp=OLD + 2))  # This message was already queued.
+        uow.messages.send(message(3, timestamp=OLD - 1))  # This message was not queued yet.
         assert uow.messages.enqueue(since=0) == 0
     assert ids(claim(storage)) == ["m-3"]
 
 
 @pytest.mark.parametrize("key", [None, "k"])
 @pytest.mark.parametrize("how", SETTLING)
-def test_of_several_leases_the_one_is_named_that_is_lost(storage: MeshStorage, how: str, key: str | None) -> None:
+def test_conflict_error_names_lost_lease_among_several_deliveries(
+    storage: MeshStorage, how: str, key: str | None
+) -> None:
     for number in range(3):
         send(storage, number, key=key and f"{key}{number}")
     claimed = claim(storage)

@@ -1,4 +1,4 @@
-"""Deliveries act like a small model in memory, whatever is done to them, and in whatever order."""
+"""Compare the message queue with an in-memory model under random sequences of operations."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ pytestmark = pytest.mark.slow
 
 RUNS = settings(max_examples=25, stateful_step_count=40, deadline=None, suppress_health_check=list(HealthCheck))
 MOST_ATTEMPTS = 4
-# The statement has one moment for all rows, as those of the library have.
+# The statement uses a single timestamp for all rows, as the library's statements do.
 LAPSE = """
     UPDATE mesh_deliveries SET available_at = (SELECT clock_timestamp())
     WHERE state IN ('queued', 'leased') AND available_at > (SELECT clock_timestamp())
@@ -43,7 +43,7 @@ SETTLING: dict[str, dict[str, Any]] = {
 ids = st.sampled_from(["1", "2", "3", "4", "5"])
 keys = st.sampled_from([None, None, "k", "l"])
 receivers = st.sampled_from(["a", "b"])
-# In a distributed database, a message is for its to_node only.
+# In a distributed database, a message can be sent only to its `to_node`.
 everybody = st.lists(receivers, min_size=1, max_size=2, unique=True)
 claimants = st.sampled_from(["a", "b", ["a", "b"]])
 several = st.just(["a"]) if os.environ.get("MESH_STORAGE_TEST_DISTRIBUTE") == "1" else everybody
@@ -51,7 +51,7 @@ several = st.just(["a"]) if os.environ.get("MESH_STORAGE_TEST_DISTRIBUTE") == "1
 
 @dataclass
 class Expected:
-    """A delivery of the model."""
+    """The expected state of a delivery in the in-memory model."""
 
     id: str
     receiver: str
@@ -59,14 +59,14 @@ class Expected:
     seq: int
     state: str
     due: int | None
-    """The number of the moment since when it is due; None if it is not."""
+    """The logical time at which the delivery became due, or None if the delivery is not due."""
     attempts: int = 0
     token: int | None = None
     reason: str | None = None
 
 
 class Deliveries(RuleBasedStateMachine):
-    """Steps in units of work of their own."""
+    """A state machine that runs each step in a separate unit of work."""
 
     def __init__(self, storage: MeshStorage) -> None:
         super().__init__()
@@ -75,21 +75,21 @@ class Deliveries(RuleBasedStateMachine):
             uow.session.execute(text("TRUNCATE mesh_messages, mesh_deliveries, mesh_delivery_lanes"))
         self.stored: set[str] = set()
         self.queued: set[str] = set()
-        """What was ever queued."""
+        """The ids of the stored messages that have been queued at some time."""
         self.open: list[Expected] = []
-        """The deliveries in the order of sending."""
+        """The unacknowledged deliveries, in send order."""
         self.numbers = count()
         self.claimed: list[Delivery] = []
 
     def do(self, name: str, *arguments: Any, **named: Any) -> Any:
-        """Call a method of the messages in a unit of work of its own."""
+        """Call a method of `uow.messages` in a separate unit of work."""
         return self.storage.run(lambda uow: getattr(uow.messages, name)(*arguments, **named))
 
     def of(self, receiver: str, state: str) -> list[Expected]:
         return [each for each in self.open if (each.receiver, each.state) == (receiver, state)]
 
     def find(self, delivery: Delivery) -> Expected | None:
-        """Return the delivery whose lease this is, if it is held."""
+        """Return the expected delivery that matches this lease, or None if the lease is no longer held."""
         lease = (delivery.message.id, delivery.receiver, delivery.token, "leased", None)
         return next(
             (each for each in self.open if (each.id, each.receiver, each.token, each.state, each.due) == lease), None
@@ -107,7 +107,7 @@ class Deliveries(RuleBasedStateMachine):
             self.open.append(Expected(id_, receiver, key, next(self.numbers), state, moment))
 
     def remove(self, gone: list[Expected]) -> None:
-        """Remove deliveries, and let the next of their keys follow."""
+        """Remove deliveries from the model, and unblock the next delivery with each key."""
         moment = next(self.numbers)
         for each in gone:
             self.open.remove(each)
@@ -133,7 +133,7 @@ class Deliveries(RuleBasedStateMachine):
     def send_many(self, given: list[str]) -> None:
         new = [id_ for id_ in dict.fromkeys(given) if id_ not in self.queued]
         assert self.do("send_many", map(message, given)) == len(new)
-        # What is new in the table comes before what was only stored.
+        # Newly inserted messages are queued before messages that were already stored.
         stored = {*self.stored}
         for id_ in sorted(new, key=lambda each: each in stored):
             self.queue(id_, ["a"], None)
@@ -155,7 +155,7 @@ class Deliveries(RuleBasedStateMachine):
         due = sorted(
             (each for each in due if each.state in ("queued", "leased")), key=lambda each: (each.due, each.seq)
         )
-        # Those set aside make room for others.
+        # Dead-lettered deliveries do not count toward the limit.
         passed = 0
         expected = []
         for each in due:
@@ -189,7 +189,7 @@ class Deliveries(RuleBasedStateMachine):
         pool = self.claimed[-3:] if latest else self.claimed
         chosen = list({id(each): each for each in (pool[pick % len(pool)] for pick in picks)}.values())
         found = [self.find(each) for each in chosen]
-        if rebuilt:  # by another process, of what identifies the lease
+        if rebuilt:  # Rebuild each delivery from its message, receiver and token, as another process would.
             chosen = [Delivery(each.message, each.receiver, 0, each.token, leased_until=None) for each in chosen]
         held = [each for each in found if each is not None]
         if len(held) < len(found):
@@ -304,7 +304,7 @@ class Deliveries(RuleBasedStateMachine):
 
 
 def shown(each: Expected) -> str:
-    """Return the state in which a delivery is listed."""
+    """Return the state that `deliveries()` reports for a delivery."""
     if each.state in ("queued", "leased") and each.due is not None:
         return "due"
     return "delayed" if each.state == "queued" else each.state
@@ -314,5 +314,5 @@ def message(id_: str) -> Message:
     return Message(id=id_, from_node="x", to_node="a", content=b"", timestamp=int(id_))
 
 
-def test_deliveries_act_like_the_model(shared: MeshStorage) -> None:
+def test_queue_matches_in_memory_model_under_random_operations(shared: MeshStorage) -> None:
     run_state_machine_as_test(lambda: Deliveries(shared), settings=RUNS)  # type: ignore[no-untyped-call]

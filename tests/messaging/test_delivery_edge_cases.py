@@ -1,4 +1,4 @@
-"""Deliveries: what they refuse, what a claim looks at, and messages that another service has deleted."""
+"""Edge cases of deliveries: rejected input, the rows that a claim scans, and externally deleted messages."""
 
 from __future__ import annotations
 
@@ -26,10 +26,10 @@ unchanged = sync_api.unchanged
 uow = sync_api.uow
 
 DELETE = "DELETE FROM mesh_messages WHERE id = 'm-1'"
-"""As another service deletes a message, but not its deliveries."""
+"""Deletes a message but not its deliveries, as another service would."""
 
 
-def test_nothing_is_settled_without_a_delivery(uow: UnitOfWork) -> None:
+def test_bulk_message_calls_accept_empty_lists(uow: UnitOfWork) -> None:
     uow.messages.ack([])
     uow.messages.nack([])
     uow.messages.bury([], "reason")
@@ -39,7 +39,7 @@ def test_nothing_is_settled_without_a_delivery(uow: UnitOfWork) -> None:
     assert uow.messages.redrive("b", []) == 0
 
 
-def test_a_different_message_among_many_is_refused(storage: MeshStorage) -> None:
+def test_send_many_rejects_different_message_with_existing_id(storage: MeshStorage) -> None:
     send(storage, 1)
     with pytest.raises(AlreadyExistsError), storage.begin() as uow:
         uow.messages.send_many([message(2), message(1, content=b"other")])
@@ -48,9 +48,7 @@ def test_a_different_message_among_many_is_refused(storage: MeshStorage) -> None
 
 @pytest.mark.slow
 @pytest.mark.one_server
-def test_a_key_is_not_looked_up_in_the_whole_queue_though_that_was_empty_when_the_session_began(
-    storage: MeshStorage, raw: Raw
-) -> None:
+def test_keyed_send_avoids_full_scan_when_table_statistics_are_stale(storage: MeshStorage, raw: Raw) -> None:
     raw.execute("VACUUM ANALYZE mesh_deliveries")
     query = "SELECT seq_tup_read + idx_tup_fetch FROM pg_stat_xact_user_tables WHERE relname = 'mesh_deliveries'"
     with storage.unit_of_work() as uow:
@@ -64,7 +62,7 @@ def test_a_key_is_not_looked_up_in_the_whole_queue_though_that_was_empty_when_th
 
 @pytest.mark.slow
 @pytest.mark.one_server
-def test_a_claim_does_not_look_at_those_that_wait_behind_a_key(storage: MeshStorage, raw: Raw) -> None:
+def test_claim_does_not_scan_deliveries_blocked_by_their_key(storage: MeshStorage, raw: Raw) -> None:
     send(storage, 0, key="hot")
     fill = """
         WITH stored AS (
@@ -79,7 +77,8 @@ def test_a_claim_does_not_look_at_those_that_wait_behind_a_key(storage: MeshStor
     raw.execute("ANALYZE mesh_messages, mesh_deliveries, mesh_delivery_lanes")
     query = "SELECT seq_tup_read + idx_tup_fetch FROM pg_stat_xact_user_tables WHERE relname = 'mesh_deliveries'"
     with storage.unit_of_work() as uow:
-        before = uow.session.execute(text(query)).scalar_one()  # what the session has not reported yet
+        # The counter includes earlier reads that the session has not reported yet.
+        before = uow.session.execute(text(query)).scalar_one()
         for number in range(3):
             (delivery,) = uow.messages.claim("b", limit=100)
             assert (delivery.message.id, delivery.attempts) == (f"m-{number}", 1)
@@ -87,7 +86,7 @@ def test_a_claim_does_not_look_at_those_that_wait_behind_a_key(storage: MeshStor
         assert uow.session.execute(text(query)).scalar_one() - before < 50
 
 
-def test_behind_an_old_snapshot_a_look_begins_where_the_last_one_did(
+def test_claim_resumes_from_last_position_while_old_snapshot_is_open(
     storage: MeshStorage, mesh_storage_url: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(scan_hints, "_FROM_THE_BEGINNING_S", 60.0)
@@ -102,11 +101,11 @@ def test_behind_an_old_snapshot_a_look_begins_where_the_last_one_did(
         with storage.unit_of_work() as uow:
             before = entries_read(uow, "mesh_deliveries")
             assert [each.message.id for each in uow.messages.claim("b", limit=2)] == ["m-800", "m-801"]
-            # Those of the second sending, and none of the first.
+            # The claim reads index entries of the second `send_many` call, but not of the first.
             assert entries_read(uow, "mesh_deliveries") - before < 250
 
 
-def test_what_was_committed_late_comes_first_if_a_claim_looks_again(
+def test_claim_returns_late_committed_message_first_when_it_rescans(
     storage: MeshStorage, mesh_storage_url: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(scan_hints, "_FROM_THE_BEGINNING_S", 60.0)
@@ -118,11 +117,11 @@ def test_what_was_committed_late_comes_first_if_a_claim_looks_again(
     assert take(storage, 10) == ["m-0", "m-2"]
 
 
-def test_behind_an_old_snapshot_an_empty_queue_is_not_read_again_and_again(
+def test_claim_does_not_rescan_empty_queue_while_old_snapshot_is_open(
     storage: MeshStorage, mesh_storage_url: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(scan_hints, "_FROM_THE_BEGINNING_S", 60.0)
-    monkeypatch.setattr(scan_hints, "LONG_S", 0.0)  # so that each scan from the beginning is a long one
+    monkeypatch.setattr(scan_hints, "LONG_S", 0.0)  # Every full scan now counts as slow.
     monkeypatch.setattr(scan_hints, "_PAUSE", 100_000)
     with storage.begin() as uow:
         uow.messages.send_many(map(message, range(1000)))
@@ -139,7 +138,7 @@ def test_behind_an_old_snapshot_an_empty_queue_is_not_read_again_and_again(
         assert take(storage) == ["m-1000"]
 
 
-def test_what_was_committed_late_with_an_early_time_is_not_missed(storage: MeshStorage) -> None:
+def test_claim_finds_message_sent_early_but_committed_late(storage: MeshStorage) -> None:
     with storage.unit_of_work() as late:
         late.messages.send(message("late"))
         send(storage, 1, 2)
@@ -148,10 +147,10 @@ def test_what_was_committed_late_with_an_early_time_is_not_missed(storage: MeshS
     assert take(storage, 10) == ["m-late", "m-2"]
 
 
-def test_after_a_single_look_that_took_long_what_was_committed_late_comes_soon(
+def test_claim_finds_late_commit_soon_after_one_slow_scan(
     storage: MeshStorage, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(scan_hints, "LONG_S", 0.0)  # as if the server had stood still
+    monkeypatch.setattr(scan_hints, "LONG_S", 0.0)  # Simulate a stalled server.
     monkeypatch.setattr(scan_hints, "_PAUSE", 100_000)
     with storage.unit_of_work() as uow, storage.unit_of_work() as late:
         late.messages.send(message("late"))
@@ -160,7 +159,7 @@ def test_after_a_single_look_that_took_long_what_was_committed_late_comes_soon(
         assert eventually(lambda: uow.messages.claim("b") != [], 10)
 
 
-def test_it_is_remembered_for_a_thousand_receivers_where_a_look_begins() -> None:
+def test_scan_position_cache_holds_at_most_1000_receivers() -> None:
     made = LowWaterMarks()
     for number in range(5000):
         made.note(str(number), datetime(2026, 1, 1, 12, tzinfo=UTC), BEGINNING, 1, 0.001)
@@ -171,7 +170,7 @@ def test_it_is_remembered_for_a_thousand_receivers_where_a_look_begins() -> None
 @pytest.mark.parametrize(
     ("state", "key"), [*itertools.product(("queued", "leased", "dead"), (None, "k")), ("waiting", "k")]
 )
-def test_the_delivery_of_a_message_that_another_service_deleted_becomes_that_of_a_new_one(
+def test_resending_externally_deleted_message_reuses_its_orphaned_delivery(
     storage: MeshStorage, raw: Raw, key: str | None, state: str, how: str
 ) -> None:
     send(storage, *([0] if state == "waiting" else []), 1, key=key)
@@ -198,25 +197,25 @@ def test_the_delivery_of_a_message_that_another_service_deleted_becomes_that_of_
     (delivery,) = claim(storage, limit=10)
     storage.run(lambda uow: uow.messages.ack(delivery))
     assert (delivery.message.content, delivery.attempts, delivery.key) == (b"new", 1, key)
-    send(storage, 2, key="k")  # whose lane is as it was
+    send(storage, 2, key="k")  # The key "k" still accepts and delivers messages.
     assert take(storage, 10) == ["m-2"]
 
 
 @pytest.mark.parametrize("former", [None, "another"])
-def test_such_a_delivery_under_another_key_is_a_conflict(storage: MeshStorage, raw: Raw, former: str | None) -> None:
+def test_resending_deleted_message_with_different_key_conflicts_with_orphaned_delivery(
+    storage: MeshStorage, raw: Raw, former: str | None
+) -> None:
     send(storage, 1, key=former)
     raw.execute(DELETE)
     with pytest.raises(ConflictError, match="m-1"):
         send(storage, 1, key="k")
-    assert take(storage) == []  # it is removed
+    assert take(storage) == []  # This claim removes the orphaned delivery.
     send(storage, 1, key="k")
     send(storage, 2, key="k")
     assert (take(storage), take(storage)) == (["m-1"], ["m-2"])
 
 
-def test_a_dead_one_whose_message_another_service_deleted_goes_when_it_is_driven_back(
-    storage: MeshStorage, raw: Raw
-) -> None:
+def test_redriving_orphaned_dead_letter_unblocks_its_key(storage: MeshStorage, raw: Raw) -> None:
     send(storage, 1, 2, key="k")
     storage.run(lambda uow: uow.messages.bury(uow.messages.claim("b"), "reason"))
     raw.execute(DELETE)
@@ -241,7 +240,7 @@ BY_ID: dict[str, Callable[[Any], object]] = {
 @pytest.mark.one_server
 @pytest.mark.parametrize("name", BY_ID)
 @pytest.mark.parametrize("collation", ["default", "C"])
-def test_messages_are_found_by_their_ids_though_the_statistics_do_not_know_the_receiver(
+def test_message_lookups_by_id_stay_cheap_with_stale_receiver_statistics(
     storage: MeshStorage, mesh_storage_url: str, name: str, collation: str
 ) -> None:
     with psycopg.connect(mesh_storage_url, autocommit=True) as owner:

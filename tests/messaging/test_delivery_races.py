@@ -1,4 +1,4 @@
-"""Deliveries in a race: none is lost, none comes twice, and no key is held by one that is gone."""
+"""Race conditions must not lose or duplicate a delivery, or leave a key blocked by a deleted delivery."""
 
 from __future__ import annotations
 
@@ -21,10 +21,10 @@ mesh_storage_url = reusable_database.mesh_storage_url
 mesh_storage = sync_api.mesh_storage
 
 
-def test_who_sends_to_a_key_waits_for_who_did_before(storage: MeshStorage) -> None:
+def test_send_waits_for_uncommitted_send_with_same_key(storage: MeshStorage) -> None:
     def first(uow: UnitOfWork) -> None:
         uow.messages.send(message(1), key="k")
-        send(storage, 3, key="another")  # which does not wait
+        send(storage, 3, key="another")  # A send with a different key does not wait.
 
     against(storage, first, lambda uow: uow.messages.send(message(2), key="k"))
     assert take(storage, 10) == ["m-1", "m-3"]
@@ -32,8 +32,8 @@ def test_who_sends_to_a_key_waits_for_who_did_before(storage: MeshStorage) -> No
 
 
 @pytest.mark.slow
-def test_an_acknowledgement_and_a_message_of_its_key_do_not_miss_each_other(storage: MeshStorage) -> None:
-    """Were one missed, the lane would be without a first message for ever."""
+def test_concurrent_ack_and_send_on_one_key_deliver_every_message(storage: MeshStorage) -> None:
+    """If the ack and the send missed each other, the key would stay blocked permanently."""
     number, taken = 300, list[str]()
     together = threading.Barrier(2)
 
@@ -54,7 +54,7 @@ def test_an_acknowledgement_and_a_message_of_its_key_do_not_miss_each_other(stor
 
 @pytest.mark.parametrize("acknowledged_first", [False, True])
 @pytest.mark.parametrize("how", ["delete", "cancel"])
-def test_a_waiting_message_that_is_removed_while_its_turn_comes_leaves_no_gap(
+def test_removing_waiting_message_during_ack_of_predecessor_unblocks_next_message(
     storage: MeshStorage, how: str, *, acknowledged_first: bool
 ) -> None:
     def remove(uow: UnitOfWork) -> None:
@@ -71,7 +71,7 @@ def test_a_waiting_message_that_is_removed_while_its_turn_comes_leaves_no_gap(
 
 
 @pytest.mark.one_server
-def test_a_message_is_not_purged_while_it_is_queued(storage: MeshStorage) -> None:
+def test_purge_skips_message_that_is_being_enqueued(storage: MeshStorage) -> None:
     storage.run(lambda uow: uow.messages.store(Message(id="m", from_node="a", to_node="b", content=b"", timestamp=1)))
     with storage.begin() as uow:
         assert uow.messages.enqueue(since=0) == 1
@@ -81,7 +81,7 @@ def test_a_message_is_not_purged_while_it_is_queued(storage: MeshStorage) -> Non
 
 
 def in_between(monkeypatch: pytest.MonkeyPatch, number: int, work: Callable[[], object]) -> None:
-    """Have another unit of work do something between two statements of the next one."""
+    """Run `work` just before the given statement of the next unit of work, counting statements from 1."""
     from mesh_storage.sync.postgres.transaction import Transaction
 
     run, calls = Transaction.fetch_all, itertools.count(1)
@@ -97,7 +97,7 @@ def in_between(monkeypatch: pytest.MonkeyPatch, number: int, work: Callable[[], 
 
 @pytest.mark.parametrize("many", [False, True])
 @pytest.mark.parametrize("meanwhile", ["deleted", "queued"])
-def test_a_stored_message_that_changes_while_it_is_sent_is_sent_once(
+def test_send_delivers_once_when_stored_message_is_concurrently_deleted_or_enqueued(
     storage: MeshStorage, monkeypatch: pytest.MonkeyPatch, meanwhile: str, many: bool
 ) -> None:
     given = message(1)
@@ -121,7 +121,7 @@ def test_a_stored_message_that_changes_while_it_is_sent_is_sent_once(
 
 
 @pytest.mark.one_server
-def test_an_acknowledgement_of_several_receivers_and_a_message_to_them_do_not_deadlock(storage: MeshStorage) -> None:
+def test_concurrent_ack_and_send_for_several_receivers_do_not_deadlock(storage: MeshStorage) -> None:
     send(storage, 1, key="k", receivers=["b", "c"])
     deliveries = [*claim(storage, "c"), *claim(storage, "b")]
     against(
@@ -137,16 +137,16 @@ def test_an_acknowledgement_of_several_receivers_and_a_message_to_them_do_not_de
     ("meanwhile", "how"), [("sent", "ack"), ("sent", "delete"), ("acknowledged", "delete"), ("acknowledged", "many")]
 )
 @pytest.mark.parametrize("isolation", ["repeatable read", "serializable"])
-def test_in_an_old_snapshot_a_key_is_not_taken_for_free_or_held(
+def test_ack_or_delete_from_stale_snapshot_does_not_block_key(
     storage: MeshStorage, isolation: Any, meanwhile: str, how: str
 ) -> None:
-    """Those sent since, or later, would wait for ever."""
+    """If the key's state were read from the stale snapshot, newer messages with that key would wait indefinitely."""
     send(storage, 1, key="k")
     deliveries = claim(storage)
     attempts = []
 
     def settle(uow: UnitOfWork) -> None:
-        attempts.append(uow.messages.count())  # takes the snapshot
+        attempts.append(uow.messages.count())  # This query takes the snapshot.
         if len(attempts) == 1 and meanwhile == "sent":
             send(storage, 2, key="k")
         elif len(attempts) == 1:
@@ -164,10 +164,10 @@ def test_in_an_old_snapshot_a_key_is_not_taken_for_free_or_held(
     assert take(storage, 10) == ["m-3"]
 
 
-def test_a_message_that_is_queued_while_it_is_deleted_stays_or_takes_its_delivery_along(storage: MeshStorage) -> None:
+def test_delete_racing_with_enqueue_leaves_no_orphaned_delivery(storage: MeshStorage) -> None:
     given = [message(1), message(2)]
     storage.run(lambda uow: uow.messages.store_many(given))
-    send_first = lambda uow: uow.messages.send(given[0], key="k")  # noqa: E731 - beside its like
+    send_first = lambda uow: uow.messages.send(given[0], key="k")  # noqa: E731 - used once
     assert against(storage, send_first, lambda uow: uow.messages.delete_many(["m-1"])) == 0
     against(storage, lambda uow: uow.messages.enqueue(since=0), lambda uow: uow.messages.delete("m-2"))
     assert storage.run(lambda uow: (uow.messages.count(), uow.messages.backlog().due)) == (1, 1)
@@ -175,9 +175,7 @@ def test_a_message_that_is_queued_while_it_is_deleted_stays_or_takes_its_deliver
 
 
 @pytest.mark.parametrize("many", [False, True])
-def test_a_key_whose_only_message_is_acknowledged_while_it_is_deleted_is_not_held(
-    storage: MeshStorage, many: bool
-) -> None:
+def test_concurrent_ack_and_delete_of_only_message_release_its_key(storage: MeshStorage, many: bool) -> None:
     send(storage, 1, key="k")
     deliveries = claim(storage)
     against(
@@ -189,7 +187,7 @@ def test_a_key_whose_only_message_is_acknowledged_while_it_is_deleted_is_not_hel
     assert take(storage) == ["m-2"]
 
 
-def test_a_dead_one_that_is_driven_back_while_it_is_deleted_stays(storage: MeshStorage) -> None:
+def test_delete_many_keeps_dead_letter_that_is_concurrently_redriven(storage: MeshStorage) -> None:
     send(storage, 1, 2)
     storage.run(lambda uow: uow.messages.bury(uow.messages.claim("b", limit=2), "reason"))
     deleted = against(

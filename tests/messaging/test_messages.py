@@ -1,4 +1,4 @@
-"""Messages are stored once however often that is done, and listed in the order of their time."""
+"""Tests that storing a message is idempotent and that messages are listed in timestamp order."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ def message(**given: Any) -> Message:
     )
 
 
-def test_the_same_message_again_changes_nothing(storage: MeshStorage) -> None:
+def test_storing_identical_message_again_changes_nothing(storage: MeshStorage) -> None:
     first = storage.run(lambda uow: uow.messages.store(message()))
     with storage.begin() as uow:
         again, without_time = message(), message(timestamp=None)
@@ -40,7 +40,7 @@ def test_the_same_message_again_changes_nothing(storage: MeshStorage) -> None:
 @pytest.mark.parametrize(
     "field", [pytest.param(name, marks=[pytest.mark.one_server] if name == "to_node" else []) for name in OTHER]
 )
-def test_a_different_message_under_a_taken_id_is_refused_and_overwrites_nothing(uow: UnitOfWork, field: str) -> None:
+def test_store_rejects_different_message_with_existing_id(uow: UnitOfWork, field: str) -> None:
     uow.messages.store(message())
     different = message(**{field: OTHER[field]})
     with pytest.raises(AlreadyExistsError) as error:
@@ -53,28 +53,28 @@ def test_a_different_message_under_a_taken_id_is_refused_and_overwrites_nothing(
     assert [getattr(found, field) for found in uow.messages.stream()] == [getattr(message(), field)]
 
 
-def test_store_many_counts_those_that_are_new(uow: UnitOfWork) -> None:
+def test_store_many_returns_number_of_new_messages(uow: UnitOfWork) -> None:
     uow.messages.store(message(id="b"))
     assert uow.messages.store_many(message(id=id_) for id_ in "cabc") == 2
     assert uow.messages.store_many([]) == 0
     assert ids(uow.messages.stream()) == ["a", "b", "c"]
 
 
-def test_store_many_refuses_two_different_messages_of_one_id(uow: UnitOfWork) -> None:
+def test_store_many_rejects_two_different_messages_with_same_id(uow: UnitOfWork) -> None:
     with pytest.raises(AlreadyExistsError), uow.savepoint():
         uow.messages.store_many([message(id="a"), message(), message(content=b"other")])
     assert uow.messages.count() == 0
 
 
 @pytest.mark.parametrize("timestamp", [-(2**63), -1, 0, 2**63 - 1])
-def test_every_time_of_64_bits_is_stored_and_listed(uow: UnitOfWork, timestamp: int) -> None:
+def test_message_timestamp_supports_full_64_bit_range(uow: UnitOfWork, timestamp: int) -> None:
     uow.messages.store(message(timestamp=timestamp))
     assert uow.messages.get("m").timestamp == timestamp
     assert ids(uow.messages.page().items) == ids(uow.messages.page(since=timestamp).items) == ["m"]
     assert uow.messages.count(until=timestamp) == 0
 
 
-def test_listings_are_filtered_by_ends_and_time(uow: UnitOfWork) -> None:
+def test_message_listings_filter_by_sender_recipient_and_time_range(uow: UnitOfWork) -> None:
     stored = [
         message(id=f"{time}-{source}-{target}-{number}", from_node=source, to_node=target, timestamp=time)
         for time, source, target, number in itertools.product((1, 2, 3), "ab", "ab", (1, 2))
@@ -97,7 +97,7 @@ def test_listings_are_filtered_by_ends_and_time(uow: UnitOfWork) -> None:
         assert ids(listed(uow.messages.page, **matches, limit=2)) == expected
 
 
-def test_a_cursor_never_leads_out_of_the_times_that_are_asked_for(uow: UnitOfWork) -> None:
+def test_message_page_applies_since_and_until_together_with_cursor(uow: UnitOfWork) -> None:
     uow.messages.store_many(message(id=f"m{time}", timestamp=time) for time in range(6))
     early, late = uow.messages.page(limit=1).next, uow.messages.page(limit=5).next
     assert ids(uow.messages.page(since=3, after=early).items) == ["m3", "m4", "m5"]

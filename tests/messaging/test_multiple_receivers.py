@@ -1,4 +1,4 @@
-"""Messages of many receivers at once: claimed, settled, consumed, listed and cancelled."""
+"""Tests that claim, settle, consume, list and cancel the deliveries of several receivers."""
 
 from __future__ import annotations
 
@@ -29,18 +29,20 @@ FOREIGN = """
     INSERT INTO mesh_deliveries (message_id, receiver, available_at)
     SELECT id, to_node, now() - interval '1 day' FROM stored
 """
-"""Queues more for others, who do not fetch it, than a claim looks at."""
+"""Queues more unclaimed deliveries for other receivers than a single claim scans."""
 
 
 def send_to(storage: MeshStorage, *receivers: str, **given: Any) -> None:
-    """Send a message to each, numbered from 0 on, one after the other."""
+    """Send one message to each receiver in order, and number the messages from 0."""
     with storage.begin() as uow:
         for number, receiver in enumerate(receivers):
             uow.messages.send(message(number, receiver), **given)
 
 
 @pytest.mark.parametrize("foreign", [False, True])
-def test_the_longest_due_come_first_whoever_they_are_for(storage: MeshStorage, raw: Raw, *, foreign: bool) -> None:
+def test_claim_for_several_receivers_returns_oldest_due_deliveries_first(
+    storage: MeshStorage, raw: Raw, *, foreign: bool
+) -> None:
     if foreign:
         raw.execute(FOREIGN)
     send_to(storage, "b", "c", "x", "b", "d", "c")
@@ -54,7 +56,7 @@ def test_the_longest_due_come_first_whoever_they_are_for(storage: MeshStorage, r
 
 
 @pytest.mark.parametrize(("receiver", "foreign"), [("b", False), (FLEET, False), (FLEET, True)])
-def test_claims_for_the_same_receivers_never_get_the_same_and_wait_for_nobody(
+def test_concurrent_claims_neither_overlap_nor_block_each_other(
     storage: MeshStorage, raw: Raw, receiver: str | list[str], *, foreign: bool
 ) -> None:
     def claim_all() -> list[str]:
@@ -65,7 +67,8 @@ def test_claims_for_the_same_receivers_never_get_the_same_and_wait_for_nobody(
     with storage.begin() as uow:
         uow.messages.send_many(message(number, "b" if receiver == "b" else FLEET[number % 50]) for number in range(400))
     with storage.begin() as held:
-        kept = ids(held.messages.claim(receiver, limit=100))  # not committed: others pass over them
+        # This claim is not committed, so other claims skip its rows.
+        kept = ids(held.messages.claim(receiver, limit=100))
         taken = at_once(4, claim_all)
     assert sorted(itertools.chain(kept, *taken)) == sorted(f"m-{number}" for number in range(400))
 
@@ -79,13 +82,12 @@ SETTLED: dict[str, tuple[tuple[Any, ...], dict[str, int]]] = {
 
 
 @pytest.mark.parametrize("how", SETTLED)
-def test_deliveries_of_several_receivers_are_settled_together_or_not_at_all(
-    storage: MeshStorage, raw: Raw, how: str
-) -> None:
+def test_deliveries_of_several_receivers_are_settled_atomically(storage: MeshStorage, raw: Raw, how: str) -> None:
     arguments, left = SETTLED[how]
     send_to(storage, "b", "c", "d")
     deliveries = claim(storage, ["b", "c", "d"], limit=10)
-    raw.execute("UPDATE mesh_deliveries SET token = token + 1 WHERE receiver = 'c'")  # as whoever claims it
+    # Simulate a claim by another worker.
+    raw.execute("UPDATE mesh_deliveries SET token = token + 1 WHERE receiver = 'c'")
     with pytest.raises(ConflictError, match="1 of "):
         settle(storage, how, deliveries, *arguments)
     assert backlog(storage, None).leased == 3
@@ -97,7 +99,7 @@ def test_deliveries_of_several_receivers_are_settled_together_or_not_at_all(
     assert {name: getattr(found, name) for name in ("due", "leased", "delayed", "dead") if getattr(found, name)} == left
 
 
-def test_the_next_of_each_key_follows_for_each_receiver(storage: MeshStorage) -> None:
+def test_ack_unblocks_next_keyed_delivery_for_each_receiver(storage: MeshStorage) -> None:
     send_to(storage, "b", "c", "b", "c", "d", key="k")
     for expected in (["m-0", "m-1", "m-4"], ["m-2", "m-3"], []):
         deliveries = claim(storage, ["b", "c", "d"], limit=10)
@@ -106,19 +108,20 @@ def test_the_next_of_each_key_follows_for_each_receiver(storage: MeshStorage) ->
     assert backlog(storage, None) == EMPTY
 
 
-def test_what_was_claimed_too_often_or_deleted_makes_room_for_others(storage: MeshStorage, raw: Raw) -> None:
+def test_exhausted_and_orphaned_deliveries_do_not_count_toward_claim_limit(storage: MeshStorage, raw: Raw) -> None:
     send_to(storage, "b", "c", "b", "c", key="k")
     assert ids(claim(storage, ["b", "c"], limit=2, max_attempts=1)) == ["m-0", "m-1"]
     raw.execute("UPDATE mesh_deliveries SET available_at = now()")
     raw.execute("DELETE FROM mesh_messages WHERE id = 'm-1'")
-    assert ids(claim(storage, ["b", "c"], limit=2, max_attempts=1)) == ["m-3"]  # behind the one that was deleted
+    # Message m-3 was waiting for the deleted message m-1.
+    assert ids(claim(storage, ["b", "c"], limit=2, max_attempts=1)) == ["m-3"]
     assert [(each.receiver, each.reason) for each in storage.run(lambda uow: uow.messages.dead()).items] == [
         ("b", "not acknowledged in 1 claims")
     ]
 
 
 @pytest.mark.parametrize("batch", [1, 4])
-def test_one_worker_handles_what_comes_for_a_fleet(storage: MeshStorage, batch: int) -> None:
+def test_one_consumer_handles_messages_for_1000_receivers(storage: MeshStorage, batch: int) -> None:
     handled: list[tuple[str, int]] = []
     stop = threading.Event()
 
@@ -136,14 +139,15 @@ def test_one_worker_handles_what_comes_for_a_fleet(storage: MeshStorage, batch: 
             uow.messages.send_many(message(f"later-{name}", name) for name in FLEET[3:8])
         working.result(30)
     assert handled == [(name, 1) for name in FLEET[:6]]
-    assert (backlog(storage, None).due, backlog(storage, None).leased) == (2, 0)  # the rest is given back
+    # The consumer requeued the remaining deliveries.
+    assert (backlog(storage, None).due, backlog(storage, None).leased) == (2, 0)
     assert storage.run(lambda uow: uow.state.count()) == 6
 
 
-# What is open
+# Listing and canceling unacknowledged deliveries
 
 
-def test_what_is_open_is_listed_with_its_state(storage: MeshStorage, raw: Raw) -> None:
+def test_unacknowledged_deliveries_are_listed_with_their_state(storage: MeshStorage, raw: Raw) -> None:
     send_to(storage, "b", "c", "b", "c", "b")
     with storage.begin() as uow:
         uow.messages.send(message("later", "b"), delay=HOUR)
@@ -165,7 +169,7 @@ def test_what_is_open_is_listed_with_its_state(storage: MeshStorage, raw: Raw) -
     with storage.begin(read_only=True) as uow:
         found = uow.messages.deliveries().items
         assert {each.message.id: each.state for each in found} == states
-        assert ids(found) == [*states]  # in the order of sending
+        assert ids(found) == [*states]  # Deliveries are listed in send order.
         assert ids(uow.messages.deliveries(newest_first=True).items) == [*reversed(states)]
         assert ids(uow.messages.deliveries("c").items) == ["m-1"]
         assert ids(uow.messages.deliveries("b", state="due").items) == ["m-2", "m-4", "m-first"]
@@ -181,12 +185,13 @@ def test_what_is_open_is_listed_with_its_state(storage: MeshStorage, raw: Raw) -
 
 @pytest.mark.parametrize("newest_first", [False, True])
 @pytest.mark.parametrize("receiver", ["b", None])
-def test_pages_of_what_is_open_have_all_of_it_once(
+def test_paging_through_deliveries_returns_each_delivery_once(
     storage: MeshStorage, raw: Raw, receiver: str | None, *, newest_first: bool
 ) -> None:
     with storage.begin() as uow:
         uow.messages.send_many(message(number) for number in range(25))
-    raw.execute("DELETE FROM mesh_messages WHERE id IN ('m-7', 'm-8', 'm-9', 'm-10')")  # by another service
+    # Simulate a deletion by another service.
+    raw.execute("DELETE FROM mesh_messages WHERE id IN ('m-7', 'm-8', 'm-9', 'm-10')")
     with storage.begin(read_only=True) as uow:
         read = pages(uow.messages.deliveries, receiver, newest_first=newest_first, limit=4)
     assert {len(items) for items in read[:-1]} == {4}
@@ -194,14 +199,15 @@ def test_pages_of_what_is_open_have_all_of_it_once(
     assert ids(itertools.chain(*read)) == (expected[::-1] if newest_first else expected)
 
 
-def test_what_nobody_holds_is_cancelled_and_the_next_of_its_key_follows(storage: MeshStorage, raw: Raw) -> None:
+def test_cancel_removes_unleased_deliveries_and_unblocks_their_keys(storage: MeshStorage, raw: Raw) -> None:
     send(storage, 1, 2, 3, key="k")
     send(storage, 4, 5, 6)
     send(storage, 7, delay=HOUR)
     first, held, buried = claim(storage, limit=3)
     settle(storage, "bury", [buried], "no use")
     with storage.begin() as uow:
-        assert uow.messages.cancel("b", ["m-1", "m-2", "m-4", "m-9"]) == 1  # two are held
+        # Messages m-1 and m-4 are leased, so their deliveries are not canceled.
+        assert uow.messages.cancel("b", ["m-1", "m-2", "m-4", "m-9"]) == 1
         assert uow.messages.cancel("c") == 0
     settle(storage, "nack", [first], delay=HOUR)
     with storage.begin() as uow:
@@ -209,8 +215,9 @@ def test_what_nobody_holds_is_cancelled_and_the_next_of_its_key_follows(storage:
     assert ids(claim(storage)) == ["m-6", "m-3"]
     raw.execute("UPDATE mesh_deliveries SET available_at = now() WHERE message_id = 'm-3'")
     with storage.begin() as uow:
-        assert uow.messages.cancel("b") == 3  # a lease that is over, one that is dead, and one that is delayed
-        assert uow.messages.count() == 7  # the messages stay
+        # This cancels one delivery with an expired lease, one dead letter and one delayed delivery.
+        assert uow.messages.cancel("b") == 3
+        assert uow.messages.count() == 7  # Canceling a delivery does not delete its message.
         assert ids(uow.messages.deliveries().items) == ["m-4", "m-6"]
     with pytest.raises(ConflictError):
         settle(storage, "ack", [first])
@@ -219,7 +226,7 @@ def test_what_nobody_holds_is_cancelled_and_the_next_of_its_key_follows(storage:
     assert ids(claim(storage)) == ["m-8"]
 
 
-def test_a_delivery_that_somebody_is_claiming_is_not_cancelled(storage: MeshStorage) -> None:
+def test_cancel_skips_delivery_being_claimed_by_another_transaction(storage: MeshStorage) -> None:
     send(storage, 1, 2)
     with storage.begin() as uow:
         deliveries = uow.messages.claim("b")
@@ -228,10 +235,10 @@ def test_a_delivery_that_somebody_is_claiming_is_not_cancelled(storage: MeshStor
     assert backlog(storage) == EMPTY
 
 
-# The history of messages, the newest first
+# Listing messages in reverse chronological order
 
 
-def test_messages_are_listed_the_newest_first(storage: MeshStorage) -> None:
+def test_newest_first_lists_messages_in_reverse_timestamp_order(storage: MeshStorage) -> None:
     times = [-(2**63), 5, 5, 6, 7, 2**63 - 1]
     with storage.begin() as uow:
         for number, timestamp in enumerate(times):

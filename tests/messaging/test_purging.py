@@ -1,4 +1,4 @@
-"""Old messages are removed step by step, each at the cost of what it removes, and none is missed."""
+"""Tests that `purge` deletes all old messages in batches and that later batches do not get slower."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ STEP = 100
 
 @pytest.fixture
 def mesh_storage_url(mesh_storage_databases: Databases) -> Iterator[str]:
-    """Yield the URL of a new database, whose indexes have no entries of rows that were removed."""
+    """Yield the URL of a new database, whose indexes have no dead entries."""
     with mesh_storage_databases.fresh() as url:
         yield url
 
@@ -45,7 +45,7 @@ def purge(storage: MeshStorage, before: int = 1000, limit: int = 3) -> int:
 
 @pytest.mark.parametrize("timestamps", [range(ROWS), [5] * ROWS], ids=["in time", "at one time"])
 @pytest.mark.parametrize("kept", ["removed rows", "deliveries"])
-def test_a_step_does_not_read_again_what_those_before_it_have_passed(
+def test_purge_does_not_rescan_rows_passed_by_earlier_batches(
     storage: MeshStorage, mesh_storage_url: str, timestamps: list[int], kept: str
 ) -> None:
     if kept == "deliveries":
@@ -54,7 +54,8 @@ def test_a_step_does_not_read_again_what_those_before_it_have_passed(
     store(storage, *timestamps)
     with psycopg.connect(mesh_storage_url) as holder:
         holder.execute("SET TRANSACTION ISOLATION LEVEL REPEATABLE READ")
-        holder.execute("SELECT FROM mesh_messages")  # so that nothing can remove the entries
+        # The open snapshot prevents the server from removing dead index entries.
+        holder.execute("SELECT FROM mesh_messages")
         costs: list[int] = []
         for _ in range(ROWS // STEP):
             with storage.begin() as uow:
@@ -65,7 +66,7 @@ def test_a_step_does_not_read_again_what_those_before_it_have_passed(
     assert purge(storage, ROWS) == 0
 
 
-def test_what_was_committed_late_is_removed_all_the_same(storage: MeshStorage) -> None:
+def test_purge_deletes_old_message_committed_after_earlier_batch(storage: MeshStorage) -> None:
     store(storage, *range(100, 110))
     assert purge(storage, 105) == 3
     storage.run(lambda uow: uow.messages.store(message(50, 1)))
@@ -76,7 +77,7 @@ def test_what_was_committed_late_is_removed_all_the_same(storage: MeshStorage) -
 
 
 @pytest.mark.parametrize("by", ["rollback", "savepoint", "commit"])
-def test_what_was_not_committed_is_the_oldest_again(storage: MeshStorage, by: str) -> None:
+def test_purge_restarts_from_oldest_message_after_rollback(storage: MeshStorage, by: str) -> None:
     store(storage, *range(100, 110))
     with storage.unit_of_work() as uow:
         if by == "savepoint":
@@ -94,7 +95,9 @@ def test_what_was_not_committed_is_the_oldest_again(storage: MeshStorage, by: st
         assert uow.messages.find("m-0000") is None
 
 
-def test_after_a_while_it_begins_with_the_oldest_again(storage: MeshStorage, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_purge_restarts_from_oldest_message_when_saved_position_expires(
+    storage: MeshStorage, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(scan_hints, "_REMOVING_S", 0.0)
     store(storage, *range(100, 110))
     with storage.begin() as uow:
@@ -104,7 +107,9 @@ def test_after_a_while_it_begins_with_the_oldest_again(storage: MeshStorage, mon
         assert uow.messages.find("m-0050") is None
 
 
-def test_maintain_removes_all_steps(storage: MeshStorage, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_maintain_purges_old_messages_across_several_batches(
+    storage: MeshStorage, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(retention_sql, "STEP", 7)
     store(storage, *[5] * 50, *range(10, 40))
     storage.run(lambda uow: uow.messages.send(message(5000, 3)))
@@ -112,8 +117,8 @@ def test_maintain_removes_all_steps(storage: MeshStorage, monkeypatch: pytest.Mo
     assert storage.run(lambda uow: [found.id for found in uow.messages.stream()]) == ["m-5000"]
 
 
-@pytest.mark.one_server  # the others lock rows of all receivers
-def test_what_others_have_locked_keeps_none_of_the_next_ones(storage: MeshStorage, mesh_storage_url: str) -> None:
+@pytest.mark.one_server  # The other transaction locks rows of all receivers.
+def test_purge_skips_locked_messages_and_deletes_later_messages(storage: MeshStorage, mesh_storage_url: str) -> None:
     store(storage, *range(10))
     with psycopg.connect(mesh_storage_url) as other:
         other.execute("SELECT FROM mesh_messages WHERE timestamp < 4 FOR UPDATE")

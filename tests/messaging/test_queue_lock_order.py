@@ -79,7 +79,9 @@ def random_removal(choose: random.Random, names: list[str], leased: list[Deliver
 
 
 @pytest.mark.parametrize("seed", [1, 2, 3])
-def test_claim_send_expire_cancel_and_delete_in_random_races(storage: MeshStorage, raw: Raw, seed: int) -> None:
+def test_random_concurrent_queue_operations_never_deadlock_or_deliver_twice(
+    storage: MeshStorage, raw: Raw, seed: int
+) -> None:
     choose, expired, delivered = random.Random(seed), set[str](), list[tuple[str, str]]()
     leased: list[Delivery] = []
     for first in range(0, 5 * ROUNDS, 5):
@@ -104,7 +106,7 @@ def test_claim_send_expire_cancel_and_delete_in_random_races(storage: MeshStorag
 
 
 def is_free_while_blocked(storage: MeshStorage, raw: Raw, work: Callable[[], object], lock: str, probe: str) -> bool:
-    """Block `work` on the rows `lock`, and return whether it has left all rows `probe` unlocked."""
+    """Block `work` on the rows that `lock` selects, and return whether all rows that `probe` selects are unlocked."""
     with ThreadPoolExecutor(1) as threads:
         with raw.transaction():
             raw.execute(f"SELECT FROM {lock} FOR UPDATE".encode())
@@ -120,7 +122,7 @@ def delivery(number: int) -> str:
     return f"mesh_deliveries WHERE message_id = 'm-{number}'"
 
 
-def test_ack_of_receipts_locks_keys_before_deliveries(storage: MeshStorage, raw: Raw) -> None:
+def test_ack_by_receipt_locks_ordering_keys_before_deliveries(storage: MeshStorage, raw: Raw) -> None:
     send(storage, 1)
     send(storage, 2, key="k")
     receipts: list[Any] = [each.receipt for each in claim(storage)]
@@ -151,7 +153,7 @@ def test_dead_deliveries_are_locked_in_id_order(storage: MeshStorage, raw: Raw, 
     )
 
 
-def test_worker_locks_current_and_next_delivery_in_id_order(storage: MeshStorage, raw: Raw) -> None:
+def test_consumer_locks_current_and_next_delivery_in_id_order(storage: MeshStorage, raw: Raw) -> None:
     send(storage, 2, 1)
     stop, handling, locked = threading.Event(), threading.Event(), threading.Event()
 
@@ -173,7 +175,9 @@ def test_worker_locks_current_and_next_delivery_in_id_order(storage: MeshStorage
     assert (is_blocked, len(free)) == (True, 1)
 
 
-def test_delete_many_deletes_message_whose_expired_delivery_a_claim_removes(storage: MeshStorage, raw: Raw) -> None:
+def test_delete_many_succeeds_while_claim_removes_expired_delivery_of_same_message(
+    storage: MeshStorage, raw: Raw
+) -> None:
     send(storage, 1, key="k")
     raw.execute("UPDATE mesh_deliveries SET expires_at = now()")
     assert against(storage, lambda uow: uow.messages.claim("b"), lambda uow: uow.messages.delete_many(["m-1"])) == 1

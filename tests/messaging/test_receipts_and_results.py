@@ -1,4 +1,4 @@
-"""Commands and their answers: receipts, results, and deliveries that expire."""
+"""Tests of delivery receipts, stored results and expiring deliveries."""
 
 from __future__ import annotations
 
@@ -55,7 +55,7 @@ names = st.text(st.characters(exclude_characters="\0", exclude_categories=["Cs"]
 
 @settings(derandomize=True, database=None, deadline=None, max_examples=60)
 @given(claimed=st.tuples(names, names.map(lambda each: each[:64]), st.integers(0, 2**63 - 1)), data=st.data())
-def test_a_receipt_is_url_safe_and_refused_if_it_is_cut_or_changed(claimed: Any, data: st.DataObject) -> None:
+def test_receipt_is_url_safe_and_rejected_when_truncated_or_altered(claimed: Any, data: st.DataObject) -> None:
     receipt = receipts.encode(*claimed)
     assert re.fullmatch(r"[\w-]+", receipt, re.ASCII)
     assert receipts.decode(receipt) == claimed
@@ -65,7 +65,7 @@ def test_a_receipt_is_url_safe_and_refused_if_it_is_cut_or_changed(claimed: Any,
             receipts.decode(wrong)
 
 
-def test_receipts_stand_for_deliveries_and_keys_are_read_from_the_database(storage: MeshStorage) -> None:
+def test_ack_nack_extend_and_bury_accept_receipts_instead_of_deliveries(storage: MeshStorage) -> None:
     storage.run(lambda uow: [uow.messages.send(message(number, "c"), key="k") for number in (1, 2)])
     send(storage, 3, 4, 5)
     (keyed,), (acked, nacked, buried) = claim(storage, receiver="c"), claim(storage)
@@ -84,7 +84,7 @@ def test_receipts_stand_for_deliveries_and_keys_are_read_from_the_database(stora
     assert (results(storage, 4), results(storage, 5)) == ([("b", "leased", None)], [("b", "dead", "why")])
 
 
-def test_the_receipt_of_another_receiver_takes_nothing_with_it(storage: MeshStorage) -> None:
+def test_ack_with_receipt_of_another_receiver_aborts_unit_of_work(storage: MeshStorage) -> None:
     send(storage, 1)
     (delivery,) = claim(storage)
     with pytest.raises(Exception, match="rolled back"), storage.begin() as uow:
@@ -108,7 +108,7 @@ def test_receiver_argument_rejects_receipts_of_other_receivers(
     settle(storage, how, [own], *arguments, receiver="b")
 
 
-def test_an_answer_is_kept_and_may_come_again_but_not_as_another(storage: MeshStorage) -> None:
+def test_ack_with_result_is_idempotent_but_rejects_different_result(storage: MeshStorage) -> None:
     send(storage, 1, 2, key="k")
     first = claim(storage)
     with refused("result", match="limit"):
@@ -121,14 +121,14 @@ def test_an_answer_is_kept_and_may_come_again_but_not_as_another(storage: MeshSt
     assert (results(storage), results(storage, 2), results(storage, 9)) == ([("b", "done", b"ok")], [], [])
 
 
-def test_of_many_who_bring_the_same_answer_at_once_one_changes_something(storage: MeshStorage) -> None:
+def test_only_one_concurrent_ack_with_same_result_returns_true(storage: MeshStorage) -> None:
     send(storage, 1)
     claimed = claim(storage)
     assert sorted(at_once(4, lambda: settle(storage, "ack", claimed, result=b"ok"))) == [False, False, False, True]
 
 
 @pytest.mark.one_server
-def test_results_are_listed_by_receiver_in_every_state(storage: MeshStorage, raw: Raw) -> None:
+def test_results_lists_delivery_state_of_every_receiver(storage: MeshStorage, raw: Raw) -> None:
     states = ["Done", "dead", "delayed", "due", "expired", "leased", "waiting", "ä done"]
     send(storage, 0, key="k", receivers=["waiting"])
     send(storage, 1, key="k", receivers=states)
@@ -146,7 +146,7 @@ def test_results_are_listed_by_receiver_in_every_state(storage: MeshStorage, raw
 
 @pytest.mark.one_server
 @pytest.mark.parametrize("how", ["delete", "delete_many", "purge", "another service"])
-def test_outcomes_go_with_their_message(storage: MeshStorage, raw: Raw, how: str) -> None:
+def test_deleting_message_also_deletes_its_results(storage: MeshStorage, raw: Raw, how: str) -> None:
     send(storage, 1)
     settle(storage, "ack", claim(storage), result=b"old")
     storage.maintain()
@@ -164,7 +164,7 @@ def test_outcomes_go_with_their_message(storage: MeshStorage, raw: Raw, how: str
     assert outcomes(raw) == 0
 
 
-def test_what_has_expired_is_not_handed_out_and_the_next_of_its_key_follows(storage: MeshStorage, raw: Raw) -> None:
+def test_claim_skips_expired_deliveries_and_returns_next_with_same_key(storage: MeshStorage, raw: Raw) -> None:
     send(storage, 1, 2, 3, 4, key="k", expires=60)
     raw.execute("UPDATE mesh_deliveries SET attempts = 10 WHERE message_id = 'm-1'")
     expire(raw, 1, 2)
@@ -179,19 +179,19 @@ def test_what_has_expired_is_not_handed_out_and_the_next_of_its_key_follows(stor
     assert (results(storage, 3), in_order(storage)) == ([("b", "done", b"in time")], [["m-4"]])
 
 
-def test_neither_a_delay_nor_a_retry_holds_a_key_beyond_the_expiry(storage: MeshStorage) -> None:
+def test_delayed_or_retried_delivery_stops_blocking_key_when_it_expires(storage: MeshStorage) -> None:
     send(storage, 1, key="k", expires=0.05, delay=600)
     send(storage, 2, key="k", expires=2)
     send(storage, 3, key="k")
     claimed: list[Delivery] = []
     assert eventually(lambda: bool(claimed.extend(claim(storage)) or claimed))  # type: ignore[func-returns-value]
-    if ids(claimed) == ["m-2"]:  # or the machine has stood still
+    if ids(claimed) == ["m-2"]:  # On a stalled machine, m-2 may already have expired.
         settle(storage, "nack", claimed, delay=600)
         assert eventually(lambda: ids(claim(storage)) == ["m-3"])
     assert results(storage) == results(storage, 2) == [("b", "expired", None)]
 
 
-def test_maintenance_expires_what_nobody_came_for(storage: MeshStorage, raw: Raw) -> None:
+def test_maintain_expires_deliveries_that_were_never_claimed(storage: MeshStorage, raw: Raw) -> None:
     send(storage, 1, 2, 3, 4, key="k")
     storage.run(lambda uow: uow.messages.send_many([message(5, "c"), message(6, "d")], expires=0.001))
     expire(raw, 2)
@@ -203,9 +203,7 @@ def test_maintenance_expires_what_nobody_came_for(storage: MeshStorage, raw: Raw
 
 
 @pytest.mark.parametrize("concurrency", [1, 4])
-def test_the_answer_of_a_handler_stands_if_it_returns_and_is_undone_if_it_raises(
-    storage: MeshStorage, concurrency: int
-) -> None:
+def test_result_stored_by_handler_is_rolled_back_if_handler_raises(storage: MeshStorage, concurrency: int) -> None:
     def handle(uow: UnitOfWork, delivery: Delivery) -> None:
         uow.messages.ack(delivery.receipt, result=b"answer")
         if delivery.message.id == "m-2":
@@ -220,7 +218,7 @@ def test_the_answer_of_a_handler_stands_if_it_returns_and_is_undone_if_it_raises
 
 
 @pytest.mark.parametrize("key", [None, "k"])
-def test_a_receiver_that_was_away_gets_what_is_behind_thousands_that_have_expired(
+def test_claim_reaches_live_message_after_large_backlog_of_expired_deliveries(
     storage: MeshStorage, raw: Raw, key: str | None
 ) -> None:
     many = 300 if key else 12_000
@@ -235,7 +233,7 @@ def test_a_receiver_that_was_away_gets_what_is_behind_thousands_that_have_expire
     assert raw.execute("SELECT count(*) FROM mesh_outcomes WHERE state = 'expired'").fetchone() == (many,)
 
 
-def test_what_has_expired_is_the_same_before_it_is_removed(storage: MeshStorage, raw: Raw) -> None:
+def test_expired_delivery_is_treated_as_expired_before_cleanup_removes_it(storage: MeshStorage, raw: Raw) -> None:
     send(storage, 1, 2, 3, 4, key="k")
     expire(raw, 1, 2)
     counted = backlog(storage)
@@ -246,7 +244,7 @@ def test_what_has_expired_is_the_same_before_it_is_removed(storage: MeshStorage,
     assert in_order(storage) == [["m-3"]]
 
 
-def test_behind_an_expired_one_only_the_next_of_its_key_counts_as_due(storage: MeshStorage, raw: Raw) -> None:
+def test_backlog_counts_only_direct_successor_of_expired_delivery_as_due(storage: MeshStorage, raw: Raw) -> None:
     send(storage, 1, key="k")
     send(storage, 2, key="k", delay=3600)
     send(storage, 3, key="k")

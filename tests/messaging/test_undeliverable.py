@@ -1,4 +1,4 @@
-"""Claims remove expired, orphaned and exhausted deliveries without waiting, in bulk, and without their contents."""
+"""Claims remove expired, orphaned and exhausted deliveries in bulk, without blocking or loading message content."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ SPOIL = {
         UPDATE mesh_deliveries SET attempts = 10 WHERE message_id LIKE 'm-1%'
     """,
 }
-"""Statements that make the deliveries undeliverable whose message ids begin with `m-1`."""
+"""SQL statements that make every message whose id starts with `m-1` undeliverable."""
 EXHAUST = "UPDATE mesh_deliveries SET attempts = 10 WHERE message_id LIKE 'm-1%'"
 FLEET = [f"gw-{number}" for number in range(300)]
 MIB = 2**20
@@ -47,7 +47,9 @@ def outcomes(raw: Raw) -> list[tuple[str, str]]:
 
 @pytest.mark.parametrize("receivers", ["b", ["b", "c"]], ids=["one", "several"])
 @pytest.mark.parametrize("kind", SPOIL)
-def test_open_sender_blocks_only_its_own_key(storage: MeshStorage, raw: Raw, kind: str, receivers: Any) -> None:
+def test_uncommitted_send_delays_delivery_cleanup_only_for_same_key(
+    storage: MeshStorage, raw: Raw, kind: str, receivers: Any
+) -> None:
     send(storage, 10, key="locked")
     send(storage, 11, 2, key="free")
     raw.execute(SPOIL[kind].encode())
@@ -60,9 +62,7 @@ def test_open_sender_blocks_only_its_own_key(storage: MeshStorage, raw: Raw, kin
 
 
 @pytest.mark.parametrize("locked", ["mesh_outcomes", "mesh_deliveries WHERE message_id = 'm-2'"])
-def test_claim_waits_for_neither_an_earlier_outcome_nor_the_successor(
-    storage: MeshStorage, raw: Raw, locked: str
-) -> None:
+def test_claim_does_not_wait_for_locked_result_or_successor_rows(storage: MeshStorage, raw: Raw, locked: str) -> None:
     send(storage, 1, 2, key="k")
     send(storage, 3)
     raw.execute(SPOIL["expired"].encode())
@@ -74,7 +74,7 @@ def test_claim_waits_for_neither_an_earlier_outcome_nor_the_successor(
 
 
 @pytest.mark.parametrize("options", [{}, {"batch": 10}, {"concurrency": 4}], ids=str)
-def test_worker_handles_its_batch_while_an_expired_key_is_locked(
+def test_consumer_handles_batch_while_key_of_expired_delivery_is_locked(
     storage: MeshStorage, raw: Raw, options: dict[str, Any]
 ) -> None:
     send(storage, 1, key="k")
@@ -96,7 +96,7 @@ def test_worker_handles_its_batch_while_an_expired_key_is_locked(
     assert (sorted(handled), in_order(storage)) == ([("m-2", 1), ("m-3", 1)], [["m-4"]])
 
 
-def test_maintain_skips_orphaned_dead_delivery_of_a_locked_key(storage: MeshStorage, raw: Raw) -> None:
+def test_maintain_skips_orphaned_dead_letter_whose_key_is_locked(storage: MeshStorage, raw: Raw) -> None:
     send(storage, 1, key="k")
     storage.run(lambda uow: uow.messages.bury(uow.messages.claim("b"), "why"))
     raw.execute(SPOIL["orphaned"].encode())
@@ -110,7 +110,7 @@ def test_maintain_skips_orphaned_dead_delivery_of_a_locked_key(storage: MeshStor
 @pytest.mark.one_server
 @pytest.mark.parametrize("limit", [1, 300])
 @pytest.mark.parametrize("spoil", [SPOIL["expired"], SPOIL["orphaned"], EXHAUST], ids=["expired", "orphaned", "spent"])
-def test_claim_for_a_fleet_takes_few_statements(storage: MeshStorage, raw: Raw, spoil: str, limit: int) -> None:
+def test_claim_for_300_receivers_runs_few_statements(storage: MeshStorage, raw: Raw, spoil: str, limit: int) -> None:
     send(storage, 1, key="k", receivers=FLEET)
     send(storage, 2, receivers=FLEET[-1:])
     raw.execute(spoil.encode())
@@ -120,7 +120,7 @@ def test_claim_for_a_fleet_takes_few_statements(storage: MeshStorage, raw: Raw, 
     assert backlog(storage, None).dead == (len(FLEET) if spoil == EXHAUST else 0)
 
 
-def test_claim_buries_only_exhausted_deliveries_that_it_reaches(storage: MeshStorage, raw: Raw) -> None:
+def test_claim_dead_letters_only_exhausted_deliveries_that_it_scans(storage: MeshStorage, raw: Raw) -> None:
     send(storage, 10, 11, 12, 13, 2, 14)
     raw.execute(EXHAUST)
     assert ids(claim(storage, limit=1)) == ["m-2"]
@@ -128,7 +128,7 @@ def test_claim_buries_only_exhausted_deliveries_that_it_reaches(storage: MeshSto
 
 
 @pytest.mark.one_server
-def test_maintain_and_listings_for_a_fleet_take_few_statements(storage: MeshStorage, raw: Raw) -> None:
+def test_maintain_and_listings_for_300_receivers_run_few_statements(storage: MeshStorage, raw: Raw) -> None:
     send(storage, 1, key="k", receivers=FLEET)
     storage.run(lambda uow: uow.messages.bury(uow.messages.claim(FLEET, limit=len(FLEET)), "why"))
     send(storage, 2, key="l", receivers=FLEET)
@@ -143,7 +143,7 @@ def test_maintain_and_listings_for_a_fleet_take_few_statements(storage: MeshStor
 
 
 @pytest.mark.parametrize("how", ["claim", "delete_many", "results", "send", "send_many"])
-def test_calls_do_not_fetch_contents_that_they_do_not_return(storage: MeshStorage, raw: Raw, how: str) -> None:
+def test_queue_calls_do_not_fetch_message_content_they_do_not_return(storage: MeshStorage, raw: Raw, how: str) -> None:
     large = message(1, content=bytes(8 * MIB))
     storage.run(lambda uow: uow.messages.send(large))
     raw.execute(SPOIL["expired"].encode())
@@ -162,7 +162,7 @@ def test_calls_do_not_fetch_contents_that_they_do_not_return(storage: MeshStorag
             peak = tracemalloc.get_traced_memory()[1]
         finally:
             tracemalloc.stop()
-    if how.startswith("send"):  # The call copies the content to send it, so its memory use proves nothing.
+    if how.startswith("send"):  # Sending copies the content, so check the SQL statements instead of the memory use.
         assert not [each for each in statements if " m.content" in each]
     else:
         assert peak < 4 * MIB

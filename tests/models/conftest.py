@@ -1,4 +1,4 @@
-"""The models as one uses them who knows SQLAlchemy and nothing of this library, on both sides."""
+"""Fixtures for using the library's models as ordinary SQLAlchemy models, in the sync and async APIs."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from tests.support.both_apis import opener
 
 
 class Service(Base):
-    """The base of a service's own models, whose tables are not in the metadata that other tests look at."""
+    """The base class of the application models, with a separate `MetaData` that other tests do not use."""
 
     __abstract__ = True
 
@@ -28,7 +28,7 @@ class Service(Base):
 
 
 class Alert(Service):
-    """Something that a service has to say about a node, with a constructor of its own."""
+    """An application model that refers to a node and has a custom constructor."""
 
     __tablename__ = "alerts"
 
@@ -42,12 +42,12 @@ class Alert(Service):
 
 
 class Gateway(Node):
-    """A service's own kind of node, of one table with ours."""
+    """An application subclass of `Node` that shares the `nodes` table."""
 
 
 @pytest.fixture(params=["sync", "asyncio"])
 def storage(request: pytest.FixtureRequest, mesh_storage_url: str) -> Iterator[MeshStorage]:
-    """Yield a storage of one side, in a database that has the service's table too."""
+    """Yield a sync or async storage whose database also contains the application table."""
     with MeshStorage.open(mesh_storage_url) as deploying, deploying.begin() as uow:
         Service.metadata.create_all(uow.session.connection())
     with opener(request.param) as opens, opens(mesh_storage_url) as opened:
@@ -62,7 +62,7 @@ def uow(storage: MeshStorage) -> Iterator[UnitOfWork]:
 
 @pytest.fixture
 def statements() -> Iterator[list[str]]:
-    """Yield the statements that sessions send, by their first word and table."""
+    """Yield a list that receives the first three words of each statement that a session sends."""
     sent: list[str] = []
 
     def note(
@@ -73,7 +73,7 @@ def statements() -> Iterator[list[str]]:
         context: ExecutionContext,
         _many: bool,
     ) -> None:
-        if context.compiled is not None:  # those of repositories are text
+        if context.compiled is not None:  # Repository statements are plain SQL strings, so they have no compiled form.
             sent.append(" ".join(statement.split()[:3]))
 
     event.listen(Engine, "before_cursor_execute", note)
@@ -90,7 +90,7 @@ def message() -> Message:
 
 
 def store_one_of_each(uow: UnitOfWork) -> list[Any]:
-    """Return what each way to store something returns."""
+    """Store objects of every library model, and return the results of the write calls."""
     nodes = uow.nodes.add_many([node("a"), node("b")])
     return [
         uow.nodes.add(node("c")),

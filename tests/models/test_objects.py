@@ -1,4 +1,4 @@
-"""Our models as Python objects: made, copied, pickled, listened to, shown, and subclassed by a service."""
+"""Tests of library models as Python objects: construction, copying, pickling, events, output and subclassing."""
 
 from __future__ import annotations
 
@@ -29,12 +29,12 @@ WITH_A_STATE = {Gateway: "a subclass has all of SQLAlchemy at once", Mesh: "its 
 COPIES: dict[str, Callable[[Any], Any]] = {
     "copy": copy.copy,
     "deepcopy": copy.deepcopy,
-    "pickle": lambda each: pickle.loads(pickle.dumps(each)),  # noqa: S301 - our own
-    "first pickle protocol": lambda each: pickle.loads(pickle.dumps(each, 0)),  # noqa: S301 - our own
+    "pickle": lambda each: pickle.loads(pickle.dumps(each)),  # noqa: S301 - trusted data
+    "first pickle protocol": lambda each: pickle.loads(pickle.dumps(each, 0)),  # noqa: S301 - trusted data
 }
 
 
-def test_a_time_in_a_services_own_table_has_a_zone() -> None:
+def test_datetime_column_of_app_model_is_timezone_aware() -> None:
     kind = table_of(Alert).c.until.type
     assert isinstance(kind, DateTime)
     assert kind.timezone
@@ -49,7 +49,7 @@ def listening(target: Any, name: str, listener: Any) -> Generator[None]:
         event.remove(target, name, listener)
 
 
-def test_a_backref_of_a_service_is_an_argument_of_our_constructor(storage: MeshStorage) -> None:
+def test_model_constructor_accepts_backref_defined_by_app_model(storage: MeshStorage) -> None:
     values: dict[str, Any] = {"alerts": [Alert(text="down"), Alert(text="up")]}
     assert vars(node(alerts=[]))["alerts"] == []
     storage.run(lambda uow: uow.session.add(node(**values)))
@@ -61,12 +61,12 @@ def test_a_backref_of_a_service_is_an_argument_of_our_constructor(storage: MeshS
 
 
 @pytest.mark.parametrize("names", ["nme", "metadata, nme", "registry", "_sa_instance_state", "__dict__"])
-def test_the_constructor_takes_nothing_that_is_not_mapped(names: str) -> None:
+def test_model_constructor_rejects_unmapped_attributes(names: str) -> None:
     with pytest.raises(TypeError, match=f"Node has no attribute {names}"):
         node(**dict.fromkeys(reversed(names.split(", ")), 1))
 
 
-def test_attribute_events_are_heard_in_the_constructor_too() -> None:
+def test_attribute_set_listener_fires_in_model_constructor() -> None:
     heard: list[Any] = []
     node(port=1)
     with listening(Node.port, "set", lambda _node, value, *_: heard.append(value)):
@@ -78,7 +78,7 @@ def test_attribute_events_are_heard_in_the_constructor_too() -> None:
     assert heard == [2, 3]
 
 
-def test_a_constructor_may_be_listened_to() -> None:
+def test_init_listener_can_change_constructor_arguments() -> None:
     heard: list[Any] = []
 
     def note(_node: Node, _args: Any, values: dict[str, Any]) -> None:
@@ -92,7 +92,7 @@ def test_a_constructor_may_be_listened_to() -> None:
     assert heard == ["a", "b"]
 
 
-def test_mapper_events_are_heard(uow: UnitOfWork) -> None:
+def test_before_insert_listener_fires_on_session_flush(uow: UnitOfWork) -> None:
     heard: list[str] = []
     with listening(Node, "before_insert", lambda _mapper, _connection, target: heard.append(target.name)):
         uow.session.add(node())
@@ -101,7 +101,7 @@ def test_mapper_events_are_heard(uow: UnitOfWork) -> None:
 
 
 class Shown(BaseModel):
-    """A node as a service answers it."""
+    """A pydantic response model for a node."""
 
     model_config = ConfigDict(from_attributes=True)
 
@@ -112,7 +112,7 @@ class Shown(BaseModel):
 
 
 @pytest.mark.parametrize("taken", [False, True], ids=["read", "in a session"])
-def test_pydantic_and_fastapi_show_what_is_mapped(uow: UnitOfWork, taken: bool) -> None:
+def test_pydantic_and_fastapi_serialize_mapped_attributes_without_join_key_hash(uow: UnitOfWork, taken: bool) -> None:
     stored = uow.nodes.get(uow.nodes.add(node()).id)
     mesh = uow.meshes.add(Mesh(name="main"))
     uow.meshes.set_join_key(mesh.id, "secret")
@@ -129,7 +129,7 @@ def test_pydantic_and_fastapi_show_what_is_mapped(uow: UnitOfWork, taken: bool) 
         assert "scrypt" not in repr(each) + repr(vars(each)) + pickle.dumps(each).decode("latin-1")
 
 
-def test_the_hash_of_a_join_key_is_given_to_who_asks_for_it(storage: MeshStorage) -> None:
+def test_join_key_hash_is_available_only_on_explicit_access(storage: MeshStorage) -> None:
     with storage.begin() as uow:
         mesh = uow.meshes.add(Mesh(name="main"))
         uow.meshes.set_join_key(mesh.id, "secret")
@@ -137,8 +137,8 @@ def test_the_hash_of_a_join_key_is_given_to_who_asks_for_it(storage: MeshStorage
     assert mesh.join_key_hash is None
     assert str(read.join_key_hash).startswith("scrypt$")
     assert copy.copy(read).join_key_hash == read.join_key_hash
-    with pytest.raises(DetachedInstanceError):  # rather than None, which would let anybody join a copy
-        str(pickle.loads(pickle.dumps(read)).join_key_hash)  # noqa: S301 - our own
+    with pytest.raises(DetachedInstanceError):  # Returning None instead would let any node join a copy of the mesh.
+        str(pickle.loads(pickle.dumps(read)).join_key_hash)  # noqa: S301 - trusted data
     with storage.begin(read_only=True) as uow:
         found = uow.session.scalars(select(Mesh)).one()
         with pytest.raises(InvalidRequestError, match="raiseload"):
@@ -161,7 +161,7 @@ def test_the_hash_of_a_join_key_is_given_to_who_asks_for_it(storage: MeshStorage
         assert [uow.meshes.admits(copied.id, key) for key in ("secret", "other")] == [True, False]
 
 
-def test_an_aggregate_holds_its_attributes_and_nothing_else(uow: UnitOfWork) -> None:
+def test_model_instance_dict_contains_only_mapped_attributes(uow: UnitOfWork) -> None:
     assert vars(node(port=5)) == {"name": "node-a", "ip_address": "10.0.0.1", "port": 5}
     assert list(vars(LogEntry(term=1, index=1, entry={}))) == ["term", "index", "entry"]
     returned = [each for each in store_one_of_each(uow) if type(each) not in WITH_A_STATE]
@@ -172,7 +172,9 @@ def test_an_aggregate_holds_its_attributes_and_nothing_else(uow: UnitOfWork) -> 
 
 @pytest.mark.parametrize("touched", [False, True])
 @pytest.mark.parametrize("how", COPIES)
-def test_a_copy_is_as_new_or_stored_as_its_original(storage: MeshStorage, how: str, touched: bool) -> None:
+def test_copied_object_keeps_transient_or_detached_state_of_original(
+    storage: MeshStorage, how: str, touched: bool
+) -> None:
     stored = storage.run(lambda uow: uow.node_states.put("n", {"load": [1]}))
     new = Gateway(name="gateway", ip_address="10.0.0.2")
     if touched:
@@ -191,7 +193,7 @@ def test_a_copy_is_as_new_or_stored_as_its_original(storage: MeshStorage, how: s
         assert uow.nodes.get_by_name("other").ip_address == "10.0.0.2"
 
 
-def test_a_change_that_waits_goes_with_a_pickle(storage: MeshStorage) -> None:
+def test_pickled_object_keeps_pending_changes(storage: MeshStorage) -> None:
     stored = storage.run(lambda uow: uow.nodes.add(node()))
     stored.port = 5
     storage.run(lambda uow: uow.session.add(COPIES["pickle"](stored)))
@@ -199,7 +201,7 @@ def test_a_change_that_waits_goes_with_a_pickle(storage: MeshStorage) -> None:
 
 
 class Labelled(Node):
-    """A service's own kind of node, with a constructor, a validation, and an attribute that is not mapped."""
+    """A `Node` subclass with a custom constructor, a validator and an unmapped attribute."""
 
     def __init__(self, name: str, **values: Any) -> None:
         self.label = name.upper()
@@ -211,10 +213,11 @@ class Labelled(Node):
         return port
 
 
-def test_a_subclass_has_its_own_constructor_and_validation(uow: UnitOfWork) -> None:
+def test_node_subclass_can_define_constructor_and_validators(uow: UnitOfWork) -> None:
     labelled = Labelled("edge", port=8443)
     assert (labelled.label, labelled.name, labelled.port) == ("EDGE", "edge", 8443)
-    if not sqlalchemy.__version__.startswith("2.0"):  # which leaves out a subclass's validation of what it inherits
+    # SQLAlchemy 2.0 ignores a subclass's validators for inherited attributes.
+    if not sqlalchemy.__version__.startswith("2.0"):
         with pytest.raises(AssertionError):
             Labelled("edge", port=1)
     with pytest.raises(TypeError, match="colour"):
@@ -222,8 +225,8 @@ def test_a_subclass_has_its_own_constructor_and_validation(uow: UnitOfWork) -> N
     assert uow.nodes.get(uow.nodes.add(labelled).id).port == 8443
 
 
-def test_a_class_of_a_service_with_columns_of_its_own_leaves_the_repositories_alone(mesh_storage_url: str) -> None:
-    """In a process of its own, since such a class adds its columns to the table for good."""
+def test_subclass_with_extra_columns_does_not_break_base_repository(mesh_storage_url: str) -> None:
+    """The test uses a separate process, because the subclass permanently adds its columns to the table metadata."""
     done = subprocess.run(
         [sys.executable, "-c", WITH_COLUMNS, mesh_storage_url], cwd=ROOT, capture_output=True, text=True, check=False
     )
@@ -268,12 +271,12 @@ with MeshStorage.open(sys.argv[1]) as storage:
 """
 
 
-def test_a_subclass_with_a_table_of_its_own_is_told_to_use_a_foreign_key() -> None:
+def test_node_subclass_with_separate_table_raises_error_suggesting_foreign_key() -> None:
     with pytest.raises(TypeError, match=r"foreign key to nodes"):
         type("Gate", (Node,), {"__tablename__": "gates"})
 
 
-def test_an_expired_object_still_says_which_one_it_is(storage: MeshStorage) -> None:
+def test_repr_of_expired_object_shows_primary_key(storage: MeshStorage) -> None:
     stored = storage.run(lambda uow: uow.nodes.add(node()))
     with storage.begin() as uow:
         key = stored.id

@@ -1,4 +1,4 @@
-"""Sessions: they store, change, load and delete our models, also those that a repository has returned."""
+"""Sessions can store, update, load and delete library models, including objects returned by a repository."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ def two_nodes_and_a_route(uow: UnitOfWork) -> tuple[Node, Node, Route]:
     return a, b, uow.routes.add(Route(source_node_id=a.id, target_node_id=b.id, cost=7))
 
 
-def test_what_a_session_adds_has_its_id_its_defaults_and_its_times(storage: MeshStorage) -> None:
+def test_session_add_populates_id_defaults_and_timestamps(storage: MeshStorage) -> None:
     mesh, route = Mesh(name="main"), Route(source=node("a"), target=node("b"))
     storage.run(lambda uow: uow.session.add_all([mesh, route]))
     assert mesh.id.startswith("mesh_")
@@ -60,7 +60,7 @@ def test_what_a_session_adds_has_its_id_its_defaults_and_its_times(storage: Mesh
     ],
     ids=lambda value: type(value).__name__ if isinstance(value, Base) else "",
 )
-def test_a_change_through_a_session_sets_when_it_was_updated(
+def test_session_update_refreshes_updated_timestamp(
     storage: MeshStorage, made: Base, attribute: str, value: Any, time: str
 ) -> None:
     made = copy.copy(made)
@@ -76,7 +76,7 @@ def test_a_change_through_a_session_sets_when_it_was_updated(
         assert (getattr(stored, attribute), getattr(stored, time)) == (value, getattr(made, time))
 
 
-def test_a_bulk_update_sets_when_it_was_updated(storage: MeshStorage) -> None:
+def test_session_bulk_update_refreshes_updated_timestamp(storage: MeshStorage) -> None:
     before = storage.run(lambda uow: uow.nodes.add_many([node("a"), node("b"), node("c", port=1)]))
     storage.run(lambda uow: uow.session.execute(update(Node).where(Node.port == 8443).values(port=9000)))
     after = storage.run(lambda uow: [uow.nodes.get(each.id) for each in before])
@@ -84,7 +84,9 @@ def test_a_bulk_update_sets_when_it_was_updated(storage: MeshStorage) -> None:
     assert [now.updated > then.updated for now, then in zip(after, before, strict=True)] == [True, True, False]
 
 
-def test_what_a_repository_returned_is_stored_to_a_session(storage: MeshStorage, statements: list[str]) -> None:
+def test_session_attaches_repository_objects_without_inserting_them_again(
+    storage: MeshStorage, statements: list[str]
+) -> None:
     with storage.begin() as uow:
         returned = store_one_of_each(uow)
         assert all(inspect(each).detached for each in returned)
@@ -98,13 +100,13 @@ def test_what_a_repository_returned_is_stored_to_a_session(storage: MeshStorage,
         assert uow.nodes.count() == 4
 
 
-class Undo(Exception):  # noqa: N818 - nothing went wrong
-    """Ends a block without a commit."""
+class Undo(Exception):  # noqa: N818 - not an error
+    """Raised to leave a block without committing."""
 
 
 @pytest.mark.parametrize("taken", ["", "touched", "in the session", "changed in the session"])
 @pytest.mark.parametrize("in_savepoint", [False, True])
-def test_what_was_rolled_back_is_new_again(storage: MeshStorage, taken: str, in_savepoint: bool) -> None:
+def test_rolled_back_objects_become_transient_again(storage: MeshStorage, taken: str, in_savepoint: bool) -> None:
     made, kept = [node("a"), node("b"), message()], storage.run(lambda uow: uow.nodes.add(node("kept")))
 
     def store(uow: UnitOfWork) -> None:
@@ -132,7 +134,7 @@ def test_what_was_rolled_back_is_new_again(storage: MeshStorage, taken: str, in_
     assert storage.run(lambda uow: (uow.nodes.count(), uow.messages.count())) == (3, 1)
 
 
-def test_a_node_that_waits_for_a_flush_may_be_added_at_once(uow: UnitOfWork, statements: list[str]) -> None:
+def test_repository_add_accepts_node_that_is_pending_in_session(uow: UnitOfWork, statements: list[str]) -> None:
     waiting = node()
     uow.session.add(waiting)
     assert uow.nodes.add(waiting) is waiting
@@ -142,7 +144,7 @@ def test_a_node_that_waits_for_a_flush_may_be_added_at_once(uow: UnitOfWork, sta
     assert uow.nodes.count() == 1
 
 
-def test_an_update_by_the_repository_leaves_a_session_nothing_to_store(uow: UnitOfWork, statements: list[str]) -> None:
+def test_repository_update_leaves_nothing_for_session_to_flush(uow: UnitOfWork, statements: list[str]) -> None:
     changed = uow.nodes.add(node())
     uow.session.add(changed)
     changed.port = 5
@@ -152,7 +154,7 @@ def test_an_update_by_the_repository_leaves_a_session_nothing_to_store(uow: Unit
     assert uow.nodes.get(changed.id).port == 5
 
 
-def test_what_a_repository_returned_is_stored_to_a_relationship(uow: UnitOfWork) -> None:
+def test_repository_objects_can_be_assigned_to_relationships(uow: UnitOfWork) -> None:
     a, b = uow.nodes.add(node("a")), uow.nodes.add(node("b"))
     alert = Alert(node=a)
     route = Route(source=a, target=b)
@@ -164,7 +166,7 @@ def test_what_a_repository_returned_is_stored_to_a_relationship(uow: UnitOfWork)
     assert uow.routes.get(route.id).source_node_id == a.id
 
 
-def test_a_join_goes_by_the_relationships(uow: UnitOfWork) -> None:
+def test_session_queries_can_join_on_model_relationships(uow: UnitOfWork) -> None:
     a, b, route = two_nodes_and_a_route(uow)
     uow.node_states.put(b.id, {"load": 1})
     scalars = uow.session.scalars
@@ -175,18 +177,18 @@ def test_a_join_goes_by_the_relationships(uow: UnitOfWork) -> None:
     assert scalars(select(Node.id).join(Node.state).where(NodeState.state["load"].as_integer() == 1)).all() == [b.id]
 
 
-def test_nothing_is_loaded_that_was_not_asked_for(uow: UnitOfWork, statements: list[str]) -> None:
+def test_relationships_raise_instead_of_lazy_loading(uow: UnitOfWork, statements: list[str]) -> None:
     a, _, route = two_nodes_and_a_route(uow)
     uow.session.add_all([a, route])
     for access in (lambda: a.routes_out, lambda: a.routes_in, lambda: a.state, lambda: route.target):
         with pytest.raises(InvalidRequestError, match="raise_on_sql"):
             access()
-    assert route.source is a  # It is in the session.
+    assert route.source is a  # The source node is already in the session, so no query is needed.
     assert statements == []
 
 
 @pytest.mark.parametrize("load", [selectinload, joinedload])
-def test_relationships_load_eagerly(storage: MeshStorage, load: Any) -> None:
+def test_relationships_support_selectinload_and_joinedload(storage: MeshStorage, load: Any) -> None:
     with storage.begin() as uow:
         a, b, route = two_nodes_and_a_route(uow)
         uow.node_states.put(a.id, {"load": 1})
@@ -207,7 +209,9 @@ def test_relationships_load_eagerly(storage: MeshStorage, load: Any) -> None:
 
 
 @pytest.mark.parametrize("loaded", [False, True])
-def test_a_node_goes_with_its_routes_in_one_statement(uow: UnitOfWork, statements: list[str], loaded: bool) -> None:
+def test_deleting_node_cascades_to_routes_in_one_statement(
+    uow: UnitOfWork, statements: list[str], loaded: bool
+) -> None:
     a, _, route = two_nodes_and_a_route(uow)
     options = [selectinload(Node.routes_out), selectinload(Node.routes_in)] if loaded else []
     found = uow.session.scalars(select(Node).where(Node.id == a.id).options(*options)).one()
@@ -218,7 +222,7 @@ def test_a_node_goes_with_its_routes_in_one_statement(uow: UnitOfWork, statement
     assert uow.routes.find(route.id) is None
 
 
-def test_a_session_has_one_object_for_a_row(storage: MeshStorage) -> None:
+def test_session_identity_map_holds_one_object_per_row(storage: MeshStorage) -> None:
     with storage.begin() as uow:
         stored = uow.nodes.add(node())
         uow.session.add(stored)
@@ -233,7 +237,7 @@ def test_a_session_has_one_object_for_a_row(storage: MeshStorage) -> None:
 
 
 @pytest.mark.parametrize("new", [False, True])
-def test_merge_stores_what_another_object_of_the_key_holds(storage: MeshStorage, new: bool) -> None:
+def test_session_merge_stores_values_of_new_or_detached_object(storage: MeshStorage, new: bool) -> None:
     stored = storage.run(lambda uow: uow.state.put("k", b"1"))
     given = StateEntry(key="k", value=b"2") if new else stored
     given.value = b"2"
@@ -241,7 +245,7 @@ def test_merge_stores_what_another_object_of_the_key_holds(storage: MeshStorage,
     assert storage.run(lambda uow: uow.state.get("k").value) == b"2"
 
 
-def test_refresh_and_expire(uow: UnitOfWork) -> None:
+def test_session_can_refresh_and_expire_repository_objects(uow: UnitOfWork) -> None:
     found = uow.nodes.get(uow.nodes.add(node()).id)
     uow.session.add(found)
     uow.session.execute(update(Node).values(port=6).execution_options(synchronize_session=False))
@@ -254,7 +258,7 @@ def test_refresh_and_expire(uow: UnitOfWork) -> None:
     assert found.port == 6
 
 
-def test_an_error_of_the_session_names_the_attribute(storage: MeshStorage) -> None:
+def test_session_constraint_error_names_model_attribute(storage: MeshStorage) -> None:
     with pytest.raises(InvalidInputError) as bad_port, storage.begin() as uow:
         uow.session.add_all([node("good"), node("bad", id=f"node_{0:026}", port=0)])
     assert bad_port.value.field == "Node.port"

@@ -1,4 +1,4 @@
-"""What meshes, nodes and routes have in common: they are added with their defaults, updated, and found by name."""
+"""Behavior shared by meshes, nodes and routes: defaults, updates and lookup by name."""
 
 from __future__ import annotations
 
@@ -77,13 +77,13 @@ with_a_name = pytest.mark.parametrize("kind", ["meshes", "nodes"])
 
 
 def add_ends(uow: UnitOfWork, kind: str) -> None:
-    """Add the nodes at the ends of a route."""
+    """Add the source and target nodes if the test is for routes."""
     if kind == "routes":
         uow.nodes.add_many([NodeFactory.build(id=A), NodeFactory.build(id=B)])
 
 
 @every_kind
-def test_add_gives_it_back_with_its_id_defaults_and_times(uow: UnitOfWork, kind: str) -> None:
+def test_add_returns_same_object_with_id_defaults_and_timestamps(uow: UnitOfWork, kind: str) -> None:
     add_ends(uow, kind)
     made = MODELS[kind](**NEEDED[kind])
     assert getattr(uow, kind).add(made) is made
@@ -95,7 +95,7 @@ def test_add_gives_it_back_with_its_id_defaults_and_times(uow: UnitOfWork, kind:
 
 
 @every_kind
-def test_all_that_is_given_is_kept_and_what_is_changed_is_updated(storage: MeshStorage, kind: str) -> None:
+def test_add_stores_all_given_fields_and_update_stores_changes(storage: MeshStorage, kind: str) -> None:
     given, changes = GIVEN[kind], {**DEFAULTS[kind], "status": "STATUS_LOST"}
     with storage.begin() as uow:
         add_ends(uow, kind)
@@ -122,7 +122,9 @@ def test_all_that_is_given_is_kept_and_what_is_changed_is_updated(storage: MeshS
         ("routes", "id", "routes_pkey"),
     ],
 )
-def test_one_taken_id_or_name_refuses_all(uow: UnitOfWork, kind: str, taken: str, constraint: str) -> None:
+def test_add_many_stores_nothing_when_id_or_name_already_exists(
+    uow: UnitOfWork, kind: str, taken: str, constraint: str
+) -> None:
     repository, factory = getattr(uow, kind), FACTORIES[kind]
     there = factory.create(uow=uow)
     new = [factory.build(), factory.build(**{taken: getattr(there, taken)})]
@@ -136,7 +138,7 @@ def test_one_taken_id_or_name_refuses_all(uow: UnitOfWork, kind: str, taken: str
 
 
 @with_a_name
-def test_an_update_to_a_taken_name_is_refused(uow: UnitOfWork, kind: str) -> None:
+def test_update_rejects_name_that_is_already_in_use(uow: UnitOfWork, kind: str) -> None:
     first, second = FACTORIES[kind].create_batch(2, uow=uow)
     second.name = first.name
     with pytest.raises(AlreadyExistsError, match="name"), uow.savepoint():
@@ -144,7 +146,7 @@ def test_an_update_to_a_taken_name_is_refused(uow: UnitOfWork, kind: str) -> Non
 
 
 @every_kind
-def test_an_update_of_what_was_deleted_is_not_found_and_does_not_bring_it_back(uow: UnitOfWork, kind: str) -> None:
+def test_update_of_deleted_row_raises_not_found(uow: UnitOfWork, kind: str) -> None:
     there = FACTORIES[kind].create(uow=uow)
     getattr(uow, kind).delete(there.id)
     with pytest.raises(NotFoundError) as error:
@@ -154,7 +156,7 @@ def test_an_update_of_what_was_deleted_is_not_found_and_does_not_bring_it_back(u
 
 
 @with_a_name
-def test_get_by_name_finds_the_very_name(uow: UnitOfWork, kind: str) -> None:
+def test_get_by_name_matches_exact_name_only(uow: UnitOfWork, kind: str) -> None:
     there = FACTORIES[kind].create(uow=uow, name="Main%_")
     find = getattr(uow, kind).get_by_name
     assert find("Main%_").id == there.id
@@ -165,7 +167,7 @@ def test_get_by_name_finds_the_very_name(uow: UnitOfWork, kind: str) -> None:
 
 
 @pytest.mark.parametrize("end", ["source_node_id", "target_node_id"])
-def test_an_end_of_a_route_that_is_no_node_is_a_missing_reference(uow: UnitOfWork, end: str) -> None:
+def test_route_to_or_from_unknown_node_raises_missing_reference(uow: UnitOfWork, end: str) -> None:
     add_ends(uow, "routes")
     there = uow.routes.add(RouteFactory.build(source_node_id=A, target_node_id=B))
     new = RouteFactory.build(**{"source_node_id": A, "target_node_id": B, end: new_id("node")})

@@ -1,4 +1,4 @@
-"""What is stored again and again is stored in place (HOT), so that nothing grows."""
+"""Frequently rewritten rows use HOT updates, so tables and indexes do not bloat."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ NODES, HEARTBEATS, BATCH = 10_000, 100_000, 5_000
 
 
 class Use(NamedTuple):
-    """What the server counted of a table, and its size."""
+    """A table's update counters and its table and index sizes."""
 
     updates: int
     in_place: int
@@ -41,8 +41,8 @@ def use(raw: Raw, table: str) -> Use:
 
 
 def use_after(raw: Raw, table: str, updates: int) -> Use:
-    """Check that all updates were made in place, once the server has counted them, and return the use."""
-    assert eventually(lambda: use(raw, table).updates >= updates)  # a session tells them when it ends
+    """Wait until the server has counted the updates, check that at least 95% were HOT, and return the counters."""
+    assert eventually(lambda: use(raw, table).updates >= updates)  # A session reports its statistics when it ends.
     after = use(raw, table)
     assert after.updates == updates
     assert after.in_place >= 0.95 * updates
@@ -51,9 +51,9 @@ def use_after(raw: Raw, table: str, updates: int) -> Use:
 
 @pytest.fixture(scope="module")
 def own_databases(mesh_storage_databases: Databases) -> Iterator[Databases]:
-    """Yield a server of the same version where nothing else runs.
+    """Yield the databases of a dedicated server that has the same version as the shared test server.
 
-    A transaction that writes in any database of a server keeps the old versions of rows in all of them.
+    A write transaction in any database of a server prevents the removal of old row versions in all of its databases.
     """
     with mesh_storage_databases.fresh() as url, psycopg.connect(url) as connection:
         version = connection.info.server_version // 10_000
@@ -67,7 +67,7 @@ def own_databases(mesh_storage_databases: Databases) -> Iterator[Databases]:
 
 @pytest.fixture
 def mesh_storage_url(own_databases: Databases) -> Iterator[str]:
-    """Yield the URL of a fresh database on it."""
+    """Yield the URL of a new database on the dedicated server."""
     with own_databases.fresh() as url:
         yield url
 
@@ -80,14 +80,14 @@ def node_ids(count: int) -> list[str]:
     return [f"node_{number:026}" for number in range(count)]
 
 
-def test_many_heartbeats_are_stored_in_place(mesh_storage_url: str, raw: Raw) -> None:
+def test_bulk_heartbeats_use_hot_updates_and_cause_no_bloat(mesh_storage_url: str, raw: Raw) -> None:
     ids, chance = node_ids(NODES), random.Random(1)
     with MeshStorage.open(mesh_storage_url) as storage:
         with storage.begin() as uow:
             uow.node_states.put_many(heartbeats(ids, 0))
         before = use(raw, "mesh_node_state")
         for number in range(HEARTBEATS // NODES):
-            # In the order of their ids, all rows of a page are stored by one statement, which is the worst for it.
+            # Id order is the worst case for HOT updates, because one statement updates all rows of a page.
             order = ids if number % 2 else chance.sample(ids, NODES)
             for start in range(0, NODES, BATCH):
                 with storage.begin(durability="relaxed") as uow:
@@ -97,7 +97,7 @@ def test_many_heartbeats_are_stored_in_place(mesh_storage_url: str, raw: Raw) ->
     assert after.indexes <= 1.1 * before.indexes
 
 
-def test_they_are_stored_in_place_while_a_snapshot_keeps_the_old_versions(mesh_storage_url: str, raw: Raw) -> None:
+def test_heartbeats_use_hot_updates_while_another_snapshot_is_open(mesh_storage_url: str, raw: Raw) -> None:
     ids = node_ids(BATCH)
     with MeshStorage.open(mesh_storage_url) as storage:
         for number in range(10):
@@ -119,7 +119,7 @@ PUTS: dict[str, Callable[[UnitOfWork, str, int], object]] = {
 
 
 @pytest.mark.parametrize("name", PUTS)
-def test_what_is_put_one_by_one_is_stored_in_place(mesh_storage_url: str, raw: Raw, name: str) -> None:
+def test_single_key_puts_use_hot_updates(mesh_storage_url: str, raw: Raw, name: str) -> None:
     with MeshStorage.open(mesh_storage_url) as storage:
         for number in range(11):
             for key in node_ids(200):
@@ -128,7 +128,7 @@ def test_what_is_put_one_by_one_is_stored_in_place(mesh_storage_url: str, raw: R
     use_after(raw, name, 2000)
 
 
-def test_a_routing_table_that_changes_as_a_whole_is_stored_in_place(mesh_storage_url: str, raw: Raw) -> None:
+def test_rewriting_whole_routing_table_uses_hot_updates(mesh_storage_url: str, raw: Raw) -> None:
     with MeshStorage.open(mesh_storage_url) as storage:
         for number in range(11):
             routes = {key: {"latency_ms": number} for key in node_ids(2000)}

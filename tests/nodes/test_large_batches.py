@@ -15,7 +15,7 @@ unchanged = sync_api.unchanged
 uow = sync_api.uow
 
 
-def test_large_batch_gives_the_same_objects_as_a_small_batch(uow):
+def test_large_add_many_returns_same_objects_as_single_add(uow):
     single = uow.nodes.add(node("single", port=1))
     added = uow.nodes.add_many([node(str(n), port=1) for n in range(SMALLEST + 500)])
     varying = {"id": None, "name": None, "row_version": None}
@@ -25,7 +25,7 @@ def test_large_batch_gives_the_same_objects_as_a_small_batch(uow):
     assert uow.nodes.get(uow.nodes.update(added[0]).id).port == 2
 
 
-def test_rollback_makes_a_large_batch_new_again(uow):
+def test_rollback_resets_objects_of_large_add_many_to_unsaved_state(uow):
     nodes = [node(str(n)) for n in range(SMALLEST)]
     with undone(uow):
         first_id = uow.nodes.add_many(nodes)[0].id
@@ -34,7 +34,7 @@ def test_rollback_makes_a_large_batch_new_again(uow):
     assert uow.nodes.count() == 1
 
 
-def test_invalid_object_of_a_large_batch_is_named(uow):
+def test_large_add_many_error_names_invalid_object_and_field(uow):
     with refused("Node.port", "'700'"):
         uow.nodes.add_many([node(str(n), port=int(n != 700)) for n in range(SMALLEST)])
     a, b = uow.nodes.add_many([node("a"), node("b")])

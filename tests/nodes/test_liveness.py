@@ -1,4 +1,4 @@
-"""Which nodes are silent, which are lost, and which are back: each is told once."""
+"""Tests of node liveness: listing stale nodes, and reporting each lost or recovered node once."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ open_storage = both_apis.open_storage
 storage = both_apis.storage
 
 MINUTE = timedelta(minutes=1)
-# As the earlier Go service and earlier versions write a heartbeat.
+# The statement with which the legacy Go service and previous releases write a heartbeat.
 EARLIER = """
     INSERT INTO mesh_node_state (node_id, state) VALUES (%s, '{}')
     ON CONFLICT (node_id) DO UPDATE SET state = excluded.state, updated_at = excluded.updated_at
@@ -29,7 +29,7 @@ EARLIER = """
 
 
 def add(storage: MeshStorage, count: int) -> list[str]:
-    """Add nodes that have reported, and return their ids in order."""
+    """Add nodes that have sent a heartbeat, and return their sorted ids."""
     with storage.begin() as uow:
         ids = sorted(node.id for node in uow.nodes.add_many(NodeFactory.build_batch(count)))
         uow.node_states.put_many({node_id: {"n": number} for number, node_id in enumerate(ids)})
@@ -37,7 +37,7 @@ def add(storage: MeshStorage, count: int) -> list[str]:
 
 
 def silence(raw: Raw, ids: Iterable[str], minutes: int = 10) -> None:
-    """Let nodes have reported last some minutes ago."""
+    """Set the last heartbeat of the given nodes to `minutes` minutes ago."""
     silent = "UPDATE mesh_node_state SET updated_at = now() - %s * interval '1 min' WHERE node_id = ANY(%s)"
     raw.execute(silent, [minutes, list(ids)])
 
@@ -48,7 +48,7 @@ def lost(storage: MeshStorage, **options: int) -> list[str]:
 
 
 def marks(storage: MeshStorage, ids: Iterable[str]) -> list[bool]:
-    """Return which nodes are lost."""
+    """Return, for each node, whether it is marked as lost."""
     with storage.begin(read_only=True) as uow:
         return [uow.node_states.get(node_id).lost_at is not None for node_id in ids]
 
@@ -61,7 +61,7 @@ REPORTS: dict[str, Callable[[UnitOfWork, str], NodeState]] = {
 
 
 @pytest.mark.parametrize("report", REPORTS)
-def test_a_node_is_lost_once_until_it_reports_again(storage: MeshStorage, raw: Raw, report: str) -> None:
+def test_mark_lost_reports_node_once_until_its_next_heartbeat(storage: MeshStorage, raw: Raw, report: str) -> None:
     ids = add(storage, 3)
     assert lost(storage) == []
     silence(raw, ids[:2])
@@ -80,7 +80,7 @@ def test_a_node_is_lost_once_until_it_reports_again(storage: MeshStorage, raw: R
     assert lost(storage) == ids[:1]
 
 
-def test_only_existing_nodes_are_lost_and_as_many_as_asked_for(storage: MeshStorage, raw: Raw) -> None:
+def test_mark_lost_skips_unregistered_nodes_and_respects_limit(storage: MeshStorage, raw: Raw) -> None:
     ids = add(storage, 5)
     with storage.begin() as uow:
         uow.nodes.delete(ids[0])
@@ -92,7 +92,7 @@ def test_only_existing_nodes_are_lost_and_as_many_as_asked_for(storage: MeshStor
 
 
 @pytest.mark.one_server
-def test_a_node_may_report_under_its_name_and_of_two_states_the_later_counts(storage: MeshStorage, raw: Raw) -> None:
+def test_liveness_uses_latest_heartbeat_stored_under_node_id_or_name(storage: MeshStorage, raw: Raw) -> None:
     def shown() -> dict[str, Any]:
         with storage.begin(read_only=True) as uow:
             by_contact = [node.name for node in uow.nodes.page(order_by="last_seen").items]
@@ -109,7 +109,7 @@ def test_a_node_may_report_under_its_name_and_of_two_states_the_later_counts(sto
     silence(raw, ["by-name"], 20)
     assert shown() == {"by-id": 1, "by-name": 2, "by-both": 4, "never": None}
     assert lost(storage) == sorted([by_id.id, "by-name"])
-    silence(raw, ["by-both"], 50)  # now it is the one under the id that was stored last
+    silence(raw, ["by-both"], 50)  # The state stored under the node's id is now the more recent of the two.
     assert lost(storage) == [both.id]
     with storage.begin() as uow:
         assert uow.node_states.put("by-name", 2).lost_at is None
@@ -117,7 +117,7 @@ def test_a_node_may_report_under_its_name_and_of_two_states_the_later_counts(sto
 
 
 @pytest.mark.one_server
-def test_of_many_who_ask_one_is_told_of_each_and_none_waits_for_a_heartbeat(storage: MeshStorage, raw: Raw) -> None:
+def test_concurrent_mark_lost_calls_report_each_node_once_without_blocking(storage: MeshStorage, raw: Raw) -> None:
     def ask() -> list[str]:
         return [node_id for told in iter(lambda: lost(storage, limit=20), []) for node_id in told]
 
@@ -130,7 +130,7 @@ def test_of_many_who_ask_one_is_told_of_each_and_none_waits_for_a_heartbeat(stor
 
 
 @pytest.mark.one_server
-def test_who_reports_as_earlier_versions_do_is_back_too(storage: MeshStorage, raw: Raw) -> None:
+def test_heartbeat_from_previous_release_clears_lost_mark(storage: MeshStorage, raw: Raw) -> None:
     ids = add(storage, 2)
     silence(raw, ids)
     assert lost(storage) == ids
@@ -141,7 +141,7 @@ def test_who_reports_as_earlier_versions_do_is_back_too(storage: MeshStorage, ra
 
 
 @pytest.mark.one_server
-def test_without_triggers_as_where_it_is_distributed_a_mark_ends_with_the_next_report(
+def test_mark_lost_detects_newer_heartbeat_when_triggers_are_disabled(
     mesh_storage_databases: Databases,
 ) -> None:
     with (
@@ -154,20 +154,20 @@ def test_without_triggers_as_where_it_is_distributed_a_mark_ends_with_the_next_r
         silence(raw, ids)
         assert (lost(storage), lost(storage)) == (ids, [])
         raw.execute("UPDATE mesh_node_state SET lost_at = lost_at - interval '9 min'")
-        silence(raw, ids[:1], minutes=5)  # it has reported since
+        silence(raw, ids[:1], minutes=5)  # Simulate a heartbeat that arrived after the node was marked as lost.
         assert lost(storage) == ids[:1]
 
 
-# Watching
+# Watching node liveness
 
 
 def told(batch: Batch) -> dict[str, bool]:
-    """Return of whom a batch tells, and who is lost."""
+    """Return a mapping from each node in the batch to whether that node is lost."""
     return {change.key: isinstance(change.entry, NodeState) for change in batch.changes}
 
 
 @pytest.mark.one_server
-def test_a_watch_sees_who_is_lost_and_who_is_back_and_no_heartbeat(storage: MeshStorage, raw: Raw) -> None:
+def test_watch_reports_lost_and_recovered_nodes_but_not_heartbeats(storage: MeshStorage, raw: Raw) -> None:
     ids = add(storage, 4)
     silence(raw, ids[:1])
     assert lost(storage) == ids[:1]
@@ -191,7 +191,7 @@ def test_a_watch_sees_who_is_lost_and_who_is_back_and_no_heartbeat(storage: Mesh
 
 
 @pytest.mark.one_server
-def test_a_heartbeat_concerns_nobody_who_reads_other_changes(storage: MeshStorage, raw: Raw) -> None:
+def test_mark_lost_does_not_affect_change_queries_for_other_tables(storage: MeshStorage, raw: Raw) -> None:
     silence(raw, add(storage, 1))
     with storage.begin() as uow:
         cursor = uow.changes.cursor()
@@ -201,13 +201,13 @@ def test_a_heartbeat_concerns_nobody_who_reads_other_changes(storage: MeshStorag
             uow.changes.since(cursor, ["node_states"])
 
 
-# Silent ones
+# Listing stale node states
 
 
-def test_silent_states_are_listed_in_parts_and_without_nodes_that_are_no_more(storage: MeshStorage, raw: Raw) -> None:
+def test_stale_supports_paging_and_can_exclude_deleted_nodes(storage: MeshStorage, raw: Raw) -> None:
     ids = add(storage, 7)
     silence(raw, ids[3:], minutes=5)
-    silence(raw, ids[:3], minutes=9)  # at one moment, so their ids decide
+    silence(raw, ids[:3], minutes=9)  # These states have the same timestamp, so they are sorted by id.
     with storage.begin() as uow:
         uow.nodes.delete(ids[1])
         found: list[str] = []

@@ -1,4 +1,4 @@
-"""Join keys of meshes: who shows one may join, and only its hash is stored."""
+"""Tests of mesh join keys: the correct key grants admission, and only its hash is stored."""
 
 from __future__ import annotations
 
@@ -20,11 +20,11 @@ uow = sync_api.uow
 
 
 def hash_of(uow: UnitOfWork, mesh_id: str) -> str | None:
-    """Return the hash of a join key, which no aggregate has."""
+    """Query the database for the stored hash of a mesh's join key."""
     return uow.session.scalar(select(Mesh.join_key_hash).where(Mesh.id == mesh_id))
 
 
-def test_an_update_leaves_the_join_key_alone(storage: MeshStorage) -> None:
+def test_mesh_update_keeps_join_key(storage: MeshStorage) -> None:
     with storage.begin() as uow:
         mesh = MeshFactory.create(uow=uow, allow_join=True)
         uow.meshes.set_join_key(mesh.id, "secret")
@@ -35,7 +35,7 @@ def test_an_update_leaves_the_join_key_alone(storage: MeshStorage) -> None:
         assert [uow.meshes.admits(mesh.id, key) for key in ("secret", None)] == [True, False]
 
 
-def test_only_a_salted_hash_of_the_join_key_is_stored(uow: UnitOfWork) -> None:
+def test_join_key_is_stored_only_as_salted_hash(uow: UnitOfWork) -> None:
     meshes = MeshFactory.create_batch(2, uow=uow)
     for mesh in meshes:
         uow.meshes.set_join_key(mesh.id, "secret")
@@ -50,9 +50,7 @@ def test_only_a_salted_hash_of_the_join_key_is_stored(uow: UnitOfWork) -> None:
 @pytest.mark.parametrize(
     "key", [None, "secret", " ", "x" * 1000, "\u05e9\u05dc\u05d5\u05dd", "\U0001f600", "100%_'\\{}$"]
 )
-def test_who_shows_the_join_key_is_admitted_if_the_mesh_allows_joining(
-    uow: UnitOfWork, key: str | None, allow_join: bool
-) -> None:
+def test_admits_requires_allow_join_and_correct_join_key(uow: UnitOfWork, key: str | None, allow_join: bool) -> None:
     mesh = MeshFactory.create(uow=uow, allow_join=allow_join)
     uow.meshes.set_join_key(mesh.id, key)
     assert uow.meshes.admits(mesh.id, key) == allow_join
@@ -60,7 +58,7 @@ def test_who_shows_the_join_key_is_admitted_if_the_mesh_allows_joining(
         assert uow.meshes.admits(mesh.id, other) == (allow_join and key is None)
 
 
-def test_a_join_key_is_replaced_and_taken_away(storage: MeshStorage) -> None:
+def test_set_join_key_replaces_or_removes_join_key(storage: MeshStorage) -> None:
     with storage.begin() as uow:
         mesh = MeshFactory.create(uow=uow, allow_join=True)
         uow.meshes.set_join_key(mesh.id, "old")
@@ -73,7 +71,7 @@ def test_a_join_key_is_replaced_and_taken_away(storage: MeshStorage) -> None:
         assert uow.meshes.admits(mesh.id)
 
 
-def test_the_join_key_of_an_unknown_mesh_is_not_found(uow: UnitOfWork) -> None:
+def test_join_key_calls_raise_not_found_for_unknown_mesh(uow: UnitOfWork) -> None:
     unknown = new_id("mesh")
     for call in (uow.meshes.set_join_key, uow.meshes.admits):
         with pytest.raises(NotFoundError) as error:
@@ -81,7 +79,7 @@ def test_the_join_key_of_an_unknown_mesh_is_not_found(uow: UnitOfWork) -> None:
         assert (error.value.entity, error.value.key) == ("Mesh", unknown)
 
 
-def test_a_mesh_that_is_copied_by_all_that_is_mapped_keeps_its_join_key_and_shows_no_hash(uow: UnitOfWork) -> None:
+def test_copying_mesh_columns_keeps_join_key_without_exposing_hash(uow: UnitOfWork) -> None:
     mesh = uow.meshes.add(Mesh(name="m", allow_join=True))
     uow.meshes.set_join_key(mesh.id, "key")
     mesh = uow.meshes.get(mesh.id)

@@ -1,4 +1,4 @@
-"""Lists of nodes for people: in any order, by what is typed, and with cursors that belong to one listing."""
+"""Tests of node listings: sort orders, filters, name search, and cursors that are tied to one query."""
 
 from __future__ import annotations
 
@@ -30,11 +30,11 @@ REGION = new_id("region")
 
 
 def fill(uow: UnitOfWork, count: int = 12) -> dict[str, list[Node]]:
-    """Add nodes, of which a third has never been seen, and return them in each order."""
+    """Add nodes, a third of them without a heartbeat, and return a sorted list for each sort order."""
     made = [
         NodeFactory.build(
             name=f"{'xyz'[n % 3]}-{n:02}",
-            created=THEN + timedelta(microseconds=n // 2),  # two are as old as each other
+            created=THEN + timedelta(microseconds=n // 2),  # Each pair of nodes has the same creation time.
             status=f"STATUS_{'ABC'[n % 3]}",
             region_id=REGION if n % 2 else None,
         )
@@ -75,7 +75,7 @@ FILTERS: list[tuple[dict[str, Any], Callable[[Node], bool]]] = [
 
 
 @pytest.mark.parametrize("order_by", ORDERS)
-def test_each_order_lists_all_that_match_once(uow: UnitOfWork, order_by: str) -> None:
+def test_node_listing_returns_each_match_once_in_every_sort_order(uow: UnitOfWork, order_by: str) -> None:
     nodes = fill(uow)[order_by]
     for matches, predicate in FILTERS:
         arguments: dict[str, Any] = {**matches, "order_by": order_by}
@@ -86,7 +86,7 @@ def test_each_order_lists_all_that_match_once(uow: UnitOfWork, order_by: str) ->
 
 
 @pytest.mark.parametrize("order_by", ["created", "last_seen"])
-def test_times_that_python_has_not_are_listed_once_and_none_comes_last(uow: UnitOfWork, order_by: str) -> None:
+def test_node_paging_handles_infinite_bc_and_null_timestamps(uow: UnitOfWork, order_by: str) -> None:
     times = ["-infinity", "0044-03-15 BC", "0001-01-01", "2024-01-01", "infinity", None]
     nodes = uow.nodes.add_many(NodeFactory.build_batch(4 * len(times)))
     uow.node_states.put_many(dict.fromkeys(ids(nodes)))
@@ -102,7 +102,7 @@ def test_times_that_python_has_not_are_listed_once_and_none_comes_last(uow: Unit
     assert [place[each] > 3 for each in found] == [False] * 16 + [True] * 8
 
 
-def test_a_cursor_is_for_one_order_and_the_same_filters(uow: UnitOfWork) -> None:
+def test_node_cursor_is_rejected_for_different_order_or_filters(uow: UnitOfWork) -> None:
     fill(uow)
     listings: list[dict[str, Any]] = [
         *({"order_by": order_by} for order_by in ORDERS),
@@ -121,7 +121,7 @@ def test_a_cursor_is_for_one_order_and_the_same_filters(uow: UnitOfWork) -> None
 
 
 @pytest.mark.parametrize("order_by", ORDERS)
-def test_a_cursor_of_the_release_of_revision_0022_goes_on(uow: UnitOfWork, order_by: Any) -> None:
+def test_node_cursor_from_release_with_revision_0022_still_works(uow: UnitOfWork, order_by: Any) -> None:
     nodes = fill(uow)[order_by]
     last, statuses = nodes[2], ["STATUS_A", "STATUS_B", "STATUS_C"]
     mark = blake2s(repr((order_by, {"statuses": statuses, "name_contains": "-"})).encode(), digest_size=6).hexdigest()
@@ -134,13 +134,13 @@ def test_a_cursor_of_the_release_of_revision_0022_goes_on(uow: UnitOfWork, order
     cursor = encoded([mark, *between, last.name if order_by == "name" else last.id])
     page = uow.nodes.page(status=statuses, name_contains="-", order_by=order_by, after=cursor)
     assert ids(page.items) == ids(nodes[3:])
-    if order_by == "id":  # that release takes ours too
+    if order_by == "id":  # For this order, the current cursor is also valid in that release.
         assert uow.nodes.page(status=statuses, name_contains="-", limit=3).next == cursor
 
 
 @pytest.fixture(scope="module")
 def full(mesh_storage_databases: Databases) -> Iterator[MeshStorage]:
-    """Yield a storage with more nodes than are looked at one by one, of which few match."""
+    """Yield a storage with 25,000 nodes, of which only a few have the rare statuses."""
     with mesh_storage_databases.fresh() as url, MeshStorage.open(url) as storage:
         with storage.begin() as uow:
             uow.session.execute(
@@ -156,7 +156,7 @@ def full(mesh_storage_databases: Databases) -> Iterator[MeshStorage]:
 
 
 @pytest.mark.parametrize("order_by", ["id", "name", "created"])
-def test_few_among_many_are_found_in_their_order(full: MeshStorage, order_by: str) -> None:
+def test_filtered_node_stream_finds_rare_matches_in_sort_order(full: MeshStorage, order_by: str) -> None:
     with full.begin(read_only=True) as uow:
         rare = [f"node-{n:05}" for n in range(4000, 25_000, 4000)]
         odd = [f"node-{n:05}" for n in range(1, 25_000, 4000)]
@@ -183,7 +183,7 @@ NAMES = ["100%", "100 percent", "a_b", "aXb", "a\\b", "ab", "Zürich", "zürich"
 @example("_")
 @example("\\")
 @example(":name")
-def test_a_part_of_a_name_is_found_as_it_is_typed(uow: UnitOfWork, part: str) -> None:
+def test_name_contains_treats_wildcard_characters_literally(uow: UnitOfWork, part: str) -> None:
     if not uow.nodes.count():
         uow.nodes.add_many([NodeFactory.build(name=name) for name in NAMES])
     found = uow.nodes.page(name_contains=part).items

@@ -1,4 +1,4 @@
-"""Nodes: many are added at once, and read beside their state."""
+"""Tests of adding nodes in bulk and of reading nodes together with their state."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ uow = sync_api.uow
 NORTH = new_id("region")
 
 
-def test_add_many_gives_them_back_in_the_order_given(uow: UnitOfWork) -> None:
+def test_add_many_returns_nodes_in_input_order(uow: UnitOfWork) -> None:
     nodes = NodeFactory.build_batch(3)
     assert uow.nodes.add_many(iter(nodes)) == nodes
     assert uow.nodes.add_many([]) == []
@@ -36,12 +36,12 @@ def test_add_many_gives_them_back_in_the_order_given(uow: UnitOfWork) -> None:
 @given(texts=st.lists(st.none() | st.text(st.characters(min_codepoint=1, exclude_categories=["Cs"])), max_size=9))
 @example(["\\N", "\\.", "\\", "a\tb\nc\rd", "", None, "\x0b\x7f\u2028🕸", "\x1f\x1e"])
 @settings(suppress_health_check=[HealthCheck.function_scoped_fixture])
-def test_add_many_stores_texts_as_they_are(uow: UnitOfWork, texts: list[str | None]) -> None:
+def test_add_many_stores_special_characters_unchanged(uow: UnitOfWork, texts: list[str | None]) -> None:
     added = uow.nodes.add_many([NodeFactory.build(description=text) for text in texts])
     assert [uow.nodes.get(node.id).description for node in added] == [text or "" for text in texts]
 
 
-def test_some_of_many_say_what_others_leave_open(storage: MeshStorage) -> None:
+def test_add_many_applies_defaults_separately_for_each_node(storage: MeshStorage) -> None:
     own_id, then = new_id("node"), datetime(2020, 2, 20, tzinfo=timezone(timedelta(hours=2)))
     with storage.begin() as uow:
         new = uow.nodes.add_many(
@@ -61,15 +61,16 @@ def test_some_of_many_say_what_others_leave_open(storage: MeshStorage) -> None:
     assert storage.run(lambda uow: [vars(uow.nodes.get(node.id)) for node in new]) == [vars(node) for node in new]
 
 
-def test_a_read_only_unit_of_work_refuses_many_before_it_asks_the_server(storage: MeshStorage) -> None:
+def test_read_only_transaction_rejects_add_many_without_contacting_server(storage: MeshStorage) -> None:
     with storage.unit_of_work(read_only=True, isolation="repeatable read") as uow:
         with pytest.raises(InvalidInputError, match="read-only"):
             uow.nodes.add_many([NodeFactory.build()])
         storage.run(lambda other: NodeFactory.create(uow=other))
-        assert uow.nodes.count() == 1  # Its snapshot is taken only now.
+        # The count includes the new node, because this query is the first to take a snapshot.
+        assert uow.nodes.count() == 1
 
 
-def test_update_stores_the_default_for_none_where_there_is_one(storage: MeshStorage) -> None:
+def test_node_update_stores_column_default_for_none(storage: MeshStorage) -> None:
     defaults = {"description": "", "platform": "linux-amd64", "public_key": "", "port": 8443, "region_id": None}
     with storage.begin() as uow:
         node = NodeFactory.create(uow=uow, region_id=NORTH, port=1, description="d", public_key="key", platform="os")
@@ -84,7 +85,7 @@ def test_update_stores_the_default_for_none_where_there_is_one(storage: MeshStor
     assert {name: getattr(found, name) for name in defaults} == defaults
 
 
-def test_with_state_gives_each_node_beside_its_state_or_none(uow: UnitOfWork) -> None:
+def test_with_state_pairs_each_node_with_its_state_or_none(uow: UnitOfWork) -> None:
     nodes = NodeFactory.create_batch(5, uow=uow)
     states = {nodes[1].id: {"status": "active"}, nodes[3].id: None}
     uow.node_states.put_many({**states, "node-unknown": 1})
@@ -95,7 +96,7 @@ def test_with_state_gives_each_node_beside_its_state_or_none(uow: UnitOfWork) ->
         assert all(state is None or state.node_id == node.id for node, state in pairs)
 
 
-def test_related_objects_are_refused_and_not_lost(uow: UnitOfWork) -> None:
+def test_adding_node_with_related_objects_is_rejected(uow: UnitOfWork) -> None:
     other = uow.nodes.add(Node(name="other", ip_address="10.0.0.2"))
     with_route = Node(name="node", ip_address="10.0.0.1", routes_out=[Route(target_node_id=other.id)])
     for call in (lambda: uow.nodes.add(with_route), lambda: uow.nodes.add_many([with_route])):

@@ -1,4 +1,4 @@
-"""Routes: their metrics are exact, and bidirectional ones are found from either end."""
+"""Tests that route metrics are stored exactly and that bidirectional routes are found from both nodes."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ uow = sync_api.uow
 
 
 def add(uow: UnitOfWork, source: str, target: str, **given: Any) -> str:
-    """Add a route and give its id."""
+    """Add a route and return its id."""
     return uow.routes.add(Route(source_node_id=source, target_node_id=target, **given)).id
 
 
@@ -30,14 +30,14 @@ def nodes(uow: UnitOfWork, number: int) -> list[str]:
 @pytest.mark.parametrize(
     "value", [0, 7, 0.1, 1e-7, 5e-324, 1e308, Decimal("0.10"), Decimal(10) ** 300, Decimal("1e-300")]
 )
-def test_latency_and_bandwidth_are_exact(uow: UnitOfWork, value: Any) -> None:
+def test_route_latency_and_bandwidth_are_stored_without_rounding(uow: UnitOfWork, value: Any) -> None:
     route = RouteFactory.create(uow=uow, latency_ms=value, bandwidth_mbps=value)
     found = uow.routes.get(route.id)
     assert isinstance(found.latency_ms, Decimal)
     assert found.latency_ms == found.bandwidth_mbps == value
 
 
-def test_between_gives_what_leads_there_bidirectional_ones_of_the_other_direction_among_them(uow: UnitOfWork) -> None:
+def test_routes_between_includes_reverse_bidirectional_routes(uow: UnitOfWork) -> None:
     a, b, c = nodes(uow, 3)
     there, back = add(uow, a, b), add(uow, b, a)
     both, both_back = add(uow, a, b, bidirectional=True), add(uow, b, a, bidirectional=True)
@@ -49,7 +49,7 @@ def test_between_gives_what_leads_there_bidirectional_ones_of_the_other_directio
     assert uow.routes.between(a, a) == []
 
 
-def test_for_node_gives_what_can_be_taken_from_there(uow: UnitOfWork) -> None:
+def test_for_node_returns_outgoing_and_bidirectional_routes(uow: UnitOfWork) -> None:
     a, b, c = nodes(uow, 3)
     out, both_out = add(uow, a, b), add(uow, a, c, bidirectional=True)
     into, both_in = add(uow, b, a), add(uow, c, a, bidirectional=True)
@@ -60,5 +60,5 @@ def test_for_node_gives_what_can_be_taken_from_there(uow: UnitOfWork) -> None:
     assert uow.routes.for_node(new_id("node")) == []
 
 
-def test_ends_that_are_no_ids_have_no_routes(uow: UnitOfWork) -> None:
+def test_route_lookups_return_empty_list_for_malformed_node_ids(uow: UnitOfWork) -> None:
     assert uow.routes.between("no id", "x" * 255) == uow.routes.for_node("x" * 255) == []

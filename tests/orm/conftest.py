@@ -1,4 +1,4 @@
-"""One database with the tables of a service, and a storage of each side on it."""
+"""Fixtures for a database with application tables, opened through the sync and async APIs."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ SLOW_SIDES = [pytest.param(side, marks=pytest.mark.slow) for side in ("PgBouncer
 
 
 def observed_sessions() -> sessionmaker[Any]:
-    """Return a session maker with a listener that changes nothing, but excludes the fast path."""
+    """Return a session maker with a no-op listener, which disables the repositories' fast path."""
     maker = sessionmaker()
     event.listen(maker, "do_orm_execute", lambda _: None)
     return maker
@@ -37,7 +37,7 @@ def url(mesh_storage_databases: Databases) -> Iterator[str]:
 
 @pytest.fixture(scope="module", params=["sync", "asyncio", "sync by Session", *SLOW_SIDES])
 def opened(request: pytest.FixtureRequest, url: str) -> Iterator[MeshStorage]:
-    """Yield a storage; with "by Session", a listener sends all calls of its repositories through a Session."""
+    """Yield a storage; for the "by Session" parameters, a listener forces repository calls through a Session."""
     api, _, by_session = request.param.partition(" by ")
     is_pooled = api == "PgBouncer"
     with ExitStack() as stack:

@@ -27,7 +27,7 @@ class Tunnel(Route):
 
 @pytest.fixture
 def uow(storage):
-    """Yield a unit of work that has added the columns. Its rollback removes them."""
+    """Yield a unit of work in which the subclass columns exist; its rollback drops the columns again."""
     with storage.unit_of_work() as uow:
         uow.session.execute(text("ALTER TABLE mesh ADD plan varchar, ADD margin int"))
         uow.session.execute(text("ALTER TABLE routes ADD cipher varchar"))
@@ -51,7 +51,7 @@ def test_join_key_hash_is_absent_from_vars_and_pickles(uow, model):
 
 
 @pytest.mark.parametrize("model", [Mesh, Tenant, Reseller])
-def test_update_neither_conflicts_with_nor_overwrites_a_new_join_key(uow, model):
+def test_mesh_update_after_set_join_key_succeeds_and_keeps_new_key(uow, model):
     repository = uow.repository(model)
     mesh = repository.get(repository.add(model(name="acme", allow_join=True)).id)
     stale = repository.get(mesh.id)
@@ -65,7 +65,7 @@ def test_update_neither_conflicts_with_nor_overwrites_a_new_join_key(uow, model)
         repository.add(model(name="other", join_key_hash="plain text"))
 
 
-def test_repository_of_a_route_subclass_has_the_route_methods(uow):
+def test_route_subclass_repository_has_between_and_for_node(uow):
     a, b = uow.nodes.add_many([node("a"), node("b")])
     tunnels = uow.repository(Tunnel)
     tunnels.add(Tunnel(source_node_id=a.id, target_node_id=b.id, bidirectional=True, cipher="aes"))

@@ -1,4 +1,4 @@
-"""The models of a service, in a metadata that other tests do not look at."""
+"""Application models for the ORM tests, in a separate `MetaData` that other tests do not use."""
 
 from __future__ import annotations
 
@@ -58,7 +58,7 @@ class Person(Own):
     team: Mapped[Team | None] = relationship(back_populates="members")
     visits: Mapped[list[Team]] = relationship(secondary=GUESTS)
 
-    __mapper_args__ = {"version_id_col": version}  # noqa: RUF012 - as SQLAlchemy declares it
+    __mapper_args__ = {"version_id_col": version}  # noqa: RUF012 - SQLAlchemy convention
 
 
 class Run(Own):

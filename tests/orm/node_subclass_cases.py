@@ -1,6 +1,6 @@
-"""A service's kind of node with columns of its own, which stay on our table for good.
+"""Tests of a `Node` subclass, which permanently adds its columns to the metadata of the library's table.
 
-test_model_subclasses.py runs these.
+test_model_subclasses.py runs these tests in a separate process.
 """
 
 from __future__ import annotations
@@ -51,7 +51,7 @@ def device(name: str, **values: Any) -> Device:
 
 @pytest.fixture
 def config(tmp_path: Path, mesh_storage_url: str) -> Config:
-    """Return a service's Alembic environment, with the revision that it generates applied."""
+    """Return an application's Alembic config after generating and applying its first revision."""
     made = Config(tmp_path / "alembic.ini", attributes={"url": mesh_storage_url})
     command.init(made, str(tmp_path / "migrations"))
     (tmp_path / "migrations" / "env.py").write_text(ENV)
@@ -68,7 +68,9 @@ def storage(request: pytest.FixtureRequest, config: Config) -> Iterator[MeshStor
         yield opened
 
 
-def test_alembic_sees_what_the_service_has_added_and_nothing_of_ours(config: Config, tmp_path: Path) -> None:
+def test_alembic_autogenerate_detects_only_columns_and_indexes_added_by_subclass(
+    config: Config, tmp_path: Path
+) -> None:
     (revision,) = (tmp_path / "migrations" / "versions").glob("*.py")
     upgrade = revision.read_text().partition("def downgrade")[0]
     steps = [line.strip().partition("(")[0] for line in upgrade.splitlines() if line.strip().startswith("op.")]
@@ -76,7 +78,7 @@ def test_alembic_sees_what_the_service_has_added_and_nothing_of_ours(config: Con
     command.check(config)
 
 
-def test_nodes_go_on_before_the_columns_are_there(mesh_storage: MeshStorage) -> None:
+def test_base_node_repository_works_before_subclass_columns_are_migrated(mesh_storage: MeshStorage) -> None:
     with mesh_storage.begin() as uow:
         node = uow.nodes.put(Node(name="n", ip_address="::1"))
         assert uow.nodes.update(uow.nodes.page(order_by="created").items[0]).id == node.id
@@ -84,7 +86,7 @@ def test_nodes_go_on_before_the_columns_are_there(mesh_storage: MeshStorage) -> 
         mesh_storage.run(lambda uow: uow.repository(Device).get(node.id))
 
 
-def test_devices_are_nodes_with_more(storage: MeshStorage) -> None:
+def test_node_subclass_repository_reads_and_writes_extra_columns(storage: MeshStorage) -> None:
     with storage.begin() as uow:
         devices = uow.repository(Device)
         added = devices.add(device("d", owner="ada", labels={"k": 1}))
@@ -110,7 +112,7 @@ def test_devices_are_nodes_with_more(storage: MeshStorage) -> None:
             devices.add(device("x", port=0))
 
 
-def test_repository_of_a_node_subclass_has_the_node_methods(storage: MeshStorage) -> None:
+def test_node_subclass_repository_has_node_specific_methods(storage: MeshStorage) -> None:
     with storage.begin() as uow:
         devices, mesh = uow.repository(Device), uow.meshes.add(Mesh(name="m"))
         first, second = devices.put_many([device(name, mesh_id=mesh.id, labels={"k": 1}) for name in "ab"])
@@ -130,7 +132,7 @@ def test_repository_of_a_node_subclass_has_the_node_methods(storage: MeshStorage
         assert devices.get_by_name("renamed").id == second.id
 
 
-def test_errors_do_not_quote_application_columns_of_nodes(storage: MeshStorage) -> None:
+def test_errors_omit_values_of_node_subclass_columns(storage: MeshStorage) -> None:
     storage.run(lambda uow: uow.repository(Device).add(device("a", serial="s3cret")))
     with pytest.raises(AlreadyExistsError, match=r"Device\.serial") as error:
         storage.run(lambda uow: uow.repository(Device).add(device("b", serial="s3cret")))
@@ -139,7 +141,7 @@ def test_errors_do_not_quote_application_columns_of_nodes(storage: MeshStorage) 
         storage.run(lambda uow: uow.repository(Device).add(device("a")))
 
 
-def test_a_watch_and_a_mirror_give_devices(storage: MeshStorage) -> None:
+def test_watch_and_mirror_return_node_subclass_instances(storage: MeshStorage) -> None:
     added = storage.run(lambda uow: uow.repository(Device).add(device("d", labels={"k": 1})))
     (change,) = next(storage.watch(Device)).changes
     assert (change.aggregate, change.version, type(change.entry)) == ("nodes", added.row_version, Device)
@@ -151,7 +153,7 @@ def test_a_watch_and_a_mirror_give_devices(storage: MeshStorage) -> None:
 
 
 @pytest.mark.one_server
-def test_a_backup_keeps_their_columns(
+def test_backup_and_restore_preserve_node_subclass_columns(
     config: Config, mesh_storage: MeshStorage, mesh_storage_databases: Databases, tmp_path: Path
 ) -> None:
     added = mesh_storage.run(lambda uow: uow.repository(Device).add(device("d", owner="ada")))

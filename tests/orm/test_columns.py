@@ -1,4 +1,4 @@
-"""Every kind of column, and what else a model may declare, is read and written as a session does."""
+"""Tests that repositories read and write every column type and model feature as a Session does."""
 
 from __future__ import annotations
 
@@ -39,14 +39,14 @@ class Reversed(sa.TypeDecorator[str]):
     impl = sa.String(5)
     cache_ok = True
 
-    def process_bind_param(self, value: str | None, dialect: Any) -> str | None:  # noqa: ARG002 - as SQLAlchemy calls it
+    def process_bind_param(self, value: str | None, dialect: Any) -> str | None:  # noqa: ARG002 - required signature
         return value and value[::-1]
 
     process_result_value = process_bind_param
 
 
 class Encoded(sa.TypeDecorator[str]):
-    """Changed by the server on its way in and out."""
+    """A string type that SQL expressions transform on write and on read."""
 
     impl = sa.Text
     cache_ok = True
@@ -66,7 +66,7 @@ def ranges(single: Any, multiple: Any, low: Any, middle: Any, high: Any) -> dict
 DAYS = [datetime(2026, 1, day, 3, 4, 5, 6, tzinfo=UTC) for day in (1, 2, 3)]
 NAIVE = [each.replace(tzinfo=None) for each in DAYS]
 IDS = [uuid.UUID(int=number) for number in (1, 2)]
-# The type, and two values in their order.
+# Each entry has a column type and two values in ascending order.
 KINDS: dict[str, tuple[Any, ...]] = {
     "text": (pg.TEXT(), "", 'a"\\{,} NULL %s'),
     "varchar": (pg.VARCHAR(3), "abc", "äöü"),
@@ -127,7 +127,7 @@ KINDS: dict[str, tuple[Any, ...]] = {
 }
 WITHOUT_ORDER = ("json", "hstore", "jsonpath", "regclass", "regconfig")
 WITHOUT_CRITERIA = ("money", "domain")
-"""SQLAlchemy warns of its own types when they are compared."""
+"""Types for which SQLAlchemy emits a warning when they are used in a comparison."""
 EXTENSIONS = ("citext", "hstore")
 MODELS: dict[str, Any] = {
     name: type(
@@ -160,14 +160,14 @@ def create(uow: UnitOfWork, model: Any) -> Any:
     return uow.repository(model)
 
 
-def test_these_are_all_types_that_sqlalchemy_has_for_postgresql() -> None:
+def test_column_tests_cover_every_sqlalchemy_postgresql_type() -> None:
     types = {each for each in vars(pg).values() if inspect.isclass(each) and issubclass(each, sa.types.TypeEngine)}
     untried = {each.__name__ for each in types if not any(isinstance(kind, each) for kind, *_ in KINDS.values())}
     assert untried == set()
 
 
 @pytest.mark.parametrize("name", KINDS)
-def test_a_column_of_each_type_is_written_read_compared_and_ordered(uow: UnitOfWork, name: str) -> None:
+def test_repository_writes_reads_filters_and_sorts_every_column_type(uow: UnitOfWork, name: str) -> None:
     if name in EXTENSIONS:
         if not uow.session.scalar(sa.text(f"SELECT count(*) FROM pg_available_extensions WHERE name = '{name}'")):
             pytest.skip("this server lacks the extension; that of make test-matrix has it")
@@ -190,7 +190,7 @@ def test_a_column_of_each_type_is_written_read_compared_and_ordered(uow: UnitOfW
                 with uow.savepoint():
                     counted = uow.session.scalar(sa.select(sa.func.count()).select_from(model).where(criterion))
             except sa.exc.StatementError:
-                continue  # SQLAlchemy has no such criterion for this type
+                continue  # SQLAlchemy does not support this comparison for this type.
             assert rows.count(criterion) == counted
 
 
@@ -204,13 +204,14 @@ def test_a_column_of_each_type_is_written_read_compared_and_ordered(uow: UnitOfW
         *[("inet", object()), ("short texts", ["abc"]), ("bit", "1010"), ("domain", "abcd")],
     ],
 )
-def test_what_would_not_come_back_equal_is_refused(uow: UnitOfWork, name: str, value: Any) -> None:
+def test_repository_rejects_values_that_would_not_round_trip(uow: UnitOfWork, name: str, value: Any) -> None:
     model = MODELS[name]
     rows = create(uow, model)
     for write in (rows.add, rows.put, lambda each: rows.add_many([model(), each])):
         with pytest.raises(InvalidInputError) as error, uow.savepoint():
             write(model(x=value))
-        assert error.value.field == f"{model.__name__}.x" or name in ("short texts", "bit")  # the server refuses these
+        # For these two types, the server rejects the value.
+        assert error.value.field == f"{model.__name__}.x" or name in ("short texts", "bit")
 
 
 @dataclass
@@ -242,7 +243,7 @@ class Declared(Kinds):
         self.was_loaded = True
 
 
-def test_defaults_versions_composites_and_mutable_types_are_as_declared(uow: UnitOfWork) -> None:
+def test_repository_honors_defaults_versions_composites_and_mutable_types(uow: UnitOfWork) -> None:
     rows = create(uow, Declared)
     first, second = rows.add_many([Declared(place=Point(1, 2)), Declared(name="B", number=1, place=Point(0, 0))])
     assert [(each.number, each.counted, each.name, each.twice) for each in (first, second)] == [
@@ -285,7 +286,7 @@ class Bird(Animal):
     id: Mapped[int] = mapped_column(sa.ForeignKey(Animal.id), primary_key=True)
 
 
-def test_classes_that_share_a_table_see_their_own_rows(uow: UnitOfWork) -> None:
+def test_single_table_inheritance_repositories_see_only_rows_of_their_class(uow: UnitOfWork) -> None:
     cats, dogs = create(uow, Cat), uow.repository(Dog)
     cat, dog = cats.add(Cat()), dogs.add(Dog())
     assert ([each.id for each in cats.stream()], cats.find(dog.id), dogs.count()) == ([cat.id], None, 1)
@@ -313,7 +314,7 @@ class Odd(Kinds):
     __mapper_args__ = {"version_id_col": version, "version_id_generator": lambda old: 0 if old is None else old + 2}  # noqa: RUF012
 
 
-def test_server_defaults_of_some_rows_deferrable_keys_and_versions_from_the_last_one(uow: UnitOfWork) -> None:
+def test_repository_supports_server_defaults_deferrable_constraints_and_version_generators(uow: UnitOfWork) -> None:
     rows = create(uow, Odd)
     _, bare = rows.add_many([Odd(id=1, document=[1], tags=["a"], flag=True), Odd(id=2)])
     assert (bare.document, bare.tags, bare.flag, bare.version) == ({}, [], False, 0)
@@ -323,7 +324,7 @@ def test_server_defaults_of_some_rows_deferrable_keys_and_versions_from_the_last
 
 
 @pytest.mark.parametrize(("name", "other"), [("numeric", Decimal("1.995")), ("decorated", "?ab   "), ("char", "cde")])
-def test_a_list_is_not_cut_or_rounded_to_match(uow: UnitOfWork, name: str, other: Any) -> None:
+def test_in_filter_values_are_not_truncated_or_rounded_to_column_type(uow: UnitOfWork, name: str, other: Any) -> None:
     model = MODELS[name]
     rows = create(uow, model)
     rows.add(model(x=KINDS[name][2]))
@@ -336,7 +337,7 @@ class Ticket(Kinds):
     id: Mapped[int] = mapped_column(primary_key=True)
 
 
-def test_a_model_may_have_nothing_but_its_key(uow: UnitOfWork) -> None:
+def test_repository_supports_model_with_only_primary_key_column(uow: UnitOfWork) -> None:
     tickets = create(uow, Ticket)
     assert [each.id for each in (tickets.add(Ticket()), *tickets.add_many([Ticket(), Ticket()]))] == [1, 2, 3]
     assert tickets.update(tickets.put(Ticket(id=2))).id == tickets.get(2).id == 2
@@ -348,7 +349,7 @@ class Voucher(Kinds):
     id: Mapped[uuid.UUID] = mapped_column(primary_key=True, default=uuid.uuid4)
 
 
-def test_a_session_lets_go_what_is_deleted_by_the_text_of_its_uuid(uow: UnitOfWork) -> None:
+def test_delete_by_uuid_string_removes_object_from_session(uow: UnitOfWork) -> None:
     vouchers = create(uow, Voucher)
     key = vouchers.add(Voucher()).id
     held = uow.session.get(Voucher, key)

@@ -1,4 +1,4 @@
-"""`list`, `first`, `exists`, `get_many`, `update_many` and `for_update`, on the fast path and through a Session."""
+"""Tests of `list`, `first`, `exists`, `get_many`, `update_many` and `for_update`, with and without a Session."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from tests.orm.test_listings import fill
 from tests.support.helpers import executed, listed, node, refused
 
 
-def test_list_and_first_have_the_order_of_pages(uow):
+def test_list_and_first_use_same_order_as_page(uow):
     fill(uow)
     people = uow.repository(Person)
     for order in (None, Person.age.desc(), (Person.nick.nulls_first(), ~Person.labels.contains({"n": 1}))):
@@ -26,7 +26,7 @@ def test_list_and_first_have_the_order_of_pages(uow):
         people.list(limit=-1)
 
 
-def test_nodes_take_their_filters_in_list_and_first(uow):
+def test_node_list_and_first_accept_node_filters(uow):
     uow.nodes.add_many([node("a"), node("b", status="STATUS_UP"), node("c", status="STATUS_UP")])
     uow.node_states.put("c", {})
     assert [each.name for each in uow.nodes.list(status="STATUS_UP", order_by="last_seen", for_update=True)] == [
@@ -36,7 +36,7 @@ def test_nodes_take_their_filters_in_list_and_first(uow):
     assert uow.nodes.first(Node.port == 8443, name_contains="B").name == "b"
 
 
-def test_get_many_returns_the_existing_rows_with_one_statement(uow):
+def test_get_many_returns_existing_rows_in_one_statement(uow):
     first, second, *_ = fill(uow)
     runs = uow.repository(Run)
     runs.add_many([Run(command="c", number=1), Run(command="d", number=2)])
@@ -52,7 +52,7 @@ def test_get_many_returns_the_existing_rows_with_one_statement(uow):
         uow.repository(Person).get_many(["1"])
 
 
-def test_update_many_sets_values_expressions_versions_and_onupdate(uow):
+def test_update_many_applies_expressions_version_increments_and_onupdate(uow):
     people = uow.repository(Person)
     stale, _, untouched = people.add_many(Person(email=str(n), age=n) for n in range(3))
     held = uow.session.get(Person, stale.id)
@@ -100,7 +100,7 @@ LOCKING_CALLS = {
 
 
 @pytest.mark.parametrize("call", LOCKING_CALLS)
-def test_for_update_locks_rows_and_skip_locked_leaves_them_out(storage, call):
+def test_for_update_locks_rows_and_skip_locked_omits_locked_rows(storage, call):
     storage.run(lambda uow: uow.repository(Team).add_many([Team(name="a"), Team(name="b")]))
     with storage.begin() as holder:
         assert LOCKING_CALLS[call](holder.repository(Team), True).name == "a"

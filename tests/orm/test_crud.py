@@ -1,4 +1,4 @@
-"""Objects of a service's models are added, found, put, updated and deleted as ours are."""
+"""Tests that application models support the same add, get, put, update and delete calls as library models."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ from tests.orm.models import Own, Person, Run, Team
 BY_EMAIL = (Person.tenant, Person.email)
 
 
-def test_what_is_added_has_all_that_the_database_gives(uow: UnitOfWork) -> None:
+def test_add_populates_generated_key_and_default_values(uow: UnitOfWork) -> None:
     people, ada = uow.repository(Person), Person(email="ada")
     assert people.add(ada) is ada
     assert (ada.tenant, ada.role, ada.labels, ada.version, ada.nick) == ("main", "member", {}, 1, None)
@@ -36,7 +36,7 @@ def test_what_is_added_has_all_that_the_database_gives(uow: UnitOfWork) -> None:
     assert (type(read), read.joined, read.address) == (Person, ada.joined, "ada@main")
 
 
-def test_many_are_added_in_their_order_whatever_each_of_them_holds(uow: UnitOfWork) -> None:
+def test_add_many_keeps_input_order_when_objects_set_different_columns(uow: UnitOfWork) -> None:
     given = [Person(email=str(n), **[{}, {"role": "admin"}, {"nick": "n"}][n % 3]) for n in range(9)]
     given.insert(4, Person(id=-1, email="own id"))
     assert uow.repository(Person).add_many(iter(given)) == given
@@ -48,7 +48,7 @@ def test_many_are_added_in_their_order_whatever_each_of_them_holds(uow: UnitOfWo
     assert uow.repository(Person).add_many([]) == uow.repository(Person).put_many([]) == []
 
 
-def test_a_key_may_have_several_columns_of_any_names(uow: UnitOfWork) -> None:
+def test_repository_supports_composite_primary_key_with_quoted_column_names(uow: UnitOfWork) -> None:
     runs = uow.repository(Run)
     runs.add_many([Run(command="c", number=1), Run(command="c", number=2, status="done")])
     assert runs.get("c", 1).status == runs.get(Run.command == "c", Run.number < 2).status == "100% pending"
@@ -66,7 +66,7 @@ def test_a_key_may_have_several_columns_of_any_names(uow: UnitOfWork) -> None:
             call("c", "1")
 
 
-def test_criteria_find_the_only_match(uow: UnitOfWork) -> None:
+def test_get_and_find_by_criteria_reject_multiple_matches(uow: UnitOfWork) -> None:
     people = uow.repository(Person)
     people.add_many([Person(email="a", age=3), Person(email="b", age=3)])
     assert people.get(Person.email == "b").email == "b"
@@ -79,7 +79,7 @@ def test_criteria_find_the_only_match(uow: UnitOfWork) -> None:
             call(Person.age == 3)
 
 
-def test_errors_are_ours(uow: UnitOfWork) -> None:
+def test_app_model_writes_raise_library_exceptions(uow: UnitOfWork) -> None:
     people = uow.repository(Person)
     people.add(Person(email="a", badge="1"))
     for write in (people.add, people.put, lambda one: people.put_many([Person(email="c"), one], by=BY_EMAIL)):
@@ -98,7 +98,7 @@ def test_errors_are_ours(uow: UnitOfWork) -> None:
     assert people.count() == 1
 
 
-def test_an_update_compares_the_version(storage: MeshStorage) -> None:
+def test_update_raises_conflict_when_version_is_stale(storage: MeshStorage) -> None:
     key = storage.run(lambda uow: uow.repository(Person).add(Person(email="a"))).id
     with storage.begin() as uow:
         people = uow.repository(Person)
@@ -109,13 +109,14 @@ def test_an_update_compares_the_version(storage: MeshStorage) -> None:
         with pytest.raises(ConflictError) as error:
             people.update(second)
         assert (error.value.actual, people.get(key).nick) == (2, "first")
-        assert people.update(Person(id=key, age=5)).nick == "first"  # never read, so it has no version
+        # This object was never read, so it has no version to compare.
+        assert people.update(Person(id=key, age=5)).nick == "first"
         people.delete(key)
         with pytest.raises(NotFoundError):
             people.update(first)
 
 
-def test_an_update_writes_what_was_changed_also_in_place_and_nothing_else(uow: UnitOfWork) -> None:
+def test_update_writes_only_changed_columns_including_mutated_json(uow: UnitOfWork) -> None:
     teams = uow.repository(Team)
     added = teams.add(Team(name="t"))
     one, other = teams.get("t"), teams.get("t")
@@ -127,12 +128,12 @@ def test_an_update_writes_what_was_changed_also_in_place_and_nothing_else(uow: U
     teams.update(other)
     stored = teams.get("t")
     assert (stored.labels, stored.floor, stored.motto) == ({"k": [1]}, 2, None)
-    restored = pickle.loads(pickle.dumps(stored))  # noqa: S301 - our own
+    restored = pickle.loads(pickle.dumps(stored))  # noqa: S301 - trusted data
     restored.labels["k"].append(2)
     assert teams.get(teams.update(restored).name).labels == {"k": [1, 2]}
 
 
-def test_an_update_knows_the_changes_of_copies_of_session_objects_and_after_a_rollback(storage: MeshStorage) -> None:
+def test_update_tracks_changes_of_copied_session_and_rolled_back_objects(storage: MeshStorage) -> None:
     def label(number: int) -> None:
         storage.run(lambda uow: uow.repository(Team).put(Team(name="t", labels={"k": number})))
 
@@ -159,7 +160,7 @@ def test_an_update_knows_the_changes_of_copies_of_session_objects_and_after_a_ro
             teams.put(of_session)
 
 
-def test_update_stores_a_new_related_object_and_rejects_a_changed_key(uow: UnitOfWork) -> None:
+def test_update_stores_new_related_object_and_rejects_changed_primary_key(uow: UnitOfWork) -> None:
     teams = uow.repository(Team)
     first, second = teams.add_many([Team(name="a"), Team(name="b")])
     first.parent, second.name = Team(name="c"), "a"
@@ -168,7 +169,7 @@ def test_update_stores_a_new_related_object_and_rejects_a_changed_key(uow: UnitO
         teams.update(second)
 
 
-def test_after_a_rollback_the_same_objects_are_written_again(storage: MeshStorage) -> None:
+def test_objects_can_be_written_again_after_rollback(storage: MeshStorage) -> None:
     known = storage.run(lambda uow: uow.repository(Person).add(Person(email="known", age=1)))
     new, registered = Person(email="new"), Person(email="known", age=2)
     known.nick, known.labels["k"] = "nick", 1
@@ -187,9 +188,7 @@ def test_after_a_rollback_the_same_objects_are_written_again(storage: MeshStorag
     assert (stored.nick, stored.labels, stored.age, stored.version) == ("nick", {"k": 1}, 2, 3)
 
 
-def test_a_put_replaces_what_the_object_holds_and_writes_nothing_if_nothing_differs(
-    storage: MeshStorage, raw: Any
-) -> None:
+def test_put_writes_only_set_attributes_and_skips_unchanged_rows(storage: MeshStorage, raw: Any) -> None:
     def put(**values: Any) -> tuple[Person, Any]:
         stored = storage.run(lambda uow: uow.repository(Person).put(Person(**values), by=BY_EMAIL))
         return stored, raw.execute("SELECT xmin::text, xmax::text FROM people").fetchone()
@@ -202,7 +201,7 @@ def test_a_put_replaces_what_the_object_holds_and_writes_nothing_if_nothing_diff
     assert put(email="a", nick=None)[0].nick is None
 
 
-def test_many_are_put_by_their_key(uow: UnitOfWork) -> None:
+def test_put_many_upserts_by_primary_key(uow: UnitOfWork) -> None:
     teams = uow.repository(Team)
     teams.add_many([Team(name="same", floor=1), Team(name="other", floor=1), Team(name="part", floor=1)])
     given = [Team(name="z", motto=None), Team(name="other", floor=2), Team(name="same", floor=1), Team(name="a")]
@@ -216,13 +215,13 @@ def test_many_are_put_by_their_key(uow: UnitOfWork) -> None:
 
 
 @pytest.mark.parametrize("by", [[Person.email], [Team.name], ["badge"], [], "badge", [Person.team]])
-def test_a_put_by_what_is_not_unique_is_refused(uow: UnitOfWork, by: Any) -> None:
+def test_put_rejects_by_columns_without_unique_constraint(uow: UnitOfWork, by: Any) -> None:
     with pytest.raises(InvalidInputError) as error:
         uow.repository(Person).put(Person(email="a"), by=by)
     assert error.value.field == "by"
 
 
-def test_many_who_put_the_same_at_once_all_succeed(storage: MeshStorage) -> None:
+def test_concurrent_put_many_calls_for_same_rows_all_succeed(storage: MeshStorage) -> None:
     together = threading.Barrier(6)
 
     def put(turn: int) -> list[dict[str, int]]:
@@ -247,7 +246,7 @@ def test_many_who_put_the_same_at_once_all_succeed(storage: MeshStorage) -> None
     assert others == [first] * 5
 
 
-def test_many_are_deleted_by_at_least_one_criterion(uow: UnitOfWork) -> None:
+def test_delete_many_requires_at_least_one_valid_criterion(uow: UnitOfWork) -> None:
     people = uow.repository(Person)
     uow.repository(Team).add(Team(name="t"))
     people.add_many(Person(email=str(n), age=n) for n in range(5))
@@ -262,7 +261,7 @@ def test_many_are_deleted_by_at_least_one_criterion(uow: UnitOfWork) -> None:
     assert people.delete_many(true()) == 3
 
 
-def test_a_unit_of_work_that_only_reads_refuses_writes_that_change_nothing_too(storage: MeshStorage) -> None:
+def test_read_only_transaction_rejects_even_no_op_writes(storage: MeshStorage) -> None:
     team = storage.run(lambda uow: uow.repository(Team).add(Team(name="t")))
     with storage.begin(read_only=True) as uow:
         for write in (uow.repository(Team).put, uow.repository(Team).update):
@@ -270,7 +269,7 @@ def test_a_unit_of_work_that_only_reads_refuses_writes_that_change_nothing_too(s
                 write(team)
 
 
-def test_the_session_and_the_repository_see_what_the_other_has_done(uow: UnitOfWork) -> None:
+def test_session_and_repository_see_writes_made_by_each_other(uow: UnitOfWork) -> None:
     runs, held = uow.repository(Run), Run(command="c", number=1)
     uow.session.add_all([held, team := Team(name="t")])
     read = runs.get("c", 1)
@@ -286,7 +285,7 @@ def test_the_session_and_the_repository_see_what_the_other_has_done(uow: UnitOfW
     assert uow.repository(Person).get(Person.age == 4).version == 2
 
 
-def test_a_model_is_watched_and_mirrored_as_its_objects(storage: MeshStorage) -> None:
+def test_watch_and_mirror_of_app_model_return_model_instances(storage: MeshStorage) -> None:
     ada = storage.run(lambda uow: uow.repository(Person).add(Person(email="ada", labels={"k": [1]})))
     storage.run(lambda uow: uow.runtime_config.put("k", {"a": 1}))
     with storage.mirror(Person, "runtime_config", poll=0.01) as mirror:
@@ -304,12 +303,12 @@ def test_a_model_is_watched_and_mirrored_as_its_objects(storage: MeshStorage) ->
     ("model", "reason"),
     [(dict, "not mapped"), (Own, "primary key"), ("people", "mapped class"), ([], "mapped class")],
 )
-def test_repository_needs_a_mapped_class(uow: UnitOfWork, model: Any, reason: str) -> None:
+def test_repository_rejects_class_that_is_not_mapped(uow: UnitOfWork, model: Any, reason: str) -> None:
     with pytest.raises(InvalidInputError, match=reason):
         uow.repository(model)
 
 
-def test_a_class_that_is_mapped_to_a_join_is_in_the_way_of_no_write_and_no_error(mesh_storage_url: str) -> None:
+def test_model_mapped_to_join_does_not_break_writes_or_error_messages(mesh_storage_url: str) -> None:
     program = """if True:
         import sys
         import sqlalchemy as sa

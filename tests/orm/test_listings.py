@@ -1,4 +1,4 @@
-"""Criteria, orders, cursors and relationships."""
+"""Tests of repository listings: filter criteria, sort orders, cursors and eager loading."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ quick = settings(
 )
 
 
-class Role(str, enum.Enum):  # noqa: UP042 - of which psycopg would send the name
+class Role(str, enum.Enum):  # noqa: UP042 - psycopg would send the name
     ADMIN = "admin"
 
 
@@ -59,7 +59,9 @@ def paged(repository: Any, *criteria: Any, **arguments: Any) -> list[Any]:
     ),
     limit=st.integers(1, 7),
 )
-def test_pages_in_any_order_list_each_once_with_none_last(storage: MeshStorage, order: list[Any], limit: int) -> None:
+def test_paging_returns_each_row_once_for_any_order_and_null_placement(
+    storage: MeshStorage, order: list[Any], limit: int
+) -> None:
     with storage.unit_of_work() as uow:
         expected = sorted(fill(uow), key=attrgetter("id"), reverse=bool(order) and order[-1][1])
         order_by = []
@@ -98,12 +100,13 @@ CRITERIA: dict[str, Any] = {
 
 
 @pytest.mark.parametrize("name", CRITERIA)
-def test_criteria_mean_what_they_do_in_a_session_whatever_their_values(uow: UnitOfWork, name: str) -> None:
+def test_repository_criteria_match_same_rows_as_session_query(uow: UnitOfWork, name: str) -> None:
     fill(uow)
     people, seen = uow.repository(Person), []
     for number in (0, 1):
         criteria = CRITERIA[name](number), Person.email != "p05"
-        same = Person.age >= 10 if name == "in a long list" and number else criteria[0]  # too long for a session
+        # The list is too long for a Session query, so use an equivalent criterion.
+        same = Person.age >= 10 if name == "in a long list" and number else criteria[0]
         expected = list(uow.session.scalars(select(Person.id).where(same, criteria[1]).order_by(Person.email)))
         assert [each.id for each in paged(people, *criteria, order_by=Person.email, limit=5)] == expected
         assert people.count(*criteria) == len(expected)
@@ -111,7 +114,7 @@ def test_criteria_mean_what_they_do_in_a_session_whatever_their_values(uow: Unit
     assert any(seen)
 
 
-def test_text_stays_one_criterion_and_a_member_of_an_enumeration_is_its_value(uow: UnitOfWork) -> None:
+def test_text_criteria_are_parenthesized_and_enum_members_bind_by_value(uow: UnitOfWork) -> None:
     fill(uow)
     people = uow.repository(Person)
     assert people.count(text("true OR true"), Person.role == Role.ADMIN) == 12
@@ -126,7 +129,7 @@ def test_text_stays_one_criterion_and_a_member_of_an_enumeration_is_its_value(uo
     ],
     ids=range(11),
 )
-def test_criteria_that_are_none_are_refused(uow: UnitOfWork, criterion: Any) -> None:
+def test_repository_rejects_invalid_criteria(uow: UnitOfWork, criterion: Any) -> None:
     people = uow.repository(Person)
     for call in (people.page, people.count, people.delete_many, lambda each: list(people.stream(each))):
         with pytest.raises(InvalidInputError) as error:
@@ -142,19 +145,19 @@ def test_criteria_that_are_none_are_refused(uow: UnitOfWork, criterion: Any) -> 
     ],
     ids=range(10),
 )
-def test_an_order_that_cannot_be_continued_is_refused(uow: UnitOfWork, order_by: Any) -> None:
+def test_page_rejects_order_by_unsuitable_for_keyset_pagination(uow: UnitOfWork, order_by: Any) -> None:
     with pytest.raises(InvalidInputError) as error:
         uow.repository(Person).page(order_by=order_by)
     assert error.value.field == "order_by"
 
 
-def test_a_criterion_of_the_wrong_type_is_invalid_input(uow: UnitOfWork) -> None:
+def test_criterion_with_wrong_value_type_raises_invalid_input(uow: UnitOfWork) -> None:
     with pytest.raises(InvalidInputError, match="integer = character varying") as error:
         uow.repository(Person).count(Person.age == "9")
     assert error.value.field == "criteria"
 
 
-def test_a_cursor_goes_on_in_its_own_order_alone(uow: UnitOfWork) -> None:
+def test_page_rejects_cursor_from_different_sort_order(uow: UnitOfWork) -> None:
     fill(uow)
     people = uow.repository(Person)
     orders: list[Any] = [None, Person.age, Person.age.desc(), Person.nick, Person.labels["n"], Person.labels["m"]]
@@ -170,7 +173,7 @@ def test_a_cursor_goes_on_in_its_own_order_alone(uow: UnitOfWork) -> None:
 
 @quick
 @given(data=st.data())
-def test_an_edited_cursor_is_right_or_refused_by_name(storage: MeshStorage, data: st.DataObject) -> None:
+def test_tampered_cursor_is_rejected_or_still_returns_correct_page(storage: MeshStorage, data: st.DataObject) -> None:
     with storage.unit_of_work() as uow:
         fill(uow)
         people, order = uow.repository(Person), (Person.joined, Person.age)
@@ -178,10 +181,10 @@ def test_an_edited_cursor_is_right_or_refused_by_name(storage: MeshStorage, data
         try:
             assert len(people.page(order_by=order, after=cursor).items) == 20
         except InvalidInputError as error:
-            assert (error.field, error.sqlstate) == ("after", None)  # noqa: PT017 - it may be right by chance
+            assert (error.field, error.sqlstate) == ("after", None)  # noqa: PT017 - the edit may be harmless
 
 
-def test_relationships_of_each_kind_are_brought_along(uow: UnitOfWork) -> None:
+def test_load_option_eager_loads_every_relationship_kind(uow: UnitOfWork) -> None:
     added = fill(uow)
     uow.session.execute(insert(GUESTS).values([(added[0].id, "b"), (added[0].id, "a")]))
     people = uow.repository(Person).page(load=[Person.team, Person.visits], limit=5).items
@@ -205,7 +208,7 @@ def test_relationships_of_each_kind_are_brought_along(uow: UnitOfWork) -> None:
         assert error.value.field == "load"
 
 
-def test_our_repositories_take_criteria_and_orders(uow: UnitOfWork) -> None:
+def test_node_and_route_repositories_accept_criteria_and_order_by(uow: UnitOfWork) -> None:
     nodes = uow.nodes.add_many([NodeFactory.build(name=f"n{n}", port=1 + n % 2) for n in range(6)])
     uow.node_states.put(nodes[5].id, {"up": True})
     listed = paged(uow.nodes, Node.port == 2, name_contains="N", order_by=Node.name.desc(), load=[Node.state], limit=2)
@@ -221,7 +224,7 @@ def test_our_repositories_take_criteria_and_orders(uow: UnitOfWork) -> None:
     assert uow.nodes.delete_many(Node.port == 1) == 3
 
 
-def test_messages_take_criteria_and_orders(uow: UnitOfWork) -> None:
+def test_message_repository_accepts_criteria_and_order_by(uow: UnitOfWork) -> None:
     messages = uow.messages
     messages.store_many(
         Message(id=f"m{n}", from_node="a", to_node="bc"[n % 2], content=b"x" * n, timestamp=-n) for n in range(6)
@@ -238,7 +241,7 @@ def test_messages_take_criteria_and_orders(uow: UnitOfWork) -> None:
     assert messages.find(long).id == "m5"  # type: ignore[union-attr]
 
 
-def test_values_make_no_new_statement_and_statements_are_kept_in_bounds(url: str) -> None:
+def test_prepared_statements_are_reused_across_values_and_limited_in_number(url: str) -> None:
     prepared = text("SELECT count(*) FROM pg_prepared_statements")
     with MeshStorage.open(url) as storage, storage.unit_of_work() as uow:
         people = uow.repository(Person)
@@ -253,7 +256,7 @@ def test_values_make_no_new_statement_and_statements_are_kept_in_bounds(url: str
 
 @pytest.mark.one_server
 @pytest.mark.parametrize("order_by", [Person.nick, Person.nick.desc()], ids=["ascending", "descending"])
-def test_a_page_by_a_column_with_nulls_reads_no_more_rows_however_deep_it_is(url: str, order_by: Any) -> None:
+def test_deep_page_on_nullable_column_reads_bounded_number_of_rows(url: str, order_by: Any) -> None:
     read = text("SELECT seq_tup_read + idx_tup_fetch FROM pg_stat_xact_user_tables WHERE relname = 'people'")
     with MeshStorage.open(url) as storage, storage.unit_of_work() as uow:
         rows = "SELECT n, 't', '{}', 1, CASE WHEN n % 2 = 0 THEN md5(n::text) END FROM generate_series(1, 20000) n"
@@ -267,7 +270,7 @@ def test_a_page_by_a_column_with_nulls_reads_no_more_rows_however_deep_it_is(url
 
 
 @pytest.mark.parametrize("join", ["hashjoin", "mergejoin", "nestloop"])
-def test_loaded_list_without_order_by_is_sorted_by_key_under_any_plan(uow: UnitOfWork, join: str) -> None:
+def test_eager_loaded_collection_is_sorted_by_key_under_any_join_plan(uow: UnitOfWork, join: str) -> None:
     person = fill(uow)[0]
     uow.repository(Team).add_many([Team(name="d"), Team(name="c")])
     uow.session.execute(insert(GUESTS).values([(person.id, name) for name in "dbca"]))

@@ -13,7 +13,7 @@ from tests.support.processes import ROOT
 
 @pytest.mark.slow
 @pytest.mark.parametrize("module", ["node_subclass_cases.py", "mesh_route_subclass_cases.py"])
-def test_subclasses_of_library_models(tmp_path: Path, module: str) -> None:
+def test_library_model_subclass_tests_pass_in_separate_process(tmp_path: Path, module: str) -> None:
     tests = Path(__file__).with_name(module)
     command = [sys.executable, "-m", "pytest", "-q", f"--basetemp={tmp_path / 'tests'}", str(tests)]
     done = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, check=False)

@@ -1,4 +1,4 @@
-"""A node may belong to a mesh, in which it is registered by its name."""
+"""Tests of mesh membership and of registering a node by its name."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ def node(name: str, **values: Any) -> Node:
     return Node(**{"name": name, "ip_address": "::1", **values})
 
 
-def test_nodes_are_listed_and_named_by_their_mesh_and_go_with_it(uow: UnitOfWork) -> None:
+def test_nodes_are_filtered_by_mesh_and_deleted_with_their_mesh(uow: UnitOfWork) -> None:
     a, b = uow.meshes.add_many([Mesh(name="a"), Mesh(name="b")])
     uow.nodes.add_many([node("2", mesh_id=a.id), node("1", mesh_id=a.id), node("3", mesh_id=b.id), node("4")])
     assert [each.name for each in paged(uow.nodes, mesh_id=a.id, order_by="name", limit=1)] == ["1", "2"]
@@ -50,7 +50,7 @@ def test_nodes_are_listed_and_named_by_their_mesh_and_go_with_it(uow: UnitOfWork
 
 
 @pytest.mark.one_server
-def test_this_release_works_where_names_are_unique_within_a_mesh_alone(uow: UnitOfWork) -> None:
+def test_node_repository_works_when_names_are_unique_only_per_mesh(uow: UnitOfWork) -> None:
     uow.session.execute(text("ALTER TABLE nodes DROP CONSTRAINT nodes_node_name_key"))
     meshes = [None, *(each.id for each in uow.meshes.add_many([Mesh(name="a"), Mesh(name="b")]))]
     ids = [each.id for each in uow.nodes.put_many(node("same", mesh_id=mesh) for mesh in meshes)]
@@ -62,7 +62,7 @@ def test_this_release_works_where_names_are_unique_within_a_mesh_alone(uow: Unit
 
 
 @pytest.mark.parametrize("has_mesh", [True, False])
-def test_a_node_that_registers_again_keeps_its_id_and_wakes_nobody(storage: MeshStorage, has_mesh: bool) -> None:
+def test_registering_unchanged_node_again_keeps_id_and_emits_no_change(storage: MeshStorage, has_mesh: bool) -> None:
     mesh_id = storage.run(lambda uow: uow.meshes.add(Mesh(name="a"))).id if has_mesh else None
 
     def register(**values: Any) -> Node:
@@ -77,7 +77,7 @@ def test_a_node_that_registers_again_keeps_its_id_and_wakes_nobody(storage: Mesh
     assert (moved.row_version, moved.updated) > (first.row_version, first.updated)  # type: ignore[operator]
 
 
-def test_any_number_register_at_once(storage: MeshStorage) -> None:
+def test_concurrent_registrations_of_same_node_get_same_id(storage: MeshStorage) -> None:
     together = threading.Barrier(8)
 
     def register(turn: int) -> list[str]:
@@ -93,9 +93,7 @@ def test_any_number_register_at_once(storage: MeshStorage) -> None:
     assert others == [first] * 7
 
 
-def test_what_gets_a_new_id_is_put_once_although_another_row_was_added_meanwhile(
-    storage: MeshStorage, raw: Any
-) -> None:
+def test_put_many_does_not_duplicate_new_row_after_concurrent_insert_conflict(storage: MeshStorage, raw: Any) -> None:
     a, b = storage.run(lambda uow: uow.nodes.add_many([node("a"), node("b")]))
     key, ends = new_id("route"), {"source_node_id": a.id, "target_node_id": b.id}
     with storage.begin() as first, ThreadPoolExecutor(1) as thread:

@@ -1,4 +1,4 @@
-"""The work that `uow.session` does for a call depends on the rows of that call, not on the size of the session."""
+"""The cost of a `uow.session` call depends on the rows it touches, not on the number of objects in the session."""
 
 from __future__ import annotations
 
@@ -56,18 +56,18 @@ WRITES = {
 
 
 @pytest.mark.parametrize("write", WRITES)
-def test_session_reloads_only_the_written_rows(uow, write):
+def test_repository_write_reloads_only_affected_session_objects(uow, write):
     runs = uow.repository(Run)
     runs.add_many(Run(command="c", number=n) for n in range(ROWS))
     loaded = uow.session.scalars(sa.select(Run).order_by(Run.number)).all()
     with fetched_rows() as counts:
         WRITES[write](runs)
-    assert sum(counts) <= 3  # a Session's put reads, locks and reloads the row
+    assert sum(counts) <= 3  # Through a Session, `put` reads, locks and reloads the row.
     assert sa.inspect(loaded[3]).detached if write.startswith("delete") else loaded[3].status == "done"
     assert sa.inspect(loaded[4]).persistent
 
 
-def test_session_reloads_only_the_written_range_of_runtime_rows(uow):
+def test_state_and_log_writes_reload_only_affected_session_objects(uow):
     uow.state.put_many({f"{n:02}": b"v" for n in range(ROWS)})
     for index in range(1, ROWS + 1):
         uow.consensus_log.append(1, index, {})
@@ -81,13 +81,14 @@ def test_session_reloads_only_the_written_range_of_runtime_rows(uow):
     assert all(sa.inspect(each).persistent for each in entries)
 
 
-def test_single_reads_and_writes_do_not_compare_the_json_of_other_objects(uow, teams, comparisons):
+def test_single_row_calls_skip_json_change_detection_for_other_objects(uow, teams, comparisons):
     for team in teams:
         assert uow.session.get(Person, 1) is None
         assert uow.session.scalar(sa.select(sa.func.count()).select_from(Person)) == 0
         assert uow.session.scalars(sa.select(Team).where(Team.name == team.name)).one() is team
         repository = uow.repository(Team)
-        write = repository.update if repository.fallback_reasons else repository.put  # a Session's put compares all
+        # Through a Session, `put` compares the JSON values of all objects.
+        write = repository.update if repository.fallback_reasons else repository.put
         write(Team(name=team.name, floor=1))
         team.motto = "changed"
     assert len(comparisons) <= 3 * ROWS
@@ -105,12 +106,12 @@ QUERIES = {
 
 
 @pytest.mark.parametrize("query", QUERIES)
-def test_query_that_depends_on_json_sees_a_change_in_place(uow, teams, query):
+def test_query_on_json_column_sees_in_place_mutation(uow, teams, query):
     teams[0].labels["new"] = 1
     assert QUERIES[query](uow.session)
 
 
-def test_change_in_place_survives_flushes_that_do_not_compare_everything(storage, uow, teams):
+def test_in_place_json_mutation_is_committed_after_partial_flushes(storage, uow, teams):
     for team in teams[:3]:
         team.labels["new"] = 1
     teams[1].motto = "changed"

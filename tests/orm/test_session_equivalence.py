@@ -1,6 +1,6 @@
-"""Generated models give the same rows, objects and listener calls through a repository and through a plain Session.
+"""Generated models produce the same rows, objects and listener calls in a repository and in a plain Session.
 
-A feature may be on the allowlist only if it has a strategy here.
+A feature may be on the fast-path allowlist only if this module has a Hypothesis strategy for it.
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ from tests.support.both_apis import opener
 
 
 class Dumped(sa.TypeDecorator):
-    """Stores None as a value."""
+    """A type that stores None as an empty JSON object instead of NULL."""
 
     impl, cache_ok = sa.Text, True
 
@@ -39,7 +39,7 @@ class Dumped(sa.TypeDecorator):
 
 
 class Digest(sa.TypeDecorator):
-    """Reads back something other than what was written."""
+    """A type whose stored value differs from the value that was written."""
 
     impl, cache_ok = sa.Text, True
 
@@ -48,7 +48,7 @@ class Digest(sa.TypeDecorator):
 
 
 class AutoString(sa.TypeDecorator):
-    """Chooses its implementation by dialect, as SQLModel's string type does."""
+    """A type that chooses its implementation by dialect, like SQLModel's string type."""
 
     impl, cache_ok = sa.String, True
 
@@ -89,7 +89,7 @@ class Point:
 
 @dataclass
 class Built:
-    """A model, and what its listeners have recorded."""
+    """A generated model and the calls that its listeners have recorded."""
 
     model: Any = None
     calls: list[tuple[str, Any]] = field(default_factory=list)
@@ -153,7 +153,7 @@ def build(columns, features, name):
         attributes["children"] = orm.relationship("Model", passive_deletes="all", order_by="Model.id")
     if "reconstructor" in features:
         attributes["loaded"] = orm.reconstructor(lambda self: setattr(self, "was_loaded", True))
-    if "dataclass" in features:  # what makes a default dataclass special is that it compares by value and has no hash
+    if "dataclass" in features:  # Like a default dataclass, the model compares by value and is unhashable.
         attributes |= {"__eq__": lambda one, other: vars(one).get("n") == vars(other).get("n"), "__hash__": None}
     inherits = "single table" in features or "joined table" in features
     if inherits:
@@ -187,7 +187,7 @@ def listen(built, features):
 
 
 class BySession:
-    """The calls of a repository, as an application writes them with a plain Session."""
+    """A reference implementation of the repository methods that uses a plain Session."""
 
     def __init__(self, connection, model):
         self.session, self.model = orm.Session(connection, join_transaction_mode="rollback_only"), model
@@ -222,7 +222,7 @@ class BySession:
 
 
 def visible(entity, *, is_read):
-    """Return the class and the attributes of an object. After a write, a repository lacks `column_property` values."""
+    """Return an object's class name and attributes, omitting `column_property` values after a write."""
     mapper = sa.inspect(entity).mapper
     names = [each.key for each in mapper.column_attrs if is_read or isinstance(each.columns[0], sa.Column)]
     names += ["composite"] * hasattr(entity, "composite") if is_read else []
@@ -235,7 +235,7 @@ def visible(entity, *, is_read):
 
 
 def play(repository, model, columns, steps):
-    """Carry out the steps, and return what each of them shows."""
+    """Run the steps, and return the results observed after each step."""
 
     def values(choices, *, is_put=False):
         chosen = {"n": choices[0]}
@@ -295,7 +295,7 @@ TYPICAL_STEPS = [
 
 
 def compare(storage, columns, features, steps):
-    results, name = [], next(TABLE_NAMES)  # a new name, because connections keep statements prepared
+    results, name = [], next(TABLE_NAMES)  # Use a new table name, because connections cache prepared statements.
     for by_repository in (True, False):
         built = build(columns, features, name)
         try:
@@ -327,24 +327,25 @@ def storage(url):
         yield opened
 
 
-# Older versions of Hypothesis look for references with the garbage collector, from which conftest.py hides modules.
+# Older Hypothesis versions search for references through the garbage collector, and conftest.py hides modules from the
+# garbage collector.
 @pytest.mark.filterwarnings("ignore:It looks like `register_random` was passed")
 @settings(derandomize=True, database=None, deadline=None, max_examples=60, suppress_health_check=list(HealthCheck))
 @given(columns=st.lists(COLUMNS, min_size=1, max_size=3), features=FEATURES, steps=STEPS)
-def test_generated_model_behaves_as_in_a_session(storage, columns, features, steps):
+def test_repository_matches_plain_session_for_randomly_generated_models(storage, columns, features, steps):
     compare(storage, columns, features, steps)
 
 
 @pytest.mark.parametrize("feature", FAST_FEATURES + SLOW_FEATURES)
-def test_each_feature_behaves_as_in_a_session(storage, feature):
+def test_repository_matches_plain_session_for_each_model_feature(storage, feature):
     compare(storage, [("text", "none"), ("jsonb", "callable")], {feature}, TYPICAL_STEPS)
 
 
 @pytest.mark.parametrize("type_name", TYPES)
-def test_each_type_behaves_as_in_a_session(storage, type_name):
+def test_repository_matches_plain_session_for_each_column_type(storage, type_name):
     compare(storage, [(type_name, "none"), (type_name, "callable"), (type_name, "constant")], set(), TYPICAL_STEPS)
 
 
-def test_every_type_of_the_allowlist_has_a_strategy():
+def test_every_allowlisted_column_type_has_hypothesis_strategy():
     kinds = [kind for each in (TYPES | KINDS).values() for kind in (each[0], stored_type(each[0]))]
     assert [allowed for allowed in allowlist_types._TYPES if not any(isinstance(each, allowed) for each in kinds)] == []

@@ -1,4 +1,4 @@
-"""Calls that run through a Session: listeners, filters, the application's session class, and inheritance."""
+"""Tests of repository calls that fall back to a Session: listeners, filters, session classes and inheritance."""
 
 from __future__ import annotations
 
@@ -117,7 +117,7 @@ def storage(request, url, raw, maker):
         yield opened
 
 
-def test_fallback_reasons_follow_listeners_that_are_registered_later(uow, maker):
+def test_fallback_reasons_updates_when_listeners_are_added_or_removed(uow, maker):
     invoices = uow.repository(Invoice)
     assert invoices.fallback_reasons == uow.nodes.fallback_reasons == ()
     with listening(Invoice, "before_insert", lambda *_: None):
@@ -129,7 +129,7 @@ def test_fallback_reasons_follow_listeners_that_are_registered_later(uow, maker)
 
 
 @pytest.mark.parametrize("where", ["session maker", "session object"])
-def test_tenant_filter_applies_to_every_call(storage, maker, where):
+def test_tenant_filter_listener_applies_to_repository_reads_updates_and_deletes(storage, maker, where):
     mine, theirs = storage.run(lambda uow: uow.repository(Invoice).add_many([Invoice(), Invoice(tenant="theirs")]))
     with storage.begin() as uow:
         session = unwrapped(uow.session)
@@ -154,7 +154,7 @@ def test_tenant_filter_applies_to_every_call(storage, maker, where):
         assert [(each.id, each.total) for each in invoices.list()] == [(theirs.id, 0)]
 
 
-def test_repositories_follow_a_schema_translate_map(uow):
+def test_repositories_honor_schema_translate_map(uow):
     uow.session.execute(sa.text("CREATE SCHEMA north; CREATE TABLE north.audits (LIKE audits INCLUDING ALL)"))
     audits = uow.repository(Audit)
     audits.add(Audit(text="public"))
@@ -165,7 +165,7 @@ def test_repositories_follow_a_schema_translate_map(uow):
     assert uow.session.scalars(sa.text("SELECT text FROM public.audits")).all() == ["public"]
 
 
-def test_session_listeners_write_audit_rows_and_see_the_commit(storage, maker):
+def test_session_listeners_receive_repository_writes_and_commit_events(storage, maker):
     @event.listens_for(maker, "before_flush")
     def audit(session, *_):
         changed = [
@@ -188,7 +188,7 @@ def test_session_listeners_write_audit_rows_and_see_the_commit(storage, maker):
         assert [each.text for each in uow.repository(Audit).list()] == [*committed[:3], "commit"]
 
 
-def test_listener_may_register_for_the_commit_of_its_session(storage):
+def test_mapper_listener_can_register_after_commit_listener_on_its_session(storage):
     committed = []
 
     def remember(_mapper, _connection, invoice):
@@ -200,7 +200,7 @@ def test_listener_may_register_for_the_commit_of_its_session(storage):
 
 
 @pytest.mark.parametrize("form", ["class", "sessionmaker", "async class", "async_sessionmaker"])
-def test_session_class_takes_classes_and_session_makers(url, form):
+def test_session_class_accepts_session_classes_and_sessionmakers(url, form):
     class TenantSession(orm.Session):
         tenant = "nobody"
 
@@ -223,12 +223,12 @@ def test_session_class_takes_classes_and_session_makers(url, form):
 
 
 @pytest.mark.parametrize("wrong", [orm.Session(), object, "Session"])
-def test_session_class_rejects_anything_else(url, wrong):
+def test_session_class_rejects_instances_strings_and_unrelated_classes(url, wrong):
     with refused("session_class"):
         MeshStorage.open(url, session_class=wrong)
 
 
-def test_listeners_of_library_models_run_and_the_hash_stays_hidden(uow):
+def test_library_model_listeners_run_and_join_key_hash_stays_hidden(uow):
     calls = []
 
     def record(_mapper, _connection, entity):
@@ -262,7 +262,7 @@ def test_listeners_of_library_models_run_and_the_hash_stays_hidden(uow):
     assert (calls[0], calls[-1]) == ("Mesh", "Route")
 
 
-def test_failed_flush_leaves_the_savepoint_and_the_objects_intact(storage):
+def test_failed_flush_in_savepoint_leaves_objects_reusable(storage):
     with storage.begin() as uow:
         trucks = uow.repository(Truck)
         trucks.add(Truck(plate="kept"))
@@ -274,7 +274,7 @@ def test_failed_flush_leaves_the_savepoint_and_the_objects_intact(storage):
     assert storage.run(lambda uow: uow.repository(Vehicle).count()) == 2
 
 
-def test_rollback_undoes_the_changes_of_listeners(uow):
+def test_rollback_undoes_attribute_changes_made_by_listeners(uow):
     def double(_mapper, _connection, invoice):
         invoice.total *= 2
 
@@ -290,7 +290,7 @@ def test_rollback_undoes_the_changes_of_listeners(uow):
         assert invoices.get(invoices.update(invoice).id).total == 10
 
 
-def test_conflict_aborts_the_transaction_only_if_a_listener_has_written(uow):
+def test_version_conflict_aborts_transaction_only_if_listener_wrote_rows(uow):
     def audit(_mapper, connection, _invoice):
         connection.execute(sa.insert(Audit).values(text="update"))
 
@@ -307,7 +307,7 @@ def test_conflict_aborts_the_transaction_only_if_a_listener_has_written(uow):
         invoices.count()
 
 
-def test_error_of_a_listener_reaches_the_caller(uow):
+def test_listener_exception_propagates_to_caller(uow):
     def veto(*_):
         raise PermissionError
 
@@ -318,7 +318,7 @@ def test_error_of_a_listener_reaches_the_caller(uow):
     assert invoices.exists(Invoice.id == key)
 
 
-def test_related_objects_and_sql_values_are_stored(uow):
+def test_add_stores_related_objects_and_sql_expression_values(uow):
     invoices, customers = uow.repository(Invoice), uow.repository(Customer)
     invoice = invoices.add(Invoice(total=sa.func.abs(-3), customer=Customer(name="new")))
     assert (invoice.total, customers.get(invoice.customer_id).name) == (3, "new")
@@ -327,7 +327,7 @@ def test_related_objects_and_sql_values_are_stored(uow):
     assert (second.customer_id, sa.inspect(second).detached) == (attached.id, True)
 
 
-def test_update_writes_only_the_given_object(uow):
+def test_update_does_not_write_changes_of_related_objects(uow):
     invoices, customers = uow.repository(Invoice), uow.repository(Customer)
     first, other = customers.add_many([Customer(name="first"), Customer(name="other")])
     invoice = invoices.get(invoices.add(Invoice(customer_id=first.id)).id, load=[Invoice.customer])
@@ -344,7 +344,7 @@ def test_update_writes_only_the_given_object(uow):
 
 
 @pytest.mark.parametrize(("listener", "remaining"), [(None, 1), ("before_flush", 1), ("before_delete", 0)])
-def test_delete_runs_orm_cascades_only_for_a_model_with_delete_listeners(uow, maker, listener, remaining):
+def test_delete_runs_orm_cascades_only_for_models_with_delete_listeners(uow, maker, listener, remaining):
     customer = uow.repository(Customer).add(Customer(invoices=[Invoice()]))
     with (
         listening(Customer if listener == "before_delete" else maker, listener, lambda *_: None)
@@ -355,7 +355,7 @@ def test_delete_runs_orm_cascades_only_for_a_model_with_delete_listeners(uow, ma
     assert uow.repository(Invoice).count() == remaining
 
 
-def test_load_takes_loader_options_and_nothing_else_is_loaded(uow, maker):
+def test_load_accepts_loader_options_and_loads_no_other_relationships(uow, maker):
     key = uow.repository(Customer).add(Customer(name="c", invoices=[Invoice(), Invoice()])).id
     nested = orm.selectinload(Customer.invoices).selectinload(Invoice.customer)
     for option in (nested, orm.joinedload(Customer.invoices).selectinload(Invoice.customer)):
@@ -367,7 +367,7 @@ def test_load_takes_loader_options_and_nothing_else_is_loaded(uow, maker):
         uow.repository(Audit).list(load=[nested])
 
 
-def test_inheritance_hierarchy_is_read_and_written_through_any_class(uow):
+def test_repositories_read_and_write_across_inheritance_hierarchy(uow):
     vehicles, trucks = uow.repository(Vehicle), uow.repository(Truck)
     vehicles.add_many([Vehicle(plate="a"), Bike(plate="b"), Truck(plate="c"), Truck(plate="d")])
     vehicle, bike, truck, _ = listed(vehicles.page, order_by=Vehicle.plate, limit=3)
@@ -384,7 +384,7 @@ def test_inheritance_hierarchy_is_read_and_written_through_any_class(uow):
     assert (vehicles.delete_many(Vehicle.plate > "a"), vehicles.count()) == (2, 1)
 
 
-def test_dataclass_works_in_the_session_and_in_a_repository(storage):
+def test_mapped_dataclass_works_with_session_and_repository(storage):
     with storage.begin() as uow:
         uow.session.add(held := Memo(body={"a": 1}))
         memos = uow.repository(Memo)
@@ -399,7 +399,7 @@ def test_dataclass_works_in_the_session_and_in_a_repository(storage):
     assert [(each.body, each.options) for each in stored] == [({"a": 1, "e": 3}, {"f": 3}), ({"b": 2}, {"c": 2})]
 
 
-def test_object_of_another_session_is_rejected_and_an_expired_object_is_updated(uow, url):
+def test_update_rejects_object_of_another_session_but_accepts_expired_object(uow, url):
     key = uow.repository(Invoice).add(Invoice()).id
     uow.commit()
     engine = sa.create_engine(sa.make_url(url).set(drivername="postgresql+psycopg"), poolclass=sa.NullPool)
@@ -413,7 +413,7 @@ def test_object_of_another_session_is_rejected_and_an_expired_object_is_updated(
     assert (uow.repository(Invoice).update(invoice).version, invoice.tenant) == (2, "mine")
 
 
-def test_read_only_unit_of_work_leaves_no_transaction_or_setting_behind(storage, raw, maker):
+def test_read_only_unit_of_work_leaves_no_open_transaction(storage, raw, maker):
     event.listen(
         maker,
         "after_begin",
@@ -432,7 +432,7 @@ def test_read_only_unit_of_work_leaves_no_transaction_or_setting_behind(storage,
         assert uow.messages.count(sa.func.current_setting("app.tenant", True) == "a") == 0
 
 
-def test_objects_that_an_after_flush_listener_adds_are_stored(storage, maker):
+def test_objects_added_by_after_flush_listener_are_stored(storage, maker):
     @event.listens_for(maker, "after_flush")
     def audit(session, _):
         session.add_all([Audit(text="added") for each in session.new if isinstance(each, Invoice)])
@@ -443,7 +443,7 @@ def test_objects_that_an_after_flush_listener_adds_are_stored(storage, maker):
     assert storage.run(lambda uow: uow.repository(Audit).count()) == 2
 
 
-def test_update_many_evaluates_expressions_across_the_tables_of_a_model(uow):
+def test_update_many_expressions_can_span_joined_inheritance_tables(uow):
     trucks = uow.repository(Truck)
     trucks.add_many([Truck(plate="a", axles=3), Truck(plate="b", axles=4)])
     trucks.update_many(Truck.plate == "b", values={"plate": sa.cast(Truck.axles, sa.String)})
@@ -452,13 +452,13 @@ def test_update_many_evaluates_expressions_across_the_tables_of_a_model(uow):
         trucks.update_many(sa.true(), values={"axles": Invoice.total})
 
 
-def test_put_does_not_change_the_class_of_a_row(uow):
+def test_put_rejects_changing_polymorphic_class_of_existing_row(uow):
     key = uow.repository(Truck).add(Truck(plate="a")).id
     with pytest.raises(AlreadyExistsError, match="is a Truck"):
         uow.repository(Vehicle).put(Vehicle(id=key, plate="a"))
 
 
-def test_put_after_a_concurrent_write_replaces_all_of_its_attributes(storage, raw, maker):
+def test_put_overwrites_concurrent_write_to_joined_inheritance_row(storage, raw, maker):
     key = storage.run(lambda uow: uow.repository(Truck).add(Truck(plate="old", axles=2))).id
     writes = iter([None, "UPDATE trucks SET axles = 9"])
 
@@ -471,14 +471,14 @@ def test_put_after_a_concurrent_write_replaces_all_of_its_attributes(storage, ra
     assert raw.execute("SELECT plate, axles FROM vehicles JOIN trucks USING (id)").fetchall() == [("new", 2)]
 
 
-def test_two_copies_of_a_related_row_can_be_used_in_one_call(uow):
+def test_add_many_accepts_two_copies_of_same_related_object(uow):
     customers = uow.repository(Customer)
     key = customers.add(Customer()).id
     added = uow.repository(Invoice).add_many([Invoice(customer=customers.get(key)) for _ in range(2)])
     assert [each.customer_id for each in added] == [key, key]
 
 
-def test_update_of_a_mesh_in_the_session_keeps_the_hash_hidden(uow):
+def test_updating_session_mesh_keeps_join_key_hash_hidden(uow):
     key = uow.meshes.add(Mesh(name="m")).id
     uow.meshes.set_join_key(key, "s3cret")
     held = uow.session.get(Mesh, key)
@@ -487,7 +487,7 @@ def test_update_of_a_mesh_in_the_session_keeps_the_hash_hidden(uow):
         assert "scrypt" not in repr(vars(uow.meshes.update(held)))
 
 
-def test_node_that_was_loaded_without_a_column_can_be_updated(uow):
+def test_updating_node_with_deferred_column_keeps_that_column(uow):
     key = uow.nodes.add(node(region_id="north")).id
     partial = uow.nodes.get(key, load=[orm.defer(Node.region_id)])
     partial.port = 1
@@ -495,7 +495,7 @@ def test_node_that_was_loaded_without_a_column_can_be_updated(uow):
 
 
 @pytest.mark.parametrize("storage", ["sync"], indirect=True)
-def test_subclass_listeners_and_later_relationships_are_noticed(uow):
+def test_repository_detects_subclass_listeners_and_relationships_defined_later(uow):
     class Late(orm.DeclarativeBase):
         pass
 

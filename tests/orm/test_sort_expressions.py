@@ -62,7 +62,7 @@ TERMS = st.tuples(EXPRESSIONS, st.booleans(), st.booleans())
 
 @settings(derandomize=True, database=None, deadline=None, max_examples=40, suppress_health_check=list(HealthCheck))
 @given(terms=st.lists(TERMS, min_size=1, max_size=3), limit=st.integers(2, 9))
-def test_pages_and_streams_match_order_by(storage, terms, limit):
+def test_page_and_stream_match_order_by_for_generated_expressions(storage, terms, limit):
     directed = [each.desc() if descending else each.asc() for each, descending, _ in terms]
     order = [each.nulls_first() if term[2] else each for each, term in zip(directed, terms, strict=True)]
     explicit = [
@@ -82,7 +82,7 @@ def test_pages_and_streams_match_order_by(storage, terms, limit):
         assert [each.id for each in people.stream(order_by=order, batch_size=limit)] == expected
 
 
-def test_literal_criterion_with_or_does_not_absorb_the_keyset_condition(uow):
+def test_literal_or_criterion_does_not_override_keyset_condition(uow):
     fill(uow)
     people, either = uow.repository(Person), sa.literal_column("age = 9 OR age = 10")
     first = people.page(either, limit=3)

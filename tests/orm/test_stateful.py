@@ -1,4 +1,4 @@
-"""A repository and a plain session do the same to two tables, which stay alike."""
+"""Apply the same random operations through a repository and a plain Session, and compare the results."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ def row(person: Any) -> list[Any]:
     return [*(getattr(person, name) for name in NAMES), person.changed is None]
 
 
-def test_a_repository_does_what_a_session_does(url: str, mesh_storage_databases: Databases) -> None:
+def test_repository_matches_plain_session_under_random_operations(url: str, mesh_storage_databases: Databases) -> None:
     class Machine(RuleBasedStateMachine):
         def __init__(self) -> None:
             super().__init__()
@@ -45,7 +45,7 @@ def test_a_repository_does_what_a_session_does(url: str, mesh_storage_databases:
             self.session.close()
 
         def both(self, ours: Any, theirs: Any) -> None:
-            """Do both, and compare what they return; what fails is undone."""
+            """Run the repository call and the Session call in savepoints, and compare their results."""
             outcomes: list[Any] = []
             for savepoint, work in ((self.uow.savepoint, ours), (self.session.begin_nested, theirs)):
                 try:

@@ -94,15 +94,15 @@ def storage(request, url, raw, monkeypatch):
 
 
 @pytest.fixture(params=["DEFERRABLE", "INITIALLY DEFERRED"])
-def deferrable(request, storage, raw):  # noqa: ARG001 - the storage empties the table first
-    """Make the unique constraint deferrable in the database only: the model does not declare that."""
+def deferrable(request, storage, raw):  # noqa: ARG001 - empties the table first
+    """Make the unique constraint deferrable in the database without declaring that in the model."""
     raw.execute(
         f'ALTER TABLE "50% of seats" DROP CONSTRAINT seat_rank, ADD CONSTRAINT seat_rank UNIQUE (rank) {request.param}'
     )
 
 
 @pytest.mark.usefixtures("deferrable")
-def test_put_works_with_a_deferrable_constraint(storage):
+def test_put_works_with_deferrable_unique_constraint(storage):
     with storage.begin() as uow:
         seats = uow.repository(Seat)
         first = seats.put(Seat(rank=1, owner="a"), by=[Seat.rank])
@@ -115,7 +115,7 @@ def test_put_works_with_a_deferrable_constraint(storage):
 
 
 @pytest.mark.usefixtures("deferrable")
-def test_concurrent_puts_by_a_deferrable_key_return_the_same_rows(storage):
+def test_concurrent_puts_by_deferrable_key_return_same_rows(storage):
     def put():
         with storage.begin() as uow:
             return [each.id for each in uow.repository(Seat).put_many([Seat(rank=n) for n in ranks], by=[Seat.rank])]
@@ -127,7 +127,7 @@ def test_concurrent_puts_by_a_deferrable_key_return_the_same_rows(storage):
 
 @pytest.mark.usefixtures("deferrable")
 @pytest.mark.parametrize("by", [None, [Seat.rank]], ids=["primary key", "deferrable key"])
-def test_puts_of_different_keys_do_not_wait_for_each_other(storage, by):
+def test_puts_of_different_keys_do_not_block_each_other(storage, by):
     with storage.begin(timeout=20) as one, storage.begin(timeout=20) as other:
         for uow, first in ((one, 0), (other, 100)):
             uow.repository(Seat).put_many([Seat(id=n, rank=n) for n in range(first, first + 100)], by=by)
@@ -148,7 +148,7 @@ def test_puts_of_different_keys_do_not_wait_for_each_other(storage, by):
         ("code", ("ab", "ab ")),
     ],
 )
-def test_put_many_rejects_keys_that_the_server_finds_equal(storage, name, spellings, exists):
+def test_put_many_rejects_keys_that_postgres_considers_equal(storage, name, spellings, exists):
     if exists:
         storage.run(lambda uow: uow.repository(Channel).add(Channel(**{name: spellings[0]})))
     twins = [Channel(**{name: key}, note=note) for key, note in zip(spellings, "ab", strict=True)]
@@ -170,7 +170,7 @@ def test_put_many_rejects_keys_that_the_server_finds_equal(storage, name, spelli
         ("mhz", 10**8),
     ],
 )
-def test_value_that_the_server_rejects_is_named_but_not_quoted(uow, call, name, value):
+def test_error_for_value_rejected_by_server_names_column_not_value(uow, call, name, value):
     channels = uow.repository(Channel)
     valid = {"address": "10.0.0.1", "gateway": "10.0.0.1", "mac": "08:00:2b:01:02:03", "mhz": 1, "note": "s3cret"}
     channel = channels.add(Channel(**valid)) if call in ("put", "update") else Channel(**valid)
@@ -180,7 +180,7 @@ def test_value_that_the_server_rejects_is_named_but_not_quoted(uow, call, name, 
     assert "s3cret" not in str(error.value)
 
 
-def test_errors_name_attributes_without_sql_or_values(uow):
+def test_repository_errors_name_attributes_without_showing_sql_or_values(uow):
     tokens, channels, secret = uow.repository(Token), uow.repository(Channel), uuid.uuid4()
     with pytest.raises(NotFoundError, match=r"^no Token matches the criteria on Token\.id, Token\.floor$"):
         tokens.get(Token.floor > 7, sa.cast(Token.id, sa.Text) == str(secret))
@@ -194,7 +194,7 @@ def test_errors_name_attributes_without_sql_or_values(uow):
     assert "s3cr" not in str(duplicate.value)
 
 
-def test_names_of_columns_and_tables_do_not_collide_with_internal_names(uow):
+def test_app_column_names_do_not_collide_with_internal_sql_aliases(uow):
     rows = uow.repository(Input)
     added = rows.add_many([Input(id=n, number=n, value_1=-n) for n in range(1, 6)])
     criteria = Input.place == "hall", Input.key == 0, sa.text("id < :id").bindparams(id=9)
@@ -208,7 +208,7 @@ def test_names_of_columns_and_tables_do_not_collide_with_internal_names(uow):
     ]
 
 
-def test_in_list_of_mixed_types_matches_as_in_a_session(uow):
+def test_in_filter_with_mixed_types_matches_same_rows_as_session(uow):
     tokens, one, two = uow.repository(Token), uuid.UUID(int=1), uuid.UUID(int=2)
     tokens.add_many([Token(id=one, floor=0), Token(id=two, floor=1)])
     for criterion in (
@@ -219,12 +219,12 @@ def test_in_list_of_mixed_types_matches_as_in_a_session(uow):
 
 
 @pytest.mark.parametrize("criterion", [Token.floor.in_([True, 2]), Token.floor.in_([1, 2**40])])
-def test_value_of_a_criterion_that_its_type_rejects_is_invalid_input(uow, criterion):
+def test_in_filter_value_invalid_for_column_type_raises_invalid_input(uow, criterion):
     with refused("criteria"):
         uow.repository(Token).count(criterion)
 
 
-def test_long_in_list_is_not_kept_prepared_and_a_too_long_list_is_invalid_input(uow):
+def test_long_in_list_is_not_prepared_and_oversized_list_is_rejected(uow):
     tokens, times = (
         uow.repository(Token),
         [datetime(2030, 1, 1, tzinfo=UTC) + timedelta(seconds=n) for n in range(2000)],
@@ -242,7 +242,7 @@ def test_long_in_list_is_not_kept_prepared_and_a_too_long_list_is_invalid_input(
 
 @pytest.mark.parametrize("with_listener", [False, True])
 @pytest.mark.parametrize("cleanup", ["DROP TYPE phase_before", "SELECT"], ids=["dropped", "renamed"])
-def test_replacing_an_enum_type_costs_one_attempt(storage, raw, cleanup, with_listener):
+def test_prepared_statement_recovers_after_one_retry_when_enum_is_replaced(storage, raw, cleanup, with_listener):
     def work(uow):
         rollouts = uow.repository(Rollout)
         return rollouts.count(Rollout.phase == Phase.new), rollouts.count(Rollout.phase.in_([Phase.new]))
@@ -250,7 +250,7 @@ def test_replacing_an_enum_type_costs_one_attempt(storage, raw, cleanup, with_li
     storage.run(lambda uow: uow.repository(Rollout).add(Rollout(phase=Phase.new)))
     raw.execute("DROP TYPE IF EXISTS phase_before")
     with executed() if with_listener else nullcontext():
-        for _ in range(8):  # psycopg prepares a statement at its sixth execution
+        for _ in range(8):  # psycopg prepares a statement on its sixth execution.
             assert storage.run(work) == (1, 1)
         raw.execute(
             "ALTER TYPE phase RENAME TO phase_before; CREATE TYPE phase AS ENUM ('new', 'paused', 'old');"
@@ -267,7 +267,7 @@ def test_replacing_an_enum_type_costs_one_attempt(storage, raw, cleanup, with_li
     ],
     ids=["SET", "set_config"],
 )
-def test_prepared_statements_follow_the_search_path(storage, raw, setting):
+def test_prepared_statements_follow_search_path_changes(storage, raw, setting):
     raw.execute(
         "CREATE SCHEMA north; CREATE TYPE north.phase AS ENUM ('new', 'old');"
         "CREATE TABLE north.rollouts AS SELECT n AS id, 'new'::north.phase AS phase FROM generate_series(1, 2) n"
@@ -282,7 +282,7 @@ def test_prepared_statements_follow_the_search_path(storage, raw, setting):
         raw.execute("DROP SCHEMA north CASCADE")
 
 
-def test_failed_prepares_do_not_count_toward_the_limit(url):
+def test_failed_prepares_do_not_count_toward_prepared_statement_limit(url):
     with MeshStorage.open(url) as storage:
         for _ in range(MOST_PREPARED + 10):
             with refused("criteria"), storage.begin(read_only=True) as uow:

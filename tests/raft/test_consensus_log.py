@@ -1,6 +1,6 @@
-"""The ends of the consensus log, what is another entry, and what a call costs.
+"""Tests of the consensus log's index bounds, conflicting entries and query cost.
 
-The rest is in test_consensus_log_stateful.py.
+See test_consensus_log_stateful.py for the other behavior.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ unchanged = sync_api.unchanged
 uow = sync_api.uow
 
 
-def test_append_gives_the_stored_entry_and_the_same_again(storage: MeshStorage) -> None:
+def test_log_append_returns_stored_entry_and_is_idempotent(storage: MeshStorage) -> None:
     with storage.begin() as uow:
         first = uow.consensus_log.append(1, 1, {"a": [1, None], "b": 2.5})
         assert (first.term, first.index, first.entry) == (1, 1, {"a": [1, None], "b": 2.5})
@@ -32,13 +32,13 @@ def test_append_gives_the_stored_entry_and_the_same_again(storage: MeshStorage) 
 
 
 @pytest.mark.parametrize(("term", "first"), [(0, 1), (1, 1000), (LAST, LAST - 1)])
-def test_an_empty_log_may_begin_anywhere(uow: UnitOfWork, term: int, first: int) -> None:
+def test_empty_consensus_log_accepts_any_first_index(uow: UnitOfWork, term: int, first: int) -> None:
     log = uow.consensus_log
     log.append_many([(term, first, "a"), LogEntry(term=term, index=first + 1, entry="b")])
     assert (log.first_index(), log.last_index(), log.last_term(), log.count()) == (first, first + 1, term, 2)
 
 
-def test_the_highest_index_is_the_end_of_the_log(uow: UnitOfWork) -> None:
+def test_log_append_accepts_maximum_index_and_rejects_overflow(uow: UnitOfWork) -> None:
     uow.consensus_log.append(LAST, LAST, "end")
     assert uow.consensus_log.append(LAST, LAST, "end").entry == "end"
     with pytest.raises(InvalidInputError):
@@ -58,7 +58,7 @@ def test_the_highest_index_is_the_end_of_the_log(uow: UnitOfWork) -> None:
         ([0], [False]),
     ],
 )
-def test_another_entry_at_a_taken_index_is_a_conflict(uow: UnitOfWork, there: Any, given: Any) -> None:
+def test_appending_different_entry_at_existing_index_raises_conflict(uow: UnitOfWork, there: Any, given: Any) -> None:
     uow.consensus_log.append_many([(1, 1, there), (1, 2, "last")])
     with pytest.raises(ConflictError) as error:
         uow.consensus_log.append(1, 1, given)
@@ -68,7 +68,7 @@ def test_another_entry_at_a_taken_index_is_a_conflict(uow: UnitOfWork, there: An
     assert [repr(entry.entry) for entry in uow.consensus_log.range(1, 3)] == [repr(there), "'last'"]
 
 
-def test_an_unknown_index_is_not_found(uow: UnitOfWork) -> None:
+def test_log_get_raises_not_found_for_unknown_index(uow: UnitOfWork) -> None:
     uow.consensus_log.append(1, 3, {})
     for index in (2, 4, LAST, 0, -1):
         assert uow.consensus_log.find(index) is None
@@ -78,8 +78,8 @@ def test_an_unknown_index_is_not_found(uow: UnitOfWork) -> None:
 
 
 @pytest.mark.parametrize("name", ["", "group"])
-def test_a_call_reads_a_few_rows_however_long_the_log_is(storage: MeshStorage, name: str) -> None:
-    """PostgreSQL knows nothing of the tables yet, and a long transaction keeps what was there before."""
+def test_consensus_log_calls_read_few_rows_in_long_log(storage: MeshStorage, name: str) -> None:
+    """The tables have no planner statistics, and a long transaction prevents the removal of old row versions."""
     calls: list[Callable[[Any], object]] = [
         lambda group: group.hard_state(),
         lambda group: group.last_index(),

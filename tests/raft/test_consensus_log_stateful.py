@@ -1,4 +1,4 @@
-"""The consensus log acts like a list, whatever is done to it."""
+"""Compare the consensus log with a Python list under random sequences of operations."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ def stored(uow: UnitOfWork) -> Entries:
 
 
 class Log(RuleBasedStateMachine):
-    """Steps in a unit of work over a list of (term, index, entry) that it sees, and one that the others see."""
+    """A state machine that models the uncommitted and the committed log as lists of (term, index, entry)."""
 
     def __init__(self, storage: MeshStorage) -> None:
         super().__init__()
@@ -72,7 +72,7 @@ class Log(RuleBasedStateMachine):
         assert stored(self.other) == self.committed
 
     def appended(self, given: Entries) -> Entries | None:
-        """Return the log with these entries appended, or None if Raft's rules are against it."""
+        """Return the log with the given entries appended, or None if that would violate Raft's rules."""
         log = list(self.model)
         for place, (term, index, entry) in enumerate(given):
             if index != given[0][1] + place:
@@ -148,5 +148,5 @@ class Log(RuleBasedStateMachine):
         assert log.count() == len(self.model)
 
 
-def test_the_log_acts_like_a_list(shared: MeshStorage) -> None:
+def test_consensus_log_matches_list_model_under_random_operations(shared: MeshStorage) -> None:
     run_state_machine_as_test(lambda: Log(shared), settings=RUNS)  # type: ignore[no-untyped-call]

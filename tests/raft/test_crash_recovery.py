@@ -1,4 +1,4 @@
-"""The server or the process is killed at any moment, also inside COMMIT: no vote and no committed entry is lost."""
+"""No vote or committed entry is lost when the server or the client process is killed, even during COMMIT."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ from tests.support.processes import eventually
 pytestmark = pytest.mark.slow
 
 ROUNDS = 6
-# Writes until it is killed. What a line says is committed: a vote, or the state after an append.
+# This program writes until it is killed, and prints one line for each committed vote or append.
 WRITER = """
 import json, random, sys
 from mesh_storage import ConflictError, MeshStorage, MeshStorageError
@@ -63,7 +63,7 @@ with MeshStorage.open(sys.argv[1]) as storage:
 
 @pytest.fixture
 def server(programs: Path) -> Iterator[PostgresServer]:
-    """Yield a server of the test's own, with our schema."""
+    """Yield a dedicated server with the library's schema installed."""
     with new_server(programs, "-c", "listen_addresses=127.0.0.1", port=unused_port()) as made:
         made.create()
         made.start()
@@ -72,7 +72,7 @@ def server(programs: Path) -> Iterator[PostgresServer]:
 
 
 class Promises:
-    """What was acknowledged: it must hold whatever happens."""
+    """The acknowledged votes and entries, which must survive any crash."""
 
     def __init__(self) -> None:
         self.term = 0
@@ -105,11 +105,11 @@ class Promises:
 
 @contextmanager
 def writer(url: str, seed: int, promises: Promises) -> Generator[subprocess.Popen[str]]:
-    """Let a process write during a block, and note what it says."""
+    """Run a writer process during the `with` block, and record its output in `promises`."""
 
     def note() -> None:
         assert process.stdout is not None
-        # It may be killed while it writes one.
+        # The process may be killed in the middle of a line.
         lines.extend(line for line in process.stdout if line.endswith("\n"))
 
     lines: list[str] = []
@@ -128,7 +128,7 @@ def writer(url: str, seed: int, promises: Promises) -> Generator[subprocess.Pope
 
 @pytest.mark.usefixtures("unmeasured")
 @pytest.mark.parametrize("victim", ["the process", "the server"])
-def test_nothing_acknowledged_is_lost_when_it_is_killed_at_random(server: PostgresServer, victim: str) -> None:
+def test_acknowledged_raft_writes_survive_killing_client_or_server(server: PostgresServer, victim: str) -> None:
     promises, rng = Promises(), random.Random(7)
     for seed in range(ROUNDS):
         with writer(server.url, seed, promises) as process:
@@ -154,7 +154,7 @@ STEPS: list[Callable[[UnitOfWork], object]] = [
 
 
 @pytest.mark.parametrize("done", range(1, len(STEPS) + 1))
-def test_a_server_that_is_killed_between_two_statements_has_done_nothing(server: PostgresServer, done: int) -> None:
+def test_server_crash_before_commit_leaves_raft_state_unchanged(server: PostgresServer, done: int) -> None:
     with MeshStorage.open(server.url) as storage:
         storage.run(lambda uow: uow.consensus_log.append_entries(1, 0, 0, [(1, n, "old") for n in (1, 2, 3)], 2))
         before = storage.run(lambda uow: uow.consensus_log.hard_state())
@@ -169,8 +169,8 @@ def test_a_server_that_is_killed_between_two_statements_has_done_nothing(server:
         assert storage.run(lambda uow: uow.consensus_log.snapshot()).index == 9
 
 
-def test_a_server_that_is_killed_inside_commit_has_done_all_of_it(server: PostgresServer) -> None:
-    """It has written the commit, and waits for a standby that does not exist."""
+def test_raft_writes_are_atomic_when_server_crashes_during_commit(server: PostgresServer) -> None:
+    """The server is killed after it has written the commit record, while it waits for a nonexistent standby."""
     with MeshStorage.open(server.url) as storage:
         storage.run(lambda uow: uow.consensus_log.append_entries(1, 0, 0, [(1, n, "old") for n in (1, 2, 3)], 2))
         with psycopg.connect(**server.connect, autocommit=True) as admin:

@@ -1,4 +1,4 @@
-"""Whoever writes to a Raft group at once: one wins, the others learn it, and nothing that was promised is broken."""
+"""Tests of concurrent writers to a Raft group: one wins, the others get an error, and Raft's invariants hold."""
 
 from __future__ import annotations
 
@@ -43,14 +43,14 @@ def message(name: str, *given: Any) -> Work:
     return lambda uow: uow.consensus_log.group(name).append_entries(*given)
 
 
-# What is written first, what has waited for it, and the terms that are there in the end; an error if the second lost.
+# Each case has the first message, the blocked second message, and the final terms (None if the second one fails).
 CASES: dict[str, tuple[tuple[Any, ...], tuple[Any, ...], list[int] | None]] = {
     "a leader of an earlier term": ((3, 2, 1, log(3, 3)), (2, 2, 1, log(2, 3)), None),
     "a leader of a later term": ((2, 2, 1, log(2, 3, 4)), (3, 2, 1, log(3, 3)), [1, 1, 3]),
     "the same message": ((2, 2, 1, log(2, 3)), (2, 2, 1, log(2, 3)), [1, 1, 2]),
     "more of the same": ((2, 2, 1, log(2, 3)), (2, 2, 1, log(2, 3, 4)), [1, 1, 2, 2]),
     "a heartbeat of an earlier term": ((3, 2, 1, []), (2, 2, 1, [], 2), None),
-    # Without a version in its row, it would go on behind an entry that is no longer there.
+    # Without a version in the state row, the second append would follow an entry that no longer exists.
     "an entry behind one that was replaced": ((3, 1, 1, log(3, 2)), (3, 2, 1, log(3, 3)), None),
     "an entry in place of one that was committed": ((2, 2, 1, [], 2), (3, 1, 1, log(3, 2)), None),
 }
@@ -58,7 +58,9 @@ CASES: dict[str, tuple[tuple[Any, ...], tuple[Any, ...], list[int] | None]] = {
 
 @GROUPS
 @pytest.mark.parametrize("case", CASES)
-def test_who_has_waited_for_another_decides_by_what_is_there(storage: MeshStorage, case: str, name: str) -> None:
+def test_blocked_append_entries_validates_against_state_committed_by_first_writer(
+    storage: MeshStorage, case: str, name: str
+) -> None:
     first, second, expected = CASES[case]
     storage.run(message(name, 1, 0, 0, log(1, 1, 2)))
     if expected is None:
@@ -70,16 +72,17 @@ def test_who_has_waited_for_another_decides_by_what_is_there(storage: MeshStorag
 
 
 @GROUPS
-def test_the_first_writers_of_a_group_do_not_both_create_it(storage: MeshStorage, name: str) -> None:
+def test_concurrent_first_appends_create_raft_group_only_once(storage: MeshStorage, name: str) -> None:
     against(storage, message(name, 1, 0, 0, log(1, 1)), message(name, 2, 0, 0, log(2, 1, 2)))
     assert terms(storage, name) == [2, 2]
     with storage.begin() as uow:
         rows = "SELECT count(*) FROM mesh_consensus_state"
-        assert uow.session.connection().exec_driver_sql(rows).scalar_one() == 2  # the first one never changes
+        # The table has the initial row, which never changes, and the row of the new group.
+        assert uow.session.connection().exec_driver_sql(rows).scalar_one() == 2
 
 
 @GROUPS
-def test_eight_candidates_get_one_vote_in_each_term(storage: MeshStorage, name: str) -> None:
+def test_only_one_of_eight_concurrent_candidates_gets_vote_per_term(storage: MeshStorage, name: str) -> None:
     for term in range(1, ROUNDS + 1):
         works: list[Work] = [
             lambda uow, candidate=candidate, term=term: uow.consensus_log.group(name).vote(term, candidate)
@@ -93,7 +96,7 @@ def test_eight_candidates_get_one_vote_in_each_term(storage: MeshStorage, name: 
         assert {type(outcome) for outcome in outcomes} == {type(None), ConflictError}
 
 
-def test_a_snapshot_waits_for_an_append_and_takes_its_place(storage: MeshStorage) -> None:
+def test_install_snapshot_waits_for_concurrent_append_then_replaces_log(storage: MeshStorage) -> None:
     storage.run(message("", 1, 0, 0, log(1, 1, 2)))
     against(storage, message("", 1, 2, 1, log(1, 3)), lambda uow: uow.consensus_log.install_snapshot(3, 2, b"s"))
     assert terms(storage, "") == []
@@ -101,10 +104,10 @@ def test_a_snapshot_waits_for_an_append_and_takes_its_place(storage: MeshStorage
 
 
 @pytest.mark.parametrize("how", ["compact", "delete_range"])
-def test_an_append_does_not_wait_while_compacted_entries_are_deleted(
+def test_log_append_does_not_wait_for_compaction_to_delete_entries(
     storage: MeshStorage, mesh_storage_url: str, how: str
 ) -> None:
-    """Somebody holds one of the entries, so that their deletion takes as long as the append needs."""
+    """Another transaction locks one of the entries, so the deletion is still running during the append."""
     storage.run(message("", 1, 0, 0, log(1, *range(1, 101)), 100))
     works: dict[str, Work] = {
         "compact": lambda uow: uow.consensus_log.compact(50),
@@ -155,8 +158,8 @@ def verify(group: Any, _: random.Random) -> None:
 
 @pytest.mark.slow
 @GROUPS
-def test_a_reader_sees_the_right_entry_or_none_whoever_writes(storage: MeshStorage, name: str) -> None:
-    """Two leaders that change, a compactor, somebody who deletes the end, and three readers, all at once."""
+def test_log_readers_see_consistent_entries_during_concurrent_writes(storage: MeshStorage, name: str) -> None:
+    """Two leaders, a compactor, a thread that truncates the log, and three readers run concurrently."""
     over = Event()
 
     def repeat(step: Callable[[Any, random.Random], None], seed: int) -> int:
@@ -180,7 +183,7 @@ def test_a_reader_sees_the_right_entry_or_none_whoever_writes(storage: MeshStora
     terms(storage, name)
 
 
-# Appends and deletes that know of no leader
+# Appends and deletes without Raft's leader checks
 
 
 def stored(uow: UnitOfWork) -> list[tuple[int, int]]:
@@ -188,8 +191,10 @@ def stored(uow: UnitOfWork) -> list[tuple[int, int]]:
 
 
 @pytest.mark.parametrize("commit", [True, False])
-def test_a_service_that_locks_nothing_may_be_faster(storage: MeshStorage, mesh_storage_url: str, commit: bool) -> None:
-    """The unique index decides: who waited for it learns that the other was first, or is first itself."""
+def test_log_append_detects_concurrent_insert_by_service_that_takes_no_lock(
+    storage: MeshStorage, mesh_storage_url: str, commit: bool
+) -> None:
+    """The unique index blocks the append, which fails if the other insert commits and succeeds otherwise."""
     storage.run(lambda uow: uow.consensus_log.append_many(log(1, 1)))
     with psycopg.connect(mesh_storage_url) as other, ThreadPoolExecutor(1) as threads:
         other.execute('INSERT INTO mesh_consensus_log (term, index, entry) VALUES (1, 2, \'{"of": 1, "at": 2}\')')
@@ -205,7 +210,7 @@ def test_a_service_that_locks_nothing_may_be_faster(storage: MeshStorage, mesh_s
     assert storage.run(stored) == [(1, 1), (1, 2), (1, 3)]
 
 
-def test_leaders_that_append_at_once_leave_one_log_of_whole_batches(storage: MeshStorage) -> None:
+def test_only_one_of_several_concurrent_append_many_batches_is_stored(storage: MeshStorage) -> None:
     last = 1
     storage.run(lambda uow: uow.consensus_log.append(1, last, "first"))
     for term in range(2, ROUNDS + 2):
@@ -219,7 +224,7 @@ def test_leaders_that_append_at_once_leave_one_log_of_whole_batches(storage: Mes
         last += len(added)
 
 
-def test_the_log_keeps_its_rules_under_deletes_and_appends_at_once(storage: MeshStorage) -> None:
+def test_log_stays_contiguous_under_concurrent_appends_and_deletes(storage: MeshStorage) -> None:
     def extend(uow: UnitOfWork) -> None:
         last = uow.consensus_log.last_index()
         uow.consensus_log.append_many(log(max(1, uow.consensus_log.last_term()), *range(last + 1, last + 4)))

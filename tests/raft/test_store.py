@@ -1,4 +1,4 @@
-"""What the Raft store promises, on either API, for the group "" and for another one."""
+"""Tests of the Raft store with the sync and async APIs, for the default group and a named group."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ NOTHING = HardState(0, None, 0, 0, 0, 0, 0, 0)
 
 
 def log(*terms: int, first: int = 1) -> list[tuple[int, int, Any]]:
-    """Return entries of these terms, which say where they are."""
+    """Return log entries with the given terms; each payload records its index and term."""
     return [(term, index, {"at": index, "of": term}) for index, term in enumerate(terms, first)]
 
 
@@ -42,20 +42,20 @@ def terms(group: Any) -> list[int]:
 
 @pytest.fixture(params=["", "shard-1"])
 def group(request: pytest.FixtureRequest, uow: Any) -> Any:
-    """Return the log of a group, in a unit of work that nobody commits."""
+    """Return the log of a Raft group, in a unit of work that is never committed."""
     return uow.consensus_log.group(request.param) if request.param else uow.consensus_log
 
 
 # Hard state and votes
 
 
-def test_a_group_begins_with_zeros_and_no_vote(group: Any) -> None:
+def test_new_raft_group_has_zero_state_and_no_vote(group: Any) -> None:
     assert group.hard_state() == NOTHING
     assert (group.snapshot(), group.verify(), group.count(), group.range(0, LAST)) == (None, [], 0, [])
     assert (group.first_index(), group.last_index(), group.last_term(), group.term(0)) == (0, 0, 0, 0)
 
 
-def test_a_vote_is_given_once_in_a_term(group: Any) -> None:
+def test_vote_is_granted_to_one_candidate_per_term(group: Any) -> None:
     group.vote(3, "a")
     before = group.hard_state()
     group.vote(3, "a")
@@ -69,7 +69,7 @@ def test_a_vote_is_given_once_in_a_term(group: Any) -> None:
         assert (group.hard_state().term, group.hard_state().vote) == (term, "b")
 
 
-def test_a_message_of_a_later_term_ends_the_term_of_the_vote(group: Any) -> None:
+def test_append_entries_with_higher_term_clears_vote(group: Any) -> None:
     group.vote(3, "a")
     assert group.append_entries(3, 0, 0, []).vote == "a"
     state = group.append_entries(4, 0, 0, [])
@@ -78,20 +78,20 @@ def test_a_message_of_a_later_term_ends_the_term_of_the_vote(group: Any) -> None
 
 
 @pytest.mark.parametrize(("entry", "given"), [([1, "x"], "a list of 2"), ((1, "x"), "a tuple of 2"), ("abc", "str")])
-def test_what_is_no_entry_is_refused_as_what_it_is(group: Any, entry: Any, given: str) -> None:
+def test_append_entries_rejects_malformed_entry_and_names_its_type(group: Any, entry: Any, given: str) -> None:
     with pytest.raises(InvalidInputError, match=rf"LogEntry or \(term, index, entry\), not {given}$"):
         group.append_entries(1, 0, 0, [entry])
 
 
-def test_an_entry_may_be_a_list_as_json_makes_it(group: Any) -> None:
+def test_append_entries_accepts_entry_given_as_list(group: Any) -> None:
     assert group.append_entries(1, 0, 0, [[1, 1, "x"]]).last_index == 1
     assert group.range(1, 1)[0].entry == "x"
 
 
-# What a leader asks of a follower
+# Handling of AppendEntries messages by a follower
 
-# The terms that are there with a commit index, then what comes, and the terms and the commit index after it; None if it
-# is refused.
+# Each case has the initial terms, the commit index, the message, and the expected terms and commit index (None if the
+# message is rejected).
 FOLLOWED: dict[str, tuple[list[int], int, tuple[Any, ...], tuple[list[int], int] | None]] = {
     "the first entries": ([], 0, (1, 0, 0, log(1, 1)), ([1, 1], 0)),
     "more at the end": ([1, 1], 0, (2, 2, 1, log(2, first=3)), ([1, 1, 2], 0)),
@@ -119,7 +119,7 @@ FOLLOWED: dict[str, tuple[list[int], int, tuple[Any, ...], tuple[list[int], int]
 
 
 @pytest.mark.parametrize("case", FOLLOWED)
-def test_a_follower_does_what_raft_says(group: Any, case: str) -> None:
+def test_append_entries_follows_raft_rules_for_followers(group: Any, case: str) -> None:
     there, committed, message, expected = FOLLOWED[case]
     if there:
         group.append_many(log(*there))
@@ -139,7 +139,7 @@ def test_a_follower_does_what_raft_says(group: Any, case: str) -> None:
     assert group.verify() == []
 
 
-def test_an_entry_is_json_or_bytes_and_comes_back_as_what_it_was(group: Any) -> None:
+def test_json_and_bytes_log_entries_round_trip_unchanged(group: Any) -> None:
     values = [b"", b"\x00\xff", None, "null", {"a": [1, None]}, b"null", 1.5, "", bytes(100_000)]
     group.append_entries(1, 0, 0, [(1, index, value) for index, value in enumerate(values, 1)])
     last = len(values)
@@ -150,7 +150,7 @@ def test_an_entry_is_json_or_bytes_and_comes_back_as_what_it_was(group: Any) -> 
     assert [type(each) for each in found[:last]] == [type(each) for each in values]
     assert group.get(2).entry == group.find(2).entry == b"\x00\xff"
     assert list(vars(group.get(2))) == ["term", "index", "entry", "created_at"]
-    assert pickle.loads(pickle.dumps(group.get(2))).entry == b"\x00\xff"  # noqa: S301 - our own
+    assert pickle.loads(pickle.dumps(group.get(2))).entry == b"\x00\xff"  # noqa: S301 - trusted data
     assert group.append(1, 2, b"\x00\xff").index == 2
     for index, other in ((2, "\x01"), (2, None), (2, b"\x00"), (3, b"null"), (4, b"null")):
         with pytest.raises(ConflictError):
@@ -160,7 +160,7 @@ def test_an_entry_is_json_or_bytes_and_comes_back_as_what_it_was(group: Any) -> 
 # Reads
 
 
-def test_a_range_is_limited_by_bytes(group: Any) -> None:
+def test_log_range_respects_max_bytes_but_returns_at_least_one_entry(group: Any) -> None:
     group.append_entries(1, 0, 0, [(1, index, bytes(100)) for index in range(1, 11)])
 
     def read(start: int, end: int, most: int) -> list[int]:
@@ -174,7 +174,7 @@ def test_a_range_is_limited_by_bytes(group: Any) -> None:
     assert read(11, 12, 100) == read(4, 3, 100) == group.range(5, 4) == []
 
 
-def test_the_term_of_an_index_is_known_up_to_the_boundary(group: Any) -> None:
+def test_term_lookup_works_down_to_compaction_boundary(group: Any) -> None:
     group.append_entries(3, 0, 0, log(1, 2, 2, 3), 4)
     assert [group.term(index) for index in range(5)] == [0, 1, 2, 2, 3]
     group.compact(2)
@@ -188,7 +188,7 @@ def test_the_term_of_an_index_is_known_up_to_the_boundary(group: Any) -> None:
 # The commit index, compaction and snapshots
 
 
-def test_the_commit_index_only_grows_and_stays_in_the_log(group: Any) -> None:
+def test_advance_commit_never_lowers_commit_index_or_passes_last_entry(group: Any) -> None:
     group.append_many(log(1, 1, 1))
     group.advance_commit(2)
     group.advance_commit(1)
@@ -198,7 +198,7 @@ def test_the_commit_index_only_grows_and_stays_in_the_log(group: Any) -> None:
     assert group.hard_state().commit_index == 2
 
 
-def test_a_compacted_log_remembers_where_it_begins(group: Any) -> None:
+def test_compact_deletes_committed_entries_and_records_boundary(group: Any) -> None:
     group.append_entries(2, 0, 0, log(1, 1, 2, 2), 3)
     with pytest.raises(ConflictError):
         group.compact(4)
@@ -211,7 +211,7 @@ def test_a_compacted_log_remembers_where_it_begins(group: Any) -> None:
     assert (group.first_index(), group.last_index(), group.verify()) == (3, 4, [])
 
 
-def test_a_log_that_is_all_compacted_goes_on_where_it_ended(group: Any) -> None:
+def test_fully_compacted_log_continues_at_next_index(group: Any) -> None:
     group.append_entries(2, 0, 0, log(1, 2), 2)
     group.compact(2)
     assert group.hard_state() == HardState(2, None, 2, 2, 2, 3, 2, 2)
@@ -221,12 +221,13 @@ def test_a_log_that_is_all_compacted_goes_on_where_it_ended(group: Any) -> None:
             group.append(term, index, "of a leader that is no more")
     with pytest.raises(ConflictError):
         group.append_entries(2, 2, 1, log(2, first=3))
-    assert group.append_entries(2, 0, 0, log(1, 2, 2)).last_index == 3  # what is compacted is the same
+    # Entries that were already compacted are assumed to match.
+    assert group.append_entries(2, 0, 0, log(1, 2, 2)).last_index == 3
     group.append(2, 4, "next")
     assert terms(group) == [2, 2]
 
 
-def test_a_snapshot_takes_the_place_of_a_shorter_log(group: Any) -> None:
+def test_install_snapshot_replaces_log_that_ends_before_snapshot(group: Any) -> None:
     group.append_many(log(1, 1))
     group.vote(3, "a")
     group.install_snapshot(10, 2, b"ten")
@@ -243,7 +244,9 @@ def test_a_snapshot_takes_the_place_of_a_shorter_log(group: Any) -> None:
 
 
 @pytest.mark.parametrize(("index", "term", "left"), [(2, 1, [2, 2]), (2, 2, []), (4, 2, [])])
-def test_a_snapshot_over_a_longer_log_keeps_what_follows_it(group: Any, index: int, term: int, left: list[int]) -> None:
+def test_install_snapshot_keeps_later_entries_only_if_term_matches(
+    group: Any, index: int, term: int, left: list[int]
+) -> None:
     group.append_entries(2, 0, 0, log(1, 1, 2, 2), 1)
     group.install_snapshot(index, term, b"data")
     assert (group.snapshot(), terms(group)) == (Snapshot(index, term, b"data"), left)
@@ -253,17 +256,17 @@ def test_a_snapshot_over_a_longer_log_keeps_what_follows_it(group: Any, index: i
     assert group.verify() == []
 
 
-def test_a_snapshot_does_not_contradict_what_is_committed(group: Any) -> None:
+def test_install_snapshot_rejects_snapshot_that_contradicts_committed_entry(group: Any) -> None:
     group.append_entries(2, 0, 0, log(1, 1, 2), 2)
     with pytest.raises(ConflictError):
         group.install_snapshot(2, 2, b"wrong")
     assert (terms(group), group.snapshot()) == ([1, 1, 2], None)
 
 
-# The methods that do not know of a commit index
+# Interaction of `append` and `delete_range` with the commit index
 
 
-def test_committed_entries_are_deleted_only_from_the_beginning(group: Any) -> None:
+def test_delete_range_removes_committed_entries_only_from_start_of_log(group: Any) -> None:
     group.append_entries(2, 0, 0, log(1, 1, 2, 2), 2)
     for start, end in ((1, LAST), (1, 3), (2, LAST)):
         with pytest.raises(ConflictError):
@@ -281,7 +284,7 @@ def test_committed_entries_are_deleted_only_from_the_beginning(group: Any) -> No
     group.append(2, 5, "next")
 
 
-def test_a_deleted_beginning_is_remembered_as_a_boundary(group: Any) -> None:
+def test_deleting_log_prefix_records_compaction_boundary(group: Any) -> None:
     group.append_many(log(1, 2, 2, 3))
     assert group.delete_range(1, 2) == 2
     assert group.hard_state() == HardState(3, None, 0, 2, 2, 3, 4, 3)
@@ -292,7 +295,7 @@ def test_a_deleted_beginning_is_remembered_as_a_boundary(group: Any) -> None:
     assert group.delete_range(1, 3) == 1
 
 
-def test_a_log_that_begins_anywhere_has_an_unknown_boundary(group: Any) -> None:
+def test_log_starting_at_arbitrary_index_has_unknown_boundary_term(group: Any) -> None:
     group.append(5, 100, "first")
     assert group.hard_state() == HardState(5, None, 0, 99, 0, 100, 100, 5)
     with pytest.raises(NotFoundError):
@@ -300,10 +303,10 @@ def test_a_log_that_begins_anywhere_has_an_unknown_boundary(group: Any) -> None:
     assert group.append_entries(5, 99, 4, log(5, 5, first=100)).last_index == 101
 
 
-# Groups, and those who know nothing of them
+# Named groups, and clients that do not support groups
 
 
-def test_groups_do_not_see_each_other(uow: Any) -> None:
+def test_raft_groups_are_isolated_from_each_other(uow: Any) -> None:
     names = ["", "a", "A", "ä", "a b"]
     for number, name in enumerate(names, 1):
         uow.consensus_log.group(name).append_entries(number, 0, 0, log(*[number] * number), number)
@@ -316,7 +319,7 @@ def test_groups_do_not_see_each_other(uow: Any) -> None:
     assert uow.consensus_log.group("a").count() == 2
 
 
-def test_the_go_service_reads_and_writes_the_group_without_a_name(storage: MeshStorage, raw: Raw) -> None:
+def test_default_raft_group_is_shared_with_legacy_go_service(storage: MeshStorage, raw: Raw) -> None:
     insert = "INSERT INTO mesh_consensus_log (term, index, entry) VALUES (%s, %s, %s)"
     raw.execute(insert, (1, 1, '{"go": 1}'))
     with storage.begin() as uow:
@@ -336,10 +339,10 @@ def test_the_go_service_reads_and_writes_the_group_without_a_name(storage: MeshS
         assert (uow.consensus_log.last_index(), uow.consensus_log.verify()) == (5, [])
 
 
-# What is broken
+# Corrupt Raft state
 
 
-def test_each_broken_invariant_is_told_by_name_and_index(storage: MeshStorage, raw: Raw) -> None:
+def test_verify_reports_each_broken_raft_invariant_with_its_index(storage: MeshStorage, raw: Raw) -> None:
     storage.run(lambda uow: uow.consensus_log.append_entries(2, 0, 0, log(1, 1, 2, 2, 2, 2), 4))
     storage.run(lambda uow: uow.consensus_log.install_snapshot(1, 1, b""))
 
@@ -361,7 +364,7 @@ def test_each_broken_invariant_is_told_by_name_and_index(storage: MeshStorage, r
 
 
 @pytest.mark.parametrize("name", ["", "group"])
-def test_who_has_lost_the_vote_gives_no_other(storage: MeshStorage, raw: Raw, name: str) -> None:
+def test_vote_fails_when_stored_term_and_vote_are_missing(storage: MeshStorage, raw: Raw, name: str) -> None:
     storage.run(lambda uow: uow.consensus_log.group(name).vote(1, "a"))
     raw.execute("DELETE FROM mesh_consensus_state")
     with pytest.raises(MeshStorageError, match=f"the term and vote of group '{name}' are lost"):
@@ -380,7 +383,7 @@ def test_who_has_lost_the_vote_gives_no_other(storage: MeshStorage, raw: Raw, na
         "last_index = commit_index - 1",
     ],
 )
-def test_the_database_refuses_a_state_that_cannot_be(storage: MeshStorage, raw: Raw, wrong: str) -> None:
+def test_check_constraints_reject_invalid_raft_state(storage: MeshStorage, raw: Raw, wrong: str) -> None:
     storage.run(lambda uow: uow.consensus_log.append_entries(2, 0, 0, log(1, 1, 2), 2))
     with pytest.raises(psycopg.errors.CheckViolation):
         raw.execute(f"UPDATE mesh_consensus_state SET {wrong}".encode())

@@ -1,4 +1,4 @@
-"""The Raft store acts like a few variables and a list, whatever comes, as Raft describes it."""
+"""Compare the Raft store with an in-memory Raft server under random sequences of operations."""
 
 from __future__ import annotations
 
@@ -27,15 +27,15 @@ near = st.integers(-3, 3)
 
 @dataclass
 class Server:
-    """What a Raft server keeps, with a list as its log."""
+    """An in-memory model of a Raft server's state, with a list as its log."""
 
     term: int = 0
     vote: str | None = None
     commit: int = 0
     boundary: tuple[int, int] = (0, 0)
-    """The index and term before the log."""
+    """The index and term of the entry that precedes the log."""
     log: list[tuple[int, Any]] = field(default_factory=list)
-    """Terms and entries."""
+    """The log, as (term, entry) pairs."""
     snapshot: Snapshot | None = None
 
     def copy(self) -> Server:
@@ -55,7 +55,7 @@ class Server:
             self.term, self.vote = term, None
 
     def follow(self, term: int, previous: tuple[int, int], entries: list[tuple[int, Any]], commit: int) -> bool:
-        """Do as in figure 2 of the paper; return False if the message is refused."""
+        """Handle AppendEntries as in figure 2 of the Raft paper; return False if the message is rejected."""
         index, previous_term = previous
         if term < self.term or (index >= self.boundary[0] and self.term_at(index) != previous_term):
             return False
@@ -71,7 +71,7 @@ class Server:
 
 
 class Store(RuleBasedStateMachine):
-    """Steps of a follower, a leader and an operator on one group, beside another that nobody touches."""
+    """A state machine that runs follower, leader and operator steps on one group and leaves another untouched."""
 
     def __init__(self, storage: MeshStorage, name: str) -> None:
         super().__init__()
@@ -118,7 +118,7 @@ class Store(RuleBasedStateMachine):
         sent=st.tuples(st.integers(0, 4), st.lists(st.integers(0, 1), max_size=4)), commit=near,
     )  # fmt: skip
     def follow(self, later: int, back: int, other: bool, sent: tuple[int, list[int]], commit: int) -> None:
-        """Get a message of entries that are there already, and then of others."""
+        """Receive a message that repeats some existing entries and then adds new entries."""
         same, rises = sent
         model = self.model
         index = max(0, model.last - back)
@@ -182,7 +182,9 @@ class Store(RuleBasedStateMachine):
     def append_as_a_leader(self, rise: int) -> None:
         index = self.model.last + 1
         if not self.model.commit and not self.model.log:
-            return  # A log of which nothing is known may begin anywhere; test_consensus_log_stateful.py has that.
+            # An empty log without a commit index may start at any index; test_consensus_log_stateful.py covers that
+            # case.
+            return
         term = (self.model.term_at(index - 1) or 0) + rise
         self.group.append(term, index, index)
         self.model.log.append((term, index))
@@ -192,7 +194,8 @@ class Store(RuleBasedStateMachine):
     def delete_the_end(self, back: int) -> None:
         start = self.model.last - back
         is_all_committed = start == self.model.boundary[0] + 1 and self.model.commit == self.model.last
-        if self.model.log and start > self.model.boundary[0] and not is_all_committed:  # that would be compaction
+        # Deleting a fully committed log would be a compaction.
+        if self.model.log and start > self.model.boundary[0] and not is_all_committed:
             allowed = start > self.model.commit
             self.attempt(allowed, lambda: self.group.delete_range(start, LAST))
             if allowed:
@@ -222,5 +225,5 @@ class Store(RuleBasedStateMachine):
 
 
 @pytest.mark.parametrize("name", ["", "group"])
-def test_the_store_acts_like_a_raft_server(shared: MeshStorage, name: str) -> None:
+def test_raft_store_matches_in_memory_model_under_random_operations(shared: MeshStorage, name: str) -> None:
     run_state_machine_as_test(lambda: Store(shared, name), settings=RUNS)  # type: ignore[no-untyped-call]

@@ -1,6 +1,6 @@
-"""What the tests of other Raft stores ask for, in our own words: etcd, hashicorp/raft-wal and openraft.
+"""Scenarios adapted from the storage tests of etcd, hashicorp/raft-wal and openraft.
 
-What they share with test_store.py is said there.
+Scenarios that test_store.py already covers are not repeated here.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ uow = sync_api.uow
 
 
 def log(entries: dict[int, int]) -> list[tuple[int, int, Any]]:
-    """Return entries of these terms by index."""
+    """Return log entries for a mapping from index to term."""
     return [(term, index, f"{term}/{index}") for index, term in entries.items()]
 
 
@@ -39,31 +39,33 @@ def group(request: pytest.FixtureRequest, uow: Any) -> Any:
 
 @pytest.fixture
 def etcd(group: Any) -> Any:
-    """Return a log of the entries 4 and 5 behind a boundary at 3; each index has the same term."""
+    """Return a log that is compacted up to index 3 and has entries 4 and 5; each term equals its index."""
     group.append_entries(3, 0, 0, log({1: 1, 2: 2, 3: 3}), 3)
     group.compact(3)
     group.append_entries(5, 3, 3, log({4: 4, 5: 5}))
     return group
 
 
-# etcd: its entries, and what is appended
+# etcd: reading and appending entries
 
 
 @pytest.mark.parametrize(
     ("start", "end", "most", "found"),
     [
-        (2, 5, None, [4, 5, 6]),  # what is compacted is left out
+        (2, 5, None, [4, 5, 6]),  # Compacted entries are omitted.
         (3, 3, None, []),
         (4, 4, None, [4]),
         (4, 5, None, [4, 5]),
         (4, 6, None, [4, 5, 6]),
-        (4, 6, 0, [4]),  # at least one
-        (4, 6, 10, [4, 5]),  # each has five characters as JSON
+        (4, 6, 0, [4]),  # At least one entry is returned.
+        (4, 6, 10, [4, 5]),  # Each entry is five characters long as JSON.
         (4, 6, 14, [4, 5]),
         (4, 6, 15, [4, 5, 6]),
     ],
 )
-def test_etcd_entries(etcd: Any, start: int, end: int, most: int | None, found: list[int]) -> None:
+def test_log_range_returns_expected_entries_in_etcd_scenarios(
+    etcd: Any, start: int, end: int, most: int | None, found: list[int]
+) -> None:
     etcd.append_entries(6, 5, 5, log({6: 6}))
     expected = [index for index in found if index <= end]
     assert [entry.index for entry in etcd.range(start, end, max_bytes=most)] == expected
@@ -72,17 +74,20 @@ def test_etcd_entries(etcd: Any, start: int, end: int, most: int | None, found: 
 @pytest.mark.parametrize(
     ("given", "there"),
     [
-        ({1: 1, 2: 2}, {4: 4, 5: 5}),  # all of it is compacted
+        ({1: 1, 2: 2}, {4: 4, 5: 5}),  # All given entries are already compacted.
         ({4: 4, 5: 5}, {4: 4, 5: 5}),
         ({4: 6, 5: 6}, {4: 6, 5: 6}),
         ({4: 4, 5: 5, 6: 5}, {4: 4, 5: 5, 6: 5}),
-        ({2: 2, 3: 3, 4: 5}, {4: 5}),  # a part of it is compacted, and it replaces the rest
+        # Two given entries are already compacted, and the third replaces the rest of the log.
+        ({2: 2, 3: 3, 4: 5}, {4: 5}),
         ({4: 5}, {4: 5}),
         ({6: 5}, {4: 4, 5: 5, 6: 5}),
-        ({7: 5}, None),  # a gap
+        ({7: 5}, None),  # This entry would leave a gap in the log.
     ],
 )
-def test_etcd_append(etcd: Any, given: dict[int, int], there: dict[int, int] | None) -> None:
+def test_append_entries_produces_expected_log_in_etcd_scenarios(
+    etcd: Any, given: dict[int, int], there: dict[int, int] | None
+) -> None:
     before = min(given) - 1
     if there is None:
         with pytest.raises(ConflictError):
@@ -106,7 +111,7 @@ STORED: dict[str, tuple[list[range], range | None]] = {
 
 
 @pytest.mark.parametrize("case", STORED)
-def test_wal_store_logs(group: Any, case: str) -> None:
+def test_append_many_accepts_only_contiguous_entries_in_raft_wal_scenarios(group: Any, case: str) -> None:
     *before, last = STORED[case][0]
     for each in before:
         group.append_many((1, index, index) for index in each)
@@ -136,7 +141,7 @@ DELETED: dict[str, tuple[int, int, Iterable[int] | None]] = {
 
 
 @pytest.mark.parametrize("case", DELETED)
-def test_wal_delete_range(group: Any, case: str) -> None:
+def test_delete_range_trims_only_head_or_tail_in_raft_wal_scenarios(group: Any, case: str) -> None:
     group.append_many((1, index, "x") for index in range(100, 201))
     start, end, left = DELETED[case]
     if left is None:
@@ -152,7 +157,7 @@ def test_wal_delete_range(group: Any, case: str) -> None:
     assert group.append(1, following, "next").index == following
 
 
-# openraft: the state of a log after each of its operations: first, last, boundary
+# openraft: the first index, last index and compaction boundary after each operation
 
 OPENRAFT: dict[str, tuple[Callable[[Any], object], tuple[int, int, int]]] = {
     "nothing": (lambda _: None, (1, 10, 0)),
@@ -167,7 +172,7 @@ OPENRAFT: dict[str, tuple[Callable[[Any], object], tuple[int, int, int]]] = {
 
 
 @pytest.mark.parametrize("case", OPENRAFT)
-def test_openraft_log_state(group: Any, case: str) -> None:
+def test_hard_state_reports_expected_indexes_in_openraft_scenarios(group: Any, case: str) -> None:
     act, expected = OPENRAFT[case]
     group.append_many((1, index, "") for index in range(1, 11))
     group.advance_commit(10 if case.startswith("purge") else 5)

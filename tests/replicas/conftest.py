@@ -1,4 +1,4 @@
-"""A primary and two standbys, and storages of either API that read from them."""
+"""Fixtures for a primary with two standbys, and for sync and async storages that read from them."""
 
 from __future__ import annotations
 
@@ -21,12 +21,12 @@ from tests.support.helpers import logged
 from tests.support.postgres_servers import PostgresServer, Replication, execute, new_replication
 
 PATIENCE_S = 30.0
-"""For a replica that is to catch up, on a busy machine."""
+"""Seconds to wait for a replica to catch up, with a margin for busy machines."""
 
 
 @contextmanager
 def deployed(programs: Path, *options: str, standbys: int = 2) -> Generator[Replication]:
-    """Yield servers with the schema."""
+    """Yield a primary and its standbys with the schema installed."""
     with new_replication(programs, *options, standbys=standbys) as replication:
         schema.upgrade(replication.url())
         replication.await_replay()
@@ -55,7 +55,7 @@ def own_servers(programs: Path) -> Iterator[Replication]:
 
 
 def pause(*standbys: PostgresServer) -> None:
-    """Let standbys replay nothing more."""
+    """Pause WAL replay on the given standbys."""
     for standby in standbys:
         execute(standby, "SELECT pg_wal_replay_pause()")
         while execute(standby, "SELECT pg_get_wal_replay_pause_state()") != [("paused",)]:
@@ -69,7 +69,7 @@ def resume(*standbys: PostgresServer) -> None:
 
 @contextmanager
 def disturbed(standbys: list[PostgresServer], *, kill: bool = False) -> Generator[None]:
-    """Pause standbys now and then, sometimes longer than anybody waits for them, and kill and restart some."""
+    """Pause standbys at random, sometimes for longer than the replica timeout; with `kill`, also restart some."""
     stopped = threading.Event()
     chosen = random.Random(1)
 
@@ -95,7 +95,7 @@ def disturbed(standbys: list[PostgresServer], *, kill: bool = False) -> Generato
 
 
 def settings_for(servers: Replication, **given: Any) -> dict[str, Any]:
-    """Return settings for the primary and all standbys, unless others are given."""
+    """Return settings for the primary and all standbys, with the given overrides."""
     return {"url": servers.url(), "replica_url": servers.url(*servers.standbys), "replica_timeout": PATIENCE_S} | given
 
 
@@ -104,14 +104,14 @@ def settings_of(servers: Replication, **given: Any) -> Settings:
 
 
 class Open(Protocol):
-    """Opens a storage for a block."""
+    """Opens a storage as a context manager."""
 
     def __call__(self, servers: Replication, telemetry: Any = None, **settings: Any) -> Any: ...
 
 
 @pytest.fixture(params=["sync", "asyncio"])
 def opens(request: pytest.FixtureRequest) -> Iterator[Open]:
-    """Yield what opens a storage of either API, behind the names of the sync one."""
+    """Yield a function that opens a sync storage, or an async storage wrapped in the sync interface."""
     with opener(request.param) as open_storage:
         yield lambda servers, telemetry=None, **given: open_storage(
             telemetry=telemetry, **settings_for(servers, **given)
@@ -133,14 +133,14 @@ def put(storage: MeshStorage, value: bytes) -> str:
 
 
 def read(storage: MeshStorage, **given: Any) -> tuple[bytes | None, int]:
-    """Return the value as a replica has it, and the port of the server that answered."""
+    """Read the value with `replica=True`, and return it with the port of the server that served the read."""
     with storage.begin(read_only=True, replica=True, **given) as uow:
         found = uow.state.find("k")
         return None if found is None else found.value, port_of(uow)
 
 
 def read_from(servers: list[PostgresServer], storage: MeshStorage, **given: Any) -> bytes | None:
-    """Return the value as some servers have it, one of which must answer."""
+    """Read the value with `replica=True`, and check that one of `servers` served the read."""
     value, port = read(storage, **given)
     assert port in ports(*servers)
     return value
@@ -155,5 +155,5 @@ def ports(*servers: PostgresServer) -> set[int]:
 
 
 def reasons(caplog: pytest.LogCaptureFixture) -> list[str]:
-    """Return why the primary has answered in place of a replica, as logged."""
+    """Return the logged reasons for falling back from a replica to the primary."""
     return [record["reason"] for record in logged(caplog, "replica") if record["levelno"] == logging.WARNING]

@@ -1,4 +1,4 @@
-"""Reads from replicas after a standby was promoted: none is of a history that is not that of the primary."""
+"""After a standby is promoted, replica reads never return data from a timeline that has diverged from the primary."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from tests.support.processes import eventually
 pytestmark = pytest.mark.slow
 
 FILL = "INSERT INTO mesh_state (key, value) SELECT i, repeat('x', 100)::bytea FROM generate_series(1, 9999) i"
-"""Makes the log of a server longer than those of the others."""
+"""A statement that advances one server's WAL past the WAL of the other servers."""
 
 
 def fail_over(servers: Replication, storage: MeshStorage, *followers: PostgresServer) -> None:
@@ -33,7 +33,7 @@ def fail_over(servers: Replication, storage: MeshStorage, *followers: PostgresSe
     storage.run(write, within=30.0)
 
 
-def test_a_promoted_standby_is_read_no_more(own_servers: Replication, opens: Open) -> None:
+def test_promoted_standby_is_no_longer_used_for_replica_reads(own_servers: Replication, opens: Open) -> None:
     primary, (gone, other) = own_servers.primary, own_servers.standbys
     with opens(own_servers, replica_timeout=1.0) as storage:
         position = put(storage, b"one history")
@@ -41,7 +41,7 @@ def test_a_promoted_standby_is_read_no_more(own_servers: Replication, opens: Ope
             read(storage, after=position)
         execute(gone, "SELECT pg_promote()")
         execute(gone, "UPDATE mesh_state SET value = 'another history'")
-        time.sleep(1.1)  # a session that was seen to be right is trusted for a second
+        time.sleep(1.1)  # A verified replica connection is trusted for one second.
         position = put(storage, b"still one history")
         for asked in ({"after": position}, {}, {"max_lag": timedelta(seconds=1)}):
             for _ in range(10):
@@ -49,7 +49,7 @@ def test_a_promoted_standby_is_read_no_more(own_servers: Replication, opens: Ope
         assert [each.error is None for each in storage.health().replicas] == [False, True]
 
 
-def test_a_failover_moves_reads_along(own_servers: Replication, opens: Open) -> None:
+def test_replica_reads_follow_new_primary_after_failover(own_servers: Replication, opens: Open) -> None:
     old, (new, other) = own_servers.primary, own_servers.standbys
     url = own_servers.url(old, new, other, target_session_attrs="read-write")
     with opens(own_servers, url=url, replica_timeout=10.0) as storage:
@@ -66,7 +66,9 @@ def test_a_failover_moves_reads_along(own_servers: Replication, opens: Open) -> 
         assert read(storage, max_lag=timedelta(seconds=5))[0] == b"after"
 
 
-def test_plain_role_after_failover(own_servers: Replication, opens: Open, caplog: pytest.LogCaptureFixture) -> None:
+def test_unprivileged_role_reads_from_primary_until_standby_checkpoints_after_failover(
+    own_servers: Replication, opens: Open, caplog: pytest.LogCaptureFixture
+) -> None:
     old, (new, other) = own_servers.primary, own_servers.standbys
     execute(old, f"CREATE ROLE plain LOGIN PASSWORD $${PASSWORD}$$")
     execute(old, "GRANT ALL ON ALL TABLES IN SCHEMA public TO plain")
@@ -88,7 +90,7 @@ def test_plain_role_after_failover(own_servers: Replication, opens: Open, caplog
         assert read(storage, after=position) == (b"new", other.port)
 
 
-def test_standby_of_the_old_primary_is_not_read(own_servers: Replication, opens: Open) -> None:
+def test_standby_that_follows_old_primary_is_not_used_for_reads(own_servers: Replication, opens: Open) -> None:
     old, (new, other) = own_servers.primary, own_servers.standbys
     own_servers.await_replay()
     execute(new, "SELECT pg_promote()")
@@ -103,7 +105,7 @@ def test_standby_of_the_old_primary_is_not_read(own_servers: Replication, opens:
         assert storage.health().replicas[-1].lag_bytes is None, "of a timeline that has branched off"
 
 
-def test_a_standby_that_follows_another_server_is_read_no_more(own_servers: Replication, opens: Open) -> None:
+def test_standby_switched_to_another_primary_is_no_longer_read(own_servers: Replication, opens: Open) -> None:
     primary, (new, other) = own_servers.primary, own_servers.standbys
     with opens(own_servers, replica_url=own_servers.url(other), replica_timeout=0.5) as storage:
         assert read(storage, after=put(storage, b"before")) == (b"before", other.port)
@@ -119,7 +121,7 @@ def test_a_standby_that_follows_another_server_is_read_no_more(own_servers: Repl
         assert (health.lag_bytes, type(health.error)) == (None, UnavailableError)
 
 
-def test_demoted_primary_is_not_asked_for_positions_of_the_new_one(own_servers: Replication, opens: Open) -> None:
+def test_demoted_primary_rejects_read_position_from_new_primary(own_servers: Replication, opens: Open) -> None:
     new = own_servers.standbys[0]
     own_servers.await_replay()
     with opens(own_servers, replica_url=None, replica_timeout=0.5) as storage:
@@ -131,7 +133,7 @@ def test_demoted_primary_is_not_asked_for_positions_of_the_new_one(own_servers: 
             read(storage, after=position)
 
 
-def test_a_position_that_a_failover_has_lost_is_an_error(own_servers: Replication, opens: Open) -> None:
+def test_read_after_position_lost_in_failover_raises_conflict(own_servers: Replication, opens: Open) -> None:
     old, (new, other) = own_servers.primary, own_servers.standbys
     for standby in (new, other):
         execute(standby, "ALTER SYSTEM SET primary_conninfo = ''")
@@ -148,7 +150,7 @@ def test_a_position_that_a_failover_has_lost_is_an_error(own_servers: Replicatio
         assert read(storage)[0] in (b"after", None)
 
 
-def test_a_primary_that_is_none_does_not_tell_how_old_a_replica_is(servers: Replication, opens: Open) -> None:
+def test_max_lag_read_fails_when_primary_url_points_to_standby(servers: Replication, opens: Open) -> None:
     with (
         opens(servers, url=servers.url(servers.standbys[0]), replica_timeout=0.3) as storage,
         pytest.raises(UnavailableError, match="standby"),

@@ -1,4 +1,4 @@
-"""Reads from replicas that die, freeze or conflict, or whose primary does: no wrong answer, and no error."""
+"""Tests of replica reads when a replica or the primary crashes or freezes, or when a recovery conflict occurs."""
 
 from __future__ import annotations
 
@@ -39,7 +39,7 @@ READING: dict[str, Any] = {"read_only": True, "replica": True}
 
 @contextmanager
 def frozen(*servers: PostgresServer) -> Generator[float]:
-    """Let servers stand still for a block; yield the time at which it begins."""
+    """Freeze the servers during the `with` block, and yield the start time."""
     for server in servers:
         server.freeze()
     try:
@@ -49,7 +49,9 @@ def frozen(*servers: PostgresServer) -> Generator[float]:
             server.thaw()
 
 
-def test_dead_replica_is_no_error(own_servers: Replication, opens: Open, caplog: pytest.LogCaptureFixture) -> None:
+def test_reads_fall_back_to_primary_when_replicas_crash(
+    own_servers: Replication, opens: Open, caplog: pytest.LogCaptureFixture
+) -> None:
     primary, standbys = own_servers.primary, own_servers.standbys
     with opens(own_servers, replica_timeout=2.0) as storage:
         assert read_from(standbys, storage, after=put(storage, b"alive")) == b"alive"
@@ -71,7 +73,7 @@ def test_dead_replica_is_no_error(own_servers: Replication, opens: Open, caplog:
         assert eventually(lambda: read(storage)[1] != primary.port, 30)
 
 
-def test_replicas_that_were_never_there_are_no_error(own_servers: Replication, opens: Open) -> None:
+def test_reads_use_primary_when_replicas_are_down_at_startup(own_servers: Replication, opens: Open) -> None:
     for standby in own_servers.standbys:
         standby.stop()
     with opens(own_servers, replica_timeout=2.0) as storage:
@@ -80,7 +82,7 @@ def test_replicas_that_were_never_there_are_no_error(own_servers: Replication, o
             assert read(storage, **asked) == (b"alone", own_servers.primary.port)
 
 
-def test_replicas_answer_while_the_primary_is_away(own_servers: Replication, opens: Open) -> None:
+def test_replicas_serve_reads_while_primary_is_down(own_servers: Replication, opens: Open) -> None:
     with opens(own_servers, replica_timeout=1.0) as storage:
         position = put(storage, b"kept")
         assert read(storage, after=position)[0] == b"kept"
@@ -89,17 +91,19 @@ def test_replicas_answer_while_the_primary_is_away(own_servers: Replication, ope
         for asked in ({}, {"after": position}):
             assert read_from(own_servers.standbys, storage, **asked) == b"kept"
         time.sleep(0.2)
-        with pytest.raises(UnavailableError):  # nobody can tell whether there is something newer
+        with pytest.raises(UnavailableError):  # Without the primary, the replica's lag cannot be determined.
             read(storage, max_lag=timedelta(seconds=0.1))
 
 
-def test_frozen_primary_costs_no_wait(own_servers: Replication, opens: Open, caplog: pytest.LogCaptureFixture) -> None:
+def test_frozen_primary_does_not_stall_replica_reads(
+    own_servers: Replication, opens: Open, caplog: pytest.LogCaptureFixture
+) -> None:
     max_lag = timedelta(seconds=20)
     with opens(own_servers, replica_timeout=2.0) as storage:
         position = put(storage, b"kept")
         for _ in range(6):
             read(storage, after=position, max_lag=max_lag)
-        time.sleep(10.1)  # it is asked again after half of it
+        time.sleep(10.1)  # The primary's position is queried again after half of `max_lag`.
         with frozen(own_servers.primary) as begun:
             with storage.begin(max_lag=max_lag, **READING) as uow:
                 assert time.monotonic() - begun < 2.0
@@ -112,14 +116,14 @@ def test_frozen_primary_costs_no_wait(own_servers: Replication, opens: Open, cap
 
 
 @pytest.mark.parametrize(("replica_timeout", "timeout", "limit"), [(1.0, None, 6.0), (10.0, 3.0, 9.0)])
-def test_frozen_replicas_cost_one_wait(
+def test_frozen_replicas_cause_one_timeout_before_reads_use_primary(
     own_servers: Replication, opens: Open, replica_timeout: float, timeout: float | None, limit: float
 ) -> None:
     with opens(own_servers, replica_timeout=replica_timeout) as storage:
         position = put(storage, b"warm")
         for _ in range(10):
             read(storage, after=position)
-        time.sleep(1.1)  # a session that was seen to be right is trusted for a second
+        time.sleep(1.1)  # A verified replica connection is trusted for one second.
         with frozen(*own_servers.standbys) as begun:
             for _ in range(6):
                 assert read(storage, timeout=timeout) == (b"warm", own_servers.primary.port)
@@ -127,7 +131,7 @@ def test_frozen_replicas_cost_one_wait(
 
 
 def conflict(servers: Replication) -> None:
-    """Lock a table on the standbys, which ends transactions that have read it."""
+    """Cause a recovery conflict by taking exclusive table locks, which cancels standby readers of those tables."""
     execute(servers.primary, "ALTER TABLE mesh_state SET (fillfactor = 90)")
     execute(servers.primary, "ALTER TABLE mesh_state RESET (fillfactor)")
     execute(servers.primary, "TRUNCATE mesh_runtime_config")
@@ -136,7 +140,7 @@ def conflict(servers: Replication) -> None:
 
 @pytest.fixture
 def impatient(servers: Replication) -> Iterator[Replication]:
-    """Yield servers whose standbys replay at once what conflicts with their readers."""
+    """Yield servers whose standbys replay conflicting WAL immediately instead of waiting for readers."""
     for change in ("SET max_standby_streaming_delay = 0", "RESET max_standby_streaming_delay"):
         for standby in servers.standbys:
             execute(standby, f"ALTER SYSTEM {change}")
@@ -145,7 +149,9 @@ def impatient(servers: Replication) -> Iterator[Replication]:
             yield servers
 
 
-def test_run_after_conflict(impatient: Replication, replicated: MeshStorage, caplog: pytest.LogCaptureFixture) -> None:
+def test_run_retries_on_primary_after_recovery_conflict(
+    impatient: Replication, replicated: MeshStorage, caplog: pytest.LogCaptureFixture
+) -> None:
     seen: list[int] = []
 
     def work(uow: UnitOfWork) -> list[int]:
@@ -165,7 +171,9 @@ def test_run_after_conflict(impatient: Replication, replicated: MeshStorage, cap
     assert reasons(caplog) == ["failed"]
 
 
-def test_conflict_in_a_snapshot_is_retryable(impatient: Replication, replicated: MeshStorage) -> None:
+def test_recovery_conflict_in_repeatable_read_transaction_is_retryable(
+    impatient: Replication, replicated: MeshStorage
+) -> None:
     with pytest.raises(MeshStorageError) as error, replicated.begin(isolation="repeatable read", **READING) as uow:
         uow.runtime_config.count()
         conflict(impatient)
@@ -174,7 +182,7 @@ def test_conflict_in_a_snapshot_is_retryable(impatient: Replication, replicated:
 
 
 @pytest.mark.parametrize("isolation", ["read committed", "repeatable read"])
-def test_sessions_that_are_terminated_are_no_error(servers: Replication, opens: Open, isolation: str) -> None:
+def test_replica_read_survives_terminated_session(servers: Replication, opens: Open, isolation: str) -> None:
     with opens(servers, application_name="doomed") as storage:
         put(storage, b"go on")
         servers.await_replay()
@@ -187,7 +195,9 @@ def test_sessions_that_are_terminated_are_no_error(servers: Replication, opens: 
             assert uow.state.count() >= 1
 
 
-def test_replica_lacks_a_table(servers: Replication, replicated: MeshStorage, caplog: pytest.LogCaptureFixture) -> None:
+def test_read_falls_back_to_primary_when_replica_is_missing_table(
+    servers: Replication, replicated: MeshStorage, caplog: pytest.LogCaptureFixture
+) -> None:
     put(replicated, b"here")
     execute(servers.primary, "ALTER TABLE mesh_state RENAME TO elsewhere")
     servers.await_replay()
@@ -197,7 +207,7 @@ def test_replica_lacks_a_table(servers: Replication, replicated: MeshStorage, ca
     assert reasons(caplog) == ["failed"]
 
 
-def test_readers_go_on_while_replicas_come_and_go(own_servers: Replication) -> None:
+def test_reads_stay_consistent_while_replicas_pause_and_restart(own_servers: Replication) -> None:
     with MeshStorage.open(settings=settings_of(own_servers, replica_timeout=0.5)) as storage:
         written = [put(storage, b"0")]
         own_servers.await_replay()
@@ -227,7 +237,7 @@ def test_readers_go_on_while_replicas_come_and_go(own_servers: Replication) -> N
     assert len(written) > 20
 
 
-def test_a_forked_child_reads_from_replicas_by_connections_of_its_own(servers: Replication) -> None:
+def test_forked_child_opens_separate_replica_connections(servers: Replication) -> None:
     with MeshStorage.open(settings=settings_of(servers)) as storage:
         position = put(storage, b"forked")
         assert read_from(servers.standbys, storage, after=position) == b"forked"
@@ -235,7 +245,7 @@ def test_a_forked_child_reads_from_replicas_by_connections_of_its_own(servers: R
         assert read_from(servers.standbys, storage, after=position) == b"forked"
 
 
-def test_a_task_that_is_cancelled_while_it_waits_for_a_replica_leaves_nothing(servers: Replication) -> None:
+def test_canceling_task_waiting_for_replica_leaks_no_connection(servers: Replication) -> None:
     async def main() -> None:
         pause(*servers.standbys)
         async with AsyncMeshStorage.open(settings=settings_of(servers, replica_pool_size=1)) as storage:
@@ -263,15 +273,15 @@ def test_a_task_that_is_cancelled_while_it_waits_for_a_replica_leaves_nothing(se
     asyncio.run(main())
 
 
-def test_a_read_that_waits_for_the_primary_beyond_its_unit_of_work_touches_no_connection(servers: Replication) -> None:
+def test_primary_fallback_that_outlives_its_unit_of_work_leaks_no_connection(servers: Replication) -> None:
     async def main() -> None:
         async with AsyncMeshStorage.open(settings=settings_of(servers, pool_size=1)) as storage:
-            async with storage.begin():  # noqa: SIM117 - has the primary's only connection, also after the other
+            async with storage.begin():  # noqa: SIM117 - holds the primary's only connection
                 async with storage.unit_of_work(**READING) as uow:
                     await uow.state.find("k")
                     await uow._transaction.connection.close()
                     reading = asyncio.create_task(uow.state.find("k"))
-                    while not storage._pool._semaphore._waiting:  # noqa: ASYNC110 - nothing else tells
+                    while not storage._pool._semaphore._waiting:  # noqa: ASYNC110 - no event to wait on
                         await asyncio.sleep(0)
             with pytest.raises(UnavailableError):
                 await reading

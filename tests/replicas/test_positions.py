@@ -1,4 +1,4 @@
-"""Positions that go from process to process: what is read after one is never from before it.
+"""A read with `after=position` is never older than that position, even in another process.
 
 REPLICAS_PROCESSES=200 REPLICAS_TRIES=100000 python -m pytest --capture=no tests/replicas/test_positions.py
 """
@@ -38,7 +38,7 @@ Outcome = Counter[Any]
 
 
 def hand_on(number: int, inbox: Connection, outbox: Connection, storage: MeshStorage) -> Outcome:
-    """Write and hand the position to the next process; read what the one before has written."""
+    """Write and send the commit position to the next process, then read the previous process's write."""
     outcome = Outcome()
     for attempt in range(TRIES // PROCESSES):
         with storage.begin(position=True) as uow:
@@ -53,7 +53,7 @@ def hand_on(number: int, inbox: Connection, outbox: Connection, storage: MeshSto
 
 
 def look(storage: MeshStorage, *, replica: bool) -> Outcome:
-    """Read for some seconds by connections that are there, and count the reads of each server."""
+    """Warm up the connections, read for `SECONDS` seconds, and count the reads per server."""
 
     def read_once() -> int:
         with storage.begin(read_only=True, replica=replica) as uow:
@@ -70,7 +70,7 @@ def look(storage: MeshStorage, *, replica: bool) -> Outcome:
 
 
 def in_processes(servers: Replication, works: list[Callable[[MeshStorage], Outcome]]) -> Outcome:
-    """Do each work in a process of its own, on either API in turn, and return the sum of their outcomes."""
+    """Run each function in a separate process, alternating between the two APIs, and sum the outcomes."""
     fork = multiprocessing.get_context("fork")
     outcomes = fork.SimpleQueue()
     settings = {
@@ -98,7 +98,7 @@ def in_processes(servers: Replication, works: list[Callable[[MeshStorage], Outco
 
 
 @pytest.mark.timeout(3600)
-def test_what_is_read_after_a_position_is_never_stale(programs: Path) -> None:
+def test_replica_read_after_commit_position_is_never_stale_across_processes(programs: Path) -> None:
     pipes = [Pipe(duplex=False) for _ in range(PROCESSES)]
     ring = [partial(hand_on, n, pipes[n][0], pipes[(n + 1) % PROCESSES][1]) for n in range(PROCESSES)]
     with deployed(programs, "-c", "max_connections=500") as servers:
@@ -107,14 +107,15 @@ def test_what_is_read_after_a_position_is_never_stale(programs: Path) -> None:
     print(tries)
     print(f"{by_primary.total() / SECONDS:.0f} reads/s by the primary, {by_replicas.total() / SECONDS:.0f} by replicas")
     assert (tries["stale"], tries["fresh"]) == (0, TRIES // PROCESSES * PROCESSES)
-    assert set(tries) & ports(*servers.standbys)  # each process stays at the one that it has chosen
+    # Each process stays on the standby that it chose, so not every standby is necessarily used.
+    assert set(tries) & ports(*servers.standbys)
     assert set(by_primary) == ports(servers.primary)
     assert set() < set(by_replicas) <= ports(*servers.standbys)
 
 
 @pytest.mark.parametrize("isolation", ["read committed", "repeatable read"])
 @pytest.mark.parametrize("timeout", [None, 60.0])
-def test_snapshot_is_taken_after_the_position(
+def test_replica_snapshot_is_taken_after_requested_position_is_replayed(
     replicated: MeshStorage, servers: Replication, isolation: str, timeout: float | None
 ) -> None:
     for number in range(20):
@@ -125,7 +126,9 @@ def test_snapshot_is_taken_after_the_position(
 
 @pytest.mark.parametrize(("options", "durability"), [("", "relaxed"), ("-csynchronous_commit=off", "strict")])
 @pytest.mark.parametrize("whose", ["unit of work", "storage"])
-def test_position_of_async_commit(servers: Replication, opens: Open, options: str, durability: str, whose: str) -> None:
+def test_replica_read_after_asynchronous_commit_position_sees_that_commit(
+    servers: Replication, opens: Open, options: str, durability: str, whose: str
+) -> None:
     with opens(servers, url=servers.url(servers.primary, options=options)) as storage:
         for number in range(8):
             with storage.begin(position=whose == "unit of work", durability=durability) as uow:
@@ -134,7 +137,9 @@ def test_position_of_async_commit(servers: Replication, opens: Open, options: st
             assert read_from(servers.standbys, storage, after=position) == b"%d" % number
 
 
-def test_strict_position_is_on_disk(servers: Replication, opens: Open, caplog: pytest.LogCaptureFixture) -> None:
+def test_commit_position_excludes_unflushed_wal_of_other_transactions(
+    servers: Replication, opens: Open, caplog: pytest.LogCaptureFixture
+) -> None:
     def write(_connection: object, _cursor: object, statement: str, *_: object) -> None:
         if "pg_walfile_name" in statement:
             other.execute("INSERT INTO mesh_state (key, value) VALUES ('never committed', '')")
@@ -152,13 +157,15 @@ def test_strict_position_is_on_disk(servers: Replication, opens: Open, caplog: p
         other.rollback()
 
 
-def test_position_right_after_a_wal_segment_header(replicated: MeshStorage, servers: Replication) -> None:
+def test_replica_read_accepts_position_directly_after_wal_segment_switch(
+    replicated: MeshStorage, servers: Replication
+) -> None:
     put(replicated, b"switched")
     execute(servers.primary, "SELECT pg_switch_wal()")
     assert read_from(servers.standbys, replicated, after=replicated.position()) == b"switched"
 
 
-def test_positions_are_known_after_a_commit_and_are_in_order(replicated: MeshStorage) -> None:
+def test_commit_positions_are_available_after_commit_and_increase(replicated: MeshStorage) -> None:
     positions = []
     with replicated.unit_of_work(position=True) as uow:
         uow.state.put("k", b"1")
@@ -180,12 +187,14 @@ def test_positions_are_known_after_a_commit_and_are_in_order(replicated: MeshSto
         _ = uow.position
 
 
-def test_a_position_of_another_cluster_is_refused(replicated: MeshStorage, storage: MeshStorage) -> None:
+def test_position_from_another_cluster_is_rejected(replicated: MeshStorage, storage: MeshStorage) -> None:
     with refused("after", match="another database cluster"):
         read(replicated, after=storage.position())
 
 
-def test_replaced_cluster_is_noticed(replicated: MeshStorage, servers: Replication) -> None:
+def test_cached_position_of_replaced_cluster_does_not_block_replica_reads(
+    replicated: MeshStorage, servers: Replication
+) -> None:
     position = put(replicated, b"in the new one")
     replicated.position()
     samples = getattr(replicated, "_wrapped", replicated)._replicas.positions
@@ -195,14 +204,14 @@ def test_replaced_cluster_is_noticed(replicated: MeshStorage, servers: Replicati
     assert read_from(servers.standbys, replicated, after=position) == b"in the new one"
 
 
-def test_a_position_that_is_nowhere_is_lost(servers: Replication, opens: Open) -> None:
+def test_position_beyond_end_of_primary_wal_raises_conflict(servers: Replication, opens: Open) -> None:
     with opens(servers, replica_timeout=0.3) as storage:
         system, timeline, place = storage.position().split("/")
         with pytest.raises(ConflictError, match="lost"):
             read(storage, after=f"{system}/{timeline}/{int(place) + 10**9}")
 
 
-def test_the_position_needs_a_primary(servers: Replication, opens: Open) -> None:
+def test_storage_position_raises_configuration_error_on_standby(servers: Replication, opens: Open) -> None:
     with (
         opens(servers, url=servers.url(servers.standbys[0]), replica_url=None) as storage,
         pytest.raises(ConfigurationError, match="target_session_attrs"),

@@ -1,4 +1,4 @@
-"""Which server answers a read: a replica that is recent enough, or the primary in its place."""
+"""Tests of read routing: a sufficiently current replica serves the read, with the primary as fallback."""
 
 from __future__ import annotations
 
@@ -31,17 +31,17 @@ READING: dict[str, Any] = {"read_only": True, "replica": True}
 
 
 def without_login(servers: Replication) -> str:
-    """Return the URL of the standbys with their addresses alone."""
+    """Return a URL that has only the standbys' addresses, without credentials or a database name."""
     return "postgresql://" + ",".join(f"127.0.0.1:{standby.port}" for standby in servers.standbys)
 
 
-def test_reads_are_spread_over_the_replicas(replicated: MeshStorage, servers: Replication) -> None:
+def test_reads_are_balanced_across_replicas(replicated: MeshStorage, servers: Replication) -> None:
     position = put(replicated, b"spread")
     answers = {read(replicated, after=position) for _ in range(40)}
     assert answers == {(b"spread", port) for port in ports(*servers.standbys)}
 
 
-def test_the_order_of_the_url_is_kept_if_it_says_so(servers: Replication, opens: Open) -> None:
+def test_replicas_are_tried_in_url_order_when_load_balancing_is_disabled(servers: Replication, opens: Open) -> None:
     with opens(servers, replica_url=servers.url(*servers.standbys, load_balance_hosts="disable")) as storage:
         position = put(storage, b"in order")
         servers.await_replay()
@@ -49,8 +49,10 @@ def test_the_order_of_the_url_is_kept_if_it_says_so(servers: Replication, opens:
 
 
 @pytest.mark.parametrize("options", ["", "-cdefault_transaction_isolation=serializable"])
-def test_no_preset_isolation_keeps_replicas_from_answering(servers: Replication, opens: Open, options: str) -> None:
-    """A standby refuses "serializable"."""
+def test_replica_reads_work_when_default_isolation_is_serializable(
+    servers: Replication, opens: Open, options: str
+) -> None:
+    """A standby rejects the serializable isolation level."""
     urls = (servers.url(servers.primary, options=options), servers.url(*servers.standbys))
     url, replica_url = (each.replace("//postgres:", "//strict:") for each in urls)
     execute(servers.primary, f"CREATE ROLE strict SUPERUSER LOGIN PASSWORD $${PASSWORD}$$")
@@ -64,7 +66,7 @@ def test_no_preset_isolation_keeps_replicas_from_answering(servers: Replication,
         execute(servers.primary, "DROP ROLE strict")
 
 
-def test_a_read_after_a_position_waits_until_it_is_replayed(replicated: MeshStorage, servers: Replication) -> None:
+def test_read_after_position_waits_for_replica_to_replay_it(replicated: MeshStorage, servers: Replication) -> None:
     put(replicated, b"before")
     servers.await_replay()
     pause(*servers.standbys)
@@ -80,14 +82,16 @@ def test_a_read_after_a_position_waits_until_it_is_replayed(replicated: MeshStor
     assert seen == [b"after"]
 
 
-def test_the_replica_that_has_replayed_the_position_answers(replicated: MeshStorage, servers: Replication) -> None:
+def test_read_after_position_picks_replica_that_has_replayed_it(replicated: MeshStorage, servers: Replication) -> None:
     pause(servers.standbys[0])
     position = put(replicated, b"on the other")
     for _ in range(10):
         assert read(replicated, after=position) == (b"on the other", servers.standbys[1].port)
 
 
-def test_primary_answers_if_replicas_lag(servers: Replication, opens: Open, caplog: pytest.LogCaptureFixture) -> None:
+def test_read_falls_back_to_primary_when_replicas_lag(
+    servers: Replication, opens: Open, caplog: pytest.LogCaptureFixture
+) -> None:
     with opens(servers, replica_timeout=1.5) as storage:
         put(storage, b"before")
         servers.await_replay()
@@ -105,7 +109,7 @@ def test_primary_answers_if_replicas_lag(servers: Replication, opens: Open, capl
         assert read_from(servers.standbys, storage, after=position) == b"after"
 
 
-def test_short_timeout_leaves_time_for_the_primary(replicated: MeshStorage, servers: Replication) -> None:
+def test_short_timeout_leaves_time_for_fallback_to_primary(replicated: MeshStorage, servers: Replication) -> None:
     read(replicated)
     pause(*servers.standbys)
     position = put(replicated, b"soon")
@@ -116,15 +120,17 @@ def test_short_timeout_leaves_time_for_the_primary(replicated: MeshStorage, serv
     resumed.join()
 
 
-def test_short_timeout_does_not_condemn_a_slow_replica(replicated: MeshStorage, servers: Replication) -> None:
+def test_short_caller_timeout_does_not_mark_replica_as_failed(replicated: MeshStorage, servers: Replication) -> None:
     put(replicated, b"in time")
     servers.await_replay()
-    with suppress(StorageTimeoutError):  # there is no connection yet
+    with suppress(StorageTimeoutError):  # This read may time out, because it must open a connection first.
         read(replicated, timeout=0.006)
     assert read_from(servers.standbys, replicated) == b"in time"
 
 
-def test_max_lag_is_kept(servers: Replication, opens: Open, caplog: pytest.LogCaptureFixture) -> None:
+def test_max_lag_excludes_replicas_that_are_too_far_behind(
+    servers: Replication, opens: Open, caplog: pytest.LogCaptureFixture
+) -> None:
     max_lag = timedelta(seconds=0.4)
     with opens(servers, replica_timeout=1.5) as storage:
         put(storage, b"before")
@@ -142,7 +148,9 @@ def test_max_lag_is_kept(servers: Replication, opens: Open, caplog: pytest.LogCa
 
 
 @pytest.mark.skipif(sys.platform != "linux", reason="other platforms have no such clock")
-def test_max_lag_is_kept_after_a_suspend(servers: Replication, opens: Open, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_max_lag_is_enforced_after_machine_suspend(
+    servers: Replication, opens: Open, monkeypatch: pytest.MonkeyPatch
+) -> None:
     with opens(servers, replica_timeout=0.5) as storage:
         read(storage, after=put(storage, b"before"), max_lag=timedelta(minutes=1))
         pause(*servers.standbys)
@@ -154,7 +162,9 @@ def test_max_lag_is_kept_after_a_suspend(servers: Replication, opens: Open, monk
         assert read(storage, max_lag=timedelta(minutes=1)) == (b"meanwhile", servers.primary.port)
 
 
-def test_lag_of_idle_primary(replicated: MeshStorage, servers: Replication, caplog: pytest.LogCaptureFixture) -> None:
+def test_replicas_of_idle_primary_are_not_considered_lagging(
+    replicated: MeshStorage, servers: Replication, caplog: pytest.LogCaptureFixture
+) -> None:
     servers.await_replay()
     for _ in range(3):
         time.sleep(0.4)
@@ -163,7 +173,7 @@ def test_lag_of_idle_primary(replicated: MeshStorage, servers: Replication, capl
 
 
 def caught_up(storage: MeshStorage, *numbers: int) -> Health:
-    """Return the health at a moment when these replicas lack nothing: a primary also writes to its log by itself."""
+    """Poll health until the given replicas report zero lag, because even an idle primary writes some WAL."""
     seen: list[Health] = []
 
     def has_caught_up() -> bool:
@@ -174,7 +184,7 @@ def caught_up(storage: MeshStorage, *numbers: int) -> Health:
     return seen[-1]
 
 
-def test_health_tells_the_lag_of_each_replica(replicated: MeshStorage, servers: Replication) -> None:
+def test_health_reports_lag_of_each_replica(replicated: MeshStorage, servers: Replication) -> None:
     put(replicated, b"healthy")
     health = caught_up(replicated, 0, 1)
     assert health.ok
@@ -189,7 +199,7 @@ def test_health_tells_the_lag_of_each_replica(replicated: MeshStorage, servers: 
     assert lagging.lag >= timedelta(seconds=0.1)
 
 
-def test_pools_and_fallbacks_are_measured(servers: Replication, opens: Open) -> None:
+def test_metrics_cover_replica_pools_and_fallbacks_to_primary(servers: Replication, opens: Open) -> None:
     recorder = Recorder()
     with opens(servers, recorder.telemetry(), replica_timeout=2.0, replica_pool_size=3) as storage:
         put(storage, b"measured")
@@ -209,7 +219,7 @@ def test_pools_and_fallbacks_are_measured(servers: Replication, opens: Open) -> 
     assert recorder.by("db.client.connection.max", POOL) == {}
 
 
-def test_a_write_is_refused_before_anything_is_sent(replicated: MeshStorage) -> None:
+def test_replica_transaction_rejects_writes_before_sending_them(replicated: MeshStorage) -> None:
     read(replicated)
     with executed() as sent:
         for write in (
@@ -217,16 +227,19 @@ def test_a_write_is_refused_before_anything_is_sent(replicated: MeshStorage) -> 
             lambda uow: uow.state.delete("k"),
             lambda uow: uow.messages.claim("b", lease=timedelta(seconds=1)),
             lambda uow: uow.session.execute(insert(StateEntry).values(key="k", value=b"")),
-            lambda uow: uow.session.add(StateEntry(key="k", value=b"v")),  # refused at the end
+            # This write is rejected when the block exits.
+            lambda uow: uow.session.add(StateEntry(key="k", value=b"v")),
         ):
             with pytest.raises(InvalidInputError, match="read-only"), replicated.begin(**READING) as uow:
                 write(uow)
     assert [each for each in sent if "mesh_state" in each] == []
     with pytest.raises(InvalidInputError, match="read-only"), replicated.begin(**READING) as uow:
-        uow.session.execute(text("DELETE FROM mesh_state"))  # which only the server understands
+        uow.session.execute(text("DELETE FROM mesh_state"))  # Only the server can recognize raw SQL as a write.
 
 
-def test_without_replicas_the_primary_answers(storage: MeshStorage, caplog: pytest.LogCaptureFixture) -> None:
+def test_replica_read_uses_primary_when_no_replica_is_configured(
+    storage: MeshStorage, caplog: pytest.LogCaptureFixture
+) -> None:
     position = put(storage, b"v")
     for asked in ({}, {"after": position}, {"max_lag": timedelta(seconds=1)}):
         assert read(storage, **asked)[0] == b"v"
@@ -234,13 +247,13 @@ def test_without_replicas_the_primary_answers(storage: MeshStorage, caplog: pyte
     assert storage.health().replicas == ()
 
 
-def test_a_bundled_server_has_no_replicas(tmp_path: Path) -> None:
+def test_embedded_server_rejects_replica_url(tmp_path: Path) -> None:
     settings = Settings(url=SecretStr(f"embedded:{tmp_path / 'mesh'}"), replica_url=SecretStr("postgresql://db2"))
     with pytest.raises(ConfigurationError, match="replica_url"):
         MeshStorage.open(settings=settings)
 
 
-def test_role_that_may_only_select_reads_from_replicas(servers: Replication, opens: Open) -> None:
+def test_select_only_role_can_read_from_replicas(servers: Replication, opens: Open) -> None:
     for statement in (
         f"CREATE ROLE reader LOGIN PASSWORD $${PASSWORD}$$",
         "GRANT SELECT ON ALL TABLES IN SCHEMA public TO reader",
@@ -259,7 +272,9 @@ def test_role_that_may_only_select_reads_from_replicas(servers: Replication, ope
         execute(servers.primary, "DROP ROLE reader")
 
 
-def test_exhausted_replica_pool(servers: Replication, opens: Open, caplog: pytest.LogCaptureFixture) -> None:
+def test_read_falls_back_to_primary_when_replica_pools_are_exhausted(
+    servers: Replication, opens: Open, caplog: pytest.LogCaptureFixture
+) -> None:
     with opens(servers, replica_pool_size=1, replica_timeout=0.3) as storage:
         put(storage, b"busy")
         servers.await_replay()
@@ -269,7 +284,7 @@ def test_exhausted_replica_pool(servers: Replication, opens: Open, caplog: pytes
         assert reasons(caplog) == ["busy"]
 
 
-def test_foreign_replica_is_not_read(
+def test_replica_of_another_cluster_or_database_is_not_read(
     servers: Replication, mesh_storage_url: str, opens: Open, caplog: pytest.LogCaptureFixture
 ) -> None:
     execute(servers.primary, "DROP DATABASE IF EXISTS other")
@@ -284,7 +299,7 @@ def test_foreign_replica_is_not_read(
     assert set(reasons(caplog)) <= {"promoted", "foreign", "unreachable"}
 
 
-def test_the_connections_to_replicas_are_closed_with_the_storage(servers: Replication, opens: Open) -> None:
+def test_closing_storage_closes_replica_connections(servers: Replication, opens: Open) -> None:
     sessions = "SELECT count(*) FROM pg_stat_activity WHERE application_name = 'closing'"
     with opens(servers, application_name="closing") as storage:
         for _ in range(20):

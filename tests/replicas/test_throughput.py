@@ -1,7 +1,6 @@
-"""Two replicas answer more reads than the primary alone.
+"""Two replicas serve more reads than the primary alone.
 
-All servers share the processors of the machine here, so each answers as many reads as it has connections at a time, and
-each read sleeps.
+All servers share this machine's CPUs, so each read sleeps and a server's throughput is limited by its connection count.
 """
 
 from __future__ import annotations
@@ -20,12 +19,12 @@ from tests.support.postgres_servers import Replication
 pytestmark = pytest.mark.slow
 
 SLEEP_S = 0.1
-"""So long that the processor, which other tests share, is not what limits the reads."""
+"""A sleep long enough that the CPU, which other tests share, does not limit the read rate."""
 CONNECTIONS = 4
 SECONDS = 2.0
 
 
-def test_two_replicas_answer_more_reads_than_the_primary_alone(servers: Replication) -> None:
+def test_two_replicas_serve_more_reads_than_primary_alone(servers: Replication) -> None:
     def look(replica: bool, end: float) -> Counter[int]:
         answers = Counter[int]()
         while time.monotonic() < end:
@@ -42,7 +41,7 @@ def test_two_replicas_answer_more_reads_than_the_primary_alone(servers: Replicat
 
     settings = settings_of(servers, pool_size=CONNECTIONS, replica_pool_size=CONNECTIONS)
     with MeshStorage.open(settings=settings) as storage:
-        reads(replica=True)  # makes the connections
+        reads(replica=True)  # Warm up the replica connections.
         alone, together = reads(replica=False), reads(replica=True)
     print(f"{alone.total() / SECONDS:.0f} reads/s by the primary, {together.total() / SECONDS:.0f} by two replicas")
     assert set(alone) == ports(servers.primary)

@@ -1,4 +1,4 @@
-"""Every limit that docs/models.md lists is checked before the server sees the value, on every way to store it."""
+"""Every write method checks the limits in docs/models.md before it sends a value to the server."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ WRONG: dict[str, list[Any]] = {
     "Node.port": [0, -1, 65_536, 2**31, 2**70, "80", True, 80.0],
     "Node.region_id": [""],
     "Node.status": STATUS,
-    "Node.created": ["2024-01-01", 0, datetime(2024, 1, 1), EARLY, LATE],  # noqa: DTZ001 - without a time zone
+    "Node.created": ["2024-01-01", 0, datetime(2024, 1, 1), EARLY, LATE],  # noqa: DTZ001 - naive on purpose
     "Route.id": ["x"],
     "Route.source_node_id": ["x", None],
     "Route.target_node_id": [A, "x", None],
@@ -111,7 +111,7 @@ WAYS: dict[str, list[Store]] = {
 }
 
 
-def test_these_are_all_limits_of_the_database() -> None:
+def test_validation_cases_cover_every_check_constraint() -> None:
     found = set()
     for mapper in Base.registry.mappers:
         table: Any = mapper.local_table
@@ -123,7 +123,7 @@ def test_these_are_all_limits_of_the_database() -> None:
 
 
 @pytest.mark.parametrize("field", WRONG)
-def test_a_value_beyond_its_limit_is_refused_by_name_before_it_is_sent(shared: MeshStorage, field: str) -> None:
+def test_invalid_field_value_is_rejected_before_reaching_server(shared: MeshStorage, field: str) -> None:
     model, _, name = field.partition(".")
     for value in WRONG[field]:
         for store in WAYS[model]:
@@ -133,8 +133,9 @@ def test_a_value_beyond_its_limit_is_refused_by_name_before_it_is_sent(shared: M
                 assert (error.value.field, error.value.sqlstate) == (field, None), value
 
 
-def test_a_message_without_a_timestamp_is_not_from_the_future(shared: MeshStorage) -> None:
-    time.sleep((0.6 - time.time()) % 1)  # when rounding and rounding down differ
+def test_default_message_timestamp_is_rounded_down(shared: MeshStorage) -> None:
+    # Wait until 0.6 s past a full second, when rounding and rounding down give different results.
+    time.sleep((0.6 - time.time()) % 1)
     with shared.unit_of_work() as uow:
         now = uow.session.execute(text("SELECT extract(epoch FROM now())")).scalar_one()
         messages = [Message(id=str(number), from_node="a", to_node="b", content=b"") for number in range(5)]
@@ -148,7 +149,7 @@ def test_a_message_without_a_timestamp_is_not_from_the_future(shared: MeshStorag
         assert now % 1 > 0.5
 
 
-def test_json_with_more_text_than_the_server_takes_is_refused_before_it_is_encoded(shared: MeshStorage) -> None:
+def test_oversized_json_is_rejected_before_encoding(shared: MeshStorage) -> None:
     value = {"text": "x" * 2**28}
     with shared.unit_of_work() as uow:
         began = time.process_time()

@@ -1,4 +1,4 @@
-"""JSON values come out equal and of the same types, or are refused by the name of their field."""
+"""JSON values round-trip with the same values and types, or are rejected with an error that names the field."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ uow = sync_api.uow
 
 
 class Json(NamedTuple):
-    """A JSON value that is stored somewhere: its field, and how it goes in and comes out."""
+    """A JSON field and a function that writes a value to the field and reads it back."""
 
     field: str
     trip: Callable[[UnitOfWork, Any], Any]
@@ -85,7 +85,7 @@ every_json = pytest.mark.parametrize("kind", JSONS, ids=lambda kind: kind.trip._
 
 
 def strict(value: Any) -> str:
-    """Write a JSON value so that 1, 1.0 and true are three, and the order of keys is nothing."""
+    """Serialize a JSON value so that 1, 1.0 and true differ and the key order is ignored."""
     return json.dumps(value, sort_keys=True)
 
 
@@ -95,7 +95,8 @@ def nested(depth: int) -> Any:
 
 VALUES: list[Any] = [
     *(None, True, False, "", [], {}, {"": None}),
-    *(0, 0.0, 1, 1.0, 2**53 + 1, 2**63, -(2**64), 10**400, 10**4299),  # the most digits that there may be
+    # The last integer has the maximum number of digits.
+    *(0, 0.0, 1, 1.0, 2**53 + 1, 2**63, -(2**64), 10**400, 10**4299),
     *(1.7976931348623157e308, -1e308, 5e-324, 2.2250738585072014e-308, 1e15, 1e16, 1e22, 1e23, 1e-7, 0.1, 1 / 3),
     {"a": [], "b": {}, "c": [[], {}], "d": [{"e": []}]},
     {"a": [1, 1.0, True, None, "x", {"b": [1e300, -1e16, 10**30]}], "\u00e9": {"\U0001f600": "\U0010ffff"}},
@@ -127,30 +128,30 @@ REFUSED = {
 
 
 @every_json
-def test_a_json_value_comes_out_equal_and_of_the_same_type(shared: MeshStorage, kind: Json) -> None:
+def test_json_edge_values_round_trip_with_same_type(shared: MeshStorage, kind: Json) -> None:
     with shared.unit_of_work() as uow:
         for value in VALUES:
             assert strict(kind.trip(uow, value)) == strict(value)
 
 
 @pytest.mark.parametrize("value", REFUSED.values(), ids=list(REFUSED))
-def test_one_bad_part_makes_a_json_value_refused_by_name(shared: MeshStorage, value: Any) -> None:
+def test_invalid_nested_json_value_is_rejected_with_field_name(shared: MeshStorage, value: Any) -> None:
     with shared.unit_of_work() as uow:
         for kind in JSONS:
             for given_value in (value, [1, value, {}], {"k": value}, {"a": [1, {"b": [value]}]}):
                 if isinstance(given_value, bytes) and kind.field == "LogEntry.entry":
-                    continue  # An entry of the log is JSON or bytes.
+                    continue  # A log entry may be bytes as well as JSON.
                 with pytest.raises(InvalidInputError) as error:
                     kind.trip(uow, given_value)
                 assert error.value.field == kind.field
         uow.runtime_config.put("the unit of work", "goes on")
 
 
-def test_json_may_be_nested_200_deep(uow: UnitOfWork) -> None:
+def test_json_nested_200_levels_deep_is_accepted(uow: UnitOfWork) -> None:
     assert put_trip(uow, nested(200)) == nested(200)
 
 
-def test_a_value_that_holds_itself_is_refused(uow: UnitOfWork) -> None:
+def test_json_with_circular_reference_is_rejected(uow: UnitOfWork) -> None:
     value: list[Any] = []
     value.append(value)
     with pytest.raises(InvalidInputError) as error:
@@ -159,12 +160,12 @@ def test_a_value_that_holds_itself_is_refused(uow: UnitOfWork) -> None:
 
 
 @every_json
-def test_minus_zero_is_found_equal(shared: MeshStorage, kind: Json) -> None:
+def test_json_negative_zero_reads_back_as_float_zero(shared: MeshStorage, kind: Json) -> None:
     with shared.unit_of_work() as uow:
         assert strict(kind.trip(uow, -0.0)) in ("0.0", "-0.0")
 
 
-def test_a_subclass_of_dict_is_found_as_a_dict_whatever_it_does_when_compared(uow: UnitOfWork) -> None:
+def test_dict_subclass_with_custom_equality_is_stored_as_plain_dict(uow: UnitOfWork) -> None:
     class Strange(dict[str, int]):
         __hash__ = None  # type: ignore[assignment]
 
@@ -175,7 +176,7 @@ def test_a_subclass_of_dict_is_found_as_a_dict_whatever_it_does_when_compared(uo
 
 
 class Color(Enum):
-    """Equal to its JSON, but none."""
+    """An enum whose members compare equal to a JSON string but are not valid JSON values."""
 
     RED = "red"
 
@@ -186,7 +187,7 @@ class Color(Enum):
         return hash(self.value)
 
 
-def test_what_is_refused_is_so_whatever_it_is_equal_to(uow: UnitOfWork) -> None:
+def test_non_json_type_is_rejected_even_if_equal_to_json_value(uow: UnitOfWork) -> None:
     celsius = type("Celsius", (float,), {})
     for value, beside in itertools.product((celsius(2.5), Color.RED, itertools.count()), (None, 1e300, -0.0)):
         with pytest.raises(InvalidInputError), uow.savepoint():
@@ -205,14 +206,14 @@ any_json = st.recursive(
 @pytest.mark.slow
 @settings(max_examples=60, deadline=None, suppress_health_check=[HealthCheck.too_slow, HealthCheck.data_too_large])
 @given(values=st.lists(any_json, min_size=1, max_size=5))
-def test_any_json_value_comes_out_equal_and_of_the_same_type(shared: MeshStorage, values: list[Any]) -> None:
+def test_generated_json_values_round_trip_with_same_type(shared: MeshStorage, values: list[Any]) -> None:
     with shared.unit_of_work() as uow:
         for kind in JSONS:
             assert [strict(kind.trip(uow, value)) for value in values] == [strict(value) for value in values]
 
 
 @pytest.mark.slow
-def test_an_integer_of_an_older_service_is_read_however_long_it_is(uow: UnitOfWork) -> None:
+def test_very_long_json_integer_from_another_service_is_readable(uow: UnitOfWork) -> None:
     long = [10**5000 - 1, {"a": -(10**100_000)}]
     made = "CAST(:json AS jsonb)"
     written = "[" + "9" * 5000 + ', {"a": -1' + "0" * 100_000 + "}]"
@@ -226,14 +227,14 @@ def test_an_integer_of_an_older_service_is_read_however_long_it_is(uow: UnitOfWo
         uow.consensus_log.append(1, 1, [1, {"a": 1}])
 
 
-def test_nesting_of_an_older_service_is_read_or_says_what_it_is(uow: UnitOfWork) -> None:
+def test_deeply_nested_json_from_another_service_loads_or_raises_clear_error(uow: UnitOfWork) -> None:
     for key, depth in (("deep", 500), ("deeper", 5000)):
         nest = "CAST(repeat('[', :depth) || repeat(']', :depth) AS jsonb)"
         uow.session.execute(sql(f"INSERT INTO mesh_runtime_config VALUES (:key, {nest})"), {"key": key, "depth": depth})
     assert isinstance(uow.runtime_config.value("deep"), list)
     try:
         json.loads("[" * 5000 + "]" * 5000)
-    except RecursionError:  # as Python 3.11 does
+    except RecursionError:  # Python 3.11 cannot parse JSON that is nested this deeply.
         refused: Any = pytest.raises(
             MeshStorageError, match="a JSON value stored by another service is nested too deep"
         )

@@ -1,4 +1,4 @@
-"""What all keyed repositories have in common: get, find, delete, count, pages by cursor and streams."""
+"""Behavior shared by all keyed repositories: get, find, delete, count, pagination and streaming."""
 
 from __future__ import annotations
 
@@ -24,12 +24,12 @@ uow = sync_api.uow
 
 
 def create(uow: UnitOfWork, kind: str, number: int) -> list[Any]:
-    """Store some aggregates and give them in the order of their creation."""
+    """Store `number` objects and return them in creation order."""
     return list(KINDS[kind][0].create_batch(number, uow=uow))
 
 
 @every_kind
-def test_what_was_stored_is_read_whole_and_stays_readable(storage: MeshStorage, kind: str) -> None:
+def test_get_and_find_return_complete_objects_usable_after_transaction_ends(storage: MeshStorage, kind: str) -> None:
     stored = storage.run(lambda uow: create(uow, kind, 2)[0])
     key = key_of(kind, stored)
     with storage.unit_of_work(read_only=True) as uow:
@@ -41,7 +41,7 @@ def test_what_was_stored_is_read_whole_and_stays_readable(storage: MeshStorage, 
 
 
 @pytest.mark.slow
-def test_a_process_that_only_reads_can_read_every_kind(storage: MeshStorage, mesh_storage_url: str) -> None:
+def test_fresh_process_can_read_every_model_without_writing_first(storage: MeshStorage, mesh_storage_url: str) -> None:
     stored = storage.run(lambda uow: {kind: (KINDS[kind][1], key_of(kind, create(uow, kind, 1)[0])) for kind in KINDS})
     program = (
         "import json, sys; from mesh_storage import MeshStorage\n"
@@ -56,7 +56,7 @@ def test_a_process_that_only_reads_can_read_every_kind(storage: MeshStorage, mes
 
 
 @every_kind
-def test_an_unknown_key_is_not_found(uow: UnitOfWork, kind: str) -> None:
+def test_get_and_delete_raise_not_found_for_unknown_key(uow: UnitOfWork, kind: str) -> None:
     repository, unknown = getattr(uow, kind), "nobody"
     create(uow, kind, 1)
     assert repository.find(unknown) is None
@@ -69,7 +69,7 @@ def test_an_unknown_key_is_not_found(uow: UnitOfWork, kind: str) -> None:
 
 
 @every_kind
-def test_pages_and_streams_give_everything_once_and_in_order(uow: UnitOfWork, kind: str) -> None:
+def test_page_and_stream_return_every_row_once_in_key_order(uow: UnitOfWork, kind: str) -> None:
     repository = getattr(uow, kind)
     assert (repository.page().items, repository.page().next, [*repository.stream()]) == ([], None, [])
     stored = sorted(keys_of(kind, create(uow, kind, 7)))
@@ -80,7 +80,7 @@ def test_pages_and_streams_give_everything_once_and_in_order(uow: UnitOfWork, ki
 
 
 @every_kind
-def test_a_cursor_goes_on_behind_what_was_deleted_meanwhile_and_misses_nothing_new(uow: UnitOfWork, kind: str) -> None:
+def test_page_cursor_continues_correctly_after_deletes_and_inserts(uow: UnitOfWork, kind: str) -> None:
     repository = getattr(uow, kind)
     before, deleted, behind = sorted(keys_of(kind, create(uow, kind, 3)))
     page = repository.page(limit=2)
@@ -101,6 +101,6 @@ MANY: dict[str, Callable[[UnitOfWork, int], object]] = {
 
 @pytest.mark.slow
 @pytest.mark.parametrize("kind", MANY)
-def test_ten_thousand_are_stored_at_once(uow: UnitOfWork, kind: str) -> None:
+def test_bulk_writes_store_10000_rows_in_one_call(uow: UnitOfWork, kind: str) -> None:
     MANY[kind](uow, 10_000)
     assert getattr(uow, kind).count() == 10_000

@@ -1,4 +1,4 @@
-"""Cursors that somebody cut, edited or made up: those of pages and of the watch, and positions of replicas."""
+"""Tests of truncated, edited and forged page cursors, change cursors and replica positions."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ PAGES: list[Callable[[UnitOfWork, str], object]] = [
 
 @pytest.fixture(scope="module")
 def shared(mesh_storage_databases: Databases) -> Iterator[MeshStorage]:
-    """Yield a storage with something to list."""
+    """Yield a storage that contains a few nodes, messages and state entries."""
     with mesh_storage_databases.fresh() as url, MeshStorage.open(url) as storage:
         with storage.begin() as uow:
             uow.nodes.add_many(NodeFactory.build_batch(3))
@@ -51,7 +51,7 @@ BAD: list[Any] = [
 
 
 @pytest.mark.parametrize("page", PAGES)
-def test_what_is_no_cursor_is_refused(shared: MeshStorage, page: Callable[[UnitOfWork, str], object]) -> None:
+def test_page_rejects_malformed_cursor(shared: MeshStorage, page: Callable[[UnitOfWork, str], object]) -> None:
     with shared.begin(read_only=True) as uow:
         for cursor in BAD:
             with refused("after"):
@@ -59,10 +59,11 @@ def test_what_is_no_cursor_is_refused(shared: MeshStorage, page: Callable[[UnitO
 
 
 def edited(cursor: str) -> st.SearchStrategy[str]:
-    """Return a strategy of cursors that differ from one in a few characters."""
+    """Return a strategy for strings that differ from `cursor` in a few characters."""
 
     def edit(place: int, cut: int, new: str) -> str:
-        start = place % (len(cursor) + 1)  # what is drawn must not depend on its length, which varies with the time
+        # The generated values must not depend on the cursor's length, which varies between runs.
+        start = place % (len(cursor) + 1)
         return cursor[:start] + new + cursor[start + cut :]
 
     return st.builds(edit, st.integers(0, 500), st.integers(0, 9), st.text(max_size=3))
@@ -70,7 +71,7 @@ def edited(cursor: str) -> st.SearchStrategy[str]:
 
 @quick
 @given(data=st.data())
-def test_a_cursor_of_a_page_is_right_or_refused_by_name(shared: MeshStorage, data: st.DataObject) -> None:
+def test_tampered_page_cursor_is_accepted_or_raises_invalid_input(shared: MeshStorage, data: st.DataObject) -> None:
     with shared.begin(read_only=True) as uow:
         cursors = [uow.messages.page(limit=1).next, uow.nodes.page(limit=1).next, uow.state.page(limit=1).next]
     parts = st.integers() | st.text(max_size=3) | st.floats() | st.none() | st.booleans()
@@ -80,23 +81,23 @@ def test_a_cursor_of_a_page_is_right_or_refused_by_name(shared: MeshStorage, dat
         try:
             shared.run(lambda uow, page=page: page(uow, cursor))  # type: ignore[misc]
         except InvalidInputError as error:
-            assert (error.field, error.sqlstate) == ("after", None)  # noqa: PT017 - it may be right by chance
+            assert (error.field, error.sqlstate) == ("after", None)  # noqa: PT017 - the edit may be harmless
 
 
 @quick
 @given(data=st.data())
-def test_a_position_is_right_or_refused_by_name(shared: MeshStorage, data: st.DataObject) -> None:
+def test_tampered_replica_position_raises_only_expected_errors(shared: MeshStorage, data: st.DataObject) -> None:
     position = data.draw(edited(shared.position()))
     try:
         with shared.begin(read_only=True, replica=True, after=position) as uow:
             uow.state.find("k")
     except InvalidInputError as error:
-        assert error.field == "after"  # noqa: PT017 - a position may be right by chance
+        assert error.field == "after"  # noqa: PT017 - the edit may be harmless
     except (ConflictError, UnavailableError):
-        pass  # one that is still to come, or of another timeline
+        pass  # The edited position is in the future or on another timeline.
 
 
-def test_a_cursor_that_is_too_long_costs_nothing(shared: MeshStorage) -> None:
+def test_oversized_cursor_is_rejected_quickly(shared: MeshStorage) -> None:
     with shared.begin(read_only=True) as uow:
         long = f"{uow.changes.cursor()}{','.join(map(str, range(10**6)))}"
         for read in (lambda: uow.changes.since(long, ["state"]), lambda: uow.nodes.page(after=long)):

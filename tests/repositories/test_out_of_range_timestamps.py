@@ -1,4 +1,4 @@
-"""Shows that rows with times that Python cannot hold are read like all others on the sync and the async side."""
+"""Rows with timestamps outside Python's datetime range are readable in the sync and async APIs."""
 
 from __future__ import annotations
 
@@ -37,14 +37,14 @@ AT_THE_EDGE = {"0001-01-01 00:00:00+00": FIRST, "9999-12-31 23:59:59.999999+00":
 
 
 def times_of(model: type[Base]) -> dict[str, str]:
-    """Return the columns of a model that hold times, by the names of its attributes."""
+    """Return a mapping from attribute name to column name for a model's timestamp columns."""
     names = zip(attribute_names(model), table_of(model).columns, strict=True)
-    # An entry that expires at such a time is not there, or is for ever.
+    # Skip `expires_at`, because an extreme value makes the entry either expired or permanent.
     return {name: column.name for name, column in names if isinstance(column.type, DateTime) and name != "expires_at"}
 
 
 def read(repository: Any, aggregate: Any) -> list[Any]:
-    """Read a row in all ways there are."""
+    """Read a row with every read method of its repository."""
     if isinstance(aggregate, LogEntry):
         return [repository.find(aggregate.index), repository.get(aggregate.index), *repository.range(1, 10)]
     key = inspect(type(aggregate)).primary_key_from_instance(aggregate)[0]
@@ -52,7 +52,7 @@ def read(repository: Any, aggregate: Any) -> list[Any]:
 
 
 @pytest.mark.parametrize("name", FACTORIES)
-def test_a_time_that_python_cannot_hold_breaks_no_reading(
+def test_out_of_range_timestamps_are_clamped_on_read(
     storage: MeshStorage, mesh_storage: MeshStorage, raw: Raw, name: str
 ) -> None:
     with mesh_storage.begin() as uow:
@@ -71,7 +71,7 @@ def test_a_time_that_python_cannot_hold_breaks_no_reading(
             assert row == (True,)
 
 
-def test_ordinary_rows_beside_such_a_row_are_read_exactly(storage: MeshStorage, raw: Raw) -> None:
+def test_normal_timestamps_stay_exact_in_rows_with_infinite_timestamps(storage: MeshStorage, raw: Raw) -> None:
     raw.execute(
         "INSERT INTO mesh_state (key, value, created_at, updated_at) VALUES"
         " ('a', 'a', now(), 'infinity'), ('b', 'b', '2026-01-02 03:04:05.000006+00', '-infinity'),"
@@ -86,7 +86,7 @@ def test_ordinary_rows_beside_such_a_row_are_read_exactly(storage: MeshStorage, 
 
 
 @pytest.mark.parametrize("count", [2, 2000])
-def test_a_watch_reads_such_times_too(storage: MeshStorage, raw: Raw, count: int) -> None:
+def test_watch_clamps_infinite_timestamps(storage: MeshStorage, raw: Raw, count: int) -> None:
     raw.execute(
         "INSERT INTO mesh_state (key, value, created_at, updated_at, expires_at)"
         " SELECT n, '', '-infinity', '2026-01-02 03:04:05.000006+00',"
@@ -105,7 +105,7 @@ def test_a_watch_reads_such_times_too(storage: MeshStorage, raw: Raw, count: int
     assert {entry.expires_at for entry in entries} == {LAST, None}
 
 
-def test_a_write_that_gives_such_a_time_back_is_made_once(storage: MeshStorage, raw: Raw) -> None:
+def test_put_succeeds_on_row_with_infinite_creation_time(storage: MeshStorage, raw: Raw) -> None:
     raw.execute("INSERT INTO mesh_state (key, value, created_at) VALUES ('k', '1', 'infinity')")
     with storage.begin() as uow:
         assert uow.state.put("k", b"2").created_at == LAST
@@ -114,7 +114,7 @@ def test_a_write_that_gives_such_a_time_back_is_made_once(storage: MeshStorage, 
     assert raw.execute("SELECT created_at::text FROM mesh_state").fetchone() == ("infinity",)
 
 
-def test_a_session_reads_such_times_too(storage: MeshStorage, raw: Raw) -> None:
+def test_session_clamps_out_of_range_timestamps(storage: MeshStorage, raw: Raw) -> None:
     for number, stored in enumerate(STRANGE):
         raw.execute("INSERT INTO mesh_state (key, value, created_at) VALUES (%s, '', %s)", [str(number), stored])
     with storage.begin() as uow:
@@ -124,7 +124,7 @@ def test_a_session_reads_such_times_too(storage: MeshStorage, raw: Raw) -> None:
         assert abs(now - datetime.now(UTC)) < timedelta(minutes=5)
 
 
-def test_stale_goes_by_what_is_stored(uow: UnitOfWork) -> None:
+def test_stale_compares_stored_infinite_timestamps_correctly(uow: UnitOfWork) -> None:
     for node, stored in (("never", "infinity"), ("always", "-infinity")):
         uow.node_states.put(node, {})
         uow.session.execute(text(f"UPDATE mesh_node_state SET updated_at = '{stored}' WHERE node_id = '{node}'"))

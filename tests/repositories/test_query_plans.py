@@ -1,4 +1,4 @@
-"""Every statement goes by an index however full the tables are."""
+"""Tests that the library's statements use indexes on large tables."""
 
 from __future__ import annotations
 
@@ -28,11 +28,11 @@ from tests.support.repository_calls import DAY, METHODS, Work, compact, fill, id
 # Shared fixtures
 mesh_storage_url = reusable_database.mesh_storage_url
 
-pytestmark = pytest.mark.one_server  # The plans of a distributed database are those of its shards.
+pytestmark = pytest.mark.one_server  # In a distributed database, the relevant query plans are on the shards.
 
 Executed: TypeAlias = list[tuple[bytes, Any]]
 ROWS = 20_000
-FIRST = 10_001  # The numbers before are those of a few rows of each kind, and of what the calls add.
+FIRST = 10_001  # Lower numbers are reserved for the sample rows and for rows that the calls insert.
 
 FILL = (
     f"CREATE TEMPORARY TABLE numbers AS SELECT n FROM generate_series({FIRST}, {FIRST + ROWS - 1}) n",
@@ -49,7 +49,7 @@ FILL = (
        FROM numbers""",
     """INSERT INTO mesh_messages (id, from_node, to_node, content, timestamp, queued)
        SELECT 'msg-' || n, 'node-' || n % 100, 'node-' || n % 70, '\\x00', n, n % 5 > 0 FROM numbers""",
-    # Each receiver has some in each state, and a key of which one is leased and others wait.
+    # Insert deliveries in every state; the leased and waiting deliveries have ordering keys.
     """INSERT INTO mesh_deliveries (message_id, receiver, state, key, token, available_at)
        SELECT 'msg-' || n, 'node-' || n % 70, (ARRAY['queued', 'leased', 'waiting', 'dead'])[1 + n % 4],
               CASE WHEN n % 4 IN (1, 2) THEN 'key-' || n % 7000 END, n,
@@ -75,7 +75,7 @@ FILL = (
 
 @pytest.fixture(scope="module")
 def url(mesh_storage_databases: Databases) -> Iterator[str]:
-    """Yield the URL of a database whose tables are full."""
+    """Yield the URL of a database whose tables have about 20,000 rows each."""
     with mesh_storage_databases.fresh() as made:
         with MeshStorage.open(made) as storage, storage.begin() as uow:
             fill(uow)
@@ -86,7 +86,7 @@ def url(mesh_storage_databases: Databases) -> Iterator[str]:
 
 @pytest.fixture
 def executed() -> Iterator[Executed]:
-    """Record what is executed, statements and parameters."""
+    """Record the executed statements and their parameters."""
     statements: Executed = []
 
     def note(_connection: Any, _cursor: Any, statement: str, parameters: Any, *_: Any) -> None:
@@ -98,7 +98,7 @@ def executed() -> Iterator[Executed]:
 
 
 def leases(*, keyed: bool = True) -> list[Delivery]:
-    """Return the leases that one receiver holds."""
+    """Return the leased deliveries of one receiver."""
     return [
         Delivery(message(n), f"node-{n % 70}", 1, n, leased_until=None, key=f"key-{n % 7000}" if keyed else None)
         for n in range(17_001, 19_000, 4)
@@ -107,7 +107,7 @@ def leases(*, keyed: bool = True) -> list[Delivery]:
 
 
 def fleet_leases(*, keyed: bool = True) -> list[Delivery]:
-    """Return leases of many receivers."""
+    """Return the leased deliveries of many receivers."""
     return [
         Delivery(message(n), f"node-{n % 70}", 1, n, leased_until=None, key=f"key-{n % 7000}" if keyed else None)
         for n in range(17_001, 17_200, 4)
@@ -116,12 +116,12 @@ def fleet_leases(*, keyed: bool = True) -> list[Delivery]:
 
 
 def open_ones(uow: UnitOfWork, *, receiver: str | None, state: State | None) -> None:
-    """List the first ones in a state."""
+    """List the first ten deliveries in the given state."""
     uow.messages.deliveries(receiver, state=state, limit=10)
 
 
 def cursor(*position: str | int) -> str:
-    """Make a cursor into the middle of a listing."""
+    """Build a cursor that points to the middle of a listing."""
     return base64.urlsafe_b64encode(json.dumps(position).encode()).decode()
 
 
@@ -138,11 +138,11 @@ def some(stream: Iterator[Any]) -> None:
 NODE = id_of("node", 17_000)
 FLEET = [f"node-{number}" for number in range(70)]
 FAR: dict[str, Any] = {"to_node": "node-20", "from_node": "node-30"}
-# The calls of METHODS that read all there is or copy rows, and those of the log, which has other indexes here.
+# This pattern excludes calls that read whole tables or copy rows, and consensus log calls, which are redefined below.
 WHOLE = re.compile(
     r"changes|consensus_log|.*\.(count|stale|mark_lost|delete_prefix|add_many|backlog|replace_all|all)\b|nodes\.page "
 )
-# Of two calls by one name, the second counts.
+# An entry below overrides an entry of METHODS with the same name.
 BY_INDEX: dict[str, Work] = {
     **{name: work for name, (work, _) in METHODS.items() if not WHOLE.match(name)},
     "meshes.page after": lambda uow: uow.meshes.page(after=cursor(id_of("mesh", 17_000))),
@@ -263,9 +263,9 @@ BY_INDEX: dict[str, Work] = {
 
 
 def execute(url: str, executed: Executed, work: Work) -> list[tuple[bytes, Any]]:
-    """Do some work and roll it back; give what it executed."""
+    """Run `work`, roll it back, and return the statements that it executed."""
     with MeshStorage.open(url) as storage, storage.unit_of_work() as uow:
-        uow.state.find("nothing")  # The transaction is open.
+        uow.state.find("nothing")  # Start the transaction before recording statements.
         executed.clear()
         work(uow)
         assert executed
@@ -273,7 +273,7 @@ def execute(url: str, executed: Executed, work: Work) -> list[tuple[bytes, Any]]
 
 
 def plan_of(connection: psycopg.Connection[Any], mode: str, sql: bytes, parameters: Any) -> Any:
-    """Return the plan of a statement: the one for these parameters, or the generic one of a prepared statement."""
+    """Return a statement's custom plan for these parameters or its generic plan, depending on `mode`."""
     with connection.cursor(binary=True) as cursor:
         if mode == "custom":
             cursor.execute(b"EXPLAIN (FORMAT JSON) " + sql, parameters)
@@ -298,7 +298,7 @@ def steps(plan: dict[str, Any]) -> Iterator[dict[str, Any]]:
 
 
 def inside(sql: str, opening: str) -> Iterator[str]:
-    """Yield what stands between the parentheses behind each `opening`."""
+    """Yield the text inside the parentheses that follow each match of `opening`."""
     for found in re.finditer(rf"{opening}\s*\(", sql, re.IGNORECASE):
         depth, end = 1, found.end()
         while depth:
@@ -308,7 +308,7 @@ def inside(sql: str, opening: str) -> Iterator[str]:
 
 
 def check_clocks(sql: str) -> None:
-    """Check that no update uses a clock where Citus refuses it."""
+    """Check that no UPDATE calls a clock function in a position that Citus rejects."""
     for update in re.findall(r"(?s)\bUPDATE\b.*", sql):
         assert not re.search(r"(?<!SELECT )clock_timestamp\(\)", update), sql
         assert not any("clock_timestamp()" in each for each in inside(update, "coalesce")), sql
@@ -316,7 +316,7 @@ def check_clocks(sql: str) -> None:
 
 
 @pytest.mark.parametrize("name", BY_INDEX)
-def test_it_goes_by_an_index_and_sorts_nothing_large(url: str, executed: Executed, name: str) -> None:
+def test_repository_query_uses_index_and_avoids_large_sorts(url: str, executed: Executed, name: str) -> None:
     statements = dict(each for each in execute(url, executed, BY_INDEX[name]) if not each[0].startswith(b"LOCK"))
     for sql in statements:
         check_clocks(sql.decode())
@@ -328,11 +328,11 @@ def test_it_goes_by_an_index_and_sorts_nothing_large(url: str, executed: Execute
             assert step["Node Type"] != "Seq Scan" or step["Relation Name"] == "pg_index", described
             if (
                 "Index" in step["Node Type"] and "Index Cond" not in step
-            ):  # It reads one end of the index, or all of it.
+            ):  # Without an index condition, the scan reads one end of the index or all of it.
                 assert plan["Node Type"] in ("Limit", "ModifyTable"), described
                 assert "Filter" not in step, described
             if "Sort" in step["Node Type"] and step.get("Presorted Key", [""])[-1].split(".")[-1] != "node_name":
-                # PostgreSQL 15 takes a batch that is joined with itself for five times as large.
+                # PostgreSQL 15 overestimates a self-joined batch by a factor of five.
                 assert max(inner["Plan Rows"] for inner in step["Plans"]) < ROWS / 2, described
 
 
@@ -345,7 +345,7 @@ UNDELIVERABLE = {
 
 @pytest.mark.parametrize("receivers", [FLEET[:1], FLEET], ids=["one", "fleet"])
 @pytest.mark.parametrize("kind", UNDELIVERABLE)
-def test_claim_removes_undeliverable_deliveries_by_index(
+def test_claim_uses_indexes_to_remove_undeliverable_deliveries(
     url: str, executed: Executed, kind: str, receivers: list[str]
 ) -> None:
     def claim_behind_undeliverable(uow: UnitOfWork) -> None:
@@ -367,8 +367,8 @@ def test_claim_removes_undeliverable_deliveries_by_index(
         assert scanned <= {"pg_index"}, f"{sql.decode()}\n{json.dumps(plan, indent=1)}"
 
 
-def test_advancing_keys_joins_no_two_lists_of_keys(url: str, executed: Executed) -> None:
-    """The planner expects few keys, so such a join is a nested loop, which takes quadratic time for a fleet."""
+def test_ack_of_many_keys_avoids_unindexed_nested_loop(url: str, executed: Executed) -> None:
+    """The planner expects few keys, so a join of two key lists would be a nested loop with quadratic cost."""
     sql, parameters = execute(url, executed, lambda uow: uow.messages.ack(fleet_leases()))[-1]
     with psycopg.connect(url) as connection:
         plan = plan_of(connection, "generic", sql, parameters)
@@ -378,7 +378,7 @@ def test_advancing_keys_joins_no_two_lists_of_keys(url: str, executed: Executed)
 
 @pytest.fixture(scope="module", params=[(10_001, 30_000), (17_001, 18_999)], ids=["many", "few"])
 def unknown(request: pytest.FixtureRequest, mesh_storage_databases: Databases) -> Iterator[str]:
-    """Yield the URL of a database that has filled up since PostgreSQL looked at its tables."""
+    """Yield the URL of a database whose tables were filled after the last ANALYZE."""
     with mesh_storage_databases.fresh() as made:
         with psycopg.connect(made, autocommit=True) as connection:
             connection.execute("ANALYZE")
@@ -408,7 +408,7 @@ SETTLED: dict[str, Work] = {
 
 
 @pytest.mark.parametrize("name", SETTLED)
-def test_who_settles_reads_only_those_deliveries_also_without_statistics(
+def test_settling_deliveries_uses_primary_key_despite_stale_statistics(
     unknown: str, executed: Executed, name: str
 ) -> None:
     statements = [each for each in execute(unknown, executed, SETTLED[name]) if b"mesh_deliveries" in each[0]]
@@ -433,8 +433,8 @@ LOOKED_UP: dict[str, Work] = {
 
 
 @pytest.mark.parametrize("name", LOOKED_UP)
-def test_messages_are_looked_up_by_id_however_few_there_are(unknown: str, executed: Executed, name: str) -> None:
-    # Each of many ids would be compared with each row otherwise.
+def test_bulk_message_lookups_use_index_despite_stale_statistics(unknown: str, executed: Executed, name: str) -> None:
+    # Without an index, every id would be compared with every row.
     for (sql, parameters), mode in itertools.product(
         execute(unknown, executed, LOOKED_UP[name]), ("custom", "generic")
     ):
@@ -447,7 +447,7 @@ def test_messages_are_looked_up_by_id_however_few_there_are(unknown: str, execut
 
 
 def plans_made(url: str, work: Work) -> int:
-    """Return how often the server has planned a statement at most, when some work is done ten times."""
+    """Run `work` ten times, and return the highest number of custom plans for any prepared statement."""
     with MeshStorage.open(url) as storage, storage.unit_of_work() as uow:
         for _ in range(10):
             with suppress(ZeroDivisionError), uow.savepoint():
@@ -458,25 +458,25 @@ def plans_made(url: str, work: Work) -> int:
     return made
 
 
-# To plan such a statement takes longer than to execute it. The server keeps a plan after five executions, unless those
-# that it made for the parameters seem to be cheaper.
+# Planning these statements takes longer than executing them. The server switches to a generic plan after five
+# executions, unless the custom plans appear to be cheaper.
 
 
 @pytest.mark.parametrize("name", SETTLING)
-def test_who_settles_one_delivery_after_the_other_has_that_planned_once(url: str, name: str) -> None:
+def test_repeated_single_delivery_settling_reuses_generic_plan(url: str, name: str) -> None:
     assert plans_made(url, partial(SETTLING[name], fleet_leases(keyed=False)[:1])) <= 5
 
 
-def test_a_plan_stays_for_a_minute_unless_it_has_become_slow() -> None:
+def test_prepared_plan_is_kept_for_one_minute_unless_it_slows_down() -> None:
     begun, prepared = clock.now(), Prepared(MESSAGES.select, psycopg.adapters)
-    for seconds in (0.02, 0.0002, 0.5, 0.0003, 0.001, 0.001, 0.5):  # a wait for a lock now and then
+    for seconds in (0.02, 0.0002, 0.5, 0.0003, 0.001, 0.001, 0.5):  # The 0.5 s values simulate occasional lock waits.
         prepared.took(seconds)
     assert prepared.outdated_at >= begun + 60
     prepared.took(0.002)
     assert prepared.outdated_at <= clock.now() + 1
 
 
-def test_a_table_that_has_outgrown_the_plan_for_an_empty_one_is_soon_read_by_its_index(mesh_storage_url: str) -> None:
+def test_prepared_statement_switches_to_index_scan_after_table_grows(mesh_storage_url: str) -> None:
     scans = text("SELECT seq_scan FROM pg_stat_xact_user_tables WHERE relname = 'mesh_node_state'")
     rows = "INSERT INTO mesh_node_state (node_id, state) SELECT n, '1' FROM generate_series({}) n"
     with MeshStorage.open(mesh_storage_url) as storage, storage.unit_of_work() as uow:
@@ -493,7 +493,7 @@ def test_a_table_that_has_outgrown_the_plan_for_an_empty_one_is_soon_read_by_its
 
 
 @pytest.mark.parametrize("limit", [1, 50])
-def test_claims_from_a_long_queue_are_planned_once(mesh_storage_url: str, limit: int) -> None:
+def test_repeated_claims_on_long_queue_reuse_generic_plan(mesh_storage_url: str, limit: int) -> None:
     with psycopg.connect(mesh_storage_url, autocommit=True) as connection:
         connection.execute(
             """WITH sent AS (
@@ -519,11 +519,11 @@ PICKED: dict[str, dict[str, Any]] = {
 
 @pytest.mark.parametrize("mode", ["custom", "generic"])
 @pytest.mark.parametrize("name", PICKED)
-def test_nodes_are_picked_from_the_next_ones_by_an_index_unless_too_few_match(
+def test_filtered_node_page_tries_index_scan_before_fallback_query(
     url: str, executed: Executed, name: str, mode: str
 ) -> None:
     def unconditional(plan: dict[str, Any]) -> Iterator[dict[str, Any]]:
-        """Yield the steps that are taken whatever the next ones are."""
+        """Yield the plan nodes that always run, omitting the conditional fallback branch."""
         if "NOT" not in plan.get("One-Time Filter", ""):
             yield plan
             for inner in plan.get("Plans", ()):
@@ -543,26 +543,28 @@ def test_nodes_are_picked_from_the_next_ones_by_an_index_unless_too_few_match(
 
 
 @pytest.mark.parametrize("mode", ["custom", "generic"])
-def test_maintenance_finds_what_is_over_by_an_index(url: str, executed: Executed, mode: str) -> None:
+def test_maintenance_finds_expired_rows_by_index(url: str, executed: Executed, mode: str) -> None:
     for sql, parameters in execute(url, executed, lambda uow: uow.maintenance.step(DAY, DAY)):
         with psycopg.connect(url) as connection:
             plan = plan_of(connection, mode, sql, parameters)
         whole = [step["Relation Name"] for step in steps(plan) if step["Node Type"] == "Seq Scan"]
-        few = {"mesh_changes_epoch", "pg_index", "mesh_consensus_state"}  # the last one has a row for each Raft group
+        # The table `mesh_consensus_state` has only one row per Raft group.
+        few = {"mesh_changes_epoch", "pg_index", "mesh_consensus_state"}
         assert set(whole) <= few, json.dumps(plan, indent=1)
 
 
 @pytest.mark.parametrize("name", ["routing_table", "runtime_config"])
-def test_the_whole_is_read_in_the_order_of_its_index(url: str, executed: Executed, name: str) -> None:
+def test_reading_all_routes_or_config_entries_uses_ordered_index_scan(url: str, executed: Executed, name: str) -> None:
     ((sql, parameters),) = execute(url, executed, lambda uow: getattr(uow, name).all())
     with psycopg.connect(url) as connection:
         kinds = [step["Node Type"] for step in steps(plan_of(connection, "custom", sql, parameters))]
-    assert [kind for kind in kinds if kind != "Result"] == ["Index Scan"]  # a Result is the clock
+    # The Result node only evaluates the clock function.
+    assert [kind for kind in kinds if kind != "Result"] == ["Index Scan"]
 
 
 @pytest.mark.parametrize("mode", ["custom", "generic"])
-def test_the_routes_that_go_are_found_in_one_pass(url: str, executed: Executed, mode: str) -> None:
-    # A subplan whose rows have no room in memory would go through all of them for each route.
+def test_replace_all_finds_obsolete_routes_with_single_anti_join(url: str, executed: Executed, mode: str) -> None:
+    # A subplan that does not fit in memory would be rescanned for every route.
     given: dict[str, Any] = {f"to-{n}": {} for n in range(ROWS)}
     statements = execute(url, executed, lambda uow: uow.routing_table.replace_all(given))
     ((sql, parameters),) = [each for each in statements if each[0].startswith(b"DELETE")]
@@ -579,9 +581,7 @@ NAMES = ("meshes", "nodes", "routes", "state", "runtime_config", "routing_table"
 
 @pytest.mark.parametrize("mode", ["custom", "generic"])
 @pytest.mark.parametrize("names", [["state"], NAMES], ids=["one", "all"])
-def test_changes_since_a_cursor_are_found_by_indexes(
-    url: str, executed: Executed, names: Sequence[str], mode: str
-) -> None:
+def test_changes_since_cursor_query_uses_indexes(url: str, executed: Executed, names: Sequence[str], mode: str) -> None:
     with MeshStorage.open(url) as storage, storage.begin(read_only=True) as uow:
         cursor = uow.changes.cursor()
         executed.clear()
@@ -591,13 +591,13 @@ def test_changes_since_a_cursor_are_found_by_indexes(
         plan = plan_of(connection, mode, sql, parameters)
     described = json.dumps(plan, indent=1)
     whole = {step["Relation Name"] for step in steps(plan) if step["Node Type"] == "Seq Scan"}
-    assert whole <= {"mesh_changes_epoch", "pg_database"}, described  # a single row, and a few
+    assert whole <= {"mesh_changes_epoch", "pg_database"}, described  # These two tables have very few rows.
     assert not [step for step in steps(plan) if "Hash" in step["Node Type"] and "Join" in step["Node Type"]], described
-    assert plan["Total Cost"] < 100_000, described  # from there on, a server compiles it at first
+    assert plan["Total Cost"] < 100_000, described  # At a higher cost, the server would JIT-compile the query.
 
 
-def test_a_look_at_the_log_reads_only_what_is_new(url: str) -> None:
-    """It costs the same however long the log is, which has one change for every row of the tables."""
+def test_changes_since_reads_only_new_change_log_rows(url: str) -> None:
+    """The cost must not depend on the size of the change log, which here has one entry per table row."""
     with MeshStorage.open(url) as storage, storage.unit_of_work(isolation="repeatable read") as uow:
         cursor = uow.changes.cursor()
         assert uow.changes.since(cursor, NAMES).changes == []

@@ -1,4 +1,4 @@
-"""Of two units of work in a race one wins, the other gets the right error, and nothing is half done."""
+"""When two units of work race, one succeeds, the other gets the right error, and no partial write remains."""
 
 from __future__ import annotations
 
@@ -33,24 +33,24 @@ mesh_storage = sync_api.mesh_storage
 
 
 def call(method: str, *arguments: Any) -> Work:
-    """Return the call of a method of a repository, such as "state.put"."""
+    """Return a function that calls a repository method, such as "state.put"."""
     return lambda uow: attrgetter(method)(uow)(*arguments)
 
 
 def store(content: bytes, *numbers: int | str) -> Work:
-    """Return the storing of one message, or of many at once."""
+    """Return a function that stores one message, or several messages in one call."""
     messages = [message(number, content=content, timestamp=1) for number in numbers]
     return call("messages.store_many", messages) if len(messages) > 1 else call("messages.store", *messages)
 
 
 def append(entry: str, *indexes: int, term: int = 1) -> Work:
-    """Return the appending of one entry, or of many at once."""
+    """Return a function that appends one log entry, or several entries in one call."""
     entries = [(term, index, entry) for index in indexes]
     return call("consensus_log.append_many", entries) if len(entries) > 1 else call("consensus_log.append", *entries[0])
 
 
 def everything(uow: UnitOfWork) -> dict[str, Any]:
-    """Return what these races have stored, of the kinds of which there is something."""
+    """Return the stored data by repository, omitting empty repositories."""
     kinds = {
         "meshes": [mesh.name for mesh in uow.meshes.stream()],
         "nodes": [node.name for node in uow.nodes.stream()],
@@ -64,16 +64,16 @@ def everything(uow: UnitOfWork) -> dict[str, Any]:
 
 
 class Race(NamedTuple):
-    """What is done first, what waits for that, and what is there in the end."""
+    """A race scenario: the first write, a second write that waits for it, and the expected final data."""
 
     first: Work
     second: Work
     left: dict[str, Any]
     error: type[MeshStorageError] | None = None
-    """What the second is told, if it loses."""
+    """The error that the second write raises, if it fails."""
     before: Work = lambda _: None
     commit: bool = True
-    """Whether the first is committed."""
+    """Whether the first write is committed."""
 
 
 put_entry, merge = partial(call, "state.put"), partial(call, "node_states.merge")
@@ -82,7 +82,7 @@ in_a_table = partial(Race, swap({"a": 1, "b": 1, "c": 1}), before=call("routing_
 
 
 def in_a_log(first: Work, second: Work, entries: str, start: int = 1, **more: Any) -> Race:
-    """Return a race in a log of the entries "ooo", after which it has these from an index on."""
+    """Return a race on a log with the entries "ooo" that leaves `entries` in the log, beginning at `start`."""
     left = {"log": dict(enumerate(entries, start))} if entries else {}
     return Race(first, second, left, before=append("o", 1, 2, 3), **more)
 
@@ -123,7 +123,7 @@ RACES = {
 
 
 @pytest.mark.parametrize("case", RACES.values(), ids=list(RACES))
-def test_who_has_waited_for_another_decides_by_what_is_there(storage: MeshStorage, case: Race) -> None:
+def test_blocked_write_sees_outcome_of_transaction_it_waited_for(storage: MeshStorage, case: Race) -> None:
     storage.run(case.before)
     with pytest.raises(case.error) if case.error else nullcontext():
         against(storage, case.first, case.second, commit=case.commit)
@@ -151,7 +151,7 @@ same_key = pytest.mark.parametrize("case", SAME_KEY)
 
 
 @same_key
-def test_the_second_waits_and_is_refused_when_the_first_commits(storage: MeshStorage, case: str) -> None:
+def test_conflicting_insert_waits_then_fails_when_first_transaction_commits(storage: MeshStorage, case: str) -> None:
     first, second, error = SAME_KEY[case]
     with storage.unit_of_work() as uow:
         first(uow)
@@ -163,7 +163,9 @@ def test_the_second_waits_and_is_refused_when_the_first_commits(storage: MeshSto
 
 
 @same_key
-def test_the_second_waits_and_wins_when_the_first_rolls_back(storage: MeshStorage, case: str) -> None:
+def test_conflicting_insert_waits_then_succeeds_when_first_transaction_rolls_back(
+    storage: MeshStorage, case: str
+) -> None:
     first, second, error = SAME_KEY[case]
     against(storage, first, second, commit=False)
     with storage.unit_of_work() as uow, pytest.raises(error):
@@ -171,7 +173,7 @@ def test_the_second_waits_and_wins_when_the_first_rolls_back(storage: MeshStorag
 
 
 @same_key
-def test_of_two_at_once_one_wins(storage: MeshStorage, case: str) -> None:
+def test_exactly_one_of_two_concurrent_conflicting_inserts_succeeds(storage: MeshStorage, case: str) -> None:
     first, second, error = SAME_KEY[case]
     for number in range(ROUNDS):
         outcomes = race(storage, *((first, second) if number % 2 else (second, first)))
@@ -182,7 +184,7 @@ def test_of_two_at_once_one_wins(storage: MeshStorage, case: str) -> None:
 
 
 @pytest.mark.parametrize("isolation", ["repeatable read", "serializable"])
-def test_under_a_snapshot_the_second_put_of_one_key_is_a_serialization_error(
+def test_concurrent_put_under_snapshot_isolation_raises_serialization_error(
     storage: MeshStorage, isolation: str
 ) -> None:
     storage.run(lambda uow: uow.state.put("k", b"0"))
@@ -192,7 +194,7 @@ def test_under_a_snapshot_the_second_put_of_one_key_is_a_serialization_error(
     assert storage.run(lambda uow: uow.state.get("k").value) == b"1"
 
 
-def test_puts_of_the_same_keys_in_opposite_orders_do_not_deadlock(storage: MeshStorage) -> None:
+def test_bulk_writes_in_opposite_key_order_do_not_deadlock(storage: MeshStorage) -> None:
     names = [f"n{number}" for number in range(200)]
 
     def put(mark: str, names: Iterable[str]) -> Work:
@@ -207,7 +209,7 @@ def test_puts_of_the_same_keys_in_opposite_orders_do_not_deadlock(storage: MeshS
             assert len({state.state for state in uow.node_states.stream()}) == 1
 
 
-def test_swaps_of_the_routing_table_at_once_never_mix(storage: MeshStorage) -> None:
+def test_concurrent_replace_all_calls_never_mix_routing_tables(storage: MeshStorage) -> None:
     tables = [{f"{name}{number}": name for number in range(50)} | {"both": name} for name in "abc"]
     for _ in range(ROUNDS):
         outcomes = race(storage, *map(swap, tables), lambda uow: uow.routing_table.all())

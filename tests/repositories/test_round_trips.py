@@ -1,6 +1,6 @@
-"""Pins what each call costs on the wire, in round trips and in statements, by libpq's own trace, on either API.
+"""Check the number of round trips and statements of each call, using libpq's protocol trace, in both APIs.
 
-A machine may be slow or busy; a round trip too many is one on every machine.
+Unlike timings, these counts do not depend on the speed or load of the machine.
 """
 
 from __future__ import annotations
@@ -38,7 +38,7 @@ STATEMENT = rb"\tF\t\d+\t(?:Query|Execute)\b"
 
 
 class Wire:
-    """What goes over the connections that were made since it is there."""
+    """Counts the protocol traffic of the connections that are opened after this object is created."""
 
     def __init__(self, trace: IO[bytes]) -> None:
         self._trace = trace
@@ -49,9 +49,9 @@ class Wire:
         connection.pgconn.trace(self._trace.fileno())
 
     def cost(self) -> Cost:
-        """Return the cost so far: the server says ReadyForQuery once a round trip, but asks for rows to copy."""
+        """Return the cost so far, counting each ReadyForQuery or CopyInResponse message as one round trip."""
         for connection in self._connections:
-            connection.pgconn.untrace()  # This is what flushes the trace.
+            connection.pgconn.untrace()  # Stopping the trace flushes it to the file.
             connection.pgconn.trace(self._trace.fileno())
         traced = Path(self._trace.name).read_bytes()
         return Cost(len(re.findall(ANSWER, traced)), len(re.findall(STATEMENT, traced)))
@@ -93,7 +93,7 @@ def put_in_vain(uow: UnitOfWork) -> None:
     uow.rollback()
 
 
-# How the unit of work is opened, what is done in it, and what both cost with the commit at the end.
+# Each case has the transaction options, the work, and the expected cost including the commit.
 UNITS: dict[str, tuple[dict[str, Any], Work, Cost]] = {
     "of nothing": ({}, lambda _: None, Cost(0, 0)),
     "of nothing, read-only": ({"read_only": True}, lambda _: None, Cost(0, 0)),
@@ -109,12 +109,12 @@ UNITS: dict[str, tuple[dict[str, Any], Work, Cost]] = {
     "read-only, with a timeout": ({"read_only": True, "timeout": 600}, find, Cost(1, 1)),
     "with a savepoint": ({}, put_in_a_savepoint, Cost(4, 4)),
     "with a savepoint that raises": ({}, put_in_a_savepoint_that_raises, Cost(4, 4)),
-    # The last one brings the session back to where it began.
+    # The last round trip resets the session state.
     "with a session": ({}, lambda uow: uow.session.scalar(text("SELECT 1")), Cost(4, 4)),
     "read-only, with a session": ({"read_only": True}, lambda uow: uow.session.scalar(text("SELECT 1")), Cost(4, 4)),
 }
-# With transaction_pooling a transaction begins with its parameters in a round trip of its own, since a pooler may make
-# it wait; and there is no session to bring back.
+# With `transaction_pooling`, BEGIN and its settings need a separate round trip, because the pooler may delay them. The
+# session state does not need to be reset.
 POOLED = {
     **dict.fromkeys(("writing", "rolled back", "relaxed", "with a timeout"), Cost(3, 3)),
     **dict.fromkeys(("read-only, of one snapshot", "repeatable read", "serializable"), Cost(3, 3)),
@@ -129,7 +129,7 @@ POOLED = {
 
 @pytest.fixture(scope="module")
 def url(mesh_storage_databases: Databases) -> Iterator[str]:
-    """Yield the URL of a database that holds three of each; what a test does to it is rolled back or harmless."""
+    """Yield the URL of a database with sample rows; the tests' changes to it are rolled back or harmless."""
     with mesh_storage_databases.fresh() as made:
         with MeshStorage.open(made) as storage, storage.begin() as uow:
             fill(uow)
@@ -138,7 +138,7 @@ def url(mesh_storage_databases: Databases) -> Iterator[str]:
 
 @pytest.fixture
 def wire(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> Iterator[Wire]:
-    """Trace the connections that are made."""
+    """Trace every connection that is opened during the test."""
     for kind in (DeadlineConnection, AsyncDeadlineConnection):
 
         def follow(connection: Any, *args: Any, initialize: Callable[..., None] = kind.__init__) -> None:
@@ -152,7 +152,7 @@ def wire(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> Iterator[Wire]:
 
 
 class Opener(NamedTuple):
-    """Opens storages of one API, for a pooler or not."""
+    """Opens storages with the sync or async API, with or without `transaction_pooling`."""
 
     opens: Open
     url: str
@@ -160,23 +160,24 @@ class Opener(NamedTuple):
 
     @contextmanager
     def storage(self) -> Generator[MeshStorage]:
-        """Yield one that has its connection and has prepared nothing."""
+        """Yield a storage whose connection is open but has not prepared the measured statements."""
         with self.opens(self.url, pool_size=1, transaction_pooling=self.pooled) as storage:
-            with storage.begin(timeout=600) as uow:  # It asks once a connection what limits the session has.
+            # The first transaction with a timeout queries the session's limits, once per connection.
+            with storage.begin(timeout=600) as uow:
                 uow.routes.count()
             yield storage
 
 
 @pytest.fixture(params=["sync", "asyncio, pooled"])
 def opened(request: pytest.FixtureRequest, wire: Wire, url: str) -> Iterator[Opener]:
-    """Yield what opens storages on which the wire has an eye."""
-    del wire  # It must be there before.
+    """Yield an `Opener` whose connections are traced."""
+    del wire  # The fixture is requested only so that tracing starts before any connection is opened.
     api, _, pooled = request.param.partition(", ")
     with opener(api) as opens:
         yield Opener(opens, url, bool(pooled))
 
 
-def test_every_public_method_of_every_repository_is_in_the_table(storage: MeshStorage) -> None:
+def test_cost_table_covers_every_public_repository_method(storage: MeshStorage) -> None:
     with storage.begin() as uow:
         there = {
             f"{repository}.{method}"
@@ -192,17 +193,17 @@ def test_every_public_method_of_every_repository_is_in_the_table(storage: MeshSt
 
 
 @pytest.mark.slow
-@pytest.mark.one_server  # since one method is refused
-def test_a_method_costs_this_much(opened: Opener, wire: Wire) -> None:
+@pytest.mark.one_server  # A distributed database rejects one of the methods.
+def test_each_repository_method_takes_expected_round_trips_and_statements(opened: Opener, wire: Wire) -> None:
     costs = {}
     for name, (work, _) in METHODS.items():
         with opened.storage() as storage, storage.unit_of_work() as uow:
-            uow.routes.count()  # The transaction has begun.
+            uow.routes.count()  # Start the transaction before measuring.
             costs[name] = wire.cost_of(partial(work, uow))
     assert costs == {name: cost for name, (_, cost) in METHODS.items()}
 
 
-def test_a_unit_of_work_costs_this_much(opened: Opener, wire: Wire) -> None:
+def test_each_transaction_mode_takes_expected_round_trips_and_statements(opened: Opener, wire: Wire) -> None:
     def unit(storage: MeshStorage, how: dict[str, Any], work: Work) -> None:
         with storage.begin(**how) as uow:
             work(uow)
@@ -213,37 +214,38 @@ def test_a_unit_of_work_costs_this_much(opened: Opener, wire: Wire) -> None:
             costs[name] = wire.cost_of(partial(unit, storage, how, work))
     expected = {name: cost for name, (*_, cost) in UNITS.items()} | (POOLED if opened.pooled else {})
     with psycopg.connect(opened.url) as connection:
-        if connection.info.server_version < 170_000 and not opened.pooled:  # without a transaction_timeout
+        # Servers before PostgreSQL 17 have no `transaction_timeout`.
+        if connection.info.server_version < 170_000 and not opened.pooled:
             expected["with a timeout"] = Cost(2, 3)
     assert costs == expected
 
 
-def test_the_check_of_a_lease_goes_along_with_the_commit(opened: Opener, wire: Wire) -> None:
+def test_lease_check_adds_no_round_trip_to_commit(opened: Opener, wire: Wire) -> None:
     def unit(storage: MeshStorage, lease: Any, work: Work) -> None:
         with storage.begin(lease=lease) as uow:
             work(uow)
 
     with opened.storage() as storage, storage.lease("leader", b"", ttl=timedelta(hours=1)) as lease:
         assert wire.cost_of(partial(unit, storage, lease, put)) == Cost(3 if opened.pooled else 2, 3)
-        # Of nothing, it is the question whether the lease is held.
+        # An empty unit of work only queries whether the lease is held.
         assert wire.cost_of(partial(unit, storage, lease, lambda _: None)) == ((2, 2) if opened.pooled else (1, 1))
 
 
-@pytest.mark.one_server  # where health() asks no workers
-def test_run_and_health_cost_this_much(opened: Opener, wire: Wire) -> None:
+@pytest.mark.one_server  # On a distributed database, health() also queries the workers.
+def test_run_and_health_take_expected_round_trips(opened: Opener, wire: Wire) -> None:
     with opened.storage() as storage:
         assert wire.cost_of(partial(storage.run, put)) == Cost(3 if opened.pooled else 2, 3)
         assert wire.cost_of(storage.health) == (Cost(7, 7) if opened.pooled else Cost(5, 5))
 
 
-def test_to_prepare_a_statement_costs_no_round_trip(opened: Opener, wire: Wire) -> None:
+def test_preparing_statement_adds_no_round_trip(opened: Opener, wire: Wire) -> None:
     with opened.storage() as storage, storage.begin() as uow:
         uow.routes.count()
         trips = [wire.cost_of(partial(put, uow)).round_trips for _ in range(10)]
     assert trips == [1] * 10
 
 
-def test_what_the_library_does_by_itself_costs_this_much(opened: Opener, wire: Wire) -> None:
+def test_consume_and_maintain_take_expected_round_trips(opened: Opener, wire: Wire) -> None:
     stop = Event()
 
     def consume(storage: MeshStorage) -> None:
@@ -253,7 +255,7 @@ def test_what_the_library_does_by_itself_costs_this_much(opened: Opener, wire: W
     with opened.storage() as storage:
         with storage.begin() as uow:
             uow.messages.send(message(9001 + opened.pooled, "queue of its own"))
-        # A claim, which does not wait for the disk, and the acknowledgement.
+        # The cost covers one claim with asynchronous commit and one acknowledgment.
         assert wire.cost_of(partial(consume, storage)) == (Cost(6, 6) if opened.pooled else Cost(2, 3))
         assert wire.cost_of(storage.maintain) == (Cost(8, 8) if opened.pooled else Cost(6, 6))
 
@@ -261,10 +263,10 @@ def test_what_the_library_does_by_itself_costs_this_much(opened: Opener, wire: W
 @pytest.mark.slow
 @pytest.mark.one_server
 @pytest.mark.parametrize("is_busy", [False, True])
-def test_a_fleet_that_has_nothing_costs_at_most_five_statements_a_second(
+def test_idle_consumer_of_1000_receivers_sends_few_statements_per_second(
     opened: Opener, wire: Wire, is_busy: bool
 ) -> None:
-    """Behind a pooler, each statement is a transaction of three."""
+    """The limit is 5 statements per second, or 15 with a pooler, where each query also needs BEGIN and COMMIT."""
     fleet, stop, handled = [f"n-{number}" for number in range(1000)], Event(), Event()
     with opened.storage() as storage, ThreadPoolExecutor(1) as threads:
         before = wire.cost().statements
@@ -277,7 +279,7 @@ def test_a_fleet_that_has_nothing_costs_at_most_five_statements_a_second(
                     time.sleep(0.1)
                     beside.execute("SELECT pg_current_xact_id()" if is_busy else "SELECT")
 
-            wait(1)  # It has begun.
+            wait(1)  # Let the consumer finish starting.
             begun, before = time.monotonic(), wire.cost().statements
             wait(4)
         each = (wire.cost().statements - before) / (time.monotonic() - begun)
@@ -290,7 +292,7 @@ def test_a_fleet_that_has_nothing_costs_at_most_five_statements_a_second(
 
 
 @pytest.mark.one_server
-def test_to_renew_a_lease_costs_one_round_trip(wire: Wire, url: str) -> None:
+def test_lease_renewal_takes_one_round_trip(wire: Wire, url: str) -> None:
     with opener("sync") as opens, opens(url) as storage, storage.lease("renewed", b"", ttl=timedelta(seconds=0.3)):
         before = wire.cost()
         while (now := wire.cost()).round_trips < before.round_trips + 3:

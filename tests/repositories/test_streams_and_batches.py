@@ -1,4 +1,4 @@
-"""Streams and sizes of repositories; what each repository promises is tested in tests/repositories."""
+"""Tests of repository streams, default page sizes and batch edge cases."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ unchanged = both_apis.unchanged
 uow = both_apis.uow
 
 
-def test_pages_and_batches_have_their_sizes_where_none_is_given() -> None:
+def test_page_and_stream_methods_have_expected_default_sizes() -> None:
     defaults = {"page": ("limit", 100), "stale": ("limit", 1000)}
     defaults |= dict.fromkeys(("stream", "with_state"), ("batch_size", 1000))
     for name in repositories.__all__:
@@ -26,11 +26,11 @@ def test_pages_and_batches_have_their_sizes_where_none_is_given() -> None:
                 assert inspect.signature(function).parameters[parameter].default == default, (name, method)
 
 
-def test_a_patch_of_what_is_not_there_makes_it(uow: UnitOfWork) -> None:
+def test_merge_creates_missing_node_state(uow: UnitOfWork) -> None:
     assert uow.node_states.merge("n", {"new": 1}).state == uow.node_states.get("n").state == {"new": 1}
 
 
-def test_a_stream_gives_everything_and_may_be_left_early(storage: MeshStorage) -> None:
+def test_stream_yields_all_rows_and_can_be_closed_early(storage: MeshStorage) -> None:
     with storage.begin() as uow:
         uow.messages.store_many(message(number, timestamp=number) for number in range(100, 125))
         for batch_size in (1, 5, 24, 25, 26):
@@ -47,7 +47,7 @@ def test_a_stream_gives_everything_and_may_be_left_early(storage: MeshStorage) -
         assert uow.messages.count() == 24
 
 
-def test_one_object_is_not_added_twice(uow: UnitOfWork) -> None:
+def test_add_many_rejects_same_object_twice(uow: UnitOfWork) -> None:
     mesh = Mesh(name="one")
     with refused("entities"):
         uow.meshes.add_many([mesh, Mesh(name="two"), mesh])

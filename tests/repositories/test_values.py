@@ -1,4 +1,4 @@
-"""Every key, text, time and content comes out equal, or is refused by the name of its field."""
+"""Keys, strings, timestamps and bytes round-trip unchanged, or are rejected with an error that names the field."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ shared = sync_api.shared
 unchanged = sync_api.unchanged
 uow = sync_api.uow
 
-# The texts that are stored, with the most characters that they may have.
+# The string fields and their maximum lengths in characters.
 TEXTS = {
     "Message.id": 64,
     "Message.from_node": 255,
@@ -47,7 +47,7 @@ REPOSITORIES = {factory._meta.model.__name__: name for name, (factory, _) in KIN
 
 
 def text_trip(uow: UnitOfWork, field: str, value: Any) -> Any:
-    """Store an aggregate with a text in one of its fields, and return how it is read."""
+    """Store an object with `value` in the given field, and return the value that is read back."""
     model, _, name = field.partition(".")
     kind = REPOSITORIES[model]
     stored = KINDS[kind][0].create(uow=uow, **{name: value})
@@ -61,14 +61,14 @@ many_values = settings(
 EDGES: list[Any] = [
     "",
     "  a \t\n\r ",
-    "\u202e\u05e9\u05dc\u05d5\u05dd \u0645\u0631\u062d\u0628\u0627",  # right to left
+    "\u202e\u05e9\u05dc\u05d5\u05dd \u0645\u0631\u062d\u0628\u0627",  # Right-to-left text
     "\U0001f600\U0010ffff\U00010000",
-    "e\u0301\u00e9",  # the same letter, with an accent that combines and with its own
+    "e\u0301\u00e9",  # The same accented letter, decomposed and precomposed
     "'\"`''--;/*\\\\n\\u0000\\%_%%__",
     "{} {0} {key!r} %(key)s %s $1 :key",
     '{"a",NULL,b}',
     "".join(map(chr, range(1, 32))) + "\x7f\x80",
-    "\ufffe\uffff\ufeff\ufffd\ud7ff\ue000",  # no characters, and those beside the surrogates
+    "\ufffe\uffff\ufeff\ufffd\ud7ff\ue000",  # Noncharacters, and the code points next to the surrogate range
     "NULL",
     *("\0", "a\0b", "\ud800", "a\udfff", b"bytes", 5, 1.5),
     *(character * length for character in "x\U0001f600" for length in (64, 65, 255, 256, 100_000)),
@@ -76,7 +76,7 @@ EDGES: list[Any] = [
 
 
 def check_text(uow: UnitOfWork, field: str, value: Any) -> None:
-    """Check that a text comes out equal, or is refused by name where it cannot be stored."""
+    """Check that a string round-trips unchanged, or is rejected with its field name if it cannot be stored."""
     limit = TEXTS[field] or 100_000
     is_text = isinstance(value, str) and not re.search("[\0\ud800-\udfff]", value)
     if is_text and len(value) <= limit and (value or field in MAY_BE_EMPTY):
@@ -90,7 +90,7 @@ def check_text(uow: UnitOfWork, field: str, value: Any) -> None:
 
 
 @pytest.mark.parametrize("field", TEXTS)
-def test_a_text_comes_out_equal_or_is_refused_by_name(shared: MeshStorage, field: str) -> None:
+def test_string_field_round_trips_or_is_rejected_with_field_name(shared: MeshStorage, field: str) -> None:
     with shared.unit_of_work() as uow:
         for value in EDGES:
             check_text(uow, field, value)
@@ -109,7 +109,9 @@ short_text = st.text("ab%_\\\u00e9\ue000\ud7ff\U0010ffff\x01", min_size=1, max_s
 @example(keys={"a", "a_", "ab", "a\\", "a\\%"}, prefix="a_")
 @example(keys={"a" * 255, "a" * 254, "a" * 254 + "b"}, prefix="a" * 254)
 @example(keys={"a"}, prefix="x" * 300)
-def test_any_prefix_finds_the_keys_that_begin_with_it(shared: MeshStorage, keys: set[str], prefix: str) -> None:
+def test_prefix_filter_returns_exactly_keys_that_start_with_prefix(
+    shared: MeshStorage, keys: set[str], prefix: str
+) -> None:
     keys = keys | {prefix + key for key in keys if len(prefix + key) <= 9}
     with shared.unit_of_work() as uow:
         for key in keys:
@@ -122,7 +124,7 @@ def test_any_prefix_finds_the_keys_that_begin_with_it(shared: MeshStorage, keys:
 
 
 @pytest.mark.parametrize("content", [b"", b"\0", bytes(range(256)), b"\\x00", b"\xff" * 10_000], ids=len)
-def test_bytes_come_out_equal(uow: UnitOfWork, content: bytes) -> None:
+def test_bytes_values_round_trip_unchanged(uow: UnitOfWork, content: bytes) -> None:
     uow.state.put("k", content)
     uow.messages.store(MessageFactory.build(id="one", content=content))
     uow.messages.store_many([MessageFactory.build(id="many", content=content)])
@@ -132,7 +134,7 @@ def test_bytes_come_out_equal(uow: UnitOfWork, content: bytes) -> None:
 
 
 @pytest.mark.slow
-def test_content_of_a_hundred_megabytes_comes_out_equal(storage: MeshStorage) -> None:
+def test_message_content_of_100_mb_round_trips_unchanged(storage: MeshStorage) -> None:
     content = os.urandom(100_000_000)
     storage.run(lambda uow: uow.messages.store(Message(id="large", from_node="a", to_node="b", content=content)))
     assert storage.run(lambda uow: uow.messages.get("large").content) == content
@@ -149,6 +151,6 @@ def test_content_of_a_hundred_megabytes_comes_out_equal(storage: MeshStorage) ->
     ],
     ids=str,
 )
-def test_a_time_comes_out_equal(uow: UnitOfWork, moment: datetime) -> None:
+def test_timezone_aware_datetime_round_trips_unchanged(uow: UnitOfWork, moment: datetime) -> None:
     node = uow.nodes.add(NodeFactory.build(created=moment))
     assert uow.nodes.get(node.id).created == moment

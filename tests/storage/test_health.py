@@ -1,4 +1,4 @@
-"""The health of a storage: each fact of it, and what is wrong."""
+"""Tests of the fields that `health()` reports for a healthy and an unhealthy database."""
 
 from __future__ import annotations
 
@@ -15,12 +15,12 @@ open_storage = both_apis.open_storage
 storage = both_apis.storage
 
 
-def test_health_tells_each_fact_and_writes_nothing(storage: MeshStorage, raw: Raw) -> None:
-    # Not the catalogs, which autovacuum writes to while it holds a table.
+def test_health_reports_status_fields_without_writing(storage: MeshStorage, raw: Raw) -> None:
+    # Do not lock the system catalogs, because autovacuum writes to them while it holds a table lock.
     listed = raw.execute("SELECT quote_ident(tablename) FROM pg_tables WHERE schemaname = 'public'")
     tables = [row[0] for row in listed]
     with storage.unit_of_work(), raw.transaction():
-        # Not by the WAL, to which all databases of the server write.
+        # Detect writes with locks instead of the WAL position, because all databases of the server share the WAL.
         raw.execute(f"LOCK TABLE {', '.join(tables)} IN SHARE MODE")
         health = storage.health()
         with pytest.raises(StorageTimeoutError), storage.begin(timeout=0.5) as uow:
@@ -32,7 +32,9 @@ def test_health_tells_each_fact_and_writes_nothing(storage: MeshStorage, raw: Ra
     assert 0 < health.round_trip_ms < 2000
 
 
-def test_health_tells_what_is_wrong(storage: MeshStorage, raw: Raw, mesh_storage_url: str) -> None:
+def test_health_reports_old_schema_read_only_and_unreachable_database(
+    storage: MeshStorage, raw: Raw, mesh_storage_url: str
+) -> None:
     database = raw.info.dbname
     disconnect = (
         "SELECT pg_terminate_backend(pid, 10000) FROM pg_stat_activity WHERE pid <> pg_backend_pid() AND datname = %s"
@@ -50,6 +52,6 @@ def test_health_tells_what_is_wrong(storage: MeshStorage, raw: Raw, mesh_storage
     health = storage.health()
     assert (health.ok, health.connected, health.writable, health.revision) == (False, False, False, None)
     assert isinstance(health.error, MeshStorageError)
-    # A pooler is still there, and has no session to give.
+    # With a pooler, the client can still connect but gets no server session, so the error may differ.
     with pytest.raises((type(health.error), UnavailableError)), storage.begin(timeout=2.0) as uow:
         uow.state.count()

@@ -1,4 +1,4 @@
-"""Health on both sides: in time and right though the pool is busy, or the server is silent, worn out or full."""
+"""Sync and async `health()` calls respond promptly and correctly when the pool is busy or the server is faulty."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ from tests.support.processes import eventually
 
 
 def answers(url: str) -> list[Health]:
-    """Return what each side answers within 2 s, and half a second for a busy machine."""
+    """Return the sync and async health results, each of which must arrive within 2 s plus a 0.5 s margin."""
     settings = Settings(url=url)
 
     async def ask() -> Health:
@@ -52,7 +52,9 @@ def answers(url: str) -> list[Health]:
         (None, "no mesh_storage schema.*mesh-storage upgrade"),
     ],
 )
-def test_another_schema_is_seen_and_not_opened(mesh_storage_url: str, revision: str | None, words: str) -> None:
+def test_incompatible_schema_revision_fails_health_check_and_open(
+    mesh_storage_url: str, revision: str | None, words: str
+) -> None:
     with psycopg.connect(mesh_storage_url) as connection:
         connection.execute("DELETE FROM mesh_alembic_version")
         if revision is not None:
@@ -63,8 +65,8 @@ def test_another_schema_is_seen_and_not_opened(mesh_storage_url: str, revision: 
         MeshStorage.open(mesh_storage_url)
 
 
-def test_a_collation_that_has_changed_is_told_with_what_to_do(mesh_storage_url: str) -> None:
-    """As after an update of the server's image; an index that is sorted otherwise no longer finds its rows."""
+def test_health_reports_collation_version_mismatch_with_repair_steps(mesh_storage_url: str) -> None:
+    """This simulates an upgrade of the server image, after which an index with a changed sort order can miss rows."""
     with psycopg.connect(mesh_storage_url, autocommit=True) as admin:
         if admin.info.server_version < 170000:
             pytest.skip("needs a collation that has a version on every server")
@@ -90,14 +92,14 @@ def test_a_collation_that_has_changed_is_told_with_what_to_do(mesh_storage_url: 
             admin.execute(f"DROP DATABASE {name} WITH (FORCE)".encode())
 
 
-def test_a_schema_of_a_later_release_is_well_if_this_one_can_work_on_it(mesh_storage_url: str) -> None:
+def test_health_accepts_newer_schema_that_is_compatible(mesh_storage_url: str) -> None:
     with psycopg.connect(mesh_storage_url) as connection:
         connection.execute("UPDATE mesh_revision SET version_num = '9999'")
     for health in answers(mesh_storage_url):
         assert (health.ok, health.revision, health.oldest_release) == (True, "9999", "0014")
 
 
-def test_beside_a_busy_pool_it_takes_a_connection_and_closes_it(mesh_storage_url: str) -> None:
+def test_health_uses_temporary_connection_when_pool_is_exhausted(mesh_storage_url: str) -> None:
     def sessions() -> int:
         with psycopg.connect(mesh_storage_url) as connection:
             query = (
@@ -114,8 +116,8 @@ def test_beside_a_busy_pool_it_takes_a_connection_and_closes_it(mesh_storage_url
 
 
 @pytest.mark.slow
-def test_three_silent_hosts_keep_it_no_longer_than_two_seconds() -> None:
-    """The sockets take connections, and nobody ever answers."""
+def test_health_times_out_promptly_with_three_unresponsive_hosts() -> None:
+    """The sockets accept connections but never respond."""
     with ExitStack() as stack:
         ports = [stack.enter_context(socket.create_server(("127.0.0.1", 0))).getsockname()[1] for _ in range(3)]
         hosts = ",".join(f"127.0.0.1:{port}" for port in ports)
@@ -124,7 +126,7 @@ def test_three_silent_hosts_keep_it_no_longer_than_two_seconds() -> None:
 
 
 @pytest.mark.slow
-def test_a_revision_that_cannot_be_read_in_time_leaves_the_other_facts(mesh_storage_url: str) -> None:
+def test_health_reports_connectivity_when_revision_query_times_out(mesh_storage_url: str) -> None:
     with psycopg.connect(mesh_storage_url) as other:
         other.execute("LOCK TABLE mesh_alembic_version")
         for health in answers(mesh_storage_url):
@@ -134,7 +136,7 @@ def test_a_revision_that_cannot_be_read_in_time_leaves_the_other_facts(mesh_stor
 
 @pytest.fixture
 def worn(programs: Path) -> Iterator[PostgresServer]:
-    """Yield a server that has the schema and is stopped; its files may be changed."""
+    """Yield a stopped server with the schema installed, whose files the test may modify."""
     with new_server(programs, "-c", "listen_addresses=127.0.0.1", port=unused_port()) as server:
         server.create()
         server.start()
@@ -148,7 +150,7 @@ def worn(programs: Path) -> Iterator[PostgresServer]:
 
 
 @pytest.mark.slow
-def test_a_server_that_is_near_a_wraparound_is_seen_before_and_after_it_refuses_writes(worn: PostgresServer) -> None:
+def test_health_warns_before_and_after_transaction_id_wraparound_limit(worn: PostgresServer) -> None:
     worn.wear(20_000_000)
     worn.start()
     with MeshStorage.open(worn.url) as storage:
@@ -169,8 +171,8 @@ def test_a_server_that_is_near_a_wraparound_is_seen_before_and_after_it_refuses_
 
 
 @pytest.mark.slow
-def test_a_full_disk_is_seen(worn: PostgresServer) -> None:
-    """Whatever the server exports a snapshot to by now leads to a device that is always full."""
+def test_health_detects_full_disk(worn: PostgresServer) -> None:
+    """The test simulates a full disk by linking the server's snapshot export files to /dev/full."""
     for process in range(12):
         for transaction in range(1000):
             (worn.data / "pg_snapshots" / f"{process:08X}-{transaction:08X}-1.tmp").symlink_to("/dev/full")

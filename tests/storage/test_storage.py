@@ -1,4 +1,4 @@
-"""The storage object: which arguments it takes, on both sides, what its repr says, and how long it lives."""
+"""Tests of the storage object's arguments, repr and lifetime in the sync and async APIs."""
 
 from __future__ import annotations
 
@@ -19,14 +19,14 @@ from tests.support.helpers import refused
 
 @pytest.mark.parametrize("value", [3, 2.5, True, b"postgresql://h/d", [], SecretStr("postgresql://h/d")])
 @pytest.mark.parametrize("call", [MeshStorage.open, AsyncMeshStorage.open, schema.upgrade])
-def test_a_url_is_a_text(call: Callable[[Any], object], value: object) -> None:
+def test_open_and_upgrade_reject_non_string_url(call: Callable[[Any], object], value: object) -> None:
     with refused("url", match="url must be a str"):
         call(value)
 
 
 @pytest.mark.parametrize("value", ["memory:", {}, 3])
 @pytest.mark.parametrize("side", [MeshStorage, AsyncMeshStorage])
-def test_settings_are_settings(side: Any, value: object) -> None:
+def test_open_rejects_settings_of_wrong_type(side: Any, value: object) -> None:
     with refused("settings", match="settings must be Settings"):
         side.open(settings=value)
 
@@ -42,27 +42,27 @@ def test_settings_are_settings(side: Any, value: object) -> None:
         ("postgresql://", "libpq's default place"),
     ],
 )
-def test_repr_tells_where_the_database_is_and_no_password(url: str, place: str) -> None:
+def test_storage_repr_shows_database_address_without_password(url: str, place: str) -> None:
     settings = Settings(url=url, password=SecretStr("hush"))
     with MeshStorage(settings, open_server(settings)) as storage:
         assert repr(storage) == f"<MeshStorage on server {place}: open, 0 of 10 connections in use>"
 
 
 @pytest.mark.parametrize(("api", "name"), [("sync", "MeshStorage"), ("asyncio", "AsyncMeshStorage")])
-def test_repr_tells_the_pool_and_whether_it_is_open(api: str, name: str) -> None:
+def test_storage_repr_shows_pool_usage_and_open_state(api: str, name: str) -> None:
     with opener(api) as opens, opens("memory:") as storage, storage.begin():
         said = repr(unwrapped(storage))
     assert re.fullmatch(f"<{name} on embedded /.+/mesh: open, 1 of 10 connections in use>", said)
     assert repr(unwrapped(storage)).endswith(": closed>")
 
 
-def test_a_storage_lives_as_long_as_its_unit_of_work() -> None:
+def test_unit_of_work_keeps_unreferenced_storage_alive() -> None:
     with MeshStorage.open("memory:").begin() as uow:
         uow.state.put("k", b"v")
         assert uow.state.get("k").value == b"v"
 
 
-def test_others_connect_by_its_url_as_long_as_it_is_open() -> None:
+def test_storage_url_accepts_other_clients_until_storage_is_closed() -> None:
     with MeshStorage.open("memory:") as storage:
         with storage.begin() as uow:
             uow.state.put("k", b"v")
@@ -74,15 +74,15 @@ def test_others_connect_by_its_url_as_long_as_it_is_open() -> None:
         _ = storage.url
 
 
-def test_the_url_of_a_server_has_the_password_and_shows_it_in_no_repr() -> None:
+def test_storage_url_includes_password_but_hides_it_in_repr() -> None:
     settings = Settings(host="db", user="mesh", password=SecretStr("a@b"), database="m")
     with MeshStorage(settings, open_server(settings)) as storage:
         assert psycopg.conninfo.conninfo_to_dict(storage.url).items() >= {"host": "db", "password": "a@b"}.items()
         assert "a%40b" not in repr(storage.url)
 
 
-def test_an_opening_that_the_server_cuts_short_may_be_tried_again(mesh_storage_url: str) -> None:
-    """As one does that went on after it had stood still: it finds all time over."""
+def test_statement_timeout_during_open_raises_retryable_error(mesh_storage_url: str) -> None:
+    """A server that resumes after a stall also cancels statements this way, because their timeouts have expired."""
     settings = Settings(url=SecretStr(mesh_storage_url), lock_timeout=0, statement_timeout=0.05)
     with psycopg.connect(mesh_storage_url) as migrator:
         migrator.execute("LOCK TABLE mesh_alembic_version")

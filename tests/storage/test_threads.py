@@ -1,4 +1,4 @@
-"""What the blocking side does by itself: threads, forks and signals. What both sides promise is tested by feature."""
+"""Tests specific to the sync API: threads, forks and signals. Shared behavior is tested with each feature."""
 
 from __future__ import annotations
 
@@ -29,13 +29,13 @@ TTL = timedelta(seconds=0.6)
 
 
 def background() -> list[threading.Thread]:
-    """Return the threads that renew a lease or keep a mirror."""
+    """Return the background threads that renew a lease or update a mirror."""
     return [each for each in threading.enumerate() if each.name == "mesh_storage renewal"]
 
 
 def wait_for_lock(uow: UnitOfWork) -> None:
-    """Return when another connection to this database waits for a lock."""
-    # pg_stat_activity would stay the same for the whole transaction.
+    """Wait until another connection to this database is waiting for a lock."""
+    # Use pg_locks, because pg_stat_activity does not change within a transaction.
     query = """
         SELECT count(*) > 0 FROM pg_locks JOIN pg_database ON pg_database.oid = database
         WHERE NOT granted AND datname = current_database()
@@ -46,7 +46,7 @@ def wait_for_lock(uow: UnitOfWork) -> None:
 # Units of work
 
 
-def test_two_threads_in_one_unit_of_work_are_refused(storage: MeshStorage) -> None:
+def test_concurrent_use_of_unit_of_work_by_two_threads_raises_error(storage: MeshStorage) -> None:
     with storage.begin() as holder, ThreadPoolExecutor(1) as threads:
         holder.session.execute(text("LOCK TABLE mesh_routing_table"))
         with storage.unit_of_work() as uow:
@@ -63,21 +63,21 @@ def test_two_threads_in_one_unit_of_work_are_refused(storage: MeshStorage) -> No
     assert stored(storage) == ["k"]
 
 
-def test_a_call_that_outlives_its_unit_of_work_disturbs_no_other(storage: MeshStorage) -> None:
+def test_thread_outliving_its_unit_of_work_does_not_affect_later_transactions(storage: MeshStorage) -> None:
     with storage.begin() as holder, ThreadPoolExecutor(1) as threads:
         holder.session.execute(text("LOCK TABLE mesh_routing_table"))
         with storage.unit_of_work() as uow:
             reading = threads.submit(uow.routing_table.all)
             wait_for_lock(holder)
         put(storage, "k")
-        with pytest.raises(MeshStorageError):  # cancelled, although the lock is still held
+        with pytest.raises(MeshStorageError):  # The call is canceled even though the lock is still held.
             reading.result(5)
         with pytest.raises(ClosedError):
             uow.routing_table.all()
     assert stored(storage) == ["k"]
 
 
-def test_who_waits_for_a_connection_learns_that_the_storage_was_closed(mesh_storage_url: str) -> None:
+def test_closing_storage_fails_thread_waiting_for_connection(mesh_storage_url: str) -> None:
     storage = opened(mesh_storage_url, pool_size=1, pool_timeout=1.5)
     waiting = threading.Event()
 
@@ -94,7 +94,7 @@ def test_who_waits_for_a_connection_learns_that_the_storage_was_closed(mesh_stor
             waiter.result()
 
 
-def test_a_time_that_was_not_over_ends_nothing_later(storage: MeshStorage) -> None:
+def test_unexpired_timeout_does_not_affect_later_transaction(storage: MeshStorage) -> None:
     for timeout in (*[0.5] * 20, 100 * 86_400):
         with storage.begin(timeout=timeout) as uow:
             uow.state.put("k", b"")
@@ -103,7 +103,7 @@ def test_a_time_that_was_not_over_ends_nothing_later(storage: MeshStorage) -> No
     assert [thread.name for thread in threading.enumerate() if thread.name.startswith("mesh_storage")] == []
 
 
-def test_an_interrupt_in_the_middle_of_a_statement_leaves_the_pool_clean(mesh_storage_url: str) -> None:
+def test_keyboard_interrupt_during_statement_leaks_no_connection(mesh_storage_url: str) -> None:
     with opened(mesh_storage_url, pool_size=1, pool_timeout=5) as storage, opened(mesh_storage_url) as other:
         with other.begin() as holder, ThreadPoolExecutor(1) as threads:
             holder.session.execute(text("LOCK TABLE mesh_state"))
@@ -129,7 +129,7 @@ def holders(raw: Raw) -> list[Any]:
     return [bytes(value) for (value,) in raw.execute("SELECT value FROM mesh_state ORDER BY key")]
 
 
-def test_a_lease_is_entered_once_at_a_time_and_has_no_token_before(storage: MeshStorage) -> None:
+def test_lease_is_not_reentrant_and_has_no_token_before_acquisition(storage: MeshStorage) -> None:
     lease = storage.lease("leader", b"a", ttl=HOUR)
     assert not lease.held
     for use in (lambda: lease.token, lambda: storage.begin(lease=lease)):
@@ -144,7 +144,7 @@ def test_a_lease_is_entered_once_at_a_time_and_has_no_token_before(storage: Mesh
         assert lease.token > token
 
 
-def test_the_thread_of_a_lease_ends_with_the_block(storage: MeshStorage) -> None:
+def test_lease_renewal_thread_ends_with_block(storage: MeshStorage) -> None:
     assert background() == []
     with storage.lease("leader", b"a", ttl=HOUR):
         (thread,) = background()
@@ -159,7 +159,7 @@ def test_the_thread_of_a_lease_ends_with_the_block(storage: MeshStorage) -> None
     assert background() == []
 
 
-def test_a_lease_that_is_dropped_without_leaving_is_renewed_no_longer(storage: MeshStorage, raw: Raw) -> None:
+def test_garbage_collected_lease_is_no_longer_renewed(storage: MeshStorage, raw: Raw) -> None:
     lease = storage.lease("leader", b"a", ttl=TTL)
     lease.__enter__()
     assert len(background()) == 1
@@ -170,7 +170,7 @@ def test_a_lease_that_is_dropped_without_leaving_is_renewed_no_longer(storage: M
     assert eventually(lambda: background() == [])
 
 
-def test_a_forked_child_holds_nothing_and_gives_nothing_back(storage: MeshStorage, raw: Raw) -> None:
+def test_forked_child_neither_holds_nor_releases_parent_lease(storage: MeshStorage, raw: Raw) -> None:
     def leave() -> bool:
         held = lease.held
         stack.close()
@@ -185,7 +185,7 @@ def test_a_forked_child_holds_nothing_and_gives_nothing_back(storage: MeshStorag
 
 
 @pytest.mark.parametrize("committed", [True, False])
-def test_a_lease_whose_commit_has_an_unknown_outcome_is_no_lease(
+def test_lease_is_not_held_when_acquiring_commit_has_unknown_outcome(
     storage: MeshStorage, raw: Raw, monkeypatch: pytest.MonkeyPatch, committed: bool
 ) -> None:
     def lose_once(driver: ServerConnection, sql: bytes) -> None:
@@ -206,7 +206,7 @@ def test_a_lease_whose_commit_has_an_unknown_outcome_is_no_lease(
 
 
 @pytest.mark.slow
-def test_ctrl_c_at_any_moment_leaves_nothing(mesh_storage_url: str) -> None:
+def test_keyboard_interrupt_at_any_point_releases_lease(mesh_storage_url: str) -> None:
     code = """
 import signal, sys, threading, time, os, random
 from datetime import timedelta
@@ -231,7 +231,7 @@ print(interrupted)
 
 
 @pytest.mark.slow
-def test_a_signal_whose_handler_exits_ends_a_watch_and_gives_the_lease_back(mesh_storage_url: str) -> None:
+def test_exit_from_signal_handler_stops_watch_and_releases_lease(mesh_storage_url: str) -> None:
     code = """
 import signal, sys
 from datetime import timedelta
@@ -258,7 +258,7 @@ with MeshStorage.open(sys.argv[1]) as storage, storage.lease("leader", b"a", ttl
 # Mirrors
 
 
-def test_a_mirror_has_one_block_and_nothing_to_read_before(storage: MeshStorage) -> None:
+def test_mirror_is_single_use_and_unreadable_before_entering(storage: MeshStorage) -> None:
     mirror = storage.mirror("state")
     for read in (lambda: len(mirror), lambda: mirror["a"], lambda: mirror.get("a"), lambda: "a" in mirror):
         with pytest.raises(MeshStorageError, match="in a `with` block"):
@@ -267,7 +267,7 @@ def test_a_mirror_has_one_block_and_nothing_to_read_before(storage: MeshStorage)
         pass
 
 
-def test_the_thread_of_a_mirror_ends_with_the_block_at_once(storage: MeshStorage) -> None:
+def test_mirror_thread_ends_promptly_with_block(storage: MeshStorage) -> None:
     with storage.mirror("state", poll=60):
         assert len(background()) == 1
         begun = time.monotonic()
@@ -275,8 +275,8 @@ def test_the_thread_of_a_mirror_ends_with_the_block_at_once(storage: MeshStorage
     assert time.monotonic() - begun < 5
 
 
-def test_each_thread_that_waits_learns_of_each_change_also_while_it_works(storage: MeshStorage) -> None:
-    """One is quick and has waited again before the other is done with the change before."""
+def test_mirror_wait_reports_changes_made_while_thread_was_busy(storage: MeshStorage) -> None:
+    """The fast thread waits again before the slow thread has finished handling the previous change."""
     with storage.mirror("state", poll=POLL) as mirror, ThreadPoolExecutor(2) as threads:
         go_on, quick_saw = threading.Event(), SimpleQueue[int]()
 
@@ -302,7 +302,7 @@ def test_each_thread_that_waits_learns_of_each_change_also_while_it_works(storag
         assert slow.result(30) == 2
 
 
-def test_a_forked_child_keeps_what_was_there_and_is_told_that_nothing_follows(storage: MeshStorage) -> None:
+def test_forked_child_keeps_mirror_data_but_wait_raises_closed_error(storage: MeshStorage) -> None:
     def leave() -> bool:
         with pytest.raises(ClosedError):
             mirror.wait(30)

@@ -1,4 +1,4 @@
-"""Lost connections, outages and a server that stands still: the right error in time, and nothing left open."""
+"""Lost connections, outages and unresponsive servers raise the right error promptly and leave nothing open."""
 
 from __future__ import annotations
 
@@ -78,7 +78,7 @@ def changed(uow: UnitOfWork) -> UnitOfWork:
     ],
     ids=["call", "execute", "flush", "commit", "rollback", "end"],
 )
-def test_a_lost_connection_is_one_error_and_one_record_or_nothing_at_all_and_is_replaced(
+def test_lost_connection_is_reported_at_most_once_and_replaced(
     storage: MeshStorage, caplog: pytest.LogCaptureFixture, leave: Work, is_error: bool
 ) -> None:
     with pytest.raises(UnavailableError) if is_error else nullcontext() as error, storage.unit_of_work() as uow:
@@ -94,8 +94,8 @@ def test_a_lost_connection_is_one_error_and_one_record_or_nothing_at_all_and_is_
 
 
 @without_pooler
-def test_a_connection_in_doubt_is_never_lent_again(open_storage: Open, mesh_storage_url: str) -> None:
-    """A request to cancel may come late, and hit the statement of another."""
+def test_connection_is_discarded_after_transaction_timeout(open_storage: Open, mesh_storage_url: str) -> None:
+    """A late cancel request could otherwise cancel another transaction's statement."""
     with open_storage(mesh_storage_url, pool_size=1) as storage:
         with pytest.raises(StorageTimeoutError), storage.begin(timeout=0.2) as uow:
             pid = backend(uow)
@@ -107,7 +107,7 @@ def test_a_connection_in_doubt_is_never_lent_again(open_storage: Open, mesh_stor
 
 @without_pooler
 @pytest.mark.slow
-def test_a_lost_connection_is_no_lost_lease(storage: MeshStorage, raw: Raw) -> None:
+def test_lease_survives_terminated_connections(storage: MeshStorage, raw: Raw) -> None:
     ttl = timedelta(seconds=2)
     with storage.lease("leader", b"a", ttl=ttl) as lease:
         end = time.monotonic() + 2 * ttl.total_seconds()
@@ -118,7 +118,7 @@ def test_a_lost_connection_is_no_lost_lease(storage: MeshStorage, raw: Raw) -> N
 
 
 def terminate_within_commit(raw: Raw) -> threading.Thread:
-    """Let the next commit of something in the shared state wait, and end its session in a thread."""
+    """Block the next commit that writes to `mesh_state`, and start a thread that terminates its session."""
     at_commit(raw, "mesh_state", "PERFORM pg_advisory_xact_lock(1)")
     raw.execute("SELECT pg_advisory_lock(1)")
 
@@ -134,7 +134,7 @@ def terminate_within_commit(raw: Raw) -> threading.Thread:
     return thread
 
 
-def test_a_commit_whose_session_is_ended_has_an_unknown_outcome(storage: MeshStorage, raw: Raw) -> None:
+def test_session_terminated_during_commit_reports_unknown_outcome(storage: MeshStorage, raw: Raw) -> None:
     thread = terminate_within_commit(raw)
     with pytest.raises(UnavailableError) as error, storage.begin() as uow:
         uow.state.put("k", b"v")
@@ -142,7 +142,7 @@ def test_a_commit_whose_session_is_ended_has_an_unknown_outcome(storage: MeshSto
     assert (error.value.committed, error.value.retryable) == ("unknown", True)
 
 
-def test_run_does_not_forget_that_an_earlier_attempt_has_an_unknown_outcome(storage: MeshStorage, raw: Raw) -> None:
+def test_run_reports_unknown_commit_outcome_from_earlier_attempt(storage: MeshStorage, raw: Raw) -> None:
     thread = terminate_within_commit(raw)
     attempts = itertools.count(1)
 
@@ -157,19 +157,19 @@ def test_run_does_not_forget_that_an_earlier_attempt_has_an_unknown_outcome(stor
     assert (next(attempts), error.value.committed) == (3, "unknown")
 
 
-# A server that stands still
+# Unresponsive server
 
 
 @pytest.fixture(scope="module", params=["sync", "asyncio"])
 def local(request: pytest.FixtureRequest) -> Iterator[MeshStorage]:
-    """Yield a storage whose server runs on this machine, whatever the other tests run on."""
+    """Yield a storage with a local server, regardless of which server the other tests use."""
     with opener(request.param) as opens, opens("memory:") as storage:
         yield storage
 
 
 @contextmanager
 def standing_still() -> Iterator[Callable[[int], None]]:
-    """Yield what lets a process of the server stand still; the block must end long before it goes on."""
+    """Yield a function that freezes a server process, and check that the block ends long before it resumes."""
     with ExitStack() as thaw:
         begun = time.monotonic()
         yield lambda pid: thaw.enter_context(frozen(pid))
@@ -185,7 +185,7 @@ def write(uow: UnitOfWork) -> None:
 
 
 def write_much(uow: UnitOfWork) -> None:
-    uow.state.put("k", bytes(60_000_000))  # more than the socket takes
+    uow.state.put("k", bytes(60_000_000))  # This value is larger than the socket buffer.
 
 
 def write_in_a_savepoint(uow: UnitOfWork) -> None:
@@ -206,12 +206,12 @@ def commit(uow: UnitOfWork) -> None:
         ("unit_of_work", nothing, backend, True),
         ("unit_of_work", nothing, write_in_a_savepoint, True),
         ("unit_of_work", write, commit, True),
-        ("begin", write, nothing, True),  # it is committed
-        ("unit_of_work", write, nothing, False),  # it is rolled back
-        ("unit_of_work", commit, nothing, False),  # the session is reset
+        ("begin", write, nothing, True),  # The server freezes before the commit.
+        ("unit_of_work", write, nothing, False),  # The server freezes before the rollback.
+        ("unit_of_work", commit, nothing, False),  # The server freezes before the session reset.
     ],
 )
-def test_a_server_that_stands_still_keeps_nobody_longer_than_the_timeout(
+def test_transaction_timeout_is_enforced_when_server_is_frozen(
     local: MeshStorage, block: str, before: Work, after: Work, *, is_late: bool
 ) -> None:
     late = pytest.raises(StorageTimeoutError) if is_late else nullcontext()
@@ -225,15 +225,16 @@ def test_a_server_that_stands_still_keeps_nobody_longer_than_the_timeout(
 
 
 @pytest.mark.slow
-def test_of_a_server_that_stands_still_health_tells_soon(local: MeshStorage) -> None:
+def test_health_reports_timeout_promptly_when_server_is_frozen(local: MeshStorage) -> None:
     with standing_still() as freeze:
         freeze(local.run(backend))
         health = local.health()
     assert (health.ok, health.connected, type(health.error)) == (False, False, StorageTimeoutError)
 
 
-@pytest.mark.parametrize("local", ["sync"], indirect=True)  # a task is cancelled instead
-def test_who_is_interrupted_between_two_calls_does_not_wait_for_a_server_that_stands_still(local: MeshStorage) -> None:
+# In the async API, a task is canceled instead of interrupted.
+@pytest.mark.parametrize("local", ["sync"], indirect=True)
+def test_keyboard_interrupt_does_not_wait_for_frozen_server(local: MeshStorage) -> None:
     with standing_still() as freeze, pytest.raises(KeyboardInterrupt), local.begin() as uow:
         uow.state.put("interrupted", b"")
         freeze(backend(uow))
@@ -242,11 +243,11 @@ def test_who_is_interrupted_between_two_calls_does_not_wait_for_a_server_that_st
         assert uow.state.find("interrupted") is None
 
 
-# Outages of what runs for long
+# Outages during long-running operations
 
 
 def fail_to_connect(monkeypatch: pytest.MonkeyPatch, storage: MeshStorage, error: Exception, times: float) -> None:
-    """Let the next attempts to get a connection of the pool fail."""
+    """Make the next `times` attempts to acquire a pool connection fail."""
     pool = unwrapped(storage)._pool
     acquire, attempts = pool.acquire, itertools.count(1)
 
@@ -262,7 +263,7 @@ AWAY = UnavailableError("away", sqlstate="57P03")
 
 
 @without_pooler
-def test_while_the_server_is_away_a_worker_waits_and_says_so_once(
+def test_consumer_retries_during_outage_and_logs_outage_once(
     storage: MeshStorage, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     caplog.set_level(logging.INFO, "mesh_storage")
@@ -277,7 +278,7 @@ def test_while_the_server_is_away_a_worker_waits_and_says_so_once(
 
 
 @without_pooler
-def test_a_worker_ends_in_an_outage_before_a_failed_one_is_given_back(
+def test_consumer_stops_during_outage_without_waiting_to_requeue(
     storage: MeshStorage, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def handle(_uow: UnitOfWork, _delivery: Delivery) -> None:
@@ -293,14 +294,15 @@ def test_a_worker_ends_in_an_outage_before_a_failed_one_is_given_back(
 
 @without_pooler
 @pytest.mark.parametrize("error", [AWAY, StorageTimeoutError("locked", sqlstate="55P03")], ids=["server", "lock"])
-def test_while_a_watch_cannot_read_it_waits_and_says_so_once(
+def test_watch_retries_transient_errors_and_logs_outage_once(
     storage: MeshStorage, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch, error: MeshStorageError
 ) -> None:
     caplog.set_level(logging.INFO, "mesh_storage")
     watching = storage.watch("state", poll=POLL)
     next(watching)
     put(storage, "meanwhile")
-    fail_to_connect(monkeypatch, storage, error, times=6)  # the first one is the question whether to look
+    # The first failure hits the commit poll, which does not count as an attempt.
+    fail_to_connect(monkeypatch, storage, error, times=6)
     assert keys(next(watching)) == [("state", "meanwhile")]
     lost, back = logged(caplog, "watch")
     assert (lost["error"], lost["sqlstate"]) == (type(error).__name__, error.sqlstate)
@@ -309,7 +311,7 @@ def test_while_a_watch_cannot_read_it_waits_and_says_so_once(
 
 
 @without_pooler
-def test_lost_connections_of_a_watch_are_replaced_and_the_outage_is_logged_once(
+def test_watch_reconnects_after_lost_connection_and_logs_outage_once(
     storage: MeshStorage, raw: Raw, caplog: pytest.LogCaptureFixture
 ) -> None:
     caplog.set_level(logging.INFO, "mesh_storage")
@@ -330,7 +332,7 @@ def test_lost_connections_of_a_watch_are_replaced_and_the_outage_is_logged_once(
     ("begin", "end", "error"),
     [(Relay.stop, Relay.start, UnavailableError), (Relay.cut, Relay.mend, StorageTimeoutError)],
 )
-def test_an_outage_is_waited_out_within_the_wait_for_a_lease(
+def test_lease_acquisition_retries_during_outage_until_wait_expires(
     open_storage: Open,
     mesh_storage_url: str,
     tmp_path: Path,
@@ -351,7 +353,7 @@ def test_an_outage_is_waited_out_within_the_wait_for_a_lease(
 
 
 @without_pooler
-def test_the_age_of_a_mirror_tells_of_an_outage_which_is_waited_out_also_at_the_beginning(
+def test_mirror_survives_outages_and_reports_growing_age(
     storage: MeshStorage, open_storage: Open, mesh_storage_url: str, tmp_path: Path
 ) -> None:
     with relayed(mesh_storage_url, tmp_path) as relay, open_storage(relay.url) as reader:
@@ -372,7 +374,7 @@ def test_the_age_of_a_mirror_tells_of_an_outage_which_is_waited_out_also_at_the_
 
 
 @without_pooler
-def test_a_mirror_goes_on_once_there_is_room_for_a_temporary_file_again(
+def test_mirror_resumes_once_temporary_directory_is_usable_again(
     storage: MeshStorage, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     monkeypatch.setattr(spool, "_IN_MEMORY_BYTES", 1)
@@ -394,7 +396,9 @@ def test_a_mirror_goes_on_once_there_is_room_for_a_temporary_file_again(
     ],
     ids=["worker", "watch", "mirror"],
 )
-def test_an_error_that_will_not_pass_is_raised(storage: MeshStorage, raw: Raw, table: str, go_on: Any) -> None:
+def test_consume_watch_and_mirror_raise_permanent_errors_without_retrying(
+    storage: MeshStorage, raw: Raw, table: str, go_on: Any
+) -> None:
     with closing(storage.watch("state", poll=POLL)) as watching:
         next(watching)
         raw.execute(f"ALTER TABLE {table} RENAME TO elsewhere")

@@ -1,4 +1,4 @@
-"""Units of work that are used wrongly, or whose session or savepoint fails half-way: still all or nothing."""
+"""Tests that a unit of work stays atomic when it is misused or when its session or savepoint fails midway."""
 
 from __future__ import annotations
 
@@ -46,7 +46,7 @@ def divide_by_zero(uow: UnitOfWork) -> None:
     uow.session.execute(text("SELECT 1 / 0"))
 
 
-def test_after_a_failed_flush_nothing_is_committed_unless_it_is_rolled_back(storage: MeshStorage) -> None:
+def test_failed_flush_prevents_commit_until_rollback(storage: MeshStorage) -> None:
     with pytest.raises(MeshStorageError), storage.begin() as uow:
         uow.state.put("before", b"")
         with pytest.raises(DBAPIError):
@@ -64,7 +64,7 @@ def test_after_a_failed_flush_nothing_is_committed_unless_it_is_rolled_back(stor
 
 
 @pytest.mark.parametrize("fail", [flush_too_long, add_too_long, divide_by_zero])
-def test_a_savepoint_undoes_what_the_session_did_and_no_more(storage: MeshStorage, fail: Work) -> None:
+def test_session_error_in_savepoint_rolls_back_only_that_savepoint(storage: MeshStorage, fail: Work) -> None:
     with storage.begin() as uow:
         uow.state.put("before", b"")
         uow.session.add(StateEntry(key="session before", value=b""))
@@ -77,7 +77,7 @@ def test_a_savepoint_undoes_what_the_session_did_and_no_more(storage: MeshStorag
 
 
 @pytest.mark.parametrize("end", [UnitOfWork.commit, UnitOfWork.rollback, lambda uow: uow.session.rollback()])
-def test_inside_of_a_savepoint_the_whole_cannot_end(storage: MeshStorage, end: Work) -> None:
+def test_commit_and_rollback_are_rejected_inside_savepoint(storage: MeshStorage, end: Work) -> None:
     with storage.begin() as uow, uow.savepoint():
         uow.state.put("goes on", b"")
         with pytest.raises(MeshStorageError, match="savepoint"):
@@ -91,7 +91,7 @@ def test_inside_of_a_savepoint_the_whole_cannot_end(storage: MeshStorage, end: W
     assert stored(storage) == ["goes on", "inside of that"]
 
 
-def test_a_rollback_of_the_session_rolls_back_everything(storage: MeshStorage) -> None:
+def test_session_rollback_also_undoes_repository_writes(storage: MeshStorage) -> None:
     with storage.begin() as uow:
         uow.state.put("before", b"")
         uow.session.rollback()
@@ -100,9 +100,7 @@ def test_a_rollback_of_the_session_rolls_back_everything(storage: MeshStorage) -
 
 
 @pytest.mark.parametrize("used", [True, False])
-def test_what_a_block_of_the_session_has_rolled_back_is_not_taken_for_committed(
-    storage: MeshStorage, *, used: bool
-) -> None:
+def test_commit_fails_after_session_begin_block_rolled_back(storage: MeshStorage, *, used: bool) -> None:
     with pytest.raises(MeshStorageError, match="rolled back") as error, storage.begin() as uow:
         uow.state.put("before", b"")
         with pytest.raises(KeyError), uow.session.begin():
@@ -121,7 +119,7 @@ def test_what_a_block_of_the_session_has_rolled_back_is_not_taken_for_committed(
     assert stored(storage) == ["before", "within"]
 
 
-def test_after_an_undone_savepoint_of_the_session_an_update_succeeds(storage: MeshStorage) -> None:
+def test_update_can_be_repeated_after_begin_nested_rollback(storage: MeshStorage) -> None:
     with storage.begin() as uow:
         node = uow.nodes.add(Node(name="a", ip_address="10.0.0.1"))
     new = Node(name="b", ip_address="10.0.0.2")
@@ -139,7 +137,7 @@ def test_after_an_undone_savepoint_of_the_session_an_update_succeeds(storage: Me
         assert {each.name: each.port for each in uow.nodes.stream()} == {"a": 7, "b": 8443}
 
 
-def test_what_follows_a_failure_is_retryable_if_that_was(storage: MeshStorage) -> None:
+def test_errors_in_aborted_transaction_inherit_retryable_flag_of_cause(storage: MeshStorage) -> None:
     with storage.unit_of_work(isolation="repeatable read") as uow:
         uow.state.count()
         put(storage, "k")
@@ -161,7 +159,7 @@ every_snapshot = pytest.mark.parametrize("isolation", ["repeatable read", "seria
 
 
 @every_snapshot
-def test_an_old_snapshot_makes_no_gap_in_the_log(storage: MeshStorage, isolation: Isolation) -> None:
+def test_log_append_from_stale_snapshot_cannot_create_gap(storage: MeshStorage, isolation: Isolation) -> None:
     with pytest.raises(SerializationError), storage.begin(isolation=isolation) as old:
         assert old.consensus_log.last_index() == 0
         with storage.begin() as uow:
@@ -179,7 +177,9 @@ def test_an_old_snapshot_makes_no_gap_in_the_log(storage: MeshStorage, isolation
 
 
 @every_snapshot
-def test_an_old_snapshot_mixes_no_routing_tables(storage: MeshStorage, isolation: Isolation) -> None:
+def test_replace_all_is_rejected_after_transaction_has_taken_snapshot(
+    storage: MeshStorage, isolation: Isolation
+) -> None:
     with storage.begin() as uow:
         uow.routing_table.replace_all({"a": 1})
     with pytest.raises(InvalidInputError), storage.begin(isolation=isolation) as old:
@@ -191,7 +191,7 @@ def test_an_old_snapshot_mixes_no_routing_tables(storage: MeshStorage, isolation
         assert uow.routing_table.all() == {"c": 1}
 
 
-def test_a_negative_zero_is_appended_twice_without_harm(storage: MeshStorage) -> None:
+def test_appending_entry_with_negative_zero_twice_is_idempotent(storage: MeshStorage) -> None:
     with storage.begin() as uow:
         uow.consensus_log.append(1, 1, {"x": -0.0})
         uow.consensus_log.append(1, 1, {"x": -0.0})
@@ -200,7 +200,7 @@ def test_a_negative_zero_is_appended_twice_without_harm(storage: MeshStorage) ->
         assert [(entry.index, entry.entry) for entry in uow.consensus_log.range(1, 10)] == [(1, {"x": 0.0})]
 
 
-def test_one_unit_of_work_cannot_be_entered_twice_at_once(mesh_storage_url: str) -> None:
+def test_open_unit_of_work_cannot_be_entered_again(mesh_storage_url: str) -> None:
     with opened(mesh_storage_url, pool_size=2, pool_timeout=0.2) as storage:
         scope = storage.begin()
         with pytest.raises(MeshStorageError, match="already open"), scope as one:
@@ -210,12 +210,12 @@ def test_one_unit_of_work_cannot_be_entered_twice_at_once(mesh_storage_url: str)
         assert storage.health().pool_in_use == 0
         with storage.begin(), storage.begin(), pytest.raises(UnavailableError), scope:
             pass
-        with scope as again:  # It is open no more.
+        with scope as again:  # The context manager can be reused after it has exited.
             again.state.put("c", b"")
         assert stored(storage) == ["c"]
 
 
-def test_after_the_end_all_is_closed_but_what_was_read(storage: MeshStorage) -> None:
+def test_closed_unit_of_work_rejects_calls_but_results_stay_readable(storage: MeshStorage) -> None:
     with storage.begin() as uow:
         entry = uow.state.put("k", b"v")
         stream, session = uow.state.stream(), uow.session
@@ -237,9 +237,7 @@ def test_after_the_end_all_is_closed_but_what_was_read(storage: MeshStorage) -> 
     assert entry.created_at is not None
 
 
-def test_a_position_that_cannot_be_asked_for_leaves_transactions_as_they_are(
-    mesh_storage_url: str, service: Service
-) -> None:
+def test_failure_to_read_commit_position_does_not_affect_transactions(mesh_storage_url: str, service: Service) -> None:
     url = service.url(mesh_storage_url)
     with psycopg.connect(mesh_storage_url) as admin:
         admin.execute("REVOKE EXECUTE ON FUNCTION pg_control_system() FROM PUBLIC")
@@ -253,7 +251,7 @@ def test_a_position_that_cannot_be_asked_for_leaves_transactions_as_they_are(
         assert stored(storage) == ["committed"]
 
 
-def test_the_pauses_of_run_double_from_20_ms_to_2_s_minus_half_of_that_by_chance(
+def test_run_backoff_doubles_from_20_ms_to_2_s_with_jitter(
     storage: MeshStorage, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     def fails(_: UnitOfWork) -> None:
@@ -263,7 +261,7 @@ def test_the_pauses_of_run_double_from_20_ms_to_2_s_minus_half_of_that_by_chance
     pauses: list[float] = []
     monkeypatch.setattr(time, "sleep", pauses.append)
     with pytest.raises(UnavailableError):
-        storage.run(fails, attempts=1100)  # more than a float has powers of two
+        storage.run(fails, attempts=1100)  # With this many attempts, an uncapped power of two would overflow a float.
     assert len(pauses) == 1099
     for number, pause in enumerate(pauses):
         longest = min(2, 0.02 * 2 ** min(number, 10))
@@ -273,7 +271,7 @@ def test_the_pauses_of_run_double_from_20_ms_to_2_s_minus_half_of_that_by_chance
     assert logged == pytest.approx(pauses, abs=0.001)
 
 
-def test_a_session_may_make_more_savepoints_than_python_nests_calls(storage: MeshStorage) -> None:
+def test_session_supports_more_savepoints_than_python_recursion_limit(storage: MeshStorage) -> None:
     number = sys.getrecursionlimit()
     with storage.begin() as uow:
         for _ in range(number):
@@ -283,13 +281,13 @@ def test_a_session_may_make_more_savepoints_than_python_nests_calls(storage: Mes
     assert storage.run(lambda uow: uow.nodes.count()) == 1
 
 
-def test_a_savepoint_opens_no_session(storage: MeshStorage) -> None:
+def test_savepoint_does_not_create_orm_session(storage: MeshStorage) -> None:
     with storage.begin() as uow, uow.savepoint():
         uow.state.put("k", b"v")
         assert uow._transaction.session is None
 
 
-def test_a_block_that_is_left_twice_leaves_the_next_user_of_its_connection_alone(storage: MeshStorage) -> None:
+def test_exiting_closed_unit_of_work_again_does_not_affect_later_transaction(storage: MeshStorage) -> None:
     with (earlier := storage.unit_of_work()):
         pass
     with storage.begin() as uow:
@@ -298,7 +296,7 @@ def test_a_block_that_is_left_twice_leaves_the_next_user_of_its_connection_alone
     assert storage.run(lambda uow: uow.state.get("k")).value == b"v"
 
 
-def test_a_session_keeps_few_of_the_objects_with_json_that_pass_through_it(storage: MeshStorage) -> None:
+def test_session_identity_map_stays_bounded_when_streaming_json_rows(storage: MeshStorage) -> None:
     with storage.begin() as uow:
         uow.node_states.put_many({str(each): {} for each in range(5000)})
         passing = uow.session.scalars(select(NodeState).execution_options(yield_per=100))

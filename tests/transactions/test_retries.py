@@ -1,4 +1,4 @@
-"""`run` repeats what can succeed, and what was rolled back leaves no trace in the caller's objects."""
+"""`run` retries transient failures, and a rollback restores the state of the caller's objects."""
 
 from __future__ import annotations
 
@@ -67,7 +67,7 @@ def several_times(uow: UnitOfWork, node: Node) -> None:
 
 
 @pytest.mark.parametrize("lacking", ["connection", "lock"])
-def test_a_timeout_that_committed_nothing_is_tried_again_for_as_long_as_was_said(
+def test_run_with_within_option_retries_pool_and_lock_timeouts(
     open_storage: Open, mesh_storage_url: str, caplog: pytest.LogCaptureFixture, lacking: str
 ) -> None:
     def retried() -> bool:
@@ -92,7 +92,7 @@ WAYS = [by_the_repository, by_the_session, in_a_savepoint, several_times]
 
 
 @pytest.mark.parametrize("write", WAYS)
-def test_a_change_is_stored_by_the_attempt_that_succeeds(
+def test_run_restores_object_state_before_each_retry(
     storage: MeshStorage, node: Node, write: Callable[[UnitOfWork, Node], None]
 ) -> None:
     before, attempts = node.row_version, list[object]()
@@ -113,7 +113,7 @@ def test_a_change_is_stored_by_the_attempt_that_succeeds(
 
 
 @pytest.mark.parametrize("write", [by_the_repository, in_a_savepoint, several_times])
-def test_after_an_undone_savepoint_an_update_succeeds(
+def test_update_can_be_repeated_after_savepoint_rollback(
     storage: MeshStorage, node: Node, write: Callable[[UnitOfWork, Node], None]
 ) -> None:
     node.port = 7
@@ -129,7 +129,7 @@ def test_after_an_undone_savepoint_an_update_succeeds(
 
 
 @pytest.mark.parametrize("then", [lambda _: None, lambda uow: uow.state.find("k")], ids=["commit", "call"])
-def test_a_conflict_of_the_session_is_one_though_its_error_was_caught(
+def test_run_retries_serialization_failure_even_if_session_error_was_caught(
     storage: MeshStorage, node: Node, then: Callable[[UnitOfWork], object]
 ) -> None:
     attempts: list[int] = []
@@ -150,9 +150,7 @@ def test_a_conflict_of_the_session_is_one_though_its_error_was_caught(
     assert attempts == [0, 1]
 
 
-def test_a_change_whose_commit_was_refused_is_stored_by_the_next_attempt(
-    storage: MeshStorage, node: Node, raw: Raw
-) -> None:
+def test_run_stores_update_on_retry_after_commit_fails(storage: MeshStorage, node: Node, raw: Raw) -> None:
     at_commit(raw, "mesh_state", "RAISE serialization_failure")
     attempts: list[object] = []
 
@@ -168,7 +166,7 @@ def test_a_change_whose_commit_was_refused_is_stored_by_the_next_attempt(
     assert storage.run(lambda uow: uow.nodes.get(node.id)).port == 7
 
 
-def test_what_was_added_in_vain_has_its_id_and_no_times(storage: MeshStorage, node: Node) -> None:
+def test_rollback_keeps_generated_ids_but_clears_timestamps_and_versions(storage: MeshStorage, node: Node) -> None:
     new: list[Any] = [
         Mesh(name="m"),
         Route(source_node_id=node.id, target_node_id="node_01ARZ3NDEKTSV4RRFFQ69G5FAV"),
@@ -182,12 +180,12 @@ def test_what_was_added_in_vain_has_its_id_and_no_times(storage: MeshStorage, no
         uow.messages.store(new[2])
         ids = [each.id for each in new]
         raise Undo
-    assert [each.id for each in new] == ids  # so that a repetition is known as such
+    assert [each.id for each in new] == ids  # The ids are kept so that a repeated add is recognized as a duplicate.
     assert [getattr(each, "created", None) or getattr(each, "created_at", None) for each in [*new, other]] == [None] * 4
     assert (other.row_version, new[0].version, new[1].version, new[2].timestamp) == (None, None, None, None)
 
 
-def test_work_that_finds_nothing_may_lose_against_others_more_than_once(storage: MeshStorage) -> None:
+def test_run_retries_create_only_put_after_repeated_conflicts(storage: MeshStorage) -> None:
     def others(work: Any) -> None:
         with storage.begin() as uow:
             work(uow.state)
@@ -205,10 +203,10 @@ def test_work_that_finds_nothing_may_lose_against_others_more_than_once(storage:
     assert found == [None] * 4
 
 
-def test_an_update_whose_commit_was_lost_is_safe_to_repeat(
+def test_run_safely_repeats_update_after_commit_response_is_lost(
     storage: MeshStorage, node: Node, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """The server committed, but the client does not know."""
+    """The server commits the first attempt, but the client never receives the response."""
     commit, commit_async = Transaction._commit, AsyncTransaction._commit
     attempts: list[object] = []
 
@@ -238,7 +236,7 @@ def test_an_update_whose_commit_was_lost_is_safe_to_repeat(
     assert (stored.port, stored.row_version) == (7, node.row_version)
 
 
-def test_what_an_attempt_has_used_up_is_not_taken_for_nothing(storage: MeshStorage) -> None:
+def test_run_retry_rejects_generator_exhausted_by_earlier_attempt(storage: MeshStorage) -> None:
     def work(uow: UnitOfWork) -> None:
         attempts.append(uow.messages.store_many(messages))
         raise SerializationError
@@ -251,7 +249,7 @@ def test_what_an_attempt_has_used_up_is_not_taken_for_nothing(storage: MeshStora
 
 
 @pytest.mark.parametrize("read", ["nodes", "session", "state", "serializable"])
-def test_work_that_reads_first_loses_no_change(storage: MeshStorage, node: Node, read: str) -> None:
+def test_concurrent_read_modify_write_in_run_loses_no_updates(storage: MeshStorage, node: Node, read: str) -> None:
     def add_one(uow: UnitOfWork) -> None:
         if read == "state":
             entry = uow.state.find("sum")
@@ -283,7 +281,7 @@ def test_work_that_reads_first_loses_no_change(storage: MeshStorage, node: Node,
 
 
 @pytest.mark.parametrize("write", [by_the_repository, by_the_session])
-def test_a_conflict_that_cannot_go_away_ends_soon(
+def test_run_stops_after_two_attempts_on_permanent_version_conflict(
     storage: MeshStorage, node: Node, write: Callable[[UnitOfWork, Node], None]
 ) -> None:
     attempts = []
@@ -301,7 +299,7 @@ def test_a_conflict_that_cannot_go_away_ends_soon(
     assert not error.value.retryable
 
 
-def test_a_join_key_of_ones_own_is_no_conflict_with_an_update(storage: MeshStorage) -> None:
+def test_set_join_key_does_not_make_later_mesh_update_conflict(storage: MeshStorage) -> None:
     with storage.begin() as uow:
         mesh = uow.meshes.add(Mesh(name="m", allow_join=True))
     with storage.begin() as uow:
@@ -321,7 +319,7 @@ def test_a_join_key_of_ones_own_is_no_conflict_with_an_update(storage: MeshStora
 
 
 @pytest.mark.parametrize("goes_on", [False, True])
-def test_within_a_time_a_timeout_is_tried_again_though_the_work_caught_it(
+def test_run_with_within_option_retries_timeout_caught_by_callback(
     storage: MeshStorage, mesh_storage_url: str, goes_on: bool
 ) -> None:
     attempts: list[None] = []

@@ -1,4 +1,4 @@
-"""SQLAlchemy's session of a unit of work: in the same transaction, and what becomes of its objects."""
+"""Tests of `uow.session`: it shares the unit of work's transaction, and its objects survive a rollback."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ open_storage = both_apis.open_storage
 storage = both_apis.storage
 
 
-def test_the_session_is_in_the_same_transaction(storage: MeshStorage) -> None:
+def test_session_and_repositories_share_one_transaction(storage: MeshStorage) -> None:
     with storage.begin() as uow:
         uow.state.put("a", b"1")
         entry = uow.session.scalars(select(StateEntry)).one()
@@ -37,7 +37,7 @@ def test_the_session_is_in_the_same_transaction(storage: MeshStorage) -> None:
     assert stored(storage) == ["a", "b", "c"]
 
 
-def test_an_error_of_the_session_is_translated_as_it_leaves_and_ends_the_transaction(storage: MeshStorage) -> None:
+def test_session_error_aborts_transaction_and_is_translated_on_exit(storage: MeshStorage) -> None:
     with pytest.raises(AlreadyExistsError) as error, storage.begin() as uow:
         uow.state.put("a", b"")
         uow.session.execute(text("INSERT INTO mesh_state (key, value) VALUES ('a', '')"))
@@ -126,7 +126,7 @@ def is_in_a_savepoint(storage: MeshStorage, entry: StateEntry) -> None:
         is_in_a_savepoint,
     ],
 )
-def test_an_object_whose_unit_of_work_failed_is_stored_when_it_is_added_again(
+def test_object_from_failed_transaction_can_be_added_to_new_session(
     storage: MeshStorage, fails: Callable[[MeshStorage, StateEntry], None]
 ) -> None:
     entry = StateEntry(key="k", value=b"v")
@@ -138,7 +138,7 @@ def test_an_object_whose_unit_of_work_failed_is_stored_when_it_is_added_again(
     assert stored(storage) == ["k"]
 
 
-def test_a_changed_object_whose_unit_of_work_failed_is_changed_when_that_is_done_again(storage: MeshStorage) -> None:
+def test_attribute_change_can_be_repeated_after_transaction_rollback(storage: MeshStorage) -> None:
     with storage.begin() as uow:
         uow.state.put("k", b"old")
     with storage.unit_of_work() as uow:
@@ -152,7 +152,7 @@ def test_a_changed_object_whose_unit_of_work_failed_is_changed_when_that_is_done
         assert uow.state.get("k").value == b"new"
 
 
-def test_an_object_that_was_committed_stays_stored_and_readable(storage: MeshStorage) -> None:
+def test_committed_session_object_stays_usable_after_later_rollback(storage: MeshStorage) -> None:
     entry = StateEntry(key="k", value=b"v")
     with storage.unit_of_work() as uow:
         add_and_flush(uow, entry)
@@ -170,7 +170,7 @@ def test_an_object_that_was_committed_stays_stored_and_readable(storage: MeshSto
     assert (entry.value, read.key, read.value) == (b"newer", "k", b"newer")
 
 
-def test_a_savepoint_that_failed_leaves_the_objects_from_outside_of_it_in_the_session(storage: MeshStorage) -> None:
+def test_savepoint_rollback_keeps_earlier_objects_in_session(storage: MeshStorage) -> None:
     with storage.begin() as uow:
         uow.state.put("k", b"old")
     with storage.begin() as uow:
@@ -183,7 +183,7 @@ def test_a_savepoint_that_failed_leaves_the_objects_from_outside_of_it_in_the_se
     assert stored(storage) == ["k"]
 
 
-def test_what_is_added_after_a_flush_that_failed_is_let_go(storage: MeshStorage) -> None:
+def test_object_added_after_failed_flush_can_join_new_session(storage: MeshStorage) -> None:
     entry = StateEntry(key="k", value=b"v")
     with storage.unit_of_work() as uow:
         uow.state.put("taken", b"")
@@ -195,7 +195,7 @@ def test_what_is_added_after_a_flush_that_failed_is_let_go(storage: MeshStorage)
     assert stored(storage) == ["k"]
 
 
-def test_a_savepoint_of_the_session_that_is_left_open_is_committed(storage: MeshStorage) -> None:
+def test_commit_includes_changes_of_unclosed_begin_nested_savepoint(storage: MeshStorage) -> None:
     with storage.begin() as uow:
         uow.session.begin_nested()
         uow.session.add(StateEntry(key="k", value=b""))
@@ -203,7 +203,7 @@ def test_a_savepoint_of_the_session_that_is_left_open_is_committed(storage: Mesh
 
 
 @without_pooler
-def test_a_role_that_is_preset_stays_after_a_session(open_storage: Open, mesh_storage_url: str, raw: Raw) -> None:
+def test_role_set_by_alter_role_survives_connection_reset(open_storage: Open, mesh_storage_url: str, raw: Raw) -> None:
     login, owner = (f"{name}_{secrets.token_hex(4)}" for name in ("login", "owner"))
     raw.execute(f"CREATE ROLE {login} LOGIN SUPERUSER")
     raw.execute(f"CREATE ROLE {owner} SUPERUSER")
@@ -216,7 +216,9 @@ def test_a_role_that_is_preset_stays_after_a_session(open_storage: Open, mesh_st
         raw.execute(f"DROP ROLE {login}, {owner}")
 
 
-def test_a_commit_of_the_session_alone_is_warned_of(storage: MeshStorage, caplog: pytest.LogCaptureFixture) -> None:
+def test_session_commit_without_uow_commit_logs_warning_and_rolls_back(
+    storage: MeshStorage, caplog: pytest.LogCaptureFixture
+) -> None:
     def told() -> list[str]:
         return [record.levelname for record in caplog.records if getattr(record, "event", None) == "rollback"]
 

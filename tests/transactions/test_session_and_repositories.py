@@ -1,4 +1,4 @@
-"""The session and the repositories of a unit of work see what the other has done."""
+"""Tests that the session and the repositories of a unit of work see each other's changes."""
 
 from __future__ import annotations
 
@@ -31,14 +31,14 @@ storage = both_apis.storage
 
 @pytest.fixture
 def key(storage: MeshStorage) -> str:
-    """Return the id of a node that is stored, with a state."""
+    """Store a node and its state, and return the node's id."""
     with storage.begin() as uow:
         stored = uow.nodes.add(node())
         uow.node_states.put(stored.id, {"load": 1, "status": "up"})
         return str(stored.id)
 
 
-def test_a_repository_reads_what_the_session_has_changed_added_and_deleted(storage: MeshStorage, key: str) -> None:
+def test_repository_sees_pending_session_inserts_updates_and_deletes(storage: MeshStorage, key: str) -> None:
     with storage.begin() as uow:
         found = uow.session.get(Node, key)
         assert found is not None
@@ -51,7 +51,7 @@ def test_a_repository_reads_what_the_session_has_changed_added_and_deleted(stora
         assert uow.nodes.find(key) is None
 
 
-def test_a_merge_keeps_what_the_session_has_changed(storage: MeshStorage, key: str) -> None:
+def test_node_state_merge_keeps_pending_session_changes(storage: MeshStorage, key: str) -> None:
     with storage.begin() as uow:
         row = uow.session.get(NodeState, key)
         assert row is not None
@@ -62,9 +62,7 @@ def test_a_merge_keeps_what_the_session_has_changed(storage: MeshStorage, key: s
     assert storage.run(lambda uow: uow.node_states.get(key).state) == {"load": 3, "status": "draining"}
 
 
-def test_an_object_of_the_session_can_be_changed_after_a_repository_has_written_its_row(
-    storage: MeshStorage, key: str
-) -> None:
+def test_session_object_is_refreshed_after_repository_updates_its_row(storage: MeshStorage, key: str) -> None:
     with storage.begin() as uow:
         held = uow.session.scalars(select(Node)).one()
         copy = uow.nodes.get(key)
@@ -76,7 +74,7 @@ def test_an_object_of_the_session_can_be_changed_after_a_repository_has_written_
     assert (read.port, read.description) == (9000, "both")
 
 
-def test_an_object_whose_row_a_repository_deletes_leaves_the_session(storage: MeshStorage, key: str) -> None:
+def test_repository_delete_detaches_matching_session_object(storage: MeshStorage, key: str) -> None:
     with storage.begin() as uow:
         held = uow.session.get(Node, key)
         uow.nodes.delete(key)
@@ -85,7 +83,7 @@ def test_an_object_whose_row_a_repository_deletes_leaves_the_session(storage: Me
 
 
 @pytest.mark.parametrize("write", ["merge", "delete"])
-def test_an_object_of_the_session_is_as_before_once_a_savepoint_undoes_what_a_repository_wrote(
+def test_savepoint_rollback_restores_session_object_after_repository_write(
     storage: MeshStorage, key: str, write: str
 ) -> None:
     given: tuple[Any, ...] = (key, {"load": 2}) if write == "merge" else (key,)
@@ -101,7 +99,7 @@ def test_an_object_of_the_session_is_as_before_once_a_savepoint_undoes_what_a_re
 
 @pytest.mark.slow
 @without_pooler
-def test_a_repository_writes_beside_more_objects_than_a_statement_takes_parameters(storage: MeshStorage) -> None:
+def test_repository_write_refreshes_65536_session_objects_despite_parameter_limit(storage: MeshStorage) -> None:
     entries = {str(number): b"1" for number in range(2**16)}
     with storage.begin() as uow:
         uow.state.put_many(entries)
@@ -111,12 +109,12 @@ def test_a_repository_writes_beside_more_objects_than_a_statement_takes_paramete
         assert {each.value for each in held} == {b"2"}
 
 
-def test_json_that_is_changed_in_place_is_stored(storage: MeshStorage) -> None:
+def test_session_stores_in_place_json_mutation(storage: MeshStorage) -> None:
     storage.run(lambda uow: uow.runtime_config.put("k", {"peers": [{"port": 1}]}))
     with storage.begin() as uow:
         entry = uow.session.get(ConfigEntry, "k")
         assert entry is not None
-        entry.value["peers"][0]["port"] = True  # equal to 1 in Python, and not in JSON
+        entry.value["peers"][0]["port"] = True  # True equals 1 in Python, but not in JSON.
         assert uow.runtime_config.value("k") == {"peers": [{"port": True}]}
         entry.value["peers"].append({"port": 2})
         uow.session.flush()
@@ -126,7 +124,7 @@ def test_json_that_is_changed_in_place_is_stored(storage: MeshStorage) -> None:
     }
 
 
-def test_what_was_only_read_is_not_written(storage: MeshStorage, key: str) -> None:
+def test_session_does_not_write_unmodified_json_objects(storage: MeshStorage, key: str) -> None:
     stored = storage.run(lambda uow: uow.runtime_config.put("k", {"a": [1, 2.5, None]}))
     with storage.begin() as uow:
         assert uow.session.get(ConfigEntry, "k") is not None
@@ -135,13 +133,13 @@ def test_what_was_only_read_is_not_written(storage: MeshStorage, key: str) -> No
     assert storage.run(lambda uow: uow.runtime_config.get("k").version) == stored.version
 
 
-def test_an_error_of_what_the_session_has_waiting_is_that_of_the_call(storage: MeshStorage, key: str) -> None:
+def test_repository_call_raises_error_from_autoflush_of_pending_objects(storage: MeshStorage, key: str) -> None:
     with pytest.raises(AlreadyExistsError), storage.begin() as uow:
         uow.session.add(node())
         uow.nodes.get(key)
 
 
-def test_autoflush_may_be_switched_off_as_in_sqlalchemy(storage: MeshStorage, key: str) -> None:
+def test_no_autoflush_hides_pending_session_changes_from_repositories(storage: MeshStorage, key: str) -> None:
     with storage.begin() as uow:
         found = uow.session.get(Node, key)
         assert found is not None
@@ -151,7 +149,7 @@ def test_autoflush_may_be_switched_off_as_in_sqlalchemy(storage: MeshStorage, ke
         assert uow.nodes.get(key).port == 9000
 
 
-def test_a_read_only_unit_of_work_reads_on_beside_a_changed_object(storage: MeshStorage, key: str) -> None:
+def test_read_only_repository_reads_do_not_flush_modified_objects(storage: MeshStorage, key: str) -> None:
     with storage.unit_of_work(read_only=True) as uow:
         found = uow.session.get(Node, key)
         assert found is not None
@@ -163,7 +161,7 @@ def test_a_read_only_unit_of_work_reads_on_beside_a_changed_object(storage: Mesh
 
 @pytest.mark.parametrize("first_use", range(5))
 @pytest.mark.parametrize("raising", [(), ("outer",), ("inner",), ("outer", "inner")], ids=str)
-def test_a_session_may_join_at_any_place_among_savepoints(
+def test_session_can_be_first_used_at_any_savepoint_depth(
     storage: MeshStorage, first_use: int, raising: tuple[str, ...]
 ) -> None:
     entries: dict[int, StateEntry] = {}
@@ -196,9 +194,7 @@ def test_a_session_may_join_at_any_place_among_savepoints(
 
 
 @pytest.mark.parametrize("number", [3, pytest.param(2500, marks=pytest.mark.slow)])
-def test_json_that_is_changed_in_place_is_stored_though_nobody_keeps_its_object(
-    storage: MeshStorage, number: int
-) -> None:
+def test_json_mutation_is_stored_after_object_reference_is_dropped(storage: MeshStorage, number: int) -> None:
     with storage.begin() as uow:
         uow.node_states.put_many({str(each): {} for each in range(number)})
     with storage.begin() as uow:
@@ -210,7 +206,7 @@ def test_json_that_is_changed_in_place_is_stored_though_nobody_keeps_its_object(
         }
 
 
-def test_the_session_lets_go_of_what_replace_all_has_removed(storage: MeshStorage) -> None:
+def test_replace_all_removes_deleted_routing_entries_from_session(storage: MeshStorage) -> None:
     with storage.begin() as uow:
         uow.routing_table.put("removed", 1)
         held = uow.session.get(RoutingEntry, "removed")

@@ -1,4 +1,4 @@
-"""What a session does to its connection, and what is left of it for the repositories and for others."""
+"""Tests of how a session's use of its connection affects the repositories and later units of work."""
 
 from __future__ import annotations
 
@@ -33,7 +33,8 @@ every_way = pytest.mark.parametrize("how", [{}, {"timeout": 60}, {"isolation": "
 
 
 @every_way
-@pytest.mark.filterwarnings("ignore:transaction already deassociated")  # so SQLAlchemy tells a session
+# SQLAlchemy emits this warning when the session's connection ends the transaction.
+@pytest.mark.filterwarnings("ignore:transaction already deassociated")
 @pytest.mark.parametrize(
     "end",
     [
@@ -43,7 +44,7 @@ every_way = pytest.mark.parametrize("how", [{}, {"timeout": 60}, {"isolation": "
         lambda uow: uow.session.connection().rollback(),
     ],
 )
-def test_what_a_connection_that_is_kept_writes_is_not_committed_by_itself(
+def test_retained_session_connection_does_not_autocommit_after_commit_or_rollback(
     alone: MeshStorage, end: Callable[[UnitOfWork], None], how: dict[str, Any]
 ) -> None:
     with alone.unit_of_work(**how) as uow:
@@ -58,7 +59,7 @@ def test_what_a_connection_that_is_kept_writes_is_not_committed_by_itself(
 
 @every_way
 @pytest.mark.parametrize("end", [UnitOfWork.commit, UnitOfWork.rollback])
-def test_a_connection_that_is_kept_writes_in_the_transaction_of_its_unit_of_work(
+def test_retained_session_connection_writes_in_next_transaction_of_same_uow(
     alone: MeshStorage, end: Callable[[UnitOfWork], None], how: dict[str, Any]
 ) -> None:
     with alone.begin(**how) as uow:
@@ -70,16 +71,16 @@ def test_a_connection_that_is_kept_writes_in_the_transaction_of_its_unit_of_work
     assert {"after", "of the connection"} <= {*stored(alone)}
 
 
-def test_the_options_of_a_unit_of_work_do_not_stay_with_the_connection(alone: MeshStorage) -> None:
+def test_isolation_level_does_not_leak_to_next_unit_of_work(alone: MeshStorage) -> None:
     with alone.begin(isolation="serializable") as uow:
-        assert uow.session.is_active  # it is looked at, and executes nothing
+        assert uow.session.is_active  # This creates the session without executing a statement.
         uow.state.put("a", b"")
     with alone.begin(timeout=30) as uow:
         uow.state.put("b", b"")
         assert uow.session.scalar(text("SHOW transaction_isolation")) == "read committed"
 
 
-def test_an_object_whose_unit_of_work_failed_can_be_added_again(alone: MeshStorage) -> None:
+def test_pending_object_from_failed_transaction_can_be_added_again(alone: MeshStorage) -> None:
     mesh = Mesh(name="main")
     with pytest.raises(ZeroDivisionError), alone.begin() as uow:
         uow.session.add(mesh)
@@ -88,7 +89,7 @@ def test_an_object_whose_unit_of_work_failed_can_be_added_again(alone: MeshStora
     assert alone.run(lambda uow: uow.meshes.get_by_name("main")).id == mesh.id
 
 
-def test_encoding_and_time_zone_of_a_session_change_no_value(alone: MeshStorage) -> None:
+def test_session_encoding_and_time_zone_settings_do_not_corrupt_values(alone: MeshStorage) -> None:
     with alone.begin() as uow:
         uow.session.execute(text("SET LOCAL client_encoding = 'LATIN1'"))
         uow.session.execute(text("SET LOCAL timezone = 'Asia/Tokyo'"))
@@ -99,15 +100,17 @@ def test_encoding_and_time_zone_of_a_session_change_no_value(alone: MeshStorage)
     assert {entry.key for entry in alone.run(lambda uow: uow.runtime_config.page()).items} == {"\xe9", "\xc3\xa9"}
 
 
-def test_a_column_of_another_type_is_read_right(alone: MeshStorage, raw: Raw, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(prepared, "PLAN_LIFE_S", 0)  # so it is prepared anew each time
+def test_repository_reads_column_correctly_after_its_type_is_altered(
+    alone: MeshStorage, raw: Raw, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(prepared, "PLAN_LIFE_S", 0)  # The statement is now prepared again for every call.
     alone.run(lambda uow: uow.consensus_log.append(7, 1, {}))
     for kind in ("integer", "numeric", "bigint"):
         assert alone.run(lambda uow: uow.consensus_log.get(1)).term == 7
         raw.execute(f"ALTER TABLE mesh_consensus_log ALTER term TYPE {kind}")
 
 
-def test_a_session_may_deallocate_prepared_statements(alone: MeshStorage) -> None:
+def test_repositories_work_after_session_runs_deallocate_all(alone: MeshStorage) -> None:
     with alone.begin() as uow:
         uow.state.put("k", b"")
         uow.session.execute(text("DEALLOCATE ALL"))
@@ -115,7 +118,7 @@ def test_a_session_may_deallocate_prepared_statements(alone: MeshStorage) -> Non
     assert alone.run(lambda uow: uow.state.get("k")).value == b"v"
 
 
-def test_a_conflict_stays_retryable_though_the_session_went_on(alone: MeshStorage, raw: Raw) -> None:
+def test_serialization_failure_stays_retryable_after_later_session_query_fails(alone: MeshStorage, raw: Raw) -> None:
     with pytest.raises(MeshStorageError) as error, alone.begin(isolation="repeatable read") as uow:
         connection = uow.session.connection()
         assert uow.state.count() == 0
@@ -126,6 +129,6 @@ def test_a_conflict_stays_retryable_though_the_session_went_on(alone: MeshStorag
     assert error.value.retryable
 
 
-def test_a_timeout_is_told_though_nothing_is_open(alone: MeshStorage, raw: Raw) -> None:
+def test_transaction_timeout_is_raised_even_if_no_statement_ran(alone: MeshStorage, raw: Raw) -> None:
     with pytest.raises(StorageTimeoutError), alone.begin(timeout=0.1, read_only=True):
         raw.execute("SELECT pg_sleep(0.2)")

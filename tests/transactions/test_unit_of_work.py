@@ -1,4 +1,4 @@
-"""Units of work: all or nothing, their isolation and timeouts, repeated by `run`."""
+"""Tests of units of work: atomicity, isolation levels, timeouts, and retries by `run`."""
 
 from __future__ import annotations
 
@@ -37,7 +37,7 @@ def setting(uow: UnitOfWork, name: str) -> str:
     return str(uow.session.execute(text(f"SHOW {name}")).scalar_one())
 
 
-def test_a_unit_of_work_spans_all_repositories_and_is_all_or_nothing(storage: MeshStorage) -> None:
+def test_unit_of_work_is_atomic_across_all_repositories(storage: MeshStorage) -> None:
     with storage.unit_of_work() as uow:
         uow.state.put("a", b"")
         uow.consensus_log.append(1, 1, {})
@@ -59,7 +59,7 @@ def test_a_unit_of_work_spans_all_repositories_and_is_all_or_nothing(storage: Me
     assert stored(storage) == ["a", "c"]
 
 
-def test_a_savepoint_undoes_its_own_block_alone(storage: MeshStorage) -> None:
+def test_savepoint_rolls_back_only_its_own_block(storage: MeshStorage) -> None:
     with storage.begin() as uow:
         uow.meshes.add(Mesh(name="taken"))
         with uow.savepoint():
@@ -73,7 +73,7 @@ def test_a_savepoint_undoes_its_own_block_alone(storage: MeshStorage) -> None:
     assert stored(storage) == ["kept", "last"]
 
 
-def test_nothing_is_committed_after_an_error_that_was_caught(storage: MeshStorage) -> None:
+def test_caught_database_error_still_aborts_transaction(storage: MeshStorage) -> None:
     with pytest.raises(MeshStorageError, match="rolled back") as error, storage.begin() as uow:
         uow.meshes.add(Mesh(name="taken"))
         with pytest.raises(AlreadyExistsError) as caught:
@@ -87,13 +87,13 @@ def test_nothing_is_committed_after_an_error_that_was_caught(storage: MeshStorag
         uow.meshes.add(Mesh(name="taken"))
         with pytest.raises(AlreadyExistsError):
             uow.meshes.add(Mesh(name="taken"))
-        uow.rollback()  # lets it go on
+        uow.rollback()  # The rollback makes the unit of work usable again.
         uow.state.put("a", b"")
     assert stored(storage) == ["a"]
 
 
 @pytest.mark.parametrize("isolation", [None, "repeatable read", "serializable"])
-def test_a_read_only_unit_of_work_reads_and_refuses_to_write(storage: MeshStorage, isolation: Any) -> None:
+def test_read_only_unit_of_work_allows_reads_and_rejects_writes(storage: MeshStorage, isolation: Any) -> None:
     put(storage, "a")
     with storage.begin(read_only=True, isolation=isolation) as uow:
         assert uow.state.count() == 1
@@ -111,7 +111,7 @@ def test_a_read_only_unit_of_work_reads_and_refuses_to_write(storage: MeshStorag
     assert stored(storage) == ["a"]
 
 
-def test_durability_and_isolation_are_what_was_asked_for_and_do_not_stay_with_the_connection(
+def test_isolation_and_durability_options_apply_to_one_transaction_only(
     open_storage: Open, mesh_storage_url: str, raw: Raw
 ) -> None:
     raw.execute(f"ALTER DATABASE {raw.info.dbname} SET synchronous_commit = on")
@@ -134,7 +134,7 @@ def test_durability_and_isolation_are_what_was_asked_for_and_do_not_stay_with_th
 
 
 @pytest.mark.parametrize(("name", "sqlstate"), [("lock_timeout", "55P03"), ("statement_timeout", "57014")])
-def test_the_timeouts_of_the_settings_are_kept(
+def test_lock_timeout_and_statement_timeout_settings_are_enforced(
     open_storage: Open, mesh_storage_url: str, raw: Raw, name: str, sqlstate: str
 ) -> None:
     with open_storage(mesh_storage_url, **{name: 0.1}) as storage, raw.transaction():
@@ -144,7 +144,7 @@ def test_the_timeouts_of_the_settings_are_kept(
         assert error.value.sqlstate == sqlstate
 
 
-def test_the_timeout_ends_a_statement_a_wait_for_a_lock_and_the_whole(storage: MeshStorage, raw: Raw) -> None:
+def test_timeout_option_limits_lock_waits_and_total_transaction_time(storage: MeshStorage, raw: Raw) -> None:
     put(storage, "a")
     with raw.transaction():
         raw.execute("UPDATE mesh_state SET value = 'locked'")
@@ -162,7 +162,7 @@ def test_the_timeout_ends_a_statement_a_wait_for_a_lock_and_the_whole(storage: M
     assert stored(storage) == ["a", "b"]
 
 
-def test_an_empty_or_committed_unit_of_work_may_have_a_timeout(storage: MeshStorage) -> None:
+def test_timeout_option_works_with_empty_or_already_committed_transaction(storage: MeshStorage) -> None:
     with storage.begin(timeout=5):
         pass
     with storage.begin(timeout=5) as uow:
@@ -171,7 +171,7 @@ def test_an_empty_or_committed_unit_of_work_may_have_a_timeout(storage: MeshStor
     assert stored(storage) == ["k"]
 
 
-def test_a_full_pool_is_unavailable_and_free_again_afterwards(open_storage: Open, mesh_storage_url: str) -> None:
+def test_exhausted_pool_raises_unavailable_error_and_recovers(open_storage: Open, mesh_storage_url: str) -> None:
     with open_storage(mesh_storage_url, pool_size=2, pool_timeout=0.1) as storage:
         with storage.begin() as one, storage.begin() as two:
             with pytest.raises(UnavailableError, match="pool_size") as error, storage.begin():
@@ -180,14 +180,17 @@ def test_a_full_pool_is_unavailable_and_free_again_afterwards(open_storage: Open
             with pytest.raises(StorageTimeoutError), storage.begin(timeout=0.05):
                 pass
             health = storage.health()
-            assert (health.ok, health.pool_in_use, health.pool_size) == (True, 2, 2)  # by a connection of its own
+            # The health check uses a separate connection.
+            assert (health.ok, health.pool_in_use, health.pool_size) == (True, 2, 2)
             one.state.put("a", b"")
             two.state.put("b", b"")
         assert stored(storage) == ["a", "b"]
         assert storage.health().pool_in_use == 0
 
 
-def test_run_begins_anew_after_a_retryable_error(storage: MeshStorage, caplog: pytest.LogCaptureFixture) -> None:
+def test_run_retries_retryable_error_in_new_unit_of_work(
+    storage: MeshStorage, caplog: pytest.LogCaptureFixture
+) -> None:
     tried: list[UnitOfWork] = []
 
     def work(uow: UnitOfWork) -> int:
@@ -205,7 +208,7 @@ def test_run_begins_anew_after_a_retryable_error(storage: MeshStorage, caplog: p
     assert events == [("retry", 1), ("retry", 2)]
 
 
-def test_run_gives_up_after_its_attempts_and_at_once_on_other_errors(storage: MeshStorage) -> None:
+def test_run_stops_at_attempt_limit_or_on_non_retryable_error(storage: MeshStorage) -> None:
     tried: list[type[Exception]] = []
 
     def fail(error: type[Exception]) -> Any:
@@ -223,8 +226,8 @@ def test_run_gives_up_after_its_attempts_and_at_once_on_other_errors(storage: Me
     assert tried == [SerializationError, SerializationError, StorageTimeoutError, Undo]
 
 
-def test_write_skew_is_a_serialization_error_at_commit(storage: MeshStorage) -> None:
-    with pytest.raises(SerializationError) as error:  # noqa: SIM117 - the second begins within the first
+def test_write_skew_raises_serialization_error_at_commit(storage: MeshStorage) -> None:
+    with pytest.raises(SerializationError) as error:  # noqa: SIM117 - must enclose both blocks
         with storage.begin(isolation="serializable") as one, storage.begin(isolation="serializable") as two:
             for uow, key in ((one, "a"), (two, "b")):
                 assert uow.state.count() == 0
@@ -233,7 +236,7 @@ def test_write_skew_is_a_serialization_error_at_commit(storage: MeshStorage) -> 
     assert len(stored(storage)) == 1
 
 
-def test_a_deadlock_is_a_serialization_error_for_one_of_the_two(storage: MeshStorage) -> None:
+def test_deadlock_raises_serialization_error_in_one_of_two_transactions(storage: MeshStorage) -> None:
     with storage.begin() as uow:
         for key in ("a", "b"):
             uow.state.put(key, b"")
@@ -246,7 +249,7 @@ def test_a_deadlock_is_a_serialization_error_for_one_of_the_two(storage: MeshSto
                 together.wait(30)
                 uow.state.put(order[1], b"new")
         except SerializationError as error:
-            assert (error.sqlstate, error.retryable) == ("40P01", True)  # noqa: PT017 - either of the two may lose
+            assert (error.sqlstate, error.retryable) == ("40P01", True)  # noqa: PT017 - either may fail
             return False
         return True
 
@@ -254,7 +257,9 @@ def test_a_deadlock_is_a_serialization_error_for_one_of_the_two(storage: MeshSto
         assert sorted(pool.map(worker, ("ab", "ba"))) == [False, True]
 
 
-def test_after_close_every_call_is_a_closed_error(open_storage: Open, mesh_storage_url: str) -> None:
+def test_closed_storage_rejects_new_calls_but_lets_open_transaction_finish(
+    open_storage: Open, mesh_storage_url: str
+) -> None:
     with open_storage(mesh_storage_url) as storage:
         with storage.unit_of_work() as ended:
             ended.state.put("a", b"")

@@ -1,4 +1,4 @@
-"""Wherever a duration is taken, seconds and a `timedelta` mean the same, and anything else is refused by its name."""
+"""Every duration argument accepts seconds or a `timedelta`, and rejects other values with an error that names it."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from tests.support.helpers import message, refused
 
 
 def in_work(work: Callable[[Any, Any], object]) -> Callable[[MeshStorage, Any], object]:
-    """Return a call of the storage that does some work with a duration, and takes it back."""
+    """Return a function that runs `work` with a duration in a unit of work and then rolls back."""
 
     def call(storage: MeshStorage, value: Any) -> None:
         with storage.unit_of_work() as uow:
@@ -27,7 +27,7 @@ def in_work(work: Callable[[Any, Any], object]) -> Callable[[MeshStorage, Any], 
 
 
 def nothing(*_: object) -> None:
-    """Be done."""
+    """Do nothing."""
 
 
 def consume(storage: MeshStorage, **terms: Any) -> None:
@@ -81,7 +81,7 @@ TAKEN: dict[str, Callable[[MeshStorage, Any], object]] = {
 
 
 @pytest.mark.parametrize("place", TAKEN)
-def test_seconds_and_a_timedelta_are_taken_and_nothing_else(storage: MeshStorage, place: str) -> None:
+def test_duration_arguments_accept_only_seconds_or_timedelta(storage: MeshStorage, place: str) -> None:
     take, field = TAKEN[place], place.split()[1]
     with storage.begin() as uow:
         uow.messages.send(Message(id="m", from_node="a", to_node="c", content=b""))
@@ -92,7 +92,7 @@ def test_seconds_and_a_timedelta_are_taken_and_nothing_else(storage: MeshStorage
             take(storage, wrong)
 
 
-def test_both_mean_the_same_time(storage: MeshStorage) -> None:
+def test_ttl_in_seconds_and_as_timedelta_give_same_expiry(storage: MeshStorage) -> None:
     with storage.begin() as uow:
         for ttl in (90, 90.0, timedelta(minutes=1.5)):
             entry = uow.state.put("k", b"", ttl=ttl)
@@ -107,7 +107,7 @@ def test_both_mean_the_same_time(storage: MeshStorage) -> None:
 @example(value=0, zero=False)
 @example(value=-0.0, zero=True)
 @example(value=float(DAY_S), zero=False)
-def test_a_duration_is_read_as_it_is_or_refused(value: float | timedelta, zero: bool) -> None:
+def test_duration_check_preserves_valid_values_and_rejects_out_of_range(value: float | timedelta, zero: bool) -> None:
     seconds = value.total_seconds() if isinstance(value, timedelta) else value
     shortest = 0 if zero else None
     if 0 < seconds <= DAY_S or (zero and seconds == 0):

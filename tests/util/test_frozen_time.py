@@ -1,4 +1,4 @@
-"""What waits goes on while a test of a service lets the time stand still."""
+"""Polling and timeouts keep working when an application's tests freeze the clock."""
 
 from __future__ import annotations
 
@@ -17,13 +17,13 @@ from tests.support.helpers import put, send
 
 @pytest.fixture
 def storage(mesh_storage: MeshStorage, monkeypatch: pytest.MonkeyPatch) -> MeshStorage:
-    """Return an open storage, after replacing what freezegun does."""
+    """Return an open storage, after freezing the `time` module's clocks as freezegun does."""
     for name in ("time", "monotonic", "perf_counter", "time_ns", "monotonic_ns", "perf_counter_ns"):
         monkeypatch.setattr(time, name, partial(next, repeat(getattr(time, name)())))
     return mesh_storage
 
 
-def test_a_watch_and_a_mirror_see_what_changes(storage: MeshStorage) -> None:
+def test_watch_and_mirror_see_changes_when_time_is_frozen(storage: MeshStorage) -> None:
     batches = storage.watch("state", poll=0.01)
     assert next(batches).changes == []
     with storage.mirror("state", poll=0.01) as mirror:
@@ -34,7 +34,7 @@ def test_a_watch_and_a_mirror_see_what_changes(storage: MeshStorage) -> None:
     assert [change.entry.value for change in next(batches).changes] == [b"2"]
 
 
-def test_a_worker_looks_again(storage: MeshStorage) -> None:
+def test_consumer_keeps_polling_when_time_is_frozen(storage: MeshStorage) -> None:
     def handle(_uow: UnitOfWork, delivery: Delivery) -> None:
         handled.append(delivery.message.id)
         if delivery.message.id == "m-2":
@@ -70,6 +70,8 @@ def take_too_long(storage: MeshStorage) -> None:
     ("wait", "ends_with"),
     [(wait_for_a_lease, ConflictError), (try_again, UnavailableError), (take_too_long, StorageTimeoutError)],
 )
-def test_a_limit_is_kept(storage: MeshStorage, wait: Callable[[MeshStorage], None], ends_with: type[Exception]) -> None:
+def test_timeouts_still_expire_when_time_is_frozen(
+    storage: MeshStorage, wait: Callable[[MeshStorage], None], ends_with: type[Exception]
+) -> None:
     with pytest.raises(ends_with):
         wait(storage)

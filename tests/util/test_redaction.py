@@ -1,4 +1,4 @@
-"""What others wrote reaches a terminal or a log only as printable text."""
+"""Untrusted text reaches a terminal or a log only with its control characters escaped."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ def url(mesh_storage_databases: Databases) -> Iterator[str]:
     signal.signal(signal.SIGTERM, before)
 
 
-def test_an_error_repeats_what_others_wrote_as_printable_text(url: str) -> None:
+def test_error_message_escapes_control_characters(url: str) -> None:
     assert str(MeshStorageError(f"two\nlines, {RED}")) == f"two\nlines, {ESCAPED}"
     place, _, query = url.partition("?")
     with pytest.raises(MeshStorageError) as error:
@@ -40,7 +40,7 @@ def test_an_error_repeats_what_others_wrote_as_printable_text(url: str) -> None:
     assert r'"\x1b[31m" does not exist' in str(error.value)
 
 
-def test_a_log_record_is_printable_and_keeps_its_template_where_it_was(caplog: pytest.LogCaptureFixture) -> None:
+def test_log_record_escapes_control_characters_and_keeps_template_when_clean(caplog: pytest.LogCaptureFixture) -> None:
     logger = logging.getLogger("mesh_storage")
     logger.warning("skipped: %s", RED)
     logger.warning("skipped: %s", "é")
@@ -48,7 +48,7 @@ def test_a_log_record_is_printable_and_keeps_its_template_where_it_was(caplog: p
     assert caplog.records[1].msg == "skipped: %s"
 
 
-def test_a_secret_is_a_text_that_does_not_show() -> None:
+def test_secret_behaves_as_string_but_is_hidden_in_repr() -> None:
     assert (as_secret("abc"), f"{as_secret('abc')}", as_secret(None)) == ("abc", "abc", None)
     assert "abc" not in repr({"password": Secret("abc")})
 
@@ -71,7 +71,9 @@ LINES = [
 
 @settings(derandomize=True, database=None, deadline=None, suppress_health_check=list(HealthCheck))
 @given(line=st.sampled_from(LINES), word=WORDS)
-def test_any_command_line_ends_in_words_and_an_exit_code(url: str, line: list[str], word: str) -> None:
+def test_cli_handles_arbitrary_arguments_with_printable_output_and_exit_code(
+    url: str, line: list[str], word: str
+) -> None:
     printed = [io.TextIOWrapper(io.BytesIO(), "ascii", errors) for errors in ("strict", "backslashreplace")]
     with pytest.MonkeyPatch.context() as patch:
         patch.setenv("MESH_STORAGE_URL", url)
@@ -89,7 +91,7 @@ def test_any_command_line_ends_in_words_and_an_exit_code(url: str, line: list[st
     assert said.replace("\n", "").replace("\t", "").isprintable()
 
 
-def test_a_signal_during_the_start_ends_process_1() -> None:
+def test_sigterm_during_cli_startup_terminates_process_running_as_pid_1() -> None:
     program = """
 import os, signal, sys
 from mesh_storage.cli import main
