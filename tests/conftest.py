@@ -1,4 +1,4 @@
-"""The fixtures of all tests: those that services use, and a second storage on the same database."""
+"""Fixtures for all tests, in addition to the public fixtures of `mesh_storage.testing`."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ from tests.support.redis_server import RedisServer, redis_server
 from tests.support.reusable_database import EmptiedDatabase
 from tools.test_matrix import find
 
-if TYPE_CHECKING:  # imported as a plugin below, so that its assertions are rewritten
+if TYPE_CHECKING:  # This module is loaded as a plugin below, so that its assertions are rewritten.
     from mesh_storage.testing import Databases
 
 FROZEN_S = 6.0
@@ -33,9 +33,10 @@ pytest_plugins = ["mesh_storage.testing", "tests.support.pytest_reporting"]
 
 
 def pytest_configure() -> None:
-    """Let Ctrl-C end what the tests start: in the background, a shell lets its commands ignore it.
+    """Restore the SIGINT handler, and enable coverage for the bundled server's supervisor.
 
-    And measure the supervisor of the bundled server, which gets little of the environment.
+    A shell makes background commands ignore SIGINT, and the processes that tests start would inherit that. The
+    supervisor receives only a few environment variables, so the coverage variables must be added.
     """
     libpq_env.NEEDED_KINDS += ("COVERAGE_",)
     if signal.getsignal(signal.SIGINT) is signal.SIG_IGN:
@@ -43,7 +44,7 @@ def pytest_configure() -> None:
 
 
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
-    """Skip what a distributed database refuses, if the databases of the tests are distributed."""
+    """Skip the tests marked `one_server` if the test databases are distributed."""
     if os.environ.get("MESH_STORAGE_TEST_DISTRIBUTE") == "1":
         for item in items:
             if item.get_closest_marker("one_server"):
@@ -51,14 +52,14 @@ def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
 
 
 def pytest_collection_finish() -> None:
-    """Hide what has been imported from the garbage collector, whose passes over it stop all threads for a second."""
+    """Exclude imported objects from garbage collection, because scanning them stops all threads for a second."""
     gc.collect()
     gc.freeze()
 
 
 @pytest.fixture(autouse=True)
 def no_settings_from_outside(monkeypatch: pytest.MonkeyPatch, tmp_path_factory: pytest.TempPathFactory) -> None:
-    """Keep the environment and the .env of whoever runs the tests out of them."""
+    """Isolate the tests from the developer's environment variables and `.env` file."""
     for name in list(os.environ):
         if name.startswith("MESH_STORAGE_") and name not in KEPT:
             monkeypatch.delenv(name)
@@ -67,18 +68,19 @@ def no_settings_from_outside(monkeypatch: pytest.MonkeyPatch, tmp_path_factory: 
 
 @pytest.fixture
 def unmeasured(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Start processes without coverage, whose tracer loses what a signal handler raises.
+    """Start subprocesses without coverage, whose tracer loses exceptions raised by signal handlers.
 
-    At every call it looks a greenlet up in a WeakKeyDictionary, in Python, and clears whatever that raises.
+    On every call, the tracer runs Python code to look up a greenlet in a WeakKeyDictionary, and clears any exception
+    raised there.
     """
     monkeypatch.delenv("COVERAGE_PROCESS_CONFIG", raising=False)
 
 
 @pytest.fixture
 def tmp_path() -> Iterator[Path]:
-    """Yield a directory outside of pytest's own, which every new run of pytest closes to other accounts.
+    """Yield a directory outside pytest's base directory, which each new pytest run closes to other accounts.
 
-    Root's servers run under another account, and some start anew in the middle of a test.
+    When the tests run as root, the servers run under another account, and some restart during a test.
     """
     with tempfile.TemporaryDirectory(prefix="mesh_storage-test-", ignore_cleanup_errors=True) as directory:
         yield Path(directory)
@@ -86,7 +88,7 @@ def tmp_path() -> Iterator[Path]:
 
 @pytest.fixture(scope="session")
 def programs(mesh_storage_databases: Databases) -> Path:
-    """Return the programs of the PostgreSQL version that is tested."""
+    """Return the directory of the binaries for the PostgreSQL version under test."""
     with mesh_storage_databases.fresh(with_schema=False) as url, psycopg.connect(url) as connection:
         found = find(str(connection.info.server_version // 10_000))
     assert found is not None
@@ -95,14 +97,14 @@ def programs(mesh_storage_databases: Databases) -> Path:
 
 @pytest.fixture(scope="session")
 def service(mesh_storage_databases: Databases) -> Iterator[roles.Service]:
-    """Yield the role of a service."""
+    """Yield the service role."""
     with roles.service_role(mesh_storage_databases) as role:
         yield role
 
 
 @pytest.fixture(scope="session")
 def emptied_database(mesh_storage_databases: Databases, service: roles.Service) -> Iterator[EmptiedDatabase]:
-    """Yield the database for tests that need no new one, in which the service has its rights."""
+    """Yield the reusable database, in which the service role has its privileges."""
     database = EmptiedDatabase(mesh_storage_databases, prepare=service.url)
     yield database
     database.close()
@@ -110,7 +112,7 @@ def emptied_database(mesh_storage_databases: Databases, service: roles.Service) 
 
 @pytest.fixture(scope="session")
 def unchanged_url(mesh_storage_databases: Databases, service: roles.Service) -> Iterator[str]:
-    """Yield the URL of the database for tests that commit nothing, so that it need not be emptied."""
+    """Yield the URL of a database for tests that commit nothing, so it never needs to be emptied."""
     with mesh_storage_databases.fresh() as url:
         service.url(url)
         yield url
@@ -118,27 +120,27 @@ def unchanged_url(mesh_storage_databases: Databases, service: roles.Service) -> 
 
 @pytest.fixture
 def storage(mesh_storage: MeshStorage) -> MeshStorage:
-    """Return the storage by a shorter name."""
+    """Return the `mesh_storage` fixture under a shorter name."""
     return mesh_storage
 
 
 @pytest.fixture
 def uow(mesh_storage: MeshStorage) -> Iterator[UnitOfWork]:
-    """Yield an open unit of work that nobody commits."""
+    """Yield a unit of work that is never committed."""
     with mesh_storage.unit_of_work() as unit:
         yield unit
 
 
 @pytest.fixture
 def raw(mesh_storage_url: str) -> Iterator[psycopg.Connection[Any]]:
-    """Yield a connection that is none of the library's."""
+    """Yield a plain psycopg connection that bypasses the library."""
     with psycopg.connect(mesh_storage_url, autocommit=True) as connection:
         yield connection
 
 
 @contextmanager
 def frozen(pid: int) -> Generator[None]:
-    """Let a process of the server stand still for a block, as one on a stalled disk or a paused machine does."""
+    """Suspend a server process during the block, to simulate a stalled disk or a paused machine."""
     thaw = threading.Timer(FROZEN_S, os.kill, (pid, signal.SIGCONT))
     os.kill(pid, signal.SIGSTOP)
     thaw.start()
@@ -151,12 +153,12 @@ def frozen(pid: int) -> Generator[None]:
 
 @pytest.fixture(scope="session")
 def a_redis() -> Iterator[RedisServer]:
-    """Yield a Redis for tests that leave it running."""
+    """Yield a Redis server that is shared by all tests that do not stop it."""
     with redis_server() as server:
         yield server
 
 
 @pytest.fixture
 def redis_url(a_redis: RedisServer) -> str:
-    """Return the URL of a Redis that is running."""
+    """Return the URL of a running Redis server."""
     return a_redis.url

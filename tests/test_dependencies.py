@@ -1,4 +1,4 @@
-"""What is used of dependencies though they do not document it: each name is there, or the test says what needs it."""
+"""Check that the undocumented dependency APIs used by the library exist. A failure names the code that needs them."""
 
 from __future__ import annotations
 
@@ -19,63 +19,63 @@ from mesh_storage.embedded.server import programs
 ROOT = Path(__file__).parent.parent
 
 USED = {
-    "alembic.autogenerate.api:AutogenContext.run_object_filters": "environments.py: it runs `_object_filters`",
-    "alembic.runtime.environment:EnvironmentContext.__enter__": "environments.py: one thread at a time is in one",
-    "alembic.runtime.migration:MigrationContext.configure": "migration.py: `opts` tells a migration of a caller's own",
-    "dotenv.parser:parse_stream": "settings: where the lines of a .env file are",
-    "psycopg:AsyncConnection._start_query": "timed.py: a session begins transactions as repositories do",
-    "psycopg:AsyncConnection.wait": "timed.py: each wait for the server has a limit",
-    "psycopg:Connection._start_query": "timed.py: a session begins transactions as repositories do",
-    "psycopg:Connection.wait": "timed.py: each wait for the server has a limit",
-    "psycopg:AsyncConnection._deallocate": "timed.py: psycopg has deallocated our prepared statements with its own",
-    "psycopg:Connection._deallocate": "timed.py: psycopg has deallocated our prepared statements with its own",
-    "psycopg.adapt:Transformer.dump_sequence": "connection.py: statements keep their adapters",
-    "psycopg.adapt:Transformer.encoding": "arrays.py: texts are joined if they are sent in UTF-8",
-    "psycopg.adapt:Transformer.load_rows": "timestamps.py: times beyond Python's are read again",
-    "psycopg.adapt:Transformer.set_pgresult": "timestamps.py: times beyond Python's are read again",
-    "psycopg.errors:error_from_result": "connection.py: the errors are those of a cursor",
-    "psycopg.generators:execute": "timed.py: a statement is sent without a cursor",
-    "psycopg.generators:fetch_many": "prepared.py: a statement goes along with BEGIN",
-    "psycopg.generators:send": "prepared.py: a statement goes along with BEGIN",
-    "psycopg.pq:Conninfo.get_defaults": "environment.py: which variables libpq reads",
-    "psycopg.pq:PGconn.connect_poll": "connecting.py: hosts are asked side by side, without PGTZ and PGSERVICE",
-    "psycopg.pq:PGconn.connect_start": "connecting.py: hosts are asked side by side, without PGTZ and PGSERVICE",
-    "psycopg.pq:PGconn.error_message": "connecting.py: why a server refuses",
-    "psycopg.pq:PGconn.info": "connecting.py, engine.py: what a service file and the environment say",
-    "psycopg.pq:PGconn.nonblocking": "connecting.py: as psycopg's connections expect",
-    "psycopg.waiting:Ready.NONE": "tls.py, large_sends.py: a generator that is woken without input waits again",
-    "psycopg.pq:PGconn.socket": "connecting.py: which of several hosts has answered",
-    "psycopg.types.array:ListBinaryDumper.upgrade": "arrays.py: it knows how elements are written, by its `sub_dumper`",
-    "psycopg.types.string:BytesBinaryDumper": "arrays.py: elements that it writes are joined in C",
-    "psycopg.types.string:StrBinaryDumper": "arrays.py: elements that it writes are joined in C",
-    "psycopg.waiting:WAIT_W": "readiness.py: a connection stays with the event loop from one wait to the next",
-    "psycopg.waiting:WAIT_R": "readiness.py: a connection stays with the event loop from one wait to the next",
-    "psycopg.waiting:READY_R": "readiness.py: a connection stays with the event loop from one wait to the next",
-    "psycopg.waiting:READY_W": "readiness.py: a connection stays with the event loop from one wait to the next",
-    "psycopg.waiting:wait": "readiness.py: each wait for the server has a limit",
-    "psycopg.waiting:wait_async": "readiness.py: each wait for the server has a limit",
-    "sqlalchemy:Engine._has_events": "connection.py: whether to look for listeners costs no call",
-    "sqlalchemy:Engine.dispatch": "events.py: listeners hear of the statements of repositories",
-    "sqlalchemy.event.attr:_EmptyListener.for_modify": "constructor.py, listeners.py: later listeners are seen",
-    "sqlalchemy:BindParameter._clone": "queries.py: the list of an IN becomes an array with the same key",
-    "sqlalchemy:ClauseList._construct_raw": "queries.py: criteria have one cache key together, at no more cost",
-    "sqlalchemy:ClauseElement._generate_cache_key": "queries.py: criteria that differ in values are one statement",
-    "sqlalchemy.dialects.postgresql.psycopg:dialect._backslash_escapes": "values.py: the ESCAPE of a LIKE",
-    "sqlalchemy.dialects.postgresql.psycopg:dialect._has_native_hstore": "values.py: hstore is sent as text",
-    "sqlalchemy.orm:Session._autoflush": "session.py: a flush before a query does not compare the JSON of all objects",
-    "sqlalchemy:Select._with_options": "held.py: loader criteria may depend on JSON that was changed in place",
-    "sqlalchemy.orm:QueryContext.default_load_options._populate_existing": "held.py: such a query overwrites JSON",
-    "sqlalchemy.orm:SessionTransaction._prepare_impl": "session.py: before_commit listeners run before the COMMIT",
+    "alembic.autogenerate.api:AutogenContext.run_object_filters": "alembic_hooks.py: applies `_object_filters`",
+    "alembic.runtime.environment:EnvironmentContext.__enter__": "alembic_hooks.py: one migration thread at a time",
+    "alembic.runtime.migration:MigrationContext.configure": "ops.py: `opts` marks a caller's transaction",
+    "dotenv.parser:parse_stream": "env_file.py: line numbers in .env files",
+    "psycopg:AsyncConnection._start_query": "deadline_connection.py: sessions begin transactions like repositories",
+    "psycopg:AsyncConnection.wait": "deadline_connection.py: a timeout for each wait on the server",
+    "psycopg:Connection._start_query": "deadline_connection.py: sessions begin transactions like repositories",
+    "psycopg:Connection.wait": "deadline_connection.py: a timeout for each wait on the server",
+    "psycopg:AsyncConnection._deallocate": "deadline_connection.py: detects when psycopg drops prepared statements",
+    "psycopg:Connection._deallocate": "deadline_connection.py: detects when psycopg drops prepared statements",
+    "psycopg.adapt:Transformer.dump_sequence": "connection.py: statements reuse their adapters",
+    "psycopg.adapt:Transformer.encoding": "arrays.py: strings are joined only if the encoding is UTF-8",
+    "psycopg.adapt:Transformer.load_rows": "timestamps.py: reloads timestamps outside Python's range",
+    "psycopg.adapt:Transformer.set_pgresult": "timestamps.py: reloads timestamps outside Python's range",
+    "psycopg.errors:error_from_result": "connection.py: raises the same errors as a cursor",
+    "psycopg.generators:execute": "deadline_connection.py: sends a statement without a cursor",
+    "psycopg.generators:fetch_many": "prepared.py: pipelines a statement with BEGIN",
+    "psycopg.generators:send": "prepared.py: pipelines a statement with BEGIN",
+    "psycopg.pq:Conninfo.get_defaults": "libpq_env.py: lists the variables that libpq reads",
+    "psycopg.pq:PGconn.connect_poll": "multihost.py: connects to hosts concurrently, without PGTZ and PGSERVICE",
+    "psycopg.pq:PGconn.connect_start": "multihost.py: connects to hosts concurrently, without PGTZ and PGSERVICE",
+    "psycopg.pq:PGconn.error_message": "multihost.py: the reason why a connection failed",
+    "psycopg.pq:PGconn.info": "multihost.py, conninfo.py: parameters from service files and the environment",
+    "psycopg.pq:PGconn.nonblocking": "multihost.py: psycopg's connections expect non-blocking mode",
+    "psycopg.waiting:Ready.NONE": "tls_buffer.py, large_sends.py: a generator woken without input waits again",
+    "psycopg.pq:PGconn.socket": "multihost.py: detects which host has responded",
+    "psycopg.types.array:ListBinaryDumper.upgrade": "arrays.py: finds the element dumper in `sub_dumper`",
+    "psycopg.types.string:BytesBinaryDumper": "arrays.py: this dumper's elements are joined in C",
+    "psycopg.types.string:StrBinaryDumper": "arrays.py: this dumper's elements are joined in C",
+    "psycopg.waiting:WAIT_W": "socket_wait.py: keeps a socket registered with the event loop between waits",
+    "psycopg.waiting:WAIT_R": "socket_wait.py: keeps a socket registered with the event loop between waits",
+    "psycopg.waiting:READY_R": "socket_wait.py: keeps a socket registered with the event loop between waits",
+    "psycopg.waiting:READY_W": "socket_wait.py: keeps a socket registered with the event loop between waits",
+    "psycopg.waiting:wait": "socket_wait.py: a timeout for each wait on the server",
+    "psycopg.waiting:wait_async": "socket_wait.py: a timeout for each wait on the server",
+    "sqlalchemy:Engine._has_events": "connection.py: checks for listeners without a function call",
+    "sqlalchemy:Engine.dispatch": "engine_event_dispatch.py: fires engine events for repository statements",
+    "sqlalchemy.event.attr:_EmptyListener.for_modify": "constructor.py, listeners.py: detects later listeners",
+    "sqlalchemy:BindParameter._clone": "criteria_cache.py: turns an IN list into an array with the same key",
+    "sqlalchemy:ClauseList._construct_raw": "criteria_cache.py: builds one cache key for all criteria cheaply",
+    "sqlalchemy:ClauseElement._generate_cache_key": "criteria_cache.py: reuses a statement if only values differ",
+    "sqlalchemy.dialects.postgresql.psycopg:dialect._backslash_escapes": "column_codecs.py: LIKE ... ESCAPE",
+    "sqlalchemy.dialects.postgresql.psycopg:dialect._has_native_hstore": "column_codecs.py: sends hstore as text",
+    "sqlalchemy.orm:Session._autoflush": "session.py: autoflush does not compare the JSON of all objects",
+    "sqlalchemy:Select._with_options": "session_tracker.py: loader criteria may use JSON that was changed in place",
+    "sqlalchemy.orm:QueryContext.default_load_options._populate_existing": "session_tracker.py: query reloads JSON",
+    "sqlalchemy.orm:SessionTransaction._prepare_impl": "session.py: runs before_commit listeners before the COMMIT",
     "sqlalchemy.orm:SessionTransaction._connection_for_bind": "private_session.py: it fills `_connections`",
     "sqlalchemy.orm.events:SessionEvents.dispatch._event_names": "session_class.py: every Session event is watched",
-    "sqlalchemy.sql.base:ExecutableOption": "related.py: `load=` takes loader options",
-    "sqlalchemy.util:await_only": "concurrency.py: a session of asyncio joins the unit of work",
-    "sqlalchemy.util:greenlet_spawn": "concurrency.py: SQLAlchemy's blocking functions run in asyncio",
+    "sqlalchemy.sql.base:ExecutableOption": "eager_loading.py: `load=` accepts loader options",
+    "sqlalchemy.util:await_only": "concurrency.py: an async session joins the unit of work",
+    "sqlalchemy.util:greenlet_spawn": "concurrency.py: runs SQLAlchemy's sync functions under asyncio",
 }
 
 
 @pytest.mark.parametrize("name", USED)
-def test_what_no_document_promises_is_there(name: str) -> None:
+def test_undocumented_dependency_api_still_exists(name: str) -> None:
     module, _, path = name.partition(":")
     try:
         reduce(getattr, path.split("."), import_module(module))
@@ -84,12 +84,12 @@ def test_what_no_document_promises_is_there(name: str) -> None:
 
 
 @pytest.mark.parametrize("number", ["16", "18"])
-def test_the_bundled_programs_are_where_the_package_had_them(number: str) -> None:
+def test_bundled_postgres_binaries_exist_at_expected_paths(number: str) -> None:
     for name in ("initdb", "postgres", "pg_dump", "pg_restore"):
         assert (programs(number) / name).exists()
 
 
-def test_whatever_is_imported_is_declared() -> None:
+def test_every_imported_package_is_declared_as_dependency() -> None:
     project = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]
     lists = (project["dependencies"], *project["optional-dependencies"].values())
     declared = {canonicalize_name(Requirement(each).name) for each in chain(*lists)}
@@ -98,11 +98,12 @@ def test_whatever_is_imported_is_declared() -> None:
     imported = {name for file in files for name in imports.findall(file.read_text())}
     owners = packages_distributions()
     used = {name: {canonicalize_name(owner) for owner in owners.get(name, [])} for name in imported}
-    assert {name for name, by in used.items() if by and not by & declared} == {"typing_extensions"}  # for types alone
+    # This is imported only for type checking.
+    assert {name for name, by in used.items() if by and not by & declared} == {"typing_extensions"}
 
 
-def test_alembic_names_the_command_in_the_context_options(tmp_path: Path) -> None:
-    """schema/environment.py deploys the library's schema only for `upgrade`, which it recognizes by these options."""
+def test_alembic_exposes_current_command_in_context_options(tmp_path: Path) -> None:
+    """schema/migrations/app_env.py uses these options to deploy the library's schema only for `upgrade`."""
     from alembic import command
     from alembic.config import Config
 

@@ -87,7 +87,7 @@ def test_every_top_level_module_has_a_layer() -> None:
     assert {name.partition(".")[0] for name in MODULES} <= set(ORDER)
 
 
-def test_no_module_imports_from_a_later_layer() -> None:
+def test_no_module_imports_from_higher_layer() -> None:
     assert [(name, each) for name in GRAPH for each in GRAPH[name] if layer(each) > layer(name)] == []
 
 
@@ -95,7 +95,7 @@ def test_imports_form_no_cycle() -> None:
     assert set(TopologicalSorter(GRAPH).static_order()) == set(MODULES)  # A CycleError lists the cycle.
 
 
-def test_every_exception_is_still_needed_and_does_not_run_at_import_time() -> None:
+def test_allowed_layer_violations_are_still_needed_and_not_top_level() -> None:
     for importer, imported in EXCEPTIONS:
         top_level = [node for node in TREES[importer].body if isinstance(node, (ast.Import, ast.ImportFrom))]
         assert imported not in {name for node in top_level for name in own_modules(node)}, importer

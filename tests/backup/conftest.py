@@ -1,4 +1,4 @@
-"""Servers of several versions, a finished backup of each, and copies of the database that was backed up."""
+"""Fixtures for servers of several PostgreSQL versions, a backup of each, and copies of the source database."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ from tests.backup.helpers import SYSTEM_15, Saved, save, server_of, system_serve
 
 @pytest.fixture(scope="session")
 def databases_of(mesh_storage_databases: Databases) -> Iterator[Callable[[str], Databases]]:
-    """Yield what makes databases on a server of a version; skip where that is not there."""
+    """Yield a function that returns the databases of a PostgreSQL version, or skips if it is not installed."""
     with ExitStack() as stack:
 
         @functools.cache
@@ -44,7 +44,7 @@ def databases_of(mesh_storage_databases: Databases) -> Iterator[Callable[[str], 
 def saved_on(
     databases_of: Callable[[str], Databases], tmp_path_factory: pytest.TempPathFactory
 ) -> Iterator[Callable[[str], Saved]]:
-    """Yield what gives a finished backup of a server of a version."""
+    """Yield a function that returns a backup taken on the given PostgreSQL version."""
     with ExitStack() as stack:
 
         @functools.cache
@@ -56,20 +56,20 @@ def saved_on(
 
 @pytest.fixture(scope="session")
 def saved(mesh_storage_databases: Databases, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Saved]:
-    """Yield a finished backup, which tests leave as it is."""
+    """Yield a shared backup, which tests must not modify."""
     with save(mesh_storage_databases, tmp_path_factory.mktemp("saved") / "backup") as made:
         yield made
 
 
 @pytest.fixture
 def backup_copy(saved: Saved, tmp_path: Path) -> Path:
-    """Return a copy of the finished backup, which may be harmed."""
+    """Return a copy of the shared backup, which tests may corrupt."""
     return shutil.copytree(saved.path, tmp_path / "backup")
 
 
 @pytest.fixture
 def mesh_storage_url(saved: Saved) -> Iterator[str]:
-    """Yield the URL of a copy of the database that was backed up, with more rows since."""
+    """Yield the URL of a copy of the source database, with rows added after the backup."""
     with saved.copies.fresh() as url:
         yield url
 
@@ -81,6 +81,6 @@ def server(mesh_storage_url: str) -> Server:
 
 @pytest.fixture
 def bare(mesh_storage_databases: Databases) -> Iterator[Server]:
-    """Yield another database, one without the schema."""
+    """Yield a second database that does not have the schema."""
     with mesh_storage_databases.fresh(with_schema=False) as url:
         yield server_of(url)

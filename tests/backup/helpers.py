@@ -1,4 +1,4 @@
-"""A server of the system's own PostgreSQL, a database with something of every kind, and what a database holds."""
+"""Helpers to start a system PostgreSQL server, fill a database with sample rows, and read its contents."""
 
 from __future__ import annotations
 
@@ -42,7 +42,7 @@ Contents = dict[str, list[tuple[Any, ...]]]
 
 
 class Saved(NamedTuple):
-    """A backup, what the database held and was like, and databases that are copies of it, with more rows since."""
+    """A backup, the rows and schema that it should contain, and copies of the source database with later rows."""
 
     path: Path
     manifest: Manifest
@@ -53,7 +53,7 @@ class Saved(NamedTuple):
 
 @contextmanager
 def system_server(programs: Path, *options: str, prepare: Callable[[Path], object] = lambda _: None) -> Generator[dict]:
-    """Run a server of the system's own PostgreSQL, which asks for a password, and give its connect arguments."""
+    """Run a system PostgreSQL server with password authentication, and yield its connection arguments."""
     with new_server(programs, "-c", "max_connections=50", *shlex.split(" ".join(options))) as server:
         server.create()
         prepare(server.data)
@@ -67,7 +67,7 @@ def server_of(url: str) -> Server:
 
 @contextmanager
 def save(databases: Databases, path: Path) -> Generator[Saved]:
-    """Back up a database with something of every kind, beside a table of others."""
+    """Back up a database that has sample rows of every kind and one non-library table."""
     with databases.fresh() as url:
         server = server_of(url)
         with MeshStorage.open(url) as storage:
@@ -86,7 +86,7 @@ def save(databases: Databases, path: Path) -> Generator[Saved]:
 
 
 def fill(storage: MeshStorage) -> None:
-    """Store something of every kind, with values that are awkward in a dump."""
+    """Store rows of every kind, with values that need escaping in a dump."""
     with storage.begin() as uow:
         MeshFactory.create(uow=uow, name="tab\there \\ 'quoted' \"so\" ü 𐍈", description="line\nbreak\\.\n\\N")
         RouteFactory.create_batch(3, uow=uow)
@@ -134,12 +134,12 @@ def contents(server: Server) -> Contents:
 
 
 def numbers(server: Server) -> dict[str, int]:
-    """Count the rows of each table, as a manifest does."""
+    """Return the row count of each table, in the format of a manifest."""
     return {table: len(held) for table, held in contents(server).items()}
 
 
 def definition(server: Server) -> list[str]:
-    """Return the whole database without its rows, in the words of pg_dump."""
+    """Return the lines of `pg_dump --schema-only` for the whole database."""
     with engine.connect(server.connect) as connection:
         tools = client_tools.find(client_tools.server_major(connection))
         environment, public = client_tools.same_server(connection)
@@ -151,7 +151,7 @@ def definition(server: Server) -> list[str]:
 
 
 def rewrite(path: Path, **changes: object) -> None:
-    """Let the manifest of a backup say something else, with a checksum that fits."""
+    """Change fields in a backup's manifest, and update its checksum to match."""
     manifest = Manifest.read(path).model_copy(update=changes)
     complete = manifest.model_copy(update={"sha256": _own_checksum(manifest)})
     (path / "manifest.json").write_text(complete.model_dump_json())

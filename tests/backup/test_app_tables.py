@@ -1,4 +1,4 @@
-"""The tables of a service's own are in a backup, and come back as they were, with all that they need."""
+"""Tests for backing up and restoring application tables and the objects that they depend on."""
 
 from __future__ import annotations
 
@@ -71,7 +71,7 @@ OWN = """
         FROM generate_series(1, 9) AS n;
     DELETE FROM sites WHERE id > 6;
 """
-"""Tables with references both ways and in a circle, and something of everything that a table can need."""
+"""Application tables with two-way and circular foreign keys, and one of each kind of object a table can depend on."""
 INSERT = text('INSERT INTO app."My devices" (node_id) VALUES (:node)')
 TABLES = ("regions", "sites", "app.My devices")
 ALL = ("alembic_version", "regions", "sites", 'app."My devices"', "nodes")
@@ -92,7 +92,7 @@ def last_numbers(server: Server) -> list[str]:
 
 @pytest.fixture
 def service(mesh_storage_databases: Databases) -> Iterator[Server]:
-    """Yield a database with tables of a service's own, and a few rows in them and in ours."""
+    """Yield a database with a few rows in both application tables and library tables."""
     with mesh_storage_databases.fresh() as url, MeshStorage.open(url) as storage:
         server = server_of(url)
         run(server, OWN)
@@ -112,7 +112,9 @@ def storage_of_service(service: Server) -> Iterator[MeshStorage]:
         yield storage
 
 
-def test_all_of_it_comes_back_into_an_empty_database(service: Server, bare: Server, tmp_path: Path) -> None:
+def test_restore_recreates_application_tables_and_rows_in_empty_database(
+    service: Server, bare: Server, tmp_path: Path
+) -> None:
     made = backup.backup(service, tmp_path / "backup", tables=TABLES, verify=True)
     assert {name: made.rows[name] for name in ("alembic_version", *TABLES)} == {
         "alembic_version": 1, "regions": 2, "sites": 6, "app.My devices": 3
@@ -123,8 +125,8 @@ def test_all_of_it_comes_back_into_an_empty_database(service: Server, bare: Serv
     assert last_numbers(bare) == last_numbers(service)
 
 
-def test_an_index_may_have_an_option_of_its_extension(service: Server, bare: Server, tmp_path: Path) -> None:
-    """What nobody but its access method knows is set again where the tables are restored."""
+def test_restore_preserves_index_and_table_storage_parameters(service: Server, bare: Server, tmp_path: Path) -> None:
+    """Options that only the index's access method recognizes are set again during the restore."""
     run(
         service,
         "CREATE INDEX theirs ON regions (region_id) WITH (vacuum_cleanup_index_scale_factor = 0.1)",
@@ -135,7 +137,7 @@ def test_an_index_may_have_an_option_of_its_extension(service: Server, bare: Ser
     assert definition(bare) == definition(service)
 
 
-def test_tables_that_were_not_named_are_logged(
+def test_backup_logs_warning_listing_omitted_application_tables(
     service: Server, tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
     run(service, "CREATE TABLE parts (id int) PARTITION BY LIST (id)", "CREATE TABLE part PARTITION OF parts DEFAULT")
@@ -147,7 +149,9 @@ def test_tables_that_were_not_named_are_logged(
         assert (vars(record)["left_out"], record.getMessage().endswith(": " + ", ".join(left_out))) == (left_out, True)
 
 
-def test_beside_ours_alone_they_are_created(service: Server, mesh_storage_databases: Databases, tmp_path: Path) -> None:
+def test_restore_creates_application_tables_when_only_library_tables_exist(
+    service: Server, mesh_storage_databases: Databases, tmp_path: Path
+) -> None:
     backup.backup(service, tmp_path / "backup", tables=TABLES)
     with mesh_storage_databases.fresh() as url:
         deployed = server_of(url)
@@ -157,7 +161,9 @@ def test_beside_ours_alone_they_are_created(service: Server, mesh_storage_databa
         assert last_numbers(deployed) == last_numbers(service)
 
 
-def test_existing_ones_are_refilled_and_no_number_is_given_twice(service: Server, tmp_path: Path) -> None:
+def test_restore_with_overwrite_reloads_application_tables_without_rewinding_sequences(
+    service: Server, tmp_path: Path
+) -> None:
     backup.backup(service, tmp_path / "backup", tables=TABLES)
     before, form = rows(service), definition(service)
     run(
@@ -179,10 +185,10 @@ def test_existing_ones_are_refilled_and_no_number_is_given_twice(service: Server
     assert (rows(service), definition(service)) == (before, form)
 
 
-def test_what_was_written_to_two_tables_at_once_is_whole_or_not_there(
+def test_backup_is_consistent_across_library_and_application_tables_during_writes(
     service: Server, storage_of_service: MeshStorage, bare: Server, tmp_path: Path
 ) -> None:
-    """A writer goes on all the time, and the backup is taken in the middle."""
+    """The backup is taken while another thread writes continuously."""
     written, stop = threading.Barrier(2), threading.Event()
 
     def write() -> None:
@@ -232,7 +238,7 @@ ODD = """
 """
 
 
-def test_what_cannot_be_in_a_backup_is_refused_by_name(service: Server, tmp_path: Path) -> None:
+def test_backup_rejects_unsupported_or_unknown_table_and_names_it(service: Server, tmp_path: Path) -> None:
     run(service, ODD)
     for name, words in REFUSED.items():
         with pytest.raises(InvalidInputError, match=words) as refused:
@@ -244,7 +250,9 @@ def test_what_cannot_be_in_a_backup_is_refused_by_name(service: Server, tmp_path
     assert list(tmp_path.iterdir()) == []
 
 
-def test_heirs_go_with_their_parents_and_names_may_be_as_in_sql(service: Server, bare: Server, tmp_path: Path) -> None:
+def test_backup_accepts_inherited_tables_and_quoted_or_qualified_names(
+    service: Server, bare: Server, tmp_path: Path
+) -> None:
     run(
         service, ODD, "INSERT INTO heirs VALUES (1); INSERT INTO parents VALUES (2)", 'CREATE TABLE "app.My devices" ()'
     )
@@ -257,8 +265,8 @@ def test_heirs_go_with_their_parents_and_names_may_be_as_in_sql(service: Server,
     assert texts(bare, "SELECT id FROM parents ORDER BY 1") == [1, 2]
 
 
-def test_a_revision_of_the_services_that_is_another_one_is_refused(service: Server, tmp_path: Path) -> None:
-    """Else its next migration would change tables that are not as it thinks."""
+def test_restore_rejects_mismatched_application_alembic_revision(service: Server, tmp_path: Path) -> None:
+    """Otherwise the application's next migration would run on tables that do not match the recorded revision."""
     backup.backup(service, tmp_path / "backup", tables=TABLES)
     run(service, "UPDATE alembic_version SET version_num = 'd4e5f6'")
     before = rows(service)
@@ -267,12 +275,14 @@ def test_a_revision_of_the_services_that_is_another_one_is_refused(service: Serv
     ):
         backup.restore(service, tmp_path / "backup", overwrite=True)
     assert rows(service) == before
-    run(service, "DELETE FROM alembic_version")  # as after a downgrade of the service's to its base
+    run(service, "DELETE FROM alembic_version")  # Simulate a downgrade of the application schema to `base`.
     backup.restore(service, tmp_path / "backup", overwrite=True)
     assert texts(service, "SELECT version_num FROM alembic_version") == ["a1b2c3"]
 
 
-def test_the_version_table_beside_the_tables_goes_along(service: Server, bare: Server, tmp_path: Path) -> None:
+def test_backup_includes_alembic_version_table_from_schemas_of_selected_tables(
+    service: Server, bare: Server, tmp_path: Path
+) -> None:
     run(service, "CREATE TABLE app.alembic_version AS SELECT 'of app' AS version_num")
     made = backup.backup(service, tmp_path / "backup", tables=["app.My devices", "sites", "regions"])
     assert (made.rows["alembic_version"], made.rows["app.alembic_version"]) == (1, 1)
@@ -282,7 +292,7 @@ def test_the_version_table_beside_the_tables_goes_along(service: Server, bare: S
     assert texts(bare, "SELECT version_num FROM app.alembic_version") == ["of app"]
 
 
-def test_references_to_tables_that_are_in_no_backup_are_skipped(
+def test_restore_skips_foreign_keys_to_tables_missing_from_backup(
     service: Server, bare: Server, tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
     backup.backup(service, tmp_path / "backup", tables=["regions", "sites"])
@@ -294,7 +304,7 @@ def test_references_to_tables_that_are_in_no_backup_are_skipped(
     assert rows_of(bare, "sites") == rows_of(service, "sites")
 
 
-def test_a_policy_for_a_role_that_is_not_there_is_named(
+def test_restore_warns_about_row_security_policy_for_missing_role(
     service: Server, bare: Server, tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
     role = f"reader of {os.getpid()}"
@@ -308,7 +318,7 @@ def test_a_policy_for_a_role_that_is_not_there_is_named(
     assert definition(bare) == definition(service)
 
 
-def test_a_role_that_may_not_read_all_of_them_is_told_what_it_lacks(service: Server, tmp_path: Path) -> None:
+def test_backup_error_lists_grants_needed_to_read_application_tables(service: Server, tmp_path: Path) -> None:
     role = f"reader {os.getpid()}"
     run(service, f"CREATE ROLE \"{role}\" LOGIN PASSWORD 'hush'")
     try:
@@ -323,8 +333,8 @@ def test_a_role_that_may_not_read_all_of_them_is_told_what_it_lacks(service: Ser
     assert [path.name for path in tmp_path.iterdir()] == ["backup"]
 
 
-def test_without_them_a_backup_is_what_earlier_releases_read(service: Server, tmp_path: Path) -> None:
-    """They refuse any format but 1, and any field that they do not know."""
+def test_backup_without_application_tables_uses_manifest_format_1(service: Server, tmp_path: Path) -> None:
+    """Earlier releases reject any manifest format other than 1, and any unknown field."""
     backup.backup(service, tmp_path / "ours")
     backup.backup(service, tmp_path / "all", tables=TABLES)
     ours, every = (json.loads((tmp_path / name / "manifest.json").read_text()) for name in ("ours", "all"))
@@ -336,7 +346,7 @@ def test_without_them_a_backup_is_what_earlier_releases_read(service: Server, tm
     assert every["format"] == 2
 
 
-def test_the_command_and_the_asyncio_side_take_their_names(
+def test_cli_and_async_backup_accept_application_table_names(
     mesh_storage_databases: Databases, tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     with mesh_storage_databases.fresh() as url:
@@ -355,7 +365,7 @@ def test_the_command_and_the_asyncio_side_take_their_names(
     assert main(["verify", path]) == Exit.OK
 
 
-def test_a_type_that_is_here_and_lacks_a_value_is_told_by_the_table(
+def test_restore_error_names_table_when_existing_enum_is_missing_value(
     service: Server, bare: Server, tmp_path: Path
 ) -> None:
     backup.backup(service, tmp_path / "backup", tables=TABLES)

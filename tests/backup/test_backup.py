@@ -1,4 +1,4 @@
-"""What a backup holds, and how it is made while others work."""
+"""Tests for the contents of a backup, and for taking a backup while other sessions write."""
 
 from __future__ import annotations
 
@@ -42,29 +42,29 @@ from tests.support.postgres_servers import PASSWORD
 
 @pytest.fixture(scope="module")
 def restored(saved: Saved, mesh_storage_databases: Databases) -> Iterator[Server]:
-    """Yield a database that was empty before the finished backup was restored into it."""
+    """Yield a new database into which the shared backup was restored."""
     with mesh_storage_databases.fresh(with_schema=False) as url:
         backup.restore(server_of(url), saved.path)
         yield server_of(url)
 
 
-def test_every_row_index_and_constraint_comes_back(saved: Saved, restored: Server) -> None:
+def test_restore_recreates_all_rows_indexes_and_constraints(saved: Saved, restored: Server) -> None:
     assert all(saved.contents.values())
     assert contents(restored) == saved.contents
     assert definition(restored) == saved.definition
 
 
-def test_only_the_tables_of_this_library_are_in_it(saved: Saved, restored: Server) -> None:
+def test_backup_contains_only_library_tables_by_default(saved: Saved, restored: Server) -> None:
     assert set(saved.manifest.rows) == {*Base.metadata.tables, "mesh_consensus_log_stale", "mesh_alembic_version"}
     there = texts(restored, "SELECT tablename FROM pg_tables WHERE schemaname = 'public'")
     assert set(there) == {*saved.manifest.rows, "mesh_revision", "mesh_changes", "mesh_changes_epoch"}
 
 
-def test_planner_statistics_are_there_at_once(restored: Server) -> None:
+def test_planner_statistics_are_available_immediately_after_restore(restored: Server) -> None:
     assert texts(restored, "SELECT reltuples FROM pg_class WHERE relname = 'mesh_messages'") == [50]
 
 
-def test_it_is_a_directory_of_pg_dump_and_a_manifest(saved: Saved) -> None:
+def test_backup_consists_of_pg_dump_directory_and_manifest(saved: Saved) -> None:
     path, made = saved.path, saved.manifest
     assert {str(file.relative_to(path)) for file in path.rglob("*") if file.is_file()} == {"manifest.json", *made.files}
     assert made.files["dump/toc.dat"] == hashlib.sha256((path / "dump" / "toc.dat").read_bytes()).hexdigest()
@@ -81,7 +81,7 @@ def test_it_is_a_directory_of_pg_dump_and_a_manifest(saved: Saved) -> None:
 
 @pytest.mark.slow
 @pytest.mark.parametrize(("source", "target"), [("15", "15"), ("15", "16"), ("15", "18"), ("16", "18"), ("18", "15")])
-def test_a_backup_goes_from_one_server_version_to_another(
+def test_backup_can_be_restored_across_postgres_major_versions(
     databases_of: Callable[[str], Databases], saved_on: Callable[[str], Saved], source: str, target: str
 ) -> None:
     there = saved_on(source)
@@ -91,7 +91,7 @@ def test_a_backup_goes_from_one_server_version_to_another(
         assert contents(server_of(url)) == there.contents
 
 
-def test_what_is_written_after_the_snapshot_is_not_in_it(
+def test_backup_excludes_rows_written_after_its_snapshot(
     storage: MeshStorage, server: Server, bare: Server, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     before, written = contents(server), itertools.count()
@@ -106,7 +106,7 @@ def test_what_is_written_after_the_snapshot_is_not_in_it(
 
         return call
 
-    # Once before the rows are counted, and once before they are read.
+    # Write once before the rows are counted, and again before they are dumped.
     monkeypatch.setattr(client_tools, "output", after_a_write(client_tools.output))
     monkeypatch.setattr(client_tools, "run", after_a_write(client_tools.run))
     made = storage.backup(tmp_path / "backup", jobs=3)
@@ -118,7 +118,9 @@ def test_what_is_written_after_the_snapshot_is_not_in_it(
 
 
 @pytest.mark.slow
-def test_progress(storage: MeshStorage, server: Server, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_backup_reports_monotonic_progress_for_each_step(
+    storage: MeshStorage, server: Server, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     run(
         server,
         "INSERT INTO mesh_messages (id, from_node, to_node, content) SELECT n::text, 'a', 'b',"
@@ -139,7 +141,7 @@ def test_progress(storage: MeshStorage, server: Server, tmp_path: Path, monkeypa
         assert any(others < each.done < total for each in steps[step]), "also within a table, not only after each"
 
 
-def test_pg_dump_reads_in_parallel_and_gets_the_password_by_its_environment(
+def test_backup_runs_parallel_pg_dump_with_password_in_environment_variable(
     saved_on: Callable[[str], Saved], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     calls: list[tuple[list[str], dict[str, str]]] = []
@@ -162,13 +164,13 @@ def test_pg_dump_reads_in_parallel_and_gets_the_password_by_its_environment(
     assert PASSWORD not in (tmp_path / "backup" / "manifest.json").read_text()
 
 
-def test_of_several_hosts_pg_dump_gets_the_one_of_the_snapshot(server: Server, tmp_path: Path) -> None:
+def test_backup_with_multiple_hosts_skips_unreachable_host(server: Server, tmp_path: Path) -> None:
     host, port = server.connect["host"], server.connect["port"]
     several = Server({**server.connect, "host": f"/nowhere,{host}", "port": f"1,{port}", "target_session_attrs": "any"})
     assert backup.backup(several, tmp_path / "backup").revision == schema.head()
 
 
-def test_a_table_that_stays_locked_is_a_timeout(mesh_storage_url: str, server: Server, tmp_path: Path) -> None:
+def test_backup_times_out_when_table_stays_locked(mesh_storage_url: str, server: Server, tmp_path: Path) -> None:
     with (
         MeshStorage.open(settings=Settings(url=mesh_storage_url, lock_timeout=0.2)) as storage,
         engine.connect(server.connect) as connection,
@@ -180,13 +182,13 @@ def test_a_table_that_stays_locked_is_a_timeout(mesh_storage_url: str, server: S
     assert list(tmp_path.iterdir()) == []
 
 
-def test_a_secret_that_has_no_safe_way_is_refused(server: Server, tmp_path: Path) -> None:
+def test_backup_rejects_sslpassword_connection_parameter(server: Server, tmp_path: Path) -> None:
     with pytest.raises(ConfigurationError, match="sslpassword"):
         backup.backup(Server({**server.connect, "sslpassword": "hush"}), tmp_path / "backup")
     assert list(tmp_path.iterdir()) == []
 
 
-def test_a_database_without_the_schema_has_nothing_to_back_up(bare: Server, tmp_path: Path) -> None:
+def test_backup_rejects_database_without_library_schema(bare: Server, tmp_path: Path) -> None:
     with pytest.raises(SchemaMismatchError, match="no mesh_storage schema"):
         backup.backup(bare, tmp_path / "backup")
     assert list(tmp_path.iterdir()) == []
@@ -199,7 +201,7 @@ def test_a_database_without_the_schema_has_nothing_to_back_up(bare: Server, tmp_
         ("CONNECTION LIMIT 2 IN ROLE pg_read_all_data", UnavailableError, "fewer jobs"),
     ],
 )
-def test_a_user_who_may_not_read_or_connect_as_often_gets_a_clear_error(
+def test_backup_reports_missing_read_privilege_or_connection_limit(
     server: Server, tmp_path: Path, rights: str, error: type[MeshStorageError], words: str
 ) -> None:
     role, password = f"reader_{os.getpid()}", PASSWORD.replace("'", "''")
@@ -212,7 +214,9 @@ def test_a_user_who_may_not_read_or_connect_as_often_gets_a_clear_error(
     assert list(tmp_path.iterdir()) == []
 
 
-def test_what_progress_raises_ends_it(storage: MeshStorage, mesh_storage_url: str, tmp_path: Path) -> None:
+def test_exception_in_progress_callback_aborts_backup(
+    storage: MeshStorage, mesh_storage_url: str, tmp_path: Path
+) -> None:
     def fail(_: Progress) -> None:
         raise BrokenPipeError("nobody reads this")
 
@@ -226,7 +230,7 @@ def test_what_progress_raises_ends_it(storage: MeshStorage, mesh_storage_url: st
         assert list(tmp_path.iterdir()) == []
 
 
-def test_a_cancelled_one_leaves_nothing(mesh_storage_url: str, tmp_path: Path) -> None:
+def test_cancelled_backup_leaves_no_files(mesh_storage_url: str, tmp_path: Path) -> None:
     async def main() -> None:
         loop = asyncio.get_running_loop()
 
@@ -244,13 +248,15 @@ def test_a_cancelled_one_leaves_nothing(mesh_storage_url: str, tmp_path: Path) -
 
 
 @pytest.mark.parametrize("name", ["backup", "restore"])
-def test_the_async_side_has_the_same_signatures(name: str) -> None:
+def test_sync_and_async_backup_and_restore_signatures_match(name: str) -> None:
     sync, other = getattr(MeshStorage, name), getattr(AsyncMeshStorage, name)
     assert inspect.signature(sync) == inspect.signature(other)
     assert inspect.iscoroutinefunction(other)
 
 
-def test_the_async_side(mesh_storage_url: str, mesh_storage_databases: Databases, tmp_path: Path) -> None:
+def test_async_backup_and_restore_report_progress_on_event_loop_thread(
+    mesh_storage_url: str, mesh_storage_databases: Databases, tmp_path: Path
+) -> None:
     seen: set[tuple[str, int]] = set()
 
     def note(progress: Progress) -> None:

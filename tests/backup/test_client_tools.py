@@ -1,4 +1,4 @@
-"""Which of PostgreSQL's programs are used, and what goes wrong with them."""
+"""Tests for selecting the pg_dump and pg_restore binaries, and for handling their failures."""
 
 from __future__ import annotations
 
@@ -46,7 +46,7 @@ Only = Callable[..., None]
 
 @pytest.fixture
 def only(monkeypatch: pytest.MonkeyPatch) -> Only:
-    """Return what lets the tools of some directories be all that there are."""
+    """Return a function that limits the search for client tools to the given directories."""
 
     def use(*directories: Path) -> None:
         found = [tools for tools in map(client_tools._examine, directories) if tools is not None]
@@ -55,15 +55,17 @@ def only(monkeypatch: pytest.MonkeyPatch) -> Only:
     return use
 
 
-def test_those_of_the_system_the_path_and_the_extra_are_found(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_client_tools_are_found_in_system_dirs_path_and_bundled_server(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     both(tmp_path / "path", "97.1")
     both(tmp_path / "usr/lib/postgresql/98/bin", "98.2 (Debian 98.2-1)")
-    monkeypatch.setattr(client_tools, "_PLACES", ())
+    monkeypatch.setattr(client_tools, "_SEARCH_PATTERNS", ())
     monkeypatch.setenv("PATH", str(tmp_path / "empty"))
     assert client_tools.find(16).directory == programs("18")
     monkeypatch.setenv("PATH", str(tmp_path / "path"))
     assert client_tools.find(18) == ClientTools(tmp_path / "path", "97.1")
-    monkeypatch.setattr(client_tools, "_PLACES", (str(tmp_path / "usr/lib/postgresql/*/bin").lstrip("/"),))
+    monkeypatch.setattr(client_tools, "_SEARCH_PATTERNS", (str(tmp_path / "usr/lib/postgresql/*/bin").lstrip("/"),))
     assert client_tools.find(18) == ClientTools(tmp_path / "usr/lib/postgresql/98/bin", "98.2")
     assert client_tools.find(98).major == 98
 
@@ -71,7 +73,7 @@ def test_those_of_the_system_the_path_and_the_extra_are_found(tmp_path: Path, mo
 @pytest.mark.parametrize(
     ("server", "there", "best"),
     [
-        ("15.20", "18.4 15.20 16.14", "15.20"),  # 18.4 came out with 15.18
+        ("15.20", "18.4 15.20 16.14", "15.20"),  # 18.4 was released together with 15.18.
         ("15.18", "15.17 18.4 15.18", "18.4"),
         ("15.20", "15.20 18.6 17.11", "18.6"),
         ("15.20", "15.21 15.20 15.19 18.4", "15.20"),
@@ -85,7 +87,7 @@ def test_those_of_the_system_the_path_and_the_extra_are_found(tmp_path: Path, mo
         ("19beta2", "18.4 19devel 19beta2", "19beta2"),
     ],
 )
-def test_the_newest_release_is_the_best_and_of_its_major_version_the_servers_own(
+def test_client_tool_selection_prefers_latest_release_then_exact_server_version(
     tmp_path: Path, only: Only, server: str, there: str, best: str
 ) -> None:
     made = [both(tmp_path / version, f"{version} (Debian {version}-0+deb12u1)") for version in there.split()]
@@ -99,13 +101,15 @@ def test_the_newest_release_is_the_best_and_of_its_major_version_the_servers_own
     [["18.1"], ["18.1", "16.1"], ["18.1", "of no known version"], ["\\0377\\0376", "\\0377\\0376"]],
     ids=["half of them", "two versions", "no version", "no text"],
 )
-def test_a_directory_without_both_in_one_version_has_none(tmp_path: Path, versions: list[str]) -> None:
+def test_client_tool_directory_is_ignored_unless_both_binaries_have_same_version(
+    tmp_path: Path, versions: list[str]
+) -> None:
     for name, version in zip(BOTH, versions, strict=False):
         program(tmp_path, name, version)
     assert client_tools._examine(tmp_path) is None
 
 
-def test_programs_that_cannot_be_run_are_none(tmp_path: Path) -> None:
+def test_client_tools_that_cannot_be_executed_are_ignored(tmp_path: Path) -> None:
     for name in BOTH:
         (both(tmp_path, "18.1") / name).write_bytes(b"\x7fELF")
     assert client_tools._examine(tmp_path) is None
@@ -119,7 +123,7 @@ def real(server: Server) -> ClientTools:
 
 
 def wrapped(directory: Path, real: ClientTools, **then: str) -> Path:
-    """Make programs that do as real ones, and something more."""
+    """Create scripts that wrap the real client tools and append an extra shell command."""
     for name in BOTH:
         program(directory, name, "99.0", f'"{real.directory / name}" "$@" {then.get(name, "")}')
     return directory
@@ -134,7 +138,7 @@ ALTER TABLE t ALTER COLUMN c SET (no_mark=1)'::text);
 """
 
 
-def test_a_dump_that_is_not_portable_is_refused(
+def test_backup_rejects_dump_with_nonportable_column_options(
     storage: MeshStorage, real: ClientTools, tmp_path: Path, only: Only
 ) -> None:
     (tmp_path / "unknown").write_text(MARKED)
@@ -146,7 +150,7 @@ def test_a_dump_that_is_not_portable_is_refused(
 
 
 @pytest.mark.parametrize("then", ["&& echo 'ALTER TABLE t ALTER COLUMN c SET (mark=1);'", "&& exit 1"])
-def test_where_the_best_makes_no_good_dump_the_next_does(
+def test_backup_falls_back_to_next_pg_dump_after_bad_dump(
     storage: MeshStorage, real: ClientTools, tmp_path: Path, only: Only, then: str
 ) -> None:
     only(real.directory, wrapped(tmp_path / "tools", real, pg_dump=then))
@@ -154,7 +158,7 @@ def test_where_the_best_makes_no_good_dump_the_next_does(
     assert storage.restore(tmp_path / "backup", overwrite=True).tool_version == real.version
 
 
-def test_settings_that_the_server_has_not_are_left_out(
+def test_restore_skips_set_statements_that_server_does_not_support(
     storage: MeshStorage, server: Server, real: ClientTools, tmp_path: Path, only: Only
 ) -> None:
     run(server, "ALTER TABLE mesh_state ALTER key SET DEFAULT E'\\nSET future_timeout = 0;\\n'")
@@ -166,12 +170,14 @@ def test_settings_that_the_server_has_not_are_left_out(
     assert (contents(server), definition(server)) == before
 
 
-def test_what_to_install_is_said(storage: MeshStorage, saved: Saved, tmp_path: Path, only: Only) -> None:
+def test_missing_client_tools_error_names_package_to_install(
+    storage: MeshStorage, saved: Saved, tmp_path: Path, only: Only
+) -> None:
     major = client_tools.major(saved.manifest.server_version)
     only()
     with pytest.raises(ConfigurationError, match=f"none found; install postgresql-client-{major}"):
         storage.backup(tmp_path / "backup")
-    # No older tool than the one that wrote the dump can read it.
+    # pg_restore cannot read a dump written by a newer pg_dump.
     with pytest.raises(ConfigurationError, match=f"none found; install postgresql-client-{saved.manifest.tool_major}"):
         storage.restore(saved.path, overwrite=True)
     only(both(tmp_path / "old", "14.3"))
@@ -180,7 +186,9 @@ def test_what_to_install_is_said(storage: MeshStorage, saved: Saved, tmp_path: P
     assert [path.name for path in tmp_path.iterdir()] == ["old"]
 
 
-def test_a_failure_says_why_but_no_stored_value(storage: MeshStorage, saved: Saved, tmp_path: Path, only: Only) -> None:
+def test_client_tool_error_includes_cause_but_no_row_data(
+    storage: MeshStorage, saved: Saved, tmp_path: Path, only: Only
+) -> None:
     for name in BOTH:
         words = f"echo '{name}: warning: a' >&2; echo '{name}: error: it broke' >&2; echo 'DETAIL: secret' >&2; exit 1"
         program(tmp_path / "tools", name, "99.0", words)
@@ -192,8 +200,10 @@ def test_a_failure_says_why_but_no_stored_value(storage: MeshStorage, saved: Sav
 
 
 @pytest.mark.parametrize("then", ["exit 1", None], ids=["fails", "vanishes"])
-def test_no_frame_of_an_error_holds_the_password(server: Server, tmp_path: Path, only: Only, then: str | None) -> None:
-    """Error trackers record the local variables of all frames."""
+def test_backup_error_traceback_does_not_expose_password(
+    server: Server, tmp_path: Path, only: Only, then: str | None
+) -> None:
+    """Error trackers record the local variables of every stack frame."""
     only(both(tmp_path / "tools", "99.0", then or "exit 0"))
     if then is None:
         shutil.rmtree(tmp_path / "tools")
@@ -204,7 +214,7 @@ def test_no_frame_of_an_error_holds_the_password(server: Server, tmp_path: Path,
     assert PASSWORD not in said
 
 
-def test_rows_that_end_too_early_are_an_error(server: Server, saved: Saved, tmp_path: Path, only: Only) -> None:
+def test_restore_rejects_truncated_copy_data(server: Server, saved: Saved, tmp_path: Path, only: Only) -> None:
     script = "case \"$1\" in --list) ;; *) echo 'COPY public.mesh_state (key, value) FROM stdin;'; exit 0;; esac"
     before = contents(server)
     only(both(tmp_path / "tools", "99.0", script))
@@ -226,8 +236,10 @@ def certify(data: Path) -> None:
 @pytest.mark.skipif(
     not SYSTEM_15.exists() or shutil.which("openssl") is None, reason="PostgreSQL 15 or openssl is not there"
 )
-def test_an_encrypted_connection_stays_encrypted(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """The bundled tools have no TLS, so they are not used, however new."""
+def test_backup_over_tls_requires_client_tools_with_tls_support(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The bundled client tools have no TLS support, so they are not used even if they are newer."""
     port = unused_port()
     options = ("-c ssl=on", "-c listen_addresses=127.0.0.1", f"-c port={port}")
     with system_server(SYSTEM_15, *options, prepare=certify) as connect:
@@ -235,9 +247,9 @@ def test_an_encrypted_connection_stays_encrypted(tmp_path: Path, monkeypatch: py
         schema.upgrade_server(server)
         assert backup.backup(server, tmp_path / "backup").tool_version.startswith("15.")
         bundled = [programs("18"), programs("16")]
-        monkeypatch.setattr(client_tools, "_PLACES", ())
+        monkeypatch.setattr(client_tools, "_SEARCH_PATTERNS", ())
         monkeypatch.setenv("PATH", str(tmp_path))
         assert client_tools.find(15).directory in bundled
         with pytest.raises(ConfigurationError, match=r"with TLS, none found; install postgresql-client-15$"):
             backup.backup(server, tmp_path / "other")
-        backup.restore(server, tmp_path / "backup")  # pg_restore makes no connection
+        backup.restore(server, tmp_path / "backup")  # pg_restore does not connect to the server.

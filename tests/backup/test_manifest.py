@@ -1,4 +1,4 @@
-"""A manifest reads as it was written, however it was saved; what was harmed is refused, and the error says why."""
+"""Tests that a reformatted manifest is still readable, and that a corrupt backup is rejected with a reason."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ Made = tuple[Path, Manifest]
 
 
 def make(folder: Path) -> Made:
-    """Make what looks like a backup, and return its manifest too."""
+    """Create a fake backup, and return its directory and manifest."""
     (folder / "dump").mkdir()
     (folder / "dump" / "toc.dat").write_bytes(b"table of contents")
     return folder, CLEAN.write(folder, lambda _done, _total: None)
@@ -57,7 +57,9 @@ def read(made: Made, content: str | bytes) -> Manifest:
     order=st.permutations(list(Manifest.model_fields)),
 )
 @settings(derandomize=True, deadline=None, max_examples=50)
-def test_an_editor_may_save_it(made: Made, encoding: str, end: str, form: dict[str, Any], order: list[str]) -> None:
+def test_manifest_is_readable_after_reformatting_or_reencoding(
+    made: Made, encoding: str, end: str, form: dict[str, Any], order: list[str]
+) -> None:
     words = json.loads(made[1].model_dump_json())
     text = json.dumps({name: words[name] for name in order}, **form) + "\n"
     assert read(made, text.replace("\n", end).encode(encoding)) == made[1]
@@ -71,9 +73,9 @@ ANYTHING = st.recursive(
 
 
 @given(name=st.sampled_from([*Manifest.model_fields, "another"]), value=ANYTHING)
-@example(name="namespace", value="\ud800")  # half a character, which JSON can express and UTF-8 cannot
+@example(name="namespace", value="\ud800")  # A lone surrogate can be represented in JSON but not in UTF-8.
 @settings(derandomize=True, deadline=None, max_examples=200)
-def test_any_other_value_is_said_to_be_altered(made: Made, name: str, value: Any) -> None:
+def test_manifest_with_altered_field_is_rejected(made: Made, name: str, value: Any) -> None:
     words = json.loads(made[1].model_dump_json())
     said = ""
     try:
@@ -99,7 +101,7 @@ NO_MANIFESTS: dict[str, str | bytes] = {
 
 
 @pytest.mark.parametrize("what", NO_MANIFESTS)
-def test_what_is_none_is_refused(made: Made, what: str) -> None:
+def test_malformed_manifest_is_rejected_with_printable_error(made: Made, what: str) -> None:
     with pytest.raises(InvalidInputError, match="cannot be used: its ") as error:
         read(made, NO_MANIFESTS[what])
     assert str(error.value).isprintable()
@@ -117,7 +119,7 @@ STRANGE: dict[str, Callable[[Path], object]] = {
 
 @pytest.mark.parametrize("strange", STRANGE)
 @pytest.mark.parametrize("name", ["manifest.json", "dump/toc.dat"])
-def test_what_is_in_the_place_of_a_file_is_refused(tmp_path: Path, name: str, strange: str) -> None:
+def test_verify_rejects_backup_whose_file_was_replaced_or_altered(tmp_path: Path, name: str, strange: str) -> None:
     make(tmp_path)
     (tmp_path / name).unlink()
     STRANGE[strange](tmp_path / name)
@@ -126,7 +128,7 @@ def test_what_is_in_the_place_of_a_file_is_refused(tmp_path: Path, name: str, st
     assert error.value.field == "path"
 
 
-def test_missing_and_added_files_are_named_but_not_as_they_are_to_a_terminal(tmp_path: Path) -> None:
+def test_verify_lists_missing_and_extra_files_with_control_characters_escaped(tmp_path: Path) -> None:
     make(tmp_path)
     (tmp_path / "dump" / "toc.dat").rename(tmp_path / "\x1b[2J")
     with pytest.raises(InvalidInputError, match=r"missing or were added: '\\x1b\[2J', 'dump/toc.dat'") as error:
@@ -134,7 +136,7 @@ def test_missing_and_added_files_are_named_but_not_as_they_are_to_a_terminal(tmp
     assert str(error.value).isprintable()
 
 
-def test_where_there_is_no_backup(tmp_path: Path) -> None:
+def test_verify_raises_not_found_when_path_has_no_backup(tmp_path: Path) -> None:
     for path in (tmp_path / "none", tmp_path):
         with pytest.raises(NotFoundError):
             backup.verify(path)

@@ -1,4 +1,4 @@
-"""What goes wrong with the path of a backup: it is there already, cannot be written, or its disk is full."""
+"""Tests for backup paths that already exist, are not writable or are on a full disk."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ IN_THE_WAY: dict[str, Callable[[Path], object]] = {
 
 
 @pytest.mark.parametrize("what", IN_THE_WAY)
-def test_a_path_in_the_way_is_not_touched(storage: MeshStorage, tmp_path: Path, what: str) -> None:
+def test_backup_never_overwrites_existing_path(storage: MeshStorage, tmp_path: Path, what: str) -> None:
     IN_THE_WAY[what](tmp_path / "backup")
     before = (tmp_path / "backup").lstat()
     with pytest.raises(AlreadyExistsError, match="never replaces"):
@@ -37,7 +37,7 @@ def test_a_path_in_the_way_is_not_touched(storage: MeshStorage, tmp_path: Path, 
     assert [path.lstat() for path in tmp_path.iterdir()] == [before]
 
 
-def test_a_path_that_gets_in_the_way_meanwhile_is_not_touched(storage: MeshStorage, tmp_path: Path) -> None:
+def test_backup_does_not_overwrite_path_created_while_it_runs(storage: MeshStorage, tmp_path: Path) -> None:
     def write(_: backup.Progress) -> None:
         (tmp_path / "backup").write_text("precious")
 
@@ -46,7 +46,7 @@ def test_a_path_that_gets_in_the_way_meanwhile_is_not_touched(storage: MeshStora
     assert [path.read_text() for path in tmp_path.iterdir()] == ["precious"]
 
 
-def test_a_path_that_cannot_be(storage: MeshStorage, tmp_path: Path) -> None:
+def test_backup_rejects_invalid_destination_path(storage: MeshStorage, tmp_path: Path) -> None:
     (tmp_path / "file").write_text("")
     for path in (tmp_path / "no" / "such", tmp_path / "file" / "backup", tmp_path / ("x" * 300)):
         with pytest.raises(InvalidInputError) as error:
@@ -56,7 +56,7 @@ def test_a_path_that_cannot_be(storage: MeshStorage, tmp_path: Path) -> None:
 
 
 def in_child(url: str, path: Path, work: str, prelude: str = "") -> str:
-    """Do something with a storage in a process of its own, and give the class and message of the error."""
+    """Call a storage method in a subprocess, and return the class, message and `retryable` flag of its error."""
     script = f"""
 import resource, sys
 from pathlib import Path
@@ -75,10 +75,12 @@ with MeshStorage.open(sys.argv[1]) as storage:
 
 USER = pwd.getpwnam("nobody").pw_uid if os.geteuid() == 0 else os.geteuid()
 AS_USER = f"import os; os.seteuid({USER})"
-"""Makes a process one that permissions hold for."""
+"""Code that switches the process to a non-root user, so that file permissions are enforced."""
 
 
-def test_no_permission(mesh_storage_url: str, tmp_path: Path, storage: MeshStorage) -> None:
+def test_backup_and_restore_report_permission_denied(
+    mesh_storage_url: str, tmp_path: Path, storage: MeshStorage
+) -> None:
     directory = tmp_path / "locked"
     directory.mkdir(mode=0o500)
     words = in_child(mesh_storage_url, directory / "backup", "backup", AS_USER)
@@ -94,13 +96,13 @@ def test_no_permission(mesh_storage_url: str, tmp_path: Path, storage: MeshStora
     assert "Permission denied" in words
 
 
-def test_a_directory_that_may_be_written_but_not_read(
+def test_backup_succeeds_in_write_only_directory(
     saved_on: Callable[[str], Saved], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """One may make files in it, but not open it, and so not sync it."""
+    """The user can create files in the directory but cannot open the directory, so it cannot be synced."""
     with tempfile.TemporaryDirectory() as name, saved_on("15").copies.fresh() as url:
         directory = Path(name)
-        monkeypatch.setenv("TMPDIR", "/tmp")  # noqa: S108 - where anybody may write
+        monkeypatch.setenv("TMPDIR", "/tmp")  # noqa: S108 - must be world-writable
         os.chown(directory, USER, -1)
         directory.chmod(0o300)
         words = in_child(url, directory / "backup", "backup", AS_USER)
@@ -112,7 +114,9 @@ def test_a_directory_that_may_be_written_but_not_read(
 LIMIT = "resource.setrlimit(resource.RLIMIT_FSIZE, (20_000, resource.RLIM_INFINITY))"
 
 
-def test_a_limit_on_the_size_of_files(mesh_storage_url: str, storage: MeshStorage, tmp_path: Path) -> None:
+def test_backup_reports_file_size_limit_and_removes_partial_files(
+    mesh_storage_url: str, storage: MeshStorage, tmp_path: Path
+) -> None:
     fill_with_noise(storage)
     words = in_child(mesh_storage_url, tmp_path / "backup", "backup", LIMIT)
     assert words.startswith("UnavailableError the disk is full, or a file size limit was reached")
@@ -137,7 +141,7 @@ def tiny_disk(tmp_path: Path) -> Iterator[Path]:
     subprocess.run(["umount", disk], check=True)
 
 
-def test_a_full_disk(storage: MeshStorage, tiny_disk: Path) -> None:
+def test_backup_reports_full_disk_and_removes_partial_files(storage: MeshStorage, tiny_disk: Path) -> None:
     fill_with_noise(storage)
     with pytest.raises(UnavailableError, match="disk is full") as error:
         storage.backup(tiny_disk / "backup")
@@ -145,7 +149,7 @@ def test_a_full_disk(storage: MeshStorage, tiny_disk: Path) -> None:
     assert list(tiny_disk.iterdir()) == []
 
 
-def test_a_disk_without_room_for_the_manifest(
+def test_backup_reports_full_disk_while_writing_manifest(
     storage: MeshStorage, tiny_disk: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     real = client_tools.run

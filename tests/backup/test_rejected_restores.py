@@ -1,4 +1,4 @@
-"""A restore that cannot give all of it is refused, says why by name but no stored value, and changes nothing."""
+"""Tests that a restore that cannot complete changes nothing, and that its error names objects but no row data."""
 
 from __future__ import annotations
 
@@ -47,7 +47,7 @@ DOES_NOT_FIT = {
 
 
 @pytest.mark.parametrize("what", DOES_NOT_FIT)
-def test_tables_that_the_rows_do_not_fit_into(server: Server, saved: Saved, what: str) -> None:
+def test_restore_rejects_tables_incompatible_with_backup_rows(server: Server, saved: Saved, what: str) -> None:
     statement, words = DOES_NOT_FIT[what]
     run(server, "DELETE FROM mesh; DELETE FROM mesh_state; DELETE FROM mesh_messages", statement)
     check_refused(server, saved.path, errors.ConflictError, f"{words}.*nothing was changed")
@@ -57,7 +57,9 @@ def test_tables_that_the_rows_do_not_fit_into(server: Server, saved: Saved, what
     ("statement", "words"),
     [(PARTITIONED, "mesh_state.*partitioned"), ("UPDATE mesh_alembic_version SET version_num = '9999'", "9999")],
 )
-def test_a_schema_that_is_not_ours(server: Server, saved: Saved, tmp_path: Path, statement: str, words: str) -> None:
+def test_backup_and_restore_reject_partitioned_table_or_unknown_revision(
+    server: Server, saved: Saved, tmp_path: Path, statement: str, words: str
+) -> None:
     run(server, statement)
     check_refused(server, saved.path, errors.SchemaMismatchError, words)
     with pytest.raises(errors.SchemaMismatchError, match=words):
@@ -65,13 +67,13 @@ def test_a_schema_that_is_not_ours(server: Server, saved: Saved, tmp_path: Path,
     assert list(tmp_path.iterdir()) == []
 
 
-def test_rows_in_tables_that_inherit_are_not_left_out_of_a_backup(server: Server, tmp_path: Path) -> None:
+def test_backup_fails_when_unlisted_table_inherits_from_library_table(server: Server, tmp_path: Path) -> None:
     run(server, "CREATE TABLE theirs () INHERITS (mesh_state); INSERT INTO theirs VALUES ('k', 'v')")
     with pytest.raises(errors.ConflictError, match=r"public\.theirs"):
         backup.backup(server, tmp_path / "backup")
 
 
-def test_a_reference_to_rows_of_others_that_are_gone(server: Server, saved: Saved) -> None:
+def test_restore_rejects_rows_that_reference_missing_application_rows(server: Server, saved: Saved) -> None:
     run(
         server,
         "TRUNCATE nodes CASCADE; CREATE TABLE theirs (name text PRIMARY KEY)",
@@ -80,7 +82,7 @@ def test_a_reference_to_rows_of_others_that_are_gone(server: Server, saved: Save
     assert check_refused(server, saved.path, errors.MissingReferenceError, "theirs").constraint == "theirs_fk"
 
 
-def test_rows_of_others_that_refer_to_rows_which_the_backup_lacks(server: Server, saved: Saved) -> None:
+def test_restore_fails_when_application_rows_reference_rows_missing_from_backup(server: Server, saved: Saved) -> None:
     run(
         server,
         "CREATE TABLE theirs (id text CONSTRAINT theirs_fk REFERENCES mesh_messages (id))",
@@ -96,7 +98,7 @@ def test_rows_of_others_that_refer_to_rows_which_the_backup_lacks(server: Server
     assert error.sqlstate == "23503"
 
 
-def test_tables_of_others_with_our_names(bare: Server, saved: Saved) -> None:
+def test_restore_rejects_unrelated_table_with_library_table_name(bare: Server, saved: Saved) -> None:
     run(bare, "CREATE TABLE nodes (id int)")
     check_refused(bare, saved.path, errors.ConflictError, "nodes exist at revision none")
 
@@ -119,7 +121,9 @@ def oldest(saved: Saved, tmp_path_factory: pytest.TempPathFactory) -> Path:
         ("CREATE VIEW theirs AS SELECT mesh_public_key FROM mesh", "theirs"),
     ],
 )
-def test_what_an_older_revision_would_not_keep(server: Server, oldest: Path, statement: str, name: str) -> None:
+def test_restore_of_older_revision_refuses_to_drop_grants_or_views(
+    server: Server, oldest: Path, statement: str, name: str
+) -> None:
     run(server, statement)
     check_refused(server, oldest, errors.ConflictError, name)
 
@@ -136,7 +140,7 @@ BROKEN: dict[str, tuple[Callable[[Path], object], type[errors.MeshStorageError],
 
 
 @pytest.mark.parametrize("what", BROKEN)
-def test_a_broken_or_newer_backup_which_does_not_verify_either(server: Server, backup_copy: Path, what: str) -> None:
+def test_restore_and_verify_reject_corrupt_or_newer_backup(server: Server, backup_copy: Path, what: str) -> None:
     change, error, words = BROKEN[what]
     change(backup_copy)
     check_refused(server, backup_copy, error, words)
@@ -145,13 +149,13 @@ def test_a_broken_or_newer_backup_which_does_not_verify_either(server: Server, b
     assert ("could not be verified here" in str(refused.value)) == (what == "a newer schema"), "which is not broken"
 
 
-def test_a_backup_of_another_revision_than_it_says(server: Server, tmp_path: Path) -> None:
+def test_restore_rejects_backup_whose_manifest_has_wrong_revision(server: Server, tmp_path: Path) -> None:
     downgrade(server, "0011")
     backup.backup(server, tmp_path / "backup")
-    rewrite(tmp_path / "backup", revision="0010")  # which has the same columns
+    rewrite(tmp_path / "backup", revision="0010")  # Revision 0010 has the same columns as 0011.
     check_refused(server, tmp_path / "backup", errors.InvalidInputError, "nothing was restored")
 
 
-def test_a_standby(server: Server, saved: Saved) -> None:
+def test_restore_rejects_read_only_server(server: Server, saved: Saved) -> None:
     standby = Server({**server.connect, "options": "-c default_transaction_read_only=on"})
     check_refused(standby, saved.path, errors.UnavailableError, "read-only: a standby")

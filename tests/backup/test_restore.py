@@ -1,4 +1,4 @@
-"""A restore gives all of it, or leaves the database as it was."""
+"""Tests that a restore either completes or leaves the database unchanged."""
 
 from __future__ import annotations
 
@@ -21,10 +21,10 @@ from tests.backup.helpers import Saved, contents, definition, run
 pytestmark = pytest.mark.slow
 
 
-def test_it_replaces_everything_but_only_if_that_is_said(storage: MeshStorage, server: Server, saved: Saved) -> None:
+def test_restore_replaces_existing_rows_only_with_overwrite(storage: MeshStorage, server: Server, saved: Saved) -> None:
     before, form = contents(server), definition(server)
     with storage.begin() as uow:
-        uow.nodes.count()  # the pool has a connection that knows the old tables
+        uow.nodes.count()  # Leave a pooled connection that has used the old tables.
     with pytest.raises(ConflictError, match="overwrite"):
         storage.restore(saved.path)
     assert contents(server) == before != saved.contents
@@ -36,7 +36,7 @@ def test_it_replaces_everything_but_only_if_that_is_said(storage: MeshStorage, s
 
 
 @pytest.mark.parametrize("step", ["load", "index"])
-def test_interrupted_it_changes_nothing(server: Server, bare: Server, saved: Saved, step: str) -> None:
+def test_interrupted_restore_leaves_database_unchanged(server: Server, bare: Server, saved: Saved, step: str) -> None:
     def stop(progress: Progress) -> None:
         if progress.step == step and progress.done > 1:
             raise KeyboardInterrupt
@@ -48,7 +48,7 @@ def test_interrupted_it_changes_nothing(server: Server, bare: Server, saved: Sav
         assert (contents(target), definition(target)) == before
 
 
-def test_killed_it_changes_nothing(server: Server, mesh_storage_url: str, saved: Saved) -> None:
+def test_killed_restore_leaves_database_unchanged(server: Server, mesh_storage_url: str, saved: Saved) -> None:
     before = contents(server)
     script = """
         import sys, time
@@ -68,7 +68,9 @@ def test_killed_it_changes_nothing(server: Server, mesh_storage_url: str, saved:
     assert contents(server) == before
 
 
-def test_nobody_reads_a_table_that_is_half_filled(storage: MeshStorage, mesh_storage_url: str, saved: Saved) -> None:
+def test_restore_blocks_readers_while_tables_are_loading(
+    storage: MeshStorage, mesh_storage_url: str, saved: Saved
+) -> None:
     waited: list[str] = []
 
     def read(progress: Progress) -> None:
@@ -82,7 +84,9 @@ def test_nobody_reads_a_table_that_is_half_filled(storage: MeshStorage, mesh_sto
     assert waited
 
 
-def test_jobs_are_processes_of_the_server(storage: MeshStorage, saved: Saved, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_restore_jobs_sets_parallel_maintenance_workers_and_memory(
+    storage: MeshStorage, saved: Saved, monkeypatch: pytest.MonkeyPatch
+) -> None:
     shown: list[str] = []
     real = archive.load
 
@@ -110,10 +114,12 @@ ADOPTED = """
     INSERT INTO regions SELECT replace(node_id, 'node_', 'region_') FROM nodes;
     UPDATE nodes SET region_id = replace(node_id, 'node_', 'region_')
 """
-"""What the earlier service left: ids of its own domain, and a reference to a table that is not ours."""
+"""The schema of the legacy Go service: IDs that use its own domain, and a foreign key to a non-library table."""
 
 
-def test_an_adopted_database_comes_back(server: Server, bare: Server, tmp_path: Path) -> None:
+def test_database_adopted_from_legacy_service_survives_backup_and_restore(
+    server: Server, bare: Server, tmp_path: Path
+) -> None:
     run(server, ADOPTED)
     made = backup.backup(server, tmp_path / "backup", verify=True)
     assert set(made.definitions) == {"public.ulid", "public.generate_ulid(text)"}
@@ -127,7 +133,7 @@ def test_an_adopted_database_comes_back(server: Server, bare: Server, tmp_path: 
     assert "    node_id public.ulid DEFAULT public.generate_ulid('node'::text) NOT NULL," in definition(bare)
 
 
-def test_many_restore_at_once_and_one_wins(bare: Server, saved: Saved) -> None:
+def test_only_one_of_several_concurrent_restores_succeeds(bare: Server, saved: Saved) -> None:
     with ThreadPoolExecutor(3) as pool:
         results = [pool.submit(backup.restore, bare, saved.path) for _ in range(3)]
     errors = [result.exception() for result in results]
@@ -137,7 +143,7 @@ def test_many_restore_at_once_and_one_wins(bare: Server, saved: Saved) -> None:
 
 
 CONNECT_S = 2
-# The parameters of the database that the server knows; transaction_timeout is new in 17.
+# Set database-level defaults for the timeouts that the server supports. transaction_timeout is new in PostgreSQL 17.
 PRESETS = """
     DO $$ DECLARE each text; BEGIN
         FOR each IN SELECT name FROM pg_settings WHERE name ~ '^(statement|idle_.*session|transaction)_timeout$' LOOP
@@ -151,11 +157,11 @@ SLOWLY = """
 """
 
 
-def test_backup_verification_and_restore_may_take_longer_than_each_limit(
+def test_backup_verify_and_restore_can_outlast_configured_timeouts(
     storage: MeshStorage, server: Server, mesh_storage_url: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Those of connecting, of the service's settings, and of the database are meant for something else."""
-    with storage.begin() as uow:  # a single entry, since each is slow to restore
+    """The connect timeout, the timeouts in `Settings` and database-level timeouts do not limit these operations."""
+    with storage.begin() as uow:  # Keep a single entry, because each entry is slow to restore.
         for entry in uow.state.page(limit=100).items:
             uow.state.delete(entry.key)
         uow.state.put("k", b"v")

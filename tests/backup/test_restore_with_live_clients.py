@@ -1,4 +1,4 @@
-"""What a restore means to services: those that work beside it wait, and after it, what they saw before is refused."""
+"""Tests that running clients wait for a restore, and that their old cursors and versions are rejected afterward."""
 
 from __future__ import annotations
 
@@ -42,7 +42,7 @@ def fill(storage: MeshStorage) -> None:
 
 
 def write_what_is_undone(storage: MeshStorage) -> tuple[str, int]:
-    """Return the position in the log before it, and its version."""
+    """Write an entry, and return the change log cursor from before the write and the entry's version."""
     with storage.begin() as uow:
         return uow.changes.cursor(), uow.state.put("k", b"lost").version or 0
 
@@ -59,7 +59,7 @@ def claim(storage: MeshStorage) -> list[Delivery]:
 
 
 class Restored(NamedTuple):
-    """A storage on a restored database, and what was seen before."""
+    """A storage on a restored database, with a cursor, a version and a delivery from before the restore."""
 
     storage: MeshStorage
     cursor: str
@@ -91,7 +91,7 @@ def restored(
 
 
 def check_versions_and_changes(storage: MeshStorage, cursor: str, version: int) -> None:
-    """Show that no version is given twice, that changes are logged, and that an old cursor is refused."""
+    """Check that versions are not reused, that changes are logged, and that an old cursor is rejected."""
     with pytest.raises(ConflictError), storage.begin() as uow:
         uow.state.put("k", b"", if_version=version)
     with storage.begin() as uow:
@@ -114,19 +114,19 @@ def check_versions_and_changes(storage: MeshStorage, cursor: str, version: int) 
     assert storage.health().ok
 
 
-def test_cursors_from_before_are_refused_and_versions_go_on(restored: Restored) -> None:
+def test_restore_invalidates_old_cursors_and_never_reuses_versions(restored: Restored) -> None:
     check_versions_and_changes(restored.storage, restored.cursor, restored.version)
 
 
-def test_open_and_dead_deliveries_go_on(restored: Restored) -> None:
+def test_leased_and_dead_lettered_deliveries_survive_restore(restored: Restored) -> None:
     storage, leased = restored.storage, restored.leased
-    run(storage._server, "UPDATE mesh_deliveries SET available_at = now() WHERE state = 'leased'")  # the lease is over
+    run(storage._server, "UPDATE mesh_deliveries SET available_at = now() WHERE state = 'leased'")  # Expire the lease.
     (again,) = claim(storage)
     assert (again.message.id, again.attempts) == ("m-1", 2)
     assert again.token > leased.token
     with pytest.raises(ConflictError), storage.begin() as uow:
         uow.messages.ack([leased])
-    send(storage, 4, 5, key="k")  # one was sent before
+    send(storage, 4, 5, key="k")  # Message 4 has already been sent.
     with storage.begin() as uow:
         assert [each.reason for each in uow.messages.dead("b").items] == ["reason"]
         assert uow.messages.redrive("b") == 1
@@ -135,7 +135,7 @@ def test_open_and_dead_deliveries_go_on(restored: Restored) -> None:
     assert [each.message.id for each in claim(storage)] == ["m-3", "m-2"]
 
 
-def test_a_backup_without_versions_gets_new_ones(
+def test_restore_assigns_row_versions_when_backup_predates_versioning(
     mesh_storage_databases: Databases, tmp_path_factory: pytest.TempPathFactory
 ) -> None:
     path = tmp_path_factory.mktemp("old") / "backup"
@@ -154,7 +154,7 @@ WRITERS = 6
 
 
 def steps(writer: int, turn: int) -> list[Callable[[UnitOfWork], object]]:
-    """Return what a unit of work does; each step uses other tables."""
+    """Return the steps of a unit of work. Each step uses different tables."""
     name = f"{writer}-{turn}"
     return [
         lambda uow: uow.node_states.put(f"n{writer}", {"turn": turn}),
@@ -165,10 +165,12 @@ def steps(writer: int, turn: int) -> list[Callable[[UnitOfWork], object]]:
     ]
 
 
-def test_units_of_work_wait_for_a_restore_and_go_on(storage: MeshStorage, server: Server, tmp_path: Path) -> None:
-    """There is no moment without one, and no order of locks that would be that of all.
+def test_concurrent_transactions_wait_for_restore_and_then_succeed(
+    storage: MeshStorage, server: Server, tmp_path: Path
+) -> None:
+    """Some unit of work is always running, and the writers lock tables in random order.
 
-    Nor do they ever meet the schema of the backup, which has no deliveries.
+    The writers must never see the backup's older schema, which has no delivery tables.
     """
     downgrade(server, "0012")
     backup.backup(server, tmp_path / "backup")
@@ -204,7 +206,9 @@ def test_units_of_work_wait_for_a_restore_and_go_on(storage: MeshStorage, server
     assert errors == []
 
 
-def test_a_restore_that_waits_holds_up_nobody(storage: MeshStorage, mesh_storage_url: str, saved: Saved) -> None:
+def test_restore_waiting_for_lock_does_not_block_other_transactions(
+    storage: MeshStorage, mesh_storage_url: str, saved: Saved
+) -> None:
     refused: list[MeshStorageError] = []
 
     def restore() -> None:

@@ -1,4 +1,4 @@
-"""What others have put onto the tables stays when their rows are replaced, or the restore is refused by name."""
+"""Tests that a restore preserves user-defined objects on library tables, or fails and names those objects."""
 
 from __future__ import annotations
 
@@ -18,12 +18,12 @@ from tests.backup.helpers import Saved, contents, definition, downgrade, numbers
 pytestmark = pytest.mark.slow
 
 OTHER = f"the 'other' {os.getpid()}"
-"""A role; those of other test processes may be on the same server."""
+"""A role name that includes the PID, because other test processes may share the server."""
 
 
 @pytest.fixture
 def other(server: Server) -> Iterator[Server]:
-    """Yield a server with another role that may be granted something."""
+    """Yield a server with an additional role that can be granted privileges."""
     quoted = f'"{OTHER}"'
     run(server, f"DO $$ BEGIN CREATE ROLE {quoted}; EXCEPTION WHEN duplicate_object THEN NULL; END $$")
     yield server
@@ -31,7 +31,7 @@ def other(server: Server) -> Iterator[Server]:
 
 
 def unordered(server: Server) -> list[str]:
-    """Return it by line: a column that a revision drops and makes again comes behind those that others added."""
+    """Return the schema as sorted lines, because recreating a column changes the column order."""
     return sorted(line.rstrip(",") for line in definition(server))
 
 
@@ -137,7 +137,7 @@ def rows_of_theirs(server: Server) -> dict[str, list[str]]:
 
 
 @pytest.mark.parametrize("what", STAYS)
-def test_what_others_have_put_onto_the_tables_stays(other: Server, saved: Saved, what: str) -> None:
+def test_restore_preserves_user_defined_objects_on_library_tables(other: Server, saved: Saved, what: str) -> None:
     run(other, STAYS[what])
     before, theirs = definition(other), rows_of_theirs(other)
     backup.restore(other, saved.path, overwrite=True)
@@ -147,7 +147,7 @@ def test_what_others_have_put_onto_the_tables_stays(other: Server, saved: Saved,
     assert ours == saved.contents, "but for the columns of others, which are behind ours"
 
 
-def test_what_only_newer_servers_have_stays_too(server: Server, saved: Saved) -> None:
+def test_restore_preserves_postgres_18_constraints_and_virtual_columns(server: Server, saved: Saved) -> None:
     if int(texts(server, "SHOW server_version_num")[0]) < 180_000:
         pytest.skip("PostgreSQL 18 was the first with these constraints")
     run(
@@ -163,7 +163,9 @@ def test_what_only_newer_servers_have_stays_too(server: Server, saved: Saved) ->
     assert (definition(server), numbers(server)) == (before, saved.manifest.rows)
 
 
-def test_it_stays_on_empty_tables_too_which_need_no_overwrite(saved: Saved, mesh_storage_databases: Databases) -> None:
+def test_restore_into_empty_tables_preserves_grants_without_overwrite(
+    saved: Saved, mesh_storage_databases: Databases
+) -> None:
     with mesh_storage_databases.fresh() as url, MeshStorage.open(url) as storage:
         deployed = server_of(url)
         run(
@@ -177,7 +179,7 @@ def test_it_stays_on_empty_tables_too_which_need_no_overwrite(saved: Saved, mesh
         assert storage.health().ok
 
 
-def test_triggers_are_not_fired_and_stay_as_they_are(server: Server, saved: Saved) -> None:
+def test_restore_preserves_user_triggers_without_firing_them(server: Server, saved: Saved) -> None:
     run(
         server,
         "CREATE TABLE fired (what text)",
@@ -207,7 +209,9 @@ def test_triggers_are_not_fired_and_stay_as_they_are(server: Server, saved: Save
     assert texts(server, "SELECT what FROM fired") == ["plainINSERT"]
 
 
-def test_columns_that_a_backup_lacks_get_a_word(server: Server, saved: Saved, caplog: pytest.LogCaptureFixture) -> None:
+def test_restore_warns_about_columns_missing_from_backup(
+    server: Server, saved: Saved, caplog: pytest.LogCaptureFixture
+) -> None:
     run(server, 'ALTER TABLE mesh_state ADD COLUMN "Their column" int DEFAULT 7')
     with caplog.at_level(logging.WARNING, "mesh_storage"):
         backup.restore(server, saved.path, overwrite=True)
@@ -215,7 +219,7 @@ def test_columns_that_a_backup_lacks_get_a_word(server: Server, saved: Saved, ca
     assert set(texts(server, 'SELECT "Their column" FROM mesh_state')) == {7}
 
 
-def test_their_columns_come_back_with_what_they_held(server: Server, tmp_path: Path) -> None:
+def test_restore_recovers_data_in_user_defined_columns(server: Server, tmp_path: Path) -> None:
     run(
         server,
         "ALTER TABLE mesh_state ADD COLUMN \"in (), order\" bigserial UNIQUE, ADD COLUMN theirs int[] DEFAULT '{1,2}'",
@@ -225,11 +229,11 @@ def test_their_columns_come_back_with_what_they_held(server: Server, tmp_path: P
     run(server, "UPDATE mesh_state SET theirs = NULL", 'ALTER SEQUENCE "mesh_state_in (), order_seq" RESTART 1')
     backup.restore(server, tmp_path / "backup", overwrite=True)
     assert contents(server) == before
-    # Numbers go on behind those that came back.
+    # The sequence continues after the highest restored value.
     run(server, "INSERT INTO mesh_state (key, value) VALUES ('new', '')")
 
 
-def test_what_is_left_out_is_logged(
+def test_restore_logs_skipped_policies_rules_and_triggers(
     server: Server, bare: Server, tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
     run(
@@ -250,7 +254,9 @@ def test_what_is_left_out_is_logged(
 
 
 @pytest.mark.parametrize("lost", ["nodes CASCADE", "mesh_messages, mesh_state, routes, mesh_consensus_log_stale"])
-def test_a_table_that_is_gone_comes_back_and_the_others_stay(server: Server, saved: Saved, lost: str) -> None:
+def test_restore_recreates_dropped_tables_and_preserves_remaining_table_definitions(
+    server: Server, saved: Saved, lost: str
+) -> None:
     run(
         server,
         "GRANT SELECT (mesh_id), UPDATE (mesh_name) ON mesh TO PUBLIC",
@@ -265,7 +271,9 @@ def test_a_table_that_is_gone_comes_back_and_the_others_stay(server: Server, sav
 
 
 @pytest.mark.parametrize("revision", ["0001", "0005", "0008"])
-def test_it_stays_with_a_backup_of_another_revision(other: Server, bare: Server, tmp_path: Path, revision: str) -> None:
+def test_restore_across_schema_revisions_preserves_user_defined_objects(
+    other: Server, bare: Server, tmp_path: Path, revision: str
+) -> None:
     head = backup.backup(other, tmp_path / "new")
     downgrade(other, revision)
     assert backup.backup(other, tmp_path / "old").revision == revision
@@ -299,12 +307,12 @@ LOST = {
 }
 
 
-def test_what_a_table_would_lose_that_the_backup_has_not_is_named(
+def test_restore_of_older_backup_lists_user_objects_it_would_drop(
     server: Server, mesh_storage_databases: Databases, tmp_path: Path
 ) -> None:
     with mesh_storage_databases.fresh() as url:
         older = server_of(url)
-        downgrade(older, "0009")  # the last revision without deliveries
+        downgrade(older, "0009")  # This revision has no delivery tables.
         backup.backup(older, tmp_path / "old")
     run(server, *LOST.values())
     before = definition(server)
@@ -315,13 +323,13 @@ def test_what_a_table_would_lose_that_the_backup_has_not_is_named(
 
 
 @pytest.mark.parametrize("former", ["backup", "database", "both"])
-def test_the_version_table_may_have_its_former_name(server: Server, bare: Server, tmp_path: Path, former: str) -> None:
+def test_restore_supports_former_version_table_name(server: Server, bare: Server, tmp_path: Path, former: str) -> None:
     rename, back = (
         f"ALTER TABLE {old} RENAME TO {new}; ALTER TABLE {new} RENAME CONSTRAINT {old}_pkc TO {new}_pkc"
         for old, new in [("mesh_alembic_version", "alembic_version"), ("alembic_version", "mesh_alembic_version")]
     )
     configuration = schema.alembic_config(server.connect)
-    command.downgrade(configuration, "0009")  # the last revision with the former name
+    command.downgrade(configuration, "0009")  # This is the last revision that uses the former table name.
     run(server, "GRANT SELECT ON alembic_version TO PUBLIC")
     schema.upgrade_server(server)
     before, rows = definition(server), contents(server)
@@ -340,9 +348,9 @@ def test_the_version_table_may_have_its_former_name(server: Server, bare: Server
 
 
 @pytest.mark.parametrize("adopted", [True, False])
-def test_a_backup_goes_into_what_a_downgrade_has_left(server: Server, saved: Saved, *, adopted: bool) -> None:
+def test_restore_succeeds_after_downgrade_to_base(server: Server, saved: Saved, *, adopted: bool) -> None:
     if not adopted:
-        run(server, "CREATE DOMAIN ulid AS text")  # so that a downgrade leaves the tables to the Go service
+        run(server, "CREATE DOMAIN ulid AS text")  # With this domain, a downgrade keeps the legacy Go service's tables.
     before = definition(server)
     downgrade(server, "base")
     if not adopted:

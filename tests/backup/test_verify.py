@@ -1,4 +1,4 @@
-"""What a verification says: that a backup is good, that it is broken, or that it could not be verified here."""
+"""Tests for the three results of verification: valid, corrupt, or not verifiable on this machine."""
 
 from __future__ import annotations
 
@@ -20,13 +20,16 @@ pytestmark = pytest.mark.slow
 
 @pytest.fixture
 def of_debian(saved_on: Callable[[str], Saved]) -> Iterator[Server]:
-    """Yield a database on a server that has more than the bundled one: lz4, ICU, extensions."""
+    """Yield a database on a server with features that the bundled server does not have: lz4, ICU and extensions."""
     with saved_on("15").copies.fresh() as url:
         yield server_of(url)
 
 
-def test_it_is_good_without_what_a_backup_leaves_out(of_debian: Server, tmp_path: Path) -> None:
-    """Compression, tablespaces, roles, triggers and references to the tables of others; settings it has, and keeps."""
+def test_verify_passes_despite_server_specific_features_in_source_database(of_debian: Server, tmp_path: Path) -> None:
+    """Verification ignores compression, tablespaces, roles, triggers and foreign keys to non-library tables.
+
+    Storage parameters are included in the backup and preserved.
+    """
     run(
         of_debian,
         "ALTER TABLE mesh_messages ALTER content SET COMPRESSION lz4",
@@ -74,10 +77,10 @@ LACKING = {
 
 
 @pytest.mark.parametrize("what", LACKING)
-def test_what_is_lacking_here_is_said(
+def test_verify_reports_dependency_missing_from_temporary_server(
     of_debian: Server, tmp_path: Path, capsys: pytest.CaptureFixture[str], what: str
 ) -> None:
-    """And it may be restored where there is what it needs."""
+    """The backup can still be restored on a server that has the dependency."""
     run(of_debian, LACKING[what])
     before = contents(of_debian)
     backup.backup(of_debian, tmp_path / "backup")
@@ -90,7 +93,7 @@ def test_what_is_lacking_here_is_said(
     assert contents(of_debian) == before
 
 
-def test_an_unverified_backup_stays_and_says_so(
+def test_backup_that_cannot_be_verified_is_kept_with_unverified_suffix(
     storage: MeshStorage, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def fail(*_: object, **__: object) -> None:
@@ -104,7 +107,7 @@ def test_an_unverified_backup_stays_and_says_so(
     assert storage.restore(tmp_path / "backup.unverified", overwrite=True).rows["mesh_messages"] == 51
 
 
-def test_a_backup_that_is_broken_leaves_nothing(storage: MeshStorage, tmp_path: Path) -> None:
+def test_backup_that_fails_verification_is_deleted(storage: MeshStorage, tmp_path: Path) -> None:
     def harm(progress: Progress) -> None:
         if progress.step == "sum" and progress.done == progress.total:
             next(tmp_path.rglob("toc.dat")).write_bytes(b"")
@@ -114,7 +117,7 @@ def test_a_backup_that_is_broken_leaves_nothing(storage: MeshStorage, tmp_path: 
     assert list(tmp_path.iterdir()) == []
 
 
-def test_the_command_needs_no_settings(
+def test_verify_command_ignores_connection_settings(
     saved: Saved, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     for name in ("URL", "REPLICA_URL"):
@@ -125,8 +128,8 @@ def test_the_command_needs_no_settings(
     assert capsys.readouterr().out.startswith("verified: ")
 
 
-def test_a_row_that_is_too_long_as_text_is_refused_by_name(server: Server, tmp_path: Path) -> None:
-    """A value may have nearly 1 GB, but as text bytes take twice as much."""
+def test_backup_error_names_row_too_large_to_dump(server: Server, tmp_path: Path) -> None:
+    """A value can be almost 1 GB, but bytea doubles in size when it is dumped as text."""
     run(
         server,
         "SET statement_timeout = 0",
@@ -139,7 +142,7 @@ def test_a_row_that_is_too_long_as_text_is_refused_by_name(server: Server, tmp_p
     assert list(tmp_path.iterdir()) == []
 
 
-def test_it_is_restored_into_a_temporary_server_with_twice_the_room_and_not_logged_as_a_restore(
+def test_verify_requests_double_backup_size_and_logs_no_restore_event(
     storage: MeshStorage, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     asked: list[int] = []

@@ -1,4 +1,4 @@
-"""Every benchmark measures what it says, in a small size; how fast is not for a test to say, as machines differ."""
+"""Run every benchmark at a small scale. Speed is not asserted, because it depends on the machine."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ MODULES = [import_module(f"benchmarks.{module.name}") for module in pkgutil.iter
 
 
 def documented(module: str) -> list[list[str]]:
-    """Return the arguments with which the documents run a module, one list for each command."""
+    """Return the arguments that the documentation passes to a module, as one list per command."""
     texts = "".join(path.read_text() for path in (ROOT / "docs").glob("*.md"))
     return [shlex.split(each) for each in re.findall(rf"^python -m {re.escape(module)} (.*)$", texts, re.MULTILINE)]
 
@@ -49,7 +49,7 @@ def quick_run(tmp_path_factory: pytest.TempPathFactory) -> QuickRun:
     return QuickRun(json.loads((made / "figures.json").read_text()), (made / "it.svg").read_text())
 
 
-def test_every_workload_is_compared_and_every_limit_measured(quick_run: QuickRun) -> None:
+def test_quick_benchmark_run_reports_every_workload_and_measurement(quick_run: QuickRun) -> None:
     workloads = {each.name for module in MODULES if module != growth for each in getattr(module, "WORKLOADS", [])}
     assert {one["workload"] for one in quick_run.figures["comparisons"]} == workloads
     for one in quick_run.figures["comparisons"]:
@@ -58,10 +58,10 @@ def test_every_workload_is_compared_and_every_limit_measured(quick_run: QuickRun
         assert all(0 < number < math.inf for number in numbers), one
     facts = quick_run.figures["facts"]
     assert len(facts) == len({name for module in MODULES for name in getattr(module, "FACTS", {})})
-    assert all(0 <= fact["value"] < math.inf for fact in facts), facts  # a stream may need no memory of its own
+    assert all(0 <= fact["value"] < math.inf for fact in facts), facts  # A stream may need no additional memory.
 
 
-def test_the_growth_is_measured_and_drawn(quick_run: QuickRun) -> None:
+def test_growth_benchmark_reports_results_and_writes_svg_chart(quick_run: QuickRun) -> None:
     measured = {(point["workload"], point["rows"]) for point in quick_run.figures["growth"]}
     assert measured == {(workload.name, rows) for workload in growth.WORKLOADS for rows in (1000, 2000)}
     assert all(point["ratio"] > 0 for point in quick_run.figures["growth"])
@@ -69,7 +69,9 @@ def test_the_growth_is_measured_and_drawn(quick_run: QuickRun) -> None:
     assert all(workload.name in quick_run.picture for workload in growth.WORKLOADS)
 
 
-def test_some_can_be_selected(monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]) -> None:
+def test_benchmark_only_option_selects_workloads(
+    monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
     with durable_database() as database:
         monkeypatch.setattr(command, "durable_database", lambda: nullcontext(database))
         for arguments in documented("benchmarks"):
@@ -77,7 +79,9 @@ def test_some_can_be_selected(monkeypatch: pytest.MonkeyPatch, capsys: pytest.Ca
             assert f"\n{arguments[arguments.index('--only') + 1]}" in capsys.readouterr().out
 
 
-def test_a_big_table_is_measured_at_each_size(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_large_table_benchmark_reports_results_for_each_size(
+    tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
     figures = tmp_path / "figures.json"
     (shown,) = documented("benchmarks.large")
     arguments = ["--ordered", "--server", "shared_buffers=8MB", "--batch", "700", "--purge", "150"]
@@ -96,7 +100,9 @@ def test_a_big_table_is_measured_at_each_size(tmp_path: Path, capsys: pytest.Cap
     assert small["backup_size"] < big["backup_size"]
 
 
-def test_messages_are_kept_no_longer_than_they_should_be(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_retention_benchmark_reports_samples_and_purges_old_messages(
+    tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
     figures = tmp_path / "figures.json"
     (shown,) = documented("benchmarks.retention")
     arguments = ["--writers", "2", "--batch", "20", "--keep", "1", "--set", "mesh_messages:fillfactor=90"]
@@ -109,11 +115,11 @@ def test_messages_are_kept_no_longer_than_they_should_be(tmp_path: Path, capsys:
     assert last["sent"] > 0
     assert 0 < last["median"] <= last["late"] <= last["slowest"]
     assert last["tables"]["mesh_messages"]["heap"] > 0
-    assert last["tables"]["mesh_deliveries"]["indexes"] > 4 * 8192  # a page each when empty
+    assert last["tables"]["mesh_deliveries"]["indexes"] > 4 * 8192  # Each empty index takes one page.
     assert last["overdue"] < sum(sample["sent"] * 3 for sample in samples), "some have been removed"
 
 
-def test_one_server_is_compared_with_a_distributed_database(
+def test_distributed_benchmark_compares_two_databases(
     mesh_storage_databases: Databases, capsys: pytest.CaptureFixture[str]
 ) -> None:
     with mesh_storage_databases.fresh() as one, mesh_storage_databases.fresh() as other:
@@ -124,16 +130,14 @@ def test_one_server_is_compared_with_a_distributed_database(
     assert all(float(figure) > 0 for _, *figures in rows for figure in figures)
 
 
-def test_the_document_shows_the_capacity_by_the_figures_beside(
-    tmp_path: Path, capsys: pytest.CaptureFixture[str]
-) -> None:
+def test_scaling_docs_match_recorded_capacity_results(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     picture = tmp_path / "it.svg"
     capacity.main(["--figures", str(ROOT / "benchmarks/capacity.json"), "--picture", str(picture)])
     assert capsys.readouterr().out in (ROOT / "docs/scaling.md").read_text()
     assert picture.read_text() == (ROOT / "docs/scaling.svg").read_text()
 
 
-def test_the_capacity_of_a_server_is_measured(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_capacity_benchmark_reports_all_measurements(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     figures = tmp_path / "figures.json"
     capacity.main(["--seconds", "0.2", "--json", str(figures)])
     assert len(capsys.readouterr().out.splitlines()) == 2 + len(capacity.SIZES)

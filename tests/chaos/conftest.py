@@ -1,4 +1,4 @@
-"""Two servers with the schema, of which one takes the place of the other."""
+"""Fixtures for a primary and a standby that can be promoted, both with the schema."""
 
 from __future__ import annotations
 

@@ -1,8 +1,8 @@
-"""A process that consumes messages, whose handler fails in every way there is; see test_consumers.py.
+"""A consumer process for test_consumers.py, whose handler fails at random in several ways.
 
     python -m tests.chaos.consumer URL RECEIVER LEASE
 
-It ends when its standard input does.
+The process exits when its standard input is closed.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ EFFECT = text("INSERT INTO effects (id, key, content) VALUES (:id, :key, :conten
 
 
 def handle(uow: UnitOfWork, delivery: Delivery) -> None:
-    """Have the one effect of a message, and sometimes fail before or after it."""
+    """Insert one row for the message, and sometimes fail before or after the insert."""
     chance = random.random()
     if chance < 0.01:
         raise ValueError("before the effect")
@@ -33,13 +33,13 @@ def handle(uow: UnitOfWork, delivery: Delivery) -> None:
     uow.session.execute(EFFECT, given)
     if chance < 0.02:
         raise ValueError("after the effect")
-    if chance < 0.024:  # the acknowledgement finds its connection lost
+    if chance < 0.024:  # Terminate the connection before the acknowledgment.
         with MeshStorage.open(settings=settings(sys.argv[1])) as other, other.begin() as beside:
             pid = uow.session.execute(text("SELECT pg_backend_pid()")).scalar_one()
             beside.session.execute(text("SELECT pg_terminate_backend(:pid)"), {"pid": pid})
     elif chance < 0.027:
         os.kill(os.getpid(), signal.SIGKILL)
-    elif chance < 0.030:  # it hangs until whoever watches lets it go on, beyond its lease
+    elif chance < 0.030:  # Freeze until the test resumes the process, after its lease has expired.
         os.kill(os.getpid(), signal.SIGSTOP)
 
 
@@ -51,7 +51,7 @@ def settings(url: str) -> Settings:
 
 
 def main(url: str, receiver: str, lease: str) -> None:
-    """Consume until nobody is at the other end of the standard input."""
+    """Consume messages until standard input is closed."""
     stop = threading.Event()
 
     def wait() -> None:
@@ -61,7 +61,7 @@ def main(url: str, receiver: str, lease: str) -> None:
     threading.Thread(target=wait, daemon=True).start()
     storage = None
     while storage is None and not stop.wait(0.1):
-        with suppress(UnavailableError):  # it may begin while there is no primary
+        with suppress(UnavailableError):  # The process may start while there is no primary.
             storage = MeshStorage.open(settings=settings(url))
     if storage is None:
         return

@@ -1,4 +1,4 @@
-"""Disturbs a primary, its sessions and its synchronous standby, one thing at a time, and once promotes the standby."""
+"""Inject faults one at a time into a primary, its sessions and its standby, and promote the standby once."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ _VICTIM = f"SELECT pid FROM pg_stat_activity WHERE application_name = '{APPLICAT
 
 
 class Disturber:
-    """Does something to the servers at random, again and again."""
+    """Injects random faults into the servers."""
 
     def __init__(self, cluster: Cluster, record: Record, seed: str) -> None:
         self._cluster = cluster
@@ -40,7 +40,7 @@ class Disturber:
         }
 
     def disturb(self, seconds: float) -> None:
-        """Go on for so many seconds; promote the standby in the second half."""
+        """Inject faults for `seconds` seconds, and promote the standby during the second half."""
         end = time.monotonic() + seconds
         promotion = end - seconds * self._random.uniform(0.2, 0.5)
         history: list[str] = []
@@ -64,7 +64,7 @@ class Disturber:
         self._record.disturbances[kind] += 1
 
     def _victim(self) -> int | None:
-        """Return the process id of some session of the library's."""
+        """Return the backend PID of a random library session, or None if there is none."""
         with self._cluster.session() as session:
             found = session.execute(_VICTIM).fetchone()
         return None if found is None else int(found[0])
@@ -89,7 +89,7 @@ class Disturber:
             self._note("session frozen")
 
     def _kill_session(self) -> None:
-        """Kill a session, after which the server restarts all by itself."""
+        """Kill a backend, which makes the server restart automatically."""
         if pid := self._victim():
             send(pid, signal.SIGKILL)
             self._note("session killed")

@@ -1,4 +1,4 @@
-"""What the callers were told, how long they waited, and what is in the database afterwards."""
+"""Record the outcomes and durations that callers observed, and compare them with the final database contents."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ import psycopg
 from tests.chaos import failures
 
 TOLERANCE_S = 1.0
-"""What a call may take beyond its limit."""
+"""The time by which a call may exceed its timeout."""
 
 _FOUND = """
     SELECT split_part(id, '/', 1), count(*), bool_and(content = convert_to(split_part(id, '/', 1), 'UTF8'))
@@ -27,9 +27,9 @@ _FOUND = """
 
 
 class Starvation:
-    """How late something wakes up that does nothing else: it is the machine's fault, not the library's.
+    """Measures how late an idle thread or task wakes up, which is caused by machine load and not by the library.
 
-    A call that is late by as much, after its limit, is in time.
+    A call that exceeds its timeout by no more than this delay is considered on time.
     """
 
     NAP_S = 0.02
@@ -46,7 +46,7 @@ class Starvation:
         self._begun = math.inf
 
     def since(self, moment: float) -> float:
-        """Return the seconds by which it has been late since a moment."""
+        """Return the total wake-up delay in seconds since the time `moment`."""
         naps = takewhile(lambda nap: nap[0] > moment, reversed(self._late))
         return self._late_by_now() + sum(late for _, late in naps)
 
@@ -59,25 +59,25 @@ class Starvation:
 
 
 class Record:
-    """What all workers have seen."""
+    """The observations of all workers."""
 
     def __init__(self) -> None:
         self.told = dict[str, tuple[str, int]]()
-        """What became of each transaction, as its caller was told, and the number of its rows."""
+        """The outcome reported to the caller of each transaction, and the transaction's row count."""
         self.errors = Counter[str]()
         self.disturbances = Counter[str]()
         self.faults: list[str] = []
-        """What must not happen, as far as it shows at once."""
+        """The guarantee violations detected during the run."""
         self.wrong = dict[str, list[str]]()
-        """The transactions that do not agree with what their callers were told."""
+        """The transactions whose stored rows contradict the reported outcome."""
         self.slowest = dict[str, float]()
-        """The seconds beyond its limit of the slowest call of each kind."""
+        """For each kind of call, the most seconds by which a call exceeded its timeout."""
         self.calls = 0
         self.starvation = {"thread": Starvation(), "task": Starvation()}
 
     @contextmanager
     def limit(self, side: str, kind: str, seconds: float) -> Generator[None]:
-        """Measure a call of a thread or a task that may take so many seconds."""
+        """Time a call in a thread or task, and record a fault if it exceeds `seconds` plus the tolerance."""
         begun = time.monotonic()
         try:
             yield
@@ -100,7 +100,7 @@ class Record:
             self.fault(f"{kind}: {found}")
 
     def judge(self, connection: psycopg.Connection[Any]) -> None:
-        """Compare what is in the database with what the callers were told."""
+        """Compare the rows in the database with the outcomes reported to the callers."""
         found = Counter[str]()
         altered: list[str] = []
         for token, rows, equal in connection.execute(_FOUND):

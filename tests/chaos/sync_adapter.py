@@ -1,4 +1,4 @@
-"""The blocking side behind the names of the asyncio side, so that threads do what is written once, for tasks."""
+"""Wrap the sync API in an async interface, so that threads and tasks can run the same workload code."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ def finish(coroutine: Coroutine[Any, Any, T]) -> T:
 
 
 class Call(Awaitable[Any]):
-    """A call that is made when it is awaited."""
+    """A sync call that runs when it is awaited."""
 
     def __init__(self, function: Callable[..., Any], *args: Any, **kwargs: Any) -> None:
         self._call = function, args, kwargs
@@ -32,11 +32,11 @@ class Call(Awaitable[Any]):
     def __await__(self) -> Generator[Any, None, Any]:
         function, args, kwargs = self._call
         return function(*args, **kwargs)
-        yield  # never reached: it makes this a generator
+        yield  # This unreachable statement makes the method a generator.
 
 
 class Entering:
-    """A context manager whose steps are awaited."""
+    """An async wrapper for a sync context manager."""
 
     def __init__(self, manager: AbstractContextManager[Any]) -> None:
         self._manager = manager
@@ -52,7 +52,7 @@ class Entering:
 
 
 class InThread:
-    """A storage, or what it gives, whose calls are awaited."""
+    """A wrapper that makes the methods of a sync storage, unit of work or repository awaitable."""
 
     def __init__(self, wrapped: Any) -> None:
         self._wrapped = wrapped
@@ -64,7 +64,7 @@ class InThread:
         return (lambda *args, **kwargs: Call(value, *args, **kwargs)) if callable(value) else InThread(value)
 
     def run(self, work: Callable[[Any], Coroutine[Any, Any, T]], **given: Any) -> Call:
-        """Make the work of a task that of a thread."""
+        """Run an async work function through the sync storage's `run`."""
         return Call(self._wrapped.run, lambda uow: finish(work(InThread(uow))), **given)
 
 

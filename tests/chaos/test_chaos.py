@@ -1,6 +1,6 @@
-"""Threads and tasks go on while sessions and servers are killed, frozen, restarted and replaced.
+"""Run threads and tasks while sessions and servers are killed, frozen, restarted and replaced.
 
-A run of a minute is one of the tests; `make chaos` makes a longer one and prints its figures.
+The test suite includes a one-minute run. `make chaos` runs longer and prints the results.
 """
 
 from __future__ import annotations
@@ -50,7 +50,7 @@ def settings(cluster: Cluster, pool_size: int) -> Settings:
 
 
 class Load:
-    """The threads and tasks that work until they are told to stop."""
+    """The threads and tasks that generate load until they are stopped."""
 
     def __init__(self, cluster: Cluster, record: Record) -> None:
         self._cluster = cluster
@@ -58,12 +58,12 @@ class Load:
         self._stopped = threading.Event()
         self._checked = threading.Event()
         self.complaints: list[str] = []
-        """What an event loop, or a thread, had to report."""
+        """Unexpected errors reported by an event loop or a thread."""
         self.in_use: dict[str, int] = {}
-        """The connections that count as in use when nobody uses any."""
+        """The number of connections that each pool reports as in use after all workers have stopped."""
 
     def run(self, disturb: Callable[[], None], check: Callable[[], None]) -> None:
-        """Disturb the workers, and check what is left of them before their storages are closed."""
+        """Run the workers while faults are injected, then call `check` before their storages are closed."""
         tasks = threading.Thread(target=self._guarded, args=[lambda: asyncio.run(self._tasks())])
         with MeshStorage.open(settings=settings(self._cluster, THREADS_POOL)) as storage:
             workers = [self._worker(InThread(storage), "thread", number, sleep_in_thread) for number in range(THREADS)]
@@ -92,7 +92,7 @@ class Load:
     def _guarded(self, work: Callable[..., None], *args: Any) -> None:
         try:
             work(*args)
-        except BaseException as error:  # noqa: BLE001 - none is expected
+        except BaseException as error:  # noqa: BLE001 - record any error
             self.complaints.append(repr(error))
             failures.write("worker", error)
 
@@ -112,7 +112,7 @@ class Load:
             self._record.starvation["thread"].woken()
 
     async def _watch_loop(self) -> None:
-        """Measure how late a task is; if no thread is, the library has blocked the loop."""
+        """Measure task scheduling delay. If threads are not delayed too, the library has blocked the event loop."""
         threads, tasks = self._record.starvation["thread"], self._record.starvation["task"]
         while True:
             begun = time.monotonic()
@@ -149,7 +149,7 @@ class Load:
 
 
 def remaining(cluster: Cluster, what: str, number: int, seconds: float = 10) -> list[Any]:
-    """Return which of our sessions are in a state, once there are no more than a number of them, or time is up."""
+    """Wait until at most `number` test sessions match the condition or the timeout expires, and return the matches."""
     deadline = time.monotonic() + seconds
     while True:
         with cluster.session() as session:
@@ -160,7 +160,7 @@ def remaining(cluster: Cluster, what: str, number: int, seconds: float = 10) -> 
 
 
 @pytest.mark.timeout(SECONDS + 180)
-def test_what_is_acknowledged_is_kept_whatever_happens_to_the_servers(cluster: Cluster) -> None:
+def test_acknowledged_commits_survive_server_crashes_and_failovers(cluster: Cluster) -> None:
     print(f"\nCHAOS_SEED={SEED}")
     record = Record()
     load = Load(cluster, record)
@@ -172,7 +172,7 @@ def test_what_is_acknowledged_is_kept_whatever_happens_to_the_servers(cluster: C
 
     load.run(lambda: Disturber(cluster, record, SEED).disturb(SECONDS), check)
     record.expect_none("after close", remaining(cluster, "", 0))
-    if not eventually(lambda: sockets() <= before, seconds=10):  # attempts to connect that nobody waits for end
+    if not eventually(lambda: sockets() <= before, seconds=10):  # Wait for abandoned connection attempts to end.
         record.fault(f"{sockets() - before} sockets are still open")
     with cluster.session() as session:
         record.judge(session)

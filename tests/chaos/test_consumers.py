@@ -1,6 +1,6 @@
-"""Four processes consume while they, their sessions and the servers are killed, frozen, restarted and replaced.
+"""Run four consumer processes while they, their sessions and the servers are killed, frozen and replaced.
 
-How many messages there are is set by the variable CONSUME_MESSAGES, how long they are disturbed by CHAOS_SECONDS.
+CONSUME_MESSAGES sets the number of messages. CHAOS_SECONDS sets how long faults are injected.
 """
 
 from __future__ import annotations
@@ -35,11 +35,11 @@ LEASE_S = 2.0
 KEYS = 8
 EMPTY = Backlog(0, 0, 0, 0, 0, None, ())
 ENDS = {0, -signal.SIGKILL}
-"""How a worker may end: stopped, or killed."""
+"""The expected exit statuses of a worker: a clean stop or SIGKILL."""
 
 
 class Workers:
-    """The processes, of which each that dies is replaced, and each that stands still goes on after its lease."""
+    """The consumer processes. A dead process is replaced, and a frozen process is resumed after its lease expires."""
 
     def __init__(self, url: str, log: Path) -> None:
         self._command = [sys.executable, "-m", "tests.chaos.consumer", url, "b", str(LEASE_S)]
@@ -48,7 +48,7 @@ class Workers:
         self._threads = [threading.Thread(target=self._keep) for _ in range(WORKERS)]
         self.ends = Counter[int]()
         self.last_words: list[str] = []
-        """What was logged last when a worker ended by itself."""
+        """The end of the log for each worker that exited unexpectedly."""
         self.hung = 0
 
     def __enter__(self) -> Self:
@@ -87,7 +87,7 @@ class Workers:
 
 
 def send(cluster: Cluster) -> None:
-    """Queue the messages, every fourth with one of a few keys, and number those of a key."""
+    """Enqueue numbered messages. Every fourth message gets one of `KEYS` ordering keys."""
     with MeshStorage.open(settings=settings(cluster.url)) as storage:
         for start in range(0, MESSAGES, 1000):
             numbers = range(start, min(start + 1000, MESSAGES))
@@ -110,7 +110,7 @@ def backlog(storage: MeshStorage) -> Backlog | None:
 
 
 @pytest.mark.timeout(SECONDS + MESSAGES / 20 + 240)
-def test_each_effect_happens_once_and_in_the_order_of_its_key(cluster: Cluster, tmp_path: Path) -> None:
+def test_consumers_apply_each_message_once_in_key_order_despite_crashes(cluster: Cluster, tmp_path: Path) -> None:
     print(f"\nCHAOS_SEED={SEED}")
     record, log = Record(), tmp_path / "log"
     with cluster.session() as session:
@@ -125,7 +125,8 @@ def test_each_effect_happens_once_and_in_the_order_of_its_key(cluster: Cluster, 
             return found is not None and not found.due and not found.waiting
 
         assert eventually(only_stuck, MESSAGES / 20 + 60), (backlog(storage), log.read_text()[-3000:])
-        # Nothing is due, so what is left is claimed or to be tried again: it is done within a lease and a second.
+        # No delivery is due, so the rest are leased or awaiting a retry. They finish within the lease time plus one
+        # second.
         assert eventually(lambda: backlog(storage) == EMPTY, 30), (backlog(storage), log.read_text()[-3000:])
     took = time.monotonic() - begun
     with cluster.session() as session:

@@ -1,4 +1,4 @@
-"""What threads and tasks do all the time, with a record of what they were told."""
+"""The workload that chaos threads and tasks run, which records the outcome of each transaction."""
 
 from __future__ import annotations
 
@@ -21,17 +21,17 @@ CONNECT_TIMEOUT_S = 4.0
 STATEMENT_TIMEOUT_S = 2.0
 LOCK_TIMEOUT_S = 1.0
 OPENING_S = POOL_TIMEOUT_S + CONNECT_TIMEOUT_S
-"""The limit of beginning a unit of work without a timeout (docs/operations.md, High availability)."""
+"""The time limit for beginning a unit of work that has no timeout: the pool timeout plus the connect timeout."""
 SILENCE_S = STATEMENT_TIMEOUT_S + 5
-"""The limit of a call without a timeout on a server that does not answer (docs/semantics.md, Timeouts)."""
+"""The time limit for a call without a timeout when the server is unresponsive (docs/semantics.md, Timeouts)."""
 HEALTH_S = 2.0
 BULK = 100
 JOURNAL = 40
-"""Entries of a journal: few, so that each change of one is small."""
+"""The number of steps per journal. It is low so that each journal update stays small."""
 
 
 class Worker:
-    """One thread or task: one transaction after the other, each with rows of its own."""
+    """A thread or task that runs transactions sequentially. Each transaction writes its own rows."""
 
     def __init__(
         self,
@@ -52,7 +52,7 @@ class Worker:
         self._random = random.Random(f"{seed} {name}")
         self._number = 0
         self.doing = ""
-        """What the current step is."""
+        """The name of the current step."""
         self._acknowledged: list[str] = []
         self._kinds: list[Callable[[str], Coroutine[Any, Any, None]]] = [
             self._timed, self._plain, self._savepoint, self._session, self._twice, self._journal, self._journal,
@@ -60,7 +60,7 @@ class Worker:
         ]  # fmt: skip
 
     async def step(self) -> None:
-        """Do one thing."""
+        """Run one randomly chosen operation."""
         self._number += 1
         token = f"{self._name}-{self._number}"
         kind = self._random.choice(self._kinds)
@@ -72,12 +72,12 @@ class Worker:
         return self._random.uniform(0.0, 0.1)
 
     def patience(self) -> float | None:
-        """Return the seconds after which the step is cancelled, if at all."""
+        """Return the seconds after which to cancel the step, or None to let it finish."""
         return self._random.expovariate(5.0) if self._random.random() < 0.3 else None
 
     @asynccontextmanager
     async def _told(self, token: str, rows: int) -> AsyncGenerator[None]:
-        """Record what the caller of a transaction is told."""
+        """Record the outcome that is reported to the caller of a transaction."""
         outcome = "cancelled"
         try:
             yield
@@ -99,7 +99,7 @@ class Worker:
 
     @asynccontextmanager
     async def _begun(self) -> AsyncGenerator[Any]:
-        """Begin without a timeout; each call of the unit of work has a limit of its own."""
+        """Begin a unit of work without a timeout. Each call in it is timed separately."""
         scope = self._storage.begin()
         with self._limit("opening", OPENING_S):
             uow = await scope.__aenter__()
@@ -169,7 +169,7 @@ class Worker:
             self._note(error)
 
     async def _journal(self, token: str) -> None:
-        """Read, change and write what others change too; done twice, it would be there twice."""
+        """Read, modify and write an entry that other workers also update. A repeated write would add a duplicate."""
         within = self._random.uniform(0.5, 6.0)
         timeout = self._random.choice([None, 1.0])
         key = f"journal-{self._random.randrange(3)}-{self._number // JOURNAL}"
@@ -177,7 +177,7 @@ class Worker:
         async def work(uow: Any) -> None:
             entry = await uow.state.find(key)
             tokens = entry.value.decode().split() if entry else []
-            if token not in tokens:  # an attempt whose outcome was unknown may have been committed
+            if token not in tokens:  # An earlier attempt with an unknown outcome may have committed.
                 await uow.state.put(key, " ".join([*tokens, token]).encode())
                 await self._store(uow, token, "a")
 
@@ -193,7 +193,7 @@ class Worker:
                     await uow.messages.store_many([_message(token, str(part)) for part in range(BULK)])
 
     async def _left_open(self, token: str) -> None:
-        """Commit nothing."""
+        """Write a row, and close the unit of work without committing."""
         timeout = self._random.uniform(0.5, 3.0)
         try:
             with self._limit("no commit(timeout)", timeout):
@@ -204,7 +204,7 @@ class Worker:
             self._note(error)
 
     async def _read(self, _token: str) -> None:
-        """Read what was acknowledged: it is there at any time, also after a promotion."""
+        """Read an acknowledged write, which must always be visible, even after a promotion."""
         if not self._acknowledged:
             return
         token = self._random.choice(self._acknowledged)
@@ -225,7 +225,7 @@ class Worker:
 
 
 class UndoneError(Exception):
-    """Ends the block of a savepoint."""
+    """Raised to roll back a savepoint."""
 
 
 def _message(token: str, part: str) -> Message:

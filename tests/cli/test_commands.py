@@ -1,4 +1,4 @@
-"""The command line: what it prints, and its exit codes."""
+"""Tests for the output and exit codes of the command-line interface."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ from mesh_storage.testing import Databases
 from tests.support.helpers import Raw
 from tests.support.processes import ROOT, changes_are_over, eventually
 
-SECRET = "hush-hush"  # noqa: S105 - what must not be printed
+SECRET = "hush-hush"  # noqa: S105 - must never be printed
 NOWHERE = f"postgresql://somebody:{SECRET}@127.0.0.1:1/nowhere"
 PROGRAM = [sys.executable, "-m", "mesh_storage"]
 COMMANDS = {
@@ -41,7 +41,7 @@ Call = Callable[..., tuple[int, Any, str]]
 
 @pytest.fixture
 def url(mesh_storage_url: str, monkeypatch: pytest.MonkeyPatch) -> str:
-    """Return the URL of a database with the schema, which is also in the environment."""
+    """Return the URL of a database with the schema, and set MESH_STORAGE_URL to that URL."""
     monkeypatch.setenv("MESH_STORAGE_URL", mesh_storage_url)
     return mesh_storage_url
 
@@ -61,7 +61,7 @@ def bare(mesh_storage_databases: Databases) -> Iterator[str]:
 
 @pytest.fixture
 def call(capsys: pytest.CaptureFixture[str]) -> Iterator[Call]:
-    """Yield what runs a command: its exit code, its answer, which may be JSON, and what it printed on stderr."""
+    """Yield a function that runs a command and returns its exit code, stdout (parsed with `--json`) and stderr."""
 
     def run(*arguments: object) -> tuple[int, Any, str]:
         capsys.readouterr()
@@ -97,7 +97,7 @@ def expire(url: str) -> None:
 
 
 @pytest.mark.usefixtures("url")
-def test_health(call: Call) -> None:
+def test_health_command_reports_healthy_database_as_text_and_json(call: Call) -> None:
     status, out, err = call("health")
     assert (status, out.split(":")[0], err) == (0, "healthy", "")
     status, facts, _ = call("health", "--json")
@@ -112,7 +112,7 @@ def test_health(call: Call) -> None:
     }  # fmt: skip
 
 
-def test_health_of_a_database_that_takes_no_writes_or_is_not_there(url: str, call: Call) -> None:
+def test_health_command_reports_read_only_or_unreachable_database(url: str, call: Call) -> None:
     status, out, _ = call("health", "--url", f"{url}&options=-cdefault_transaction_read_only%3Don")
     assert status == 3
     assert "does not accept writes" in out
@@ -121,7 +121,7 @@ def test_health_of_a_database_that_takes_no_writes_or_is_not_there(url: str, cal
     assert (status, facts["connected"], facts["error"]) == (6, False, "UnavailableError")
 
 
-def test_health_names_what_is_broken_and_repair_mends_it(admin: Raw, call: Call) -> None:
+def test_health_reports_disabled_trigger_and_repair_enables_it(admin: Raw, call: Call) -> None:
     admin.execute("ALTER TABLE nodes DISABLE TRIGGER nodes_log")
     status, out, _ = call("health")
     assert status == 5
@@ -132,7 +132,7 @@ def test_health_names_what_is_broken_and_repair_mends_it(admin: Raw, call: Call)
     assert call("health")[0] == 0
 
 
-def test_a_database_without_schema_is_upgraded_by_upgrade_alone(bare: str, call: Call) -> None:
+def test_only_upgrade_command_creates_missing_schema(bare: str, call: Call) -> None:
     status, out, _ = call("health", "--url", bare)
     assert status == 4
     assert re.search("no mesh_storage schema.*run: mesh-storage upgrade", out)
@@ -146,7 +146,9 @@ def test_a_database_without_schema_is_upgraded_by_upgrade_alone(bare: str, call:
     assert call("health", "--url", bare)[0] == 0
 
 
-def test_a_schema_that_is_current_behind_or_ahead(url: str, admin: Raw, call: Call, tmp_path: Path) -> None:
+def test_schema_command_reports_current_outdated_or_newer_revision(
+    url: str, admin: Raw, call: Call, tmp_path: Path
+) -> None:
     head = schema.head()
     assert call("schema", "--json") == (0, {"current": head, "head": head, "pending": []}, "")
     assert call("schema") == (0, f"current {head}, head {head}, pending none\n", "")
@@ -161,7 +163,9 @@ def test_a_schema_that_is_current_behind_or_ahead(url: str, admin: Raw, call: Ca
 
 
 @pytest.mark.parametrize("command", [["health"], ["health", "--json"], ["schema"], ["backup", "backup"], ["psql"]])
-def test_to_look_for_a_bundled_server_makes_none(command: list[str], tmp_path: Path, call: Call) -> None:
+def test_commands_fail_instead_of_creating_missing_embedded_database(
+    command: list[str], tmp_path: Path, call: Call
+) -> None:
     status, out, err = call(*command, "--url", f"embedded:{tmp_path / 'mesh'}")
     assert status == 6
     assert "mesh-storage upgrade" in str(out) + err
@@ -181,7 +185,7 @@ def test_to_look_for_a_bundled_server_makes_none(command: list[str], tmp_path: P
         (["verify", "nowhere"], 1, "NotFoundError"),
     ],
 )
-def test_an_error_is_one_json_object_and_an_exit_code(
+def test_cli_reports_error_as_json_or_text_with_exit_code(
     call: Call, arguments: list[str], status: int, error: str
 ) -> None:
     found, facts, err = call(*arguments, "--json")
@@ -205,7 +209,7 @@ def test_an_error_is_one_json_object_and_an_exit_code(
         (["schema", "--uri", "postgresql://a:secret@h/d"], "--uri"),
     ],
 )
-def test_a_wrong_command_line_is_a_usage_error(arguments: list[str], wrong: str, call: Call) -> None:
+def test_cli_exits_with_usage_error_on_invalid_arguments(arguments: list[str], wrong: str, call: Call) -> None:
     status, out, err = call(*arguments)
     assert (status, out) == (2, "")
     assert err.startswith("usage: mesh-storage")
@@ -213,14 +217,14 @@ def test_a_wrong_command_line_is_a_usage_error(arguments: list[str], wrong: str,
     assert "secret" not in err
 
 
-def test_options_stand_before_the_command_or_behind_it(bare: str, url: str, call: Call) -> None:
+def test_cli_accepts_options_before_or_after_subcommand(bare: str, url: str, call: Call) -> None:
     behind = call("schema", "--url", bare, "--json")
     assert behind[0] == 4
     assert call("--url", bare, "--json", "schema") == call("--url", bare, "schema", "--json") == behind
     assert call("--url", bare, "schema", "--url", url)[0] == 0
 
 
-def test_help_and_the_manual_tell_the_exit_codes(call: Call) -> None:
+def test_cli_help_and_manual_list_all_exit_codes(call: Call) -> None:
     status, words, _ = call("--help")
     assert status == 0
     assert all(name in words for name in COMMANDS)
@@ -232,7 +236,7 @@ def test_help_and_the_manual_tell_the_exit_codes(call: Call) -> None:
 
 
 @pytest.mark.parametrize("arguments", [["--help"], ["--version"], ["backup", "--help"]])
-def test_help_imports_nothing_but_the_command_line(arguments: list[str]) -> None:
+def test_cli_help_does_not_import_heavy_dependencies(arguments: list[str]) -> None:
     program = (
         "import atexit, sys; from mesh_storage.cli import main\n"
         "atexit.register(lambda: print(*sys.modules, file=sys.stderr)); main(sys.argv[1:])"
@@ -245,7 +249,7 @@ def test_help_imports_nothing_but_the_command_line(arguments: list[str]) -> None
     assert not modules & {"alembic", "asyncio", "psycopg", "pydantic", "shtab", "sqlalchemy"}
 
 
-def test_bash_completes(call: Call, tmp_path: Path) -> None:
+def test_bash_completion_suggests_commands_options_and_paths(call: Call, tmp_path: Path) -> None:
     (tmp_path / "script").write_text(call("completion", "bash")[1])
     (tmp_path / "backup-monday").mkdir()
 
@@ -264,13 +268,15 @@ def test_bash_completes(call: Call, tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("shell", ["zsh", "tcsh", "fish", "powershell"])
-def test_other_shells_complete(shell: str, call: Call) -> None:
+def test_completion_command_generates_zsh_tcsh_fish_and_powershell_scripts(shell: str, call: Call) -> None:
     status, facts, _ = call("completion", shell, "--json")
     assert (status, facts["shell"]) == (0, shell)
     assert all(command in facts["script"] for command in COMMANDS)
 
 
-def test_what_is_missing_is_named(url: str, call: Call, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_cli_error_names_missing_optional_dependency(
+    url: str, call: Call, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setitem(sys.modules, "shtab", None)
     status, _, err = call("completion", "bash")
     assert status == 5
@@ -285,7 +291,7 @@ def test_what_is_missing_is_named(url: str, call: Call, tmp_path: Path, monkeypa
 @pytest.mark.usefixtures("unmeasured")
 @pytest.mark.parametrize("moment", ["it has begun", "it waits for the lock"])
 @pytest.mark.parametrize(("number", "status"), [(signal.SIGTERM, 143), (signal.SIGINT, 130)])
-def test_a_signal_leaves_no_backup_behind(
+def test_backup_command_removes_partial_files_on_sigterm_or_sigint(
     admin: Raw, tmp_path: Path, moment: str, number: signal.Signals, status: int
 ) -> None:
     def has_come() -> bool:
@@ -304,11 +310,11 @@ def test_a_signal_leaves_no_backup_behind(
     assert list(tmp_path.iterdir()) == []
 
 
-# Backups, upkeep and psql
+# Backups, maintenance and psql
 
 
 @pytest.mark.slow
-def test_backup_and_restore(url: str, bare: str, call: Call, tmp_path: Path) -> None:
+def test_backup_and_restore_commands_round_trip_data(url: str, bare: str, call: Call, tmp_path: Path) -> None:
     store(url, 10)
     status, facts, err = call("backup", tmp_path / "backup", "--jobs", 2, "--verify", "--json")
     assert (status, facts["rows"]["mesh_messages"], facts["revision"], err) == (0, 10, schema.head(), "")
@@ -329,7 +335,7 @@ def test_backup_and_restore(url: str, bare: str, call: Call, tmp_path: Path) -> 
     assert call("health", "--url", bare)[0] == 0
 
 
-def test_maintain_removes_what_is_over(url: str, admin: Raw, call: Call) -> None:
+def test_maintain_command_deletes_expired_entries_and_old_rows(url: str, admin: Raw, call: Call) -> None:
     expire(url)
     with MeshStorage.open(url) as storage, storage.begin() as uow:
         uow.messages.store(Message(id="m", from_node="a", to_node="b", content=b"", timestamp=1))
@@ -341,7 +347,7 @@ def test_maintain_removes_what_is_over(url: str, admin: Raw, call: Call) -> None
 
 @pytest.mark.slow
 @pytest.mark.usefixtures("unmeasured")
-def test_maintain_stays_and_outlives_a_lock_and_an_outage(url: str, admin: Raw) -> None:
+def test_periodic_maintain_survives_lock_timeout_and_lost_connection(url: str, admin: Raw) -> None:
     with subprocess.Popen(
         [*PROGRAM, "maintain", "--every", "0.05"],
         stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True,
@@ -362,7 +368,7 @@ def test_maintain_stays_and_outlives_a_lock_and_an_outage(url: str, admin: Raw) 
         assert process.wait(10) == 143
 
 
-def test_a_progress_bar_is_drawn_only_for_a_person(
+def test_cli_shows_progress_bar_only_on_terminal(
     mesh_storage_url: str, call: Call, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     store(mesh_storage_url, 10)
@@ -373,7 +379,7 @@ def test_a_progress_bar_is_drawn_only_for_a_person(
         patch.setattr(sys, "stderr", terminal)
         assert main(["backup", "--url", mesh_storage_url, str(tmp_path / "seen")]) == 0
         drawn = ""
-        while not re.search(r" sum .* 100% (\d+)/\1\r\033\[K$", drawn):  # It gives what it has, not all at once.
+        while not re.search(r" sum .* 100% (\d+)/\1\r\033\[K$", drawn):  # A read may return only part of the output.
             drawn += os.read(ours, 100_000).decode()
     os.close(ours)
     assert re.search(r" dump \[#{30}\] 100% (\d+)/\1\r", drawn)
@@ -381,7 +387,7 @@ def test_a_progress_bar_is_drawn_only_for_a_person(
 
 @pytest.mark.slow
 @pytest.mark.parametrize("bundled", [True, False])
-def test_psql_is_started_on_the_database(
+def test_psql_command_connects_to_configured_database(
     bundled: bool, mesh_storage_url: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     if bundled:
@@ -396,7 +402,7 @@ def test_psql_is_started_on_the_database(
             assert (done.stdout, done.returncode) == (printed, status), done.stderr
 
 
-def test_verify_log_tells_what_is_broken_in_which_group(url: str, admin: Raw, call: Call) -> None:
+def test_verify_log_command_reports_gap_and_its_raft_group(url: str, admin: Raw, call: Call) -> None:
     assert call("verify-log") == (0, "sound: 1 log\n", "")
     with MeshStorage.open(url) as storage, storage.begin() as uow:
         for name in ("", "shard"):

@@ -1,4 +1,4 @@
-"""What the tests of the documents share."""
+"""Shared helpers for the documentation tests."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ DOCS = ROOT / "docs"
 
 
 def run(*command: str | Path, cwd: Path = ROOT, **environment: str) -> tuple[int, str]:
-    """Run a program as a reader of the documents does; return its exit status, and what it says."""
+    """Run a program as a reader of the documentation would, and return its exit status and output."""
     path = f"{Path(sys.executable).parent}{os.pathsep}{os.environ['PATH']}"
     done = subprocess.run(
         command,

@@ -1,4 +1,4 @@
-"""Every block of code in the documents runs, and what they take from the code is what it says."""
+"""Tests that the code blocks in the documentation run, and that the documentation matches the code."""
 
 from __future__ import annotations
 
@@ -22,14 +22,14 @@ MODELS = {name: getattr(models, name) for name in models.__all__ if hasattr(geta
 STATUS = re.compile(r"""["'`](STATUS_[A-Z_]+)["'`]""")
 FENCE = re.compile(r"^```(\w+)([^\n]*)\n(.*?)^```", re.MULTILINE | re.DOTALL)
 MEASURES = re.compile(r"python -m benchmarks(\.large|\.retention)? ")
-"""Commands that tests/benchmarks/test_benchmarks.py takes from the documents, and runs."""
+"""Matches the documented commands that tests/benchmarks/test_benchmarks.py runs."""
 
 
 class Block(NamedTuple):
-    """A fenced block of a document.
+    """A fenced code block in the documentation.
 
-    Words behind its language say how it runs: `no-run` not at all, `checkout` in the directory of the project, which
-    Alembic's configuration is in, instead of an empty one.
+    Options after the language control how the block runs. `no-run` skips the block. `checkout` runs it in the project
+    directory, which has the Alembic configuration, instead of an empty directory.
     """
 
     document: str
@@ -56,13 +56,14 @@ def running(language: str) -> list[Block]:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("block", [each for each in running("python") if each.document != "guide.md"], ids=str)
-def test_python_runs(
+def test_documented_python_examples_run(
     block: Block, mesh_storage: MeshStorage, redis_url: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.chdir(tmp_path)
     monkeypatch.setenv("REDIS_URL", redis_url)
-    code = "\n" * block.line + block.text  # So that a traceback names the line of the document.
-    if re.search(r"^class \w+\((Base|Node)\)", code, re.MULTILINE):  # It would stay in the metadata of this process.
+    code = "\n" * block.line + block.text  # Make tracebacks show the document's line numbers.
+    # Use a subprocess, because the model would stay registered in this process's metadata.
+    if re.search(r"^class \w+\((Base|Node)\)", code, re.MULTILINE):
         status, said = run("python", "-c", code, cwd=tmp_path)
         assert status == 0, said
         return
@@ -87,7 +88,7 @@ print(ask("/nodes").status_code)
 
 @pytest.mark.slow
 @pytest.mark.parametrize(("code", "printed"), STEPS, ids=str)
-def test_a_step_of_the_guide_prints_what_stands_below_it(code: Block, printed: Block, tmp_path: Path) -> None:
+def test_guide_examples_print_documented_output(code: Block, printed: Block, tmp_path: Path) -> None:
     assert run("python", "-c", code.text, cwd=tmp_path) == (0, printed.text)
     if code.text.startswith("# monitor.py"):
         assert run("python", "-c", code.text, cwd=tmp_path) == (0, printed.text)
@@ -100,7 +101,7 @@ def test_a_step_of_the_guide_prints_what_stands_below_it(code: Block, printed: B
 
 @pytest.mark.slow
 @pytest.mark.parametrize("block", [each for each in running("console") if not MEASURES.match(each.text)], ids=str)
-def test_commands_run(block: Block, mesh_storage_url: str, tmp_path: Path) -> None:
+def test_documented_shell_commands_succeed(block: Block, mesh_storage_url: str, tmp_path: Path) -> None:
     status, said = run(
         *("bash", "-euo", "pipefail", "-c", block.text),
         cwd=ROOT if "checkout" in block.options else tmp_path,
@@ -109,7 +110,7 @@ def test_commands_run(block: Block, mesh_storage_url: str, tmp_path: Path) -> No
     assert status == 0, said
 
 
-def test_no_block_escapes_by_a_word_that_nobody_knows() -> None:
+def test_doc_code_blocks_use_only_known_languages_and_options() -> None:
     for block in BLOCKS:
         assert block.language in {"python", "console", "text"}, block
         assert set(block.options) <= {"no-run", "checkout"}, block
@@ -117,7 +118,7 @@ def test_no_block_escapes_by_a_word_that_nobody_knows() -> None:
     assert len(fences) == 2 * len(BLOCKS)
 
 
-def test_python_that_does_not_run_compiles() -> None:
+def test_doc_examples_marked_no_run_still_compile() -> None:
     spared = [block for block in BLOCKS if "no-run" in block.options]
     assert len(spared) <= 6
     for block in spared:
@@ -125,20 +126,20 @@ def test_python_that_does_not_run_compiles() -> None:
             compile(block.text, str(block), "exec")
 
 
-def test_each_revision_of_the_schema_is_listed() -> None:
+def test_schema_docs_list_every_revision() -> None:
     listed = re.findall(r"^\| ([0-9, ]+) \|", (DOCS / "schema.md").read_text(), re.MULTILINE)
     assert tuple(", ".join(listed).split(", ")) == schema.revisions()
 
 
 def rows(text: str) -> Iterator[list[str]]:
-    """Yield the cells of each row of the tables in a text."""
+    """Yield the cells of each Markdown table row in `text`."""
     for line in text.splitlines():
         if line.startswith("| `"):
             yield [cell.strip() for cell in line.strip("|").split("|")]
 
 
 def section(document: str, heading: str) -> str:
-    """Return what stands below a heading."""
+    """Return the text of the section under `heading`."""
     _, _, rest = (DOCS / document).read_text().partition(f"# {heading}\n")
     return re.split(r"^#+ ", rest, maxsplit=1, flags=re.MULTILINE)[0]
 
@@ -152,7 +153,7 @@ STALE = {
 
 
 @pytest.mark.slow
-def test_stale_documents_are_named_and_made_anew(tmp_path: Path) -> None:
+def test_reference_tool_detects_and_regenerates_stale_docs(tmp_path: Path) -> None:
     docs = shutil.copytree(DOCS, tmp_path / "docs")
     for document, (current, stale) in STALE.items():
         text = (docs / document).read_text()
@@ -166,7 +167,7 @@ def test_stale_documents_are_named_and_made_anew(tmp_path: Path) -> None:
         assert (docs / document).read_text() == (DOCS / document).read_text()
 
 
-def test_the_limits_of_models_are_the_checks_of_the_database(mesh_storage_url: str) -> None:
+def test_documented_model_limits_match_database_check_constraints(mesh_storage_url: str) -> None:
     assert len(MODELS) == 9
     with psycopg.connect(mesh_storage_url) as connection:
         for name, model in MODELS.items():
@@ -177,13 +178,13 @@ def test_the_limits_of_models_are_the_checks_of_the_database(mesh_storage_url: s
             assert {(f"{table}_{column}_check",) for column in written} == set(connection.execute(checks, [table]))
 
 
-def test_the_status_values_are_those_of_the_library_and_its_examples() -> None:
+def test_documented_status_values_match_library_and_examples() -> None:
     examples = sorted((ROOT / "examples").glob("*.py"))
     found = {status for path in [*SOURCES, *examples] for status in STATUS.findall(path.read_text())}
     assert {cells[0].strip("`") for cells in rows(section("models.md", "Status values"))} == found
 
 
-def test_every_event_is_listed_and_every_field_explained() -> None:
+def test_logging_docs_list_every_event_and_field() -> None:
     events, fields = (list(rows(section("logging.md", heading))) for heading in ("Events", "Fields"))
     written = {event for path in SOURCES for event in re.findall(r"""["']event["']:\s*["'](\w+)""", path.read_text())}
     assert {cells[0].strip("`") for cells in events} == written

@@ -1,4 +1,4 @@
-"""The reference has every public name; the site of the documents needs no network, and a warning ends its making."""
+"""Tests that the API reference is complete, and that the documentation site builds strictly and works offline."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ def site(tmp_path_factory: pytest.TempPathFactory) -> Path:
 
 
 def public(package: ModuleType) -> dict[str, Any]:
-    """Return what a package says is public; one that says nothing, what it defines without an underscore."""
+    """Return the public objects of a package: its `__all__`, or else the names it defines without an underscore."""
     names = getattr(package, "__all__", None) or [
         name
         for name, thing in vars(package).items()
@@ -40,7 +40,7 @@ def public(package: ModuleType) -> dict[str, Any]:
 
 
 @pytest.mark.parametrize("package", [mesh_storage, repositories, schema, backup, testing])
-def test_every_public_name_with_its_methods_is_in_the_reference(package: ModuleType) -> None:
+def test_api_reference_covers_every_public_name_and_method(package: ModuleType) -> None:
     text = "".join(path.read_text() for path in [*(DOCS / "reference").iterdir(), DOCS / "models.md"])
     sections = {each.split()[0]: each for each in re.split(r"^## ", text, flags=re.MULTILINE)}
     names = public(package)
@@ -53,23 +53,23 @@ def test_every_public_name_with_its_methods_is_in_the_reference(package: ModuleT
             assert {each for each in members if each not in sections[name]} <= {"fence", "maintenance"}, name
 
 
-def test_the_examples_of_the_reference_run(redis_url: str, tmp_path: Path) -> None:
+def test_api_reference_examples_run(redis_url: str, tmp_path: Path) -> None:
     status, said = run("python", ROOT / "examples/calls.py", cwd=tmp_path, REDIS_URL=redis_url)
     assert status == 0, said
 
 
-def test_a_page_loads_nothing_from_elsewhere(site: Path) -> None:
+def test_docs_site_loads_no_external_resources(site: Path) -> None:
     for page in site.rglob("*.html"):
         loaded = re.findall(r"<(?:script|img|link|iframe)\b[^>]*?\b(?:src|href)=\"([^\"]*)\"", page.read_text())
         assert loaded
         assert [address for address in loaded if "//" in address] == []
 
 
-def test_a_block_of_code_is_one_whatever_the_tests_are_told_about_it(site: Path) -> None:
+def test_docs_site_renders_all_fenced_code_blocks(site: Path) -> None:
     assert [page.name for page in site.rglob("*.html") if "```" in page.read_text()] == []
 
 
-def test_a_warning_ends_the_build(tmp_path: Path) -> None:
+def test_strict_docs_build_fails_on_broken_links_and_unlisted_pages(tmp_path: Path) -> None:
     project = tmp_path / "project"
     project.mkdir()
     for name in ("tools", "mesh_storage", "examples", "README.md", "CHANGELOG.md", "properdocs.yml"):

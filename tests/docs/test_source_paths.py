@@ -26,7 +26,7 @@ def test_named_paths_finds_files_directories_and_command_arguments() -> None:
 
 
 @pytest.mark.parametrize("page", ["architecture.md", "contributing.md"])
-def test_named_paths_exist(page: str) -> None:
+def test_source_paths_in_contributor_docs_exist(page: str) -> None:
     paths = named_paths((DOCS / page).read_text(encoding="utf-8"))
     assert paths
     assert sorted(path for path in paths if not any((base / path).exists() for base in BASES)) == []

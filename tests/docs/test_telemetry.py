@@ -1,4 +1,4 @@
-"""The metrics of the documents are those that are emitted: in the table, and in the queries of the dashboard."""
+"""Tests that the documented metrics and the dashboard queries match the metrics that the library emits."""
 
 from __future__ import annotations
 
@@ -32,11 +32,11 @@ COLUMN = re.compile(r"{{(\w+)}}")
 
 
 class Emitted(NamedTuple):
-    """All metrics of a storage to which everything has happened."""
+    """The metrics of a storage on which every instrumented event has occurred."""
 
     metrics: dict[str, Metric]
     labels: dict[str, set[str]]
-    """As Prometheus gets them: the names of the labels by that of the sample."""
+    """The label names of each sample, as exported to Prometheus."""
 
 
 @pytest.fixture(scope="module")
@@ -54,7 +54,8 @@ def emitted(mesh_storage_databases: Databases) -> Iterator[Emitted]:
         return [("label" if gauge.attribute else None, 1.0)]
 
     with pytest.MonkeyPatch.context() as patch, mesh_storage_databases.fresh() as url:
-        patch.setattr(Statistics, "take", take)  # not every server has standbys, or was updated
+        # Fake the gauges, because not every server has standbys or has been updated.
+        patch.setattr(Statistics, "take", take)
         settings = Settings(url=SecretStr(url), pool_size=1, pool_timeout=0.05)
         with MeshStorage.open(settings=settings, telemetry=telemetry) as storage:
             storage.run(work)
@@ -94,13 +95,14 @@ def kind(metric: Metric) -> str:
     return "histogram" if isinstance(metric.data, Histogram) else "gauge"
 
 
-def test_the_table_has_every_metric_with_its_attributes(emitted: Emitted) -> None:
+def test_telemetry_docs_list_every_metric_with_its_attributes(emitted: Emitted) -> None:
     rows = {row[0]: row[1:4] for row in ROW.findall((DOCS / "telemetry.md").read_text())}
     assert rows.keys() == emitted.metrics.keys()
     for name, metric in emitted.metrics.items():
         documented_kind, unit, attributes = rows[name]
         assert (documented_kind, unit) == (kind(metric), metric.unit), name
-        documented = set(re.findall(r"`([\w.]+)`", attributes)) - {"server.port"}  # there is none with the default port
+        # `server.port` is omitted for the default port.
+        documented = set(re.findall(r"`([\w.]+)`", attributes)) - {"server.port"}
         assert documented == {key for point in metric.data.data_points for key in point.attributes or {}}, name
 
 
@@ -110,12 +112,12 @@ def queries() -> list[str]:
 
 
 def labels(query: str) -> set[str]:
-    """Return the labels that a query names; the first argument of `label_values` is a metric."""
+    """Return the labels used in a query. The first argument of `label_values` is a metric, not a label."""
     listed = [label.strip() for group in GROUPED.findall(query) for label in group.split(",")]
     return {*listed[query.startswith("label_values") :], *MATCHER.findall(query)}
 
 
-def test_the_dashboard_queries_what_is_emitted_and_all_of_it(emitted: Emitted) -> None:
+def test_dashboard_queries_exactly_the_emitted_metrics(emitted: Emitted) -> None:
     asked: set[str] = set()
     for query in queries():
         samples = {name for name in NAME.findall(query) if name in emitted.labels}
@@ -123,14 +125,14 @@ def test_the_dashboard_queries_what_is_emitted_and_all_of_it(emitted: Emitted) -
         wanted = labels(query)
         for sample in samples:
             assert wanted <= emitted.labels[sample] | {"le"}, query
-        # What looks like a name of ours is a metric or one of its labels.
+        # Every name with a library prefix must be a metric or one of its labels.
         assert set(NAME.findall(query)) <= samples | wanted, query
         asked |= samples
     families = {re.sub(r"_(bucket|count|sum|created|total)$", "", name) for name in emitted.labels}
     assert {re.sub(r"_(bucket|count|sum|total)$", "", name) for name in asked} == families
 
 
-def test_panels_have_ids_of_their_own_and_legends_that_name_what_is_grouped_by() -> None:
+def test_dashboard_panels_have_unique_ids_and_valid_legend_labels() -> None:
     panels = DASHBOARD["panels"]
     assert len({panel["id"] for panel in panels}) == len(panels) > 20
     for target in (target for panel in panels for target in panel.get("targets", [])):

@@ -1,4 +1,4 @@
-"""Tools that others use beside this library, each for real; docs/ecosystem.md has what they need."""
+"""Integration tests with real third-party tools. See docs/ecosystem.md for their setup."""
 
 from __future__ import annotations
 
@@ -67,31 +67,31 @@ print([(span.name.split()[0], span.status.status_code.name) for span in statemen
 
 
 def run(program: str, url: str) -> str:
-    """Run a program in a process of its own, since such tools listen to all engines from then on."""
+    """Run a program in a subprocess, because these tools instrument every engine in the process."""
     command = [sys.executable, "-W", "ignore", "-c", USED + program, url]
     done = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, check=False, timeout=120)
     assert done.returncode == 0, done.stderr
     return done.stdout.strip()
 
 
-def test_sentry_needs_no_more_than_its_init(mesh_storage_url: str) -> None:
+def test_library_works_with_default_sentry_integration(mesh_storage_url: str) -> None:
     assert run(SENTRY, mesh_storage_url) == "done"
 
 
-def test_opentelemetry_has_a_span_for_each_statement_on_both_sides(mesh_storage_url: str) -> None:
+def test_opentelemetry_sqlalchemy_instrumentation_traces_sync_and_async_statements(mesh_storage_url: str) -> None:
     assert run(OPENTELEMETRY, mesh_storage_url) == str([("INSERT", "UNSET"), ("INSERT", "ERROR"), ("SELECT", "UNSET")])
 
 
 def columns_of(model: type) -> dict[str, list[str]]:
-    """Return what an admin page shows: columns, since other tests have classes with relationships to ours."""
+    """Limit the admin page to column attributes, because other tests define relationships to library models."""
     names = [each.key for each in inspect(model).column_attrs]
     return {"column_list": names, "column_details_list": names}
 
 
 @pytest.mark.filterwarnings("ignore")
-def test_sqladmin_lists_and_shows_what_repositories_stored(mesh_storage: MeshStorage, mesh_storage_url: str) -> None:
+def test_sqladmin_lists_shows_and_edits_library_models(mesh_storage: MeshStorage, mesh_storage_url: str) -> None:
     from sqladmin import Admin, ModelView
-    from starlette.testclient import TestClient  # which warns as it is imported
+    from starlette.testclient import TestClient  # This import emits a warning.
 
     with mesh_storage.begin() as uow:
         a, b = uow.nodes.add_many([Node(name=name, ip_address="10.0.0.1") for name in "ab"])
@@ -122,7 +122,7 @@ def test_sqladmin_lists_and_shows_what_repositories_stored(mesh_storage: MeshSto
         assert [uow.meshes.admits(mesh.id, key) for key in ("secret", "other")] == [True, False]
 
 
-def test_marshmallow_and_the_usual_recipe_show_what_is_mapped_but_no_hash(mesh_storage: MeshStorage) -> None:
+def test_marshmallow_and_column_attrs_serialization_omit_join_key_hash(mesh_storage: MeshStorage) -> None:
     from marshmallow_sqlalchemy import SQLAlchemyAutoSchema
 
     class MeshSchema(SQLAlchemyAutoSchema):  # type: ignore[misc]
@@ -140,7 +140,7 @@ def test_marshmallow_and_the_usual_recipe_show_what_is_mapped_but_no_hash(mesh_s
 
 
 @pytest.mark.filterwarnings("ignore")
-def test_pandas_reads_by_the_connection_of_a_session_and_sees_what_is_not_committed(mesh_storage: MeshStorage) -> None:
+def test_pandas_read_sql_sees_uncommitted_rows_through_session_connection(mesh_storage: MeshStorage) -> None:
     import pandas as pd
 
     with mesh_storage.begin() as uow:

@@ -1,4 +1,4 @@
-"""Other processes that use the bundled server, and those that it consists of."""
+"""Helpers to start client processes of the bundled server and to find the server's own processes."""
 
 from __future__ import annotations
 
@@ -23,19 +23,19 @@ sys.stdin.readline()
 
 
 def hold(url: str) -> subprocess.Popen[str]:
-    """Start a process that has a storage open until its input ends, and does not close it then."""
+    """Start a process that keeps a storage open until its stdin ends, then exits without closing the storage."""
     return subprocess.Popen([sys.executable, "-c", HOLD, url], stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True)
 
 
 def places(holder: subprocess.Popen[str]) -> tuple[Path, Path]:
-    """Return the home of the server and the directory of its sockets, once the storage is open."""
+    """Wait until the storage is open, and return the server's home directory and socket directory."""
     assert holder.stdout is not None
     data, sockets = (Path(holder.stdout.readline().rstrip("\n")) for _ in range(2))
     return data.parent, sockets
 
 
 def postmaster(home: Path) -> int | None:
-    """Return the process id of the server, if there is one."""
+    """Return the postmaster's PID, or None if there is no PID file."""
     try:
         return int((home / "data" / "postmaster.pid").read_text().split()[0])
     except FileNotFoundError:
@@ -43,7 +43,7 @@ def postmaster(home: Path) -> int | None:
 
 
 def supervisor(home: Path) -> int:
-    """Return the process id of what has started the server."""
+    """Return the PID of the supervisor process that started the server."""
     return int(Path(f"/proc/{postmaster(home)}/stat").read_text().rsplit(")", 1)[1].split()[1])
 
 

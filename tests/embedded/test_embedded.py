@@ -1,4 +1,4 @@
-"""The bundled server: shared by processes, gone with the last of them, and there again after a crash."""
+"""Tests that the bundled server is shared by processes, stops with the last of them, and restarts after a crash."""
 
 from __future__ import annotations
 
@@ -36,10 +36,11 @@ def home(tmp_path: Path) -> Path:
     return tmp_path / "with a space" / "mesh"
 
 
-def test_several_processes_share_it_and_it_stops_with_the_last(home: Path) -> None:
+def test_embedded_server_is_shared_and_stops_after_last_process_exits(home: Path) -> None:
     url = f"embedded:{home}"
     with ExitStack() as stack:
-        first, *others = [stack.enter_context(hold(url)) for _ in range(4)]  # All at once: one starts the server.
+        # Start them concurrently. One starts the server.
+        first, *others = [stack.enter_context(hold(url)) for _ in range(4)]
         assert {places(process)[0] for process in (first, *others)} == {home}
         pid = postmaster(home)
         assert alive(pid)
@@ -54,7 +55,7 @@ def test_several_processes_share_it_and_it_stops_with_the_last(home: Path) -> No
 
 
 @pytest.mark.parametrize("first", ["release", "checkout"])
-def test_the_newest_release_shares_it_whoever_starts_it(home: Path, tmp_path: Path, first: str) -> None:
+def test_embedded_server_is_shared_with_previous_release(home: Path, tmp_path: Path, first: str) -> None:
     url, release = f"embedded:{home}", taken(COMMIT, tmp_path / "release")
     start = {"release": lambda: release.start(url, "-c", HOLD, url), "checkout": lambda: hold(url)}
     with start.pop(first)() as starter:
@@ -69,7 +70,7 @@ def test_the_newest_release_shares_it_whoever_starts_it(home: Path, tmp_path: Pa
     assert eventually(lambda: not processes_that_name(home))
 
 
-def test_it_stops_when_the_last_process_is_killed_and_the_data_stay(home: Path) -> None:
+def test_embedded_server_stops_and_keeps_data_when_last_client_is_killed(home: Path) -> None:
     with hold(f"embedded:{home}") as process:
         places(process)
         pid = postmaster(home)
@@ -79,7 +80,7 @@ def test_it_stops_when_the_last_process_is_killed_and_the_data_stay(home: Path) 
         assert uow.state.get(f"held by {process.pid}").value == b"here"
 
 
-def test_a_server_whose_supervisor_was_killed_is_taken_over(home: Path) -> None:
+def test_open_recovers_embedded_server_after_supervisor_is_killed(home: Path) -> None:
     with MeshStorage.open(f"embedded:{home}") as storage:
         put_and_get(storage)
         pid, parent = postmaster(home), supervisor(home)
@@ -91,20 +92,20 @@ def test_a_server_whose_supervisor_was_killed_is_taken_over(home: Path) -> None:
     assert eventually(lambda: postmaster(home) is None)
 
 
-def test_who_opens_right_after_a_crash_waits_for_the_restart(home: Path) -> None:
+def test_open_waits_for_embedded_server_restart_after_crash(home: Path) -> None:
     with MeshStorage.open(f"embedded:{home}"):
         for _ in range(3):
             process = postmaster(home)
             os.kill(process, signal.SIGKILL)
             status = Path(f"/proc/{process}/status")
-            with suppress(OSError):  # it is gone, unless its supervisor has yet to notice
+            with suppress(OSError):  # The process is already gone if the supervisor has reaped it.
                 while "zombie" not in status.read_text():
                     pass
             with closing(EmbeddedServer.open(home)):
                 assert postmaster(home) != process
 
 
-def test_all_that_a_failing_initdb_says_is_in_the_error(home: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_initdb_failure_error_includes_full_stderr(home: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     with tempfile.TemporaryDirectory() as programs:
         initdb = Path(programs, "initdb")
         initdb.write_text("#!/bin/sh\necho a warning >&2; echo the cause >&2; exit 1\n")
@@ -115,7 +116,7 @@ def test_all_that_a_failing_initdb_says_is_in_the_error(home: Path, monkeypatch:
             MeshStorage.open(f"embedded:{home}")
 
 
-def test_openers_and_closers_in_a_crowd_get_a_server_each_time(home: Path) -> None:
+def test_embedded_server_handles_concurrent_open_and_close(home: Path) -> None:
     url = f"embedded:{home}"
     MeshStorage.open(url).close()
 
@@ -131,7 +132,7 @@ def test_openers_and_closers_in_a_crowd_get_a_server_each_time(home: Path) -> No
     assert eventually(lambda: not processes_that_name(home))
 
 
-def test_an_opener_that_is_killed_at_any_moment_leaves_what_the_next_one_can_use(home: Path) -> None:
+def test_embedded_database_is_usable_after_process_is_killed_during_startup(home: Path) -> None:
     for sign in ("lock", "control", "data.new", "data/postmaster.pid"):
         with hold(f"embedded:{home}") as process:
             assert eventually((home / sign).exists)
@@ -142,7 +143,7 @@ def test_an_opener_that_is_killed_at_any_moment_leaves_what_the_next_one_can_use
 
 
 @pytest.mark.parametrize("ending", [signal.SIGKILL, signal.SIGTERM, None])
-def test_memory_is_gone_however_its_process_ends(ending: signal.Signals | None) -> None:
+def test_memory_server_is_removed_when_process_exits_or_is_killed(ending: signal.Signals | None) -> None:
     with hold("memory:") as process:
         home, sockets = places(process)
         assert (home.exists(), sockets.exists()) == (True, True)
@@ -152,7 +153,7 @@ def test_memory_is_gone_however_its_process_ends(ending: signal.Signals | None) 
     assert eventually(lambda: not home.exists() and not sockets.exists() and not processes_that_name(home))
 
 
-def test_memory_is_gone_at_close() -> None:
+def test_memory_server_is_removed_on_close() -> None:
     storage = MeshStorage.open("memory:")
     embedded = storage._server.embedded
     assert embedded is not None
@@ -166,7 +167,7 @@ def test_memory_is_gone_at_close() -> None:
     storage.close()
 
 
-def test_two_in_memory_know_nothing_of_each_other() -> None:
+def test_memory_databases_are_isolated_from_each_other() -> None:
     with MeshStorage.open("memory:") as one, MeshStorage.open("memory:") as two:
         with one.begin() as uow:
             uow.state.put("k", b"v")
@@ -177,7 +178,7 @@ def test_two_in_memory_know_nothing_of_each_other() -> None:
 @pytest.mark.parametrize(
     "step", ["importlib.util.find_spec", "mesh_storage.sync.postgres.engine.connect", "mesh_storage.schema.ensure"]
 )
-def test_an_opening_that_fails_leaves_nothing(monkeypatch: pytest.MonkeyPatch, step: str) -> None:
+def test_failed_open_leaves_no_temporary_files_or_processes(monkeypatch: pytest.MonkeyPatch, step: str) -> None:
     made: list[Path] = []
     real = tempfile.mkdtemp
 
@@ -194,11 +195,11 @@ def test_an_opening_that_fails_leaves_nothing(monkeypatch: pytest.MonkeyPatch, s
         MeshStorage.open("memory:")
     assert made
     assert eventually(lambda: not any(path.exists() or processes_that_name(path) for path in made))
-    del error  # Held until here, it would keep alive what nobody closed.
+    del error  # The error was kept until here so that garbage collection could not hide a leak.
 
 
-def test_a_start_that_takes_longer_than_anybody_waits_goes_on(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """After a crash it recovers, and would begin anew each time."""
+def test_embedded_server_keeps_starting_after_open_times_out(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Stopping a slow startup would restart crash recovery on every attempt."""
     file, starting = tmp_path / "data" / "postmaster.pid", list[int]()
     with MeshStorage.open(f"embedded:{tmp_path}"):
         pass
@@ -222,7 +223,7 @@ def test_a_start_that_takes_longer_than_anybody_waits_goes_on(tmp_path: Path, mo
         assert file.read_text().split("\n")[0] == str(starting[0])
 
 
-def test_autovacuum_looks_every_ten_seconds_unless_its_user_says_otherwise(home: Path) -> None:
+def test_embedded_autovacuum_naptime_defaults_to_10s_and_can_be_overridden(home: Path) -> None:
     def naptime() -> str:
         embedded = EmbeddedServer.open(home)
         try:
@@ -236,13 +237,13 @@ def test_autovacuum_looks_every_ten_seconds_unless_its_user_says_otherwise(home:
     assert [naptime(), naptime()] == ["10s", "20s"]
 
 
-def test_a_path_that_cannot_be_used_is_refused_by_name(tmp_path: Path) -> None:
+def test_embedded_url_pointing_to_regular_file_is_rejected(tmp_path: Path) -> None:
     (tmp_path / "file").write_text("")
     with pytest.raises(ConfigurationError, match="file"):
         MeshStorage.open(f"embedded:{tmp_path / 'file'}")
 
 
-def test_a_stop_leaves_no_words_in_the_log(home: Path) -> None:
+def test_clean_embedded_shutdown_leaves_supervisor_log_empty(home: Path) -> None:
     for _ in range(2):
         MeshStorage.open(f"embedded:{home}").close()
     assert (home / "supervisor.log").read_text() == ""
@@ -250,26 +251,27 @@ def test_a_stop_leaves_no_words_in_the_log(home: Path) -> None:
 
 BROKEN: dict[str, Callable[[Path], object]] = {
     "server.log": lambda home: (home / "data" / "postgresql.conf").write_text("nonsense = = 1\n"),
-    "supervisor.log": lambda home: (home / "control.new").mkdir(),  # where it points to the sockets
+    # The supervisor writes its link to the sockets here.
+    "supervisor.log": lambda home: (home / "control.new").mkdir(),
 }
 
 
 @pytest.mark.parametrize("log", BROKEN)
-def test_a_server_that_cannot_start_says_where_to_look(home: Path, log: str) -> None:
+def test_embedded_startup_error_names_relevant_log_file(home: Path, log: str) -> None:
     MeshStorage.open(f"embedded:{home}").close()
     BROKEN[log](home)
     with pytest.raises(UnavailableError, match=re.escape(log)):
         MeshStorage.open(f"embedded:{home}")
 
 
-def test_without_the_extra_the_error_names_it(monkeypatch: pytest.MonkeyPatch, home: Path) -> None:
+def test_missing_embedded_extra_error_names_package_to_install(monkeypatch: pytest.MonkeyPatch, home: Path) -> None:
     monkeypatch.setattr("importlib.util.find_spec", lambda _name: None)
     with pytest.raises(ConfigurationError, match=r"mesh-storage\[embedded\]"):
         EmbeddedServer.open(home)
 
 
 @pytest.mark.skipif(os.geteuid() != 0, reason="the tests run as an ordinary user anyway")
-def test_an_ordinary_user_uses_it_and_root_leaves_no_root_behind(home: Path) -> None:
+def test_embedded_server_started_by_root_runs_as_unprivileged_user(home: Path) -> None:
     with MeshStorage.open(f"embedded:{home}"):
         owner = (home / "data").stat().st_uid
         assert pwd.getpwuid(owner).pw_name in {"postgres", "nobody"}

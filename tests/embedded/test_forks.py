@@ -1,4 +1,4 @@
-"""Children that a process forks while it uses a storage: they work, and take nothing from their parent."""
+"""Tests that forked children can use an open storage without affecting the parent process."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ pytestmark = [
 
 
 class Side(NamedTuple):
-    """The blocking or the asyncio side."""
+    """Functions to open and run either the sync or the async API."""
 
     open: Callable[[str], AbstractAsyncContextManager[Any]]
     run: Callable[[Coroutine[Any, Any, bytes]], bytes]
@@ -39,14 +39,14 @@ both_sides = pytest.mark.parametrize(
 
 
 def fork(work: Callable[[], bytes]) -> Callable[[], bytes]:
-    """Do something in a child, and return what waits for its answer."""
+    """Run `work` in a forked child, and return a function that waits for the result."""
     read, write = os.pipe()
     child = os.fork()
     if child == 0:
         said = b"failed"
         try:
             said = work()
-        except BaseException as error:  # noqa: BLE001 - the parent shows it
+        except BaseException as error:  # noqa: BLE001 - reported by the parent
             said = repr(error).encode()
         finally:
             os.write(write, said)
@@ -67,13 +67,13 @@ async def put(storage: Any, key: str) -> None:
 
 
 async def backends(storage: Any) -> set[int]:
-    """Return the server's processes for two units of work, whose connections then lie in the pool."""
+    """Return the backend PIDs of two units of work, whose connections then stay in the pool."""
     async with storage.begin() as one, storage.begin() as two:
         return {(await uow.session.execute(text("SELECT pg_backend_pid()"))).scalar_one() for uow in (one, two)}
 
 
 @both_sides
-def test_children_of_children_work_and_leave_the_connections_of_their_parents_alone(side: Side, tmp_path: Path) -> None:
+def test_forked_children_and_grandchildren_do_not_reuse_parent_connections(side: Side, tmp_path: Path) -> None:
     async def grandchild(storage: Any, of_others: set[int]) -> bytes:
         assert not of_others & await backends(storage)
         await put(storage, "grandchild")
@@ -112,7 +112,7 @@ def test_children_of_children_work_and_leave_the_connections_of_their_parents_al
 
 
 @both_sides
-def test_a_child_outlives_its_parents_close(side: Side, tmp_path: Path) -> None:
+def test_forked_child_keeps_working_after_parent_closes_storage(side: Side, tmp_path: Path) -> None:
     (begun, begin), (closed, close) = os.pipe(), os.pipe()
 
     async def child(storage: Any) -> bytes:
@@ -125,7 +125,7 @@ def test_a_child_outlives_its_parents_close(side: Side, tmp_path: Path) -> None:
     async def parent() -> bytes:
         async with side.open(f"embedded:{tmp_path / 'mesh'}") as storage:
             answer = fork(lambda: side.run(child(storage)))
-            os.read(begun, 1)  # until then the server knows nothing of the child
+            os.read(begun, 1)  # Wait until the child has registered with the server.
         os.write(close, b"!")
         return answer()
 
@@ -134,7 +134,9 @@ def test_a_child_outlives_its_parents_close(side: Side, tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("error", [None, ZeroDivisionError()], ids=["leaves", "raises"])
-def test_a_child_that_leaves_a_savepoint_undoes_nothing(storage: MeshStorage, error: Exception | None) -> None:
+def test_exiting_savepoint_in_forked_child_does_not_affect_parent(
+    storage: MeshStorage, error: Exception | None
+) -> None:
     with storage.begin() as uow:
         savepoint = uow.savepoint()
         savepoint.__enter__()

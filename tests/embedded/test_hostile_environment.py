@@ -1,4 +1,4 @@
-"""The bundled server in surroundings that are against it: variables, small disks, cleaners, users without a name."""
+"""Tests for the bundled server with bad environment variables, small disks, deleted files and unnamed users."""
 
 from __future__ import annotations
 
@@ -48,7 +48,7 @@ as_root = pytest.mark.skipif(os.geteuid() != 0, reason="only root may mount, and
 def run(
     code: str, *arguments: str, prefix: tuple[str, ...] = (), **environment: str
 ) -> subprocess.CompletedProcess[str]:
-    """Run code in a process of its own that knows the checkout, and give what it printed."""
+    """Run code in a subprocess with the checkout on `PYTHONPATH`, and capture its output."""
     kept = {name: os.environ[name] for name in ("PATH", "HOME", "TMPDIR") if name in os.environ}
     return subprocess.run(
         [*prefix, sys.executable, "-c", textwrap.dedent(code), *arguments],
@@ -60,7 +60,9 @@ def run(
     )
 
 
-def test_all_variables_together_have_no_say_and_stay(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_embedded_server_ignores_and_preserves_libpq_environment_variables(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     for name, value in VARIABLES.items():
         monkeypatch.setenv(name, value)
     before = dict(os.environ)
@@ -89,7 +91,9 @@ def test_all_variables_together_have_no_say_and_stay(tmp_path: Path, monkeypatch
     assert {f"{name}={value}" for name, value in VARIABLES.items()} <= set(inherited)
 
 
-def test_its_processes_know_no_secrets_of_the_service(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_embedded_server_does_not_inherit_secrets_from_environment(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setenv("MESH_STORAGE_PASSWORD", "hidden")
     monkeypatch.setenv("STRIPE_KEY", "hidden")
     with MeshStorage.open(f"embedded:{tmp_path}"):
@@ -99,15 +103,16 @@ def test_its_processes_know_no_secrets_of_the_service(tmp_path: Path, monkeypatc
             assert b"hidden" not in variables
 
 
-def test_the_variables_say_nothing_about_where_the_fixtures_databases_are(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.delenv("MESH_STORAGE_TEST_URL", raising=False)  # on a given server, libpq's variables count
-    for name in VARIABLES.keys() - {"PGOPTIONS", "PGCONNECT_TIMEOUT"}:  # What a session is like they may say.
+def test_database_fixtures_ignore_libpq_connection_variables(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.delenv("MESH_STORAGE_TEST_URL", raising=False)  # libpq variables do apply to an external server.
+    # These two variables may still configure the session.
+    for name in VARIABLES.keys() - {"PGOPTIONS", "PGCONNECT_TIMEOUT"}:
         monkeypatch.setenv(name, VARIABLES[name])
     with databases() as made, made.fresh() as url, MeshStorage.open(url) as storage:
         put_and_get(storage)
 
 
-def test_a_server_is_found_by_a_service_while_the_bundled_one_is_in_use(
+def test_pgservice_connection_works_alongside_embedded_server(
     mesh_storage_url: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     there = conninfo_to_dict(mesh_storage_url)
@@ -127,8 +132,8 @@ def test_a_server_is_found_by_a_service_while_the_bundled_one_is_in_use(
 
 
 @pytest.mark.parametrize("where", ["home", "tmp"])
-def test_a_cleaner_that_takes_the_sockets_is_got_over(where: str, tmp_path: Path) -> None:
-    # A comma may be in no host of libpq's, so the sockets of such a home are elsewhere.
+def test_embedded_server_recreates_deleted_socket_files(where: str, tmp_path: Path) -> None:
+    # A libpq host cannot contain a comma, so the sockets for such a directory are created elsewhere.
     home = tmp_path / ("mesh" if where == "home" else "me,sh")
     with MeshStorage.open(f"embedded:{home}") as storage:
         put_and_get(storage)
@@ -143,18 +148,19 @@ def test_a_cleaner_that_takes_the_sockets_is_got_over(where: str, tmp_path: Path
             assert eventually(lambda: (sockets / "control").exists() and (sockets / ".s.PGSQL.5432").exists()), lost
         with hold(f"embedded:{home}") as other:
             assert places(other) == (home, sockets)
-        with storage.unit_of_work() as one, storage.unit_of_work() as two:  # a new connection too
+        # The second unit of work opens a new connection.
+        with storage.unit_of_work() as one, storage.unit_of_work() as two:
             assert one.state.count() == two.state.count() == 2
     assert eventually(lambda: not sockets.exists())
 
 
-def test_a_volume_that_was_opened_to_a_group_is_closed_to_it_again(tmp_path: Path) -> None:
-    """Kubernetes does so for `fsGroup`, and PostgreSQL refuses such data."""
+def test_embedded_server_removes_group_permissions_from_data_directory(tmp_path: Path) -> None:
+    """Kubernetes adds group permissions for `fsGroup`, and PostgreSQL rejects such a data directory."""
     home = tmp_path / "mesh"
     with hold(f"embedded:{home}") as process:
         _, sockets = places(process)
-    assert eventually(lambda: not (home / "control").exists())  # the last that the supervisor removes
-    sockets.mkdir()  # as a container that was killed leaves it
+    assert eventually(lambda: not (home / "control").exists())  # The supervisor removes this file last.
+    sockets.mkdir()  # A killed container leaves this directory behind.
     os.chown(sockets, *(home / "data").stat()[4:6])
     subprocess.run(["chmod", "-R", "g+rwX", home], check=True)
     with MeshStorage.open(f"embedded:{home}") as storage:
@@ -162,16 +168,17 @@ def test_a_volume_that_was_opened_to_a_group_is_closed_to_it_again(tmp_path: Pat
         assert [stat.S_IMODE(place.stat().st_mode) for place in (home / "data", sockets)] == [0o700, 0o700]
 
 
-def test_shared_memory_that_a_logout_removes_is_not_needed(tmp_path: Path) -> None:
-    """Systemd removes what a user has in /dev/shm when their last session ends (PostgreSQL manual, 18.4.2)."""
+def test_embedded_server_survives_removal_of_shared_memory_files(tmp_path: Path) -> None:
+    """Systemd removes a user's files in /dev/shm when their last session ends (PostgreSQL manual, 18.4.2)."""
     with MeshStorage.open(f"embedded:{tmp_path}") as storage:
         put_and_get(storage)
         server = postmaster(tmp_path)
         processes = [server, *Path(f"/proc/{server}/task/{server}/children").read_text().split()]
         maps = "".join(Path(f"/proc/{process}/maps").read_text() for process in processes)
-        for removed in set(re.findall(r"/dev/shm/PostgreSQL\.[0-9]+", maps)):  # noqa: S108 - only removed
+        for removed in set(re.findall(r"/dev/shm/PostgreSQL\.[0-9]+", maps)):  # noqa: S108 - only deleted
             Path(removed).unlink()
-        with storage.unit_of_work() as one, storage.unit_of_work() as two:  # a new connection
+        # The second unit of work opens a new connection.
+        with storage.unit_of_work() as one, storage.unit_of_work() as two:
             assert (one.state.count(), two.state.count()) == (1, 1)
 
 
@@ -189,7 +196,7 @@ SMALL_DISKS = 'for place in /dev/shm "$TMPDIR" /var/tmp; do mount -t tmpfs -o si
 
 
 @as_root
-def test_a_small_ram_disk_is_left_alone(tmp_path: Path) -> None:
+def test_memory_server_works_when_ram_disk_is_too_small(tmp_path: Path) -> None:
     code = """
         import sys
         from mesh_storage import MeshStorage, Message
@@ -208,14 +215,16 @@ def test_a_small_ram_disk_is_left_alone(tmp_path: Path) -> None:
 
 
 @as_root
-def test_where_no_disk_has_room_it_is_said_before_anything_is_made(tmp_path: Path) -> None:
+def test_memory_server_reports_insufficient_disk_space(tmp_path: Path) -> None:
     done = run(OPEN, "memory:", prefix=("unshare", "--mount", "sh", "-c", SMALL_DISKS, "sh"), TMPDIR=str(tmp_path))
     words = "UnavailableError not enough space for a temporary PostgreSQL server"
     assert done.stdout.startswith(words), done.stdout + done.stderr
 
 
 @pytest.mark.parametrize(("free", "in_ram"), [(0.5, False), (2, True)])
-def test_a_temporary_server_is_in_ram_if_it_fits(monkeypatch: pytest.MonkeyPatch, free: float, *, in_ram: bool) -> None:
+def test_temporary_server_uses_ram_disk_if_it_has_enough_space(
+    monkeypatch: pytest.MonkeyPatch, free: float, *, in_ram: bool
+) -> None:
     space = 1 << 40
 
     def disk_usage(place: Path) -> SimpleNamespace:
@@ -229,7 +238,7 @@ def test_a_temporary_server_is_in_ram_if_it_fits(monkeypatch: pytest.MonkeyPatch
 @pytest.mark.parametrize(
     "name", ['with "quotes" and %41+ü, a comma', "with 'quotes' \\ %s {x} #1 and ключ", "x" * 180], ids=range(3)
 )
-def test_directories_may_have_any_name(name: str, tmp_path: Path) -> None:
+def test_embedded_server_supports_special_characters_and_long_paths(name: str, tmp_path: Path) -> None:
     directory = tmp_path / name
     directory.mkdir()
     directory.chmod(0o777)
@@ -256,7 +265,7 @@ NO_NAME = ("setpriv", "--reuid=54321", "--regid=54321", "--clear-groups")
 
 @as_root
 @pytest.mark.parametrize("home", [None, "/nonexistent", "/"], ids=str)
-def test_a_user_without_a_name_is_told_what_to_do(home: str | None) -> None:
+def test_user_without_passwd_entry_gets_configuration_error(home: str | None) -> None:
     environment = ("env", "-u", "HOME") if home is None else ("env", f"HOME={home}")
     code = """
         from mesh_storage import ConfigurationError, MeshStorage
@@ -275,27 +284,27 @@ def test_a_user_without_a_name_is_told_what_to_do(home: str | None) -> None:
     not all(path.stat().st_mode & stat.S_IXOTH for path in Path(sys.executable).resolve().parents),
     reason="no other user may run this Python",
 )
-def test_a_user_without_a_name_may_use_what_is_there(tmp_path: Path) -> None:
+def test_user_without_passwd_entry_can_open_existing_embedded_database(tmp_path: Path) -> None:
     home = tmp_path / "mesh"
     MeshStorage.open(f"embedded:{home}").close()
     tmp_path.chmod(0o755)
     for path in (home, *home.rglob("*")):
         os.chown(path, 54321, 54321)
     assert run(OPEN, f"embedded:{home}", prefix=NO_NAME).stdout == "True\n"
-    # Nor does root need the name of whom the data belongs to.
+    # Root can also open a database whose owner has no passwd entry.
     assert run(OPEN, f"embedded:{home}").stdout == "True\n"
 
 
 @as_root
 @pytest.mark.parametrize("url", ["memory:", "embedded:{}"])
-def test_a_root_that_is_nobody_else_is_told_what_to_do(url: str, tmp_path: Path) -> None:
+def test_embedded_server_rejects_root_when_no_other_user_is_available(url: str, tmp_path: Path) -> None:
     done = run(OPEN, url.format(tmp_path / "mesh"), prefix=("unshare", "--user", "--map-root-user"))
     assert done.stdout.startswith("ConfigurationError PostgreSQL does not run as root"), done.stdout + done.stderr
 
 
 @contextmanager
 def process_of(owner: os.stat_result, data: Path) -> Iterator[int]:
-    """Let a process live for a block that has the data on its command line, and yet is no server."""
+    """Run a process that is not a server but has the data directory on its command line, and yield its PID."""
     command = ["sh", "-c", "sleep 60; exit", str(data)]
     account: Any = {"user": owner.st_uid, "group": owner.st_gid, "extra_groups": []} if os.geteuid() == 0 else {}
     with subprocess.Popen(command, **account) as process:
@@ -306,13 +315,13 @@ def process_of(owner: os.stat_result, data: Path) -> Iterator[int]:
 
 @contextmanager
 def thread_of(owner: os.stat_result, _data: Path) -> Iterator[int]:
-    """Let a thread live for a block, whose number is that of no process."""
+    """Run a thread and yield its ID, which is not the PID of any process."""
     read, write = os.pipe()
     child = os.fork()
     if child == 0:
         os.setgid(owner.st_gid)
         os.setuid(owner.st_uid)
-        signal.alarm(60)  # if the test is killed first
+        signal.alarm(60)  # Exit even if the test is killed first.
         thread = threading.Thread(target=signal.pause)
         thread.start()
         os.write(write, str(thread.native_id).encode())
@@ -323,7 +332,7 @@ def thread_of(owner: os.stat_result, _data: Path) -> Iterator[int]:
 
 
 @pytest.mark.parametrize("somebody", [process_of, thread_of])
-def test_a_stale_lock_that_names_something_alive_is_no_obstacle(somebody: Any, tmp_path: Path) -> None:
+def test_embedded_server_starts_when_stale_pid_file_names_live_process(somebody: Any, tmp_path: Path) -> None:
     home = tmp_path / "mesh"
     with MeshStorage.open(f"embedded:{home}") as storage:
         put_and_get(storage)
@@ -342,7 +351,7 @@ def test_a_stale_lock_that_names_something_alive_is_no_obstacle(somebody: Any, t
 
 
 @as_root
-def test_in_a_container_the_number_of_the_last_server_is_used_again(tmp_path: Path) -> None:
+def test_embedded_server_restarts_in_container_that_reuses_its_pid(tmp_path: Path) -> None:
     home = tmp_path / "mesh"
     code = """
         import os, signal, sys, time
@@ -358,10 +367,10 @@ def test_in_a_container_the_number_of_the_last_server_is_used_again(tmp_path: Pa
     container = ("unshare", "--pid", "--fork", "--kill-child", "--mount-proc")
     said = [run(code, str(home), str(number), prefix=container) for number in range(3)]
     assert [each.stdout.split("\n")[0] for each in said] == ["1", "2", "3"], [each.stderr for each in said]
-    assert said[1].stdout.split("\n")[1] == said[2].stdout.split("\n")[1]  # It is the very case.
+    assert said[1].stdout.split("\n")[1] == said[2].stdout.split("\n")[1]  # Confirm that the PID was reused.
 
 
-def test_processes_of_an_earlier_server_are_waited_for(tmp_path: Path) -> None:
+def test_embedded_server_restart_waits_for_old_backends_to_exit(tmp_path: Path) -> None:
     home = tmp_path / "mesh"
     with MeshStorage.open(f"embedded:{home}") as storage:
         put_and_get(storage)
@@ -375,7 +384,7 @@ def test_processes_of_an_earlier_server_are_waited_for(tmp_path: Path) -> None:
         os.kill(backend, signal.SIGCONT)
 
         def answered_by_the_next() -> bool:
-            # A process that was stopped before it waited for its client answers once more, and only then ends.
+            # A backend that was stopped before it began waiting for its client serves one more request before it exits.
             storage.run(lambda uow: uow.state.put("k", b"v"), attempts=15)
             return postmaster(home) != pid
 

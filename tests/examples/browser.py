@@ -1,4 +1,4 @@
-"""A chromium without a window, led through its DevTools pipe: a page is looked at, tapped and typed on."""
+"""Control a headless Chromium through its DevTools pipe, to inspect pages and send taps and key presses."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ from tests.support.processes import eventually
 
 
 class Box(NamedTuple):
-    """Where something is on the screen, in CSS pixels."""
+    """The position of an element on the screen, in CSS pixels."""
 
     left: float
     top: float
@@ -32,7 +32,7 @@ class Box(NamedTuple):
 
 
 class Browser:
-    """One tab."""
+    """One browser tab."""
 
     def __init__(self, pipe: socket.socket) -> None:
         self._pipe = pipe
@@ -49,7 +49,7 @@ class Browser:
                 assert more, "the browser has ended"
                 self._unread += more
             message, _, self._unread = self._unread.partition(b"\0")
-            if "id" in (answer := json.loads(message)):  # and not an event
+            if "id" in (answer := json.loads(message)):  # Events have no ID.
                 assert "result" in answer, answer
                 return answer["result"]
 
@@ -62,7 +62,7 @@ class Browser:
         return eventually(lambda: bool(self.value(script)), 20)
 
     def each(self, selector: str, script: str) -> Any:
-        """Return what a script makes of each element, which it knows as `it`."""
+        """Evaluate `script` for each element that matches `selector`. The script refers to the element as `it`."""
         return self.value(f"[...document.querySelectorAll({json.dumps(selector)})].map((it) => {script})")
 
     def boxes(self, selector: str) -> list[Box]:
@@ -83,7 +83,7 @@ class Browser:
 
 @contextmanager
 def browsing(url: str, *, width: int = 1280, touch: bool = False) -> Generator[Browser]:
-    """Yield a browser that has been sent to a page."""
+    """Yield a browser that has started to load `url`."""
     program = shutil.which("chromium")
     if program is None:
         assert not os.environ.get("CI"), "the page must be looked at: apt-get install chromium"

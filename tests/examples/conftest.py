@@ -1,4 +1,4 @@
-"""What the tests of the examples share: days that programs have lived, and networks to live them on."""
+"""Shared fixtures for the example tests: completed runs of mesh_day, and networks to run it on."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ from mesh_storage.testing import Databases
 
 EXAMPLES = Path(__file__).parents[2] / "examples"
 QUIET = {"MESH_STORAGE_SLOW_UNIT_OF_WORK": "0"}
-"""The environment of what is to write nothing to stderr: a busy machine makes some units of work slow."""
+"""Disables slow-transaction warnings, which a busy machine could trigger in programs that must not write to stderr."""
 LINKS = """
     SELECT split_part(source.node_name, '/', 2), split_part(target.node_name, '/', 2), route_latency::float FROM routes
     JOIN nodes AS source ON source.node_id = source_node_id JOIN nodes AS target ON target.node_id = target_node_id
@@ -29,7 +29,7 @@ LINKS = """
 
 
 class Day:
-    """A day that an example has lived on a database: its report, its picture, and what is stored."""
+    """One run of the mesh_day example, with its report, its picture and the stored data."""
 
     def __init__(self, url: str, network: Path | None = None, *, program: str = "mesh_day.py") -> None:
         self.url = url
@@ -40,19 +40,19 @@ class Day:
             self.picture = picture.read_text(encoding="utf-8")
 
     def numbers(self, words: str) -> list[int]:
-        """Return the numbers in the place of each N of some words of the report."""
+        """Find `words` in the report, and return the number that appears in place of each N."""
         found = re.search(re.escape(words).replace("N", r"(\d+)"), self.report)
         assert found is not None, (words, self.report)
         return [int(number) for number in found.groups()]
 
     @cached_property
     def table(self) -> dict[str, Any]:
-        """The best routes."""
+        """The routing table, by destination."""
         return dict(rows(self.url, "SELECT destination, route FROM mesh_routing_table"))
 
     @cached_property
     def links(self) -> dict[tuple[str, str], float]:
-        """The latencies of the links, the failed one included, by the cities at their ends."""
+        """The latency of each link, including the failed link, keyed by its two cities."""
         return {(a, b): latency for a, b, latency in rows(self.url, LINKS)}
 
     @cached_property
@@ -67,7 +67,7 @@ class Day:
 
 
 def run(program: Path, *arguments: Path | str, **environment: str) -> str:
-    """Run a program that is to succeed without a word on stderr, and return what it prints."""
+    """Run a program, assert that it succeeds with an empty stderr, and return its stdout."""
     ran = subprocess.run(
         [sys.executable, program, *arguments],
         capture_output=True,
@@ -83,7 +83,7 @@ def run(program: Path, *arguments: Path | str, **environment: str) -> str:
 def write_network(
     path: Path, places: list[tuple[str | None, float | None, float | None]], links: list[tuple[int, int]]
 ) -> Path:
-    """Write a network: the names, latitudes and longitudes of its cities as far as they are known, and its links."""
+    """Write a GraphML network from links and from cities with optional names, latitudes and longitudes."""
     graph: Any = nx.MultiDiGraph()
     for number, place in enumerate(places):
         known = zip(("label", "Latitude", "Longitude"), place, strict=True)
@@ -107,7 +107,7 @@ def url(mesh_storage_databases: Databases) -> Iterator[str]:
 
 @pytest.fixture(scope="module")
 def crowded(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    """Write a network whose cities have long and strange names, and are close to each other."""
+    """Write a network whose cities are close together and have long names with special characters."""
     chance = random.Random(7)
     names = [f"City {number} of the <crowd> & 'Ünlü' 東京" for number in range(40)]
     places = [(name, chance.uniform(50, 52), chance.uniform(8, 11)) for name in names]
@@ -118,6 +118,6 @@ def crowded(tmp_path_factory: pytest.TempPathFactory) -> Path:
 
 @pytest.fixture(scope="module", params=["abilene", "crowded"])
 def day(request: pytest.FixtureRequest, mesh_storage_databases: Databases, crowded: Path) -> Iterator[Day]:
-    """Yield a day of the network of the example, and one of a crowded network."""
+    """Yield a mesh_day run on the default network or on the crowded network."""
     with mesh_storage_databases.fresh(with_schema=False) as url:
         yield Day(url, crowded if request.param == "crowded" else None)

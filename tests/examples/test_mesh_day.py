@@ -1,4 +1,4 @@
-"""The day of the example: it can be lived again and on any network, and its report and its picture are right."""
+"""Tests that the mesh_day example is repeatable, accepts any network, and has a correct report and picture."""
 
 from __future__ import annotations
 
@@ -37,7 +37,7 @@ SECOND_DAY = """
 
 
 def check(day: Day) -> None:
-    """Hold what the report says against the database."""
+    """Check the example's report against the database."""
     config = rows(day.url, "SELECT key, value FROM mesh_runtime_config ORDER BY key")
     assert f"  {len(config)} settings: " + ", ".join(f"{key} = {value}" for key, value in config) in day.report
     ((name, join_key_hash),) = rows(day.url, "SELECT mesh_name, mesh_join_key_hash FROM mesh")
@@ -61,9 +61,9 @@ def check(day: Day) -> None:
             assert now == f"{route['latency_ms']:.1f} ms {way}"
 
 
-def test_days_of_both_sides_follow_each_other_on_one_database(url: str) -> None:
+def test_async_and_sync_mesh_day_examples_run_consecutively_on_one_database(url: str) -> None:
     check(Day(url, program="mesh_day_async.py"))
-    with psycopg.connect(url) as connection:  # what others did to the names that the next day finds
+    with psycopg.connect(url) as connection:  # Simulate external changes to the rows that the next run reuses.
         connection.execute("UPDATE mesh SET allow_join = false")
         connection.execute("UPDATE routes SET status = 'STATUS_DISCONNECTED'")
     second = Day(url)
@@ -73,7 +73,7 @@ def test_days_of_both_sides_follow_each_other_on_one_database(url: str) -> None:
 
 
 @ABILENE
-def test_the_asyncio_side_reports_and_draws_the_same(day: Day, url: str) -> None:
+def test_async_mesh_day_produces_same_report_and_picture_as_sync(day: Day, url: str) -> None:
     other = Day(url, program="mesh_day_async.py")
     reports = [re.sub(r"[0-9.]+ s$|/\S+\.svg$", "...", each.report, flags=re.MULTILINE) for each in (day, other)]
     assert reports[0] == reports[1]
@@ -82,15 +82,15 @@ def test_the_asyncio_side_reports_and_draws_the_same(day: Day, url: str) -> None
 
 
 @ABILENE
-def test_latencies_are_those_of_light_in_fibre(day: Day) -> None:
-    # They are some 328 km apart.
+def test_mesh_day_link_latency_matches_speed_of_light_in_fiber(day: Day) -> None:
+    # The two cities are about 328 km apart.
     assert day.links["New York", "Washington DC"] == pytest.approx(328 / 200, rel=0.01)
 
 
-def test_the_best_routes_are_the_shortest_hop_by_hop(day: Day) -> None:
+def test_mesh_day_routing_table_contains_shortest_paths(day: Day) -> None:
     graph = day.graph
     graph.remove_edges_from(day.failed)
-    best = nx.floyd_warshall(graph)  # another way than the example's
+    best = nx.floyd_warshall(graph)  # Use a different algorithm than the example does.
     pairs = [(a, b) for a, b in itertools.permutations(graph, 2) if best[a][b] < math.inf]
     assert day.table.keys() == {f"{a} > {b}" for a, b in pairs}
     for a, b in pairs:
@@ -99,7 +99,7 @@ def test_the_best_routes_are_the_shortest_hop_by_hop(day: Day) -> None:
         assert graph[a][route["next_hop"]]["weight"] + best[route["next_hop"]][b] == pytest.approx(best[a][b], abs=0.01)
 
 
-def test_missing_positions_shared_names_loops_and_parallel_links(url: str, tmp_path: Path) -> None:
+def test_mesh_day_handles_missing_coordinates_duplicate_names_and_parallel_links(url: str, tmp_path: Path) -> None:
     places = [("A", 0.0, 0.0), ("A", 0.0, 10.0), ("Ünlü ' %", 0.0, 20.0), ("Nowhere", None, None), (None, None, None)]
     links = [(0, 1), (1, 0), (0, 1), (1, 2), (2, 2), (2, 3), (0, 2)]
     day = Day(url, write_network(tmp_path / "odd.graphml", places, links))
@@ -109,13 +109,13 @@ def test_missing_positions_shared_names_loops_and_parallel_links(url: str, tmp_p
     assert "one from each city to each other city that it can reach\n" in day.report
     names = {name for (name,) in rows(url, "SELECT node_name FROM nodes")}
     assert names == {f"odd/{name}" for name in ("A", "A (2)", "Ünlü ' %", "Nowhere", "node 4")}
-    degree = math.pi / 180 * 6371 / 200  # Of the equator, in milliseconds.
+    degree = math.pi / 180 * 6371 / 200  # The latency of one degree along the equator, in milliseconds.
     known = [10 * degree, 10 * degree, 20 * degree]
     assert sorted(day.links.values()) == pytest.approx(sorted([*known, sum(known) / 3]), abs=0.01)
     assert not [key for key in day.table if "node 4" in key], "nobody reaches the city without links"
 
 
-def test_cities_without_links(url: str, tmp_path: Path) -> None:
+def test_mesh_day_handles_network_without_links(url: str, tmp_path: Path) -> None:
     day = Day(url, write_network(tmp_path / "still.graphml", [(None, None, None)] * 2, []))
     check(day)
     assert day.numbers("\n  N message") == [2]
@@ -123,8 +123,8 @@ def test_cities_without_links(url: str, tmp_path: Path) -> None:
     assert "failed:" not in day.report
 
 
-def test_a_link_that_no_best_route_takes_may_fail(url: str, tmp_path: Path) -> None:
-    # All in one line; by their rounded latencies the direct way from A to C is a little longer than that through B.
+def test_mesh_day_reports_no_route_changes_when_unused_link_fails(url: str, tmp_path: Path) -> None:
+    # The cities are in a line. After rounding, the direct link from A to C is slightly slower than the route through B.
     places = [("A", 0.0, 0.0), ("B", 0.0, 1.0006), ("C", 0.0, 2.0012)]
     day = Day(url, write_network(tmp_path / "detour.graphml", places, [(0, 1), (1, 2), (0, 2)]))
     check(day)
@@ -135,7 +135,7 @@ def test_a_link_that_no_best_route_takes_may_fail(url: str, tmp_path: Path) -> N
     ("content", "words"),
     [("", "no element found"), ("<graphml/>", ""), ('<graphml xmlns="http://graphml.graphdrawing.org/xmlns"/>', "")],
 )
-def test_a_file_without_a_network_is_refused_in_a_line(tmp_path: Path, content: str, words: str) -> None:
+def test_mesh_day_rejects_invalid_graphml_file_with_one_line_error(tmp_path: Path, content: str, words: str) -> None:
     file = tmp_path / "none.graphml"
     file.write_text(content)
     ran = subprocess.run([sys.executable, EXAMPLES / "mesh_day.py", file], capture_output=True, text=True, check=False)
@@ -145,20 +145,20 @@ def test_a_file_without_a_network_is_refused_in_a_line(tmp_path: Path, content: 
     assert words in last
 
 
-def test_a_terminal_that_takes_only_ascii_is_enough(url: str, tmp_path: Path) -> None:
+def test_mesh_day_escapes_non_ascii_names_on_ascii_terminal(url: str, tmp_path: Path) -> None:
     network = write_network(tmp_path / "odd.graphml", [("Ünlü", 0.0, 0.0), ("B", 0.0, 10.0)], [(0, 1)])
     report = run(EXAMPLES / "mesh_day.py", network, MESH_STORAGE_URL=url, PYTHONIOENCODING="ascii")
     assert "The link between B and \\xdcnl\\xfc failed" in report
 
 
 @pytest.mark.parametrize("program", ["mesh_day.py", "mesh_day_async.py"])
-def test_a_pipe_gets_the_whole_line_of_a_step_while_it_is_taken(
+def test_mesh_day_flushes_progress_lines_when_stdout_is_piped(
     mesh_storage_url: str, tmp_path: Path, program: str
 ) -> None:
     command = [sys.executable, str(EXAMPLES / program), "--picture", str(tmp_path / "day.svg")]
     environment = {**os.environ, "MESH_STORAGE_URL": mesh_storage_url, "PYTHONUNBUFFERED": ""}
     with psycopg.connect(mesh_storage_url) as connection:
-        connection.execute("LOCK TABLE mesh_messages IN SHARE MODE")  # keeps the day in its middle
+        connection.execute("LOCK TABLE mesh_messages IN SHARE MODE")  # Block the example partway through.
         with subprocess.Popen(command, stdout=subprocess.PIPE, env=environment, bufsize=0) as process:
             assert process.stdout is not None
             early = b""
@@ -172,7 +172,9 @@ def test_a_pipe_gets_the_whole_line_of_a_step_while_it_is_taken(
     assert not re.search(rb"[\r\x1b]", early + late)
 
 
-def test_a_step_that_fails_says_so(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_mesh_day_reports_failed_step_when_database_is_unreachable(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setenv("MESH_STORAGE_URL", f"postgresql:///none?host={tmp_path}")
     ran = subprocess.run([sys.executable, EXAMPLES / "mesh_day.py"], capture_output=True, text=True, check=False)
     assert ran.returncode == 1
@@ -181,14 +183,14 @@ def test_a_step_that_fails_says_so(tmp_path: Path, monkeypatch: pytest.MonkeyPat
 
 
 @pytest.mark.parametrize(("program", "writable"), [("mesh_day.py", True), ("mesh_day_async.py", False)])
-def test_without_a_database_and_a_path_it_makes_one_and_draws_in_the_checkout_or_a_temporary_directory(
+def test_mesh_day_writes_picture_to_build_or_temp_directory_by_default(
     tmp_path: Path, program: str, writable: bool
 ) -> None:
     examples = shutil.copytree(EXAMPLES, tmp_path / "checkout" / "examples")
     build, temporary = tmp_path / "checkout" / "build", tmp_path / "temporary"
     temporary.mkdir()
     if not writable:
-        build.touch()  # Not by permissions, which do not hold root back.
+        build.touch()  # Use a file instead of permissions, which do not restrict root.
     found = re.search(r"A picture of it, to open in a browser: (.+)\n$", run(examples / program, TMPDIR=str(temporary)))
     assert found is not None
     picture = Path(found[1])
@@ -198,10 +200,11 @@ def test_without_a_database_and_a_path_it_makes_one_and_draws_in_the_checkout_or
 
 
 class Map:
-    """A network as one map of the picture shows it, read back from where things are drawn."""
+    """The network shown in one map of the picture, reconstructed from the SVG coordinates."""
 
     def __init__(self, day: Day, name: str) -> None:
-        [self._group] = ET.fromstring(day.picture).findall(f"{SVG}g[@id='{name}']")  # noqa: S314 - the example drew it
+        # generated by the example
+        [self._group] = ET.fromstring(day.picture).findall(f"{SVG}g[@id='{name}']")  # noqa: S314
         self.cities: dict[str, Place] = {
             circle.findtext(f"{SVG}title", ""): (float(circle.attrib["cx"]), float(circle.attrib["cy"]))
             for circle in self._group.iter(f"{SVG}circle")
@@ -212,13 +215,13 @@ class Map:
         return [[(float(x), float(y)) for x, y in re.findall(r"([-.\d]+),([-.\d]+)", path)] for path in paths]
 
     def between(self, kind: str) -> list[list[str]]:
-        """Return the cities along each line of a kind."""
+        """Return the cities along each line of the CSS class `kind`."""
         at = {place: city for city, place in self.cities.items()}
         return [[at[place] for place in line] for line in self.lines(kind)]
 
     @cached_property
     def details(self) -> dict[str, str]:
-        """What is written below the names of the cities."""
+        """The caption below each city's name."""
         names: dict[str, str] = {}
         for text in self._group.iter(f"{SVG}text"):
             if text.attrib["class"] == "name":
@@ -235,13 +238,13 @@ def ends(lines: Iterable[Iterable[str]]) -> list[list[str]]:
 
 
 @pytest.mark.parametrize("panel", ["before", "after"])
-def test_each_map_names_every_city_once_and_draws_every_link(day: Day, panel: str) -> None:
+def test_mesh_day_map_shows_every_city_and_link(day: Day, panel: str) -> None:
     drawn = Map(day, panel)
     assert drawn.details.keys() == drawn.cities.keys() == {city for link in day.links for city in link}
     assert ends(drawn.between("link") + drawn.between("failed")) == ends(day.links)
 
 
-def test_the_link_that_failed_is_marked_and_no_other(day: Day) -> None:
+def test_mesh_day_map_marks_only_failed_link(day: Day) -> None:
     before, after = Map(day, "before"), Map(day, "after")
     assert before.lines("failed") + before.lines("cross") == []
     [link], [cross] = after.between("failed"), after.lines("cross")
@@ -252,7 +255,7 @@ def test_the_link_that_failed_is_marked_and_no_other(day: Day) -> None:
 
 
 @pytest.mark.parametrize("panel", ["before", "after"])
-def test_the_shortest_routes_are_drawn_of_those_that_took_the_link(day: Day, panel: str) -> None:
+def test_mesh_day_map_draws_routes_affected_by_failed_link(day: Day, panel: str) -> None:
     graph, [failed] = day.graph, day.failed
     source = Map(day, "before").between("route")[0][0]
     before = nx.single_source_dijkstra_path(graph, source)
@@ -273,16 +276,16 @@ def test_the_shortest_routes_are_drawn_of_those_that_took_the_link(day: Day, pan
 
 
 @ABILENE
-def test_north_is_up_and_west_is_left(day: Day) -> None:
+def test_mesh_day_map_has_north_up_and_west_left(day: Day) -> None:
     cities = Map(day, "before").cities
     assert cities["Seattle"][1] < cities["Los Angeles"][1]
     assert cities["Seattle"][0] < cities["Denver"][0] < cities["New York"][0]
-    # Los Angeles and Atlanta are equally far north.
+    # Los Angeles and Atlanta are at about the same latitude.
     assert cities["Los Angeles"][1] == pytest.approx(cities["Atlanta"][1], abs=10)
 
 
 class Box(NamedTuple):
-    """A rectangle of the picture and what is in it."""
+    """A bounding box in the picture, with its content."""
 
     left: float
     top: float
@@ -292,7 +295,7 @@ class Box(NamedTuple):
 
 
 def boxes(element: ET.Element, x: float = 0, y: float = 0) -> Iterator[Box]:
-    """Yield about where texts and cities are, by letters of an average width of wide fonts."""
+    """Yield approximate bounding boxes of labels and cities, using the average letter width of a wide font."""
     moved = re.match(r"translate\(([-.\d]+) ([-.\d]+)\)", element.get("transform", ""))
     x, y = (x + float(moved[1]), y + float(moved[2])) if moved else (x, y)
     if element.tag == f"{SVG}text":
@@ -308,8 +311,8 @@ def boxes(element: ET.Element, x: float = 0, y: float = 0) -> Iterator[Box]:
         yield from boxes(child, x, y)
 
 
-def test_no_text_overlaps_another_or_a_city_and_none_is_cut_off(day: Day) -> None:
-    svg = ET.fromstring(day.picture)  # noqa: S314 - the example drew it
+def test_mesh_day_map_labels_are_not_overlapping_or_clipped(day: Day) -> None:
+    svg = ET.fromstring(day.picture)  # noqa: S314 - generated by the example
     drawn = list(boxes(svg))
     _, _, width, height = map(float, svg.attrib["viewBox"].split())
     assert [box for box in drawn if min(box[:2]) < 0 or box.right > width or box.bottom > height] == []
@@ -323,14 +326,14 @@ def test_no_text_overlaps_another_or_a_city_and_none_is_cut_off(day: Day) -> Non
 
 
 def luminance(colour: str) -> float:
-    """Return the relative luminance of a colour (WCAG 2.2)."""
+    """Return the relative luminance of a color (WCAG 2.2)."""
     parts = [int(colour[i : i + 2], 16) / 255 for i in (1, 3, 5)]
     red, green, blue = (part / 12.92 if part <= 0.04045 else ((part + 0.055) / 1.055) ** 2.4 for part in parts)
     return 0.2126 * red + 0.7152 * green + 0.0722 * blue
 
 
 @ABILENE
-def test_texts_and_lines_stand_out_in_light_and_in_dark(day: Day) -> None:
+def test_mesh_day_map_has_sufficient_contrast_in_light_and_dark_mode(day: Day) -> None:
     light, dark = re.findall(r"<style>(.*?)</style>", day.picture, re.DOTALL)
     assert dark.startswith("@media (prefers-color-scheme: dark)")
     least = {"text": 4.5, ".faint": 4.5, ".link": 3, ".route": 3, ".failed": 3}

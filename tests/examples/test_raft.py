@@ -1,4 +1,4 @@
-"""Three processes on three databases agree while they are killed at random, and the example would notice if not."""
+"""Tests that the Raft example's three servers agree despite random kills, and that its checks detect errors."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ def raft(monkeypatch: pytest.MonkeyPatch) -> Iterator[Any]:
 
 
 @pytest.mark.slow
-def test_each_person_gets_a_number_of_their_own_while_servers_are_killed() -> None:
+def test_raft_example_issues_unique_ticket_numbers_while_servers_are_killed() -> None:
     ran = subprocess.run(
         [sys.executable, "-m", "raft.play", "15"],
         cwd=EXAMPLES,
@@ -60,12 +60,14 @@ def test_each_person_gets_a_number_of_their_own_while_servers_are_killed() -> No
         ([(0, 1, 2), (2, 3, 1)], "number 2 was given before somebody asked who has a lower one"),
     ],
 )
-def test_a_wrong_number_is_noticed(raft: Any, tickets: list[tuple[int, int, int]], complaint: str | None) -> None:
+def test_raft_example_checker_detects_duplicate_missing_or_misordered_tickets(
+    raft: Any, tickets: list[tuple[int, int, int]], complaint: str | None
+) -> None:
     checks = raft.checks
     assert checks.wrong_tickets([checks.Ticket(*each) for each in tickets]) == ([complaint] if complaint else [])
 
 
-def test_half_a_message_of_a_process_that_was_killed_is_none(raft: Any, caplog: pytest.LogCaptureFixture) -> None:
+def test_raft_example_discards_truncated_rpc_messages(raft: Any, caplog: pytest.LogCaptureFixture) -> None:
     async def answer_half(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         await reader.readline()
         writer.write(b'{"term": 1')
@@ -92,7 +94,7 @@ def test_half_a_message_of_a_process_that_was_killed_is_none(raft: Any, caplog: 
     assert caplog.messages == []
 
 
-def test_who_waits_for_a_number_gets_it_from_a_snapshot_too(raft: Any, mesh_storage_url: str) -> None:
+def test_raft_example_resolves_pending_ticket_from_installed_snapshot(raft: Any, mesh_storage_url: str) -> None:
     async def draw() -> int | None:
         async with AsyncMeshStorage.open(mesh_storage_url) as storage:
             tickets = raft.tickets.Tickets(storage)
@@ -108,8 +110,8 @@ def test_who_waits_for_a_number_gets_it_from_a_snapshot_too(raft: Any, mesh_stor
     assert asyncio.run(draw()) == 1
 
 
-def test_the_term_of_a_candidate_holds_though_its_log_gets_no_vote(raft: Any, mesh_storage_url: str) -> None:
-    """Else a server that was cut off for long ends the term of one leader after the other."""
+def test_raft_follower_adopts_higher_term_even_when_denying_vote(raft: Any, mesh_storage_url: str) -> None:
+    """Otherwise a server that was partitioned for a long time would depose one leader after another."""
 
     async def ask() -> None:
         async with AsyncMeshStorage.open(mesh_storage_url) as storage:

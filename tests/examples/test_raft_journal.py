@@ -1,4 +1,4 @@
-"""PySyncObj keeps its journal in PostgreSQL, and goes on from it."""
+"""Tests that PySyncObj can store its journal in PostgreSQL and recover from it."""
 
 from __future__ import annotations
 
@@ -19,9 +19,9 @@ pysyncobj = pytest.importorskip("pysyncobj")
 
 @pytest.fixture
 def journals(monkeypatch: pytest.MonkeyPatch, storage: MeshStorage) -> Any:
-    """Return the module of the example, which keeps all journals in one database."""
+    """Return the example module, configured to store all journals in one database."""
     monkeypatch.syspath_prepend(str(EXAMPLES))
-    monkeypatch.setattr(pysyncobj.syncobj, "createJournal", None)  # so that it is put back
+    monkeypatch.setattr(pysyncobj.syncobj, "createJournal", None)  # Make monkeypatch restore the original function.
     import raft_journal
 
     raft_journal.keep_journals(storage)
@@ -29,7 +29,7 @@ def journals(monkeypatch: pytest.MonkeyPatch, storage: MeshStorage) -> Any:
     del sys.modules["raft_journal"]
 
 
-def test_a_journal_acts_like_the_list_that_pysyncobj_takes_it_for(journals: Any, storage: MeshStorage) -> None:
+def test_postgres_journal_implements_pysyncobj_journal_interface(journals: Any, storage: MeshStorage) -> None:
     journal, records = journals.PostgresJournal(storage, "a"), [(b"cmd%d" % n, n, n // 3) for n in range(5, 12)]
     assert (len(journal), journal[:], journal.getCurrentTerm(), journal.getRaftCommitIndex()) == (0, [], 0, 1)
     for record in records:
@@ -57,7 +57,7 @@ def test_a_journal_acts_like_the_list_that_pysyncobj_takes_it_for(journals: Any,
 
 @contextmanager
 def counters(kind: Callable[..., Any], addresses: list[str]) -> Iterator[list[Any]]:
-    """Yield a replicated counter on each address, and let it end."""
+    """Yield a replicated counter for each address, and destroy the counters afterward."""
     made = [kind(each, [other for other in addresses if other != each]) for each in addresses]
     try:
         yield made
@@ -75,7 +75,7 @@ def tick(servers: list[Any], until: Callable[[], bool], seconds: float = 40) -> 
 
 
 @pytest.mark.slow
-def test_servers_that_are_all_started_anew_have_what_they_agreed_on(journals: Any) -> None:
+def test_pysyncobj_cluster_recovers_state_after_full_restart(journals: Any) -> None:
     del journals
 
     class Counter(pysyncobj.SyncObj):  # type: ignore[misc]

@@ -1,4 +1,4 @@
-"""The service of the examples, as its operators and the nodes of its mesh see it: real processes, over HTTP."""
+"""End-to-end tests of the example service, using real processes and HTTP."""
 
 from __future__ import annotations
 
@@ -38,12 +38,12 @@ from service import background, play
 background._MOST_ATTEMPTS, play._REPORT_EVERY_S = 1, 0.3
 runpy.run_module("service", run_name="__main__")
 """
-"""A service that sets messages aside at once, and plays three times as fast."""
+"""Runs the service so that it dead-letters a message after one attempt and simulates three times as fast."""
 LOADED = "['#map', '#found', '#history'].every((part) => document.querySelector(`${part} [data-name]`))"
 
 
 class Service:
-    """A process of the service, and a client of it."""
+    """A service process and an HTTP client for it."""
 
     def __init__(
         self, database: str, *arguments: str, program: tuple[str, str] = ("-m", "service"), **environment: str
@@ -51,7 +51,7 @@ class Service:
         self.database = database
         self._port = unused_port()
         self.url = f"http://127.0.0.1:{self._port}"
-        # Without coverage, whose tracer loses what a signal handler raises.
+        # Disable coverage, because its tracer loses exceptions raised by signal handlers.
         inherited = {name: value for name, value in os.environ.items() if not name.startswith("COVERAGE_")}
         self.process = subprocess.Popen(
             [sys.executable, *program, "--port", str(self._port), *arguments],
@@ -77,7 +77,7 @@ class Service:
         return eventually(lambda: bool(what(self.overview())), seconds)
 
     def metric(self, name: str, label: str) -> float:
-        """Return what a metric says where it has a label, 0 if there is none."""
+        """Return the value of the metric with the given label, or 0 if there is no such sample."""
         found = re.search(rf"^{name}{{.*{label}.*}} (\S+)$", self.http.get("/metrics").text, re.MULTILINE)
         return float(found[1]) if found else 0.0
 
@@ -119,7 +119,7 @@ def serving(database: str, *arguments: str, **options: Any) -> Iterator[Service]
 
 @pytest.fixture
 def start(mesh_storage_url: str) -> Iterator[Start]:
-    """Yield what starts a service, on the database of the test unless another one is given."""
+    """Yield a function that starts a service, by default on the test's database."""
     with ExitStack() as ending:
         yield lambda *arguments, database=mesh_storage_url, **options: ending.enter_context(
             serving(database, *arguments, **options)
@@ -128,14 +128,14 @@ def start(mesh_storage_url: str) -> Iterator[Start]:
 
 @pytest.fixture(scope="module")
 def lasting_service(mesh_storage_databases: Databases) -> Iterator[Service]:
-    """Yield a service for all tests that leave it running."""
+    """Yield a service that is shared by all tests that do not stop it."""
     with mesh_storage_databases.fresh() as url, serving(url) as service:
         yield service
 
 
 @pytest.fixture
 def service(lasting_service: Service) -> Service:
-    """Return the service of all tests that leave it running, without the meshes and messages of those before."""
+    """Return the shared service, after deleting the meshes, nodes and messages of earlier tests."""
     nodes = "mesh", "nodes", "mesh_node_state", "mesh_runtime_config"
     with psycopg.connect(lasting_service.database) as connection:
         for table in ("mesh_deliveries", "mesh_delivery_lanes", "mesh_messages", *nodes):
@@ -144,13 +144,13 @@ def service(lasting_service: Service) -> Service:
 
 
 def look(url: str) -> str:
-    """Return a page as a browser has made it."""
+    """Return the HTML of a page after a browser has rendered it."""
     with browsing(url) as browser:
         assert browser.sees(LOADED)
         return str(browser.value("document.documentElement.outerHTML"))
 
 
-def test_nodes_join_and_report(service: Service) -> None:
+def test_example_service_registers_nodes_and_records_their_state(service: Service) -> None:
     (node,) = service.join("north", "alpha")
     assert service.join("south", "alpha") == [node]
     assert [seen["status"] for seen in service.overview()["nodes"]] == ["new"]
@@ -159,7 +159,7 @@ def test_nodes_join_and_report(service: Service) -> None:
     assert (seen["name"], seen["status"], seen["state"]) == ("alpha", "up", {"load": 0.5})
 
 
-def test_what_is_wrong_is_refused_by_its_status(service: Service) -> None:
+def test_example_service_rejects_invalid_requests_with_correct_http_status(service: Service) -> None:
     a, b = service.join("north", "a", "b")
     service.message("m1", a, b)
     joining = {"mesh": "north", "join_key": KEY, "name": "c", "ip_address": "10.0.0.2"}
@@ -171,7 +171,7 @@ def test_what_is_wrong_is_refused_by_its_status(service: Service) -> None:
     service.send("PUT", "/links", {"source": a, "target": b, "latency_ms": "1e400"}, 422)
 
 
-def test_messages_arrive_once_and_in_order_whoever_takes_and_carries_them(service: Service, start: Start) -> None:
+def test_example_service_delivers_messages_once_in_order_across_processes(service: Service, start: Start) -> None:
     services = service, start(database=service.database)
     a, b, c = service.join("north", "a", "b", "c")
     service.link(a, b, 1)
@@ -180,7 +180,7 @@ def test_messages_arrive_once_and_in_order_whoever_takes_and_carries_them(servic
     assert service.routes(*pairs)
     sent = [[f"{number}-{turn:02}" for turn in range(20)] for number in range(len(pairs))]
     for turn, names in enumerate(zip(*sent, strict=True)):
-        for one in (services[turn % 2], services[1 - turn % 2]):  # each twice
+        for one in (services[turn % 2], services[1 - turn % 2]):  # Send each message twice.
             for name, pair in zip(names, pairs, strict=True):
                 one.message(name, *pair)
     assert service.sees(lambda mesh: mesh["backlog"] == NOTHING)
@@ -193,7 +193,7 @@ def test_messages_arrive_once_and_in_order_whoever_takes_and_carries_them(servic
 
 
 @pytest.mark.parametrize("signum", [signal.SIGTERM, signal.SIGKILL])
-def test_a_process_that_ends_in_the_middle_of_messages_loses_and_doubles_none(
+def test_example_service_neither_loses_nor_duplicates_messages_when_terminated(
     service: Service, start: Start, signum: signal.Signals
 ) -> None:
     ending = start(database=service.database)
@@ -203,7 +203,7 @@ def test_a_process_that_ends_in_the_middle_of_messages_loses_and_doubles_none(
     pairs = list(itertools.permutations(nodes, 2))
     assert service.routes(*pairs)
     with psycopg.connect(service.database) as connection:
-        connection.execute("LOCK TABLE service_arrivals IN SHARE MODE")  # keeps the workers in the middle
+        connection.execute("LOCK TABLE service_arrivals IN SHARE MODE")  # Block the workers inside their handlers.
         for number, (a, b) in enumerate(pairs):
             service.message(f"m{number}", a, b)
         in_hand = {**NOTHING, "leased": 4, "due": 2}
@@ -220,7 +220,7 @@ def test_a_process_that_ends_in_the_middle_of_messages_loses_and_doubles_none(
     assert sorted(service.arrived()) == [f"m{number}" for number in range(6)]
 
 
-def test_a_message_without_a_route_is_set_aside_and_driven_back(service: Service) -> None:
+def test_example_service_dead_letters_unroutable_message_and_redrives_it(service: Service) -> None:
     a, b, c = service.join("north", "a", "b", "c")
     service.link(a, c, 1)
     assert service.routes((a, c))
@@ -245,9 +245,10 @@ def test_a_message_without_a_route_is_set_aside_and_driven_back(service: Service
     assert service.arrived() == ["m3", "m1", "m2"]
 
 
-def test_the_best_routes_follow_the_links(service: Service) -> None:
+def test_example_service_recomputes_routes_when_links_change(service: Service) -> None:
     a, b, c, far = service.join("north", "a", "b", "c", "far")
-    with MeshStorage.open(service.database) as storage, storage.begin() as uow:  # as another program may well do
+    # Another program could store such a latency.
+    with MeshStorage.open(service.database) as storage, storage.begin() as uow:
         uow.routes.add(
             Route(source_node_id=a, target_node_id=far, latency_ms=Decimal("1e400"), status="STATUS_CONNECTED")
         )
@@ -263,14 +264,14 @@ def test_the_best_routes_follow_the_links(service: Service) -> None:
     assert service.http.get(f"/paths/{a}/{c}").status_code == 404
 
 
-def test_a_silent_node_is_told_until_it_reports_again_and_the_time_for_it_is_followed(service: Service) -> None:
+def test_example_service_alerts_on_missed_heartbeats_using_configured_threshold(service: Service) -> None:
     (node,) = service.join("north", "a")
     service.send("PUT", "/config/silent_after_s", 3600)
     service.send("PUT", f"/nodes/{node}/state", {})
     assert service.sees(lambda mesh: mesh["leader"])
     assert service.overview()["alerts"] == []
     with psycopg.connect(service.database) as connection:
-        connection.execute("TRUNCATE mesh_runtime_config")  # so that changes are missed
+        connection.execute("TRUNCATE mesh_runtime_config")  # Make the service miss some changes.
     for nonsense in ("nonsense", 1e15, 10**400):
         service.send("PUT", "/config/silent_after_s", 0.2)
         assert service.sees(lambda mesh: [alert["node"] for alert in mesh["alerts"]] == [node])
@@ -279,7 +280,7 @@ def test_a_silent_node_is_told_until_it_reports_again_and_the_time_for_it_is_fol
         assert eventually(lambda: service.send("PUT", f"/nodes/{node}/state", {}) or not service.overview()["alerts"])
 
 
-def test_another_process_leads_when_the_leader_is_killed(start: Start) -> None:
+def test_example_service_elects_new_leader_after_leader_is_killed(start: Start) -> None:
     first = start()
     assert first.sees(lambda mesh: mesh["leader"])
     leader = first.overview()["leader"]
@@ -292,7 +293,7 @@ def test_another_process_leads_when_the_leader_is_killed(start: Start) -> None:
     assert second.overview()["leader"] != leader
 
 
-def test_it_is_shut_down_in_good_order(start: Start, mesh_storage_url: str) -> None:
+def test_example_service_releases_lease_and_connections_on_shutdown(start: Start, mesh_storage_url: str) -> None:
     service = start()
     assert service.sees(lambda mesh: mesh["leader"])
     began = time.monotonic()
@@ -303,7 +304,7 @@ def test_it_is_shut_down_in_good_order(start: Start, mesh_storage_url: str) -> N
     assert eventually(lambda: not rows(mesh_storage_url, left))
 
 
-def test_an_outage_of_the_database_is_waited_out(start: Start, mesh_storage_url: str, tmp_path: Path) -> None:
+def test_example_service_recovers_from_database_outage(start: Start, mesh_storage_url: str, tmp_path: Path) -> None:
     with relayed(mesh_storage_url, tmp_path) as relay:
         service = start(database=relay.url)
         assert service.http.get("/ready").json() == {"ready": True}
@@ -320,10 +321,10 @@ def test_an_outage_of_the_database_is_waited_out(start: Start, mesh_storage_url:
         service.link(a, b, 1)
         service.message("m1", a, b)
         assert service.sees(lambda mesh: mesh["arrived"] == 1)
-        assert service.end() == -signal.SIGTERM  # as uvicorn ends, once the application is shut down
+        assert service.end() == -signal.SIGTERM  # This is uvicorn's exit status after the application has shut down.
 
 
-def test_it_ends_if_its_work_fails_for_good(
+def test_example_service_exits_when_background_task_fails_permanently(
     start: Start, mesh_storage_url: str, capfd: pytest.CaptureFixture[str]
 ) -> None:
     service = start()
@@ -336,7 +337,7 @@ def test_it_ends_if_its_work_fails_for_good(
     assert "Application shutdown complete" in said
 
 
-def test_its_table_and_ours_are_migrated_side_by_side(start: Start, mesh_storage_url: str) -> None:
+def test_example_service_downgrade_leaves_library_schema_intact(start: Start, mesh_storage_url: str) -> None:
     start().end()
     for command in ("check", "downgrade base"):
         subprocess.run(
@@ -350,7 +351,7 @@ def test_its_table_and_ours_are_migrated_side_by_side(start: Start, mesh_storage
         assert storage.health().ok
 
 
-def test_nodes_are_found_by_a_part_of_their_names_and_messages_from_the_newest_on(service: Service) -> None:
+def test_example_service_paginates_node_search_and_message_history(service: Service) -> None:
     nodes = service.join("north", *(f"50%-{number:02}" for number in range(10)), "501")
     first = service.http.get("/nodes", params={"name": "50%"}).json()
     rest = service.http.get("/nodes", params={"name": "50%", "after": first["next"]}).json()
@@ -363,7 +364,7 @@ def test_nodes_are_found_by_a_part_of_their_names_and_messages_from_the_newest_o
     assert [message["id"] for message in first["messages"] + rest["messages"]] == [f"m{n}" for n in reversed(range(10))]
 
 
-def test_the_page_shows_what_is_on_its_way_and_what_is_dead(start: Start) -> None:
+def test_example_dashboard_shows_backlog_and_dead_lettered_messages(start: Start) -> None:
     service = start(program=("-c", IMPATIENT))
     a, b = service.join("north", "alpha", "beta")
     service.message("m1", a, b)
@@ -377,7 +378,7 @@ def test_the_page_shows_what_is_on_its_way_and_what_is_dead(start: Start) -> Non
     assert re.search(r'<button id="redrive">', page), "it is not hidden"
 
 
-def test_the_page_is_read_and_tapped_on_a_phone(service: Service) -> None:
+def test_example_dashboard_is_usable_on_phone_screen(service: Service) -> None:
     cities = "Atlanta,Chicago,Denver,Houston,Indianapolis,Kansas City,Los Angeles,New York,Sunnyvale,Washington DC"
     names = [*cities.split(","), "<img src=x> & a name that is far too long for a small phone"]
     ids = dict(zip(names, service.join("north", *names), strict=True))
@@ -403,7 +404,7 @@ def test_the_page_is_read_and_tapped_on_a_phone(service: Service) -> None:
             assert browser.sees(f"{chosen} === '{name}'")
         assert min(min(box.right - box.left, box.bottom - box.top) for box in browser.boxes("li button")) >= 40
         assert browser.value("document.documentElement.scrollWidth") == 390
-        for target in ("#found", "#map"):  # the same key twice, though the page is drawn anew in between
+        for target in ("#found", "#map"):  # Press Enter twice. The page is redrawn between the presses.
             browser.value(f"document.querySelector('{target} [data-name=Atlanta]').focus()")
             browser.press_enter()
             assert browser.sees(f"{chosen} === undefined")
@@ -414,7 +415,7 @@ def test_the_page_is_read_and_tapped_on_a_phone(service: Service) -> None:
         assert browser.sees(f"{chosen} === 'Denver' && document.activeElement.matches('#routes button')")
 
 
-def test_the_page_shows_the_mesh_that_is_played(start: Start, capfd: pytest.CaptureFixture[str]) -> None:
+def test_example_dashboard_shows_simulated_mesh_in_play_mode(start: Start, capfd: pytest.CaptureFixture[str]) -> None:
     service = start("--play", program=("-c", IMPATIENT))
     assert service.sees(lambda mesh: mesh["backlog"]["dead"], 60), "a city is cut off for a while"
     said = f"{service.url}/\nThe failed deliveries that are logged here are part of the play"

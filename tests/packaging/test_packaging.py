@@ -1,4 +1,4 @@
-"""The source distribution, the wheel that pip makes of it, and the library as it is installed from that."""
+"""Tests for the source distribution, the wheel built from it, and the installed package."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ ROOT = Path(__file__).parent.parent.parent
 
 
 def run(*command: str | Path, cwd: Path, fails: bool = False, **environment: str) -> str:
-    """Run a program that knows nothing of the checkout but its arguments and its directory."""
+    """Run a program in a clean environment that does not refer to the checkout."""
     env = {"PATH": os.defpath, "HOME": str(cwd), **environment}
     done = subprocess.run(command, cwd=cwd, env=env, capture_output=True, text=True, check=False, timeout=170)
     assert (done.returncode != 0) == fails, done.stdout + done.stderr
@@ -38,7 +38,7 @@ def run(*command: str | Path, cwd: Path, fails: bool = False, **environment: str
 
 @dataclass(frozen=True)
 class Installed:
-    """What was built, the environment in which it is installed, and an empty directory to work in."""
+    """The built distributions, the virtual environment they are installed in, and an empty working directory."""
 
     source: Path
     wheel: Path
@@ -46,8 +46,8 @@ class Installed:
     work: Path
 
     def run(self, program: str, *arguments: str | Path, url: str = "", fails: bool = False) -> str:
-        # What it depends on is in the environment of the tests. There, only a .pth file leads to the checkout, and
-        # those are not read in a directory of PYTHONPATH.
+        # Take the dependencies from the test environment. There, only a .pth file points to the checkout, and Python
+        # does not read .pth files in PYTHONPATH directories.
         dependencies = sysconfig.get_path("purelib")
         environment = {"MESH_STORAGE_URL": url, "PYTHONPATH": dependencies}
         return run(self.programs / program, *arguments, cwd=self.work, fails=fails, **environment)
@@ -58,7 +58,7 @@ class Installed:
 
 @pytest.fixture(scope="module")
 def installed(tmp_path_factory: pytest.TempPathFactory) -> Installed:
-    """Build and install it without the network, and so without its dependencies."""
+    """Build and install the package offline, and therefore without its dependencies."""
     made, work = tmp_path_factory.mktemp("packaging"), tmp_path_factory.mktemp("work")
     pip = [sys.executable, "-m", "pip", "--disable-pip-version-check"]
     offline = ["--no-index", "--no-deps"]
@@ -83,13 +83,13 @@ def revision(url: str, table: str = "mesh_revision") -> str:
     return str(found)
 
 
-def test_the_source_distribution_has_what_it_takes_to_test(installed: Installed) -> None:
+def test_sdist_includes_files_needed_to_run_tests(installed: Installed) -> None:
     with tarfile.open(installed.source) as archive:
         names = {name.partition("/")[2] for name in archive.getnames()}
     assert {"LICENSE", "Makefile", "alembic.ini", "tests/packaging/test_packaging.py"} <= names
 
 
-def test_the_wheel_has_the_library_its_migrations_and_the_license_alone(installed: Installed) -> None:
+def test_wheel_contains_only_library_migrations_and_license(installed: Installed) -> None:
     names = zipfile.ZipFile(installed.wheel).namelist()
     migrations = {f"mesh_storage/alembic/versions/{path.name}" for path in (ROOT / "alembic/versions").glob("*.py")}
     assert len(migrations) == len(schema.revisions())
@@ -104,7 +104,7 @@ def test_the_wheel_has_the_library_its_migrations_and_the_license_alone(installe
     assert not [name for name in names if "__pycache__" in name or name.endswith(".pyc")]
 
 
-def test_the_schema_is_deployed_and_used_from_python(installed: Installed, url: str) -> None:
+def test_installed_package_deploys_and_uses_schema_from_python(installed: Installed, url: str) -> None:
     program = """
 from mesh_storage import MeshStorage, Message, schema
 schema.upgrade()
@@ -117,12 +117,12 @@ with MeshStorage.open() as storage, storage.begin() as uow:
     assert Path(location).is_relative_to(installed.programs.parent), "not in the checkout"
 
 
-def test_the_schema_is_deployed_by_the_command(installed: Installed, url: str) -> None:
+def test_installed_upgrade_command_deploys_schema(installed: Installed, url: str) -> None:
     installed.run("mesh-storage", "upgrade", url=url)
     assert revision(url) == schema.head()
 
 
-def test_alembic_finds_the_migrations_in_the_package(installed: Installed, url: str) -> None:
+def test_alembic_finds_migrations_in_installed_package(installed: Installed, url: str) -> None:
     ini = installed.work / "alembic.ini"
     ini.write_text("[alembic]\nscript_location = mesh_storage:alembic\npath_separator = os\n")
     alembic = ["python", "-m", "alembic", "-c", str(ini)]
@@ -130,7 +130,7 @@ def test_alembic_finds_the_migrations_in_the_package(installed: Installed, url: 
     assert revision(url) == schema.head()
     assert "No new upgrade operations" in installed.run(*alembic, "check", url=url)
     installed.run(*alembic, "downgrade", "0009", url=url)
-    assert revision(url, "alembic_version") == "0009"  # where the first release looks for it
+    assert revision(url, "alembic_version") == "0009"  # The first release reads the revision from this table.
 
 
 def documented_file(name: str) -> str:
@@ -169,12 +169,12 @@ def with_tables(
     return application
 
 
-def test_two_line_configuration_deploys_the_schema(without_tables: Installed, url: str) -> None:
+def test_two_line_alembic_ini_deploys_library_schema(without_tables: Installed, url: str) -> None:
     without_tables.alembic("upgrade", "head", url=url)
     assert_opens(without_tables, url)
 
 
-def test_library_configuration_uses_its_sqlalchemy_url(without_tables: Installed, url: str) -> None:
+def test_alembic_upgrade_prefers_sqlalchemy_url_from_ini_file(without_tables: Installed, url: str) -> None:
     with (without_tables.work / "alembic.ini").open("a") as file:
         file.write(f"sqlalchemy.url = {url}\n")
     without_tables.alembic("upgrade", "head", url="nonsense")
@@ -182,7 +182,7 @@ def test_library_configuration_uses_its_sqlalchemy_url(without_tables: Installed
 
 
 @pytest.mark.parametrize("library_revision", [None, "0022"])
-def test_concurrent_upgrades_deploy_the_library_and_the_application(
+def test_concurrent_alembic_upgrades_deploy_library_and_application_schemas(
     with_tables: Installed, url: str, library_revision: str | None
 ) -> None:
     if library_revision:
@@ -193,7 +193,7 @@ def test_concurrent_upgrades_deploy_the_library_and_the_application(
     assert_opens(with_tables, url)
 
 
-def test_offline_scripts_deploy_the_library_and_the_application(
+def test_offline_sql_scripts_deploy_library_and_application_schemas(
     without_tables: Installed, with_tables: Installed, url: str
 ) -> None:
     psql = client_tools.find(15).directory / "psql"
@@ -208,7 +208,7 @@ def test_offline_scripts_deploy_the_library_and_the_application(
     ("application", "library_revision"),
     [("with_tables", None), ("with_tables", "0022"), ("with_tables", "head"), ("without_tables", "0022")],
 )
-def test_missing_privilege_is_reported_without_a_traceback(
+def test_alembic_upgrade_reports_missing_privilege_without_traceback(
     request: pytest.FixtureRequest, url: str, application: str, library_revision: str | None
 ) -> None:
     if library_revision:
@@ -219,8 +219,8 @@ def test_missing_privilege_is_reported_without_a_traceback(
     assert "Traceback" not in output
 
 
-def test_type_checkers_find_its_types(installed: Installed) -> None:
-    """They do not see its dependencies here, whose types take most of the time."""
+def test_mypy_finds_type_hints_in_installed_package(installed: Installed) -> None:
+    """Mypy does not see the dependencies here, because checking their types would take most of the time."""
     program = installed.work / "program.py"
     program.write_text("import mesh_storage\n\nreveal_type(mesh_storage.MeshStorage.open)\n")
     mypy = [sys.executable, "-P", "-m", "mypy", "--strict", "--python-executable", installed.programs / "python"]

@@ -1,4 +1,4 @@
-"""Storages of either API, and a look at the server that goes by none of them."""
+"""Fixtures for sync and async storages, and for a direct admin connection to the server."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ Admin = psycopg.Connection[tuple[Any, ...]]
 
 @pytest.fixture(params=["sync", "asyncio"])
 def opens(request: pytest.FixtureRequest) -> Iterator[Open]:
-    """Yield what opens a storage of either API, behind the names of the sync one."""
+    """Yield a function that opens a sync or async storage behind the sync interface."""
     with opener(request.param) as given:
         yield given
 
@@ -29,7 +29,7 @@ def admin(mesh_storage_url: str) -> Iterator[Admin]:
 
 
 def sessions(admin: Admin) -> set[int]:
-    """Return the backends of the others that are connected to the database."""
+    """Return the backend PIDs of the other client sessions in the database."""
     rows = admin.execute(
         "SELECT pid FROM pg_stat_activity WHERE datname = current_database() AND pid <> pg_backend_pid()"
         " AND backend_type = 'client backend'"
@@ -42,5 +42,5 @@ def backend(uow: UnitOfWork) -> int:
 
 
 def setting(uow: UnitOfWork, name: str) -> str:
-    """Return a setting of PostgreSQL as a unit of work has it."""
+    """Return the value of a PostgreSQL setting inside a unit of work."""
     return str(uow.session.execute(text("SELECT current_setting(:name)"), {"name": name}).scalar_one())

@@ -1,4 +1,4 @@
-"""Lists are written as psycopg's own adapter writes them, whatever is in them."""
+"""Tests that the library's array dumper produces the same bytes as psycopg's, for any list."""
 
 from __future__ import annotations
 
@@ -20,13 +20,13 @@ from mesh_storage.testing import Databases
 
 
 class Colour(StrEnum):
-    """A text that is written by its name."""
+    """A string enum that psycopg dumps by name."""
 
     RED = "red"
 
 
 class Text(str):
-    """A text by another name, whose length is no use."""
+    """A `str` subclass that reports a wrong length."""
 
     __slots__ = ()
 
@@ -35,7 +35,7 @@ class Text(str):
 
 
 class Upper(StrBinaryDumper):
-    """A caller's own way to write texts."""
+    """A custom string dumper, such as an application might register."""
 
     def dump(self, obj: str) -> Buffer | None:
         return super().dump(obj.upper())
@@ -57,7 +57,7 @@ LISTS = FLAT | st.lists(ANY) | st.lists(FLAT) | st.recursive(ANY, st.lists, max_
 
 @pytest.fixture(scope="module", params=["utf8", "latin1", "sjis", "sql_ascii"])
 def cursors(request: pytest.FixtureRequest, mesh_storage_databases: Databases) -> Iterator[list[psycopg.Cursor[Any]]]:
-    """Yield a cursor of ours, and one as psycopg makes it."""
+    """Yield a cursor with the library's array dumper and a cursor with psycopg's default."""
     with mesh_storage_databases.fresh() as url, psycopg.connect(url, client_encoding=request.param) as connection:
         ours, theirs = connection.cursor(), connection.cursor()
         arrays.register(ours)
@@ -65,14 +65,14 @@ def cursors(request: pytest.FixtureRequest, mesh_storage_databases: Databases) -
 
 
 def written(context: AdaptContext, given: list[Any], wanted: PyFormat = PyFormat.BINARY) -> object:
-    """Return what is sent, twice since adapters are kept, or the error."""
+    """Return the dumped parameter, or the error. The list is dumped twice because dumpers are cached."""
     transformer = Transformer(context)
     try:
         return [
             (list(map(bytes, transformer.dump_sequence([given], [wanted]))), transformer.types, transformer.formats)
             for _ in range(2)
         ]
-    except Exception as error:  # noqa: BLE001 - whatever psycopg raises
+    except Exception as error:  # noqa: BLE001 - compare any psycopg error
         return type(error), str(error)
 
 
@@ -92,13 +92,15 @@ def written(context: AdaptContext, given: list[Any], wanted: PyFormat = PyFormat
 @example(values=[["a", "b"], ["c", None]])
 @example(values=["a", ["b"]])
 @example(values=["a", b"a", 1, 1.5])
-def test_a_list_is_written_as_by_psycopg(cursors: list[psycopg.Cursor[Any]], values: list[Any]) -> None:
+def test_array_dumper_output_matches_psycopg_for_any_list(
+    cursors: list[psycopg.Cursor[Any]], values: list[Any]
+) -> None:
     for wanted in PyFormat:
         ours, theirs = (written(cursor, values, wanted) for cursor in cursors)
         assert ours == theirs
 
 
-def test_a_callers_own_adapter_of_texts_is_used(cursors: list[psycopg.Cursor[Any]]) -> None:
+def test_array_dumper_uses_custom_string_dumper(cursors: list[psycopg.Cursor[Any]]) -> None:
     ours, _ = cursors
     with ours.connection.cursor() as cursor:
         cursor.adapters.register_dumper(str, Upper)
@@ -107,9 +109,7 @@ def test_a_callers_own_adapter_of_texts_is_used(cursors: list[psycopg.Cursor[Any
 
 
 @pytest.mark.parametrize("values", [["a", "bc"], ["ab", "cd"], [b"a", b"bc"], [b"", b""], [1, 2], [1, 2**40]])
-def test_lists_of_texts_bytes_and_integers_need_no_call_for_each(
-    values: list[Any], monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_array_dumper_uses_fast_path_for_str_bytes_and_int(values: list[Any], monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.delattr(arrays.ListBinaryDumper, "dump")
     dumper = arrays.ArrayDumper(list).upgrade(values, PyFormat.BINARY)
     assert dumper.dump(values)

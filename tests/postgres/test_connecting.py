@@ -1,4 +1,4 @@
-"""Connecting ends within one limit, however many hosts there are and whatever they do."""
+"""Tests that one timeout limits connecting, regardless of the number of hosts and how they fail."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ Through = Callable[..., str]
 
 
 class Door(Relay):
-    """A TCP port that leads to the server."""
+    """A TCP proxy to the server."""
 
     def start(self) -> None:
         self._listener = socket.create_server(("127.0.0.1", 0))
@@ -41,7 +41,7 @@ class Door(Relay):
         self.port = self._listener.getsockname()[1]
 
     def turn_deaf(self) -> None:
-        """Close what is open, and accept connections from now on without an answer."""
+        """Close the open connections, then accept new connections without responding."""
         self.cut()
         for each in self._open:
             with suppress(OSError):
@@ -50,7 +50,7 @@ class Door(Relay):
 
 @pytest.fixture
 def doors(mesh_storage_url: str, tmp_path: Path) -> Iterator[list[Door]]:
-    """Yield three ports that lead to the server."""
+    """Yield three TCP proxies to the server."""
     made = [Door(mesh_storage_url, tmp_path) for _ in range(3)]
     for each in made:
         each.start()
@@ -67,14 +67,14 @@ def door(doors: list[Door]) -> Door:
 
 @pytest.fixture
 def frozen_port() -> Iterator[int]:
-    """Yield a port on which the system accepts connections for a server that never answers."""
+    """Yield a port that accepts connections but never responds."""
     with socket.create_server(("127.0.0.1", 0)) as listening:
         yield listening.getsockname()[1]
 
 
 @pytest.fixture
 def through(mesh_storage_url: str) -> Through:
-    """Return what gives the URL of the database by some ports of this machine, in their order."""
+    """Return a function that builds a database URL from local ports, in the given order."""
     there = conninfo_to_dict(mesh_storage_url)
 
     def url(*ports: int, host: str = "127.0.0.1") -> str:
@@ -86,7 +86,7 @@ def through(mesh_storage_url: str) -> Through:
 
 @contextmanager
 def within(seconds: float, at_least: float = 0) -> Iterator[None]:
-    """Check how long a block takes."""
+    """Assert that the block takes at least `at_least` and less than `seconds` seconds."""
     begun = time.monotonic()
     yield
     assert at_least <= time.monotonic() - begun < seconds
@@ -102,7 +102,9 @@ def connecting() -> list[threading.Thread]:
 
 
 @pytest.mark.slow
-def test_three_deaf_hosts_are_given_up_within_one_limit(opens: Open, doors: list[Door], through: Through) -> None:
+def test_connect_timeout_covers_all_unresponsive_hosts_together(
+    opens: Open, doors: list[Door], through: Through
+) -> None:
     url = through(*(each.port for each in doors))
     with opens(url, connect_timeout=3) as storage:
         put(storage)
@@ -139,9 +141,11 @@ def give_up_asyncio(where: Settings) -> None:
 
 
 @pytest.mark.parametrize("attempt", [give_up, give_up_asyncio])
-def test_abandoned_attempt_is_closed(attempt: Callable[[Settings], None], frozen_port: int, through: Through) -> None:
+def test_abandoned_connection_attempt_closes_its_socket(
+    attempt: Callable[[Settings], None], frozen_port: int, through: Through
+) -> None:
     before = sockets()
-    gc.disable()  # which would tidy up
+    gc.disable()  # Garbage collection would hide a leaked socket.
     try:
         attempt(Settings(url=SecretStr(through(unused_port(), frozen_port))))
         assert eventually(lambda: sockets() == before)
@@ -149,7 +153,7 @@ def test_abandoned_attempt_is_closed(attempt: Callable[[Settings], None], frozen
         gc.enable()
 
 
-def test_a_frozen_host_leaves_time_for_the_next_one_and_then_comes_last(
+def test_connect_skips_unresponsive_host_and_tries_it_last_next_time(
     opens: Open, door: Door, frozen_port: int, through: Through
 ) -> None:
     for at_least, seconds in ((1, 2), (0, 1)):
@@ -157,7 +161,7 @@ def test_a_frozen_host_leaves_time_for_the_next_one_and_then_comes_last(
             put(storage)
 
 
-def test_next_unit_of_work_starts_with_the_next_host(door: Door, frozen_port: int, through: Through) -> None:
+def test_connect_starts_with_next_host_after_timed_out_attempt(door: Door, frozen_port: int, through: Through) -> None:
     where = Settings(url=SecretStr(through(frozen_port, door.port)))
     with MeshStorage(where, open_server(where)) as storage:
         with pytest.raises(StorageTimeoutError), storage.begin(timeout=0.05):
@@ -167,20 +171,22 @@ def test_next_unit_of_work_starts_with_the_next_host(door: Door, frozen_port: in
             put(storage)
 
 
-def test_frozen_address_of_a_host_name(door: Door, through: Through, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_connect_skips_unresponsive_address_of_multi_address_hostname(
+    door: Door, through: Through, monkeypatch: pytest.MonkeyPatch
+) -> None:
     def look_up(name: str, *_: object, **__: object) -> list[tuple[object, ...]]:
         assert name == "db.test"
         return [(socket.AF_INET, socket.SOCK_STREAM, 6, "", (f"127.0.0.{last}", 0)) for last in (2, 1)]
 
     monkeypatch.setattr(socket, "getaddrinfo", look_up)
     where = Settings(url=SecretStr(through(door.port, host="db.test")), connect_timeout=2)
-    with socket.create_server(("127.0.0.2", door.port)):  # it never answers
+    with socket.create_server(("127.0.0.2", door.port)):  # This address never responds.
         for at_least, seconds in ((1, 2), (0, 1)):
             with within(seconds, at_least), MeshStorage.open(settings=where) as storage:
                 put(storage)
 
 
-def test_frozen_host_of_a_service_file(
+def test_connect_skips_unresponsive_host_listed_in_service_file(
     door: Door, frozen_port: int, through: Through, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     there = conninfo_to_dict(through(frozen_port, door.port))
@@ -192,8 +198,10 @@ def test_frozen_host_of_a_service_file(
         put(storage)
 
 
-def test_a_slow_host_is_waited_for_beside_those_after_it(door: Door, frozen_port: int, through: Through) -> None:
-    """It took its share, but the others refuse or are silent as well."""
+def test_connect_keeps_waiting_for_slow_host_while_trying_others(
+    door: Door, frozen_port: int, through: Through
+) -> None:
+    """The first host exceeds its share of the timeout, but the other hosts refuse the connection or do not respond."""
     where = Settings(url=SecretStr(through(door.port, frozen_port, unused_port())), connect_timeout=3)
     door.cut()
     threading.Timer(1.5, door.mend).start()
@@ -201,7 +209,7 @@ def test_a_slow_host_is_waited_for_beside_those_after_it(door: Door, frozen_port
         put(storage)
 
 
-def test_a_name_that_is_looked_up_slowly_is_in_the_limit(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_timeout_covers_slow_dns_lookup(monkeypatch: pytest.MonkeyPatch) -> None:
     looked_up = threading.Event()
 
     def look_up(*_: object, **__: object) -> list[tuple[object, ...]]:
@@ -218,7 +226,7 @@ def test_a_name_that_is_looked_up_slowly_is_in_the_limit(monkeypatch: pytest.Mon
             pass
 
 
-def test_the_limit_of_connecting_ends_with_it(mesh_storage_url: str) -> None:
+def test_connect_deadline_is_cleared_after_connecting(mesh_storage_url: str) -> None:
     arguments = connect_arguments(Settings(url=SecretStr(mesh_storage_url), connect_timeout=2))
     for engine in (create_engine(arguments), runner.create_engine(arguments)):
         for _ in range(2):
@@ -227,7 +235,9 @@ def test_the_limit_of_connecting_ends_with_it(mesh_storage_url: str) -> None:
 
 
 @pytest.mark.parametrize(("chance", "share"), [(0.0, 0.5), (1.0, 1.0)])
-def test_pauses_of_an_outage_double(monkeypatch: pytest.MonkeyPatch, chance: float, share: float) -> None:
+def test_outage_retry_delay_doubles_up_to_one_second(
+    monkeypatch: pytest.MonkeyPatch, chance: float, share: float
+) -> None:
     monkeypatch.setattr(random, "random", lambda: chance)
     outage = Outage()
     error = UnavailableError("away", retryable=True)

@@ -1,4 +1,4 @@
-"""A connection whose waits are limited: what is used of psycopg, and what an interrupted or silent server leaves."""
+"""Tests for `DeadlineConnection`: the psycopg internals it uses, interrupts, and unresponsive servers."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ def connection(mesh_storage_url: str) -> Iterator[DeadlineConnection]:
 @pytest.mark.parametrize(
     ("ours", "theirs"), [(DeadlineConnection, psycopg.Connection), (AsyncDeadlineConnection, psycopg.AsyncConnection)]
 )
-def test_psycopg_waits_as_it_did_when_this_was_written(ours: type, theirs: type) -> None:
+def test_psycopg_wait_function_signatures_are_unchanged(ours: type, theirs: type) -> None:
     names = ["self", "gen", "interval", "timeout"]
     assert list(inspect.signature(theirs.wait).parameters) == names  # type: ignore[attr-defined]
     assert list(inspect.signature(ours.wait).parameters) == names  # type: ignore[attr-defined]
@@ -38,7 +38,7 @@ def test_psycopg_waits_as_it_did_when_this_was_written(ours: type, theirs: type)
         assert list(inspect.signature(function).parameters) == ["gen", "fileno", "interval", "timeout"]
 
 
-def test_a_limit_of_one_answer_is_for_each_statement(connection: DeadlineConnection) -> None:
+def test_response_timeout_applies_to_each_statement_separately(connection: DeadlineConnection) -> None:
     connection.response_timeout = 0.5
     for _ in range(3):
         connection.execute("SELECT pg_sleep(0.3)")
@@ -47,12 +47,13 @@ def test_a_limit_of_one_answer_is_for_each_statement(connection: DeadlineConnect
 
 
 @pytest.mark.parametrize("silent", [False, True])
-def test_an_interrupt_returns_within_a_second(connection: DeadlineConnection, silent: bool) -> None:
+def test_keyboard_interrupt_aborts_query_within_one_second(connection: DeadlineConnection, silent: bool) -> None:
     def interrupt() -> None:
         active = "SELECT FROM pg_stat_activity WHERE pid = %s AND state = 'active'"
         while not observer.execute(active, [pid]).fetchall():
             pass
-        time.sleep(0.2)  # The statement was sent; nothing tells from outside that the wait for it has begun.
+        # The statement has been sent, but there is no way to observe that the client is already waiting.
+        time.sleep(0.2)
         if silent:
             os.kill(pid, signal.SIGSTOP)
         times.append(time.monotonic())
@@ -81,11 +82,11 @@ def test_an_interrupt_returns_within_a_second(connection: DeadlineConnection, si
     [
         (b"SELECT repeat('x', 5000000)", None),
         (b"SELECT 1 / 0", b"22012"),
-        (b"INSERT INTO twice VALUES (1), (1) RETURNING 1", b"23505"),  # the rows come before the error
+        (b"INSERT INTO twice VALUES (1), (1) RETURNING 1", b"23505"),  # The rows arrive before the error.
         (b"SELECT pg_terminate_backend(pg_backend_pid())", b"57P01"),
     ],
 )
-def test_an_answer_is_the_last_result_however_long_a_thread_waits_by_itself(
+def test_connection_returns_last_result_regardless_of_blocking_wait_duration(
     connection: DeadlineConnection,
     monkeypatch: pytest.MonkeyPatch,
     by_itself_ms: int,
@@ -99,7 +100,7 @@ def test_an_answer_is_the_last_result_however_long_a_thread_waits_by_itself(
     assert connection.pgconn.transaction_status in (deadline_connection.IDLE, deadline_connection.LOST)
 
 
-def test_an_interrupt_cancels_the_statement_that_a_thread_waits_for_by_itself(connection: DeadlineConnection) -> None:
+def test_keyboard_interrupt_during_blocking_poll_cancels_statement(connection: DeadlineConnection) -> None:
     class Interrupted:
         def poll(self, _: int) -> None:
             raise KeyboardInterrupt
@@ -116,7 +117,7 @@ def test_an_interrupt_cancels_the_statement_that_a_thread_waits_for_by_itself(co
     assert connection.pgconn.transaction_status == deadline_connection.IDLE
 
 
-def test_our_connections_take_no_name_of_psycopg_by_accident(mesh_storage_url: str) -> None:
+def test_connection_subclasses_override_only_intended_psycopg_attributes(mesh_storage_url: str) -> None:
     with psycopg.connect(mesh_storage_url) as plain:
         theirs = {name for name in dir(plain) if not name.startswith("__")}
     ours = {name for kind in (DeadlineConnection, ServerConnection) for name in vars(kind)}

@@ -1,4 +1,4 @@
-"""What a commit says of a synchronous standby that is not there: never a plain success."""
+"""Tests that a commit never reports plain success when the synchronous standby is unavailable."""
 
 from __future__ import annotations
 
@@ -36,7 +36,7 @@ WAITING = "FROM pg_stat_activity WHERE wait_event = 'SyncRep'"
 
 @pytest.fixture(scope="module")
 def url() -> Iterator[str]:
-    """Yield the URL of a server that waits for a standby which never comes."""
+    """Yield the URL of a server that waits for a synchronous standby that never connects."""
     with tempfile.TemporaryDirectory(prefix="mesh_storage-test-", ignore_cleanup_errors=True) as directory:
         where = f"embedded:{directory}/server"
         with MeshStorage.open(where) as storage:
@@ -55,7 +55,7 @@ def storage(url: str) -> Iterator[MeshStorage]:
 @pytest.fixture
 def admin(storage: MeshStorage) -> Iterator[Admin]:
     with psycopg.connect(**storage._server.connect, autocommit=True) as connection:
-        connection.execute("SET synchronous_commit = off")  # what it changes itself waits for nobody
+        connection.execute("SET synchronous_commit = off")  # The admin session's commits must not wait for the standby.
         yield connection
 
 
@@ -67,7 +67,7 @@ def put(uow: UnitOfWork) -> None:
 def committed_locally(
     admin: Admin, function: str = "pg_cancel_backend", error: type[MeshStorageError] = StorageTimeoutError
 ) -> Generator[None]:
-    """Cancel or terminate the backend that waits for the standby: the block must say that it is committed here."""
+    """Cancel or terminate the backend that waits for the standby, and expect the block to report a local commit."""
 
     def work() -> None:
         while not admin.execute(f"SELECT {function}(pid) {WAITING}").fetchall():
@@ -83,7 +83,7 @@ def committed_locally(
 
 @contextmanager
 def preset(admin: Admin, *changes: str) -> Generator[None]:
-    """Preset parameters of the server for a block."""
+    """Change server, database or role defaults for the duration of the block."""
     for change in (*changes, "SELECT pg_reload_conf()"):
         admin.execute(change.encode())
     try:
@@ -94,12 +94,12 @@ def preset(admin: Admin, *changes: str) -> Generator[None]:
         admin.execute("SELECT pg_reload_conf()")
 
 
-def test_a_timeout_of_the_commit_says_that_it_is_committed_here(opens: Open, url: str) -> None:
+def test_timeout_waiting_for_standby_reports_local_commit(opens: Open, url: str) -> None:
     with opens(url) as storage:
         with pytest.raises(StorageTimeoutError, match="standby") as error, storage.begin(timeout=0.5) as uow:
             uow.state.put("timeout", b"v")
         assert (error.value.committed, error.value.retryable) == ("locally", False)
-        assert pickle.loads(pickle.dumps(error.value)).committed == "locally"  # noqa: S301 - ours
+        assert pickle.loads(pickle.dumps(error.value)).committed == "locally"  # noqa: S301 - trusted data
         with storage.begin(read_only=True) as uow:
             assert uow.state.get("timeout").value == b"v"
 
@@ -108,7 +108,9 @@ def test_a_timeout_of_the_commit_says_that_it_is_committed_here(opens: Open, url
     ("function", "error"),
     [("pg_cancel_backend", StorageTimeoutError), ("pg_terminate_backend", UnavailableError)],
 )
-def test_interrupted_commit(storage: MeshStorage, admin: Admin, function: str, error: type[MeshStorageError]) -> None:
+def test_interrupted_wait_for_standby_reports_local_commit(
+    storage: MeshStorage, admin: Admin, function: str, error: type[MeshStorageError]
+) -> None:
     with committed_locally(admin, function, error), storage.begin() as uow:
         put(uow)
     for read_only in (True, False):
@@ -116,7 +118,7 @@ def test_interrupted_commit(storage: MeshStorage, admin: Admin, function: str, e
             assert uow.state.get("k").value == b"v"
 
 
-def test_run_does_not_do_it_again(opens: Open, url: str) -> None:
+def test_run_does_not_retry_locally_committed_transaction(opens: Open, url: str) -> None:
     calls = []
 
     def work(uow: UnitOfWork) -> None:
@@ -130,24 +132,24 @@ def test_run_does_not_do_it_again(opens: Open, url: str) -> None:
     assert len(calls) == 2
 
 
-def test_a_session_that_turned_warnings_off_is_told_all_the_same(storage: MeshStorage, admin: Admin) -> None:
+def test_unconfirmed_commit_is_detected_when_session_disables_warnings(storage: MeshStorage, admin: Admin) -> None:
     with storage.unit_of_work() as uow:
         uow.session.execute(text("SET client_min_messages = error"))
-        for key in ("one", "two"):  # the second transaction is the repositories' alone
+        for key in ("one", "two"):  # The second transaction uses only repositories, not the session.
             uow.state.put(key, b"v")
             with committed_locally(admin):
                 uow.commit()
 
 
-def test_a_commit_that_failed_is_not_said_to_be_rolled_back(storage: MeshStorage, admin: Admin) -> None:
+def test_failed_commit_is_not_reported_as_rolled_back(storage: MeshStorage, admin: Admin) -> None:
     with committed_locally(admin, "pg_terminate_backend", MeshStorageError), storage.begin() as uow:
         uow.state.put("twice", b"v")
         with pytest.raises(UnavailableError):
             uow.commit()
 
 
-def test_a_lease_is_not_held_for_longer_than_the_standby_knows(storage: MeshStorage, admin: Admin) -> None:
-    """After a failover to the standby, another may have it as soon as the last renewal that arrived there is over."""
+def test_lease_is_lost_when_standby_does_not_confirm_renewal(storage: MeshStorage, admin: Admin) -> None:
+    """After a failover, another process can acquire the lease as soon as the last replicated renewal expires."""
     admin.execute("ALTER SYSTEM SET synchronous_standby_names = ''")
     admin.execute("SELECT pg_reload_conf()")
     try:
@@ -162,7 +164,7 @@ def test_a_lease_is_not_held_for_longer_than_the_standby_knows(storage: MeshStor
 
 @contextmanager
 def terminating(admin: Admin, *, times: float = math.inf) -> Generator[None]:
-    """Terminate whoever waits for the standby, during a block."""
+    """Terminate backends that wait for the standby, for the duration of the block."""
     over = threading.Event()
 
     def work() -> None:
@@ -184,7 +186,7 @@ def terminating(admin: Admin, *, times: float = math.inf) -> Generator[None]:
         admin.execute("SELECT pg_reload_conf()")
 
 
-def test_a_worker_goes_on_that_has_given_a_message_back_here_alone(opens: Open, url: str, admin: Admin) -> None:
+def test_consumer_continues_when_requeue_is_committed_only_locally(opens: Open, url: str, admin: Admin) -> None:
     stop, attempts = threading.Event(), []
 
     def handle(_uow: UnitOfWork, delivery: Delivery) -> None:
@@ -201,12 +203,12 @@ def test_a_worker_goes_on_that_has_given_a_message_back_here_alone(opens: Open, 
     assert attempts == [1, 2]
 
 
-def test_a_lease_that_was_acquired_here_alone_is_waited_for(opens: Open, url: str, admin: Admin) -> None:
+def test_lease_acquisition_recovers_from_commit_unconfirmed_by_standby(opens: Open, url: str, admin: Admin) -> None:
     with opens(url) as storage, terminating(admin, times=1), storage.lease(f"{time.time_ns()}", b"a", ttl=5) as lease:
         assert lease.held
 
 
-def test_other_errors_say_that_nothing_is_committed(storage: MeshStorage, admin: Admin) -> None:
+def test_ordinary_errors_report_that_nothing_was_committed(storage: MeshStorage, admin: Admin) -> None:
     with pytest.raises(MeshStorageError) as error, storage.begin() as uow:
         uow.nodes.get("node_01J9ZQ4E8G3Q1M1V7W2T5K6X8Y")
     assert error.value.committed == "no"
@@ -227,7 +229,7 @@ def test_other_errors_say_that_nothing_is_committed(storage: MeshStorage, admin:
         "ALTER SYSTEM SET synchronous_commit = off",
     ],
 )
-def test_no_preset_lets_a_strict_commit_succeed_without_the_standby(url: str, admin: Admin, change: str) -> None:
+def test_strict_commit_requires_standby_regardless_of_server_defaults(url: str, admin: Admin, change: str) -> None:
     with preset(admin, change), MeshStorage.open(url) as storage:
         with committed_locally(admin), storage.begin() as uow:
             put(uow)
@@ -235,7 +237,9 @@ def test_no_preset_lets_a_strict_commit_succeed_without_the_standby(url: str, ad
             put(uow)
 
 
-def test_no_preset_does_so_behind_a_pooler(storage: MeshStorage, admin: Admin) -> None:
+def test_strict_commit_requires_standby_behind_pgbouncer_despite_role_defaults(
+    storage: MeshStorage, admin: Admin
+) -> None:
     place = urlencode({name: storage._server.connect[name] for name in ("host", "port")})
     changes = [
         f"ALTER ROLE postgres SET {each}" for each in ("client_min_messages = error", "synchronous_commit = off")
@@ -251,7 +255,7 @@ def test_no_preset_does_so_behind_a_pooler(storage: MeshStorage, admin: Admin) -
         put(uow)
 
 
-def test_a_commit_need_not_wait_for_the_standby_if_the_operator_says_so(url: str, admin: Admin) -> None:
+def test_commit_skips_standby_when_role_sets_synchronous_commit_local(url: str, admin: Admin) -> None:
     with (
         preset(admin, "ALTER ROLE postgres SET synchronous_commit = local"),
         MeshStorage.open(url) as storage,

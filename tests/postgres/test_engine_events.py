@@ -1,4 +1,4 @@
-"""What listens to SQLAlchemy's engines hears of repositories' statements, on both sides."""
+"""Tests that SQLAlchemy engine events fire for repository statements, in the sync and async APIs."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ Listen = Callable[..., None]
 
 @pytest.fixture
 def listen() -> Iterator[Listen]:
-    """Yield what listens to all engines until the test ends."""
+    """Yield a function that registers a listener on all engines until the test ends."""
     listening: list[tuple[str, Callable[..., Any]]] = []
 
     def add(name: str, listener: Callable[..., Any], **options: bool) -> None:
@@ -37,9 +37,7 @@ def listen() -> Iterator[Listen]:
         event.remove(Engine, name, listener)
 
 
-def test_a_listener_finds_the_context_of_a_statement_and_keeps_its_own_there(
-    storage: MeshStorage, listen: Listen
-) -> None:
+def test_cursor_execute_listeners_share_one_execution_context(storage: MeshStorage, listen: Listen) -> None:
     heard: list[Any] = []
 
     def before(connection: Any, _cursor: Any, statement: str, _p: Any, context: ExecutionContext, many: bool) -> None:
@@ -59,7 +57,7 @@ def test_a_listener_finds_the_context_of_a_statement_and_keeps_its_own_there(
     assert heard == [(True, 1), (True, 1)]
 
 
-def test_a_listener_may_change_a_statement(storage: MeshStorage, listen: Listen) -> None:
+def test_before_cursor_execute_listener_can_rewrite_statement(storage: MeshStorage, listen: Listen) -> None:
     def comment(_c: Any, _cursor: Any, statement: str, parameters: Any, _context: Any, _m: bool) -> tuple[str, Any]:
         return f"{statement} /* noted */", parameters
 
@@ -72,7 +70,9 @@ def test_a_listener_may_change_a_statement(storage: MeshStorage, listen: Listen)
 
 
 @pytest.mark.parametrize("both", [False, True], ids=["alone", "beside a listener to statements"])
-def test_a_failure_is_told_as_sqlalchemy_tells_it(storage: MeshStorage, listen: Listen, both: bool) -> None:
+def test_handle_error_listener_receives_standard_sqlalchemy_exception_context(
+    storage: MeshStorage, listen: Listen, both: bool
+) -> None:
     told: list[ExceptionContext] = []
     listen("handle_error", told.append)
     if both:
@@ -89,7 +89,7 @@ def test_a_failure_is_told_as_sqlalchemy_tells_it(storage: MeshStorage, listen: 
     assert (failure.is_disconnect, failure.is_pre_ping, failure.chained_exception) == (False, False, None)
 
 
-def test_a_listener_may_replace_an_error(storage: MeshStorage, listen: Listen) -> None:
+def test_handle_error_listener_can_replace_exception(storage: MeshStorage, listen: Listen) -> None:
     listen("handle_error", lambda _: MeshStorageError("taken"))
     storage.run(lambda uow: uow.nodes.add(node()))
     with pytest.raises(MeshStorageError, match="taken"), storage.begin() as uow:

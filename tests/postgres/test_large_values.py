@@ -58,10 +58,10 @@ def test_large_statement_is_sent_in_a_few_writes(storage, flushes, path):
             rows = [{"name": key, "new": value} for key in ("a" if path == "session" else "ab")]
             uow.session.execute(sa.text("UPDATE mesh_state SET value = :new WHERE key = :name"), rows)
         assert uow.state.get("a").value == value
-    assert 1 <= len(flushes) < 30  # a non-blocking socket takes more than 100 writes for one such value
+    assert 1 <= len(flushes) < 30  # A non-blocking socket needs more than 100 writes for a value of this size.
 
 
-def test_timeout_ends_a_large_send_to_a_server_that_stops_reading(storage, monkeypatch):
+def test_timeout_aborts_large_send_when_server_stops_reading(storage, monkeypatch):
     original, stopped = large_sends._flush_without_gil, ExitStack()
 
     def freeze_server(pgconn):

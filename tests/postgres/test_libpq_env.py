@@ -1,4 +1,4 @@
-"""The environment of the process belongs to all its threads; libpq alone is shown another one."""
+"""Tests that libpq variables are hidden from C code without changing the environment that other threads use."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ def variables(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("PGSERVICE", "no such service")
 
 
-def test_opening_changes_no_variable(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_open_does_not_modify_environment_variables(monkeypatch: pytest.MonkeyPatch) -> None:
     changed: list[object] = []
     for name in ("putenv", "unsetenv"):
         monkeypatch.setattr(os, name, lambda *given: changed.append(given))
@@ -31,14 +31,14 @@ def test_opening_changes_no_variable(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.undo()
 
 
-def test_c_code_sees_no_hidden_variable_and_all_others() -> None:
+def test_masked_env_vars_hides_only_libpq_variables_from_c_code() -> None:
     with libpq_env.masked_env_vars():
         assert (GETENV(b"PGTZ"), GETENV(b"PATH")) == (None, os.environ["PATH"].encode())
     assert GETENV(b"PGTZ") == b"Nowhere/Nowhere"
     assert b"PGTZ=Nowhere/Nowhere" in subprocess.run(["env"], stdout=subprocess.PIPE, check=True).stdout
 
 
-def test_a_variable_that_is_set_meanwhile_stays(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_masked_env_vars_preserves_variables_set_while_active(monkeypatch: pytest.MonkeyPatch) -> None:
     for value in ("1", "2", None):
         with libpq_env.masked_env_vars():
             if value is None:

@@ -1,6 +1,6 @@
-"""PgBouncer in transaction mode, a real one: more clients than sessions, limits that hold and leak nowhere, refusals.
+"""Tests with a real PgBouncer in transaction mode: shared sessions, per-transaction timeouts, unsupported uses.
 
-That everything else goes as without it is shown by the tests that use `both_apis`, which run behind PgBouncer too.
+The tests that use `both_apis` also run behind PgBouncer, and cover the remaining behavior.
 """
 
 from __future__ import annotations
@@ -41,14 +41,14 @@ CLIENTS, ROUNDS = 8, 10
 
 @pytest.fixture(params=["sync", "asyncio"])
 def opens(request: pytest.FixtureRequest) -> Iterator[Open]:
-    """Yield what opens a storage of either API for a pooler, unless it is told otherwise."""
+    """Yield a function that opens a sync or async storage, with `transaction_pooling` on by default."""
     with opener(request.param) as given:
         yield lambda url, **settings: given(url, **{"transaction_pooling": True} | settings)
 
 
 @pytest.fixture
 def pooled(mesh_storage_url: str) -> Iterator[str]:
-    """Yield the URL of a database by a pooler that has two sessions for it."""
+    """Yield a database URL that goes through a pooler with two server sessions."""
     with pgbouncer(mesh_storage_url, sessions=2) as url:
         yield url
 
@@ -57,7 +57,7 @@ def asked(uow: UnitOfWork, *names: str) -> list[str]:
     return [setting(uow, name) for name in names]
 
 
-def test_more_clients_than_sessions_read_what_they_have_written(opens: Open, pooled: str, admin: Admin) -> None:
+def test_clients_sharing_few_pgbouncer_sessions_read_their_own_writes(opens: Open, pooled: str, admin: Admin) -> None:
     together = threading.Barrier(CLIENTS)
     with opens(pooled, pool_size=CLIENTS) as storage:
 
@@ -85,7 +85,9 @@ def test_more_clients_than_sessions_read_what_they_have_written(opens: Open, poo
 
 
 @pytest.mark.parametrize("mode", ["transaction", "session"])
-def test_without_the_setting_pgbouncer_refuses_the_connection(opens: Open, mesh_storage_url: str, mode: str) -> None:
+def test_pgbouncer_rejects_connection_without_transaction_pooling_setting(
+    opens: Open, mesh_storage_url: str, mode: str
+) -> None:
     with pgbouncer(mesh_storage_url, sessions=2, more=f"pool_mode = {mode}") as url:
         with (
             pytest.raises(UnavailableError, match=r"unsupported startup parameter.* options"),
@@ -97,7 +99,7 @@ def test_without_the_setting_pgbouncer_refuses_the_connection(opens: Open, mesh_
             assert asked(uow, "statement_timeout", "TimeZone") == ["7s", "UTC"]
 
 
-def test_in_session_mode_options_that_are_ignored_set_no_limits(opens: Open, mesh_storage_url: str) -> None:
+def test_timeouts_are_unset_when_session_mode_pgbouncer_ignores_options(opens: Open, mesh_storage_url: str) -> None:
     more = "pool_mode = session\nignore_startup_parameters = options"
     with (
         pgbouncer(mesh_storage_url, sessions=2, more=more) as url,
@@ -108,8 +110,10 @@ def test_in_session_mode_options_that_are_ignored_set_no_limits(opens: Open, mes
         assert asked(uow, "statement_timeout", "idle_in_transaction_session_timeout") == ["0", "0"]
 
 
-def test_without_the_setting_a_session_per_transaction_is_noticed(opens: Open, mesh_storage_url: str) -> None:
-    """Where the pooler ignores options, no timeout would hold, and of two migrators both might get the lock."""
+def test_transaction_mode_pooler_is_detected_when_transaction_pooling_is_off(
+    opens: Open, mesh_storage_url: str
+) -> None:
+    """If the pooler ignores startup options, no timeout is enforced, and two migrators could both get the lock."""
     with pgbouncer(mesh_storage_url, sessions=2, more="ignore_startup_parameters = options") as url:
         with opens(url) as storage, storage.begin() as uow:
             uow.state.put("k", b"")
@@ -122,7 +126,9 @@ def test_without_the_setting_a_session_per_transaction_is_noticed(opens: Open, m
             pass
 
 
-def test_settings_are_set_per_transaction_and_do_not_leak(opens: Open, mesh_storage_url: str, admin: Admin) -> None:
+def test_settings_are_applied_per_transaction_and_do_not_leak_through_pgbouncer(
+    opens: Open, mesh_storage_url: str, admin: Admin
+) -> None:
     names = ("statement_timeout", "lock_timeout", "idle_in_transaction_session_timeout", "TimeZone")
     more = (*names, "transaction_read_only", "transaction_isolation", "synchronous_commit")
     admin.execute(f"ALTER DATABASE {admin.info.dbname} SET timezone = 'Asia/Tokyo'")
@@ -163,14 +169,14 @@ def test_settings_are_set_per_transaction_and_do_not_leak(opens: Open, mesh_stor
             assert leaked() == clean
 
 
-def test_opening_waits_for_a_lock_no_longer_than_it_may(opens: Open, pooled: str, admin: Admin) -> None:
+def test_open_respects_lock_timeout_behind_pgbouncer(opens: Open, pooled: str, admin: Admin) -> None:
     with admin.transaction():
         admin.execute("LOCK TABLE mesh_alembic_version")
         with pytest.raises(StorageTimeoutError), opens(pooled, lock_timeout=0.1):
             pass
 
 
-def test_a_wait_for_a_session_is_limited_by_the_timeout_and_by_the_pools(opens: Open, mesh_storage_url: str) -> None:
+def test_wait_for_pgbouncer_session_respects_timeout_and_pool_timeout(opens: Open, mesh_storage_url: str) -> None:
     with pgbouncer(mesh_storage_url, sessions=1) as url, opens(url, pool_timeout=0.1) as storage:
         with storage.begin() as holder:
             holder.state.put("k", b"held")
@@ -186,7 +192,7 @@ def test_a_wait_for_a_session_is_limited_by_the_timeout_and_by_the_pools(opens: 
         assert storage.health().ok
 
 
-def test_a_connection_that_the_pooler_has_closed_is_replaced(opens: Open, pooled: str, admin: Admin) -> None:
+def test_connection_closed_by_pgbouncer_is_replaced(opens: Open, pooled: str, admin: Admin) -> None:
     def kill_clients() -> None:
         with psycopg.connect(pooled, dbname="pgbouncer", autocommit=True) as console:
             for command in ("KILL", "RESUME"):
@@ -201,13 +207,13 @@ def test_a_connection_that_the_pooler_has_closed_is_replaced(opens: Open, pooled
     with opens(pooled) as storage:
         storage.run(put)
         assert attempts == []
-        kill_clients()  # Nobody uses them at this moment.
+        kill_clients()  # The connections are idle this time.
         with storage.begin() as uow:
             uow.state.delete("k")
 
 
 @pytest.mark.parametrize("waits_for", ["session", "lock"])
-def test_a_cancelled_task_frees_its_session_and_takes_none(mesh_storage_url: str, admin: Admin, waits_for: str) -> None:
+def test_cancelled_task_does_not_leak_pgbouncer_session(mesh_storage_url: str, admin: Admin, waits_for: str) -> None:
     async def main(url: str) -> None:
         settings = Settings(url=SecretStr(url), transaction_pooling=True)
         async with AsyncMeshStorage.open(settings=settings) as storage:
@@ -225,7 +231,7 @@ def test_a_cancelled_task_frees_its_session_and_takes_none(mesh_storage_url: str
                 await eventually(waiting)
                 task.cancel()
                 with pytest.raises(asyncio.CancelledError):
-                    await task  # The holder goes on: it is not for its session or its lock that this waits.
+                    await task  # Cancellation completes while the holder still has its session and its lock.
                 assert (await holder.state.get("k")).value == b"held"
             async with asyncio.TaskGroup() as tasks:
                 for number in range(10):
@@ -245,7 +251,7 @@ def test_a_cancelled_task_frees_its_session_and_takes_none(mesh_storage_url: str
         asyncio.run(main(console))
 
 
-def test_what_needs_a_session_is_refused(
+def test_backup_restore_and_upgrade_reject_transaction_pooling(
     opens: Open, mesh_storage_url: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: Any
 ) -> None:
     refused = pytest.raises(ConfigurationError, match="transaction_pooling to false")
@@ -264,7 +270,9 @@ def test_what_needs_a_session_is_refused(
     assert cli.main(["schema", "--url", mesh_storage_url]) == cli.Exit.OK
 
 
-def test_session_options_are_refused(opens: Open, pooled: str, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_transaction_pooling_rejects_options_in_url_and_ignores_pgoptions(
+    opens: Open, pooled: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
     with pytest.raises(ConfigurationError, match="options"), opens(f"{pooled}&options=-c%20search_path%3Dx"):
         pass
     monkeypatch.setenv("PGOPTIONS", "-c search_path=nowhere")
@@ -272,6 +280,6 @@ def test_session_options_are_refused(opens: Open, pooled: str, monkeypatch: pyte
         assert storage.health().ok
 
 
-def test_a_bundled_server_has_no_pooler(opens: Open) -> None:
+def test_embedded_server_works_with_transaction_pooling_enabled(opens: Open) -> None:
     with opens("memory:") as storage, storage.begin(read_only=True) as uow:
         assert asked(uow, "statement_timeout", "TimeZone") == ["30s", "UTC"]

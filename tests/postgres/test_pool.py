@@ -1,4 +1,4 @@
-"""The pool on a bad day: signal handlers, finalizers, other event loops, dead and silent servers, borrowed sessions."""
+"""Tests for the pool with signal handlers, finalizers, multiple event loops, server failures and session state."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ from tests.support.processes import eventually
 
 
 @pytest.mark.slow
-def test_a_signal_handler_may_open_units_of_work(storage: MeshStorage) -> None:
+def test_signal_handler_can_open_unit_of_work(storage: MeshStorage) -> None:
     handled = nested = 0
 
     def handler(*_: object) -> None:
@@ -55,7 +55,7 @@ def test_a_signal_handler_may_open_units_of_work(storage: MeshStorage) -> None:
     assert storage.health().pool_in_use == 0
 
 
-def test_a_finalizer_may_open_and_end_units_of_work(storage: MeshStorage) -> None:
+def test_finalizer_can_open_and_close_unit_of_work(storage: MeshStorage) -> None:
     class Cyclic:
         def __init__(self) -> None:
             self.me = self
@@ -71,15 +71,15 @@ def test_a_finalizer_may_open_and_end_units_of_work(storage: MeshStorage) -> Non
     ended: list[int] = []
     thresholds = gc.get_threshold()
     gc.collect()
-    gc.freeze()  # what is there already need not be looked through each time
-    gc.set_threshold(20)  # so that the collector runs inside of the pool as well
+    gc.freeze()  # Exclude existing objects, so that each collection is fast.
+    gc.set_threshold(20)  # Make the collector run inside pool code too.
     try:
         for number in range(300):
             Cyclic()
             with storage.begin() as uow:
                 uow.state.put("k", b"v")
             if number % 5 == 0:
-                gc.collect()  # those that the collector has left for later have a connection each
+                gc.collect()  # Each uncollected object holds a connection.
     finally:
         gc.set_threshold(*thresholds)
     gc.collect()
@@ -87,7 +87,7 @@ def test_a_finalizer_may_open_and_end_units_of_work(storage: MeshStorage) -> Non
     assert storage.health().pool_in_use == 0
 
 
-def test_another_event_loop_is_one_clear_error(mesh_storage_url: str) -> None:
+def test_async_storage_rejects_use_from_different_event_loop(mesh_storage_url: str) -> None:
     async def use(storage: AsyncMeshStorage) -> None:
         async with storage.begin() as uow:
             await uow.state.put("k", b"v")
@@ -133,7 +133,7 @@ def test_session_state_is_reset_between_units_of_work(opens: Open, mesh_storage_
             assert uow.state.get("k").value == b"v"
 
 
-def test_statements_stay_prepared_when_a_session_was_used(mesh_storage_url: str) -> None:
+def test_prepared_statements_survive_session_reset(mesh_storage_url: str) -> None:
     with opener("sync") as opens, opens(mesh_storage_url, pool_size=1) as storage:
         for _ in range(20):
             with storage.begin() as uow:
@@ -143,7 +143,7 @@ def test_statements_stay_prepared_when_a_session_was_used(mesh_storage_url: str)
             assert uow.session.execute(text("SELECT count(*) FROM pg_prepared_statements")).scalar_one() >= 1
 
 
-def test_execution_options_of_a_session_do_not_stay(mesh_storage_url: str, admin: Admin) -> None:
+def test_session_execution_options_do_not_leak_to_next_transaction(mesh_storage_url: str, admin: Admin) -> None:
     admin.execute("CREATE SCHEMA other")
     admin.execute("CREATE TABLE other.mesh_state (LIKE public.mesh_state INCLUDING ALL)")
     with opener("sync") as opens, opens(mesh_storage_url, pool_size=1) as storage:
@@ -159,11 +159,11 @@ def lose_the_connection(uow: UnitOfWork, admin: Admin) -> None:
 
 
 def demote_the_server(uow: UnitOfWork, _: Admin) -> None:
-    uow.session.execute(text("SET TRANSACTION READ ONLY"))  # as all transactions are after a demotion
+    uow.session.execute(text("SET TRANSACTION READ ONLY"))  # All transactions are read-only after a demotion.
 
 
 @pytest.mark.parametrize(("fail", "words"), [(lose_the_connection, None), (demote_the_server, "read-only")])
-def test_one_failure_closes_all_older_connections(
+def test_pool_discards_older_connections_after_disconnect_or_demotion(
     storage: MeshStorage, admin: Admin, fail: Callable[[UnitOfWork, Admin], None], words: str | None
 ) -> None:
     with ExitStack() as stack:
@@ -177,20 +177,23 @@ def test_one_failure_closes_all_older_connections(
         uow.state.put("k", b"v")
 
 
-def test_a_connection_that_is_older_than_half_an_hour_is_replaced(opens: Open, mesh_storage_url: str) -> None:
+def test_pool_replaces_connections_older_than_30_minutes(opens: Open, mesh_storage_url: str) -> None:
     backends = []
     with opens(mesh_storage_url, pool_size=1) as storage:
         for age in (0, 1790, 1801, 0):
             with storage.begin() as uow:
                 backends.append(backend(uow))
                 connection = uow._transaction.connection
-                getattr(connection, "_wrapped", connection).born = clock.now() - age  # when it is taken next
+                # Set the age that the next checkout sees.
+                getattr(connection, "_wrapped", connection).born = clock.now() - age
     assert backends[0] == backends[1] == backends[2] != backends[3]
 
 
 @pytest.mark.slow
-def test_a_silent_server_ends_a_unit_of_work_without_a_timeout(mesh_storage_url: str, admin: Admin) -> None:
-    """statement_timeout lives on the server, which stands still."""
+def test_unresponsive_server_raises_unavailable_error_without_explicit_timeout(
+    mesh_storage_url: str, admin: Admin
+) -> None:
+    """The server enforces statement_timeout, so that timeout cannot fire while the backend is frozen."""
     with opener("sync") as opens, opens(mesh_storage_url, statement_timeout=0.1, pool_size=1) as storage:
         with storage.begin() as uow:
             pid = backend(uow)
@@ -200,7 +203,7 @@ def test_a_silent_server_ends_a_unit_of_work_without_a_timeout(mesh_storage_url:
                 uow.state.put("k", b"v")
             assert time.monotonic() - begun < 0.1 + 5 + 1
             assert error.value.retryable
-            storage.run(lambda uow: uow.state.put("k", b"v"))  # on a connection of its own
+            storage.run(lambda uow: uow.state.put("k", b"v"))  # This uses a new connection.
     assert admin.execute("SELECT count(*) FROM mesh_state").fetchone() == (1,)
 
 
@@ -217,12 +220,12 @@ def test_a_silent_server_ends_a_unit_of_work_without_a_timeout(mesh_storage_url:
         ("-c statement_timeout=0", None),
     ],
 )
-def test_a_silent_server_is_given_what_statement_timeout_says(options: str, seconds: float | None) -> None:
+def test_response_timeout_is_derived_from_statement_timeout_option(options: str, seconds: float | None) -> None:
     assert response_timeout(Settings(), Server({"options": options})) == seconds
 
 
-def test_run_goes_on_within_its_time(storage: MeshStorage) -> None:
-    failures = 7  # more than the five attempts without a time
+def test_run_retries_until_within_deadline_expires(storage: MeshStorage) -> None:
+    failures = 7  # This is more than the default of five attempts without `within`.
 
     def fails_often(uow: UnitOfWork) -> str:
         nonlocal failures
@@ -240,7 +243,7 @@ def test_run_goes_on_within_its_time(storage: MeshStorage) -> None:
     assert time.monotonic() - begun < 1.5
 
 
-def test_no_attempt_outlasts_the_time_of_run(storage: MeshStorage) -> None:
+def test_run_cancels_attempt_that_exceeds_within_deadline(storage: MeshStorage) -> None:
     begun = time.monotonic()
     with pytest.raises(StorageTimeoutError):
         storage.run(lambda uow: uow.session.execute(text("SELECT pg_sleep(30)")), within=0.5)
@@ -254,17 +257,17 @@ def test_no_attempt_outlasts_the_time_of_run(storage: MeshStorage) -> None:
         *(("attempts", value) for value in (0, "3", 2.5, True)),
     ],
 )
-def test_run_refuses_limits_that_are_none(storage: MeshStorage, name: str, value: Any) -> None:
+def test_run_rejects_invalid_within_and_attempts_values(storage: MeshStorage, name: str, value: Any) -> None:
     with pytest.raises(ValueError, match=name):
         storage.run(lambda _: None, **{name: value})
 
 
-def test_no_error_of_the_session_leaves_the_block_raw(storage: MeshStorage) -> None:
+def test_sqlalchemy_session_errors_are_wrapped_in_library_error(storage: MeshStorage) -> None:
     with pytest.raises(MeshStorageError), storage.begin() as uow:
         uow.session.execute(text("SELECT :missing"))
 
 
-def test_a_fork_that_runs_no_hooks_of_python_has_connections_of_its_own(mesh_storage_url: str) -> None:
+def test_child_forked_without_python_hooks_opens_new_connections(mesh_storage_url: str) -> None:
     program = f"""
 import ctypes, os
 from mesh_storage import MeshStorage

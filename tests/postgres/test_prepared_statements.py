@@ -1,4 +1,4 @@
-"""Statements that connections have prepared survive what others do to the tables, on either API and behind a pooler."""
+"""Tests that prepared statements survive concurrent DDL, in both APIs and behind a pooler."""
 
 from __future__ import annotations
 
@@ -19,13 +19,13 @@ mesh_storage_url = reusable_database.mesh_storage_url
 open_storage = both_apis.open_storage
 storage = both_apis.storage
 
-ROUNDS = 8  # psycopg prepares what was executed five times.
+ROUNDS = 8  # psycopg prepares a statement after five executions.
 CONNECTIONS = 4
 
 
 @pytest.fixture(autouse=True)
 def lasting_plans(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Keep what was prepared: on a busy machine, a slow one would be prepared anew before the tables are changed."""
+    """Disable plan expiry. On a busy machine, statements could otherwise be prepared again before the DDL runs."""
     monkeypatch.setattr("mesh_storage.postgres.prepared.PLAN_LIFE_S", math.inf)
 
 
@@ -46,7 +46,7 @@ def write(uow: UnitOfWork) -> None:
 
 
 def warm_up(storage: MeshStorage) -> None:
-    """Let all connections prepare everything."""
+    """Make every connection prepare every statement."""
     with storage.begin() as uow:
         uow.nodes.add(Node(name="node", ip_address="10.0.0.1"))
     for how, work in (({}, write), ({"read_only": True}, read)):
@@ -54,7 +54,8 @@ def warm_up(storage: MeshStorage) -> None:
             with ExitStack() as stack:
                 units = [stack.enter_context(storage.begin(**how)) for _ in range(CONNECTIONS)]
                 for uow in units:
-                    uow.state.find("nothing")  # Each has a connection; the locks of the writing come one by one.
+                    # Acquire all connections first. The writes then take their locks one at a time.
+                    uow.state.find("nothing")
                 for uow in units:
                     work(uow)
                     if not how:
@@ -63,13 +64,13 @@ def warm_up(storage: MeshStorage) -> None:
 
 @pytest.fixture
 def warm(open_storage: Open, mesh_storage_url: str) -> Any:
-    """Yield a storage all of whose connections have prepared their statements."""
+    """Yield a storage whose connections have all prepared their statements."""
     with open_storage(mesh_storage_url, pool_size=CONNECTIONS) as storage:
         warm_up(storage)
         yield storage
 
 
-def test_an_added_or_dropped_column_is_not_noticed(warm: MeshStorage, raw: Raw) -> None:
+def test_prepared_statements_survive_added_and_dropped_columns(warm: MeshStorage, raw: Raw) -> None:
     for change in ("ADD COLUMN extra text DEFAULT 'x'", "ALTER COLUMN extra TYPE varchar(9)", "DROP COLUMN extra"):
         for table in ("mesh_state", "nodes", "mesh_node_state"):
             raw.execute(f"ALTER TABLE {table} {change}")
@@ -79,7 +80,7 @@ def test_an_added_or_dropped_column_is_not_noticed(warm: MeshStorage, raw: Raw) 
             write(uow)
 
 
-def test_an_added_column_is_not_noticed_in_the_middle(warm: MeshStorage, raw: Raw) -> None:
+def test_prepared_statements_survive_column_added_during_transaction(warm: MeshStorage, raw: Raw) -> None:
     with warm.begin(read_only=True) as reading, warm.begin() as writing:
         reading.routing_table.find("to")
         writing.routing_table.put("to", {})
@@ -90,7 +91,7 @@ def test_an_added_column_is_not_noticed_in_the_middle(warm: MeshStorage, raw: Ra
 
 
 @pytest.mark.parametrize("how", [{}, {"read_only": True}, {"isolation": "repeatable read"}])
-def test_a_column_of_another_type_costs_one_attempt_at_most(warm: MeshStorage, raw: Raw, how: dict[str, Any]) -> None:
+def test_column_type_change_causes_at_most_one_retry(warm: MeshStorage, raw: Raw, how: dict[str, Any]) -> None:
     for kind in ("text", "varchar(300)"):
         raw.execute(f"ALTER TABLE mesh_state ALTER key TYPE {kind}")
         raw.execute(f"ALTER TABLE nodes ALTER node_name TYPE {kind}")
@@ -105,7 +106,7 @@ def test_a_column_of_another_type_costs_one_attempt_at_most(warm: MeshStorage, r
 
 @without_pooler
 @pytest.mark.one_server
-def test_the_error_for_it_is_retryable(open_storage: Open, mesh_storage_url: str, raw: Raw) -> None:
+def test_stale_cached_plan_error_is_retryable(open_storage: Open, mesh_storage_url: str, raw: Raw) -> None:
     with open_storage(mesh_storage_url, pool_size=CONNECTIONS) as storage:
         warm_up(storage)
         raw.execute("ALTER TABLE mesh_state ALTER key TYPE text")
@@ -119,8 +120,8 @@ def test_the_error_for_it_is_retryable(open_storage: Open, mesh_storage_url: str
             write(uow)
 
 
-def test_statements_that_a_pooler_took_away_are_a_setting_that_is_missing(storage: MeshStorage) -> None:
-    """As behind a pooler that resets its sessions after each transaction."""
+def test_missing_prepared_statement_error_suggests_transaction_pooling(storage: MeshStorage) -> None:
+    """This happens behind a pooler that resets its sessions after each transaction."""
     with storage.begin() as uow:
         uow.state.put("k", b"v")
     with pytest.raises(ConfigurationError, match="transaction_pooling") as error, storage.begin() as uow:

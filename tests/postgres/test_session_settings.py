@@ -1,4 +1,4 @@
-"""What a role, a database or a server presets changes no call: all that they may preset, each at a hostile value."""
+"""Tests that unusual role, database or server defaults for any parameter do not change the library's behavior."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ from tests.repositories import test_streams_and_batches
 from tests.support.both_apis import Open, opener
 from tests.support.pgbouncer import pgbouncer
 
-# Said by us in each session or transaction (mesh_storage/postgres/connect/session_settings.py).
+# The library sets these in each session or transaction (mesh_storage/postgres/connect/session_settings.py).
 SAID = {
     "DateStyle": "German, YMD",
     "IntervalStyle": "sql_standard",
@@ -48,13 +48,13 @@ SAID = {
     "standard_conforming_strings": "off",
     "statement_timeout": "1ms",
 }
-# Asked for at the opening, or said by migrations alone.
+# The library checks these when it opens a storage, or sets them only during migrations.
 ASKED = {
     "default_table_access_method": "heap",
     "session_replication_role": "local",
     "synchronous_commit": "off",
 }
-# The operator's: where the tables are, what may be written, and how much of the server a session may take.
+# The operator controls these: the location of the tables, write access, and a session's resource limits.
 OPERATORS = {
     "default_transaction_read_only": "off",
     "idle_session_timeout": "1min",
@@ -64,12 +64,12 @@ OPERATORS = {
     "temp_file_limit": "1GB",
     "transaction_timeout": "1min",
 }
-# Harmless: our SQL has none of it, or it only changes plans, speed, logs, statistics and where new things are stored.
-# These values are chosen; `preset_the_others` finds one for each parameter that is in no table.
+# These are harmless: the library's SQL does not depend on them, or they affect only plans, speed, logs, statistics and
+# where new objects are stored. `preset_the_others` picks a value for each parameter that is not listed here.
 HARMLESS = {
     "createrole_self_grant": "set, inherit",
     "default_text_search_config": "pg_catalog.simple",
-    "log_statement_stats": "off",  # it excludes the statistics of the parts
+    "log_statement_stats": "off",  # This cannot be enabled together with the per-stage statistics.
     "plan_cache_mode": "force_generic_plan",
     "plpgsql.extra_errors": "all",
     "plpgsql.extra_warnings": "all",
@@ -78,7 +78,7 @@ HARMLESS = {
     "wal_consistency_checking": "all",
 }
 LISTS = ("DateStyle", "restrict_nonsystem_relation_kind", "search_path", "createrole_self_grant")
-"""Those whose values are written as lists."""
+"""The parameters whose values are written as lists."""
 
 BYTES, TEXT = b"\\x41\\\0'\xff", "\\n'\\\\\u00e9"
 FLOATS = [0.1 + 0.2, 1.5e-7]
@@ -91,11 +91,11 @@ VALUES = {
     "text[]": [None, "NULL", TEXT],
     "jsonb": {"text": TEXT, "floats": FLOATS},
 }
-"""By type, what a session sends and gets back."""
+"""A value of each type that must survive a round trip through a session."""
 
 
 def preset(admin: Admin, parameters: dict[str, str]) -> None:
-    """Preset those parameters that this server has for its database."""
+    """Set database-level defaults for the given parameters, skipping any that the server does not support."""
     admin.execute("LOAD 'plpgsql'")
     known = {name for (name,) in admin.execute("SELECT name FROM pg_settings")}
     for name, value in parameters.items():
@@ -105,7 +105,7 @@ def preset(admin: Admin, parameters: dict[str, str]) -> None:
 
 
 def unusual(kind: str, usual: str, options: list[str] | None, smallest: str | None, largest: str | None) -> str | None:
-    """Return a value of a parameter that is not the usual one: the smallest, where it is a number."""
+    """Return a non-default value for a parameter. For a number, use the smallest allowed non-negative value."""
     if kind == "bool":
         return "off" if usual == "on" else "on"
     if kind == "enum":
@@ -115,7 +115,7 @@ def unusual(kind: str, usual: str, options: list[str] | None, smallest: str | No
 
 
 def preset_the_others(admin: Admin) -> None:
-    """Preset all parameters that are in no table above, but for texts, to unusual values."""
+    """Set unusual defaults for all non-string parameters that are not listed above."""
     admin.execute("LOAD 'plpgsql'")
     others = admin.execute(
         "SELECT name, vartype, boot_val, enumvals, min_val, max_val FROM pg_settings"
@@ -129,7 +129,7 @@ def preset_the_others(admin: Admin) -> None:
 
 
 def check(storage: MeshStorage) -> None:
-    """Make a call of each kind: by the contract of all repositories, by a session, and by the storage itself."""
+    """Exercise the repository contract tests, a SQLAlchemy session and the storage's own methods."""
     for name, test in vars(test_streams_and_batches).items():
         if name.startswith("test_") and [*inspect.signature(test).parameters] == ["uow"]:
             with storage.unit_of_work() as uow:
@@ -165,15 +165,16 @@ def check(storage: MeshStorage) -> None:
     assert (health.ok, health.missing_privileges, health.error) == (True, (), None)
 
 
-def test_no_preset_of_a_database_changes_what_a_call_means(opens: Open, mesh_storage_url: str, admin: Admin) -> None:
+def test_unusual_database_defaults_do_not_change_api_behavior(opens: Open, mesh_storage_url: str, admin: Admin) -> None:
     preset(admin, SAID | ASKED | OPERATORS | HARMLESS)
     preset_the_others(admin)
     with opens(mesh_storage_url) as storage:
         check(storage)
 
 
-def test_no_preset_changes_it_behind_a_pooler_in_transaction_mode(mesh_storage_url: str, admin: Admin) -> None:
-    preset(admin, {name: value for name, value in SAID.items() if value != "1ms"})  # SQLAlchemy's first look
+def test_unusual_database_defaults_do_not_change_behavior_behind_pgbouncer(mesh_storage_url: str, admin: Admin) -> None:
+    # Omit the 1 ms timeouts, which would apply to SQLAlchemy's initial queries.
+    preset(admin, {name: value for name, value in SAID.items() if value != "1ms"})
     with (
         pgbouncer(mesh_storage_url, sessions=3) as url,
         opener("sync") as opens,
@@ -182,7 +183,7 @@ def test_no_preset_changes_it_behind_a_pooler_in_transaction_mode(mesh_storage_u
         check(storage)
 
 
-def test_a_migration_makes_tables_that_can_be_updated_whatever_is_preset(mesh_storage_databases: Databases) -> None:
+def test_migrations_create_heap_tables_regardless_of_default_access_method(mesh_storage_databases: Databases) -> None:
     with mesh_storage_databases.fresh(with_schema=False) as url, psycopg.connect(url, autocommit=True) as admin:
         admin.execute("CREATE ACCESS METHOD columnar TYPE TABLE HANDLER heap_tableam_handler")
         preset(admin, SAID | {"default_table_access_method": "columnar"})
@@ -194,7 +195,7 @@ def test_a_migration_makes_tables_that_can_be_updated_whatever_is_preset(mesh_st
         assert kinds.fetchall() == [("heap",)]
 
 
-def test_what_a_program_says_in_its_url_counts(opens: Open, mesh_storage_url: str) -> None:
+def test_session_options_in_url_override_library_defaults(opens: Open, mesh_storage_url: str) -> None:
     given = {"extra_float_digits": "3", "client_min_messages": "debug1", "synchronous_commit": "local"}
     options = session_settings.as_options(given | {"default_transaction_isolation": "repeatable read"})
     with opens(f"{mesh_storage_url}&options={quote(options)}") as storage:
@@ -203,21 +204,22 @@ def test_what_a_program_says_in_its_url_counts(opens: Open, mesh_storage_url: st
             assert setting(uow, "transaction_isolation") == "repeatable read"
         with storage.begin() as uow:
             assert uow.routing_table.all() == {}
-            with pytest.raises(InvalidInputError, match="repeatable read"):  # it would leave rows of others
+            # At this isolation level, rows of concurrent transactions would be left behind.
+            with pytest.raises(InvalidInputError, match="repeatable read"):
                 uow.routing_table.replace_all({})
             uow.rollback()
         with storage.begin(isolation="read committed") as uow:
             assert setting(uow, "transaction_isolation") == "read committed"
 
 
-def test_a_url_that_turns_messages_off_leaves_the_warnings(mesh_storage_url: str) -> None:
-    """One of them says that a commit is on no standby."""
+def test_url_cannot_raise_client_min_messages_above_warning(mesh_storage_url: str) -> None:
+    """The library relies on a warning to detect a commit that no standby confirmed."""
     url = f"{mesh_storage_url}&options=--client-min-messages%3DError"
     with MeshStorage.open(url) as storage, storage.begin() as uow:
         assert setting(uow, "client_min_messages") == "warning"
 
 
-def test_a_role_for_which_foreign_keys_are_off_is_refused(mesh_storage_url: str, admin: Admin) -> None:
+def test_open_rejects_session_replication_role_replica_as_database_default(mesh_storage_url: str, admin: Admin) -> None:
     preset(admin, {"session_replication_role": "replica"})
     with pytest.raises(ConfigurationError, match="session_replication_role"):
         MeshStorage.open(mesh_storage_url)
@@ -225,7 +227,9 @@ def test_a_role_for_which_foreign_keys_are_off_is_refused(mesh_storage_url: str,
         assert storage.health().ok
 
 
-def test_repair_is_durable_whatever_is_preset(storage: MeshStorage, mesh_storage_url: str, admin: Admin) -> None:
+def test_repair_commits_durably_regardless_of_database_defaults(
+    storage: MeshStorage, mesh_storage_url: str, admin: Admin
+) -> None:
     with storage.begin() as uow:
         cursor = uow.changes.cursor()
     preset(admin, {"session_replication_role": "replica", "synchronous_commit": "off"})
@@ -239,13 +243,13 @@ def test_repair_is_durable_whatever_is_preset(storage: MeshStorage, mesh_storage
         uow.changes.since(cursor, ["state"])
 
 
-def test_a_database_that_takes_no_writes_says_so_to_an_operator(mesh_storage_url: str, admin: Admin) -> None:
+def test_repair_reports_read_only_database(mesh_storage_url: str, admin: Admin) -> None:
     preset(admin, {"default_transaction_read_only": "on"})
     with pytest.raises(UnavailableError, match="the server is read-only"):
         schema.repair(mesh_storage_url)
 
 
-def test_timeout_is_kept_below_a_preset_transaction_timeout(mesh_storage_url: str, admin: Admin) -> None:
+def test_timeout_takes_precedence_over_longer_database_transaction_timeout(mesh_storage_url: str, admin: Admin) -> None:
     if admin.info.server_version < 170_000:
         pytest.skip("this PostgreSQL has no transaction_timeout")
     preset(admin, {"transaction_timeout": "20s"})
@@ -255,7 +259,7 @@ def test_timeout_is_kept_below_a_preset_transaction_timeout(mesh_storage_url: st
         storage.begin(timeout=0.1) as uow,
     ):
         uow.state.put("k", b"")
-        hanging = uow._transaction.connection.pgconn  # no deadline of ours ends this
+        hanging = uow._transaction.connection.pgconn  # Use libpq directly, so that no client-side deadline applies.
         begun = time.monotonic()
         hanging.exec_(b"SELECT pg_sleep(10)")
         assert (hanging.status, time.monotonic() - begun < 9) == (ConnStatus.BAD, True)

@@ -1,4 +1,4 @@
-"""How tasks wait for the server: their connections stay with the event loop, and leave it when they are closed."""
+"""Tests for `AsyncSocketWaiter`, which keeps a socket registered with the event loop until it is closed."""
 
 from __future__ import annotations
 
@@ -23,17 +23,17 @@ LOOPS = pytest.mark.parametrize("loop", [None, uvloop.new_event_loop], ids=["asy
 
 
 def read(fileno: int, number: int) -> Generator[Wait, Ready, bytes]:
-    """Read so many bytes one after the other."""
+    """Read `number` bytes, one at a time."""
     found = b""
     while len(found) < number:
-        while not (yield WAIT_R):  # as in psycopg, a periodic wake-up sends no event
+        while not (yield WAIT_R):  # As in psycopg, a periodic wake-up sends no event.
             continue
         found += os.read(fileno, 1)
     return found
 
 
 def write(fileno: int, number: int) -> Generator[Wait, Ready, int]:
-    """Write so many bytes, a part whenever there is room."""
+    """Write `number` bytes, in parts, whenever the socket is writable."""
     written = 0
     while written < number:
         if (yield WAIT_RW) & READY_W:
@@ -43,7 +43,7 @@ def write(fileno: int, number: int) -> Generator[Wait, Ready, int]:
 
 @asynccontextmanager
 async def pair() -> AsyncIterator[tuple[AsyncSocketWaiter, int, socket.socket]]:
-    """Yield a readiness, the socket that it is for, and the other end of that."""
+    """Yield a waiter, the file descriptor that it waits on, and the peer socket."""
     readiness, (own, other) = AsyncSocketWaiter(), socket.socketpair()
     with own, other:
         own.setblocking(False)
@@ -52,7 +52,7 @@ async def pair() -> AsyncIterator[tuple[AsyncSocketWaiter, int, socket.socket]]:
 
 
 @LOOPS
-def test_it_waits_until_there_is_something_to_read_or_room_to_write(loop: Any) -> None:
+def test_socket_waiter_waits_until_socket_is_readable_or_writable(loop: Any) -> None:
     async def run() -> None:
         async with pair() as (readiness, own, other):
             reading = asyncio.create_task(readiness.wait(read(own, 3), own))
@@ -74,12 +74,13 @@ def test_it_waits_until_there_is_something_to_read_or_room_to_write(loop: Any) -
 
 
 @LOOPS
-def test_each_wait_has_a_limit_of_its_own(loop: Any) -> None:
+def test_socket_waiter_applies_separate_timeout_to_each_wait(loop: Any) -> None:
     async def run() -> None:
         async with pair() as (readiness, own, other):
             other.send(b"x")
             await readiness.wait(read(own, 1), own, timeout=0.1)
-            for seconds in (0.3, 0.1, 0.2):  # the alarm of the one before rings earlier, or later
+            # The previous wait's timer is due earlier in some cases and later in others.
+            for seconds in (0.3, 0.1, 0.2):
                 begun = asyncio.get_running_loop().time()
                 with pytest.raises(psycopg.OperationalError):
                     await readiness.wait(read(own, 1), own, timeout=seconds)
@@ -90,7 +91,7 @@ def test_each_wait_has_a_limit_of_its_own(loop: Any) -> None:
 
 
 @LOOPS
-def test_a_wait_ends_when_the_connection_is_closed(loop: Any) -> None:
+def test_closing_socket_waiter_aborts_pending_wait(loop: Any) -> None:
     async def run() -> None:
         async with pair() as (readiness, own, _):
             waiting = asyncio.create_task(readiness.wait(read(own, 1), own))
@@ -108,7 +109,7 @@ def open_files() -> int:
 
 
 @LOOPS
-def test_closed_storages_and_lost_connections_leave_nothing_open(
+def test_closed_async_storage_and_lost_connections_leak_no_file_descriptors(
     loop: Any, mesh_storage_url: str, admin: Admin
 ) -> None:
     async def use() -> None:

@@ -1,4 +1,4 @@
-"""Statements: their text stays as it is, and any texts of many rows come to the server as they were."""
+"""Tests that `Statement` preserves SQL text and sends arrays of arbitrary strings unchanged."""
 
 from __future__ import annotations
 
@@ -28,12 +28,14 @@ def connection(mesh_storage_databases: Databases) -> Iterator[Admin]:
 @example(rows=[("\x1f\x1e", None), ("\x1e", "a\x1fb"), ("", "\x1f")])
 @example(rows=[("".join(map(chr, range(1, 300))), None)])
 @example(rows=[(text, text) for text in ("{a,b}", "NULL", '"', "\\", "'", ",", "a\nb\tc", "é\u2028🕸")])
-def test_texts_and_none_come_as_they_were(connection: Admin, rows: list[tuple[str, str | None]]) -> None:
+def test_text_array_parameters_round_trip_any_string_and_null(
+    connection: Admin, rows: list[tuple[str, str | None]]
+) -> None:
     parameters = {"one": [one for one, _ in rows], "two": [two for _, two in rows]}
     assert connection.execute(ECHO.sql, parameters).fetchall() == rows
 
 
-def test_only_a_name_behind_one_colon_is_a_parameter(connection: Admin) -> None:
+def test_statement_treats_only_single_colon_names_as_parameters(connection: Admin) -> None:
     statement = Statement(r"""SELECT :number % 4, '1'::integer, '12:30', ' \:a %s' AS "UPDATE" """, number="bigint")
     assert connection.execute(statement.sql, {"number": 7}).fetchall() == [(3, 1, "12:30", " :a %s")]
     assert not statement.writes

@@ -1,4 +1,4 @@
-"""Limits of the pool, of idle callers and of whole units of work, and the record of those that take long."""
+"""Tests for pool, idle and unit-of-work timeouts, and for the logging of slow units of work."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ def opened(url: str, **settings: Any) -> MeshStorage:
 
 
 @pytest.mark.parametrize("timeout", [None, 60])
-def test_a_full_pool_is_waited_for_as_long_as_its_own_timeout_says(mesh_storage_url: str, timeout: int | None) -> None:
+def test_exhausted_pool_raises_after_pool_timeout(mesh_storage_url: str, timeout: int | None) -> None:
     with opened(mesh_storage_url, pool_size=1, pool_timeout=0.2) as storage, storage.begin():
         begun = time.monotonic()
         with pytest.raises(UnavailableError, match="pool_size"), storage.begin(timeout=timeout):
@@ -34,8 +34,8 @@ def test_a_full_pool_is_waited_for_as_long_as_its_own_timeout_says(mesh_storage_
         assert 0.2 <= time.monotonic() - begun < 10
 
 
-def test_a_connection_goes_to_the_thread_that_waits_longest(mesh_storage_url: str) -> None:
-    """Also when the one that gives it back asks again at once."""
+def test_pool_serves_waiting_threads_in_fifo_order(mesh_storage_url: str) -> None:
+    """The order holds even if the thread that releases the connection requests one again immediately."""
     order: list[str] = []
     with opened(mesh_storage_url, pool_size=1) as storage:
 
@@ -55,7 +55,7 @@ def test_a_connection_goes_to_the_thread_that_waits_longest(mesh_storage_url: st
     assert order == ["second", "third", "first again"]
 
 
-def test_an_interrupt_while_waiting_for_a_connection_takes_none(mesh_storage_url: str) -> None:
+def test_interrupt_while_waiting_for_pool_does_not_leak_connection(mesh_storage_url: str) -> None:
     with opened(mesh_storage_url, pool_size=1) as storage:
         with storage.begin():
             timer = threading.Timer(0.1, signal.pthread_kill, [threading.get_ident(), signal.SIGINT])
@@ -67,7 +67,7 @@ def test_an_interrupt_while_waiting_for_a_connection_takes_none(mesh_storage_url
             uow.state.put("k", b"v")
 
 
-def test_an_interrupt_while_a_connection_is_given_back_costs_none(
+def test_interrupt_during_connection_release_does_not_leak_connection(
     mesh_storage_url: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     with opened(mesh_storage_url, pool_size=1, pool_timeout=0.2) as storage:
@@ -85,7 +85,7 @@ def limits_in(uow: UnitOfWork) -> list[str]:
 
 
 @pytest.mark.parametrize("timeout", [10, 0.9])
-def test_a_timeout_of_a_unit_of_work_lifts_no_limit_of_the_settings(mesh_storage_url: str, timeout: float) -> None:
+def test_unit_of_work_timeout_does_not_relax_timeouts_from_settings(mesh_storage_url: str, timeout: float) -> None:
     with opened(mesh_storage_url, statement_timeout=0.2, idle_in_transaction_timeout=0.6) as storage:
         with pytest.raises(StorageTimeoutError) as error, storage.begin(timeout=timeout) as uow:
             uow.state.put("k", b"v")
@@ -100,7 +100,7 @@ def test_a_timeout_of_a_unit_of_work_lifts_no_limit_of_the_settings(mesh_storage
 
 
 @pytest.mark.parametrize("limit", ["5500ms", "7s", "3min", "2h", "1d", "2147483647ms", "0"])
-def test_a_timeout_of_a_unit_of_work_lifts_no_limit_of_the_url(mesh_storage_url: str, limit: str) -> None:
+def test_unit_of_work_timeout_does_not_relax_timeouts_from_url(mesh_storage_url: str, limit: str) -> None:
     week = 86_400 * 7
     options = f"-c%20idle_in_transaction_session_timeout%3D{limit}%20-c%20statement_timeout%3D0"
     with opened(f"{mesh_storage_url}&options={options}") as storage, storage.begin(timeout=week) as uow:
@@ -111,7 +111,7 @@ def test_a_timeout_of_a_unit_of_work_lifts_no_limit_of_the_url(mesh_storage_url:
         assert seconds == given or (not 0 < given < week and week - 60 < seconds <= week + 2)
 
 
-def test_a_timeout_counts_the_time_between_calls(storage: MeshStorage) -> None:
+def test_unit_of_work_timeout_includes_idle_time_between_calls(storage: MeshStorage) -> None:
     with pytest.raises(StorageTimeoutError), storage.begin(timeout=0.3) as uow:
         uow.state.put("k", b"v")
         time.sleep(0.4)
@@ -119,11 +119,11 @@ def test_a_timeout_counts_the_time_between_calls(storage: MeshStorage) -> None:
         assert uow.state.find("k") is None
 
 
-def test_an_idle_caller_loses_its_locks_and_learns_why(mesh_storage_url: str) -> None:
+def test_idle_transaction_timeout_releases_locks_and_raises_clear_error(mesh_storage_url: str) -> None:
     with opened(mesh_storage_url, idle_in_transaction_timeout=0.2) as storage:
         with pytest.raises(StorageTimeoutError, match="idle_in_transaction_timeout") as error, storage.begin() as late:
             late.state.put("k", b"late")
-            with storage.begin() as other:  # waits until the server ends the late one
+            with storage.begin() as other:  # This waits until the server terminates the idle transaction.
                 other.state.put("k", b"other")
             late.state.put("k", b"late")
         assert error.value.sqlstate == "25P03"

@@ -82,7 +82,7 @@ def tls_url(mesh_storage_url, tmp_path):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("implementation", ["python", "binary"], ids=["system libpq", "bundled libpq"])
-def test_response_that_ends_inside_a_buffered_record_arrives(storage, tls_url, implementation):
+def test_response_ending_inside_buffered_tls_record_is_received(storage, tls_url, implementation):
     environment = {**os.environ, "PSYCOPG_IMPL": implementation}
     if subprocess.run([sys.executable, "-c", "import psycopg"], env=environment, check=False).returncode:
         pytest.skip("this libpq is not installed")

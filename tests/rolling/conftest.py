@@ -1,4 +1,4 @@
-"""The newest release, taken from the history of this repository, and run by the packages that are installed here."""
+"""Fixtures that extract the previous release from Git history and run it with the installed dependencies."""
 
 from __future__ import annotations
 
@@ -17,18 +17,18 @@ from tests.support.processes import ROOT
 from tools.archives import extract
 
 COMMIT, HEAD = "846cb47", "0022"
-"""The newest release and the revision of its schema: the one place to change when another one is out."""
+"""The commit and head revision of the previous release. Update this line after each release."""
 PROGRAMS = Path(__file__).parent / "programs"
 
 
 @dataclass(frozen=True)
 class Release:
-    """The files of a release."""
+    """A source checkout of a release."""
 
     path: Path
 
     def start(self, url: str, *arguments: str | Path) -> subprocess.Popen[str]:
-        """Start Python with the release in place of this checkout, on a database."""
+        """Start Python with the release on `PYTHONPATH` instead of this checkout, configured for `url`."""
         environment = {name: os.environ[name] for name in ("PATH", "HOME") if name in os.environ}
         return subprocess.Popen(
             [sys.executable, *arguments],
@@ -41,7 +41,7 @@ class Release:
         )
 
     def run(self, url: str, *arguments: str | Path) -> tuple[int, str]:
-        """Run Python with the release, and return its exit status and what it said."""
+        """Run Python with the release, and return its exit status and output."""
         with self.start(url, *arguments) as process:
             said, _ = process.communicate(timeout=120)
         return process.returncode, said
@@ -49,12 +49,12 @@ class Release:
 
 @pytest.fixture(scope="session")
 def release(tmp_path_factory: pytest.TempPathFactory) -> Release:
-    """Return the newest release."""
+    """Return the previous release."""
     return taken(COMMIT, tmp_path_factory.mktemp("release"))
 
 
 def taken(commit: str, path: Path) -> Release:
-    """Take a release from the history into an empty directory."""
+    """Extract a release from Git history into an empty directory."""
     archive = path.with_suffix(".tar")
     taken = subprocess.run(
         ["git", "archive", f"--output={archive}", commit], cwd=ROOT, capture_output=True, text=True, check=False

@@ -1,4 +1,4 @@
-"""What each revision declares: the oldest release that goes on working, which must be out by then."""
+"""Tests for the oldest compatible release that each revision declares, which must already be published."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from tests.rolling.conftest import HEAD
 
 
 @pytest.mark.parametrize("revision", schema.revisions())
-def test_the_newest_release_goes_on_working(revision: str) -> None:
+def test_every_revision_stays_compatible_with_latest_release(revision: str) -> None:
     oldest = compatibility.oldest_release(revision)
     assert oldest in schema.revisions(), f"revision {revision} must say which release is the oldest that works on it"
     assert oldest <= min(revision, HEAD), (
@@ -21,13 +21,13 @@ def test_the_newest_release_goes_on_working(revision: str) -> None:
     )
 
 
-def test_what_ended_the_work_of_a_release_is_not_undone_by_a_later_revision() -> None:
+def test_oldest_compatible_release_never_decreases_across_revisions() -> None:
     declared = [compatibility.oldest_release(revision) for revision in schema.revisions()]
     assert all(former <= later for former, later in pairwise(declared))
 
 
 @pytest.mark.parametrize("revision", schema.revisions())
-def test_a_downgrade_that_drops_tables_or_columns_says_what_is_lost(revision: str) -> None:
+def test_destructive_downgrades_declare_their_data_loss(revision: str) -> None:
     exceptions = getattr(compatibility.module(revision), "DOWNGRADE_EXCEPTIONS", {})
     if {"ban-drop-table", "ban-drop-column"} & {*exceptions}:
         assert compatibility.lost_by_downgrade(revision)

@@ -1,4 +1,4 @@
-"""The newest release on a database that this checkout has upgraded: it works there, and says that all is well."""
+"""Tests that the previous release works and reports healthy on a database that this checkout has upgraded."""
 
 from __future__ import annotations
 
@@ -19,8 +19,8 @@ from tests.support.schema_helpers import execute, rows, server
 CONTRACT = ("repositories", "versions", "deliveries", "transactions")
 
 
-def test_nothing_that_it_uses_was_taken_away(mesh_storage_url: str, release: Release) -> None:
-    """Whoever takes something away first needs a release that does without it."""
+def test_current_schema_keeps_all_objects_used_by_previous_release(mesh_storage_url: str, release: Release) -> None:
+    """A schema object may be dropped only after a release that no longer uses it."""
     assert release.run(mesh_storage_url, PROGRAMS / "missing_schema_objects.py") == (0, "")
     execute(mesh_storage_url, "ALTER TABLE nodes DROP COLUMN region_id CASCADE")
     status, said = release.run(mesh_storage_url, PROGRAMS / "missing_schema_objects.py")
@@ -29,7 +29,7 @@ def test_nothing_that_it_uses_was_taken_away(mesh_storage_url: str, release: Rel
     assert "region_id" in said
 
 
-def test_its_commands_find_nothing_wrong_and_nothing_to_do(mesh_storage_url: str, release: Release) -> None:
+def test_previous_release_cli_accepts_upgraded_schema(mesh_storage_url: str, release: Release) -> None:
     status, said = release.run(mesh_storage_url, "-m", "mesh_storage", "health")
     assert (status, said.split(",")[0]) == (0, f"healthy: schema {schema.head()}")
     assert release.run(mesh_storage_url, "-m", "mesh_storage", "schema")[0] == 0
@@ -38,7 +38,7 @@ def test_its_commands_find_nothing_wrong_and_nothing_to_do(mesh_storage_url: str
         assert storage.health().revision == schema.head()
 
 
-def test_it_does_not_revert_what_it_does_not_know(mesh_storage_url: str, release: Release) -> None:
+def test_previous_release_refuses_to_downgrade_unknown_revisions(mesh_storage_url: str, release: Release) -> None:
     status, said = release.run(mesh_storage_url, "-m", "alembic", "downgrade", "0012")
     assert status != 0
     assert "use a newer mesh_storage" in said
@@ -46,7 +46,7 @@ def test_it_does_not_revert_what_it_does_not_know(mesh_storage_url: str, release
         assert storage.health().ok
 
 
-def test_the_first_release_finds_its_schema_after_a_downgrade(mesh_storage_url: str, tmp_path: Path) -> None:
+def test_first_release_recognizes_schema_after_downgrade_to_0009(mesh_storage_url: str, tmp_path: Path) -> None:
     first = taken("d937bce", tmp_path)
     for _ in range(2):
         schema.downgrade("0009", mesh_storage_url)
@@ -58,7 +58,7 @@ def test_the_first_release_finds_its_schema_after_a_downgrade(mesh_storage_url: 
         assert storage.health().ok
 
 
-def test_it_migrates_again_what_was_brought_back_to_it(mesh_storage_url: str, release: Release) -> None:
+def test_previous_release_can_migrate_schema_after_downgrade(mesh_storage_url: str, release: Release) -> None:
     schema.downgrade(HEAD, mesh_storage_url)
     for revision in ("0012", "0013", HEAD):
         direction = "downgrade" if revision == "0012" else "upgrade"
@@ -69,10 +69,10 @@ def test_it_migrates_again_what_was_brought_back_to_it(mesh_storage_url: str, re
     assert rows(mesh_storage_url, "SELECT version_num FROM mesh_revision") == [(schema.head(),)]
 
 
-def test_a_backup_that_it_takes_has_what_it_does_not_know(
+def test_backup_by_previous_release_includes_newer_columns(
     mesh_storage_url: str, release: Release, mesh_storage_databases: Databases, tmp_path: Path
 ) -> None:
-    """As when every process is of the new release but the one for backups."""
+    """This happens when every process has been upgraded except the backup job."""
     add = "ALTER TABLE mesh_state ADD COLUMN later text NOT NULL DEFAULT 'nothing'"
     execute(mesh_storage_url, add, "INSERT INTO mesh_state (key, value, later) VALUES ('key', '', 'something')")
     status, said = release.run(mesh_storage_url, "-m", "mesh_storage", "backup", tmp_path / "backup")
@@ -85,10 +85,10 @@ def test_a_backup_that_it_takes_has_what_it_does_not_know(
                 assert storage.health().ok
 
 
-def test_restore_warns_if_the_backup_lacks_tables_of_its_columns_revision(
+def test_restore_warns_when_older_release_omitted_newer_tables_from_backup(
     mesh_storage_url: str, release: Release, url: str, tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
-    """The release of revision 0022 omits the tables that it does not know."""
+    """The release at revision 0022 omits tables that were added later."""
     omitting = release if HEAD == "0022" else taken("846cb47", tmp_path / "release")
     status, output = omitting.run(mesh_storage_url, "-m", "mesh_storage", "backup", tmp_path / "incomplete")
     assert status == 0, output
@@ -119,7 +119,7 @@ def test_documented_downgrade_returns_to_the_head_of_the_previous_release(
 
 
 @pytest.mark.slow
-def test_its_own_tests_pass_on_the_schema_of_today(mesh_storage_url: str, release: Release) -> None:
+def test_previous_release_contract_tests_pass_on_current_schema(mesh_storage_url: str, release: Release) -> None:
     # These paths are in the previous release's commit, not in this checkout.
     files = [f"tests/contract/test_contract_{name}.py" for name in CONTRACT]
     options = ["-p", "newer_schema", "-p", "no:cacheprovider", "-q", "-m", "not slow", "-k", "sync and not asyncio"]

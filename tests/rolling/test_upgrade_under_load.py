@@ -1,4 +1,4 @@
-"""A database that is upgraded and brought back under load: services of the newest release write all the while."""
+"""Upgrade and downgrade a database while processes of the previous release write continuously."""
 
 from __future__ import annotations
 
@@ -13,20 +13,20 @@ from tests.rolling.conftest import HEAD, PROGRAMS, Release
 pytestmark = pytest.mark.slow
 
 LONGEST_S = 10.0
-"""On a busy machine; a migration holds writers up for `LOCK_TIMEOUT_MS` at a time."""
+"""The longest allowed write on a busy machine. A migration blocks writers for `LOCK_TIMEOUT_MS` at a time."""
 
 
-def test_nobody_fails_while_it_is_upgraded_and_brought_back(
+def test_previous_release_writers_keep_working_during_upgrade_and_downgrade(
     url: str, release: Release, record_property: Callable[[str, object], None]
 ) -> None:
-    """Run it with `-rP` for the longest waits."""
+    """Run this test with `-rP` to see the longest waits."""
     assert release.run(url, "-m", "mesh_storage", "upgrade")[0] == 0
     with release.start(url, PROGRAMS / "writer.py") as writers:
         assert writers.stdin is not None
         assert writers.stdout is not None
 
         def longest(doing: str, work: Callable[[], None]) -> None:
-            """Say how long the longest write took during some work."""
+            """Run `work`, then report and check the duration of the slowest write."""
             began = time.monotonic()
             work()
             took = time.monotonic() - began

@@ -1,4 +1,4 @@
-"""A service's Alembic environment in a directory of its own, run in this process."""
+"""An application's Alembic environment in a separate directory, run in this process."""
 
 from __future__ import annotations
 
@@ -37,7 +37,7 @@ def engine_of(url: str, **options: Any) -> Engine:
 
 
 class Environment:
-    """Migrations in a directory; `given` is what `run_migrations` is called with."""
+    """A directory of migrations. The `given` keyword arguments are passed to `run_migrations`."""
 
     def __init__(self, directory: Path, metadata: Any = None, **given: Any) -> None:
         self.directory = directory
@@ -57,7 +57,7 @@ class Environment:
         return made
 
     def revise(self, upgrade: str = "", *, url: str | None = None) -> None:
-        """Add a revision: some Python, or what Alembic generates from the difference to a database."""
+        """Add a revision from the Python code in `upgrade`, or autogenerate it against the database at `url`."""
         self._revisions += 1
         name = f"{self._revisions:04}"
         made: Any = command.revision(self.config(url=url), name, rev_id=name, autogenerate=url is not None)

@@ -1,4 +1,4 @@
-"""The databases of these tests, an empty one and one of the Go service, and the roles of the document."""
+"""Fixtures for an empty database, a database of the legacy Go service, and the documented roles."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ def url(mesh_storage_databases: Databases) -> Iterator[str]:
 
 @pytest.fixture
 def legacy_url(url: str) -> str:
-    """Return the URL of a database of the Go service with awkward rows."""
+    """Return the URL of a legacy Go service database that contains edge-case rows."""
     with psycopg.connect(url) as connection:
         legacy.create(connection)
         legacy.fill(connection)
@@ -34,7 +34,7 @@ def legacy_url(url: str) -> str:
 
 @pytest.fixture
 def alerts() -> Iterator[Table]:
-    """Yield the model of a table that a service declares on our Base."""
+    """Yield an application table that is declared on the library's `Base`."""
     model = Table("alerts", Base.metadata, Column("node_id", Text, ForeignKey("nodes.node_id"), primary_key=True))
     yield model
     Base.metadata.remove(model)
@@ -42,7 +42,7 @@ def alerts() -> Iterator[Table]:
 
 @pytest.fixture
 def admin(url: str) -> Iterator[Connection]:
-    """Yield a connection of a superuser, after the roles have been made."""
+    """Create the roles, and yield a superuser connection."""
     with psycopg.connect(url, autocommit=True) as connection:
         connection.execute(adapted(BEFORE, connection.info.dbname).encode())
         for role in ROLES:
@@ -54,7 +54,7 @@ def admin(url: str) -> Iterator[Connection]:
 
 @pytest.fixture
 def log_in(url: str, admin: Connection) -> As:
-    """Return what makes the URL of a role, after the migrator has made the tables."""
+    """Create the tables as the migrator, and return a function that maps a role to its URL."""
     del admin
     made = {role: as_user(url, role) for role in ROLES}
     schema.upgrade(made[MIGRATOR])

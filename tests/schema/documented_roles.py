@@ -1,4 +1,4 @@
-"""The roles of the document, for the tests of what they are granted."""
+"""The roles from the documentation, for the privilege tests."""
 
 from __future__ import annotations
 
@@ -21,18 +21,18 @@ As = Callable[[str], str]
 
 
 def adapted(statements: str, database: str) -> str:
-    """Return statements of the document for roles of this process only."""
+    """Rewrite documented statements to use this process's role names and the given database."""
     statements = re.sub(r"\bmesh_(migrator|service|reader)\b", rf"mesh_\1_{os.getpid()}", statements)
     return statements.replace("DATABASE mesh ", f"DATABASE {database} ")
 
 
 def grant(log_in: As, *, apply: bool = True) -> tuple[str, ...]:
-    """Grant the service and the reader what they need, as the migrator, and return the statements."""
+    """Grant the service and reader roles their privileges, as the migrator, and return the statements."""
     return schema.grants(log_in(MIGRATOR), service=SERVICE, reader=READER, apply=apply)
 
 
 def privileges(admin: Connection, role: str) -> dict[str, set[str]]:
-    """Return what a role was granted on each table and sequence."""
+    """Return a role's privileges on each table and sequence."""
     found: dict[str, set[str]] = {}
     for name, privilege in admin.execute(
         """

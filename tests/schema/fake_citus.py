@@ -1,4 +1,4 @@
-"""A stand-in for Citus on plain PostgreSQL: it answers what only Citus knows, and notes what is asked and done."""
+"""A fake Citus on plain PostgreSQL, which answers Citus-specific queries and records all statements."""
 
 from __future__ import annotations
 
@@ -15,27 +15,27 @@ _LIMITS = ("statement_timeout", "lock_timeout", "idle_in_transaction_session_tim
 
 
 class Citus:
-    """What a server with Citus says and does, as far as it is not plain PostgreSQL."""
+    """The simulated Citus state of a server, and the statements that the server received."""
 
     def __init__(self) -> None:
         self.methods: dict[str, str] = {}
         self.nodes = [(0, False), (1, True)]
         self.parameters = {"wal_level": "logical"}
         self.refused: dict[str, str] = {}
-        """The roles that workers do not let in."""
+        """Maps each worker to the role whose login it rejects."""
         self.before: dict[str, Callable[[], object]] = {}
-        """What others do once before a statement that contains this."""
+        """Maps a SQL fragment to a callback that runs once, before the first step that contains the fragment."""
         self.limits: dict[str, tuple[str, ...]] = {}
-        """The statements that were carried out, each with the limits of its session."""
+        """The distribution statements that were executed, each with its session's timeouts."""
         self.asked: list[str] = []
-        """All statements."""
+        """All statements received, in order."""
 
     @property
     def done(self) -> list[str]:
         return list(self.limits)
 
     def answer(self, query: str) -> str | None:
-        """Return a query with the same answer for plain PostgreSQL; None for one that may be asked there."""
+        """Return an equivalent query for plain PostgreSQL, or None if the query can run unchanged."""
         answers: dict[str, list[Any]] = {
             "pg_catalog.pg_dist_partition": [
                 f"('{table}'::regclass::oid::bigint, '{method}'::text)" for table, method in self.methods.items()
@@ -58,7 +58,7 @@ class Citus:
 
 
 class Session:
-    """A connection to the stand-in."""
+    """A connection to the fake Citus."""
 
     def __init__(self, citus: Citus, connection: Connection) -> None:
         self._citus, self._connection = citus, connection

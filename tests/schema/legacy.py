@@ -1,4 +1,4 @@
-"""A database as the earlier Go service made it: awkward rows, other systems' tables, and the service's statements."""
+"""A database of the legacy Go service: its schema, edge-case rows, other systems' tables and its statements."""
 
 from __future__ import annotations
 
@@ -113,7 +113,7 @@ CREATE FUNCTION touch() RETURNS trigger LANGUAGE plpgsql AS $$ BEGIN NEW.updated
 CREATE TRIGGER touch_mesh BEFORE UPDATE ON mesh FOR EACH ROW EXECUTE FUNCTION touch();
 """
 
-# Rows that are allowed, and as awkward as that goes.
+# Valid rows with extreme or unusual values.
 _ROWS = r"""
 CREATE TEMP TABLE moments ON COMMIT DROP AS SELECT number - 1 AS n, moment FROM unnest(ARRAY[
     '2024-03-31 02:30:00', -- no such time in Berlin
@@ -185,12 +185,12 @@ def ulid(prefix: str, number: int) -> str:
 
 
 def create(connection: Connection) -> None:
-    """Make the tables."""
+    """Create the legacy schema."""
     connection.execute((_IDS + _TABLES + _KEYED_TABLES + _OTHER_SYSTEMS).encode())
 
 
 def fill(connection: Connection) -> None:
-    """Store the rows."""
+    """Insert the sample rows."""
     connection.execute(_ROWS.encode())
     for message in _MESSAGES:
         connection.execute("INSERT INTO mesh_messages VALUES (%s, %s, %s, %s, %s, NULL)", message)
@@ -202,18 +202,18 @@ def fill(connection: Connection) -> None:
 
 
 STALE = [(0, 1), (1, 3), (2, 3)]
-"""The entries of the log, by term and index, that another of a higher term makes stale."""
+"""The (term, index) of each log entry that is superseded by an entry with a higher term."""
 
 
 def rows(url: str) -> dict[str, list[tuple[Any, ...]]]:
-    """Return every row as JSON without the columns of later revisions, stale entries of the log among the others."""
+    """Return all rows as JSON, without columns added by later revisions and including archived stale log entries."""
     found = {}
     for table in (*TABLES, *OTHER_TABLES):
         its_mesh = "mesh_id" if table == "nodes" else ""
         query = f"SELECT to_jsonb(t) - ARRAY[{_LATER}] - '{its_mesh}' FROM {table} AS t"
         if table == "mesh_consensus_log" and exists(url, "mesh_consensus_log_stale"):
             query += f" UNION ALL SELECT to_jsonb(t) - ARRAY[{_LATER}] FROM mesh_consensus_log_stale AS t"
-        # Times get a zone at some revision.
+        # A later revision adds a time zone to the timestamps.
         in_utc = f"SELECT replace(row::text, '+00:00', '') FROM ({query}) AS found (row)"
         found[table] = sorted(schema_helpers.rows(f"{url}&options=-ctimezone%3DUTC", in_utc))
     return found
@@ -248,12 +248,12 @@ def structure(url: str) -> list[tuple[Any, ...]]:
 
 
 def names(url: str, kind: str) -> set[str]:
-    """Return the names of all constraints, or of all indexes."""
+    """Return the names of all objects of a kind, such as "constraint" or "index"."""
     return {row[2] for row in structure(url) if row[0] == kind}
 
 
 def others(url: str) -> list[tuple[Any, ...]]:
-    """Return all that is not ours: tables, keys from and to them, views, triggers, functions, types, extensions."""
+    """Return all non-library objects: tables, their foreign keys, views, triggers, functions, types and extensions."""
     ours = ", ".join(f"'{name}'" for name in (*library_triggers.TRIGGERS, *library_triggers.OF_NODE_STATES))
     beside = schema_helpers.rows(
         url,
@@ -267,7 +267,7 @@ def others(url: str) -> list[tuple[Any, ...]]:
         ORDER BY 1, 2
         """,
     )
-    named = (*OTHER_TABLES, "-")  # a domain has constraints too
+    named = (*OTHER_TABLES, "-")  # The constraints of a domain have "-" as their table.
     theirs = [row for row in structure(url) if row[1] in named or row[3] == "ulid" or "REFERENCES regions" in row[3]]
     return beside + theirs
 
@@ -276,7 +276,7 @@ FIRST_LOG_INDEX = 1_000_000
 
 
 def statements(number: int) -> list[tuple[str, list[Any]]]:
-    """Return what the Go service says, with its parameters, for a number that no other round has."""
+    """Return the legacy Go service's statements with their parameters. `number` must be unique for each round."""
     name, index, node = f"go-{number}", FIRST_LOG_INDEX + number, ulid("node", 0)
     puts = [
         (

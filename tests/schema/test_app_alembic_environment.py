@@ -1,4 +1,4 @@
-"""A service's own tables beside ours: two Alembic environments in one database, which never see each other's."""
+"""Tests that the application's and the library's Alembic environments share a database without interfering."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ from tests.support.schema_helpers import check, downgrade, execute, new_role, ro
 
 pytestmark = pytest.mark.slow
 
-# The example of the document, up to its own upgrade.
+# The example from docs/schema.md, which creates the application's environment.
 DOCUMENT = (ROOT / "docs" / "schema.md").read_text()
 EXAMPLE = re.search(r"^```console\n(alembic init migrations.*?)^```", DOCUMENT, re.MULTILINE | re.DOTALL)
 OPERATORS = """
@@ -94,7 +94,7 @@ OURS, THEIRS = (f"SELECT version_num FROM {name} ORDER BY 1" for name in ("mesh_
 
 
 def run(service: Path, url: str, script: str) -> str:
-    """Run commands in the directory of a service, and return what they printed."""
+    """Run a shell script in the application's directory, and return its output."""
     path = f"{Path(sys.executable).parent}{os.pathsep}{os.environ['PATH']}"
     done = subprocess.run(
         ["bash", "-euo", "pipefail", "-c", f"exec 2>&1; {script}"],
@@ -111,7 +111,10 @@ def run(service: Path, url: str, script: str) -> str:
 
 @pytest.fixture(scope="module")
 def service(mesh_storage_databases: Databases, tmp_path_factory: pytest.TempPathFactory) -> Path:
-    """Return the directory of a service of two revisions: a table by itself, and the document's that refers to ours."""
+    """Return the directory of an application with two revisions.
+
+    The first adds a standalone table. The second adds the documented table, which references a library table.
+    """
     assert EXAMPLE is not None
     made = tmp_path_factory.mktemp("service")
     files, _, commands = EXAMPLE[1].partition("alembic upgrade head\n")
@@ -138,7 +141,7 @@ def service(mesh_storage_databases: Databases, tmp_path_factory: pytest.TempPath
         "theirs 0001, ours 0005, theirs head, ours head",
     ],
 )
-def test_two_environments_upgrade_in_any_order(url: str, service: Path, order: str) -> None:
+def test_application_and_library_migrations_can_run_in_any_order(url: str, service: Path, order: str) -> None:
     for step in order.split(", "):
         who, revision = step.split()
         if who == "ours":
@@ -159,7 +162,7 @@ def test_two_environments_upgrade_in_any_order(url: str, service: Path, order: s
     assert rows(url, "SELECT FROM alerts") == []
 
 
-def test_each_goes_back_without_the_other(url: str, service: Path) -> None:
+def test_application_and_library_schemas_downgrade_independently(url: str, service: Path) -> None:
     schema.upgrade(url)
     run(service, url, "alembic upgrade head && alembic downgrade base")
     check(url)
@@ -174,21 +177,23 @@ def test_each_goes_back_without_the_other(url: str, service: Path) -> None:
 @pytest.mark.parametrize(
     "by", ["alembic upgrade head", f"python -c '{ON_A_CONNECTION}'"], ids=["command", "connection"]
 )
-def test_many_upgrade_at_once(mesh_storage_url: str, service: Path, by: str) -> None:
+def test_concurrent_application_upgrades_apply_each_revision_once(
+    mesh_storage_url: str, service: Path, by: str
+) -> None:
     with ThreadPoolExecutor(3) as threads:
         said = [*threads.map(run, [service] * 3, [mesh_storage_url] * 3, [by] * 3)]
     assert "".join(said).count("Running upgrade 0001 -> 0002") == 1
     assert rows(mesh_storage_url, THEIRS) == [("0002",)]
 
 
-def test_an_environment_that_configures_alembic_itself(mesh_storage_url: str, service: Path, tmp_path: Path) -> None:
+def test_custom_alembic_env_can_use_include_object_filter(mesh_storage_url: str, service: Path, tmp_path: Path) -> None:
     shutil.copytree(service, tmp_path, dirs_exist_ok=True)
     (tmp_path / "migrations" / "env.py").write_text(FORMER_ENVIRONMENT)
     execute(mesh_storage_url, "CREATE TABLE billing (a int)", "CREATE TABLE mesh_later (a int)")
     assert "No new upgrade operations" in run(tmp_path, mesh_storage_url, "alembic upgrade head && alembic check")
 
 
-def test_the_tests_of_a_service_have_its_tables(service: Path, tmp_path: Path) -> None:
+def test_mesh_storage_prepare_fixture_creates_application_tables_for_tests(service: Path, tmp_path: Path) -> None:
     assert CONFTEST is not None
     shutil.copytree(service, tmp_path, dirs_exist_ok=True)
     (tmp_path / "conftest.py").write_text(CONFTEST[1])
@@ -197,7 +202,7 @@ def test_the_tests_of_a_service_have_its_tables(service: Path, tmp_path: Path) -
 
 
 def changes(url: str, target: Any, **options: Any) -> list[Any]:
-    """Return what an environment with our filter would change in a database."""
+    """Return the changes that autogenerate detects with the library's `include_object` filter."""
     address = sqlalchemy.make_url(url).set(drivername="postgresql+psycopg")
     with sqlalchemy.create_engine(address, poolclass=sqlalchemy.NullPool).connect() as connection:
         options["include_object"] = schema.include_object
@@ -206,7 +211,7 @@ def changes(url: str, target: Any, **options: Any) -> list[Any]:
 
 @pytest.mark.filterwarnings("ignore:Can't validate argument 'dialect_options':sqlalchemy.exc.SAWarning")
 @pytest.mark.parametrize("base", ["its own", "ours", "both"])
-def test_a_service_sees_nothing_of_ours_in_an_adopted_database_either(legacy_url: str, base: str) -> None:
+def test_autogenerate_ignores_library_tables_in_adopted_legacy_database(legacy_url: str, base: str) -> None:
     own = MetaData()
     Table("alerts", own, Column("node_id", Text, ForeignKey(Node.__table__.c.node_id), primary_key=True))
     target = {"its own": own, "ours": Base.metadata, "both": [Base.metadata, own]}[base]
@@ -215,11 +220,11 @@ def test_a_service_sees_nothing_of_ours_in_an_adopted_database_either(legacy_url
     if base != "ours":
         assert ("add_table", "alerts") in [(each[0], each[1].name) for each in changes(legacy_url, target)]
         execute(legacy_url, "CREATE TABLE alerts (node_id text PRIMARY KEY REFERENCES nodes (node_id))")
-    others = {*legacy.OTHER_TABLES, "billing_by_node"}  # which are the service's to leave out
+    others = {*legacy.OTHER_TABLES, "billing_by_node"}  # The application must exclude these tables itself.
     assert {each[1].name for each in changes(legacy_url, target)} == others
 
 
-def test_a_table_of_the_same_name_in_a_schema_of_the_services_is_the_services(mesh_storage_url: str) -> None:
+def test_autogenerate_includes_same_named_table_in_application_schema(mesh_storage_url: str) -> None:
     own = MetaData()
     Table("nodes", own, Column("id", Text, primary_key=True), schema="app")
     execute(mesh_storage_url, "CREATE SCHEMA app")
@@ -232,9 +237,9 @@ def test_a_table_of_the_same_name_in_a_schema_of_the_services_is_the_services(me
 
 
 def to_former(url: str, *theirs: str) -> None:
-    """Put the revision into the table where it was up to 0009, beside revisions of a service."""
+    """Move the revision to `alembic_version`, where it was stored up to 0009, and add application revisions."""
     downgrade(url, min(*rows(url, OURS)[0], "0009"))
-    execute(  # at revision 0001, a downgrade leaves the name as it is
+    execute(  # At revision 0001, a downgrade does not rename the table.
         url,
         f"DROP TABLE IF EXISTS {table_names.REVISION_TABLE}",
         f"ALTER INDEX IF EXISTS {table_names.VERSION_TABLE}_pkc RENAME TO alembic_version_pkc",
@@ -243,7 +248,7 @@ def to_former(url: str, *theirs: str) -> None:
     execute(url, *(f"INSERT INTO alembic_version VALUES ('{revision}')" for revision in theirs))
 
 
-def test_a_version_table_of_the_services_stays_the_services_after_a_downgrade(url: str) -> None:
+def test_downgrade_leaves_application_alembic_version_table_untouched(url: str) -> None:
     schema.upgrade(url)
     execute(url, "CREATE TABLE alembic_version (version_num text)", "INSERT INTO alembic_version VALUES ('x')")
     downgrade(url, "0009")
@@ -252,7 +257,9 @@ def test_a_version_table_of_the_services_stays_the_services_after_a_downgrade(ur
 
 @pytest.mark.parametrize("revision", schema.revisions()[:9])
 @pytest.mark.parametrize("theirs", [(), ("9999", "abc")], ids=["alone", "beside theirs"])
-def test_a_version_table_of_the_former_name_is_taken_over(url: str, revision: str, theirs: tuple[str, ...]) -> None:
+def test_upgrade_moves_library_revision_out_of_alembic_version_table(
+    url: str, revision: str, theirs: tuple[str, ...]
+) -> None:
     schema.upgrade(url, revision)
     to_former(url, *theirs)
     with psycopg.connect(url) as connection:
@@ -267,7 +274,7 @@ def test_a_version_table_of_the_former_name_is_taken_over(url: str, revision: st
 
 
 @pytest.mark.parametrize("theirs", [(), ("a1b2c3",)], ids=["alone", "shared"])
-def test_who_could_read_the_revision_still_can(url: str, theirs: tuple[str, ...]) -> None:
+def test_upgrade_preserves_read_grants_on_version_table(url: str, theirs: tuple[str, ...]) -> None:
     schema.upgrade(url)
     to_former(url, *theirs)
     with new_role(url, "GRANT SELECT ON alembic_version TO", name=f"the \"reader' {os.getpid()}") as reader:
@@ -280,7 +287,7 @@ def test_who_could_read_the_revision_still_can(url: str, theirs: tuple[str, ...]
         assert found == [(True,), (True,)]
 
 
-def test_a_revision_of_the_services_that_is_called_like_one_of_ours_stays_the_services(url: str, service: Path) -> None:
+def test_upgrade_ignores_application_revision_with_same_id_as_library_revision(url: str, service: Path) -> None:
     run(service, url, "alembic stamp 0001")
     with psycopg.connect(url) as connection:
         legacy.create(connection)
@@ -290,7 +297,7 @@ def test_a_revision_of_the_services_that_is_called_like_one_of_ours_stays_the_se
 
 
 @pytest.mark.parametrize(("first", "second"), [("0003", "0007"), ("0007", "0003")])
-def test_of_two_revisions_in_one_table_that_of_the_tables_is_ours(url: str, first: str, second: str) -> None:
+def test_upgrade_picks_revision_matching_tables_from_shared_version_table(url: str, first: str, second: str) -> None:
     schema.upgrade(url, "0007")
     to_former(url)
     execute(url, "DELETE FROM alembic_version", f"INSERT INTO alembic_version VALUES ('{first}'), ('{second}')")
@@ -299,7 +306,7 @@ def test_of_two_revisions_in_one_table_that_of_the_tables_is_ours(url: str, firs
 
 
 @pytest.mark.parametrize("table", ["alembic_version", "mesh_alembic_version"])
-def test_of_two_revisions_that_may_both_be_ours_none_is_taken(url: str, table: str) -> None:
+def test_upgrade_and_open_reject_ambiguous_library_revisions(url: str, table: str) -> None:
     schema.upgrade(url, "0007")
     if table == "alembic_version":
         to_former(url)
@@ -311,7 +318,7 @@ def test_of_two_revisions_that_may_both_be_ours_none_is_taken(url: str, table: s
 
 
 @pytest.mark.parametrize("theirs", [(), ("a1b2c3",)], ids=["alone", "shared"])
-def test_many_take_it_over_at_once(url: str, theirs: tuple[str, ...]) -> None:
+def test_concurrent_upgrades_migrate_old_version_table_safely(url: str, theirs: tuple[str, ...]) -> None:
     schema.upgrade(url, "0004")
     to_former(url, *theirs)
     with ThreadPoolExecutor(4) as threads:
@@ -322,7 +329,7 @@ def test_many_take_it_over_at_once(url: str, theirs: tuple[str, ...]) -> None:
     assert rows(url, OURS) == [(schema.head(),)]
 
 
-def test_it_waits_for_a_migration_of_the_service(url: str) -> None:
+def test_upgrade_waits_for_running_application_migration(url: str) -> None:
     schema.upgrade(url)
     to_former(url, "a1b2c3")
     with psycopg.connect(url) as migration, ThreadPoolExecutor(1) as threads:
@@ -335,7 +342,7 @@ def test_it_waits_for_a_migration_of_the_service(url: str) -> None:
     assert rows(url, THEIRS) == [("d4e5f6",)]
 
 
-def test_a_version_table_in_another_schema_than_the_tables_is_named(legacy_url: str) -> None:
+def test_upgrade_reports_version_table_in_wrong_schema_with_fix(legacy_url: str) -> None:
     schema.upgrade(legacy_url, "0005")
     to_former(legacy_url)
     execute(legacy_url, "CREATE SCHEMA own", "ALTER TABLE alembic_version SET SCHEMA own")
@@ -346,7 +353,7 @@ def test_a_version_table_in_another_schema_than_the_tables_is_named(legacy_url: 
     schema.upgrade(url)
 
 
-def test_backups_leave_the_revision_of_a_service_alone(
+def test_backup_and_restore_leave_application_alembic_revision_untouched(
     url: str, mesh_storage_databases: Databases, tmp_path: Path
 ) -> None:
     schema.upgrade(url)

@@ -1,4 +1,4 @@
-"""What roles have on a service's own tables: on the first, on later ones, and on nothing that is somebody else's."""
+"""Tests that roles get privileges on new application tables automatically, and none on unrelated tables."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ LATER = """op.execute('''
 
 @pytest.fixture
 def environment(tmp_path: Path, admin: Connection) -> Environment:
-    """Return the environment of a service whose second revision adds tables, and creates one anew."""
+    """Return an application environment whose second revision adds tables and recreates an existing table."""
     made = Environment(tmp_path / "migrations")
     for name, namespace in (("sites", None), ("events", None), ("The 100% plans", "app")):
         Table(name, made.metadata, Column("id", Integer, primary_key=True), schema=namespace)
@@ -40,7 +40,7 @@ def environment(tmp_path: Path, admin: Connection) -> Environment:
     return made
 
 
-def test_tables_of_later_revisions_get_what_those_before_have(
+def test_new_application_tables_get_same_grants_as_existing_tables(
     admin: Connection, log_in: As, environment: Environment
 ) -> None:
     environment.upgrade(log_in(MIGRATOR), "0001")
@@ -56,18 +56,20 @@ def test_tables_of_later_revisions_get_what_those_before_have(
     found = privileges(admin, SERVICE)
     assert found["sites"] == found["events"] == found["The 100% plans"] == WRITES
     assert "january" not in found, "it is written through its table"
-    execute(log_in(MIGRATOR), "DROP TABLE billing")  # which is not for the reader
+    execute(log_in(MIGRATOR), "DROP TABLE billing")  # The reader has no privileges on this table.
     dump = client_tools.find(admin.info.server_version // 10_000).directory / "pg_dump"
     said = subprocess.run([dump, log_in(READER)], capture_output=True, text=True, timeout=60, check=True).stdout
     assert "2026-01-15" in said
-    # Nothing is left for the command to add, or to take back.
+    # Running `grants` again grants and revokes nothing.
     before = privileges(admin, SERVICE), privileges(admin, READER)
     own = ["sites", "events", "app.The 100% plans"]
     schema.grants(log_in(MIGRATOR), service=SERVICE, reader=READER, tables=own, apply=True)
     assert (privileges(admin, SERVICE), privileges(admin, READER)) == before
 
 
-def test_the_first_tables_get_what_roles_have_on_ours(admin: Connection, log_in: As, environment: Environment) -> None:
+def test_first_application_tables_are_granted_to_library_roles(
+    admin: Connection, log_in: As, environment: Environment
+) -> None:
     grant(log_in)
     execute(log_in(MIGRATOR), "CREATE TABLE billing (a int)")
     environment.upgrade(log_in(MIGRATOR))
@@ -77,7 +79,9 @@ def test_the_first_tables_get_what_roles_have_on_ours(admin: Connection, log_in:
     assert "billing" not in found.keys() | read.keys()
 
 
-def test_a_table_without_a_model_is_granted_too(admin: Connection, log_in: As, tmp_path: Path) -> None:
+def test_application_table_without_model_is_granted_automatically(
+    admin: Connection, log_in: As, tmp_path: Path
+) -> None:
     grant(log_in)
     without = Environment(tmp_path / "without")
     without.revise(SITES)
@@ -89,7 +93,7 @@ def test_a_table_without_a_model_is_granted_too(admin: Connection, log_in: As, t
     assert "all_sites" not in privileges(admin, READER), "a view may be there to hide something"
 
 
-def test_of_several_services_none_gets_the_first_tables(
+def test_automatic_grants_skip_first_tables_when_several_service_roles_exist(
     admin: Connection, log_in: As, environment: Environment
 ) -> None:
     grant(log_in)
@@ -103,7 +107,7 @@ def test_of_several_services_none_gets_the_first_tables(
         assert privileges(admin, another).keys() & {"sites", "events"} == set()
 
 
-def test_what_is_beyond_need_on_own_tables_is_taken_back(
+def test_grants_revokes_excess_privileges_on_application_tables(
     admin: Connection, log_in: As, environment: Environment
 ) -> None:
     environment.upgrade(log_in(MIGRATOR))
@@ -117,7 +121,7 @@ def test_what_is_beyond_need_on_own_tables_is_taken_back(
     assert found["billing"] == read["billing"] > WRITES
 
 
-def test_a_forgotten_table_is_told(
+def test_roles_command_warns_when_application_tables_have_no_grants(
     log_in: As, environment: Environment, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     monkeypatch.setenv("MESH_STORAGE_URL", log_in(MIGRATOR))

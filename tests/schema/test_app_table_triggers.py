@@ -1,4 +1,4 @@
-"""The triggers by which a service's own tables are watched: made by its migrations, repaired, and removed."""
+"""Tests for creating, repairing and removing the triggers that make application tables watchable."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ def watch(url: str, table: str) -> None:
     migrate(url, lambda op: schema.watch_table(op, table))
 
 
-# What cannot be watched
+# Unsupported tables
 
 PARTITIONED = """
     CREATE TABLE sites (id int PRIMARY KEY) PARTITION BY LIST (id);
@@ -67,14 +67,16 @@ PARTITIONED = """
         ("", None, "must be the name of a table"),
     ],
 )
-def test_what_cannot_be_watched_is_refused_by_name(mesh_storage_url: str, made: str, name: Any, words: str) -> None:
+def test_watch_table_rejects_unsupported_tables_with_specific_error(
+    mesh_storage_url: str, made: str, name: Any, words: str
+) -> None:
     execute(mesh_storage_url, made)
     with pytest.raises(InvalidInputError, match=words):
         watch(mesh_storage_url, name)
     assert (rows(mesh_storage_url, TRIGGERS), rows(mesh_storage_url, ROUTINES)) == ([], [(0,)])
 
 
-def test_a_table_with_the_name_of_a_repository_is_watched_by_that_of_its_schema_too(
+def test_table_named_like_repository_is_watchable_by_qualified_name(
     mesh_storage: MeshStorage, mesh_storage_url: str
 ) -> None:
     execute(mesh_storage_url, "CREATE TABLE state (id int PRIMARY KEY)", "INSERT INTO state VALUES (1)")
@@ -84,7 +86,7 @@ def test_a_table_with_the_name_of_a_repository_is_watched_by_that_of_its_schema_
     assert changed(mesh_storage, None, "public.state", "state").keys() == {"1", "a"}
 
 
-def test_the_schema_must_be_there_first(mesh_storage_url: str) -> None:
+def test_watch_table_requires_upgraded_library_schema(mesh_storage_url: str) -> None:
     execute(mesh_storage_url, "CREATE TABLE sites (id int PRIMARY KEY)")
     downgrade(mesh_storage_url, "0016")
     with pytest.raises(SchemaMismatchError, match="run mesh-storage upgrade first"):
@@ -101,10 +103,10 @@ QUICK = settings(
 
 @QUICK
 @given(place=st.tuples(TEXTS, TEXTS), columns=st.lists(TEXTS, min_size=1, max_size=3, unique=True), value=TEXTS)
-def test_names_and_keys_may_be_any_text(
+def test_watch_table_supports_arbitrary_characters_in_names_and_keys(
     mesh_storage: MeshStorage, mesh_storage_url: str, place: tuple[str, str], columns: list[str], value: str
 ) -> None:
-    """Carried out as the SQL that is written, with names that SQL, SQLAlchemy and psycopg might take for theirs."""
+    """Run the generated SQL with names that contain characters special to SQL, SQLAlchemy or psycopg."""
     namespace, table = f"own {place[0]}", place[1]
     names = [sql.Identifier(name) for name in columns]
     own = sql.Identifier(namespace, table)
@@ -144,7 +146,9 @@ KEYS = {
 
 
 @pytest.mark.parametrize("kind", KEYS)
-def test_a_key_has_one_text_in_every_session(mesh_storage: MeshStorage, mesh_storage_url: str, kind: str) -> None:
+def test_change_key_format_is_independent_of_session_settings(
+    mesh_storage: MeshStorage, mesh_storage_url: str, kind: str
+) -> None:
     value, expected = KEYS[kind]
     execute(
         mesh_storage_url,
@@ -166,10 +170,12 @@ def test_a_key_has_one_text_in_every_session(mesh_storage: MeshStorage, mesh_sto
         assert (change.key, change.entry["name"]) == (expected, "new")
 
 
-# Every writer, every partition
+# Partitions and replicated writes
 
 
-def test_partitions_and_copies_of_rows_are_watched(mesh_storage: MeshStorage, mesh_storage_url: str) -> None:
+def test_watch_table_captures_writes_to_partitions_and_replicated_rows(
+    mesh_storage: MeshStorage, mesh_storage_url: str
+) -> None:
     execute(
         mesh_storage_url,
         "CREATE TABLE sites (id int PRIMARY KEY, name text) PARTITION BY RANGE (id)",
@@ -199,7 +205,7 @@ def test_partitions_and_copies_of_rows_are_watched(mesh_storage: MeshStorage, me
         changed(mesh_storage, cursor, "sites")
 
 
-def test_a_watched_table_may_become_a_partition_of_another(mesh_storage: MeshStorage, mesh_storage_url: str) -> None:
+def test_watched_table_can_be_attached_as_partition(mesh_storage: MeshStorage, mesh_storage_url: str) -> None:
     execute(
         mesh_storage_url,
         "CREATE TABLE sites (id int PRIMARY KEY) PARTITION BY RANGE (id)",
@@ -220,10 +226,12 @@ def test_a_watched_table_may_become_a_partition_of_another(mesh_storage: MeshSto
     assert changed(mesh_storage, cursor, "sites").keys() == {"1", "2"}
 
 
-# After a change of the key, or of the name
+# Changed keys and renamed tables
 
 
-def test_it_is_renewed_with_the_key_and_follows_the_name(mesh_storage: MeshStorage, mesh_storage_url: str) -> None:
+def test_watch_table_handles_changed_primary_key_and_renamed_table(
+    mesh_storage: MeshStorage, mesh_storage_url: str
+) -> None:
     execute(mesh_storage_url, "CREATE TABLE sites (id text PRIMARY KEY, name text)")
     watch(mesh_storage_url, "sites")
     cursor = cursor_of(mesh_storage)
@@ -248,7 +256,7 @@ def test_it_is_renewed_with_the_key_and_follows_the_name(mesh_storage: MeshStora
     migrate(mesh_storage_url, lambda op: schema.unwatch_table(op, "places"))
 
 
-def test_it_does_not_wait_for_long_and_leaves_the_limits_of_the_migration(mesh_storage_url: str) -> None:
+def test_watch_table_respects_and_preserves_migration_lock_timeout(mesh_storage_url: str) -> None:
     execute(mesh_storage_url, "CREATE TABLE sites (id int PRIMARY KEY)")
 
     def limited(op: Any) -> None:
@@ -265,10 +273,10 @@ def test_it_does_not_wait_for_long_and_leaves_the_limits_of_the_migration(mesh_s
     migrate(mesh_storage_url, limited)
 
 
-# Who may log changes
+# Privileges
 
 
-def test_only_who_is_granted_it_may_log_changes(mesh_storage: MeshStorage, mesh_storage_url: str) -> None:
+def test_watch_table_requires_privilege_to_write_change_log(mesh_storage: MeshStorage, mesh_storage_url: str) -> None:
     with new_role(mesh_storage_url, "GRANT CREATE ON SCHEMA public TO", name=f"mesh_own_{os.getpid()}") as role:
         execute(mesh_storage_url, f"ALTER ROLE {role} LOGIN PASSWORD 'hush'")
         theirs = as_user(mesh_storage_url, role)
@@ -289,7 +297,7 @@ def test_only_who_is_granted_it_may_log_changes(mesh_storage: MeshStorage, mesh_
         assert rows(mesh_storage_url, others) == [(0,)]
 
 
-def test_what_policies_hide_is_not_told(mesh_storage_url: str) -> None:
+def test_watch_fails_when_row_level_security_hides_rows(mesh_storage_url: str) -> None:
     execute(
         mesh_storage_url,
         "CREATE TABLE sites (id int PRIMARY KEY, owner text)",
@@ -308,10 +316,12 @@ def test_what_policies_hide_is_not_told(mesh_storage_url: str) -> None:
             assert changed(theirs, None, "sites").keys() == {"1"}
 
 
-# When they are missing
+# Missing triggers
 
 
-def test_missing_triggers_are_noticed_and_repaired(mesh_storage: MeshStorage, mesh_storage_url: str) -> None:
+def test_health_detects_and_repair_restores_missing_watch_triggers(
+    mesh_storage: MeshStorage, mesh_storage_url: str
+) -> None:
     execute(mesh_storage_url, "CREATE TABLE sites (id int PRIMARY KEY)", "CREATE TABLE places (id int PRIMARY KEY)")
     for table in ("sites", "places"):
         watch(mesh_storage_url, table)
@@ -321,7 +331,7 @@ def test_missing_triggers_are_noticed_and_repaired(mesh_storage: MeshStorage, me
         mesh_storage_url,
         "ALTER TABLE sites DISABLE TRIGGER USER",
         "INSERT INTO sites VALUES (1)",
-        "ALTER TABLE sites ENABLE TRIGGER USER",  # as pg_dump writes it: no longer ALWAYS
+        "ALTER TABLE sites ENABLE TRIGGER USER",  # pg_dump writes this statement, which loses ENABLE ALWAYS.
         "DROP TRIGGER mesh_watch_rows ON places",
     )
     broken = (
@@ -339,7 +349,7 @@ def test_missing_triggers_are_noticed_and_repaired(mesh_storage: MeshStorage, me
     assert changed(mesh_storage, cursor, "sites", "places").keys() == {"2", "3"}
 
 
-def test_they_go_with_the_log_and_writers_go_on(mesh_storage_url: str) -> None:
+def test_watched_table_stays_writable_after_downgrade_removes_watch_support(mesh_storage_url: str) -> None:
     execute(mesh_storage_url, "CREATE TABLE sites (id int PRIMARY KEY)")
     watch(mesh_storage_url, "sites")
     with pytest.raises(ConflictError, match=r"cannot hold watched tables of services \(1\); nothing was changed"):
@@ -353,7 +363,7 @@ def test_they_go_with_the_log_and_writers_go_on(mesh_storage_url: str) -> None:
         assert changed(storage, None, "sites").keys() == {"1"}
 
 
-def test_they_come_with_the_table_from_a_backup(
+def test_watch_triggers_survive_backup_and_restore(
     mesh_storage: MeshStorage, mesh_storage_url: str, mesh_storage_databases: Databases, tmp_path: Path
 ) -> None:
     execute(mesh_storage_url, "CREATE TABLE sites (id int PRIMARY KEY)", "INSERT INTO sites VALUES (1)")

@@ -51,7 +51,9 @@ def connected(url: str, mode: str) -> Iterator[sqlalchemy.Connection]:
 
 
 @pytest.mark.parametrize("revision", [None, "0009", "0022"])
-def test_upgrade_deploys_a_missing_or_outdated_schema(url: str, environment: Environment, revision: str | None) -> None:
+def test_application_upgrade_deploys_missing_or_outdated_library_schema(
+    url: str, environment: Environment, revision: str | None
+) -> None:
     if revision:
         schema.upgrade(url)
         schema.downgrade(revision, url)  # At 0009, the library's revision is in alembic_version.
@@ -59,20 +61,22 @@ def test_upgrade_deploys_a_missing_or_outdated_schema(url: str, environment: Env
     assert_deployed(url)
 
 
-def test_upgrade_deploys_when_the_application_is_at_its_head(mesh_storage_url: str, environment: Environment) -> None:
+def test_application_upgrade_deploys_library_even_without_pending_application_revisions(
+    mesh_storage_url: str, environment: Environment
+) -> None:
     environment.upgrade(mesh_storage_url)
     schema.downgrade("0022", mesh_storage_url)
     environment.upgrade(mesh_storage_url)
     assert_deployed(mesh_storage_url)
 
 
-def test_upgrade_adopts_a_database_of_the_go_service(legacy_url: str, tmp_path: Path) -> None:
+def test_application_upgrade_adopts_legacy_go_database(legacy_url: str, tmp_path: Path) -> None:
     Environment(tmp_path / "migrations").upgrade(legacy_url)  # This application has no revisions.
     MeshStorage.open(legacy_url).close()
 
 
 @pytest.mark.parametrize("mode", ["idle", "transaction", "autocommit", "autocommit transaction"])
-def test_upgrade_on_a_callers_connection_restores_its_state(
+def test_upgrade_restores_state_of_caller_supplied_connection(
     legacy_url: str, environment: Environment, mode: str
 ) -> None:
     with connected(f"{legacy_url}&options=-ctimezone%3DAsia/Tokyo", mode) as connection:
@@ -88,7 +92,9 @@ def test_upgrade_on_a_callers_connection_restores_its_state(
 
 
 @pytest.mark.parametrize("in_transaction", [False, True])
-def test_upgrade_on_an_async_connection(url: str, environment: Environment, in_transaction: bool) -> None:
+def test_application_upgrade_works_on_async_connection(
+    url: str, environment: Environment, in_transaction: bool
+) -> None:
     async def upgrade() -> None:
         engine = create_async_engine(engine_of(url).url, poolclass=sqlalchemy.NullPool)
         async with engine.begin() if in_transaction else engine.connect() as connection:
@@ -99,11 +105,12 @@ def test_upgrade_on_an_async_connection(url: str, environment: Environment, in_t
     assert_deployed(url)
 
 
-def test_rollback_of_the_callers_transaction_undoes_the_deployment(url: str, environment: Environment) -> None:
+def test_rolling_back_caller_transaction_undoes_library_schema_deployment(url: str, environment: Environment) -> None:
     execute(
         url,
         "CREATE FUNCTION audit() RETURNS event_trigger LANGUAGE plpgsql AS 'BEGIN END'",
-        "CREATE EVENT TRIGGER audit ON ddl_command_end EXECUTE FUNCTION audit()",  # This starts the adoption's trials.
+        # An event trigger makes the legacy preflight run its trial statements.
+        "CREATE EVENT TRIGGER audit ON ddl_command_end EXECUTE FUNCTION audit()",
     )
     with engine_of(url).connect() as connection:
         connection.exec_driver_sql("CREATE TABLE earlier (id int)")
@@ -112,13 +119,15 @@ def test_rollback_of_the_callers_transaction_undoes_the_deployment(url: str, env
     assert rows(url, LIBRARY_TABLES) == []
 
 
-def test_upgrade_in_a_transaction_checks_the_go_services_rows(legacy_url: str, environment: Environment) -> None:
+def test_upgrade_inside_caller_transaction_rejects_invalid_legacy_rows(
+    legacy_url: str, environment: Environment
+) -> None:
     execute(legacy_url, "UPDATE nodes SET port = 0")
     with pytest.raises(ConflictError, match="nothing was changed"), connected(legacy_url, "transaction") as connection:
         command.upgrade(environment.config(connection=connection), "head")
 
 
-def test_pooled_connection_deploys_the_library_only_in_a_transaction(url: str, environment: Environment) -> None:
+def test_upgrade_through_pgbouncer_deploys_library_only_inside_transaction(url: str, environment: Environment) -> None:
     with pgbouncer(url, sessions=1) as pooled:
         engine = engine_of(pooled, connect_args={"prepare_threshold": None})
         with pytest.raises(ConfigurationError, match="goes through a pooler"):
@@ -132,7 +141,7 @@ def test_pooled_connection_deploys_the_library_only_in_a_transaction(url: str, e
     assert_deployed(url)
 
 
-def test_other_commands_deploy_nothing(url: str, tmp_path: Path) -> None:
+def test_alembic_commands_other_than_upgrade_do_not_deploy_library(url: str, tmp_path: Path) -> None:
     environment = Environment(tmp_path / "migrations")
     environment.revise(url=url)
     config = environment.config(url=url)
@@ -154,7 +163,7 @@ def test_offline_script_names_the_required_library_revision(environment: Environ
     assert script.count("CREATE TABLE") == 2
 
 
-def test_newer_schema_is_kept_if_compatible_and_reported_if_not(
+def test_application_upgrade_accepts_newer_library_schema_only_if_compatible(
     mesh_storage_url: str, environment: Environment
 ) -> None:
     execute(mesh_storage_url, "UPDATE mesh_revision SET version_num = '9999'")
@@ -185,9 +194,7 @@ def test_application_role_needs_no_ownership_unless_the_schema_is_outdated(
 @pytest.mark.parametrize(
     ("revision", "query"), [("0003", "SELECT created FROM nodes"), ("0023", "SELECT to_node FROM mesh_messages")]
 )
-def test_type_change_invalidates_prepared_statements_until_they_are_prepared_again(
-    url: str, revision: str, query: str
-) -> None:
+def test_column_type_migration_invalidates_existing_prepared_statements(url: str, revision: str, query: str) -> None:
     """docs/schema.md describes this error for the Go service."""
     schema.upgrade(url, f"{int(revision) - 1:04}")
     with psycopg.connect(url, autocommit=True) as client:

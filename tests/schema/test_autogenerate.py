@@ -1,4 +1,4 @@
-"""Alembic's own environment, as `alembic init` writes it, on a database with our tables: it leaves them alone."""
+"""Tests that autogenerate in a default `alembic init` environment ignores the library's tables."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ TARGETS = {
 }
 
 
-# As alembic-utils compares functions and triggers.
+# This compares functions and triggers in the same way as alembic-utils.
 ENTITIES = """
 from types import SimpleNamespace
 
@@ -47,7 +47,7 @@ TARGETS["beside others"] = ENTITIES
 
 
 def compared(url: str, directory: Path, target: str, first: str = "") -> str:
-    """Return what `alembic check` says in a new environment, in a program that begins with some code."""
+    """Return the output of `alembic check` in a new environment, after running the code in `first`."""
     command.init(Config(directory / "alembic.ini"), str(directory / "migrations"))
     env = directory / "migrations" / "env.py"
     env.write_text(env.read_text().replace("target_metadata = None", TARGETS[target]))
@@ -62,10 +62,10 @@ def compared(url: str, directory: Path, target: str, first: str = "") -> str:
 
 
 @pytest.mark.parametrize("target", TARGETS)
-def test_what_is_ours_or_an_extensions_is_left_alone(mesh_storage_url: str, tmp_path: Path, target: str) -> None:
+def test_autogenerate_ignores_library_and_extension_objects(mesh_storage_url: str, tmp_path: Path, target: str) -> None:
     execute(
         mesh_storage_url,
-        "CREATE TABLE spatial_ref_sys (srid int PRIMARY KEY)",  # as PostGIS has one
+        "CREATE TABLE spatial_ref_sys (srid int PRIMARY KEY)",  # PostGIS has such a table.
         "ALTER EXTENSION plpgsql ADD TABLE spatial_ref_sys",
     )
     assert "No new upgrade operations" in compared(mesh_storage_url, tmp_path / "a", target)
@@ -82,7 +82,9 @@ def test_what_is_ours_or_an_extensions_is_left_alone(mesh_storage_url: str, tmp_
     )
 
 
-def test_our_models_may_be_imported_before_alembic(mesh_storage_url: str, tmp_path: Path) -> None:
+def test_autogenerate_ignores_library_tables_when_models_are_imported_before_alembic(
+    mesh_storage_url: str, tmp_path: Path
+) -> None:
     first = "import sys, mesh_storage.models; assert 'alembic' not in sys.modules"
     assert "No new upgrade operations" in compared(mesh_storage_url, tmp_path, "our Base", first)
 
@@ -93,12 +95,12 @@ UNKNOWN = (
     table_names.VERSION_TABLE,
     "mesh_consensus_log_stale",
 )
-"""Our tables that have no model."""
+"""The library tables that have no model."""
 STORED = "SELECT relname, reloptions FROM pg_class WHERE relkind = 'r' AND relname LIKE 'mesh%' ORDER BY 1"
 
 
 @pytest.mark.parametrize("made", ["by create_all", "and partly dropped"])
-def test_an_upgrade_knows_tables_again_that_have_no_revision(url: str, mesh_storage_url: str, made: str) -> None:
+def test_upgrade_adopts_library_tables_without_recorded_revision(url: str, mesh_storage_url: str, made: str) -> None:
     if made == "by create_all":
         engine = sqlalchemy.create_engine(sqlalchemy.make_url(url).set(drivername="postgresql+psycopg"))
         Base.metadata.create_all(engine)
@@ -120,7 +122,7 @@ def test_an_upgrade_knows_tables_again_that_have_no_revision(url: str, mesh_stor
 @pytest.mark.parametrize(
     "dropped", [table_names.LOG, table_names.EPOCH, f"{table_names.LOG}, {table_names.REVISION_TABLE}"]
 )
-def test_a_log_of_changes_that_was_dropped_comes_back_as_the_error_says(
+def test_dropped_change_log_is_recovered_by_following_error_instructions(
     url: str, mesh_storage_url: str, dropped: str
 ) -> None:
     schema.upgrade(url)
@@ -136,7 +138,7 @@ def test_a_log_of_changes_that_was_dropped_comes_back_as_the_error_says(
         assert storage.run(lambda uow: uow.state.count()) == 1
 
 
-def test_tables_of_the_same_names_in_another_database_are_not_ours(url: str, tmp_path: Path) -> None:
+def test_autogenerate_includes_same_named_tables_when_library_is_not_deployed(url: str, tmp_path: Path) -> None:
     execute(url, "CREATE TABLE nodes (a int)", "CREATE TABLE mesh_plans (a int)")
     said = compared(url, tmp_path, "its own")
     assert {*re.findall(r"'(\w+)', Table\('(\w+)'", said)} == {

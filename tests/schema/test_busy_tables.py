@@ -1,4 +1,4 @@
-"""Each revision, up and down, beside writers that use the tables in different orders and take their time."""
+"""Apply and revert each revision while slow writers use the tables in different orders."""
 
 from __future__ import annotations
 
@@ -22,9 +22,9 @@ pytestmark = pytest.mark.slow
 
 WRITERS, HOLD_S = 8, 0.15
 WITHIN_S = 60
-"""In which all revisions are applied, or reverted."""
+"""The time limit for applying, or reverting, all revisions."""
 LONGEST_S = 1.0
-"""For which a migration may hold a writer up."""
+"""The longest time that a migration may block a writer."""
 INSERTS = (
     "INSERT INTO mesh_state (key, value) VALUES ({number}, '')",
     "INSERT INTO mesh_runtime_config (key, value) VALUES ({number}, '1')",
@@ -33,26 +33,26 @@ INSERTS = (
     "INSERT INTO nodes (node_id, node_name, ip_address) VALUES ('node_' || lpad({number}, 26, '0'), {number}, '::1')",
     "INSERT INTO mesh (mesh_id, mesh_name) VALUES ('mesh_' || lpad({number}, 26, '0'), {number})",
 )
-"""What the earlier Go service writes, which every revision allows."""
+"""Inserts in the style of the legacy Go service, which are valid at every revision."""
 
 
 def timed(connection: psycopg.Connection[Any], sql: str) -> float:
-    """Execute a statement, and return its seconds on the server, with its triggers."""
-    # Both are one message, and the timestamp is that of its arrival.
+    """Execute a statement, and return its server-side duration in seconds, including triggers."""
+    # Both statements are sent in one message, and statement_timestamp() is the time when that message arrived.
     [(took,)] = connection.execute(f"{sql}; SELECT clock_timestamp() - statement_timestamp()".encode()).set_result(1)
     return took.total_seconds()
 
 
 class Writers:
-    """Threads that write to six tables in each transaction, each in an order of its own."""
+    """Threads that write to six tables in each transaction, starting at different tables."""
 
     def __init__(self, url: str) -> None:
         self._url, self._numbers, self._over = url, count(), threading.Event()
         self._waits: SimpleQueue[tuple[int, float]] = SimpleQueue()
-        """How many seconds each transaction's statements took on the server, which no pause of this process adds to."""
+        """The server-side duration of each transaction's statements, which excludes client-side delays."""
 
     def write(self, turn: int) -> int:
-        """Write until it is over, and return how many transactions there were."""
+        """Write until stopped, and return the number of transactions."""
         with psycopg.connect(self._url, prepare_threshold=None) as connection:
             for written in count():
                 if self._over.is_set():
@@ -66,7 +66,7 @@ class Writers:
         raise AssertionError("it is never over by itself")
 
     def longest_wait(self) -> float:
-        """Return the longest wait since the last call, once each writer has finished the transaction that it is in."""
+        """Wait for each writer to finish its current transaction, then return the longest wait since the last call."""
         waits = [self._waits.get()[1] for _ in range(self._waits.qsize())]
         unfinished = set(range(WRITERS))
         while unfinished:
@@ -77,7 +77,7 @@ class Writers:
 
     @contextmanager
     def running(self) -> Iterator[None]:
-        """Let them write during a block."""
+        """Run the writers for the duration of the block."""
         with ThreadPoolExecutor(WRITERS) as threads:
             running = [threads.submit(self.write, turn) for turn in range(WRITERS)]
             try:
@@ -87,8 +87,8 @@ class Writers:
                 self.written = sum(each.result() for each in running)
 
 
-def test_every_revision_gets_through_and_holds_nobody_up_for_long(url: str) -> None:
-    """Run it with `-rP` for the figures."""
+def test_migrations_block_concurrent_writers_for_less_than_one_second(url: str) -> None:
+    """Run this test with `-rP` to see the measurements."""
     schema.upgrade(url, "0001")
     writers = Writers(url)
     up = [(former, revision, partial(schema.upgrade, url)) for former, revision in pairwise(schema.revisions())]

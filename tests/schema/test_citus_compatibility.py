@@ -1,4 +1,4 @@
-"""Holds every statement against the rules of Citus, and the steps of a distribution against plain PostgreSQL."""
+"""Check every statement against Citus restrictions, and run the distribution steps on plain PostgreSQL."""
 
 from __future__ import annotations
 
@@ -51,7 +51,7 @@ CHANGING = re.compile(
 )
 ORDER = ("none", "one", "those of its rows", "all", "refused")
 REFUSED = ("messages.send to others", "messages.delete of a key of many receivers")
-"""The second sends what it deletes."""
+"""The calls that a distributed database rejects. The second call first sends the message that it deletes."""
 ONE_SERVER = (
     *(
         enqueue_sql.ENQUEUE[False],
@@ -72,8 +72,8 @@ def plain(statement: Statement) -> str:
 
 
 def statements() -> list[str]:
-    """Return the text of every statement of the library that names a distributed table."""
-    gc.unfreeze()  # what was imported is hidden
+    """Return the SQL of every library statement that uses a distributed table."""
+    gc.unfreeze()  # Frozen objects, which include everything imported, are hidden from gc.get_objects().
     found = {plain(each) for each in gc.get_objects() if isinstance(each, Statement)}
     gc.collect()
     gc.freeze()
@@ -81,7 +81,7 @@ def statements() -> list[str]:
 
 
 def shards(sql: str) -> str:
-    """Return the shards that a statement touches: a table is pinned to one by its distribution column."""
+    """Classify the shards that a statement touches. A filter on the distribution column selects one shard."""
     read, pinned = len(READ.findall(sql)), len(PINNED.findall(sql))
     if not read and not WRITTEN.search(sql):
         return "none"
@@ -94,14 +94,14 @@ def shards(sql: str) -> str:
 
 
 def documented() -> dict[str, str]:
-    """Return what docs/scaling.md says of each call."""
+    """Return the documented shard usage of each call."""
     lines = re.findall(r"^\| (none|one|those of its rows|all|refused) \| (.*) \|$", SCALING.read_text(), re.MULTILINE)
     return {name: label for label, names in lines for name in re.findall(r"`([^`]+)`", names)}
 
 
 @pytest.fixture
 def keyed_url(mesh_storage_url: str) -> str:
-    """Return the URL of a database after those steps of a distribution that plain PostgreSQL can do."""
+    """Return the URL of a database after running the distribution steps that plain PostgreSQL supports."""
     with psycopg.connect(mesh_storage_url, autocommit=True) as connection:
         for step in distribution.distribute(mesh_storage_url, apply=False).steps:
             if not any("citus" in each or "distribut" in each for each in step):
@@ -113,19 +113,19 @@ def keyed_url(mesh_storage_url: str) -> str:
 
 @pytest.fixture
 def keyed(keyed_url: str) -> Iterator[MeshStorage]:
-    """Yield a storage on that database."""
+    """Yield a storage on the `keyed_url` database."""
     with MeshStorage.open(keyed_url) as storage:
         yield storage
 
 
-def test_the_rules_see_every_statement_on_a_distributed_table() -> None:
+def test_citus_checks_cover_statements_for_every_distributed_table() -> None:
     found = statements()
     assert all(any(re.search(rf"\b{table}\b", each) for each in found) for table in COLUMNS)
     assert len(found) > 40
     assert {plain(each) for each in ONE_SERVER} <= {*found}
 
 
-def test_what_an_update_sets_is_immutable_or_one_moment() -> None:
+def test_distributed_updates_use_no_volatile_functions_in_set_clause() -> None:
     for sql in statements():
         for values in SET.findall(sql):
             assert not CHANGING.search(values.replace(CLOCK_TIMESTAMP, "")), sql
@@ -133,30 +133,30 @@ def test_what_an_update_sets_is_immutable_or_one_moment() -> None:
                 assert CLOCK_TIMESTAMP not in inner, sql
 
 
-def test_a_new_epoch_comes_from_a_subquery() -> None:
-    """What stays on the coordinator is known to Citus too, with the same rule."""
+def test_cursor_invalidation_generates_epoch_in_subquery_for_citus() -> None:
+    """Citus applies the same restriction to the local tables on the coordinator."""
     for sql in library_triggers.INVALIDATE_CURSORS:
         assert not re.search(r"SET .*(?<!\(SELECT )gen_random_uuid\(", sql), sql
 
 
-def test_rows_are_locked_in_one_shard_only() -> None:
+def test_citus_statements_lock_rows_in_single_shard_only() -> None:
     locking = [each for each in statements() if re.search(r"FOR (?:UPDATE|NO KEY UPDATE|SHARE)", each)]
     assert len(locking) > len(ONE_SERVER)
     for sql in locking:
-        if shards(sql) == "none":  # It names a distributed table, and locks rows of others.
+        if shards(sql) == "none":  # The statement uses a distributed table, but locks rows of other tables.
             continue
         assert (shards(sql) == "one") != (sql in map(plain, ONE_SERVER)), sql
         assert not re.search(rf"\b(?:{COLUMN}) IN \(", sql), sql
 
 
-def test_new_rows_are_counted_by_what_is_returned() -> None:
+def test_inserts_into_distributed_tables_use_returning() -> None:
     inserting = [each for each in statements() if WRITTEN.match(each)]
     assert inserting
     assert [each for each in inserting if "RETURNING" not in each] == []
 
 
 @pytest.mark.slow
-def test_it_is_documented_how_many_shards_a_call_touches(keyed_url: str, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_documented_shard_usage_matches_each_repository_call(keyed_url: str, monkeypatch: pytest.MonkeyPatch) -> None:
     found: dict[str, str] = {}
     sent: list[str] = []
     run = Transaction.fetch_all
@@ -180,12 +180,14 @@ def test_it_is_documented_how_many_shards_a_call_touches(keyed_url: str, monkeyp
     assert {name.partition(".")[0] for name in METHODS} == {*REPOSITORIES}
 
 
-def test_nobody_gets_a_message_of_the_same_id_to_another(keyed: MeshStorage, keyed_url: str) -> None:
+def test_distributed_claim_never_returns_another_receivers_message_with_same_id(
+    keyed: MeshStorage, keyed_url: str
+) -> None:
     with keyed.begin() as uow:
         for receiver, number in itertools.product("bc", (1, 2)):
             uow.messages.send(message(number, receiver))
         uow.messages.bury(uow.messages.claim("b"), reason="it cannot be handled")
-    execute(keyed_url, "DELETE FROM mesh_messages WHERE to_node = 'b'")  # beside this library
+    execute(keyed_url, "DELETE FROM mesh_messages WHERE to_node = 'b'")  # Bypass the library.
     with keyed.begin() as uow:
         assert uow.messages.dead("b").items == uow.messages.dead().items == []
         assert uow.messages.claim("b", limit=10) == []
@@ -193,14 +195,14 @@ def test_nobody_gets_a_message_of_the_same_id_to_another(keyed: MeshStorage, key
         assert {(found.message.to_node, found.receiver) for found in claimed} == {("c", "c")}
 
 
-def test_every_table_is_distributed_or_stays() -> None:
+def test_every_table_is_classified_as_distributed_or_local() -> None:
     assert {*COLUMNS, *LOCAL} == {*table_names.TABLES}
     for name, table in Base.metadata.tables.items():
         assert not (name in COLUMNS and table.foreign_keys), name
         assert not [key for key in table.foreign_keys if key.column.table.name in COLUMNS], name
 
 
-def test_every_key_gets_the_distribution_column_and_nothing_leads_across(keyed_url: str) -> None:
+def test_distribute_adds_distribution_column_to_every_unique_key(keyed_url: str) -> None:
     for table, column in COLUMNS.items():
         unique = f"FROM pg_index WHERE indrelid = '{table}'::regclass AND indisunique"
         keys = rows(keyed_url, f"SELECT pg_get_indexdef(indexrelid) {unique}")
@@ -212,7 +214,7 @@ def test_every_key_gets_the_distribution_column_and_nothing_leads_across(keyed_u
     assert first.startswith(f"SELECT create_distributed_table({DELIVERIES}, 'receiver'")
 
 
-def test_with_the_new_keys_an_id_is_one_for_each_receiver(keyed: MeshStorage) -> None:
+def test_distributed_message_ids_are_unique_per_receiver(keyed: MeshStorage) -> None:
     with keyed.begin() as uow:
         assert uow.messages.store_many([message(1, "b"), message(2, "b")]) == 2
         assert uow.messages.store_many([message(1, "b"), message(2, "other")]) == 1
@@ -227,7 +229,7 @@ def test_with_the_new_keys_an_id_is_one_for_each_receiver(keyed: MeshStorage) ->
 
 
 def everything(list_page: Callable[..., Page[Message]], limit: int) -> list[tuple[int, str, str]]:
-    """Return the places of all messages, page by page."""
+    """Return the sort keys of all messages, reading them page by page."""
     page = list_page(limit=limit)
     found = page.items
     while page.next is not None:
@@ -237,12 +239,12 @@ def everything(list_page: Callable[..., Page[Message]], limit: int) -> list[tupl
 
 
 def place(timestamp: int, key: str, *receiver: str) -> str:
-    """Return a cursor, as it is stored by whoever lists in parts."""
+    """Return a pagination cursor in the format that callers store."""
     return base64.urlsafe_b64encode(json.dumps([timestamp, key, *receiver]).encode()).decode()
 
 
 @pytest.mark.parametrize("size", [1, 2, 3, 7, 100])
-def test_a_listing_leaves_out_no_message_whose_id_stands_for_several(keyed: MeshStorage, size: int) -> None:
+def test_distributed_pagination_returns_all_messages_with_duplicate_ids(keyed: MeshStorage, size: int) -> None:
     places = [
         (1, "alone", "node-0"),
         *((2, "to-all", f"node-{number}") for number in range(7)),
@@ -262,8 +264,8 @@ def test_a_listing_leaves_out_no_message_whose_id_stands_for_several(keyed: Mesh
         assert everything(partial(uow.messages.page, to_node="node-1"), size) == to_one
 
 
-def test_a_cursor_without_a_receiver_goes_on_behind_all_messages_of_its_id(keyed: MeshStorage) -> None:
-    """Those from before a distribution are stored by services, as are those of one server's listings."""
+def test_cursor_without_receiver_resumes_after_all_messages_with_that_id(keyed: MeshStorage) -> None:
+    """Applications may have stored such cursors before the distribution, or from a single-server database."""
     with keyed.begin() as uow:
         for receiver in ("b", "c", "d"):
             uow.messages.store_many([message(number, receiver) for number in (1, 2, 3)])
@@ -272,7 +274,7 @@ def test_a_cursor_without_a_receiver_goes_on_behind_all_messages_of_its_id(keyed
         assert uow.messages.page(after=place(2, "msg-2", "c"), limit=1).items[0].to_node == "d"
 
 
-def test_one_server_lists_by_id_alone_and_takes_cursors_of_a_distributed_database(storage: MeshStorage) -> None:
+def test_single_server_pagination_accepts_cursors_from_distributed_database(storage: MeshStorage) -> None:
     with storage.begin() as uow:
         uow.messages.store_many([message(number) for number in (1, 2, 3)])
         assert uow.messages.page(limit=1).next == place(1, "msg-1")
@@ -280,13 +282,13 @@ def test_one_server_lists_by_id_alone_and_takes_cursors_of_a_distributed_databas
 
 
 @pytest.mark.parametrize("how", ["store", "send", "store_many", "send_many"])
-def test_a_message_to_another_receiver_is_no_conflict_whatever_becomes_of_ours(
+def test_distributed_store_handles_concurrent_delete_of_conflicting_message(
     keyed: MeshStorage, keyed_url: str, monkeypatch: pytest.MonkeyPatch, how: str
 ) -> None:
     run, calls = Transaction.fetch_all, itertools.count(1)
 
     def run_between(connection: Any, *args: Any) -> Any:
-        if next(calls) == 2:  # behind the conflict, before it is read
+        if next(calls) == 2:  # Delete the row after the insert conflicts and before the row is read.
             execute(keyed_url, "DELETE FROM mesh_messages WHERE to_node = 'b'")
         return run(connection, *args)
 
@@ -298,10 +300,11 @@ def test_a_message_to_another_receiver_is_no_conflict_whatever_becomes_of_ours(
         given = message(1, "b")
         getattr(uow.messages, how)([given] if "many" in how else given)
     with keyed.begin() as uow:
-        assert uow.messages.count() == (1 if how == "store_many" else 2)  # which takes what is there for stored
+        # store_many treats the conflicting row as already stored.
+        assert uow.messages.count() == (1 if how == "store_many" else 2)
 
 
-def test_with_the_new_keys_old_messages_without_a_delivery_are_removed(keyed: MeshStorage) -> None:
+def test_distributed_purge_removes_old_messages_without_deliveries(keyed: MeshStorage) -> None:
     with keyed.begin() as uow:
         for to in ("b", "c"):
             uow.messages.store_many([message(number, to) for number in range(1, 4)])
@@ -315,7 +318,7 @@ def test_with_the_new_keys_old_messages_without_a_delivery_are_removed(keyed: Me
     assert keyed.maintain(messages_older_than=timedelta(0)).messages == 2
 
 
-def test_a_fleet_is_served_one_receiver_after_the_other(keyed: MeshStorage) -> None:
+def test_distributed_claim_and_consume_support_multiple_receivers(keyed: MeshStorage) -> None:
     handled: list[str] = []
     stop = threading.Event()
 
@@ -337,7 +340,7 @@ def test_a_fleet_is_served_one_receiver_after_the_other(keyed: MeshStorage) -> N
     assert sorted(handled) == ["b", "c", "d"]
 
 
-def test_distributed_claim_skips_locked_key_and_removes_other_undeliverable_deliveries(
+def test_distributed_claim_skips_locked_keys_and_discards_undeliverable_messages(
     keyed: MeshStorage, keyed_url: str
 ) -> None:
     with keyed.begin() as uow:
@@ -357,7 +360,7 @@ def test_distributed_claim_skips_locked_key_and_removes_other_undeliverable_deli
     assert {each.message.id for each in keyed.run(lambda uow: uow.messages.claim("b", limit=10))} == {"msg-7", "msg-8"}
 
 
-def test_a_connection_from_before_a_distribution_is_refused_once(storage: MeshStorage, mesh_storage_url: str) -> None:
+def test_citus_rejection_of_multi_receiver_ack_is_retryable(storage: MeshStorage, mesh_storage_url: str) -> None:
     with storage.begin() as uow:
         uow.messages.send_many([message(1, "b"), message(2, "c")])
         deliveries = uow.messages.claim(["b", "c"], limit=2)
@@ -371,11 +374,13 @@ def test_a_connection_from_before_a_distribution_is_refused_once(storage: MeshSt
         uow.messages.ack(deliveries)
     assert refused.value.retryable
     with pytest.raises(MeshStorageError) as refused, storage.begin() as uow:
-        uow.messages.ack(deliveries[:1])  # which a distributed database takes
+        uow.messages.ack(deliveries[:1])  # A distributed database supports this statement.
     assert not refused.value.retryable
 
 
-def test_the_dead_are_listed_if_their_messages_are_there(storage: MeshStorage, mesh_storage_url: str) -> None:
+def test_dead_letter_listing_skips_deliveries_whose_message_was_deleted(
+    storage: MeshStorage, mesh_storage_url: str
+) -> None:
     with storage.begin() as uow:
         for number in range(4):
             uow.messages.send(message(number, "b"), receivers=["b", "c"])
@@ -394,11 +399,11 @@ def test_the_dead_are_listed_if_their_messages_are_there(storage: MeshStorage, m
     ("table", "check", "named"),
     [
         ("mesh_state_102041", "mesh_state_key_check_102041", ("mesh_state_key_check", "StateEntry.key")),
-        # Another service's, which is named by the month.
+        # This is an application table whose suffix is a month, not a shard ID.
         ("orders_202611", "orders_key_check_202611", ("orders_key_check_202611", "orders_key_check_202611")),
     ],
 )
-def test_an_error_names_the_constraint_without_the_shard(
+def test_constraint_error_omits_citus_shard_suffix(
     storage: MeshStorage, mesh_storage_url: str, table: str, check: str, named: tuple[str, str]
 ) -> None:
     execute(mesh_storage_url, f"CREATE TABLE {table} (CONSTRAINT {check} CHECK (key <> ''), key text)")
@@ -407,14 +412,14 @@ def test_an_error_names_the_constraint_without_the_shard(
     assert (error.value.constraint, error.value.field) == named
 
 
-def test_nothing_is_broken_where_citus_has_the_rows(keyed: MeshStorage, keyed_url: str) -> None:
-    """The tables of the coordinator are empty themselves then."""
+def test_health_accepts_empty_coordinator_tables_in_distributed_database(keyed: MeshStorage, keyed_url: str) -> None:
+    """When Citus stores the rows, the coordinator's own tables are empty."""
     execute(keyed_url, "TRUNCATE mesh_changes_epoch")
     assert keyed.health().broken == ()
 
 
-def test_health_names_the_workers_that_do_not_answer(storage: MeshStorage, mesh_storage_url: str) -> None:
-    execute(  # what stands in for Citus
+def test_health_lists_unreachable_citus_workers(storage: MeshStorage, mesh_storage_url: str) -> None:
+    execute(  # Fake the Citus extension.
         mesh_storage_url,
         """
         SET allow_system_table_mods = on;

@@ -1,4 +1,4 @@
-"""Migrators that run at once, wait, are ended or killed: each says why it ended, and the next one finishes."""
+"""Tests that concurrent, blocked or killed migrations report why they stopped, and that a rerun completes."""
 
 from __future__ import annotations
 
@@ -34,9 +34,9 @@ pytestmark = pytest.mark.slow
 
 FORK = multiprocessing.get_context("fork")
 EVERY = int(os.environ.get("KILL_EVERY", "24"))
-"""The distance between the statements at which a migration is killed. `make test-all` uses 12."""
+"""The number of statements between the points at which a migration is killed. `make test-all` uses 12."""
 INSERT = "INSERT INTO mesh_state (key, value) VALUES ('held', '')"
-# A revision, what holds locks that the next one needs, and the statement that waits for them.
+# Each case has a revision, a statement that holds locks the next revision needs, and the statement that waits.
 WAITS = {
     "in a transaction": ("0008", "ALTER TABLE mesh_routing_table SET (fillfactor = 90)", "ALTER TABLE"),
     "beside the traffic": ("0006", INSERT, "CREATE INDEX"),
@@ -48,7 +48,7 @@ TURNS = """
     FROM pg_locks WHERE locktype = 'advisory'
     AND database = (SELECT oid FROM pg_database WHERE datname = current_database())
 """
-"""The sessions that migrate the database, or wait for it."""
+"""Selects the sessions that hold or wait for the migration lock."""
 INDEXING = "SELECT FROM pg_stat_progress_create_index WHERE datname = current_database()"
 
 
@@ -62,7 +62,7 @@ def at_head(url: str) -> None:
     assert invalid(url) == []
 
 
-def test_of_five_at_once_one_does_the_work(legacy_url: str) -> None:
+def test_only_one_of_five_concurrent_upgrades_applies_migrations(legacy_url: str) -> None:
     before = legacy.rows(legacy_url)
     with ThreadPoolExecutor(5) as threads:
         running = [start_alembic(legacy_url, "upgrade", "head") for _ in range(5)]
@@ -74,7 +74,7 @@ def test_of_five_at_once_one_does_the_work(legacy_url: str) -> None:
     assert legacy.rows(legacy_url) == before
 
 
-def test_who_waits_for_its_turn_gives_up_in_time(legacy_url: str, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_upgrade_times_out_waiting_for_migration_lock(legacy_url: str, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(lock_timeouts, "MIGRATION_LOCK_TIMEOUT_S", 0.5)
     with (
         runner.migration_lock(server(legacy_url).connect),
@@ -83,7 +83,9 @@ def test_who_waits_for_its_turn_gives_up_in_time(legacy_url: str, monkeypatch: p
         schema.upgrade(legacy_url)
 
 
-def test_who_gets_no_lock_gives_up_in_time(legacy_url: str, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_upgrade_times_out_on_table_lock_and_names_blocking_session(
+    legacy_url: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
     schema.upgrade(legacy_url, "0001")
     before = legacy.structure(legacy_url)
     monkeypatch.setattr(lock_timeouts, "RETRY_PERIOD_S", 1.0)
@@ -100,7 +102,7 @@ def test_who_gets_no_lock_gives_up_in_time(legacy_url: str, monkeypatch: pytest.
 @pytest.mark.parametrize(
     ("revision", "table"), [("0010", "mesh_runtime_config"), ("0004", "nodes"), ("0003", "routes"), ("0001", "mesh")]
 )
-def test_an_upgrade_puts_back_what_an_interrupted_downgrade_has_taken(
+def test_upgrade_restores_objects_dropped_by_interrupted_downgrade(
     url: str, monkeypatch: pytest.MonkeyPatch, revision: str, table: str
 ) -> None:
     schema.upgrade(url)
@@ -116,7 +118,7 @@ def test_an_upgrade_puts_back_what_an_interrupted_downgrade_has_taken(
     assert legacy.structure(url) == before
 
 
-def test_a_turn_that_was_lost_is_noticed_before_the_next_revision_counts(url: str) -> None:
+def test_migration_lock_check_detects_lost_lock(url: str) -> None:
     with runner.migration_lock(server(url).connect) as check:
         check()
         execute(url, f"SELECT pg_terminate_backend(pid) {TURNS}")
@@ -125,7 +127,7 @@ def test_a_turn_that_was_lost_is_noticed_before_the_next_revision_counts(url: st
 
 
 def run_until(url: str, statement: int, when: str, seen: Any) -> None:
-    """Migrate, and be killed at a statement; in a child process, which shares a number."""
+    """Upgrade in a child process that kills itself at the given statement. `seen` is a shared counter."""
 
     def count(*_: Any) -> None:
         seen.value += 1
@@ -138,14 +140,14 @@ def run_until(url: str, statement: int, when: str, seen: Any) -> None:
 
 @pytest.mark.timeout(600)
 @pytest.mark.parametrize(("when", "first"), [("before", 1), ("after", 7)])
-def test_a_migrator_that_is_killed_at_any_point_leaves_what_the_next_one_completes(
+def test_upgrade_completes_after_previous_attempt_was_killed_at_any_statement(
     mesh_storage_databases: Databases, when: str, first: int
 ) -> None:
-    """Before a statement: also between a commit and the next revision. After one: also before its commit."""
+    """Killing before a statement covers the gap between revisions. Killing after one covers uncommitted work."""
     stopped_at = set()
 
     def migrate(statement: int) -> int:
-        """Migrate a new database, killed at a statement or not, and return how many were executed."""
+        """Upgrade a new database, killed at `statement` unless that is 0, and return the number of statements run."""
         with mesh_storage_databases.fresh(with_schema=False) as url:
             with psycopg.connect(url) as connection:
                 legacy.create(connection)
@@ -169,12 +171,13 @@ def test_a_migrator_that_is_killed_at_any_point_leaves_what_the_next_one_complet
     assert len(stopped_at) > len(schema.revisions()) // 2
 
 
-def test_the_index_that_a_killed_migrator_leaves_half_built_is_repaired(legacy_url: str) -> None:
+def test_upgrade_rebuilds_invalid_index_left_by_killed_migration(legacy_url: str) -> None:
     before = legacy.rows(legacy_url)
     schema.upgrade(legacy_url, "0006")
     with ready_to_upgrade(legacy_url) as killed, psycopg.connect(legacy_url) as holder:
         holder.isolation_level = psycopg.IsolationLevel.REPEATABLE_READ
-        holder.execute("SELECT FROM regions")  # its snapshot keeps every concurrent index of the database from its end
+        # This snapshot keeps every concurrent index build in the database from finishing.
+        holder.execute("SELECT FROM regions")
         print(file=killed.stdin, flush=True)
         assert eventually(lambda: bool(rows(legacy_url, f"{INDEXING} AND phase = 'waiting for old snapshots'")))
         killed.kill()
@@ -189,10 +192,10 @@ def test_the_index_that_a_killed_migrator_leaves_half_built_is_repaired(legacy_u
 
 
 @pytest.mark.parametrize("superuser", [True, False])
-def test_no_index_is_built_beside_an_old_transaction_and_a_young_one_is_waited_for(
+def test_index_migration_fails_on_old_transaction_and_waits_for_recent_one(
     legacy_url: str, monkeypatch: pytest.MonkeyPatch, superuser: bool
 ) -> None:
-    """Also for a migrator that is not shown since when the transactions of others go on."""
+    """This also holds for a role that cannot see the start times of other roles' transactions."""
     schema.upgrade(legacy_url, "0006")
     owned = (*legacy.TABLES, *legacy.OTHER_TABLES, "mesh_consensus_log_stale", "mesh_alembic_version", "mesh_revision")
     rights = ("GRANT CREATE ON SCHEMA public TO", *(f"ALTER TABLE {table} OWNER TO" for table in owned))
@@ -216,7 +219,7 @@ def test_no_index_is_built_beside_an_old_transaction_and_a_young_one_is_waited_f
 
 @pytest.mark.skipif(not SYSTEM_15.exists(), reason="PostgreSQL 15 is not there")
 @pytest.mark.parametrize(("revision", "statement"), [(None, "UPDATE mesh SET allow_join = true"), ("0006", INSERT)])
-def test_a_prepared_transaction_is_named_soon(revision: str | None, statement: str) -> None:
+def test_upgrade_fails_fast_and_names_blocking_prepared_transaction(revision: str | None, statement: str) -> None:
     with system_server(SYSTEM_15, "-c listen_addresses='' -c max_prepared_transactions=2") as connect:
         url, its_server = make_conninfo(**connect), Server({**connect, "options": ""})
         with psycopg.connect(url) as connection:
@@ -226,7 +229,7 @@ def test_a_prepared_transaction_is_named_soon(revision: str | None, statement: s
         execute(
             url,
             f"BEGIN; {statement}; PREPARE TRANSACTION 'of some coordinator'",
-            # Others are not in the way.
+            # An unrelated prepared transaction does not block the upgrade.
             "CREATE TABLE other (); BEGIN; LOCK TABLE other; PREPARE TRANSACTION 'harmless'",
         )
         began = time.monotonic()
@@ -239,10 +242,8 @@ def test_a_prepared_transaction_is_named_soon(revision: str | None, statement: s
         execute(url, "ROLLBACK PREPARED 'harmless'")
 
 
-def test_a_slow_answer_to_who_is_in_the_way_ends_no_upgrade(
-    mesh_storage_url: str, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    """The limit on how long others are held up is for the lock alone."""
+def test_slow_lock_holder_query_does_not_abort_upgrade(mesh_storage_url: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    """The timeout that limits how long other sessions are blocked applies only to acquiring the lock."""
     downgrade(mesh_storage_url, "0015")
     holders = ops._holders
     with psycopg.connect(mesh_storage_url) as other:
@@ -259,14 +260,15 @@ def test_a_slow_answer_to_who_is_in_the_way_ends_no_upgrade(
 
 
 @pytest.mark.parametrize("where", WAITS)
-def test_a_backend_that_was_terminated_is_said_to_be(legacy_url: str, where: str) -> None:
+def test_upgrade_reports_terminated_backend_as_unavailable_error(legacy_url: str, where: str) -> None:
     revision, hold, statement = WAITS[where]
     schema.upgrade(legacy_url, revision)
     terminate = f"SELECT pg_terminate_backend(pid) {WAITING.format(statement)}"
     with ThreadPoolExecutor(1) as threads, psycopg.connect(legacy_url) as holder:
         holder.execute(hold.encode())
         upgrade = threads.submit(schema.upgrade, legacy_url)
-        assert eventually(lambda: bool(rows(legacy_url, terminate)))  # unless it has just given up and tries again
+        # Repeat, because the upgrade may be between two attempts.
+        assert eventually(lambda: bool(rows(legacy_url, terminate)))
         with pytest.raises(UnavailableError, match="terminating connection due to administrator command"):
             upgrade.result(120)
         holder.rollback()
@@ -280,7 +282,7 @@ print("ready", flush=True)
 sys.stdin.readline()
 runpy.run_module("mesh_storage", run_name="__main__", alter_sys=True)
 """
-"""The command, with its imports done before: a transaction that was open for five seconds would not be waited for."""
+"""Runs the command with its imports done in advance, because it does not wait for a transaction older than 5 s."""
 
 
 @contextmanager
@@ -296,7 +298,9 @@ def ready_to_upgrade(url: str) -> Iterator[subprocess.Popen[str]]:
 @pytest.mark.usefixtures("unmeasured")
 @pytest.mark.parametrize("where", WAITS)
 @pytest.mark.parametrize(("number", "status"), [(signal.SIGTERM, 143), (signal.SIGINT, 130)])
-def test_a_command_that_was_ended_ends_as_others_do(legacy_url: str, where: str, number: int, status: int) -> None:
+def test_upgrade_command_exits_cleanly_on_sigterm_and_sigint(
+    legacy_url: str, where: str, number: int, status: int
+) -> None:
     revision, hold, statement = WAITS[where]
     schema.upgrade(legacy_url, revision)
     with ready_to_upgrade(legacy_url) as command, psycopg.connect(legacy_url) as holder:
@@ -311,7 +315,7 @@ def test_a_command_that_was_ended_ends_as_others_do(legacy_url: str, where: str,
     schema.upgrade(legacy_url)
 
 
-def test_no_timeout_of_the_database_ends_it(legacy_url: str) -> None:
+def test_upgrade_ignores_database_level_timeouts(legacy_url: str) -> None:
     schema.upgrade(legacy_url, "0006")
     timeouts = "context = 'user' AND name ~ '^(transaction|statement|lock|idle_.*)_timeout$'"
     with ThreadPoolExecutor(1) as threads, psycopg.connect(legacy_url) as holder:
@@ -326,6 +330,6 @@ def test_no_timeout_of_the_database_ends_it(legacy_url: str) -> None:
         upgrade.result(60)
 
 
-def test_a_revision_that_nobody_knows_is_named(mesh_storage_url: str) -> None:
+def test_upgrade_error_names_unknown_revision(mesh_storage_url: str) -> None:
     with pytest.raises(MeshStorageError, match="Can't locate revision identified by '4711'"):
         schema.upgrade(mesh_storage_url, "4711")

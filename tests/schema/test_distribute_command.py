@@ -1,4 +1,4 @@
-"""Distributes databases of plain PostgreSQL, with a stand-in for Citus: what is said before, done, and refused."""
+"""Tests for the plan, steps and preflight checks of `distribute`, on plain PostgreSQL with a fake Citus."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ from tests.schema.fake_citus import Citus, Session
 from tests.support.repository_calls import message
 from tests.support.schema_helpers import acting_as, execute, new_role, rows
 
-pytestmark = pytest.mark.one_server  # They distribute it themselves.
+pytestmark = pytest.mark.one_server  # These tests distribute the database themselves.
 LACKING_HERE = "the extension citus is not there"
 MESSAGES = """'"public"."mesh_messages"'"""
 DELIVERIES = """'"public"."mesh_deliveries"'"""
@@ -46,7 +46,7 @@ def lacking(url: str) -> list[str]:
     return list(schema.distribute(url, apply=False).lacking)
 
 
-def test_a_plain_server_lacks_citus_and_is_not_changed(
+def test_distribute_reports_missing_citus_extension_and_changes_nothing(
     mesh_storage_url: str, capsys: pytest.CaptureFixture[str]
 ) -> None:
     planned = schema.distribute(mesh_storage_url, apply=False)
@@ -67,20 +67,20 @@ def test_a_plain_server_lacks_citus_and_is_not_changed(
     assert schema.distribute(mesh_storage_url, apply=False) == planned
 
 
-def test_all_is_done_and_nothing_is_left(
+def test_distribute_runs_all_planned_steps_and_is_idempotent(
     mesh_storage_url: str, citus: Citus, capsys: pytest.CaptureFixture[str]
 ) -> None:
     planned = schema.distribute(mesh_storage_url)
     assert citus.done == [*planned.statements]
     assert {table for table, method in citus.methods.items() if method == "h"} == {*COLUMNS}
-    citus.nodes = []  # which stands against nothing any more
+    citus.nodes = []  # Missing workers no longer matter once all tables are distributed.
     assert schema.distribute(mesh_storage_url) == schema.Distribution((), (), ())
     assert main(["distribute", "--dry-run", "--url", mesh_storage_url]) == Exit.OK
     assert capsys.readouterr().out == "nothing is left to do\n"
     assert main(["distribute", "--url", mesh_storage_url]) == Exit.OK
 
 
-def test_no_limit_of_a_service_ends_it_and_whoever_it_holds_up_waits_for_3_s(
+def test_distribute_ignores_configured_timeouts_and_uses_own_lock_timeout(
     mesh_storage_url: str, citus: Citus, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv("MESH_STORAGE_STATEMENT_TIMEOUT", "1")
@@ -91,7 +91,7 @@ def test_no_limit_of_a_service_ends_it_and_whoever_it_holds_up_waits_for_3_s(
         assert of_locks == ("5min" if " INDEX CONCURRENTLY " in statement else "3s"), statement
 
 
-def test_it_goes_on_where_it_was(mesh_storage_url: str, citus: Citus) -> None:
+def test_distribute_skips_tables_that_are_already_distributed(mesh_storage_url: str, citus: Citus) -> None:
     citus.methods = {"mesh_messages": "h", "mesh_state": "n"}
     made = schema.distribute(mesh_storage_url, apply=False)
     assert not made.lacking
@@ -101,7 +101,7 @@ def test_it_goes_on_where_it_was(mesh_storage_url: str, citus: Citus) -> None:
     assert not any('"mesh_state"' in each for each in made.statements)
 
 
-def test_it_is_locked_before_it_is_examined(mesh_storage_url: str, citus: Citus) -> None:
+def test_distribute_takes_advisory_lock_before_inspecting_database(mesh_storage_url: str, citus: Citus) -> None:
     def distribute_too() -> None:
         with pytest.raises(ConflictError, match="another process") as caught:
             schema.distribute(mesh_storage_url)
@@ -114,13 +114,13 @@ def test_it_is_locked_before_it_is_examined(mesh_storage_url: str, citus: Citus)
     assert "pg_try_advisory_lock" in citus.asked[0]
 
 
-def test_a_table_that_is_gone_is_named(mesh_storage_url: str) -> None:
+def test_distribute_error_names_missing_table(mesh_storage_url: str) -> None:
     execute(mesh_storage_url, "DROP TABLE mesh_delivery_lanes")
     with pytest.raises(SchemaMismatchError, match="missing: mesh_delivery_lanes"):
         schema.distribute(mesh_storage_url, apply=False)
 
 
-def test_an_index_that_was_left_invalid_is_made_anew(mesh_storage_url: str) -> None:
+def test_distribute_rebuilds_invalid_index(mesh_storage_url: str) -> None:
     execute(
         mesh_storage_url,
         "CREATE INDEX mesh_messages_id_idx ON mesh_messages (id)",
@@ -132,14 +132,14 @@ def test_an_index_that_was_left_invalid_is_made_anew(mesh_storage_url: str) -> N
 
 
 @pytest.mark.usefixtures("citus")
-def test_a_primary_key_of_another_name_is_swapped_as_well(mesh_storage_url: str) -> None:
+def test_distribute_replaces_renamed_primary_key(mesh_storage_url: str) -> None:
     execute(mesh_storage_url, 'ALTER TABLE mesh_messages RENAME CONSTRAINT mesh_messages_pkey TO "Theirs"')
     schema.distribute(mesh_storage_url)
     named = "SELECT conname FROM pg_constraint WHERE conrelid = 'mesh_messages'::regclass AND contype = 'p'"
     assert rows(mesh_storage_url, named) == [("mesh_messages_pkey",)]
 
 
-# What others may have added, and how the line begins that names it.
+# Each entry maps a user-defined object to the start of the message that reports it.
 OBSTACLES = {
     "CREATE TABLE t (id int PRIMARY KEY); ALTER TABLE mesh_deliveries ADD t int REFERENCES t": (
         "mesh_deliveries has the foreign key or trigger mesh_deliveries_t_fkey, which cannot be distributed: drop it"
@@ -174,7 +174,7 @@ OBSTACLES = {
 }
 
 
-def test_what_others_have_added_is_named_before_anything_is_changed(mesh_storage_url: str, citus: Citus) -> None:
+def test_distribute_lists_blocking_user_objects_before_changing_anything(mesh_storage_url: str, citus: Citus) -> None:
     assert not lacking(mesh_storage_url)
     execute(mesh_storage_url, *OBSTACLES)
     for line, beginning in zip(sorted(lacking(mesh_storage_url)), sorted(OBSTACLES.values()), strict=True):
@@ -185,13 +185,13 @@ def test_what_others_have_added_is_named_before_anything_is_changed(mesh_storage
 
 
 @pytest.mark.usefixtures("citus")
-def test_messages_without_their_primary_key_are_not_distributed(mesh_storage_url: str) -> None:
+def test_distribute_rejects_messages_table_without_primary_key(mesh_storage_url: str) -> None:
     execute(mesh_storage_url, "ALTER TABLE mesh_messages DROP CONSTRAINT mesh_messages_pkey")
     with pytest.raises(ConfigurationError, match="mesh_messages has no primary key"):
         schema.distribute(mesh_storage_url)
 
 
-def test_what_goes_with_the_tables_is_in_the_way_of_nothing(mesh_storage_url: str, citus: Citus) -> None:
+def test_distribute_allows_compatible_views_indexes_and_policies(mesh_storage_url: str, citus: Citus) -> None:
     execute(
         mesh_storage_url,
         "CREATE VIEW v AS SELECT id FROM mesh_messages",
@@ -204,7 +204,7 @@ def test_what_goes_with_the_tables_is_in_the_way_of_nothing(mesh_storage_url: st
 
 @pytest.mark.usefixtures("citus")
 @pytest.mark.parametrize("kind", ['character varying COLLATE "C"', 'text COLLATE "C"', "text", "character varying"])
-def test_the_receivers_get_the_type_and_collation_of_the_to_node(mesh_storage_url: str, kind: str) -> None:
+def test_distribute_aligns_receiver_column_type_and_collation_with_to_node(mesh_storage_url: str, kind: str) -> None:
     execute(mesh_storage_url, f"ALTER TABLE mesh_messages ALTER to_node TYPE {kind}")
     schema.distribute(mesh_storage_url)
     types = rows(
@@ -217,7 +217,7 @@ def test_the_receivers_get_the_type_and_collation_of_the_to_node(mesh_storage_ur
 
 
 @pytest.mark.usefixtures("citus")
-def test_who_may_not_do_it_is_told_who_may(mesh_storage_url: str) -> None:
+def test_distribute_reports_missing_ownership_and_privileges(mesh_storage_url: str) -> None:
     with new_role(mesh_storage_url, "GRANT SELECT ON ALL TABLES IN SCHEMA public TO") as role:
         said = "; ".join(lacking(acting_as(mesh_storage_url, role)))
     assert re.search(r"\w+ owns .*mesh_messages.*: run it as \w+", said)
@@ -226,7 +226,7 @@ def test_who_may_not_do_it_is_told_who_may(mesh_storage_url: str) -> None:
 
 
 @pytest.mark.usefixtures("citus")
-def test_rows_that_are_hidden_are_not_taken_for_none(mesh_storage_url: str) -> None:
+def test_distribute_reports_row_level_security_that_hides_rows(mesh_storage_url: str) -> None:
     owned = [f"ALTER TABLE {table} OWNER TO" for table in table_names.TABLES]
     with new_role(mesh_storage_url, "GRANT CREATE ON SCHEMA public TO", *owned) as role:
         execute(mesh_storage_url, "ALTER TABLE mesh_deliveries ENABLE ROW LEVEL SECURITY, FORCE ROW LEVEL SECURITY")
@@ -235,7 +235,7 @@ def test_rows_that_are_hidden_are_not_taken_for_none(mesh_storage_url: str) -> N
         ]
 
 
-def test_what_the_servers_lack_is_named(mesh_storage_url: str, citus: Citus) -> None:
+def test_distribute_reports_missing_citus_workers_and_server_settings(mesh_storage_url: str, citus: Citus) -> None:
     citus.nodes = [(5, False)]
     citus.parameters = {"wal_level": "replica", "output_plugin_libraries": "pgoutput"}
     assert lacking(mesh_storage_url) == [
@@ -249,11 +249,11 @@ def test_what_the_servers_lack_is_named(mesh_storage_url: str, citus: Citus) -> 
     assert not lacking(mesh_storage_url)
 
 
-def test_a_worker_that_refuses_a_role_is_named_before_anything_is_changed(mesh_storage_url: str, citus: Citus) -> None:
-    """Citus logs in to the workers as whoever sent the statement."""
+def test_distribute_reports_worker_login_failure_before_changing_anything(mesh_storage_url: str, citus: Citus) -> None:
+    """Citus connects to the workers as the role that sent the statement."""
     with new_role(mesh_storage_url, "GRANT INSERT ON mesh_messages TO") as name:
         citus.refused = {"worker-1:5432": name}
-        assert not lacking(mesh_storage_url)  # it cannot log in anywhere
+        assert not lacking(mesh_storage_url)  # The role has no LOGIN attribute, so it is not checked.
         execute(mesh_storage_url, f"ALTER ROLE {name} LOGIN")
         with pytest.raises(ConfigurationError, match=f"the worker worker-1:5432 .* refuses the login of {name}"):
             schema.distribute(mesh_storage_url)
@@ -265,20 +265,18 @@ def test_a_worker_that_refuses_a_role_is_named_before_anything_is_changed(mesh_s
     assert not citus.done
 
 
-def test_one_question_that_an_index_answers_is_asked_while_nobody_can_write(
-    mesh_storage_url: str, citus: Citus
-) -> None:
-    """Whatever it costs to find a message by its id, each delivery that has lost its message costs it."""
+def test_distribute_runs_only_one_indexed_query_while_writes_are_blocked(mesh_storage_url: str, citus: Citus) -> None:
+    """The query looks up a message by ID for each orphaned delivery, so that lookup needs an index."""
     schema.distribute(mesh_storage_url)
     (swapped,) = [number for number, each in enumerate(citus.asked) if "ADD CONSTRAINT mesh_messages_pkey" in each]
     question, following = citus.asked[swapped + 1 : swapped + 3]
     assert "SELECT EXISTS" in question
-    assert following.startswith("SET lock_timeout")  # of the next step
+    assert following.startswith("SET lock_timeout")  # This statement belongs to the next step.
     before = citus.asked[:swapped]
     assert any(each.startswith("CREATE INDEX CONCURRENTLY mesh_messages_id_idx") for each in before)
 
 
-def test_a_message_to_others_that_comes_meanwhile_is_found(
+def test_distribute_detects_concurrently_sent_message_with_different_receiver(
     mesh_storage_url: str, citus: Citus, storage: MeshStorage
 ) -> None:
     def send(number: int = 1) -> None:
@@ -288,7 +286,7 @@ def test_a_message_to_others_that_comes_meanwhile_is_found(
     citus.before["DROP CONSTRAINT"] = send
     with pytest.raises(ConfigurationError, match="to others than the to_node of their message: let"):
         schema.distribute(mesh_storage_url)
-    send(2)  # as before
+    send(2)  # Sending still works as it did before the attempt.
     with storage.begin() as uow:
         assert uow.messages.purge(2**40) == 0
         claimed = uow.messages.claim("audit", limit=2)
@@ -300,7 +298,9 @@ def test_a_message_to_others_that_comes_meanwhile_is_found(
         send(3)
 
 
-def test_one_id_for_two_receivers_is_no_obstacle(mesh_storage_url: str, citus: Citus, storage: MeshStorage) -> None:
+def test_distribute_allows_same_message_id_for_two_receivers(
+    mesh_storage_url: str, citus: Citus, storage: MeshStorage
+) -> None:
     def stop() -> None:
         raise KeyboardInterrupt
 
@@ -313,7 +313,7 @@ def test_one_id_for_two_receivers_is_no_obstacle(mesh_storage_url: str, citus: C
     schema.distribute(mesh_storage_url)
 
 
-def test_a_lock_that_is_not_free_is_tried_again(
+def test_distribute_retries_after_lock_timeout(
     mesh_storage_url: str, citus: Citus, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     monkeypatch.setattr(distribution, "LOCK_TIMEOUT_S", 0.01)
@@ -330,21 +330,21 @@ def test_a_lock_that_is_not_free_is_tried_again(
     assert {*COLUMNS} <= {*citus.methods}
 
 
-def test_a_step_that_fails_all_the_same_says_which_and_why(mesh_storage_url: str, citus: Citus) -> None:
+def test_distribute_error_names_failed_statement_and_cause(mesh_storage_url: str, citus: Citus) -> None:
     view = "CREATE VIEW v AS SELECT receiver FROM mesh_deliveries"
     citus.before["ALTER COLUMN"] = lambda: execute(mesh_storage_url, view)
     with pytest.raises(MeshStorageError) as caught:
         schema.distribute(mesh_storage_url)
     said = str(caught.value)
     assert said.startswith('ALTER TABLE "public"."mesh_deliveries" ALTER COLUMN receiver TYPE character varying: ')
-    assert "(rule _RETURN on view v depends on column " in said  # its DETAIL
+    assert "(rule _RETURN on view v depends on column " in said  # This is the error's DETAIL field.
     assert said.endswith("Remove the cause, and distribute it again, which does what is left")
     assert caught.value.sqlstate == "0A000"
     execute(mesh_storage_url, "DROP VIEW v")
     schema.distribute(mesh_storage_url)
 
 
-def test_the_name_of_an_index_that_is_taken_is_no_aggregate_that_exists(mesh_storage_url: str, citus: Citus) -> None:
+def test_distribute_does_not_map_index_name_clash_to_already_exists_error(mesh_storage_url: str, citus: Citus) -> None:
     table = "CREATE TABLE mesh_messages_id_idx ()"
     citus.before["CREATE INDEX CONCURRENTLY mesh_messages_id_idx"] = lambda: execute(mesh_storage_url, table)
     with pytest.raises(MeshStorageError, match=r"^CREATE INDEX CONCURRENTLY .*already exists") as caught:
@@ -353,7 +353,7 @@ def test_the_name_of_an_index_that_is_taken_is_no_aggregate_that_exists(mesh_sto
     assert isinstance(caught.value.__cause__, psycopg.Error)
 
 
-def test_backups_and_restores_refuse_what_is_distributed_or_about_to_be(
+def test_backup_and_restore_reject_fully_or_partly_distributed_database(
     mesh_storage_url: str, storage: MeshStorage, citus: Citus, tmp_path: Path
 ) -> None:
     storage.backup(tmp_path / "before")
@@ -373,7 +373,7 @@ def test_backups_and_restores_refuse_what_is_distributed_or_about_to_be(
         storage.restore(tmp_path / "before", overwrite=True)
 
 
-def test_a_session_of_its_own_is_needed(mesh_storage_url: str, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_distribute_rejects_transaction_pooling(mesh_storage_url: str, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("MESH_STORAGE_TRANSACTION_POOLING", "true")
     with pytest.raises(ConfigurationError, match=r"transaction_pooling.*distribution"):
         schema.distribute(mesh_storage_url, apply=False)

@@ -1,4 +1,4 @@
-"""The roles of the document: a migrator, a service and a reader have what they need, and no more."""
+"""Tests that the documented migrator, service and reader roles get exactly the privileges they need."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ pytestmark = pytest.mark.slow
 
 
 def use(url: str) -> None:
-    """See that nothing is missing, and write and delete as a service does, without a trace."""
+    """Check that no privilege is missing, then write and delete rows as a service would, and roll back."""
     with MeshStorage.open(url) as storage:
         health = storage.health()
         assert (health.ok, health.missing_privileges) == (True, ())
@@ -46,7 +46,7 @@ def use(url: str) -> None:
             uow.routing_table.replace_all({})
 
 
-def test_each_role_has_what_it_needs_and_keeps_it(log_in: As, tmp_path: Path) -> None:
+def test_role_privileges_survive_downgrade_and_upgrade(log_in: As, tmp_path: Path) -> None:
     grant(log_in)
     use(log_in(SERVICE))
     downgrade(log_in(MIGRATOR), "0001")
@@ -56,7 +56,7 @@ def test_each_role_has_what_it_needs_and_keeps_it(log_in: As, tmp_path: Path) ->
     assert "mesh_consensus_log_stale" in made.rows
 
 
-def test_a_downgrade_warns_only_of_grants_that_the_next_upgrade_does_not_restore(
+def test_downgrade_warns_only_about_grants_that_upgrade_cannot_restore(
     admin: Connection, log_in: As, caplog: pytest.LogCaptureFixture
 ) -> None:
     grant(log_in)
@@ -75,7 +75,7 @@ def test_a_downgrade_warns_only_of_grants_that_the_next_upgrade_does_not_restore
     assert (privileges(admin, SERVICE), privileges(admin, READER)) == before
 
 
-def test_what_a_role_does_not_need_is_taken_back(
+def test_grants_revokes_excess_privileges_on_library_tables(
     admin: Connection, log_in: As, caplog: pytest.LogCaptureFixture
 ) -> None:
     grant(log_in)
@@ -92,7 +92,9 @@ def test_what_a_role_does_not_need_is_taken_back(
     assert "REVOKE" in caplog.text
 
 
-def test_what_others_have_granted_is_told(admin: Connection, log_in: As, caplog: pytest.LogCaptureFixture) -> None:
+def test_grants_reports_excess_privileges_granted_to_public(
+    admin: Connection, log_in: As, caplog: pytest.LogCaptureFixture
+) -> None:
     admin.execute("GRANT TRUNCATE ON routes TO PUBLIC")
     admin.execute("GRANT CREATE ON SCHEMA public TO PUBLIC")
     caplog.clear()
@@ -103,7 +105,9 @@ def test_what_others_have_granted_is_told(admin: Connection, log_in: As, caplog:
         assert vars(record)["privileges"] == ["TRUNCATE ON public.routes", "CREATE ON the schema"]
 
 
-def test_what_a_role_may_become_is_told(admin: Connection, log_in: As, caplog: pytest.LogCaptureFixture) -> None:
+def test_grants_reports_excess_privileges_reachable_through_set_role(
+    admin: Connection, log_in: As, caplog: pytest.LogCaptureFixture
+) -> None:
     options = "WITH INHERIT FALSE, SET TRUE" if admin.info.server_version >= 160000 else ""
     with new_role(log_in(MIGRATOR).replace(MIGRATOR, "postgres"), "GRANT TRUNCATE ON nodes TO") as another:
         admin.execute(f"ALTER ROLE {SERVICE} NOINHERIT; GRANT {another} TO {SERVICE} {options}".encode())
@@ -127,7 +131,7 @@ def test_what_a_role_may_become_is_told(admin: Connection, log_in: As, caplog: p
     ],
     ids=["admin", "admin then set", "set then admin", "no option"],
 )
-def test_roles_warns_about_memberships_that_a_role_can_grant_itself(
+def test_grants_warns_about_privileges_reachable_through_admin_option(
     admin: Connection, url: str, log_in: As, caplog: pytest.LogCaptureFixture, options: list[str], *, is_reported: bool
 ) -> None:
     if admin.info.server_version < 160000:
@@ -145,7 +149,7 @@ def test_roles_warns_about_memberships_that_a_role_can_grant_itself(
     assert [vars(record)["privileges"] for record in caplog.records] == expected
 
 
-def test_roles_warns_about_createrole_before_postgresql_16(
+def test_grants_warns_about_createrole_before_postgresql_16(
     admin: Connection, log_in: As, caplog: pytest.LogCaptureFixture
 ) -> None:
     admin.execute(f"ALTER ROLE {SERVICE} CREATEROLE".encode())
@@ -154,14 +158,14 @@ def test_roles_warns_about_createrole_before_postgresql_16(
     assert ("may do more than it needs" in caplog.text) == (admin.info.server_version < 160000)
 
 
-def test_tables_of_others_are_left_alone_and_what_an_earlier_version_gave_on_them_is_told(
+def test_grants_removes_old_default_privileges_and_reports_unrelated_tables(
     admin: Connection, log_in: As, caplog: pytest.LogCaptureFixture
 ) -> None:
     execute(
         log_in(MIGRATOR),
         "CREATE TABLE agreed (a int)",
         f"GRANT SELECT, INSERT ON agreed TO {SERVICE}",
-        # As an earlier version of the command did.
+        # An earlier version of the command set these default privileges.
         f"ALTER DEFAULT PRIVILEGES IN SCHEMA public GRANT SELECT, INSERT, UPDATE, DELETE ON TABLES TO {SERVICE}",
         'CREATE TABLE "its own" (a int); CREATE TABLE billing (a int); CREATE VIEW bills AS SELECT 1',
         "CREATE TABLE alerts (node_id text REFERENCES nodes (node_id)); CREATE TABLE alembic_version (a int)",
@@ -172,14 +176,16 @@ def test_tables_of_others_are_left_alone_and_what_an_earlier_version_gave_on_the
     found = privileges(admin, SERVICE)
     assert "later" not in found
     assert "REVOKE INSERT, SELECT, UPDATE, DELETE ON public.billing, public.bills FROM" in caplog.text
-    # They may be the service's own, as it has been using them.
+    # These grants are kept, because the service may be using the tables.
     assert {"billing", "bills", "alerts", "alembic_version"} < found.keys()
     assert found["agreed"] == {"SELECT", "INSERT"}
     assert found["its own"] == {"SELECT", "INSERT", "UPDATE", "DELETE"}
     assert admin.execute("SELECT count(*) FROM pg_default_acl").fetchone() == (0,)
 
 
-def test_a_service_writes_its_own_tables_and_a_reader_dumps_them(admin: Connection, log_in: As, alerts: Table) -> None:
+def test_grants_lets_service_write_and_reader_dump_application_tables(
+    admin: Connection, log_in: As, alerts: Table
+) -> None:
     execute(log_in(MIGRATOR), "CREATE TABLE alembic_version (version_num text)")
     execute(log_in(MIGRATOR), "CREATE TABLE alerts (id serial PRIMARY KEY, node_id text)")
     grant(log_in)
@@ -192,14 +198,14 @@ def test_a_service_writes_its_own_tables_and_a_reader_dumps_them(admin: Connecti
         schema.grants(log_in(MIGRATOR), service=SERVICE, tables=["alarms", "alerts"])
 
 
-def test_what_the_service_owns_is_not_for_the_migrator_to_grant(admin: Connection, log_in: As, alerts: Table) -> None:
+def test_grants_skips_application_tables_owned_by_service_role(admin: Connection, log_in: As, alerts: Table) -> None:
     admin.execute(f"CREATE TABLE alerts (node_id text); ALTER TABLE alerts OWNER TO {SERVICE}".encode())
     grant(log_in)
     with MeshStorage.open(log_in(SERVICE)) as storage, storage.begin() as uow:
         uow.session.execute(alerts.insert().values(node_id="a"))
 
 
-def test_the_service_runs_maintain_unless_another_role_is_named(log_in: As) -> None:
+def test_service_role_can_run_maintain_unless_maintainer_is_configured(log_in: As) -> None:
     grant(log_in)
     for maintainer in (SERVICE, READER):
         with MeshStorage.open(log_in(SERVICE)) as storage, storage.begin() as uow:
@@ -215,7 +221,7 @@ def test_the_service_runs_maintain_unless_another_role_is_named(log_in: As) -> N
         storage.maintain()
 
 
-def test_what_is_not_for_the_migrator_to_grant_is_told(admin: Connection, log_in: As) -> None:
+def test_grants_fails_when_migrator_cannot_grant_schema_usage(admin: Connection, log_in: As) -> None:
     admin.execute(f"REVOKE USAGE ON SCHEMA public FROM PUBLIC, {SERVICE}".encode())
     with pytest.raises(ConfigurationError, match=f"{SERVICE} would still lack USAGE ON the schema"):
         grant(log_in)
@@ -225,7 +231,7 @@ def test_what_is_not_for_the_migrator_to_grant_is_told(admin: Connection, log_in
     use(log_in(SERVICE))
 
 
-def test_roles_that_cannot_be_granted_anything_are_refused(url: str) -> None:
+def test_grants_rejects_invalid_or_missing_roles(url: str) -> None:
     with pytest.raises(SchemaMismatchError):
         schema.grants(url, service="anybody")
     schema.upgrade(url)
@@ -240,7 +246,7 @@ def test_roles_that_cannot_be_granted_anything_are_refused(url: str) -> None:
             schema.grants(url, reader="No Body", apply=apply)
 
 
-def test_the_owner_of_the_tables_keeps_all(admin: Connection, log_in: As) -> None:
+def test_grants_rejects_role_that_owns_library_tables(admin: Connection, log_in: As) -> None:
     with pytest.raises(ConfigurationError, match=f"{MIGRATOR} owns the tables"):
         schema.grants(log_in(MIGRATOR), service=MIGRATOR, apply=True)
     admin.execute("ALTER TABLE mesh_changes OWNER TO postgres")
@@ -250,7 +256,7 @@ def test_the_owner_of_the_tables_keeps_all(admin: Connection, log_in: As) -> Non
     use(log_in(MIGRATOR))
 
 
-def test_the_command_does_what_the_document_shows(
+def test_roles_command_output_matches_documentation(
     admin: Connection, log_in: As, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     monkeypatch.setenv("MESH_STORAGE_URL", log_in(MIGRATOR))
@@ -269,7 +275,9 @@ def test_the_command_does_what_the_document_shows(
     assert main(["roles"]) == Exit.FAILED
 
 
-def test_policies_of_row_level_security_stay_and_are_obeyed(admin: Connection, log_in: As, tmp_path: Path) -> None:
+def test_row_level_security_policies_are_enforced_and_survive_migrations(
+    admin: Connection, log_in: As, tmp_path: Path
+) -> None:
     admin.execute("ALTER TABLE mesh_messages ENABLE ROW LEVEL SECURITY")
     admin.execute(f"CREATE POLICY own ON mesh_messages TO {SERVICE} USING (to_node = 'own')".encode())
     policies = "SELECT polname, polroles, pg_get_expr(polqual, polrelid) FROM pg_policy"
@@ -295,7 +303,9 @@ def test_policies_of_row_level_security_stay_and_are_obeyed(admin: Connection, l
     assert admin.execute(policies).fetchall() == before
 
 
-def test_health_tells_what_a_role_lacks(admin: Connection, log_in: As, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_health_lists_missing_privileges_of_current_role(
+    admin: Connection, log_in: As, monkeypatch: pytest.MonkeyPatch
+) -> None:
     grant(log_in)
     with MeshStorage.open(log_in(READER)) as storage:
         health = storage.health()
@@ -313,7 +323,7 @@ def test_health_tells_what_a_role_lacks(admin: Connection, log_in: As, monkeypat
     assert main(["health"]) == Exit.CONFIGURATION
 
 
-def test_no_role_has_more(log_in: As) -> None:
+def test_service_and_reader_roles_are_denied_operations_beyond_their_grants(log_in: As) -> None:
     grant(log_in)
     downgrade(log_in(MIGRATOR), "0006")
     for role in (SERVICE, READER):
@@ -329,9 +339,7 @@ def test_no_role_has_more(log_in: As) -> None:
             execute(log_in(role), statement)
 
 
-def test_grants_that_a_downgrade_drops_are_told(
-    admin: Connection, log_in: As, caplog: pytest.LogCaptureFixture
-) -> None:
+def test_downgrade_logs_grants_that_it_drops(admin: Connection, log_in: As, caplog: pytest.LogCaptureFixture) -> None:
     grant(log_in)
     stale = f"GRANT SELECT ON mesh_consensus_log_stale TO {READER} WITH GRANT OPTION"
     admin.execute(stale.encode())

@@ -1,4 +1,4 @@
-"""Rows that come from another database: numbers go on above theirs, and who watches sees them."""
+"""Tests that watchers see rows imported from another database, and that sequences continue above their values."""
 
 from __future__ import annotations
 
@@ -41,7 +41,7 @@ def servers(programs: Path) -> Iterator[tuple[PostgresServer, PostgresServer]]:
 
 
 def follow(new: PostgresServer, old: PostgresServer, published: str) -> None:
-    """Let one server follow another by logical replication, and wait until it has all rows."""
+    """Subscribe `new` to `old` with logical replication, and wait for the initial copy to finish."""
     execute(old.url, f"CREATE PUBLICATION everything FOR {published}")
     conninfo = sql.Literal(make_conninfo(old.url)).as_string()
     execute(new.url, f"CREATE SUBSCRIPTION upgrade CONNECTION {conninfo} PUBLICATION everything")
@@ -56,7 +56,7 @@ def copy_schema(programs: Path, old: PostgresServer, new: PostgresServer) -> Non
 
 
 def put(storage: MeshStorage, key: str) -> int:
-    """Store an entry of the state, and return its version."""
+    """Store a state entry, and return its version."""
     with storage.begin() as uow:
         return uow.state.put(key, b"").version or 0
 
@@ -68,7 +68,7 @@ def send(storage: MeshStorage, *names: str) -> None:
 
 
 def assert_received(storage: MeshStorage, *names: str) -> None:
-    """Check that these messages come, in this order."""
+    """Assert that the named messages are delivered in this order."""
     seen: list[str] = []
 
     def receive() -> bool:
@@ -83,7 +83,7 @@ def assert_received(storage: MeshStorage, *names: str) -> None:
 
 
 @pytest.mark.parametrize("made_by", ["pg_dump", "upgrade"])
-def test_a_server_that_follows_by_logical_replication_takes_over(
+def test_logical_replica_can_take_over_without_reusing_versions(
     servers: tuple[PostgresServer, PostgresServer], programs: Path, made_by: str
 ) -> None:
     old, new = servers
@@ -95,7 +95,7 @@ def test_a_server_that_follows_by_logical_replication_takes_over(
             follow(new, old, "ALL TABLES")
         else:
             schema.upgrade(new.url)
-            schema.repair(old.url)  # its numbers are above those with which the other one began
+            schema.repair(old.url)  # Move the old server's sequences above the new server's initial values.
             follow(new, old, f"TABLE {', '.join(table_names.SINCE)}")
         with MeshStorage.open(new.url) as after:
             assert after.health().ok
@@ -116,8 +116,8 @@ def test_a_server_that_follows_by_logical_replication_takes_over(
             assert after.health().ok
 
 
-def test_no_number_is_given_twice_where_a_sequence_begins_anew(mesh_storage_url: str) -> None:
-    """As on a server that has the rows without the sequences, where several services write."""
+def test_row_versions_stay_unique_and_increasing_after_sequence_restart(mesh_storage_url: str) -> None:
+    """This simulates concurrent writers on a server that received the rows but not the sequence values."""
 
     def write(storage: MeshStorage, key: str) -> list[int]:
         versions: list[int] = []
@@ -138,8 +138,8 @@ def test_no_number_is_given_twice_where_a_sequence_begins_anew(mesh_storage_url:
 
 
 @pytest.mark.parametrize("at", [1, library_triggers.BEGUN + 1], ids=["new", "behind"])
-def test_keyed_messages_go_on_where_their_sequence_stands_behind_them(mesh_storage_url: str, at: int) -> None:
-    """As on a new server, or on the earlier one if that takes over again."""
+def test_keyed_messages_stay_ordered_when_delivery_sequence_is_rewound(mesh_storage_url: str, at: int) -> None:
+    """This happens on a new server, or after switching back to the old server."""
     with MeshStorage.open(mesh_storage_url) as storage:
         send(storage, "m0", "m1", "m2")
         execute(mesh_storage_url, f"ALTER SEQUENCE mesh_deliveries_seq_seq RESTART {at}")
@@ -147,7 +147,7 @@ def test_keyed_messages_go_on_where_their_sequence_stands_behind_them(mesh_stora
         assert_received(storage, "m0", "m1", "m2", "m3", "m4")
 
 
-def test_a_watch_sees_what_is_written_while_ordinary_triggers_do_not_fire(mesh_storage_url: str) -> None:
+def test_change_log_captures_writes_made_in_replica_session_mode(mesh_storage_url: str) -> None:
     as_replica = "SET session_replication_role = replica"
     with MeshStorage.open(mesh_storage_url) as storage:
         written = [put(storage, key) for key in ("changed", "deleted", "left")]
@@ -162,8 +162,8 @@ def test_a_watch_sees_what_is_written_while_ordinary_triggers_do_not_fire(mesh_s
             changed(storage, cursor, "state")
 
 
-def test_rows_that_are_loaded_keep_their_places_and_are_seen(mesh_storage_url: str) -> None:
-    """By COPY, as `pg_dump --data-only` writes it, with numbers of a revision before."""
+def test_rows_loaded_by_copy_keep_order_and_reach_change_log(mesh_storage_url: str) -> None:
+    """Load rows with COPY, as in `pg_dump --data-only` output, using sequence values from an earlier revision."""
     loaded = {
         "mesh_delivery_lanes (receiver, key)": [("b", "k")],
         "mesh_deliveries (message_id, receiver, seq, state, available_at, key)": [
@@ -188,7 +188,7 @@ def test_rows_that_are_loaded_keep_their_places_and_are_seen(mesh_storage_url: s
         assert changed(storage, cursor, "state").keys() == {"loaded"}
 
 
-def test_what_was_loaded_with_triggers_off_is_noticed_and_repaired(mesh_storage_url: str, service: Service) -> None:
+def test_health_detects_and_repair_fixes_load_with_triggers_disabled(mesh_storage_url: str, service: Service) -> None:
     with MeshStorage.open(mesh_storage_url) as storage:
         cursor = cursor_of(storage)
         put(storage, "k")
@@ -196,9 +196,9 @@ def test_what_was_loaded_with_triggers_off_is_noticed_and_repaired(mesh_storage_
             mesh_storage_url,
             "ALTER TABLE mesh_state DISABLE TRIGGER USER",
             "UPDATE mesh_state SET value = 'loaded', version = 4000000000000000",
-            "ALTER TABLE mesh_state ENABLE TRIGGER USER",  # as pg_dump writes it: no longer ALWAYS
+            "ALTER TABLE mesh_state ENABLE TRIGGER USER",  # pg_dump writes this statement, which loses ENABLE ALWAYS.
             "TRUNCATE mesh_changes_epoch",
-            "DROP SEQUENCE mesh_version_seq",  # as where only tables were dumped
+            "DROP SEQUENCE mesh_version_seq",  # This happens when only the tables are dumped.
         )
         triggers = (f"trigger mesh_state_{kind} on mesh_state" for kind in ("log", "truncate", "version"))
         broken = ("row in mesh_changes_epoch", "sequence mesh_version_seq", *triggers)

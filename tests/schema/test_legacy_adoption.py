@@ -1,4 +1,4 @@
-"""A database of the Go service ends at head while it goes on writing: no row and nothing of others is changed."""
+"""Tests for upgrading the legacy Go service's database while it writes, without changing rows or other objects."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ from tests.support.schema_helpers import check, downgrade, execute, preset, rows
 
 pytestmark = pytest.mark.slow
 
-# The files of the tables and of what they keep elsewhere: another one means that all was written anew.
+# Selects the file nodes and TOAST tables of all tables. A changed value means that the table was rewritten.
 FILES = """
     SELECT oid::regclass::text, relfilenode, reltoastrelid FROM pg_class
     WHERE relkind = 'r' AND relnamespace = 'public'::regnamespace ORDER BY 1
@@ -29,7 +29,7 @@ FILES = """
 STALE = "SELECT term, index, entry FROM mesh_consensus_log_stale ORDER BY index, term, set_aside_at"
 
 
-def test_all_stays_on_the_way_to_head_and_back(legacy_url: str) -> None:
+def test_legacy_data_survives_upgrade_to_head_and_downgrade_to_base(legacy_url: str) -> None:
     before, files = (legacy.rows(legacy_url), legacy.others(legacy_url)), rows(legacy_url, FILES)
     structure = legacy.structure(legacy_url)
     assert all(before[0].values())
@@ -47,7 +47,7 @@ def test_all_stays_on_the_way_to_head_and_back(legacy_url: str) -> None:
     assert (legacy.rows(legacy_url), legacy.others(legacy_url)) == before
 
 
-def test_it_goes_on_from_the_first_revision_in_both_directions(legacy_url: str) -> None:
+def test_legacy_schema_is_restored_after_repeated_upgrades_and_downgrades(legacy_url: str) -> None:
     structure = legacy.structure(legacy_url)
     schema.upgrade(legacy_url)
     schema.downgrade("0001", legacy_url)
@@ -59,9 +59,11 @@ def test_it_goes_on_from_the_first_revision_in_both_directions(legacy_url: str) 
     ] == structure
 
 
-def test_it_has_what_a_new_database_has(legacy_url: str, mesh_storage_url: str) -> None:
+def test_adopted_database_has_same_indexes_and_constraints_as_fresh_database(
+    legacy_url: str, mesh_storage_url: str
+) -> None:
     def keys(url: str) -> set[tuple[str, ...]]:
-        # The check of an id has a cast where the id is of a domain.
+        # An ID check contains a cast if the column's type is a domain.
         return {
             tuple(re.sub(r"::text|[() ]", "", str(value)) for value in row)
             for row in legacy.structure(url)
@@ -74,7 +76,7 @@ def test_it_has_what_a_new_database_has(legacy_url: str, mesh_storage_url: str) 
     assert {row[2] for row in adopted - new if row[1] in Base.metadata.tables} == {"nodes_region_id_fkey"}
 
 
-def test_the_go_services_statements_work_at_every_revision(legacy_url: str) -> None:
+def test_legacy_go_statements_work_at_every_revision(legacy_url: str) -> None:
     with psycopg.connect(legacy_url, autocommit=True) as connection:
         for number, revision in enumerate(schema.revisions()):
             schema.upgrade(legacy_url, revision)
@@ -83,7 +85,7 @@ def test_the_go_services_statements_work_at_every_revision(legacy_url: str) -> N
                     assert connection.execute(sql.encode(), parameters).rowcount > 0, (revision, sql)
 
 
-def test_times_without_a_zone_are_utc_whatever_the_zone_of_the_database(legacy_url: str) -> None:
+def test_upgrade_treats_naive_legacy_timestamps_as_utc(legacy_url: str) -> None:
     preset(legacy_url, "timezone", "Asia/Tokyo")
     schema.upgrade(f"{legacy_url}&options=-c%20timezone%3DAmerica/New_York")
     with MeshStorage.open(legacy_url) as storage, storage.unit_of_work() as uow:
@@ -91,7 +93,7 @@ def test_times_without_a_zone_are_utc_whatever_the_zone_of_the_database(legacy_u
     assert mesh.created == mesh.updated == datetime(2024, 10, 27, 2, 30, 0, 123456, tzinfo=UTC)
 
 
-def test_the_library_works_on_it(legacy_url: str) -> None:
+def test_repositories_work_on_adopted_legacy_database(legacy_url: str) -> None:
     schema.upgrade(legacy_url)
     with MeshStorage.open(legacy_url) as storage:
         assert storage.health().ok
@@ -104,7 +106,7 @@ def test_the_library_works_on_it(legacy_url: str) -> None:
             uow.nodes.delete(node.id)
 
 
-def test_keys_of_any_name_get_ours(legacy_url: str) -> None:
+def test_upgrade_renames_legacy_constraints_to_standard_names(legacy_url: str) -> None:
     renamed = {
         "mesh_pkey": ("mesh", "primary"),
         "mesh_mesh_name_key": ("mesh", "uq_mesh_name"),
@@ -120,17 +122,17 @@ def test_keys_of_any_name_get_ours(legacy_url: str) -> None:
     assert names.isdisjoint(theirs for _, theirs in renamed.values())
 
 
-def test_no_missing_index_is_made_where_it_would_block_writers(legacy_url: str) -> None:
+def test_adoption_with_missing_legacy_index_does_not_block_on_writers(legacy_url: str) -> None:
     execute(legacy_url, "DROP INDEX idx_mesh_messages_timestamp")
     with psycopg.connect(legacy_url) as writer:
         writer.execute("INSERT INTO mesh_messages VALUES ('open', 'a', 'b', '', 1)")
-        schema.upgrade(legacy_url, "0001")  # beside the writer's open transaction
+        schema.upgrade(legacy_url, "0001")  # The writer's transaction is still open.
         writer.commit()
     schema.upgrade(legacy_url)
     assert not [name for name in legacy.names(legacy_url, "index") if name.startswith("idx_")]
 
 
-def test_a_part_of_the_tables_is_adopted_too(legacy_url: str) -> None:
+def test_upgrade_adopts_legacy_database_with_missing_tables(legacy_url: str) -> None:
     execute(legacy_url, "DROP TABLE mesh_runtime_config, mesh_state, routes")
     messages = "SELECT id, from_node, to_node, content, timestamp, created_at FROM mesh_messages ORDER BY id"
     before = rows(legacy_url, messages)
@@ -139,7 +141,7 @@ def test_a_part_of_the_tables_is_adopted_too(legacy_url: str) -> None:
     assert rows(legacy_url, messages) == before
 
 
-def test_parameters_of_autovacuum_that_the_owner_has_set_stay(legacy_url: str) -> None:
+def test_migrations_preserve_custom_autovacuum_parameters(legacy_url: str) -> None:
     options = "SELECT unnest(reloptions) FROM pg_class WHERE oid = 'mesh_messages'::regclass ORDER BY 1"
     theirs = [("autovacuum_vacuum_scale_factor=0.3",), ("fillfactor=95",)]
     execute(legacy_url, "ALTER TABLE mesh_messages SET (autovacuum_vacuum_scale_factor = 0.3, fillfactor = 95)")
@@ -149,7 +151,7 @@ def test_parameters_of_autovacuum_that_the_owner_has_set_stay(legacy_url: str) -
     assert rows(legacy_url, options) == theirs
 
 
-def test_a_stale_entry_that_comes_while_the_unique_index_is_built_is_set_aside_too(legacy_url: str) -> None:
+def test_upgrade_archives_duplicate_log_entries_inserted_during_index_build(legacy_url: str) -> None:
     building = """
         SELECT FROM pg_stat_progress_create_index WHERE relid = 'mesh_consensus_log'::regclass
         AND phase = 'waiting for writers before build' AND datname = current_database()
@@ -157,7 +159,7 @@ def test_a_stale_entry_that_comes_while_the_unique_index_is_built_is_set_aside_t
     schema.upgrade(legacy_url, "0006")
     before = legacy.rows(legacy_url)["mesh_consensus_log"]
     with ThreadPoolExecutor(1) as threads, psycopg.connect(legacy_url) as writer:
-        # Not to be seen by what sets entries aside, but there when the index is built.
+        # These rows are invisible when stale entries are moved, but are committed before the index is built.
         writer.execute("INSERT INTO mesh_consensus_log VALUES (1, 9, '\"late\"'), (8, 4, '\"of a later term\"')")
         upgrade = threads.submit(schema.upgrade, legacy_url)
         assert eventually(lambda: bool(rows(legacy_url, building)), 30)
@@ -173,7 +175,7 @@ def test_a_stale_entry_that_comes_while_the_unique_index_is_built_is_set_aside_t
         assert uow.consensus_log.get(9).term == 7
 
 
-def test_a_stale_entry_that_comes_again_is_set_aside_again(legacy_url: str) -> None:
+def test_rerun_upgrade_archives_reinserted_stale_log_entry(legacy_url: str) -> None:
     schema.upgrade(legacy_url, "0009")
     execute(
         legacy_url,
@@ -188,11 +190,11 @@ def test_a_stale_entry_that_comes_again_is_set_aside_again(legacy_url: str) -> N
 
 WRITERS = 2
 LONGEST_WAIT_S = 1.0
-"""How long a statement may take beyond its normal time."""
+"""The time by which a statement may exceed its normal duration."""
 
 
 def write(url: str, first: int, ends: threading.Event) -> tuple[int, list[float]]:
-    """Say all statements of the Go service over and over; return how often, and the longest time of each."""
+    """Repeat the legacy Go service's statements. Return the number of rounds and each statement's longest time."""
     rounds, longest = 0, [0.0] * len(legacy.statements(0))
     with psycopg.connect(url, autocommit=True, prepare_threshold=2) as connection:
         while not ends.is_set():
@@ -205,7 +207,7 @@ def write(url: str, first: int, ends: threading.Event) -> tuple[int, list[float]
 
 
 def lock(url: str, ends: threading.Event) -> int:
-    """Lock tables for a while, over and over, as who does much in one transaction; return how often."""
+    """Repeatedly hold table locks in a long transaction, and return the number of transactions."""
     transactions = 0
     with psycopg.connect(url) as other:
         while not ends.wait(0.05):
@@ -220,13 +222,13 @@ def lock(url: str, ends: threading.Event) -> int:
 
 
 def beside(url: str, first: int, work: Callable[[], object]) -> tuple[int, list[float]]:
-    """Do something while others write; return how often they said everything, and the longest time of each."""
+    """Run `work` while other sessions write. Return the number of rounds and each statement's longest time."""
     ends = threading.Event()
     with ThreadPoolExecutor(WRITERS + 1) as threads:
         writing = [threads.submit(write, url, first + 1_000_000 * number, ends) for number in range(WRITERS)]
         locking = threads.submit(lock, url, ends)
         try:
-            time.sleep(2)  # until their statements are prepared
+            time.sleep(2)  # Wait until the writers have prepared their statements.
             work()
         finally:
             ends.set()
@@ -237,7 +239,7 @@ def beside(url: str, first: int, work: Callable[[], object]) -> tuple[int, list[
 
 
 @pytest.mark.timeout(600)
-def test_a_large_table_is_taken_over_while_writers_go_on(legacy_url: str) -> None:
+def test_upgrade_of_large_legacy_table_does_not_stall_writers(legacy_url: str) -> None:
     total = "SELECT count(*), sum(hashtext((id, from_node, to_node, content, timestamp, created_at)::text))"
     of_old = f"{total} FROM mesh_messages WHERE id NOT LIKE 'go-%' AND id <> 'long'"
     execute(
@@ -257,10 +259,10 @@ def test_a_large_table_is_taken_over_while_writers_go_on(legacy_url: str) -> Non
     assert rows(legacy_url, logged) == [(earlier + later,)]
 
 
-def test_a_writer_that_holds_its_locks_for_long_makes_only_the_migration_wait(
+def test_upgrade_waiting_for_long_transaction_does_not_block_other_writers(
     legacy_url: str, caplog: pytest.LogCaptureFixture
 ) -> None:
-    """Everyone who queues up behind the migration would wait as long as it does."""
+    """Without retries, every session queued behind the migration's lock request would wait as long as the migration."""
     slowest = 0.0
     with (
         caplog.at_level(logging.INFO, "mesh_storage"),

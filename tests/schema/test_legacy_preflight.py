@@ -1,4 +1,4 @@
-"""What would make the migrations fail is reported before anything is changed: all of it, by table, key and reason."""
+"""Tests that the preflight check reports every blocker, with table, key and reason, before anything is changed."""
 
 from __future__ import annotations
 
@@ -37,11 +37,11 @@ REFUSED: dict[str, dict[str, object]] = {
     "mesh_routing_table": {"destination": ""},
     "mesh_runtime_config": {"key": ""},
 }
-"""A value that its check refuses, for every table and column with one."""
+"""An invalid value for each column that has a check constraint."""
 
 
 def accepted(table: str, number: int) -> dict[str, object]:
-    """Return a row that no check refuses; its key comes first."""
+    """Return a row that passes all check constraints. The key columns come first."""
     return {
         "mesh": {"mesh_id": legacy.ulid("mesh", number), "mesh_name": f"{number}"},
         "nodes": {"node_id": legacy.ulid("node", number), "node_name": f"{number}", "ip_address": "x"},
@@ -56,7 +56,7 @@ def accepted(table: str, number: int) -> dict[str, object]:
 
 
 def refused_rows() -> Iterator[tuple[str, dict[str, object], str]]:
-    """Yield the table of each row that one check refuses, the row, and how it is reported."""
+    """Yield the table, the row and the expected report line for each row that violates one check constraint."""
     checks = [(table, column) for table, columns in REFUSED.items() for column in columns]
     for number, (table, column) in enumerate(checks, 100):
         row = accepted(table, number) | {column: REFUSED[table][column]}
@@ -66,14 +66,15 @@ def refused_rows() -> Iterator[tuple[str, dict[str, object], str]]:
 
 
 def reported(url: str) -> list[str]:
-    """Return what keeps the database from an upgrade."""
+    """Return the problems that block an upgrade of the database."""
     with pytest.raises(ConflictError) as caught:
         schema.upgrade(url)
     return [line.removeprefix("- ") for line in str(caught.value).splitlines()[1:]]
 
 
-def test_each_row_that_a_check_refuses_is_reported_and_nothing_is_changed(legacy_url: str) -> None:
-    execute(legacy_url, "ALTER DOMAIN ulid DROP CONSTRAINT ulid_check")  # which would refuse the ids itself
+def test_preflight_reports_every_check_violation_and_changes_nothing(legacy_url: str) -> None:
+    # The domain's own check would reject the invalid IDs.
+    execute(legacy_url, "ALTER DOMAIN ulid DROP CONSTRAINT ulid_check")
     expected = []
     with psycopg.connect(legacy_url) as connection:
         for table, row, line in refused_rows():
@@ -86,14 +87,14 @@ def test_each_row_that_a_check_refuses_is_reported_and_nothing_is_changed(legacy
     assert (legacy.rows(legacy_url), legacy.structure(legacy_url), legacy.others(legacy_url)) == before
 
 
-def test_there_is_a_refused_value_for_every_check() -> None:
+def test_preflight_test_data_covers_every_check_constraint() -> None:
     checks = ScriptDirectory(str(schema.script_location())).get_revision("0004").module.CHECKS
     assert {table: {*columns} for table, columns in checks.items()} == {
         table: {*columns} for table, columns in REFUSED.items()
     }
 
 
-def test_of_many_rows_some_are_listed_and_corrected_they_are_taken_over(legacy_url: str) -> None:
+def test_preflight_truncates_long_list_of_invalid_rows(legacy_url: str) -> None:
     many = "SELECT 'bad-' || n, '', 'b', '', 1 FROM generate_series(1, 1000) AS n"
     execute(legacy_url, f"INSERT INTO mesh_messages {many}")
     said = run_alembic(legacy_url, "upgrade", "head", fails=True)
@@ -135,7 +136,8 @@ PROBLEMS: dict[str, dict[str, str | None]] = {
         "ALTER TABLE mesh_runtime_config DROP CONSTRAINT mesh_runtime_config_pkey": (
             "table mesh_runtime_config: constraint PRIMARY KEY (key) is missing"
         ),
-        "ALTER TABLE mesh_runtime_config ALTER key SET NOT NULL": None,  # which some versions of PostgreSQL drop too
+        # Some PostgreSQL versions drop NOT NULL together with the primary key.
+        "ALTER TABLE mesh_runtime_config ALTER key SET NOT NULL": None,
         "ALTER TABLE nodes DROP CONSTRAINT nodes_node_name_key": (
             "table nodes: constraint UNIQUE (node_name) is missing"
         ),
@@ -201,14 +203,14 @@ PROBLEMS: dict[str, dict[str, str | None]] = {
 
 
 @pytest.mark.parametrize("kind", PROBLEMS)
-def test_tables_that_the_migrations_cannot_change_are_reported(legacy_url: str, kind: str) -> None:
+def test_preflight_reports_incompatible_legacy_table_definitions(legacy_url: str, kind: str) -> None:
     execute(legacy_url, *PROBLEMS[kind])
     before = legacy.structure(legacy_url)
     assert sorted(reported(legacy_url)) == sorted(filter(None, PROBLEMS[kind].values()))
     assert legacy.structure(legacy_url) == before
 
 
-def test_a_view_is_no_table(legacy_url: str) -> None:
+def test_preflight_reports_view_in_place_of_table(legacy_url: str) -> None:
     execute(legacy_url, "ALTER TABLE mesh_runtime_config RENAME TO config")
     execute(legacy_url, "CREATE VIEW mesh_runtime_config AS SELECT * FROM config")
     assert "table mesh_runtime_config: it is a view, not a table" in reported(legacy_url)
@@ -232,7 +234,7 @@ HARMLESS = {
 
 
 @pytest.mark.parametrize("what", HARMLESS)
-def test_what_refuses_no_migration_is_no_problem_and_stays(legacy_url: str, what: str) -> None:
+def test_preflight_accepts_and_preserves_harmless_user_objects(legacy_url: str, what: str) -> None:
     execute(legacy_url, HARMLESS[what])
     others, indexes = legacy.others(legacy_url), legacy.names(legacy_url, "index")
     schema.upgrade(legacy_url)
@@ -241,13 +243,13 @@ def test_what_refuses_no_migration_is_no_problem_and_stays(legacy_url: str, what
     assert not legacy.exists(legacy_url, "mesh_storage_trial")
 
 
-def test_our_indexes_that_are_there_are_taken_and_a_half_built_one_is_built_anew(legacy_url: str) -> None:
+def test_upgrade_reuses_existing_indexes_and_rebuilds_invalid_index(legacy_url: str) -> None:
     execute(
         legacy_url,
         "CREATE INDEX mesh_messages_timestamp_id_idx ON mesh_messages (timestamp, id)",
         'CREATE INDEX mesh_state_key_c_idx ON mesh_state (key COLLATE "C")',
     )
-    with pytest.raises(psycopg.errors.UniqueViolation):  # because of the stale entries
+    with pytest.raises(psycopg.errors.UniqueViolation):  # The stale entries have duplicate indexes.
         execute(
             legacy_url, "CREATE UNIQUE INDEX CONCURRENTLY mesh_consensus_log_index_key ON mesh_consensus_log (index)"
         )
@@ -259,7 +261,7 @@ def test_our_indexes_that_are_there_are_taken_and_a_half_built_one_is_built_anew
     assert rows(legacy_url, built) == [(True, True)]
 
 
-def test_an_index_that_is_not_ours_is_reported_at_a_later_revision_as_well(legacy_url: str) -> None:
+def test_preflight_reports_index_name_conflict_at_later_revision(legacy_url: str) -> None:
     schema.upgrade(legacy_url, "0006")
     execute(legacy_url, "CREATE INDEX nodes_status_node_id_idx ON nodes (port)")
     (line,) = reported(legacy_url)
@@ -267,7 +269,7 @@ def test_an_index_that_is_not_ours_is_reported_at_a_later_revision_as_well(legac
     assert rows(legacy_url, "SELECT version_num FROM mesh_revision") == [("0006",)]
 
 
-def test_a_row_that_comes_meanwhile_is_reported(legacy_url: str, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_upgrade_reports_invalid_row_inserted_after_preflight(legacy_url: str, monkeypatch: pytest.MonkeyPatch) -> None:
     check = legacy_preflight.check
 
     def then_a_row_comes(*arguments: Any, **options: Any) -> None:
@@ -285,7 +287,7 @@ def test_a_row_that_comes_meanwhile_is_reported(legacy_url: str, monkeypatch: py
     assert rows(legacy_url, "SELECT value FROM mesh_state WHERE key = 'late'") == [(b"late",)]
 
 
-def test_only_an_upgrade_is_refused(legacy_url: str) -> None:
+def test_preflight_blocks_only_upgrade_and_not_other_alembic_commands(legacy_url: str) -> None:
     schema.upgrade(legacy_url, "0003")
     execute(legacy_url, "INSERT INTO mesh_state VALUES ('', '')")
     run_alembic(legacy_url, "current")
@@ -297,7 +299,7 @@ def test_only_an_upgrade_is_refused(legacy_url: str) -> None:
 
 
 @pytest.mark.parametrize("tags", [["CREATE TABLE"], ["ALTER TABLE", "CREATE INDEX"], ["DROP INDEX"]], ids=", ".join)
-def test_an_event_trigger_that_refuses_the_migrations_is_reported(legacy_url: str, tags: list[str]) -> None:
+def test_preflight_reports_event_trigger_that_rejects_migration_ddl(legacy_url: str, tags: list[str]) -> None:
     before = legacy.structure(legacy_url)
     listed = ", ".join(f"'{tag}'" for tag in tags)
     execute(
@@ -310,7 +312,7 @@ def test_an_event_trigger_that_refuses_the_migrations_is_reported(legacy_url: st
     assert legacy.structure(legacy_url) == before
 
 
-def test_a_role_that_may_not_alter_the_tables_is_told(legacy_url: str) -> None:
+def test_preflight_reports_missing_table_ownership_and_create_privilege(legacy_url: str) -> None:
     with new_role(legacy_url, "GRANT SELECT ON ALL TABLES IN SCHEMA public TO") as role:
         assert reported(acting_as(legacy_url, role)) == [
             *(
@@ -321,7 +323,7 @@ def test_a_role_that_may_not_alter_the_tables_is_told(legacy_url: str) -> None:
         ]
 
 
-def test_rows_that_are_hidden_are_not_taken_for_none(legacy_url: str) -> None:
+def test_preflight_reports_row_level_security_that_hides_rows(legacy_url: str) -> None:
     owned = [f"ALTER TABLE {table} OWNER TO" for table in legacy.TABLES]
     with new_role(legacy_url, "GRANT CREATE ON SCHEMA public TO", *owned) as role:
         execute(legacy_url, "ALTER TABLE mesh_state ENABLE ROW LEVEL SECURITY, FORCE ROW LEVEL SECURITY")

@@ -65,7 +65,7 @@ def upgrade(environment: Environment, url: str, mode: str, isolation_level: str 
     ],
     ids=["autocommit", "explicit transaction", "caller's autocommit", "caller's connection", "caller's transaction"],
 )
-def test_waiting_statement_lets_readers_pass_and_is_retried(
+def test_migration_waiting_for_lock_lets_readers_through_and_retries(
     mesh_storage_url: str, environment: Environment, mode: str, revision: str
 ) -> None:
     environment.revise(revision)
@@ -80,7 +80,7 @@ def test_waiting_statement_lets_readers_pass_and_is_retried(
 
 
 @pytest.mark.parametrize(("statement", "message"), [(ADD_COLUMN, "lock"), (BUILD_INDEX, "sites_id_idx.*invalid index")])
-def test_statement_in_autocommit_block_times_out(
+def test_migration_statement_in_autocommit_block_times_out_on_lock(
     mesh_storage_url: str, environment: Environment, monkeypatch: pytest.MonkeyPatch, statement: str, message: str
 ) -> None:
     monkeypatch.setattr(lock_timeouts, "RETRY_PERIOD_S", 0.1)
@@ -112,7 +112,7 @@ def test_statement_in_autocommit_block_times_out(
         ("COMMENT ON TABLE a IS 'CREATE INDEX CONCURRENTLY; COMMIT'", None),
     ],
 )
-def test_statements_that_get_a_single_attempt(statement: str, timeout_ms: int | None) -> None:
+def test_non_retryable_migration_statements_get_single_attempt_timeout(statement: str, timeout_ms: int | None) -> None:
     assert app_lock_timeouts.single_attempt_timeout_ms(statement) == timeout_ms
 
 
@@ -143,14 +143,14 @@ def test_second_migrator_waits_for_a_concurrent_index_build(
     with first_migrator(environment, mesh_storage_url) as first:
         try:
             upgrade(environment, mesh_storage_url, mode)
-        except StorageTimeoutError:  # The build saw the snapshot of one poll, which is rare.
+        except StorageTimeoutError:  # In rare cases, the index build waits for the snapshot of one poll.
             if mode != "transaction":
                 raise
         assert first.wait(30) == 0
     assert rows(mesh_storage_url, "SELECT version_num FROM alembic_version") == [("0001",)]
 
 
-def test_second_migrator_gives_way_if_the_index_build_waits_for_its_snapshot(
+def test_second_migrator_aborts_when_index_build_waits_for_its_snapshot(
     mesh_storage_url: str, environment: Environment
 ) -> None:
     with first_migrator(environment, mesh_storage_url) as first:

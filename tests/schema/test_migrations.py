@@ -1,4 +1,4 @@
-"""The migrations of a new database: by command, from Python or as SQL, up and down; and the functions they make."""
+"""Tests for upgrading and downgrading a new database by CLI, Python or SQL script, and for its trigger functions."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ from tests.support.schema_helpers import as_user, check, downgrade, execute, row
 pytestmark = pytest.mark.slow
 
 
-def test_the_commands_need_nothing_but_the_url(url: str) -> None:
+def test_alembic_commands_need_only_database_url(url: str) -> None:
     run_alembic(url, "upgrade", "head")
     assert "No new upgrade operations" in run_alembic(url, "check")
     assert schema.head() in run_alembic(url, "current")
@@ -33,11 +33,11 @@ def test_the_commands_need_nothing_but_the_url(url: str) -> None:
     run_alembic(url, "upgrade", "head")
 
 
-def test_the_written_sql_makes_the_same_schema(url: str, mesh_storage_url: str) -> None:
+def test_offline_sql_script_creates_same_schema_as_online_upgrade(url: str, mesh_storage_url: str) -> None:
     script = run_alembic(url, "upgrade", "head", "--sql")
     with psycopg.connect(url, autocommit=True) as connection:
         for block in re.split(r"^(?:BEGIN|COMMIT);$", script, flags=re.MULTILINE):
-            # What runs beside the traffic must be alone, as psql has it.
+            # Send CONCURRENTLY statements one at a time, as psql does.
             parts = block.split(";\n") if "CONCURRENTLY" in block else [block]
             for part in parts:
                 connection.execute(part.encode())
@@ -46,7 +46,7 @@ def test_the_written_sql_makes_the_same_schema(url: str, mesh_storage_url: str) 
 
 
 def go_through_every_step(url: str) -> None:
-    """Apply each revision after the first, revert it and apply it again, and look for the rows each time."""
+    """Apply, revert and reapply each revision after the first, and check that the rows are unchanged."""
     before = legacy.rows(url)
     assert all(before.values())
     for former, revision in pairwise(schema.revisions()):
@@ -58,12 +58,12 @@ def go_through_every_step(url: str) -> None:
     check(url)
 
 
-def test_every_step_up_and_down_keeps_the_rows_of_the_go_service(legacy_url: str) -> None:
+def test_each_upgrade_and_downgrade_step_preserves_legacy_rows(legacy_url: str) -> None:
     schema.upgrade(legacy_url, "0001")
     go_through_every_step(legacy_url)
 
 
-def test_every_step_up_and_down_keeps_the_rows_of_a_new_database(url: str, mesh_storage_url: str) -> None:
+def test_each_upgrade_and_downgrade_step_preserves_rows_in_fresh_database(url: str, mesh_storage_url: str) -> None:
     schema.upgrade(url, "0001")
     ids = {"nodes": "node", "mesh": "mesh", "routes": "route"}
     with psycopg.connect(url) as connection:
@@ -80,7 +80,9 @@ def test_every_step_up_and_down_keeps_the_rows_of_a_new_database(url: str, mesh_
     assert {*legacy.structure(mesh_storage_url)} <= {*legacy.structure(url)}
 
 
-def test_threads_each_migrate_their_own_database(mesh_storage_databases: Databases, mesh_storage_url: str) -> None:
+def test_threads_can_upgrade_separate_databases_concurrently(
+    mesh_storage_databases: Databases, mesh_storage_url: str
+) -> None:
     with ExitStack() as stack, ThreadPoolExecutor(4) as threads:
         urls = [stack.enter_context(mesh_storage_databases.fresh(with_schema=False)) for _ in range(4)]
         together = threading.Barrier(4)
@@ -93,7 +95,7 @@ def test_threads_each_migrate_their_own_database(mesh_storage_databases: Databas
         assert [legacy.structure(url) for url in urls] == [legacy.structure(mesh_storage_url)] * 4
 
 
-def test_the_frozen_triggers_are_those_that_repair_and_restore_make(mesh_storage_url: str) -> None:
+def test_migration_triggers_match_those_created_by_repair_and_restore(mesh_storage_url: str) -> None:
     definitions = """
         SELECT pg_get_functiondef(oid) FROM pg_proc WHERE pronamespace = current_schema()::regnamespace
         UNION ALL SELECT pg_get_triggerdef(oid) || tgenabled::text FROM pg_trigger WHERE NOT tgisinternal ORDER BY 1
@@ -106,13 +108,13 @@ def test_the_frozen_triggers_are_those_that_repair_and_restore_make(mesh_storage
     assert rows(mesh_storage_url, definitions) == migrated, "a change of a trigger needs a revision"
 
 
-def test_revisions_are_in_the_order_of_their_files() -> None:
+def test_revision_chain_matches_migration_file_order() -> None:
     script = ScriptDirectory(str(schema.script_location()))
     assert script.get_heads() == [schema.head()]
     assert [each.revision for each in script.walk_revisions()] == list(reversed(schema.revisions()))
 
 
-def test_names_follow_the_convention_and_nothing_is_redundant(mesh_storage_url: str) -> None:
+def test_schema_follows_naming_convention_and_has_no_redundant_indexes(mesh_storage_url: str) -> None:
     constraints = rows(
         mesh_storage_url,
         "SELECT conrelid::regclass::text, conname, contype::text FROM pg_constraint "
@@ -141,7 +143,7 @@ def test_names_follow_the_convention_and_nothing_is_redundant(mesh_storage_url: 
     ]
 
 
-# The functions of the triggers run as the owner of the tables, so nobody else may decide what they run on.
+# The trigger functions run as the table owner, so other roles must not be able to attach them to their own tables.
 OWNER, OTHER = (f"mesh_{role}_{os.getpid()}" for role in ("owner", "other"))
 MAY_EXECUTE = """
     SELECT p.oid::regprocedure::text, a.grantee FROM pg_proc AS p
@@ -157,7 +159,7 @@ BORROW = """
 
 @pytest.fixture
 def owner_url(url: str) -> Iterator[str]:
-    """Yield the URL of an empty database for its owner, who is no superuser and lets others execute functions."""
+    """Yield the URL of an empty database for a non-superuser owner whose default privileges grant EXECUTE."""
     for role in (OWNER, OTHER):
         execute(url, f"CREATE ROLE {role} LOGIN PASSWORD 'hush'")
     execute(url, f"GRANT CREATE ON SCHEMA public TO {OWNER}")
@@ -168,7 +170,7 @@ def owner_url(url: str) -> Iterator[str]:
 
 
 def assert_closed(owner_url: str) -> None:
-    """Check that only their owner may execute the functions, and that they do their work for everybody else."""
+    """Assert that only the owner can execute the trigger functions, and that the triggers work for other roles."""
     assert rows(owner_url, MAY_EXECUTE) == []
     paths = "SELECT DISTINCT 'search_path=pg_catalog, pg_temp' = ANY (proconfig) FROM pg_proc WHERE prosecdef"
     assert rows(owner_url, paths) == [(True,)]
@@ -178,7 +180,7 @@ def assert_closed(owner_url: str) -> None:
         assert other.execute("DELETE FROM mesh_state RETURNING version > 1").fetchone() == (True,)
 
 
-def test_only_their_owner_may_execute_the_functions(owner_url: str) -> None:
+def test_only_owner_can_execute_security_definer_functions(owner_url: str) -> None:
     schema.upgrade(owner_url)
     assert_closed(owner_url)
     for revision in ("0009", "0011", "0014"):
@@ -188,19 +190,21 @@ def test_only_their_owner_may_execute_the_functions(owner_url: str) -> None:
 
 
 @pytest.mark.parametrize("revision", ["0009", "0010", "0014"])
-def test_functions_of_an_earlier_backup_are_closed_as_well(owner_url: str, tmp_path: Path, revision: str) -> None:
+def test_restore_of_old_backup_revokes_execute_on_trigger_functions(
+    owner_url: str, tmp_path: Path, revision: str
+) -> None:
     schema.upgrade(owner_url, revision)
     backup.backup(server(owner_url), tmp_path / "backup")
     downgrade(owner_url, "base")
     execute(owner_url, "DROP TABLE mesh_alembic_version")
     backup.restore(server(owner_url), tmp_path / "backup")
-    if revision >= "0010":  # which made the first of them
+    if revision >= "0010":  # Revision 0010 created the first trigger function.
         assert_closed(owner_url)
     schema.upgrade(owner_url)
     assert_closed(owner_url)
 
 
-def test_functions_that_somebody_else_owns_are_named_with_what_to_run(owner_url: str) -> None:
+def test_upgrade_error_gives_fix_for_function_with_wrong_owner(owner_url: str) -> None:
     schema.upgrade(owner_url, "0014")
     admin = owner_url.replace(f"{OWNER}:hush@", "postgres@")
     execute(admin, "ALTER FUNCTION nodes_log() OWNER TO postgres")
@@ -211,7 +215,7 @@ def test_functions_that_somebody_else_owns_are_named_with_what_to_run(owner_url:
     assert_closed(owner_url)
 
 
-def test_the_functions_refuse_the_tables_of_others_even_if_everybody_may_execute_them(owner_url: str) -> None:
+def test_trigger_functions_reject_non_library_tables_even_with_execute_privilege(owner_url: str) -> None:
     schema.upgrade(owner_url)
     with pytest.raises(psycopg.errors.InsufficientPrivilege, match="for function"):
         execute(as_user(owner_url, OTHER), BORROW)

@@ -1,4 +1,4 @@
-"""Columns that name a node become as long as its name, without a look at their rows, and on the way back."""
+"""Tests for the revision that widens the node name columns without scanning rows, and for its downgrade."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ CHECKS = """
 """
 
 
-def test_they_are_changed_in_the_catalog_alone_and_checked_later(url: str) -> None:
+def test_widening_node_name_columns_needs_no_table_rewrite(url: str) -> None:
     schema.upgrade(url, "0022")
     before = rows(url, FILES)
     assert len(before) > 6
@@ -29,7 +29,7 @@ def test_they_are_changed_in_the_catalog_alone_and_checked_later(url: str) -> No
     assert rows(url, FILES) == before
 
 
-def test_what_uses_a_column_is_named_and_keeps_the_upgrade_waiting(url: str) -> None:
+def test_upgrade_reports_view_that_blocks_widening_node_name_column(url: str) -> None:
     schema.upgrade(url, "0022")
     execute(url, "CREATE VIEW traffic AS SELECT to_node, count(*) FROM mesh_messages GROUP BY 1")
     with pytest.raises(ConflictError, match=r"to_node cannot be changed because of .* view traffic"):
@@ -41,7 +41,7 @@ def test_what_uses_a_column_is_named_and_keeps_the_upgrade_waiting(url: str) -> 
     schema.upgrade(url)
 
 
-def test_policies_and_views_of_the_go_services_tables_stay_on_the_way_back(legacy_url: str) -> None:
+def test_legacy_policies_survive_widening_and_narrowing_node_name_columns(legacy_url: str) -> None:
     execute(
         legacy_url,
         "CREATE POLICY own ON mesh_messages USING (from_node = 'a')",
@@ -62,7 +62,7 @@ def test_policies_and_views_of_the_go_services_tables_stay_on_the_way_back(legac
     schema.downgrade("base", legacy_url, discard=True)
 
 
-def test_a_host_name_is_a_node_and_what_is_addressed_to_it_is_told_before_a_downgrade(url: str) -> None:
+def test_downgrade_reports_long_node_names_and_deletes_them_with_discard(url: str) -> None:
     schema.upgrade(url)
     with MeshStorage.open(url) as storage, storage.begin() as uow:
         uow.nodes.add(Node(name=HOST, ip_address="10.0.0.1"))

@@ -1,4 +1,4 @@
-"""A schema of a later release, on which this one can work or not, and the way back to an earlier one."""
+"""Tests for compatible and incompatible schemas of a newer release, and for downgrades."""
 
 from __future__ import annotations
 
@@ -15,11 +15,11 @@ from tests.support.schema_helpers import execute, rows, run_alembic, server
 
 LATER, LATEST = "9998", "9999"
 BEFORE = "0014"
-"""The head of a release before this one."""
+"""The head revision of an earlier release."""
 
 
 def let_it_be(url: str, revision: str, oldest_release: str) -> None:
-    """Let a database say that a later release has upgraded it."""
+    """Make a database look as if a newer release had upgraded it."""
     execute(
         url,
         f"UPDATE mesh_revision SET version_num = '{revision}'",
@@ -29,12 +29,12 @@ def let_it_be(url: str, revision: str, oldest_release: str) -> None:
 
 @pytest.fixture
 def later_url(mesh_storage_url: str) -> str:
-    """Return the URL of a database of a later release, on which this one can work."""
+    """Return the URL of a database with a newer schema that is compatible with this release."""
     let_it_be(mesh_storage_url, LATEST, schema.head())
     return mesh_storage_url
 
 
-def test_a_schema_of_a_later_release_is_worked_on(later_url: str) -> None:
+def test_open_accepts_compatible_schema_from_newer_release(later_url: str) -> None:
     with MeshStorage.open(later_url) as storage:
         health = storage.health()
         assert (health.ok, health.revision, health.oldest_release) == (True, LATEST, schema.head())
@@ -45,7 +45,7 @@ def test_a_schema_of_a_later_release_is_worked_on(later_url: str) -> None:
     assert rows(later_url, "SELECT version_num FROM mesh_revision") == [(LATEST,)]
 
 
-def test_a_schema_of_a_later_release_is_left_to_it(later_url: str) -> None:
+def test_downgrade_repair_and_grants_reject_newer_schema(later_url: str) -> None:
     for change in (
         lambda: schema.downgrade(BEFORE, later_url),
         lambda: schema.repair(later_url),
@@ -57,7 +57,7 @@ def test_a_schema_of_a_later_release_is_left_to_it(later_url: str) -> None:
     assert rows(later_url, "SELECT version_num FROM mesh_revision") == [(LATEST,)]
 
 
-def test_a_schema_that_ends_the_work_of_this_release_says_which_one_it_takes(mesh_storage_url: str) -> None:
+def test_incompatible_newer_schema_error_names_required_release(mesh_storage_url: str) -> None:
     with MeshStorage.open(mesh_storage_url) as storage:
         let_it_be(mesh_storage_url, LATEST, LATER)
         assert not storage.health().ok
@@ -66,7 +66,7 @@ def test_a_schema_that_ends_the_work_of_this_release_says_which_one_it_takes(mes
             call(mesh_storage_url)
 
 
-def test_a_backup_of_a_later_schema_is_of_what_this_release_knows(
+def test_backup_of_newer_schema_is_restorable_by_current_release(
     later_url: str, mesh_storage_databases: Databases, tmp_path: Path
 ) -> None:
     with MeshStorage.open(later_url) as storage, storage.begin() as uow:
@@ -78,7 +78,7 @@ def test_a_backup_of_a_later_schema_is_of_what_this_release_knows(
             assert uow.state.get("key").value == b"value"
 
 
-def test_backup_of_a_later_schema_includes_its_new_tables(
+def test_backup_of_newer_schema_includes_unknown_library_tables(
     later_url: str, mesh_storage_databases: Databases, tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
     execute(
@@ -108,18 +108,21 @@ def test_backup_of_a_later_schema_includes_its_new_tables(
     ],
     ids=["type", "sequence", "partitioned"],
 )
-def test_backup_fails_if_it_cannot_include_a_later_table(later_url: str, tmp_path: Path, statements: str) -> None:
+def test_backup_fails_when_newer_library_table_cannot_be_included(
+    later_url: str, tmp_path: Path, statements: str
+) -> None:
     execute(later_url, statements)
     with pytest.raises(SchemaMismatchError, match=r"type phase|sequence numbers|mesh_later \(partitioned"):
         backup.backup(server(later_url), tmp_path / "backup")
     assert list(tmp_path.iterdir()) == []
 
 
-def test_who_may_read_the_one_version_may_read_the_other_after_a_written_script(url: str) -> None:
+def test_offline_upgrade_copies_version_table_grants_to_revision_table(url: str) -> None:
     schema.upgrade(url, BEFORE)
     execute(url, "DROP TABLE mesh_revision", "GRANT SELECT ON mesh_alembic_version TO PUBLIC")
     with psycopg.connect(url, autocommit=True) as connection:
-        connection.execute(run_alembic(url, "upgrade", f"{BEFORE}:0018", "--sql").encode())  # 0020 is no transaction
+        # Revision 0020 cannot run in a transaction.
+        connection.execute(run_alembic(url, "upgrade", f"{BEFORE}:0018", "--sql").encode())
     granted = "FROM pg_class, aclexplode(relacl) WHERE relname = 'mesh_revision' AND grantee = 0"
     assert rows(url, f"SELECT privilege_type {granted}") == [("SELECT",)]
     schema.upgrade(url)
@@ -127,11 +130,11 @@ def test_who_may_read_the_one_version_may_read_the_other_after_a_written_script(
         assert storage.health().revision == schema.head()
 
 
-# The way back
+# Downgrades
 
 
 def fill(url: str) -> None:
-    """Store a row of each kind that revision 0012 can hold, and of those that it cannot."""
+    """Store one row of each kind, including kinds that revision 0012 cannot store."""
     with MeshStorage.open(url) as storage, storage.begin() as uow:
         node, other = NodeFactory.create(uow=uow), NodeFactory.create(uow=uow)
         uow.messages.send(Message(id="queued", from_node=node.id, to_node=other.id, content=b"content"))
@@ -156,10 +159,10 @@ def contents(url: str) -> dict[str, list[tuple[object, ...]]]:
     }
 
 
-def test_what_an_earlier_schema_cannot_hold_is_said_before_anything_changes(mesh_storage_url: str) -> None:
+def test_downgrade_reports_data_loss_before_changing_anything(mesh_storage_url: str) -> None:
     fill(mesh_storage_url)
     before = contents(mesh_storage_url)
-    schema.downgrade(BEFORE, mesh_storage_url)  # which holds everything
+    schema.downgrade(BEFORE, mesh_storage_url)  # This revision can store all the data.
     for revision, words in (
         ("0012", r"cannot hold open deliveries \(1\); nothing was changed"),
         ("0009", r"open deliveries \(1\), times when entries of mesh_state expire \(1\);"),
@@ -174,7 +177,7 @@ def test_what_an_earlier_schema_cannot_hold_is_said_before_anything_changes(mesh
     assert contents(mesh_storage_url) == before
 
 
-def test_a_downgrade_goes_back_and_nowhere_else(mesh_storage_url: str) -> None:
+def test_downgrade_rejects_unknown_or_later_target_revision(mesh_storage_url: str) -> None:
     schema.downgrade(BEFORE, mesh_storage_url)
     with pytest.raises(SchemaMismatchError, match=r"out of date.*mesh-storage upgrade"):
         MeshStorage.open(mesh_storage_url)

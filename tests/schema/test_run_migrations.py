@@ -1,4 +1,4 @@
-"""`run_migrations`: a service's tables of any shape, migrated beside traffic, by many at once, wherever they are."""
+"""Tests for `run_migrations`, which migrates application tables online and supports concurrent migrators."""
 
 from __future__ import annotations
 
@@ -42,14 +42,16 @@ LOCKS = "SELECT count(*) FROM pg_locks WHERE relation = to_regclass('sites') AND
 
 @pytest.fixture
 def environment(tmp_path: Path) -> Environment:
-    """Return the environment of a service with the table sites."""
+    """Return the environment of an application with a `sites` table."""
     made = Environment(tmp_path / "migrations")
     Table("sites", made.metadata, Column("id", BigInteger, Identity(), primary_key=True))
     made.revise("op.create_table('sites', sa.Column('id', sa.BigInteger, sa.Identity(), primary_key=True))")
     return made
 
 
-def test_tables_of_any_shape(mesh_storage_url: str, tmp_path: Path) -> None:
+def test_run_migrations_supports_partitioned_keyless_and_oddly_named_tables(
+    mesh_storage_url: str, tmp_path: Path
+) -> None:
     own = MetaData()
     node = Column("node_id", Text, ForeignKey(Node.__table__.c.node_id))
     Table('The "sites" of 100%', own, Column("an id", BigInteger, Identity(), primary_key=True), node)
@@ -69,8 +71,10 @@ def test_tables_of_any_shape(mesh_storage_url: str, tmp_path: Path) -> None:
     assert {table.name for table in own.tables.values()} < there
 
 
-def test_threads_each_migrate_their_own_database(mesh_storage_databases: Databases, environment: Environment) -> None:
-    """By ours and by Alembic itself, whose `context` and `op` are those of the process."""
+def test_threads_can_run_application_and_library_migrations_concurrently(
+    mesh_storage_databases: Databases, environment: Environment
+) -> None:
+    """Alembic's `context` and `op` are process-wide, so this runs both the library's upgrade and Alembic's command."""
     with ExitStack() as stack, ThreadPoolExecutor(6) as threads:
         urls = [stack.enter_context(mesh_storage_databases.fresh(with_schema=False)) for _ in range(6)]
         together = threading.Barrier(6)
@@ -87,7 +91,7 @@ def test_threads_each_migrate_their_own_database(mesh_storage_databases: Databas
             environment.check(url)
 
 
-def test_a_schema_that_is_not_there_is_named_and_nothing_is_changed(mesh_storage_url: str, tmp_path: Path) -> None:
+def test_run_migrations_rolls_back_revision_that_uses_missing_schema(mesh_storage_url: str, tmp_path: Path) -> None:
     made = Environment(tmp_path / "migrations")
     made.revise("op.create_table('sites', sa.Column('id', sa.Text)); op.create_table('a', schema='nowhere')")
     with pytest.raises(sqlalchemy.exc.ProgrammingError, match='schema "nowhere" does not exist'):
@@ -96,7 +100,7 @@ def test_a_schema_that_is_not_there_is_named_and_nothing_is_changed(mesh_storage
 
 
 @pytest.mark.parametrize("base", ["ours", "its own"])
-def test_nothing_is_proposed_for_our_tables_in_a_newer_or_older_database(
+def test_autogenerate_ignores_library_tables_from_newer_or_older_schema(
     mesh_storage_url: str, tmp_path: Path, base: str
 ) -> None:
     made = Environment(tmp_path / "migrations", Base.metadata if base == "ours" else None)
@@ -116,7 +120,7 @@ def test_nothing_is_proposed_for_our_tables_in_a_newer_or_older_database(
     only.check(mesh_storage_url)
 
 
-def test_our_later_tables_are_known_by_their_names() -> None:
+def test_all_non_legacy_library_tables_use_mesh_prefix() -> None:
     assert [
         name
         for name in table_names.TABLES
@@ -124,7 +128,7 @@ def test_our_later_tables_are_known_by_their_names() -> None:
     ] == []
 
 
-def test_a_revision_waits_for_its_locks_without_holding_anybody_up(
+def test_application_migration_waits_for_lock_without_blocking_writers(
     mesh_storage_url: str, environment: Environment
 ) -> None:
     environment.upgrade(mesh_storage_url)
@@ -137,7 +141,7 @@ def test_a_revision_waits_for_its_locks_without_holding_anybody_up(
         service.execute("SET statement_timeout = '5s'")
         reading.execute("SELECT FROM sites")
         upgrade = threads.submit(environment.upgrade, mesh_storage_url)
-        for _ in range(2):  # it waits, gives way, and comes again
+        for _ in range(2):  # The migration requests the lock, backs off and retries.
             assert eventually(lambda: service.execute(LOCKS).fetchone() == (1,), 20)
             service.execute("INSERT INTO sites DEFAULT VALUES")
         assert not upgrade.done()
@@ -146,7 +150,7 @@ def test_a_revision_waits_for_its_locks_without_holding_anybody_up(
     assert rows(mesh_storage_url, "SELECT count(*), min(name) FROM sites") == [(2, None)]
 
 
-def test_a_lock_that_is_never_free_is_a_timeout(
+def test_application_migration_times_out_when_lock_is_never_released(
     mesh_storage_url: str, environment: Environment, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(lock_timeouts, "RETRY_PERIOD_S", 0.5)
@@ -159,7 +163,7 @@ def test_a_lock_that_is_never_free_is_a_timeout(
     assert rows(mesh_storage_url, THEIRS) == [("0001",)]
 
 
-def test_an_index_is_built_concurrently_however_long_others_take(
+def test_concurrent_index_build_outlasts_short_migration_lock_timeout(
     mesh_storage_url: str, environment: Environment
 ) -> None:
     environment.upgrade(mesh_storage_url)
@@ -181,7 +185,7 @@ def test_an_index_is_built_concurrently_however_long_others_take(
     assert rows(mesh_storage_url, valid) == [(True,)]
 
 
-def test_what_a_revision_has_committed_is_not_done_again(mesh_storage_url: str, environment: Environment) -> None:
+def test_migration_retry_does_not_repeat_committed_statements(mesh_storage_url: str, environment: Environment) -> None:
     environment.upgrade(mesh_storage_url)
     environment.revise(
         "with op.get_context().autocommit_block():\n"
@@ -193,7 +197,7 @@ def test_what_a_revision_has_committed_is_not_done_again(mesh_storage_url: str, 
     with ThreadPoolExecutor(1) as threads, psycopg.connect(mesh_storage_url) as reading:
         reading.execute("SELECT FROM sites")
         upgrade = threads.submit(environment.upgrade, mesh_storage_url)
-        for _ in range(2):  # it waits, gives way, and comes again
+        for _ in range(2):  # The migration requests the lock, backs off and retries.
             assert eventually(lambda: rows(mesh_storage_url, LOCKS) == [(1,)], 20)
             assert eventually(lambda: rows(mesh_storage_url, LOCKS) == [(0,)], 20)
         reading.commit()
@@ -202,7 +206,9 @@ def test_what_a_revision_has_committed_is_not_done_again(mesh_storage_url: str, 
     assert rows(mesh_storage_url, THEIRS) == [("0002",)]
 
 
-def test_what_is_preset_does_not_change_a_migration(mesh_storage_url: str, environment: Environment) -> None:
+def test_run_migrations_ignores_database_level_setting_defaults(
+    mesh_storage_url: str, environment: Environment
+) -> None:
     preset(mesh_storage_url, "statement_timeout", "50ms")
     preset(mesh_storage_url, "session_replication_role", "replica")
     environment.revise(
@@ -212,17 +218,17 @@ def test_what_is_preset_does_not_change_a_migration(mesh_storage_url: str, envir
     assert rows(mesh_storage_url, THEIRS) == [("0002",)]
 
 
-def test_the_bundled_server_has_our_tables_first(tmp_path: Path, environment: Environment) -> None:
+def test_run_migrations_works_with_embedded_and_memory_urls(tmp_path: Path, environment: Environment) -> None:
     url = f"embedded:{tmp_path / 'database'}"
     environment.upgrade("memory:")
-    with MeshStorage.open(url):  # keeps the server running
+    with MeshStorage.open(url):  # Keep the server running.
         environment.upgrade(url)
         environment.check(url)
         with MeshStorage.open(url) as storage, storage.begin() as uow:
             assert uow.session.scalar(sqlalchemy.text(THEIRS)) == "0001"
 
 
-def test_it_runs_in_the_transaction_of_a_connection_that_is_given(
+def test_run_migrations_joins_transaction_of_given_connection(
     mesh_storage: MeshStorage, mesh_storage_url: str, environment: Environment
 ) -> None:
     with mesh_storage.unit_of_work() as uow:
@@ -236,7 +242,7 @@ def test_it_runs_in_the_transaction_of_a_connection_that_is_given(
     assert rows(mesh_storage_url, THEIRS) == [("0001",)]
 
 
-def test_the_url_is_that_of_alembic_or_of_the_settings(
+def test_run_migrations_takes_url_from_alembic_config_or_settings(
     mesh_storage_url: str, environment: Environment, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     config = environment.config()
@@ -251,7 +257,7 @@ def test_the_url_is_that_of_alembic_or_of_the_settings(
 
 
 @pytest.mark.parametrize("percent", ["%", "%%"])
-def test_a_url_in_the_file_may_have_any_password(
+def test_alembic_ini_url_may_contain_percent_encoded_password(
     mesh_storage_url: str, environment: Environment, tmp_path: Path, percent: str
 ) -> None:
     url = mesh_storage_url.replace("postgres@", "postgres:s%40%25cret@").replace("%", percent)
@@ -261,7 +267,7 @@ def test_a_url_in_the_file_may_have_any_password(
     assert rows(mesh_storage_url, THEIRS) == [("0001",)]
 
 
-def test_a_script_needs_no_database(
+def test_run_migrations_offline_mode_needs_no_database(
     mesh_storage_url: str, environment: Environment, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv("MESH_STORAGE_URL", "nonsense")
@@ -273,13 +279,13 @@ def test_a_script_needs_no_database(
 
 
 @pytest.mark.parametrize("metadata", [Base, [], [Base.metadata, "sites"]])
-def test_what_is_no_metadata_is_refused(mesh_storage_url: str, tmp_path: Path, metadata: Any) -> None:
+def test_run_migrations_rejects_invalid_metadata_argument(mesh_storage_url: str, tmp_path: Path, metadata: Any) -> None:
     made = Environment(tmp_path / "migrations", metadata)
     with pytest.raises(InvalidInputError, match=r"as in Base\.metadata"):
         made.upgrade(mesh_storage_url)
 
 
-def test_errors_are_ours_in_python_and_a_line_on_the_command_line(
+def test_run_migrations_raises_library_errors_and_prints_short_cli_message(
     environment: Environment, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     with pytest.raises(UnavailableError):

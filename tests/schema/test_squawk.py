@@ -1,4 +1,4 @@
-"""What squawk says about the SQL of each revision: nothing but the exceptions that stand there with a reason."""
+"""Lint each revision's SQL with squawk. Only the exceptions that a revision declares and explains are allowed."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ SCRIPTS = ScriptDirectory(str(schema.script_location()))
 
 
 def sql(revision: str, direction: str) -> str:
-    """Write the SQL of one revision alone: a table that is made in the same file would hide what is done to it."""
+    """Return the SQL of a single revision, because squawk ignores changes to a table created in the same file."""
     before = SCRIPTS.get_revision(revision).down_revision or "base"
     config = schema.alembic_config()
     config.output_buffer = written = io.StringIO()
@@ -41,17 +41,18 @@ def broken_rules(text: str) -> set[str]:
         text=True,
         check=False,
         timeout=60,
-        cwd="/",  # no .squawk.toml has a say
+        cwd="/",  # Ignore any .squawk.toml.
     )
     return {each["rule_name"] for each in json.loads(process.stdout)}
 
 
 @pytest.mark.parametrize("revision", schema.revisions())
 @pytest.mark.parametrize("direction", ["upgrade", "downgrade"])
-def test_a_revision_passes_but_for_its_own_exceptions(revision: str, direction: str) -> None:
+def test_revision_sql_passes_squawk_except_for_declared_exceptions(revision: str, direction: str) -> None:
     text = sql(revision, direction)
     assert re.search("(UPDATE|INSERT INTO|DELETE FROM) mesh_revision", text)
-    text = re.sub(r"CREATE TABLE (IF NOT EXISTS )?mesh_(revision|alembic_version) [^;]*;", "", text)  # as Alembic's own
+    # Skip the version tables.
+    text = re.sub(r"CREATE TABLE (IF NOT EXISTS )?mesh_(revision|alembic_version) [^;]*;", "", text)
     listed = {"upgrade": "EXCEPTIONS", "downgrade": "DOWNGRADE_EXCEPTIONS"}[direction]
     allowed: dict[str, str] = getattr(SCRIPTS.get_revision(revision).module, listed, {})
     assert broken_rules(text) == set(allowed)
@@ -60,7 +61,7 @@ def test_a_revision_passes_but_for_its_own_exceptions(revision: str, direction: 
 
 @pytest.mark.parametrize("revision", schema.revisions())
 @pytest.mark.parametrize("direction", ["upgrade", "downgrade"])
-def test_every_revision_runs_in_its_own_transaction_or_may_be_done_twice(revision: str, direction: str) -> None:
+def test_revision_statements_are_transactional_or_idempotent(revision: str, direction: str) -> None:
     text = sql(revision, direction)
     statements = [line for line in text.splitlines() if line and not line.startswith(("--", " "))]
     assert statements[0] == "BEGIN;"
@@ -73,6 +74,6 @@ def test_every_revision_runs_in_its_own_transaction_or_may_be_done_twice(revisio
             assert not inside, line
             assert "IF NOT EXISTS" in line or "IF EXISTS" in line
         elif line.startswith("ALTER") and not re.search(r"VALIDATE CONSTRAINT|SET \(fillfactor|RESET \(", line):
-            # Only after the locks that hold nobody up.
+            # ALTER must come after the explicit LOCK TABLE, which avoids blocking other sessions for long.
             assert inside, line
             assert text.index("LOCK TABLE") < text.index(line)

@@ -1,4 +1,4 @@
-"""Which tables are ours and where they are, whatever schemas, databases, roles and the tables of others are called."""
+"""Tests for locating the library's tables, regardless of the names of schemas, databases, roles and other tables."""
 
 from __future__ import annotations
 
@@ -52,20 +52,20 @@ def places(url: str) -> dict[str, set[str]]:
 
 
 @pytest.mark.parametrize("revision", schema.revisions())
-def test_each_revision_makes_what_is_said_of_it(url: str, revision: str) -> None:
+def test_each_revision_creates_exactly_its_declared_tables(url: str, revision: str) -> None:
     schema.upgrade(url, revision)
     expected = {name for name, since in table_names.SINCE.items() if since <= revision}
     expected |= {*table_names.LOG_TABLES} if revision >= library_triggers.SINCE else set()
     assert places(url) == {"public": expected | {table_names.VERSION_TABLE, table_names.REVISION_TABLE}}
 
 
-def test_a_fresh_database_holds_nothing_beyond_the_models(mesh_storage_url: str) -> None:
-    """What `alembic check` takes for others' on a database of others would be a mistake of ours here."""
+def test_fresh_schema_matches_models_except_for_known_objects(mesh_storage_url: str) -> None:
+    """`alembic check` ignores unknown objects as user-defined, but in a fresh database they would be a library bug."""
     engine = runner.create_engine(server(mesh_storage_url).connect)
     with engine.connect() as connection:
         ours = MigrationContext.configure(connection, opts={alembic_hooks.LIBRARY_ENVIRONMENT: True})
         found = compare_metadata(ours, Base.metadata)
-    # Tables without a model, and indexes by an expression, which are not compared.
+    # These are tables without a model, and expression indexes, which Alembic does not compare.
     assert {item.name for _, item in found} == {
         table_names.VERSION_TABLE,
         table_names.REVISION_TABLE,
@@ -79,7 +79,7 @@ def test_a_fresh_database_holds_nothing_beyond_the_models(mesh_storage_url: str)
     }
 
 
-def test_tables_of_the_go_service_behind_another_schema_are_adopted_whole(legacy_url: str) -> None:
+def test_upgrade_adopts_legacy_tables_found_later_in_search_path(legacy_url: str) -> None:
     execute(legacy_url, "CREATE SCHEMA own")
     behind = leading(legacy_url, "own,public")
     schema.upgrade(behind)
@@ -87,7 +87,7 @@ def test_tables_of_the_go_service_behind_another_schema_are_adopted_whole(legacy
     check(behind)
 
 
-def test_services_backups_and_restores_use_tables_behind_another_schema(mesh_storage_url: str, tmp_path: Path) -> None:
+def test_storage_backup_and_restore_find_tables_later_in_search_path(mesh_storage_url: str, tmp_path: Path) -> None:
     execute(mesh_storage_url, "CREATE SCHEMA own")
     with MeshStorage.open(leading(mesh_storage_url, "own,public")) as storage:
         assert storage.health().ok
@@ -100,7 +100,7 @@ def test_services_backups_and_restores_use_tables_behind_another_schema(mesh_sto
     assert rows(mesh_storage_url, "SELECT key FROM public.mesh_state") == [("k",)]
 
 
-def test_a_schema_of_its_own_is_not_mistaken_for_that_of_another(url: str) -> None:
+def test_library_deployments_in_different_schemas_stay_independent(url: str) -> None:
     execute(url, "CREATE SCHEMA one", "CREATE SCHEMA two")
     former, head = schema.revisions()[-2:]
     schema.upgrade(leading(url, "one"), head)
@@ -111,7 +111,7 @@ def test_a_schema_of_its_own_is_not_mistaken_for_that_of_another(url: str) -> No
     }
     with MeshStorage.open(leading(url, "one,two")) as storage, storage.begin() as uow:
         uow.state.put("k", b"one")
-    # Both are on the path, and the first counts: it is the one that unqualified names lead to.
+    # Both schemas are on the search path. The first is used, because unqualified names resolve to it.
     with pytest.raises(SchemaMismatchError, match="out of date"):
         MeshStorage.open(leading(url, "two,one"))
     schema.upgrade(leading(url, "two,one"))
@@ -135,7 +135,7 @@ def test_a_schema_of_its_own_is_not_mistaken_for_that_of_another(url: str) -> No
     ],
     ids=["a part behind another schema", "in two schemas", "behind a view", "no schema"],
 )
-def test_what_is_ambiguous_is_refused_by_name_everywhere(url: str, tmp_path: Path, setup: str, words: str) -> None:
+def test_all_operations_reject_ambiguous_table_locations(url: str, tmp_path: Path, setup: str, words: str) -> None:
     execute(url, setup)
     before = places(url)
     ambiguous = leading(url, "own,public")
@@ -159,14 +159,16 @@ def test_what_is_ambiguous_is_refused_by_name_everywhere(url: str, tmp_path: Pat
     ],
     ids=["before ours", "instead of ours"],
 )
-def test_a_table_of_another_schema_is_not_ours(mesh_storage_url: str, setup: str, path: str, words: str) -> None:
+def test_open_and_upgrade_reject_same_named_table_in_other_schema(
+    mesh_storage_url: str, setup: str, path: str, words: str
+) -> None:
     execute(mesh_storage_url, "CREATE SCHEMA own", setup)
     for call in (schema.upgrade, MeshStorage.open):
         with pytest.raises(ConfigurationError, match=words):
             call(leading(mesh_storage_url, path))
 
 
-def test_a_model_of_a_service_is_not_ours(
+def test_backup_excludes_application_model_declared_on_library_base(
     mesh_storage: MeshStorage, mesh_storage_url: str, alerts: Table, tmp_path: Path
 ) -> None:
     execute(mesh_storage_url, "CREATE TABLE alerts (node_id text PRIMARY KEY)", "INSERT INTO alerts VALUES ('node')")
@@ -177,7 +179,7 @@ def test_a_model_of_a_service_is_not_ours(
 
 
 @pytest.mark.parametrize("table", ["mesh_messages", "mesh_consensus_log_stale"])
-def test_no_backup_is_made_verified_or_restored_without_all_our_tables(
+def test_backup_verify_and_restore_reject_missing_library_table(
     mesh_storage: MeshStorage, mesh_storage_url: str, tmp_path: Path, table: str
 ) -> None:
     mesh_storage.backup(tmp_path / "backup")
@@ -205,7 +207,7 @@ ADDED_BY_OTHERS = (
 )
 
 
-def test_what_others_have_put_onto_our_tables_is_theirs(legacy_url: str) -> None:
+def test_upgrade_preserves_user_defined_indexes_columns_and_constraints(legacy_url: str) -> None:
     execute(legacy_url, *ADDED_BY_OTHERS)
     names = {row[2] for row in legacy.structure(legacy_url)}
     schema.upgrade(legacy_url)
@@ -214,7 +216,7 @@ def test_what_others_have_put_onto_our_tables_is_theirs(legacy_url: str) -> None
     assert gone == {name for name in names if name.startswith("idx_mesh_")}
 
 
-def test_what_is_missing_on_our_tables_is_still_found(mesh_storage_url: str) -> None:
+def test_alembic_check_detects_missing_library_indexes_and_columns(mesh_storage_url: str) -> None:
     for change, words in (
         ("DROP INDEX nodes_status_node_id_idx", "nodes_status_node_id_idx"),
         ("ALTER TABLE mesh DROP COLUMN mesh_public_key", "mesh_public_key"),
@@ -231,13 +233,13 @@ OWNER, READER = f"{ANY}{os.getpid()}", f"{ANY}{os.getpid()} reader"
 
 
 def execute_with(url: str, names: Sequence[str], statement: str) -> None:
-    """Execute a statement with names in the places of its {}."""
+    """Execute a statement, substituting the quoted `names` for its {} placeholders."""
     with psycopg.connect(url, autocommit=True) as connection:
         connection.execute(sql.SQL(statement).format(*map(sql.Identifier, names)))
 
 
 def use(url: str) -> None:
-    """Write what has triggers, and read what they have logged."""
+    """Write to a table that has triggers, and check that the change was logged."""
     with MeshStorage.open(url) as storage:
         assert storage.health().ok
         with storage.begin() as uow:
@@ -249,7 +251,7 @@ def use(url: str) -> None:
 
 
 @pytest.mark.parametrize("name", NAMES)
-def test_a_schema_of_any_name(url: str, tmp_path: Path, name: str) -> None:
+def test_library_supports_schema_names_with_special_characters(url: str, tmp_path: Path, name: str) -> None:
     execute_with(url, [name], "CREATE SCHEMA {}")
     there = f"{url}&{table_lookup.parameter(name)}"
     schema.upgrade(there, "0009")
@@ -267,18 +269,18 @@ def test_a_schema_of_any_name(url: str, tmp_path: Path, name: str) -> None:
     use(there)
 
 
-def test_the_go_services_tables_in_a_schema_of_any_name(legacy_url: str) -> None:
+def test_legacy_adoption_supports_schema_name_with_special_characters(legacy_url: str) -> None:
     execute_with(legacy_url, [ANY], "ALTER SCHEMA public RENAME TO {}")
     there = f"{legacy_url}&{table_lookup.parameter(ANY)}"
     schema.upgrade(there)
     use(there)
 
 
-def test_sql_for_a_schema_of_any_name(url: str) -> None:
+def test_offline_sql_supports_schema_name_with_special_characters(url: str) -> None:
     there = f"{url}&{table_lookup.parameter(ANY)}"
     execute_with(url, [ANY], "CREATE SCHEMA {}")
     schema.upgrade(there, "0011")
-    script = run_alembic(url, "upgrade", "0011:0019", "--sql")  # those in between build no index concurrently
+    script = run_alembic(url, "upgrade", "0011:0019", "--sql")  # These revisions build no index concurrently.
     with psycopg.connect(there, autocommit=True) as connection:
         connection.execute(script.encode())
     schema.upgrade(there)
@@ -287,7 +289,7 @@ def test_sql_for_a_schema_of_any_name(url: str) -> None:
 
 @pytest.fixture
 def owned(url: str) -> Iterator[str]:
-    """Yield the URL of a database that is called like its owner, and not like anything else."""
+    """Yield the URL of a database whose name and owner name contain special characters."""
     for role in (OWNER, READER):
         execute_with(url, [role], "CREATE ROLE {} LOGIN PASSWORD 'hush'")
     execute_with(url, [ANY, OWNER], "CREATE DATABASE {} OWNER {}")
@@ -297,7 +299,7 @@ def owned(url: str) -> Iterator[str]:
     execute_with(url, [OWNER, READER], "DROP ROLE {}, {}")
 
 
-def test_a_role_of_any_name_keeps_what_it_needs(owned: str) -> None:
+def test_grants_survive_migrations_for_role_name_with_special_characters(owned: str) -> None:
     schema.upgrade(owned)
     schema.grants(owned, reader=READER, apply=True)
     downgrade(owned, "0012")
@@ -316,7 +318,7 @@ OTHERS = """
 """
 
 
-def test_a_database_an_owner_and_tables_of_others_of_any_name(
+def test_backup_and_restore_support_special_characters_in_object_names(
     owned: str, url: str, tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
     schema.upgrade(owned, "0009")

@@ -1,4 +1,4 @@
-"""Where a storage connects, and how: URLs, separate settings, and libpq's variables and service files."""
+"""Tests for connection parameters from URLs, individual settings, libpq variables and service files."""
 
 from __future__ import annotations
 
@@ -63,7 +63,7 @@ PARTS = {
     ],
     ids=str,
 )
-def test_the_url_goes_before_separate_settings_which_fill_in_what_it_leaves_out(
+def test_url_overrides_individual_settings_which_fill_in_missing_parts(
     values: dict[str, Any], arguments: dict[str, Any]
 ) -> None:
     found = connect_arguments(Settings(**values))
@@ -73,12 +73,13 @@ def test_the_url_goes_before_separate_settings_which_fill_in_what_it_leaves_out(
 quick = settings(derandomize=True, database=None, deadline=None)
 ANY = st.text(st.characters(exclude_categories=["Cs"], exclude_characters="\0"), min_size=1, max_size=9)
 MARKS = st.text(" ab1:/?#@&=+,;[]$()'\"\\é", min_size=1, max_size=9)
-"""Without "%", which is the start of a character that is encoded."""
+"""Punctuation except "%", which starts a percent-encoded character."""
 
 
 @quick
-@given(ANY | MARKS, ANY | MARKS, (ANY | MARKS).filter(lambda name: "://" not in name))  # refused as part of a URL
-def test_any_encoded_part_of_a_url_is_taken_as_it_is(user: str, password: str, database: str) -> None:
+# Such a database name is rejected because it looks like part of a URL.
+@given(ANY | MARKS, ANY | MARKS, (ANY | MARKS).filter(lambda name: "://" not in name))
+def test_percent_encoded_url_credentials_are_decoded_exactly(user: str, password: str, database: str) -> None:
     url = f"postgresql://{quote(user, '')}:{quote(password, '')}@db:5433/{quote(database, '')}"
     wanted = {"user": user, "password": password, "host": "db", "port": "5433", "dbname": database}
     assert wanted.items() <= connect_arguments(Settings(url=SecretStr(url))).items()
@@ -86,7 +87,7 @@ def test_any_encoded_part_of_a_url_is_taken_as_it_is(user: str, password: str, d
 
 @quick
 @given(MARKS, st.booleans())
-def test_a_part_of_a_url_that_is_not_encoded_is_as_it_is_or_refused(part: str, of_user: bool) -> None:
+def test_unencoded_url_credentials_are_parsed_correctly_or_rejected(part: str, of_user: bool) -> None:
     user, password = (part, "x") if of_user and ":" not in part else ("me", part)
     wanted = {"user": user, "password": password, "host": "db", "port": "5433", "dbname": "mesh"}
     with suppress(ConfigurationError):
@@ -94,7 +95,7 @@ def test_a_part_of_a_url_that_is_not_encoded_is_as_it_is_or_refused(part: str, o
         assert wanted.items() <= found.items()
 
 
-def test_the_url_of_the_replicas_goes_before_what_the_primary_is_reached_by(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_replica_url_overrides_parameters_inherited_from_primary(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("PGTARGETSESSIONATTRS", "read-write")
     monkeypatch.setenv("PGHOSTADDR", "127.0.0.1")
     first = "me:secret@db1:1,db2:2/mesh?target_session_attrs=read-write&options=-cgeqo%3Doff&sslmode=require"
@@ -113,14 +114,14 @@ def test_the_url_of_the_replicas_goes_before_what_the_primary_is_reached_by(monk
         assert "geqo=off" in each["options"]
 
 
-def test_an_abstract_socket_where_nobody_listens_is_named() -> None:
+def test_connection_error_names_unreachable_abstract_socket() -> None:
     with pytest.raises(UnavailableError, match="@name"):
         MeshStorage.open("postgresql://%40name/mesh")
 
 
 @pytest.fixture
 def server(mesh_storage_url: str) -> dict[str, str]:
-    """Return the address of a database, as one of a server, about which libpq's environment has a say."""
+    """Return a database's connection parameters as for an external server, to which libpq variables apply."""
     return {name: str(value) for name, value in ({"port": 5432} | conninfo_to_dict(mesh_storage_url)).items()}
 
 
@@ -129,13 +130,13 @@ def url_to(server: dict[str, str], **more: str) -> str:
 
 
 def shown(url: str, *names: str, **settings: Any) -> list[str]:
-    """Return parameters of a session as the server has them."""
+    """Return the values of the named session parameters, as reported by the server."""
     with MeshStorage.open(settings=Settings(url=url, **settings)) as storage, storage.begin(read_only=True) as uow:
         return [str(uow.session.execute(text(f"SHOW {name}")).scalar_one()) for name in names]
 
 
 @pytest.mark.parametrize("source", ["PGOPTIONS", "service of the URL", "service of PGSERVICE"])
-def test_options_from_outside_are_obeyed_as_psql_does_and_settings_go_before_them(
+def test_pgoptions_and_service_file_options_apply_unless_settings_override_them(
     source: str, server: dict[str, str], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     options = "-c statement_timeout=7s -c work_mem=5MB"
@@ -150,7 +151,7 @@ def test_options_from_outside_are_obeyed_as_psql_does_and_settings_go_before_the
     names = ("statement_timeout", "work_mem", "lock_timeout", "timezone")
     assert shown(url, *names) == ["7s", "5MB", "10s", "UTC"]
     assert shown(url, *names, statement_timeout=3) == ["3s", "5MB", "10s", "UTC"]
-    # Those of the URL take their place, as anywhere with libpq.
+    # Options in the URL replace these options, as usual with libpq.
     assert shown(f"{url}&options=-c%20lock_timeout%3D4s", *names[:3]) == ["30s", "4MB", "4s"]
 
 
@@ -162,7 +163,7 @@ def test_options_from_outside_are_obeyed_as_psql_does_and_settings_go_before_the
         ("PGCONNECT_TIMEOUT", "9", "mesh_storage", 9),
     ],
 )
-def test_a_default_of_ours_does_not_hide_a_variable(
+def test_libpq_variables_override_library_defaults(
     variable: str, value: str, name: str, timeout: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv(variable, value)
@@ -174,7 +175,7 @@ def test_a_default_of_ours_does_not_hide_a_variable(
 @pytest.mark.parametrize(
     ("variable", "name"), [("PGHOST", "host"), ("PGPORT", "port"), ("PGUSER", "user"), ("PGDATABASE", "dbname")]
 )
-def test_the_address_may_come_from_variables(
+def test_connection_address_can_come_from_libpq_variables(
     variable: str, name: str, server: dict[str, str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv(variable, server.pop(name))
@@ -183,7 +184,7 @@ def test_the_address_may_come_from_variables(
 
 
 @pytest.mark.parametrize("content", [None, "[other]\n", "[mesh]\nnonsense\n"])
-def test_a_service_that_is_not_there_is_a_wrong_setting(
+def test_unknown_pg_service_raises_configuration_error(
     content: str | None, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     file = tmp_path / "services"
@@ -195,7 +196,7 @@ def test_a_service_that_is_not_there_is_a_wrong_setting(
 
 
 @pytest.mark.parametrize(("variable", "value"), [("PGTZ", "Asia/Tokyo"), ("PGDATESTYLE", "German")])
-def test_times_are_read_whatever_the_environment_says_about_them(
+def test_timestamps_are_utc_regardless_of_pgtz_and_pgdatestyle(
     variable: str, value: str, server: dict[str, str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv(variable, value)
@@ -209,14 +210,14 @@ def test_times_are_read_whatever_the_environment_says_about_them(
 
 @pytest.fixture(params=["SQL_ASCII", "LATIN1"])
 def other_encoding(request: pytest.FixtureRequest, server: dict[str, str], mesh_storage_url: str) -> Iterator[str]:
-    """Yield the URL of a database that is not in UTF8."""
+    """Yield the URL of a database whose encoding is not UTF8."""
     with psycopg.connect(mesh_storage_url, autocommit=True) as admin:
         admin.execute(f"CREATE DATABASE encoded ENCODING '{request.param}' LOCALE 'C' TEMPLATE template0".encode())
         yield url_to(server | {"dbname": "encoded"})
         admin.execute(b"DROP DATABASE encoded WITH (FORCE)")
 
 
-def test_a_database_of_another_encoding_gives_text_as_it_came(other_encoding: str) -> None:
+def test_text_round_trips_in_non_utf8_database(other_encoding: str) -> None:
     schema.upgrade(other_encoding)
     with MeshStorage.open(other_encoding) as storage:
         assert storage.health().revision == schema.head()
@@ -227,7 +228,7 @@ def test_a_database_of_another_encoding_gives_text_as_it_came(other_encoding: st
 
 
 @pytest.mark.parametrize("other_encoding", ["LATIN1"], indirect=True)
-def test_a_reason_that_the_encoding_of_the_database_lacks_ends_no_worker(other_encoding: str) -> None:
+def test_consumer_escapes_failure_reason_that_database_encoding_cannot_store(other_encoding: str) -> None:
     def handle(_uow: UnitOfWork, _delivery: Delivery) -> None:
         raise ValueError("5 \u20ac")
 
@@ -239,7 +240,7 @@ def test_a_reason_that_the_encoding_of_the_database_lacks_ends_no_worker(other_e
 
 
 @pytest.mark.parametrize("encoding", ["SQL_ASCII", "LATIN1", "nonsense"])
-def test_the_encoding_of_a_client_is_not_for_the_environment_to_say(
+def test_client_encoding_is_utf8_regardless_of_pgclientencoding(
     encoding: str, server: dict[str, str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv("PGCLIENTENCODING", encoding)

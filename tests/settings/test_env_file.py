@@ -1,4 +1,4 @@
-"""A `.env` file as editors and shells save it: its values as they are meant, or the line that cannot be read."""
+"""Tests that `.env` files from various editors and shells are parsed correctly, or rejected with a line number."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from pydantic import SecretStr
 from mesh_storage import ConfigurationError, Settings
 from tests.settings.test_settings import everything_said
 
-PASSWORD = 'Xy${9}z!#"p\\w %24 é'  # noqa: S105 - of nobody
+PASSWORD = 'Xy${9}z!#"p\\w %24 é'  # noqa: S105 - not a real password
 QUOTED = PASSWORD.replace("\\", "\\\\")
 CLEAN = f"# the mesh\n\nMESH_STORAGE_URL=postgresql://db/mesh\nMESH_STORAGE_PASSWORD='{QUOTED}'\nOTHER=\"1\n2\"\n"
 
@@ -47,7 +47,9 @@ def read(content: str | bytes) -> Settings:
         lambda text: f'OTHER="never closed\n{text}',
     ],
 )
-def test_a_file_means_the_same_however_it_was_saved(encoding: str, end: str, change: object) -> None:
+def test_env_file_parsing_tolerates_encodings_line_endings_and_shell_syntax(
+    encoding: str, end: str, change: object
+) -> None:
     assert callable(change)
     found = read(change(CLEAN).replace("\n", end).encode(encoding))
     assert (secret(found.url), secret(found.password)) == ("postgresql://db/mesh", PASSWORD)
@@ -74,7 +76,7 @@ def test_a_file_means_the_same_however_it_was_saved(encoding: str, end: str, cha
         'MESH_STORAGE_PASSWORD="hunter2\\$x"',
     ],
 )
-def test_a_line_that_mentions_a_setting_and_cannot_be_read_is_named(line: str, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_env_file_error_gives_line_number_of_unparsable_setting(line: str, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("AROUND", "/data")
     with pytest.raises(ConfigurationError, match=r"'\.env': line 5 ") as error:
         read(f"# MESH_STORAGE_URL\n\r\nOTHER=$MESH_STORAGE_URL\nMESH_STORAGE_POOL_SIZE=3\n{line}\n")
@@ -82,21 +84,21 @@ def test_a_line_that_mentions_a_setting_and_cannot_be_read_is_named(line: str, m
 
 
 @pytest.mark.parametrize("encoding", ["utf-16-le", "latin-1", "utf-32"])
-def test_a_file_in_another_encoding_is_named(encoding: str) -> None:
+def test_env_file_with_unsupported_encoding_is_rejected(encoding: str) -> None:
     with pytest.raises(ConfigurationError, match=r"'\.env': .*UTF-8") as error:
         read(CLEAN.encode(encoding))
     assert "%24" not in everything_said(error.value)
 
 
-def test_variables_are_replaced_as_by_a_shell(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_env_file_expands_variables_like_shell(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("AROUND", "db")
     lines = "ROLE=me\nMESH_STORAGE_URL=\"postgresql://${ROLE}@${AROUND}/${NONE:-mesh}\"\nMESH_STORAGE_USER='${ROLE}'\n"
     found = read(f'{lines}MESH_STORAGE_PASSWORD="pa$$word"')
     assert (secret(found.url), found.user) == ("postgresql://me@db/mesh", "${ROLE}")
-    assert secret(found.password) == "pa$$word"  # it names no variable
+    assert secret(found.password) == "pa$$word"  # "$$" is not a variable reference.
 
 
-def test_a_directory_of_that_name_is_no_file() -> None:
+def test_directory_named_dotenv_is_ignored() -> None:
     Path(".env").mkdir()
     assert Settings().url is None
 
@@ -107,7 +109,7 @@ TEXTS = st.text(st.characters(exclude_categories=["Cs", "Cc", "Cf", "Zs", "Zl", 
 @quick
 @given(TEXTS.map(str.strip).filter(bool))
 @example("\\'")
-def test_any_password_in_single_quotes_is_taken_as_it_is(password: str) -> None:
+def test_env_file_preserves_single_quoted_password_literally(password: str) -> None:
     escaped = re.sub(r"([\\'])", r"\\\1", password)
     try:
         found = read(f"MESH_STORAGE_PASSWORD='{escaped}'\n")
@@ -126,8 +128,8 @@ def test_any_password_in_single_quotes_is_taken_as_it_is(password: str) -> None:
         | st.text(max_size=3)
     ).map("".join)
 )
-def test_no_file_ends_in_a_raw_error(text: str) -> None:
+def test_env_file_parsing_raises_only_configuration_error(text: str) -> None:
     try:
         read(text.encode(errors="surrogatepass"))
     except ConfigurationError as error:
-        assert "invalid setting '" in str(error)  # noqa: PT017 - some files can be read
+        assert "invalid setting '" in str(error)  # noqa: PT017 - some files are valid

@@ -1,4 +1,4 @@
-"""What a platform puts into the environment: settings, what only looks like them, and what is empty."""
+"""Tests for environment variables: real settings, similar names set by a platform, and empty values."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from pydantic import SecretStr
 from mesh_storage import ConfigurationError, Settings
 from mesh_storage.postgres.connect.conninfo import connect_arguments
 
-NOT_OURS = {  # Kubernetes describes services in such variables, whatever their names are
+NOT_OURS = {  # Kubernetes sets such variables for every service, whatever the service's name.
     "MESH_STORAGE_SERVICE_HOST": "10.96.0.12",
     "MESH_STORAGE_SERVICE_PORT": "5432",
     "MESH_STORAGE_SERVICE_PORT_POSTGRES": "5432",
@@ -34,7 +34,7 @@ def surround(monkeypatch: pytest.MonkeyPatch, **variables: str) -> None:
         monkeypatch.setenv(name, value)
 
 
-def test_variables_of_kubernetes_and_of_tests_say_nothing(
+def test_settings_ignore_kubernetes_service_and_test_variables(
     monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     surround(monkeypatch, **NOT_OURS, MESH_STORAGE_URL="postgresql://db/mesh")
@@ -44,7 +44,7 @@ def test_variables_of_kubernetes_and_of_tests_say_nothing(
 
 
 @pytest.mark.parametrize("source", ["environment", ".env"])
-def test_variables_that_name_no_setting_are_ignored_with_one_warning(
+def test_unknown_setting_variables_are_ignored_with_one_warning(
     source: str, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     variables = {"MESH_STORAGE_ULR": "hunter2", "mesh_storage_passwort": "hunter2", f"MESH_STORAGE_XYZZY_{source}": "1"}
@@ -63,14 +63,14 @@ def test_variables_that_name_no_setting_are_ignored_with_one_warning(
     assert "hunter2" not in said
 
 
-def test_an_empty_variable_is_none(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_empty_environment_variable_is_treated_as_unset(monkeypatch: pytest.MonkeyPatch) -> None:
     Path(".env").write_text("MESH_STORAGE_USER=me\n")
     surround(monkeypatch, **{f"MESH_STORAGE_{name.upper()}": "" for name in Settings.model_fields})
     assert Settings() == Settings(user="me")
 
 
 @pytest.mark.parametrize("source", ["environment", "arguments"])
-def test_a_line_break_at_the_end_of_a_secret_is_no_part_of_it(source: str, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_trailing_newline_is_stripped_from_url_and_password(source: str, monkeypatch: pytest.MonkeyPatch) -> None:
     values = {"url": "postgresql://db/mesh\n", "replica_url": " postgresql://two/\r\n", "password": " p \n"}
     if source == "environment":
         surround(monkeypatch, **{f"MESH_STORAGE_{name.upper()}": value for name, value in values.items()})
@@ -95,7 +95,7 @@ def test_a_line_break_at_the_end_of_a_secret_is_no_part_of_it(source: str, monke
         ("password", "hunter2\u200b", "typographic quotes or invisible characters"),
     ],
 )
-def test_what_a_platform_or_a_word_processor_left_in_a_value_is_named(
+def test_settings_reject_stray_quotes_placeholders_and_invisible_characters(
     name: str, value: str, reason: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     surround(monkeypatch, **{f"MESH_STORAGE_{name.upper()}": value})
@@ -104,12 +104,12 @@ def test_what_a_platform_or_a_word_processor_left_in_a_value_is_named(
     assert value not in str(error.value)
 
 
-def test_quotes_may_be_part_of_a_password_and_colons_of_a_host() -> None:
+def test_settings_allow_quotes_in_password_and_colons_in_host() -> None:
     found = Settings(password=SecretStr('"p"'), host="::1,/run/a:1,@b:1")
     assert (found.password, found.host) == (SecretStr('"p"'), "::1,/run/a:1,@b:1")
 
 
-def test_of_two_spellings_the_upper_one_counts(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_uppercase_environment_variable_wins_over_other_spellings(monkeypatch: pytest.MonkeyPatch) -> None:
     surround(monkeypatch, mesh_storage_user="lower", MESH_STORAGE_USER="upper", Mesh_Storage_User="mixed")
     assert Settings().user == "upper"
 
@@ -121,7 +121,7 @@ def test_of_two_spellings_the_upper_one_counts(monkeypatch: pytest.MonkeyPatch) 
     | st.floats().map(str)
     | st.integers().map(str),
 )
-def test_any_text_is_a_setting_or_named(name: str, text: str) -> None:
+def test_any_environment_value_is_accepted_or_rejected_with_setting_name(name: str, text: str) -> None:
     variable = f"MESH_STORAGE_{name}"
     os.environ[variable] = text
     try:
@@ -130,6 +130,6 @@ def test_any_text_is_a_setting_or_named(name: str, text: str) -> None:
             found = found.model_copy(update={"host": "db"})
         connect_arguments(found)
     except ConfigurationError as error:
-        assert f"'{name.lower()}'" in str(error)  # noqa: PT017 - many are fine
+        assert f"'{name.lower()}'" in str(error)  # noqa: PT017 - many values are valid
     finally:
         del os.environ[variable]

@@ -1,4 +1,4 @@
-"""Settings: where they come from, what is refused by name, and that a password never shows."""
+"""Tests for the sources and validation of settings, and that passwords are never exposed."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ SERVER = "127.0.0.1:1/mesh"
 
 
 def everything_said(error: BaseException) -> str:
-    """Return all that a log, a debugger or an error tracker would show of an error and of all that led to it."""
+    """Return everything that a log, debugger or error tracker could show for an error and its exception chain."""
     seen: list[BaseException] = []
     todo: list[BaseException | None] = [error]
     while todo:
@@ -68,14 +68,12 @@ SETTINGS: dict[str, tuple[object, object]] = {
 }
 
 
-def test_these_are_all_settings() -> None:
+def test_data_covers_every_setting() -> None:
     assert {*SETTINGS, "url", "password", "replica_url"} == set(Settings.model_fields)
 
 
 @pytest.mark.parametrize("name", SETTINGS)
-def test_an_argument_goes_before_the_environment_and_that_before_the_file(
-    name: str, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_settings_prefer_arguments_then_environment_then_env_file(name: str, monkeypatch: pytest.MonkeyPatch) -> None:
     value, other = SETTINGS[name]
     Path(".env").write_text(f"MESH_STORAGE_{name.upper()}={value}\nOTHER=1\n")
     assert str(getattr(Settings(), name)) == str(value)
@@ -171,19 +169,19 @@ REFUSED: dict[str, list[dict[str, Any]]] = {
 
 
 @pytest.mark.parametrize(("said", "values"), [(said, each) for said, listed in REFUSED.items() for each in listed])
-def test_a_wrong_setting_is_refused_by_name_before_anybody_connects(said: str, values: dict[str, Any]) -> None:
+def test_invalid_setting_is_rejected_by_name_before_connecting(said: str, values: dict[str, Any]) -> None:
     with pytest.raises(ConfigurationError) as error:
         MeshStorage.open(settings=Settings(**values))
     assert str(error.value).startswith(f"invalid setting {said}")
     assert CANARY not in everything_said(error.value)
 
 
-def test_a_url_and_settings_together_are_refused() -> None:
+def test_open_rejects_url_combined_with_settings() -> None:
     with pytest.raises(ConfigurationError, match="not both"):
         MeshStorage.open("memory:", settings=Settings())
 
 
-def test_the_url_of_a_server_under_another_name_makes_no_local_database(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_open_rejects_misnamed_url_variable_instead_of_creating_local_database(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("MESH_STORAGE_DATABASE_URL", f"postgresql://mesh:{CANARY}@db/prod")
     with pytest.raises(ConfigurationError, match=r"MESH_STORAGE_DATABASE_URL.*MESH_STORAGE_URL") as error:
         MeshStorage.open()
@@ -193,7 +191,7 @@ def test_the_url_of_a_server_under_another_name_makes_no_local_database(monkeypa
 
 
 @pytest.mark.slow
-def test_without_a_url_the_first_database_is_made_with_a_warning(
+def test_open_without_url_warns_when_creating_default_database(
     monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     def warnings() -> list[str]:
@@ -223,7 +221,9 @@ LEAKS: dict[str, dict[str, Any]] = {
 
 @pytest.mark.parametrize("source", ["arguments", "environment", ".env"])
 @pytest.mark.parametrize("values", LEAKS.values(), ids=LEAKS)
-def test_a_password_shows_nowhere(values: dict[str, Any], source: str, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_password_never_appears_in_settings_repr_or_errors(
+    values: dict[str, Any], source: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
     variables = {f"MESH_STORAGE_{name.upper()}": str(value) for name, value in values.items()}
     if source == "environment":
         for name, value in variables.items():
@@ -240,7 +240,7 @@ def test_a_password_shows_nowhere(values: dict[str, Any], source: str, monkeypat
 
 @pytest.fixture(scope="module")
 def with_password() -> Iterator[str]:
-    """Yield the rest of the URL of a database whose owner `mesh` must give the canary as the password."""
+    """Yield the URL suffix of a database whose owner `mesh` must authenticate with `CANARY` as the password."""
     server = EmbeddedServer.temporary()
     admin = {**server.connect_arguments, "dbname": "postgres"}
     with psycopg.connect(**admin, autocommit=True) as connection:
@@ -257,7 +257,7 @@ def with_password() -> Iterator[str]:
 
 
 @pytest.mark.slow
-def test_a_right_password_is_taken_from_every_place_and_a_wrong_one_shown_in_none(
+def test_password_authentication_works_from_every_source_without_leaking(
     with_password: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     for values in (
@@ -277,7 +277,7 @@ def test_a_right_password_is_taken_from_every_place_and_a_wrong_one_shown_in_non
         assert storage.health().ok
 
 
-def test_an_open_storage_shows_no_password_even_when_it_is_changed(with_password: str) -> None:
+def test_open_storage_does_not_leak_password_after_password_rotation(with_password: str) -> None:
     with (
         MeshStorage.open(f"postgresql://mesh:{CANARY}@{with_password}") as storage,
         psycopg.connect(f"postgresql://postgres@{with_password}", autocommit=True) as admin,
@@ -287,7 +287,7 @@ def test_an_open_storage_shows_no_password_even_when_it_is_changed(with_password
         said = f"{storage!r} {vars(storage)!r} {storage.health()!r}"
         admin.execute("ALTER ROLE mesh PASSWORD 'another'")
         try:
-            with storage.begin():  # the only connection that is there already
+            with storage.begin():  # Occupy the only existing connection.
                 health = storage.health()
                 with pytest.raises(UnavailableError) as error, storage.begin():
                     pass
@@ -306,7 +306,7 @@ def test_an_open_storage_shows_no_password_even_when_it_is_changed(with_password
         ("check", f"{SERVER}?password={CANARY}"),
     ],
 )
-def test_alembic_shows_no_password(command: str, rest: str) -> None:
+def test_alembic_errors_do_not_leak_password(command: str, rest: str) -> None:
     with start_alembic(f"postgresql://{rest}", *command.split(), stderr=subprocess.STDOUT) as alembic:
         said, _ = alembic.communicate()
     assert alembic.returncode not in (0, 2)
@@ -316,7 +316,7 @@ def test_alembic_shows_no_password(command: str, rest: str) -> None:
 @pytest.mark.slow
 @pytest.mark.parametrize("url", [None, f"postgresql://{SERVER}"])
 @pytest.mark.skipif(os.geteuid() != 0, reason="only root can be a user who may not read a file")
-def test_a_file_that_cannot_be_read_is_named(url: str | None) -> None:
+def test_unreadable_env_file_raises_configuration_error(url: str | None) -> None:
     code = "import os, sys; from mesh_storage import MeshStorage; os.setuid(54321); MeshStorage.open(*sys.argv[1:])"
     Path(".env").write_text("MESH_STORAGE_POOL_SIZE=3\n")
     Path(".env").chmod(0o600)

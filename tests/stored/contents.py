@@ -1,6 +1,6 @@
-"""What the samples of stored data hold, and how it is read.
+"""Create and read the contents of the stored data samples.
 
-tools/samples.py runs this file with the release that makes a sample, so it uses only what every release has.
+tools/samples.py runs this file with the release that creates a sample, so it may use only APIs that every release has.
 """
 
 from __future__ import annotations
@@ -40,11 +40,11 @@ OWN = """
     INSERT INTO sites (kind, node_id) SELECT 'core', node_id FROM nodes;
     DELETE FROM sites WHERE id > 2
 """
-"""A table of a service's own, for the releases that back it up."""
+"""An application table, for the releases that can back up such tables."""
 
 
 def fill(storage: MeshStorage) -> None:
-    """Store something of every kind, some of it awkward."""
+    """Store rows of every kind, including edge-case values."""
     with storage.begin() as uow:
         mesh = uow.meshes.add(Mesh(name="größe \U0001f30d\t'\"\\", allow_join=True, description="line\nline"))
         uow.meshes.add(Mesh(name="closed", allow_join=False))
@@ -66,7 +66,7 @@ def fill(storage: MeshStorage) -> None:
 
 
 def read(uow: UnitOfWork) -> dict[str, Any]:
-    """Return all that is stored, by the attributes of the models, as JSON has it."""
+    """Return all stored rows by model attribute, in a JSON-compatible form."""
     return {
         model.__name__: {
             str(mapped(item).identity): {
@@ -79,12 +79,12 @@ def read(uow: UnitOfWork) -> dict[str, Any]:
 
 
 def words(value: object) -> str:
-    """Return a value as text, the same with every version of Python and psycopg."""
+    """Return a string for a value that does not depend on the Python or psycopg version."""
     return value.isoformat() if isinstance(value, datetime) else repr(value)
 
 
 def pages(uow: UnitOfWork) -> dict[str, Any]:
-    """Return a cursor of each repository that has pages, and what is behind it."""
+    """Return a cursor for each paginated repository, with the keys that follow the cursor."""
     found: dict[str, Any] = {}
     for name in PAGED:
         repository = getattr(uow, name)
@@ -94,12 +94,12 @@ def pages(uow: UnitOfWork) -> dict[str, Any]:
 
 
 def keys(items: list[Any]) -> list[str]:
-    """Return the keys of aggregates."""
+    """Return the primary keys of model objects."""
     return [str(mapped(item).identity) for item in items]
 
 
 def main() -> None:
-    """Fill the database of a URL, and write a backup and what is to be read into a folder."""
+    """Fill the database at a URL, then write a backup and the expected contents to a directory."""
     url, folder = sys.argv[1], Path(sys.argv[2])
     expected: dict[str, Any] = {}
     with MeshStorage.open(url) as storage:

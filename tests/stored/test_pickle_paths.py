@@ -36,7 +36,7 @@ def named_class(value: object) -> list[bytes]:
 
 
 @pytest.mark.parametrize(("name", "former"), FORMER_MODULES.items())
-def test_public_type_is_pickled_under_its_public_path_and_loads_from_its_former_path(name: str, former: str) -> None:
+def test_public_types_pickle_by_public_path_and_load_from_old_path(name: str, former: str) -> None:
     cls = getattr(mesh_storage, name)
     assert named_class(cls) == [b"cmesh_storage", name.encode()]
     assert pickle.loads(reference(f"mesh_storage.statements.{former}", name)) is cls  # noqa: S301 - the test's own data
@@ -44,12 +44,12 @@ def test_public_type_is_pickled_under_its_public_path_and_loads_from_its_former_
 
 
 @pytest.mark.parametrize(("value", "former"), [(Maintained(1, 2, 3), "removal"), (Snapshot(a=1), "mirrored")])
-def test_type_without_a_public_path_keeps_its_former_path(value: object, former: str) -> None:
+def test_internal_types_keep_old_module_path_in_pickles(value: object, former: str) -> None:
     assert named_class(type(value))[0] == f"cmesh_storage.statements.{former}".encode()
     assert pickle.loads(pickle.dumps(value)) == value  # noqa: S301 - the test's own data
 
 
-def test_former_path_loads_in_a_process_that_has_not_imported_the_package() -> None:
+def test_old_pickle_path_loads_without_importing_package_first() -> None:
     data = reference("mesh_storage.statements.pages", "Page")
     program = f"import pickle; print(pickle.loads({data!r}).__name__)"
     assert subprocess.run([sys.executable, "-c", program], check=True, capture_output=True).stdout == b"Page\n"

@@ -1,4 +1,4 @@
-"""What earlier releases have stored opens whole, and is worked with from there; tools/samples.py makes the samples."""
+"""Tests that data stored by earlier releases is fully readable and usable. tools/samples.py creates the samples."""
 
 from __future__ import annotations
 
@@ -42,7 +42,7 @@ def expected_of(sample: Path) -> dict[str, Any]:
 
 
 def check(storage: MeshStorage, expected: dict[str, Any]) -> None:
-    """Compare all that is stored, but for what a later release has in addition, and go on with it."""
+    """Compare the stored data with `expected`, ignoring fields added later, then check that writes work."""
     with storage.begin(read_only=True) as uow:
         found = contents.read(uow)
         for model, items in expected["read"].items():
@@ -54,7 +54,7 @@ def check(storage: MeshStorage, expected: dict[str, Any]) -> None:
         keyed = next(mesh for mesh in uow.meshes.stream() if mesh.name.startswith("größe"))
         assert uow.meshes.admits(keyed.id, contents.JOIN_KEY)
         assert not uow.meshes.admits(keyed.id, "another")
-        if "cursor" in expected:  # of a watcher; it belongs to the server that the sample was made on
+        if "cursor" in expected:  # This watch cursor belongs to the server on which the sample was created.
             with pytest.raises(CompactedError):
                 uow.changes.since(expected["cursor"], ["state"])
     with storage.begin() as uow:
@@ -68,7 +68,7 @@ def check(storage: MeshStorage, expected: dict[str, Any]) -> None:
     assert storage.health().ok
 
 
-def test_a_database_is_upgraded(sample: Path, url: str) -> None:
+def test_database_from_earlier_release_upgrades_with_data_intact(sample: Path, url: str) -> None:
     expected = expected_of(sample)
     pg_restore = client_tools.find(16).directory / "pg_restore"
     subprocess.run(
@@ -79,7 +79,7 @@ def test_a_database_is_upgraded(sample: Path, url: str) -> None:
         check(storage, expected)
 
 
-def test_a_backup_is_restored(sample: Path, url: str, tmp_path: Path) -> None:
+def test_backup_from_earlier_release_restores_with_data_intact(sample: Path, url: str, tmp_path: Path) -> None:
     expected = expected_of(sample)
     with tarfile.open(sample / "backup.tar.gz") as archive:
         extract(archive, tmp_path)

@@ -1,4 +1,4 @@
-"""A service's migrations of its own tables, which Alembic carries out or writes down."""
+"""Run an application's migration operations with Alembic, or render them as SQL."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ Migration: TypeAlias = Callable[[Operations], object]
 
 
 def migrate(url: str, *migrations: Migration) -> None:
-    """Carry out migrations, in one transaction."""
+    """Run migrations in one transaction."""
     address = sqlalchemy.make_url(url).set(drivername="postgresql+psycopg")
     engine = sqlalchemy.create_engine(address, poolclass=sqlalchemy.NullPool)
     with engine.begin() as connection:

@@ -1,4 +1,4 @@
-"""Opens either API behind the names of the sync one, so that one test body runs over both unchanged."""
+"""Expose the sync and async APIs through the sync interface, so that one test body covers both."""
 
 from __future__ import annotations
 
@@ -24,15 +24,15 @@ LOOPS: dict[str, Callable[[], asyncio.AbstractEventLoop] | None] = {"asyncio": N
 
 
 class Open(Protocol):
-    """Opens a storage for a block."""
+    """A function that returns a context manager for an open storage."""
 
     def __call__(self, url: str, **settings: Any) -> AbstractContextManager[MeshStorage]:
-        """Take the settings beside the URL."""
+        """Open a storage on `url` with additional settings."""
         ...
 
 
 class Blocking:
-    """Something of the async side for blocking code: what is to be awaited is awaited on a loop in another thread."""
+    """A sync wrapper for an async API object. Awaitables run on an event loop in another thread."""
 
     def __init__(self, wrapped: Any, loop: asyncio.AbstractEventLoop) -> None:
         self._wrapped, self._loop = wrapped, loop
@@ -41,12 +41,12 @@ class Blocking:
         return self._adapt(getattr(self._wrapped, name))
 
     def run(self, work: Callable[[UnitOfWork], Any], **given: Any) -> Any:
-        """Call blocking work in a thread, from where it may wait for the loop in its turn."""
+        """Run sync `work` in a worker thread, from which it can make blocking calls into the event loop."""
         in_thread = (lambda uow: asyncio.to_thread(work, self._adapt(uow))) if callable(work) else work
         return self._wait(self._wrapped.run(in_thread, **given))
 
     def consume(self, receiver: str, handle: Callable[[UnitOfWork, Delivery], Any], **given: Any) -> None:
-        """Consume with a blocking handler, which runs in a thread."""
+        """Consume with a sync handler, which runs in a worker thread."""
 
         async def handle_in_thread(uow: Any, delivery: Delivery) -> None:
             try:
@@ -88,7 +88,7 @@ class Blocking:
             while (item := self._wait(following())) is not self:
                 yield item
         finally:
-            # One that a test has left is collected later: in any thread, also in the loop's own or after its end.
+            # An abandoned generator may be collected in any thread, including the loop's, or after the loop ends.
             if self._loop.is_running() and asyncio._get_running_loop() is None:
                 self._wait(items.aclose())
 
@@ -115,7 +115,7 @@ class Blocking:
 
 
 class BlockingMirror(Blocking, Mapping[str, Any]):
-    """A mirror, which any thread may read."""
+    """A sync wrapper for an async mirror, which any thread can read."""
 
     def __getitem__(self, key: str) -> Any:
         return self._wrapped[key]
@@ -134,13 +134,13 @@ class BlockingMirror(Blocking, Mapping[str, Any]):
 
 
 def unwrapped(adapted: Any) -> Any:
-    """Return the object of the library itself, of either side."""
+    """Return the underlying sync or async library object."""
     return adapted._wrapped if isinstance(adapted, Blocking) else adapted
 
 
 @contextmanager
 def loop_in_a_thread(factory: Callable[[], asyncio.AbstractEventLoop] | None) -> Generator[asyncio.AbstractEventLoop]:
-    """Run an event loop for a block; nothing may be left for it to report."""
+    """Run an event loop in a thread during the block, and assert that it reports no unhandled errors."""
     complaints: list[dict[str, Any]] = []
     with asyncio.Runner(loop_factory=factory) as runner, ThreadPoolExecutor(1) as thread:
         loop, ended = runner.get_loop(), asyncio.Event()
@@ -159,9 +159,9 @@ SIDES = ["sync", "asyncio", pytest.param("uvloop behind PgBouncer", marks=pytest
 
 @contextmanager
 def opener_for(side: str, database: str, service: roles.Service) -> Generator[Open]:
-    """Yield what opens a storage: of the sync API, or of the async one behind the same names; both also by a pooler.
+    """Yield a function that opens a sync or async storage behind the sync interface, optionally through PgBouncer.
 
-    The sync API is used by the role of a service, which may do no more than it needs.
+    The sync API connects as the service role, which has only the privileges it needs.
     """
     api, _, pooled = side.partition(" behind ")
     with opener(api) as opens:
@@ -181,12 +181,12 @@ def open_storage(request: pytest.FixtureRequest, mesh_storage_url: str, service:
 
 
 without_pooler = pytest.mark.parametrize("open_storage", ["sync", "asyncio"], indirect=True)
-"""Marks a test of what is not so behind a pooler, or does not pass through it."""
+"""Marks a test whose behavior differs behind a pooler, or that does not go through the pooler."""
 
 
 @contextmanager
 def opener(api: str) -> Generator[Open]:
-    """Yield what opens a storage of an API."""
+    """Yield a function that opens a storage with the given API."""
     if api == "sync":
         yield opened
         return
@@ -203,20 +203,20 @@ def opener(api: str) -> Generator[Open]:
 
 @pytest.fixture
 def storage(open_storage: Open, mesh_storage_url: str) -> Iterator[MeshStorage]:
-    """Yield a storage that is open on a fresh database."""
+    """Yield an open storage on a fresh database."""
     with open_storage(mesh_storage_url) as storage:
         yield storage
 
 
 @pytest.fixture(scope="module", params=SIDES)
 def unchanged(request: pytest.FixtureRequest, unchanged_url: str, service: roles.Service) -> Iterator[MeshStorage]:
-    """Yield a storage for all tests of a module that commit nothing."""
+    """Yield a storage that is shared by the tests of a module that commit nothing."""
     with opener_for(request.param, unchanged_url, service) as opens, opens(unchanged_url) as storage:
         yield storage
 
 
 @pytest.fixture
 def uow(unchanged: MeshStorage) -> Iterator[UnitOfWork]:
-    """Yield an open unit of work that nobody commits, on another database than that of `storage`."""
+    """Yield a unit of work that is never committed. It uses a different database than `storage`."""
     with unchanged.unit_of_work() as unit:
         yield unit

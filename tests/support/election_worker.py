@@ -1,9 +1,9 @@
-"""A process that stands for election again and again, and writes down when it held the lease.
+"""A process that repeatedly competes for a lease and records when it held the lease.
 
 See tests/leases/test_elections.py.
 
-Times are of CLOCK_MONOTONIC, which all processes of a machine share. What is written down was true: a holder saw
-`held` at some moment between the two times.
+Times come from CLOCK_MONOTONIC, which all processes on a machine share. Each record means that the process saw `held`
+as true at some point between the record's two times.
 """
 
 from __future__ import annotations
@@ -21,18 +21,18 @@ NAME = "leader"
 
 
 def writes_late(storage: MeshStorage, lease: Lease) -> bool:
-    """Write as the holder; return whether somebody with a larger token wrote before."""
+    """Write as the lease holder, and return whether a holder with a larger token had already written."""
     try:
         with storage.begin(timeout=5, lease=lease) as uow:
             last = uow.state.find("last token")
             uow.state.put("last token", b"%d" % lease.token)
             return last is not None and int(last.value) > lease.token
-    except MeshStorageError:  # overtaken, or the server is away
+    except MeshStorageError:  # The lease was lost, or the server is unavailable.
         return False
 
 
 def lead(storage: MeshStorage, lease: Lease, seconds: float, note: Callable[[str], object]) -> None:
-    """Note that the lease is held, for as long as it is."""
+    """Record repeatedly that the lease is held, until it is lost or `seconds` have passed."""
     end = time.monotonic() + seconds
     while (before := time.monotonic()) < end and lease.held:
         note(f"{lease.token} {before!r} {time.monotonic()!r}")
@@ -42,7 +42,7 @@ def lead(storage: MeshStorage, lease: Lease, seconds: float, note: Callable[[str
 
 
 def opened(url: str) -> MeshStorage:
-    """Open the storage, as soon as its server is there."""
+    """Open the storage, retrying until the server is available."""
     while True:
         try:
             return MeshStorage.open(url)
@@ -51,11 +51,11 @@ def opened(url: str) -> MeshStorage:
 
 
 def main(url: str, path: str, ttl: str, seconds: str) -> None:
-    """Lead for up to so many seconds at a time, with a wall clock that jumps."""
+    """Hold the lease for up to `seconds` at a time, while the wall clock jumps."""
     right = time.time
     time.time = lambda: right() + random.choice((-1e6, -1, 0, 1, 1e6))
     storage = opened(url)
-    file = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_APPEND)  # this one is ready
+    file = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_APPEND)  # Creating the file signals readiness.
 
     def note(words: str) -> None:
         os.write(file, f"{words}\n".encode())

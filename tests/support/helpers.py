@@ -1,4 +1,4 @@
-"""What tests begin with and look at; each step on a storage is a unit of work of its own."""
+"""Setup and inspection helpers for tests. Each helper that takes a storage uses a separate unit of work."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ from mesh_storage import (
 from tests.support.processes import eventually
 
 Raw = psycopg.Connection[Any]
-"""A connection that is none of the library's."""
+"""A plain psycopg connection that bypasses the library."""
 
 EMPTY = Backlog(0, 0, 0, 0, 0, None, ())
 EVERYTHING = ["meshes", "nodes", "routes", "state", "runtime_config", "routing_table"]
@@ -44,8 +44,8 @@ END_OTHER_SESSIONS = """
 """
 
 
-class Undo(Exception):  # noqa: N818 - nothing went wrong
-    """Ends a block without a commit."""
+class Undo(Exception):  # noqa: N818 - not an error
+    """Raised to leave a block without committing."""
 
 
 def opened(url: str, telemetry: Telemetry | None = None, session_class: Any = None, **settings: Any) -> MeshStorage:
@@ -59,7 +59,7 @@ def node(name: str = "a", **columns: Any) -> Node:
 
 
 def ids(aggregates: Iterable[Any]) -> list[str]:
-    """Return the ids of aggregates, and of deliveries those of their messages."""
+    """Return the IDs of model objects. For a delivery, return the ID of its message."""
     return [each.message.id if isinstance(each, Delivery) else each.id for each in aggregates]
 
 
@@ -77,7 +77,7 @@ def listed(page: Callable[..., Page[Any]], *arguments: Any, **options: Any) -> l
 
 
 def at_once(count: int, work: Callable[[], Any]) -> list[Any]:
-    """Let some threads begin the same work at one moment, and return what each gives."""
+    """Run `work` in `count` threads that start simultaneously, and return their results."""
     together = threading.Barrier(count)
 
     def begin(_: int) -> Any:
@@ -90,14 +90,14 @@ def at_once(count: int, work: Callable[[], Any]) -> list[Any]:
 
 @contextmanager
 def undone(uow: UnitOfWork) -> Generator[None]:
-    """Run a block in a savepoint, which an error then leaves."""
+    """Run the block in a savepoint, then roll the savepoint back by raising an exception."""
     with pytest.raises(Undo), uow.savepoint():
         yield
         raise Undo
 
 
 def at_commit(raw: Raw, table: str, statement: str) -> None:
-    """Let each commit of a new row of a table run a statement of PL/pgSQL."""
+    """Run a PL/pgSQL statement at commit time for each row inserted into `table`."""
     body = f"$$ BEGIN {statement}; RETURN NULL; END $$"
     raw.execute(f"CREATE FUNCTION at_commit() RETURNS trigger LANGUAGE plpgsql AS {body}")
     raw.execute(
@@ -107,32 +107,32 @@ def at_commit(raw: Raw, table: str, statement: str) -> None:
 
 
 def backend(uow: UnitOfWork) -> int:
-    """Return the process of the server that serves a unit of work."""
+    """Return the backend PID of a unit of work."""
     return int(uow.session.execute(text("SELECT pg_backend_pid()")).scalar_one())
 
 
 def end_session(storage: MeshStorage, uow: UnitOfWork) -> None:
-    """Let the server end the session of a unit of work."""
+    """Terminate the backend of a unit of work."""
     with storage.begin() as other:
         assert other.session.execute(text(f"SELECT pg_terminate_backend({backend(uow)}, 10000)")).scalar_one()
 
 
 @contextmanager
 def refused(field: str, match: str | None = None) -> Generator[pytest.ExceptionInfo[InvalidInputError]]:
-    """Expect that a block is refused by the name of a field or an argument."""
+    """Expect the block to raise `InvalidInputError` for the given field or argument."""
     with pytest.raises(InvalidInputError, match=match) as error:
         yield error
     assert error.value.field == field
 
 
 def logged(caplog: pytest.LogCaptureFixture, event: str) -> list[dict[str, Any]]:
-    """Return the records of one kind of event."""
+    """Return the log records with the given `event` field."""
     return [vars(record) for record in caplog.records if vars(record).get("event") == event]
 
 
 @contextmanager
 def executed() -> Generator[list[str]]:
-    """Yield the statements that the library executes in a block, as they come."""
+    """Yield a list that collects the SQL statements executed during the block."""
     statements: list[str] = []
 
     def note(_connection: Any, _cursor: Any, statement: str, *_: Any) -> None:
@@ -145,7 +145,7 @@ def executed() -> Generator[list[str]]:
         sqlalchemy.event.remove(sqlalchemy.Engine, "before_cursor_execute", note)
 
 
-# The shared state, and changes
+# Shared state and the change log
 
 
 def put(storage: MeshStorage, *keys: str) -> None:
@@ -155,7 +155,7 @@ def put(storage: MeshStorage, *keys: str) -> None:
 
 
 def stored(storage: MeshStorage) -> list[str]:
-    """Return the keys of the shared state that are committed."""
+    """Return the committed keys of the shared state."""
     with storage.begin(read_only=True) as uow:
         return [entry.key for entry in uow.state.stream()]
 
@@ -197,20 +197,20 @@ def claim(storage: MeshStorage, receiver: str | Iterable[str] = "b", limit: int 
 
 
 def settle(storage: MeshStorage, how: str, deliveries: list[Delivery], *args: Any, **options: Any) -> Any:
-    """Acknowledge, extend, give back or set aside."""
+    """Call the settlement method named by `how`: `ack`, `extend`, `nack` or `bury`."""
     with storage.begin() as uow:
         return getattr(uow.messages, how)(deliveries, *args, **options)
 
 
 def take(storage: MeshStorage, limit: int = 1, **options: Any) -> list[str]:
-    """Claim and acknowledge."""
+    """Claim and acknowledge deliveries, and return their message IDs."""
     deliveries = claim(storage, limit=limit, **options)
     settle(storage, "ack", deliveries)
     return ids(deliveries)
 
 
 def in_order(storage: MeshStorage, limit: int = 10, **options: Any) -> list[list[str]]:
-    """Claim and acknowledge until nothing is due, and return the ids of each claim."""
+    """Claim and acknowledge until no delivery is due, and return the message IDs of each claim."""
     return list(iter(lambda: take(storage, limit, **options), []))
 
 
@@ -220,7 +220,7 @@ def backlog(storage: MeshStorage, receiver: str | None = "b") -> Backlog:
 
 
 def dead(storage: MeshStorage) -> Delivery:
-    """Return the only delivery that was set aside."""
+    """Return the only dead-lettered delivery."""
     with storage.begin(read_only=True) as uow:
         (found,) = uow.messages.dead("b").items
     return found
@@ -229,7 +229,7 @@ def dead(storage: MeshStorage) -> Delivery:
 def consume_all(
     storage: MeshStorage, handle: Callable[[UnitOfWork, Delivery], object], seconds: float = 60, **options: Any
 ) -> None:
-    """Consume until nothing is left but what was set aside."""
+    """Consume until only dead-lettered deliveries remain."""
 
     def is_done() -> bool:
         left = backlog(storage)

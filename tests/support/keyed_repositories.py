@@ -1,4 +1,4 @@
-"""The repositories whose aggregates have one key: how one is made, and the name of its key."""
+"""The repositories whose models have a single-column key, with the factory and key attribute of each."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ def keys_of(kind: str, aggregates: Iterable[Any]) -> list[str]:
 
 
 def entries_read(uow: UnitOfWork, *tables: str) -> int:
-    """Return how many entries of some tables and their indexes this transaction has read."""
+    """Return the number of table and index tuples that this transaction has read from the given tables."""
     query = """
         SELECT sum(pg_stat_get_xact_tuples_returned(read))::bigint
         FROM unnest(CAST(:tables AS regclass[])) AS t,

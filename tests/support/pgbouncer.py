@@ -1,4 +1,4 @@
-"""Runs a real PgBouncer in transaction mode in front of the test server."""
+"""Run a real PgBouncer in transaction mode in front of the test server."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ PORT = 6432
 
 @contextmanager
 def pgbouncer(url: str, *, sessions: int, more: str = "") -> Generator[str]:
-    """Yield the URL by which the database of another URL is reached through a pooler of so many sessions."""
+    """Yield a URL that reaches the database at `url` through a pooler with `sessions` server connections."""
     if PROGRAM is None:
         pytest.skip("PgBouncer is not installed: apt install pgbouncer")
     server = conninfo_to_dict(url)
@@ -35,13 +35,14 @@ def pgbouncer(url: str, *, sessions: int, more: str = "") -> Generator[str]:
     host, user = str(server.get("host", "")), str(server.get("user", "postgres"))
     with tempfile.TemporaryDirectory(prefix="pgbouncer-") as directory:
         config = Path(directory, "pgbouncer.ini")
-        config.touch(mode=0o600)  # The password may be in it.
+        config.touch(mode=0o600)  # The file may contain the password.
         config.write_text(
             f"[databases]\n* = {target}\n[pgbouncer]\nunix_socket_dir = {directory}\nlisten_port = {PORT}\n"
             f"auth_type = any\nadmin_users = {user}\npool_mode = transaction\ndefault_pool_size = {sessions}\n{more}\n"
         )
         account: list[str] = []
-        if os.geteuid() == 0:  # It refuses root; the socket of a bundled server is open to the account of that alone.
+        # PgBouncer does not run as root, and only the bundled server's account can use that server's socket.
+        if os.geteuid() == 0:
             name = Path(host).owner() if host.startswith("/") else "nobody"
             for path in (directory, config):
                 shutil.chown(path, name)
@@ -66,6 +67,6 @@ def _await(path: Path, process: subprocess.Popen[bytes], log: str) -> None:
 
 
 def _listens(path: Path) -> bool:
-    """Try it: the file is there a moment before anybody listens."""
+    """Try to connect, because the socket file appears shortly before PgBouncer starts listening."""
     with socket.socket(socket.AF_UNIX) as client:
         return client.connect_ex(str(path)) == 0

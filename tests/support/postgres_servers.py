@@ -1,4 +1,4 @@
-"""PostgreSQL servers of the tests' own, which can be killed, frozen, restarted, copied and promoted."""
+"""Dedicated PostgreSQL test servers that can be killed, frozen, restarted, copied and promoted."""
 
 from __future__ import annotations
 
@@ -21,13 +21,13 @@ import psycopg
 
 from tests.support.process_reaper import guarded
 
-PASSWORD = "p@ss word'\\"  # noqa: S105 - of servers that live for a test
-RAM = Path("/dev/shm")  # noqa: S108 - a directory of its own is made in it
+PASSWORD = "p@ss word'\\"  # noqa: S105 - only for temporary test servers
+RAM = Path("/dev/shm")  # noqa: S108 - a private directory is created in it
 _STANDBY = "standby"
 
 
 class PostgresServer:
-    """A server with a directory of its own, which asks for a password."""
+    """A server with its own directory and password authentication."""
 
     def __init__(self, programs: Path, home: Path, *options: str, port: int = 5432) -> None:
         self.port = port
@@ -36,7 +36,7 @@ class PostgresServer:
         self._options = options
         self._process: subprocess.Popen[bytes] | None = None
         self._account: dict[str, Any] = {}
-        if os.geteuid() == 0:  # PostgreSQL refuses it
+        if os.geteuid() == 0:  # PostgreSQL does not run as root.
             known = {entry.pw_name: entry for entry in pwd.getpwall()}
             entry = known.get("postgres") or known["nobody"]
             os.chown(home, entry.pw_uid, entry.pw_gid)
@@ -44,22 +44,22 @@ class PostgresServer:
 
     @property
     def data(self) -> Path:
-        """The directory of its data."""
+        """The data directory."""
         return self._home / "data"
 
     @property
     def connect(self) -> dict[str, Any]:
-        """How a superuser connects to its socket."""
+        """The connection arguments for a superuser on the Unix-domain socket."""
         here = {"host": str(self._home), "port": self.port}
         return {**here, "user": "postgres", "password": PASSWORD, "dbname": "postgres"}
 
     @property
     def url(self) -> str:
-        """The URL by which a superuser connects, if it listens on 127.0.0.1."""
+        """The superuser URL, for a server that listens on 127.0.0.1."""
         return f"postgresql://postgres:{quote(PASSWORD, '')}@127.0.0.1:{self.port}/postgres"
 
     def create(self) -> None:
-        """Make new data."""
+        """Initialize the data directory."""
         secret = self._home / "password"
         secret.write_text(PASSWORD)
         secret.chmod(0o644)
@@ -67,9 +67,9 @@ class PostgresServer:
         self._run("initdb", "-D", self.data, *login, "--encoding=UTF8", "--no-locale", "--no-sync")
 
     def wear(self, left: int) -> None:
-        """Let it, stopped after its first start, have so many transactions left until it refuses writes, or 1,000 more.
+        """Advance the transaction ID so that `left` transactions (or up to 1,000 more) remain before writes fail.
 
-        A table that cannot be read keeps vacuum from mending it.
+        The server must be stopped, after its first start. An unreadable table keeps vacuum from fixing the wraparound.
         """
         xid = 2**31 - 3_000_000 + 700 - left
         self._run("pg_resetwal", "-D", self.data, "-x", xid)
@@ -78,15 +78,15 @@ class PostgresServer:
         segment.chmod(0o666)
 
     def copy(self, primary: PostgresServer, name: str) -> None:
-        """Make the data of a standby, which follows another server under a name."""
+        """Initialize the data directory as a standby of `primary`, with `name` as its application name."""
         source = f"host={primary.connect['host']} port={primary.port} user=postgres application_name={name}"
         arguments = ["-D", self.data, "-d", source, "-R", "--checkpoint=fast", "--no-sync"]
         self._run("pg_basebackup", *arguments, env={"PGPASSWORD": PASSWORD})
 
     def start(self, *options: str) -> None:
-        """Start it and wait until it answers."""
+        """Start the server and wait until it is ready."""
         arguments = ["-D", self.data, "-k", self._home, "-p", str(self.port), "-c", "fsync=off"]
-        arguments += ["-c", "dynamic_shared_memory_type=mmap"]  # or a server that is killed leaves files in /dev/shm
+        arguments += ["-c", "dynamic_shared_memory_type=mmap"]  # Otherwise a killed server leaves files in /dev/shm.
         with (self._home / "log").open("ab") as log:
             self._process = subprocess.Popen(
                 [self._programs / "postgres", *arguments, *self._options, *options],
@@ -100,46 +100,46 @@ class PostgresServer:
             time.sleep(0.01)
 
     def stop(self, how: signal.Signals = signal.SIGQUIT) -> None:
-        """Stop it by a signal to its postmaster (PostgreSQL manual, 18.5), or kill all of it at once by SIGKILL."""
+        """Stop the server by signaling the postmaster (PostgreSQL manual, 18.5). SIGKILL goes to all its processes."""
         if how == signal.SIGKILL:
-            self.freeze()  # nothing is forked any more
+            self.freeze()  # Prevent the postmaster from forking new processes.
         pids = self.processes() if how == signal.SIGKILL else self.processes()[:1]
         for pid in pids:
             send(pid, how)
         assert self._process is not None, "it has been started"
         self._process.wait(60)
-        while any(map(_runs, pids)):  # its shared memory is in use until all have ended
+        while any(map(_runs, pids)):  # The shared memory is in use until all processes have exited.
             time.sleep(0.01)
 
     def end(self) -> None:
-        """Kill it, unless it has ended."""
+        """Kill the server if it is still running."""
         if self._process is not None and self._process.poll() is None:
             self.stop(signal.SIGKILL)
 
     def freeze(self) -> None:
-        """Let all of it stand still, as a paused machine does."""
+        """Suspend all server processes, to simulate a paused machine."""
         send(self.processes()[0], signal.SIGSTOP)
         for pid in self.processes():
             send(pid, signal.SIGSTOP)
 
     def thaw(self) -> None:
-        """Let all of it go on."""
+        """Resume all server processes."""
         for pid in reversed(self.processes()):
             send(pid, signal.SIGCONT)
 
     def processes(self) -> list[int]:
-        """Return the process ids, the postmaster's first."""
+        """Return the PIDs of the server, starting with the postmaster."""
         assert self._process is not None, "it has been started"
         pid = self._process.pid
         children = Path(f"/proc/{pid}/task/{pid}/children").read_text()
         return [pid, *map(int, children.split())]
 
     def log(self) -> str:
-        """Return what it has logged last."""
+        """Return the end of the server log."""
         return (self._home / "log").read_text(errors="replace")[-4000:]
 
     def _status(self) -> str:
-        """Return its status by postmaster.pid (PostgreSQL's source, utils/pidfile.h)."""
+        """Return the server status from postmaster.pid (see utils/pidfile.h in the PostgreSQL source)."""
         with suppress(OSError):
             lines = (self.data / "postmaster.pid").read_text().split("\n")
             if self._process is not None and lines[0] == str(self._process.pid):
@@ -155,7 +155,7 @@ class PostgresServer:
 
 @contextmanager
 def new_server(programs: Path, *options: str, port: int = 5432) -> Generator[PostgresServer]:
-    """Yield a server in RAM without data, which is to be started in the block and ends with it."""
+    """Yield an uninitialized server, in RAM if possible. The caller starts it, and it is killed when the block ends."""
     home = Path(tempfile.mkdtemp(prefix="mesh_storage-test-", dir=RAM if os.access(RAM, os.W_OK) else None))
     try:
         home.chmod(0o711)
@@ -170,7 +170,7 @@ def new_server(programs: Path, *options: str, port: int = 5432) -> Generator[Pos
 
 
 def unused_port() -> int:
-    """Return a free port, of those that no client is given by the system before a server has it."""
+    """Return a free port below the ephemeral range, so that no client gets it before the server binds it."""
     while True:
         port = random.randrange(15_000, 32_000)
         with suppress(OSError), socket.create_server(("127.0.0.1", port)):
@@ -178,7 +178,7 @@ def unused_port() -> int:
 
 
 def _runs(pid: int) -> bool:
-    """Return whether a process is there and no zombie."""
+    """Return whether a process exists and is not a zombie."""
     try:
         return Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()[0] != "Z"
     except (FileNotFoundError, ProcessLookupError):
@@ -186,13 +186,13 @@ def _runs(pid: int) -> bool:
 
 
 def send(pid: int, what: signal.Signals) -> None:
-    """Send a signal to a process that may have ended."""
+    """Send a signal to a process that may already have exited."""
     with suppress(ProcessLookupError):
         os.kill(pid, what)
 
 
 class Cluster:
-    """A primary and a synchronous standby, until that is promoted; it acknowledges nothing that the standby lacks."""
+    """A primary with a synchronous standby. Until the promotion, every acknowledged commit is on the standby."""
 
     def __init__(self, primary: PostgresServer, standby: PostgresServer) -> None:
         self.primary = primary
@@ -200,7 +200,7 @@ class Cluster:
         self._ports = primary.port, standby.port
 
     def start(self) -> None:
-        """Make and start both."""
+        """Create and start both servers."""
         assert self.standby is not None, "it has not been promoted"
         self.primary.create()
         self.primary.start()
@@ -215,7 +215,7 @@ class Cluster:
         self.primary.start(*names)
 
     def promote(self) -> None:
-        """Let the standby take the place of the primary, which is dead, or frozen and then killed."""
+        """Promote the standby. The old primary is either already dead, or frozen and then killed."""
         assert self.standby is not None, "it has not been promoted"
         old, self.primary, self.standby = self.primary, self.standby, None
         with self.session() as session:
@@ -224,13 +224,13 @@ class Cluster:
 
     @contextmanager
     def session(self) -> Generator[psycopg.Connection[Any]]:
-        """Yield a superuser's session on the primary."""
+        """Yield a superuser connection to the primary."""
         with psycopg.connect(**self.primary.connect, autocommit=True) as connection:
             yield connection
 
     @property
     def url(self) -> str:
-        """The URL of whichever of the two accepts writes."""
+        """A multi-host URL that connects to whichever server accepts writes."""
         hosts = ",".join(f"127.0.0.1:{port}" for port in self._ports)
         parameters = urlencode({"target_session_attrs": "read-write"})
         return f"postgresql://postgres:{quote(PASSWORD, '')}@{hosts}/postgres?{parameters}"
@@ -248,7 +248,7 @@ def _options() -> list[str]:
 
 @contextmanager
 def new_cluster(programs: Path) -> Generator[Cluster]:
-    """Yield a primary and a standby that run."""
+    """Yield a running primary and standby."""
     options = _options()
     with (
         new_server(programs, *options, port=unused_port()) as primary,
@@ -260,14 +260,14 @@ def new_cluster(programs: Path) -> Generator[Cluster]:
 
 
 class Replication:
-    """A primary and asynchronous standbys, any of which may be stopped, paused, promoted, or follow another."""
+    """A primary and asynchronous standbys that can be stopped, paused, promoted or pointed at a new primary."""
 
     def __init__(self, primary: PostgresServer, standbys: list[PostgresServer]) -> None:
         self.primary = primary
         self.standbys = standbys
 
     def start(self) -> None:
-        """Make and start all of them."""
+        """Create and start all servers."""
         self.primary.create()
         self.primary.start()
         for number, standby in enumerate(self.standbys):
@@ -275,13 +275,13 @@ class Replication:
             standby.start()
 
     def promote(self, standby: PostgresServer) -> None:
-        """Let a standby take the place of the primary, which is dead, or goes on beside it."""
+        """Promote a standby. The old primary is either dead or keeps running."""
         self.standbys.remove(standby)
         execute(standby, "SELECT pg_promote()")
         self.primary = standby
 
     def follow(self, standby: PostgresServer) -> None:
-        """Let a standby follow the present primary."""
+        """Point a standby at the current primary."""
         place = f"host={self.primary.connect['host']} port={self.primary.port} user=postgres"
         secret = PASSWORD.replace("\\", "\\\\").replace("'", "\\'")
         conninfo = f"{place} password='{secret}' application_name={_STANDBY}"
@@ -289,13 +289,13 @@ class Replication:
         execute(standby, "SELECT pg_reload_conf()")
 
     def url(self, *servers: PostgresServer, **parameters: str) -> str:
-        """Return the URL of some servers, the primary if none is given."""
+        """Return a URL for the given servers, by default the primary."""
         hosts = ",".join(f"127.0.0.1:{server.port}" for server in servers or [self.primary])
         query = f"?{urlencode(parameters)}" if parameters else ""
         return f"postgresql://postgres:{quote(PASSWORD, '')}@{hosts}/postgres{query}"
 
     def await_replay(self, *standbys: PostgresServer) -> None:
-        """Wait until standbys have replayed what the primary has on disk."""
+        """Wait until the standbys have replayed all WAL that the primary has flushed."""
         [(position,)] = execute(self.primary, "SELECT pg_current_wal_flush_lsn()::text")
         for standby in standbys or self.standbys:
             deadline = time.monotonic() + 30
@@ -313,7 +313,7 @@ def execute(server: PostgresServer, sql: str) -> list[tuple[Any, ...]]:
 
 @contextmanager
 def new_replication(programs: Path, *options: str, standbys: int = 2) -> Generator[Replication]:
-    """Yield a primary and standbys that run."""
+    """Yield a running primary and its standbys."""
     with ExitStack() as stack:
         servers = [
             stack.enter_context(new_server(programs, *_options(), *options, port=unused_port()))

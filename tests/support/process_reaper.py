@@ -1,4 +1,4 @@
-"""Ends what a test has started, even if the test itself is killed: servers in sessions of their own would go on."""
+"""Kill a test's servers even if the test is killed. They run in separate sessions and would otherwise survive."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ shutil.rmtree(sys.argv[1], ignore_errors=True)
 
 @contextmanager
 def guarded(directory: Path) -> Generator[None]:
-    """If this process dies in the block, kill all that work in a directory of its own, and remove that."""
+    """If this process dies inside the block, kill all processes working in `directory`, and remove the directory."""
     command = [sys.executable, "-I", "-S", "-c", _GUARD, str(directory)]
     with subprocess.Popen(command, stdin=subprocess.PIPE, cwd="/", start_new_session=True) as guard:
         try:

@@ -1,4 +1,4 @@
-"""What tests of several processes share: `alembic` as an operator runs it, and looking at what others do."""
+"""Helpers for multi-process tests: running `alembic` and observing other processes."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ ROOT = Path(__file__).parents[2]
 
 
 def start_alembic(url: str, *arguments: str, stderr: int = subprocess.PIPE) -> subprocess.Popen[str]:
-    """Start `alembic` in the checkout, with nothing of this process's environment but where programs are."""
+    """Start `alembic` in the checkout, inheriting only PATH and HOME from this process."""
     environment = {name: os.environ[name] for name in ("PATH", "HOME") if name in os.environ}
     return subprocess.Popen(
         [sys.executable, "-m", "alembic", *arguments],
@@ -30,7 +30,7 @@ def start_alembic(url: str, *arguments: str, stderr: int = subprocess.PIPE) -> s
 
 
 def eventually(condition: Callable[[], bool], seconds: float = 60) -> bool:
-    """Return whether something comes true in time."""
+    """Poll `condition`, and return whether it became true within `seconds`."""
     deadline = time.monotonic() + seconds
     while not condition():
         if time.monotonic() > deadline:
@@ -43,21 +43,21 @@ def sockets() -> int:
     """Count the sockets that this process has open."""
     links: list[str] = []
     for each in Path("/proc/self/fd").iterdir():
-        with suppress(FileNotFoundError):  # that of the listing itself, or of another thread
+        with suppress(FileNotFoundError):  # The descriptor of the listing itself, or of another thread, may be closed.
             links.append(str(each.readlink()))
     return sum(link.startswith("socket:") for link in links)
 
 
 def has_ended(url: str, backend: int) -> bool:
-    """Return whether a session has ended, by the process id of its backend."""
+    """Return whether the session with the given backend PID has ended."""
     with psycopg.connect(url) as connection:
         return connection.execute("SELECT FROM pg_stat_activity WHERE pid = %s", [backend]).fetchone() is None
 
 
 def changes_are_over(connection: psycopg.Connection[Any]) -> bool:
-    """Return whether no transaction on the server, also in other databases, is older than one whose change is logged.
+    """Return whether every logged change is older than all running transactions, in any database of the server.
 
-    Until then none of those changes is removed, and cursors go back to before them; other tests write on the server.
+    Until then, those changes cannot be removed and cursors point before them. Other tests write on the same server.
     """
     (over,) = connection.execute(
         "SELECT count(*) = 0 FROM mesh_changes WHERE xid >= pg_snapshot_xmin(pg_current_snapshot())::text::bigint"
@@ -66,7 +66,10 @@ def changes_are_over(connection: psycopg.Connection[Any]) -> bool:
 
 
 def python(code: str, *arguments: str, measured: bool = False) -> str:
-    """Return what a program prints, which must end well. What measures coverage imports much, and slows each line."""
+    """Run Python code, assert that it succeeds, and return its output.
+
+    Coverage is disabled unless `measured` is true, because it imports many modules and slows every line.
+    """
     environment = {name: value for name, value in os.environ.items() if measured or not name.startswith("COV")}
     command = [sys.executable, "-c", code, *arguments]
     ran = subprocess.run(command, capture_output=True, text=True, check=False, env=environment, timeout=120)
@@ -75,7 +78,7 @@ def python(code: str, *arguments: str, measured: bool = False) -> str:
 
 
 def holds_in_a_child(condition: Callable[[], object]) -> bool:
-    """Return whether something is true in a forked child, and raises nothing there."""
+    """Return whether `condition` is true, and raises no exception, in a forked child."""
     child = os.fork()
     if not child:
         holds = False

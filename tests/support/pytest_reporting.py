@@ -1,4 +1,4 @@
-"""A run of the tests names each failure when it happens, and ends with the `make` that has started it."""
+"""A pytest plugin that reports each failure immediately and stops the run when the parent `make` exits."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ import pytest
 
 
 class Failures:
-    """Names them among the dots."""
+    """Prints the ID of each failed test among the progress dots."""
 
     def __init__(self, config: pytest.Config) -> None:
         self._config = config
@@ -24,7 +24,7 @@ class Failures:
 
 
 def end_with(parent: int) -> None:
-    """Interrupt the run as by Ctrl-C once its parent is gone, so that the fixtures stop their servers."""
+    """Send SIGINT to this process when its parent exits, so that the fixtures stop their servers."""
     while os.getppid() == parent:
         time.sleep(0.2)
     os.kill(os.getpid(), signal.SIGINT)
@@ -34,5 +34,5 @@ def pytest_configure(config: pytest.Config) -> None:
     if hasattr(config, "workerinput"):
         return
     config.pluginmanager.register(Failures(config))
-    if "MAKELEVEL" in os.environ:  # else it may be meant to outlive its shell
+    if "MAKELEVEL" in os.environ:  # Without make, the run may be meant to outlive its shell.
         threading.Thread(target=end_with, args=[os.getppid()], name="ends with make", daemon=True).start()

@@ -1,4 +1,4 @@
-"""Units of work that race each other: one that waits for another, and several that begin at one moment."""
+"""Helpers for concurrency tests: one unit of work that waits for another, or several that start together."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ DEADLINE_S = 20
 
 
 def waiting(storage: MeshStorage) -> int:
-    """Count the sessions of the database that wait for a lock, as of a new transaction, since each looks only once."""
+    """Count the sessions waiting for a lock. Use a new transaction, because pg_stat_activity is cached in each."""
     with storage.begin(read_only=True) as beside:
         waits = "SELECT count(*) FROM pg_stat_activity WHERE wait_event_type = 'Lock' AND datname = current_database()"
         return int(beside.session.execute(text(waits)).scalar_one())
@@ -26,12 +26,12 @@ def waiting(storage: MeshStorage) -> int:
 def against(
     storage: MeshStorage, first: Work, second: Work, *, then: Work | None = None, commit: bool = True, **how: Any
 ) -> Any:
-    """Let a second unit of work wait for the first, which does `then` before it ends; return what the second gives."""
+    """Make `second` wait for a lock of `first`, run `then` before `first` ends, and return the result of `second`."""
     ready, go = Barrier(2), Barrier(2)
 
     def late() -> Any:
         with storage.begin(**how) as uow:
-            uow.state.count()  # Takes the snapshot, where there is one for the whole transaction.
+            uow.state.count()  # Take the snapshot, if the isolation level uses one per transaction.
             ready.wait(DEADLINE_S)
             go.wait(DEADLINE_S)
             return second(uow)
@@ -53,13 +53,13 @@ def against(
 
 
 def race(storage: MeshStorage, *works: Work) -> list[Any]:
-    """Let units of work begin at one moment; return what each gave, or its error."""
+    """Run units of work simultaneously, and return the result or the error of each."""
     barrier = Barrier(len(works))
 
     def run(work: Work) -> Any:
         try:
             with storage.begin() as uow:
-                uow.state.find("x")  # The transaction is open.
+                uow.state.find("x")  # Open the transaction.
                 barrier.wait(DEADLINE_S)
                 return work(uow)
         except MeshStorageError as error:

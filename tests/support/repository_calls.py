@@ -1,4 +1,4 @@
-"""Every public method of every repository, called once or more, with what it costs on the wire."""
+"""Sample calls of every public repository method, with the round trips and statements that each needs."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ REPOSITORIES = (
 
 
 class Cost(NamedTuple):
-    """How often the server is waited for, and how many statements it executes."""
+    """The number of round trips to the server, and the number of statements executed."""
 
     round_trips: int
     statements: int
@@ -48,7 +48,7 @@ def log(start: int, end: int) -> list[tuple[int, int, str]]:
 
 
 def fill(uow: UnitOfWork) -> None:
-    """Store three of each."""
+    """Store three rows in each repository, and send three more messages."""
     uow.meshes.add_many(map(mesh, (1, 2, 3)))
     uow.nodes.add_many(map(node, (1, 2, 3)))
     uow.routes.add_many(map(route, (1, 2, 3)))
@@ -65,40 +65,40 @@ def fill(uow: UnitOfWork) -> None:
 
 
 def version(uow: UnitOfWork, name: str = "state") -> int:
-    """Return the version of an entry of the shared state, or of the runtime config."""
+    """Return the version of the entry "a" in the shared state or the runtime config."""
     found: int = getattr(uow, name).get("a").version
     return found
 
 
 def bury(uow: UnitOfWork) -> list[str]:
-    """Set a message aside, and return its id."""
+    """Dead-letter a message, and return its ID in a list."""
     deliveries = uow.messages.claim("queue")
     uow.messages.bury(deliveries, "reason")
     return [each.message.id for each in deliveries]
 
 
 def send_to_many(uow: UnitOfWork) -> str:
-    """Send a message of a key to many receivers, and return its id."""
+    """Send a keyed message to nine receivers, and return its ID."""
     return uow.messages.send(message(4), key="k", receivers=[f"receiver-{number}" for number in range(9)]).id
 
 
 def claim_of_several(uow: UnitOfWork) -> list[Delivery]:
-    """Claim for two receivers, which asks once a connection whether the database takes that."""
+    """Claim for two receivers. Once per connection, this also checks whether the database supports such a claim."""
     return uow.messages.claim(["queue", "keyed"], limit=10)
 
 
 def compact(uow: UnitOfWork) -> None:
-    """Commit what is in the log, and compact it."""
+    """Advance the commit index of the Raft log, and compact the log."""
     uow.consensus_log.advance_commit(3)
     uow.consensus_log.compact(2)
 
 
 DAY = timedelta(days=1)
 ONE = Cost(1, 1)
-TWO = Cost(2, 2)  # The first call makes what the second one needs.
+TWO = Cost(2, 2)  # The first call creates the input for the second call.
 MESH, NODE, ROUTE = id_of("mesh", 1), id_of("node", 1), id_of("route", 1)
 
-# The repositories whose calls below are the same, with a key that each holds.
+# The repositories that share the calls below, each with one of its existing keys.
 KEYS = {
     "meshes": MESH,
     "nodes": NODE,
@@ -120,7 +120,7 @@ def calls_of(name: str, key: str) -> dict[str, tuple[Work, Cost]]:
 
 
 def puts_of(make: Callable[[int], Any], name: str) -> dict[str, tuple[Work, Cost]]:
-    """Return the calls that meshes, nodes and routes have as the repositories of any model."""
+    """Return the generic model repository calls, for meshes, nodes or routes."""
 
     def changed(number: int) -> Any:
         entity = make(number)
@@ -145,8 +145,8 @@ def puts_of(make: Callable[[int], Any], name: str) -> dict[str, tuple[Work, Cost
     }
 
 
-# A method, and behind it the case where it costs something else in another one. A stream costs one for each batch, and
-# one more where the last batch was full.
+# Each key is a method name, optionally followed by a case that has a different cost. A stream costs one round trip per
+# batch, plus one if the last batch is full.
 METHODS: dict[str, tuple[Work, Cost]] = {
     **{name: call for kind, key in KEYS.items() for name, call in calls_of(kind, key).items()},
     **{

@@ -1,4 +1,4 @@
-"""A database that tests use in turn, which takes a tenth of the time of making one for each."""
+"""A database that tests reuse, which takes a tenth of the time of creating a new database for each test."""
 
 from __future__ import annotations
 
@@ -12,13 +12,14 @@ from psycopg.conninfo import conninfo_to_dict
 
 from mesh_storage.models import Base
 
-if TYPE_CHECKING:  # a plugin of pytest, whose assertions are rewritten
+if TYPE_CHECKING:  # This is a pytest plugin. Importing it early would prevent assertion rewriting.
     from mesh_storage.testing import Databases
 
 _TABLES = [table.name for table in reversed(Base.metadata.sorted_tables)]
 _ROWS = [name for name in _TABLES if name.startswith("mesh_") or name in ("mesh", "nodes", "routes")]
 _EMPTY = "; ".join(f"DELETE FROM {name}" for name in [*_ROWS, "mesh_consensus_log_stale", "mesh_changes"])
-# Whatever is defined leaves its transaction id in one of these. What was analyzed has plans for the rows of that time.
+# DDL leaves its transaction ID in one of these catalogs. ANALYZE is detected too, because its statistics would affect
+# later query plans.
 _DEFINED = """
     SELECT max(id), (SELECT epoch FROM mesh_changes_epoch), (SELECT count(*) FROM pg_db_role_setting),
         (SELECT count(*) FROM pg_stats WHERE schemaname <> 'pg_catalog')
@@ -33,7 +34,7 @@ _DEFINED = """
 
 
 class EmptiedDatabase:
-    """Lends one database to each test in its turn: emptied, or a new one after a test that changed more than rows."""
+    """Lends one database to each test. It is emptied afterward, or recreated if the test changed more than rows."""
 
     def __init__(self, databases: Databases, prepare: Callable[[str], object]) -> None:
         self._databases = databases
@@ -44,7 +45,7 @@ class EmptiedDatabase:
 
     @contextmanager
     def lend(self) -> Generator[str]:
-        """Yield the URL for a block."""
+        """Yield the database URL for the duration of the block."""
         if not self._url:
             self._url = self._made.enter_context(self._databases.fresh())
             self._prepare(self._url)
@@ -62,7 +63,7 @@ class EmptiedDatabase:
         self._made.close()
 
     def _empty(self) -> bool:
-        """Empty the database; return False if it would not be as new."""
+        """Delete all rows, and return False if the database still differs from a fresh database."""
         self._databases._end_sessions(str(conninfo_to_dict(self._url)["dbname"]), timeout=1)
         try:
             with psycopg.connect(self._url) as admin:
@@ -74,6 +75,6 @@ class EmptiedDatabase:
 
 @pytest.fixture
 def mesh_storage_url(emptied_database: EmptiedDatabase) -> Iterator[str]:
-    """Yield the URL of a database that is as good as new."""
+    """Yield the URL of a reused database that is equivalent to a fresh database."""
     with emptied_database.lend() as url:
         yield url

@@ -1,4 +1,4 @@
-"""The role of a service, by which the tests of the repositories run, and those of the contract on the sync side."""
+"""The service role that runs the repository tests, and the contract tests of the sync API."""
 
 from __future__ import annotations
 
@@ -12,28 +12,28 @@ import sqlalchemy
 
 from mesh_storage import schema
 
-if TYPE_CHECKING:  # a plugin of pytest, whose assertions are rewritten
+if TYPE_CHECKING:  # This is a pytest plugin. Importing it early would prevent assertion rewriting.
     from mesh_storage.testing import Databases
 
 NAME = f"mesh_storage_test_service_{os.getpid()}"
-PASSWORD = "hush"  # noqa: S105 - of a role that lives for a test run
+PASSWORD = "hush"  # noqa: S105 - only for a temporary test role
 
 
 class Service:
-    """A role, and the databases that it may use."""
+    """The service role, and the databases in which it has been granted privileges."""
 
     def __init__(self) -> None:
         self._grants: list[bytes] = []
         self._granted = set[str]()
 
     def url(self, url: str) -> str:
-        """Return the URL of a database for the service, after granting what it needs, and nothing else."""
-        if not self._grants:  # The same for every database, which all may connect to.
+        """Grant the service role only the privileges it needs in a database, and return its URL for that database."""
+        if not self._grants:  # The grants are the same in every database, and all roles may connect.
             statements = schema.grants(url, service=NAME)
             self._grants = [each.encode() for each in statements if "ON DATABASE" not in each]
         if url not in self._granted:
             with psycopg.connect(url, autocommit=True) as admin:
-                for grant in self._grants:  # Citus takes no more than one in a string.
+                for grant in self._grants:  # Citus accepts only one GRANT per query string.
                     admin.execute(grant)
             self._granted.add(url)
         return sqlalchemy.make_url(url).set(username=NAME, password=PASSWORD).render_as_string(hide_password=False)
@@ -41,7 +41,7 @@ class Service:
 
 @contextmanager
 def service_role(databases: Databases) -> Generator[Service]:
-    """Create the role for a block."""
+    """Create the service role for the duration of the block."""
     with databases.fresh(with_schema=False) as url, psycopg.connect(url, autocommit=True) as admin:
         admin.execute(f"CREATE ROLE {NAME} LOGIN PASSWORD '{PASSWORD}'".encode())
         try:

@@ -1,4 +1,4 @@
-"""What the tests of the schema share: migrating a database here or by command, asking it, and acting as a role."""
+"""Shared helpers for schema tests: running migrations, querying a database and acting as a role."""
 
 from __future__ import annotations
 
@@ -41,7 +41,7 @@ def check(url: str) -> None:
 
 
 def run_alembic(url: str, *arguments: str, fails: bool = False) -> str:
-    """Run `alembic` in a process of its own, and return its output, or its log if it is to fail."""
+    """Run `alembic` in a subprocess, and return its stdout, or its stderr if `fails` is true."""
     process = start_alembic(url, *arguments)
     out, log = process.communicate(timeout=120)
     assert (process.returncode != 0) == fails, log
@@ -60,14 +60,14 @@ def rows(url: str, query: str) -> list[tuple[Any, ...]]:
 
 
 def preset(url: str, parameter: str, value: str) -> None:
-    """Set a parameter for the later sessions of a database."""
+    """Set a database-level default for a parameter, which applies to new sessions."""
     name = conninfo_to_dict(url)["dbname"]
     execute(url, f"ALTER DATABASE \"{name}\" SET {parameter} TO '{value}'")
 
 
 @contextmanager
 def new_role(url: str, *rights: str, name: str = f"mesh_role_{os.getpid()}") -> Iterator[str]:
-    """Create a role for a block, give it rights, each a statement that ends before the name, and yield the name."""
+    """Create a temporary role and yield its name. Each of `rights` is a statement to which the name is appended."""
     role = sql.Identifier(name).as_string()
     execute(url, f"CREATE ROLE {role}")
     try:
@@ -83,7 +83,7 @@ def as_user(url: str, role: str) -> str:
 
 
 def acting_as(url: str, role: str) -> str:
-    """Return the URL for sessions that become a role."""
+    """Return a URL whose sessions switch to `role`."""
     return f"{url}&options=-crole%3D{role}"
 
 
@@ -93,6 +93,6 @@ def cursor_of(storage: MeshStorage) -> str:
 
 
 def changed(storage: MeshStorage, cursor: str | None, *tables: str) -> dict[str, Change]:
-    """Return the changes of tables since a cursor, by their keys."""
+    """Return the changes to the tables since a cursor, keyed by row key."""
     with storage.begin() as uow:
         return {each.key: each for each in uow.changes.since(cursor, tables).changes}

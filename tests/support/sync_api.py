@@ -1,4 +1,4 @@
-"""The repositories are used by the role of a service, which may do no more than it needs."""
+"""Fixtures that use the sync API as the service role, which has only the privileges it needs."""
 
 from __future__ import annotations
 
@@ -20,20 +20,20 @@ def mesh_storage(mesh_storage_url: str, service: roles.Service) -> Iterator[Mesh
 
 @pytest.fixture(scope="module")
 def shared(mesh_storage_databases: Databases) -> Iterator[MeshStorage]:
-    """Yield a storage for all tests of a module, which leave nothing behind that others notice."""
+    """Yield a storage that is shared by the tests of a module. The tests must not affect each other."""
     with mesh_storage_databases.fresh() as url, MeshStorage.open(url) as opened:
         yield opened
 
 
 @pytest.fixture(scope="module")
 def unchanged(unchanged_url: str, service: roles.Service) -> Iterator[MeshStorage]:
-    """Yield a storage for all tests of a module that commit nothing."""
+    """Yield a storage that is shared by the tests of a module that commit nothing."""
     with MeshStorage.open(service.url(unchanged_url)) as opened:
         yield opened
 
 
 @pytest.fixture
 def uow(unchanged: MeshStorage) -> Iterator[UnitOfWork]:
-    """Yield an open unit of work that nobody commits, on another database than that of `storage`."""
+    """Yield a unit of work that is never committed. It uses a different database than `storage`."""
     with unchanged.unit_of_work() as unit:
         yield unit

@@ -1,4 +1,4 @@
-"""A relay between a client and its server that can stop passing bytes, without closing anything, like a cut cable."""
+"""A proxy that can stop forwarding bytes without closing connections, to simulate a network partition."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ PORT = 6543
 
 
 class Relay:
-    """Passes bytes on; `url` is the address of the database behind it."""
+    """Forwards bytes between clients and the server. Connect to `url` to reach the database through the proxy."""
 
     def __init__(self, url: str, directory: Path) -> None:
         self._server = {name: str(value) for name, value in conninfo_to_dict(url).items()}
@@ -30,7 +30,7 @@ class Relay:
         self._threads: list[threading.Thread] = []
 
     def start(self) -> None:
-        """Listen; clients are refused before."""
+        """Start listening. Until then, connections are refused."""
         self._listener = socket.socket(socket.AF_UNIX)
         self._listener.bind(str(self._path))
         self._listener.listen(100)
@@ -38,7 +38,7 @@ class Relay:
         self._run(self._accept, self._listener)
 
     def stop(self) -> None:
-        """Close everything, and refuse clients."""
+        """Shut down all connections, and refuse new connections."""
         self._path.unlink(missing_ok=True)
         for each in (self._listener, *self._open):
             with suppress(OSError):
@@ -46,22 +46,22 @@ class Relay:
         self._passing.set()
 
     def cut(self) -> None:
-        """Pass nothing on any more, in either direction."""
+        """Stop forwarding in both directions."""
         self._passing.clear()
 
     def mend(self) -> None:
-        """Pass on again, also what came meanwhile."""
+        """Resume forwarding, including the data that arrived in the meantime."""
         self._passing.set()
 
     def close(self) -> None:
-        """Close the sockets, once their threads have ended."""
+        """Wait for the threads to finish, then close the sockets."""
         for each in self._threads:
             each.join()
         for one in (*self._listeners, *self._open):
             one.close()
 
     def _accept(self, listener: socket.socket) -> None:
-        with suppress(OSError):  # it was closed
+        with suppress(OSError):  # The listener was closed.
             while True:
                 client, _ = listener.accept()
                 server = self._connect()
@@ -92,7 +92,7 @@ class Relay:
 
 @contextmanager
 def relayed(url: str, directory: Path) -> Generator[Relay]:
-    """Yield a relay to the database of a URL."""
+    """Yield a running proxy to the database at `url`."""
     relay = Relay(url, directory)
     relay.start()
     try:

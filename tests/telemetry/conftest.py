@@ -1,4 +1,4 @@
-"""A storage whose telemetry is recorded."""
+"""Fixtures for a storage whose telemetry is recorded."""
 
 from __future__ import annotations
 

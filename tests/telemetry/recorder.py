@@ -1,4 +1,4 @@
-"""What a storage reports, kept in memory by OpenTelemetry's SDK."""
+"""Record a storage's spans and metrics in memory with the OpenTelemetry SDK."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from mesh_storage import Telemetry
 
 
 class Recorder:
-    """Providers of OpenTelemetry's SDK, and what they got."""
+    """In-memory OpenTelemetry providers, with access to the recorded data."""
 
     def __init__(self) -> None:
         self._reader = InMemoryMetricReader()
@@ -27,7 +27,7 @@ class Recorder:
         return Telemetry(self.meter_provider, self.tracer_provider, statistics=statistics)
 
     def metrics(self) -> dict[str, Metric]:
-        """Collect, and return the metrics by name."""
+        """Collect the metrics and return them by name."""
         collected = self._reader.get_metrics_data()
         return {
             metric.name: metric
@@ -38,7 +38,7 @@ class Recorder:
         }
 
     def points(self, name: str) -> list[tuple[dict[str, Any], Any]]:
-        """Collect, and return the attributes and the value of each point; the value of a histogram is its count."""
+        """Collect a metric, and return the attributes and value of each point. A histogram's value is its count."""
         metric = self.metrics().get(name)
         return [
             (dict(point.attributes or {}), point.value if isinstance(point, NumberDataPoint) else point.count)
@@ -46,7 +46,7 @@ class Recorder:
         ]
 
     def by(self, name: str, *attributes: str) -> dict[Any, Any]:
-        """Collect, and return the sums of the points by some of their attributes, None where there is none."""
+        """Collect a metric, and sum its points grouped by the given attributes. A missing attribute is None."""
         made: dict[Any, Any] = {}
         for given, value in self.points(name):
             key = tuple(given.get(attribute) for attribute in attributes)
@@ -55,9 +55,9 @@ class Recorder:
         return made
 
     def attributes(self, name: str, start: str = "") -> list[Any]:
-        """Return an attribute of the spans that have ended, None where there is none."""
+        """Return the attribute `name` of each finished span, or None for a span without that attribute."""
         return [(span.attributes or {}).get(name) for span in self.spans(start)]
 
     def spans(self, start: str = "") -> list[ReadableSpan]:
-        """Return the spans that have ended, in the order of their ends."""
+        """Return the finished spans whose names begin with `start`, in the order in which they ended."""
         return [span for span in self._exporter.get_finished_spans() if span.name.startswith(start)]

@@ -1,4 +1,4 @@
-"""The pool, leases, watchers, a cache and consumers: what is measured of them while they run."""
+"""Tests for the metrics of the pool, leases, watchers, the cache and consumers."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ def use(storage: MeshStorage) -> None:
         pass
 
 
-def test_connections_are_counted_by_state(mesh_storage_url: str, recorder: Recorder) -> None:
+def test_pool_metric_counts_idle_and_used_connections(mesh_storage_url: str, recorder: Recorder) -> None:
     def counts() -> dict[str, int]:
         return recorder.by(f"{POOL}count", f"{POOL}state")
 
@@ -42,7 +42,9 @@ def test_connections_are_counted_by_state(mesh_storage_url: str, recorder: Recor
         assert recorder.by(f"{POOL}max", NAME).popitem()[1] == 3
 
 
-def test_who_waits_is_counted_while_it_waits(mesh_storage_url: str, recorder: Recorder) -> None:
+def test_pending_requests_metric_counts_threads_waiting_for_connection(
+    mesh_storage_url: str, recorder: Recorder
+) -> None:
     def pending() -> int:
         return int(recorder.by(f"{POOL}pending_requests")[()])
 
@@ -56,7 +58,7 @@ def test_who_waits_is_counted_while_it_waits(mesh_storage_url: str, recorder: Re
         assert pending() == 0
 
 
-def test_a_wait_in_vain_is_a_timeout_whoever_limits_it(mesh_storage_url: str, recorder: Recorder) -> None:
+def test_timeouts_metric_counts_both_pool_and_unit_of_work_timeouts(mesh_storage_url: str, recorder: Recorder) -> None:
     with opened(mesh_storage_url, recorder.telemetry(), pool_size=1, pool_timeout=0.05) as storage:
         assert recorder.by(f"{POOL}timeouts") == {}
         with storage.begin():
@@ -64,10 +66,10 @@ def test_a_wait_in_vain_is_a_timeout_whoever_limits_it(mesh_storage_url: str, re
                 with pytest.raises(error), storage.begin(timeout=timeout):
                     pass
         assert recorder.by(f"{POOL}timeouts") == {(): 2}
-        assert recorder.by(f"{POOL}wait_time") == {(): 1}  # those that got one
+        assert recorder.by(f"{POOL}wait_time") == {(): 1}  # Only successful waits are recorded.
 
 
-def test_times_are_those_between_the_steps_of_a_connection(mesh_storage_url: str, recorder: Recorder) -> None:
+def test_pool_metrics_record_connection_create_wait_and_use_times(mesh_storage_url: str, recorder: Recorder) -> None:
     def sums() -> dict[str, tuple[int, float]]:
         metrics = recorder.metrics()
         points = {name: metrics[f"{POOL}{name}"].data.data_points for name in ("create_time", "wait_time", "use_time")}
@@ -83,7 +85,7 @@ def test_times_are_those_between_the_steps_of_a_connection(mesh_storage_url: str
         use(storage)
         first = sums()
         assert [count for count, _ in first.values()] == [1, 1, 1]
-        assert first["create_time"][1] <= first["wait_time"][1]  # it waited for a new connection
+        assert first["create_time"][1] <= first["wait_time"][1]  # The wait included opening a new connection.
         holder = threading.Thread(target=hold, args=[storage])
         holder.start()
         assert held.wait(20)
@@ -96,7 +98,7 @@ def test_times_are_those_between_the_steps_of_a_connection(mesh_storage_url: str
         assert second[name][1] - first[name][1] > 0.2
 
 
-def test_a_connection_is_in_use_until_its_rollback_is_over(
+def test_connection_use_time_metric_includes_rollback(
     measured: MeshStorage, recorder: Recorder, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     rollback = ServerConnection.rollback
@@ -112,7 +114,7 @@ def test_a_connection_is_in_use_until_its_rollback_is_over(
     assert (point.count, point.sum >= 0.3) == (1, True)
 
 
-def test_each_open_storage_has_a_pool(mesh_storage_databases: Databases, recorder: Recorder) -> None:
+def test_each_open_storage_reports_its_own_pool_metrics(mesh_storage_databases: Databases, recorder: Recorder) -> None:
     telemetry = recorder.telemetry()
     with mesh_storage_databases.fresh() as one, mesh_storage_databases.fresh() as two:
         with MeshStorage.open(one, telemetry=telemetry):
@@ -122,7 +124,7 @@ def test_each_open_storage_has_a_pool(mesh_storage_databases: Databases, recorde
         assert recorder.points(f"{POOL}max") == []
 
 
-def test_storages_of_one_name_hide_nothing_of_each_other(mesh_storage_url: str, recorder: Recorder) -> None:
+def test_metrics_combine_storages_with_same_pool_name(mesh_storage_url: str, recorder: Recorder) -> None:
     with (
         opened(mesh_storage_url, recorder.telemetry(), pool_size=3) as one,
         opened(mesh_storage_url, recorder.telemetry(), pool_size=4) as two,
@@ -144,7 +146,7 @@ def test_storages_of_one_name_hide_nothing_of_each_other(mesh_storage_url: str, 
         assert held == {"leader": 1, "leader of two": 1}
 
 
-def test_a_lease_is_counted_by_name_while_it_is_held(measured: MeshStorage, recorder: Recorder) -> None:
+def test_lease_held_metric_tracks_each_lease_by_name(measured: MeshStorage, recorder: Recorder) -> None:
     def held() -> dict[str, int]:
         return recorder.by("mesh_storage.lease.held", "mesh_storage.lease.name")
 
@@ -176,12 +178,12 @@ def test_lost_leases_are_counted_by_reason(measured: MeshStorage, recorder: Reco
     }
 
 
-def test_a_watcher_lags_for_as_long_as_it_takes_no_batch(measured: MeshStorage, recorder: Recorder) -> None:
+def test_watch_lag_metric_grows_until_next_batch_is_read(measured: MeshStorage, recorder: Recorder) -> None:
     def lags() -> dict[str, float]:
         return recorder.by("mesh_storage.watch.lag", "mesh_storage.watch.aggregates")
 
     batches = measured.watch("state", "runtime_config", "state", poll=0.01)
-    assert lags() == {}  # not begun
+    assert lags() == {}  # The watch has not started yet.
     next(batches)
     first = lags()["runtime_config,state"]
     time.sleep(0.3)
@@ -201,7 +203,7 @@ def test_a_watcher_lags_for_as_long_as_it_takes_no_batch(measured: MeshStorage, 
     assert lags() == {}
 
 
-def test_hits_and_misses_of_a_cache_are_counted(measured: MeshStorage, recorder: Recorder, redis_url: str) -> None:
+def test_cache_lookup_metric_counts_hits_and_misses(measured: MeshStorage, recorder: Recorder, redis_url: str) -> None:
     with measured.begin() as uow:
         uow.state.put("a", b"v")
     with measured.cached(redis_url) as cached:
@@ -215,7 +217,9 @@ def test_hits_and_misses_of_a_cache_are_counted(measured: MeshStorage, recorder:
     }
 
 
-def test_failed_deliveries_are_counted_by_what_becomes_of_them(measured: MeshStorage, recorder: Recorder) -> None:
+def test_delivery_failure_metric_counts_retried_and_dead_lettered_outcomes(
+    measured: MeshStorage, recorder: Recorder
+) -> None:
     with measured.begin() as uow:
         uow.messages.send_many([MessageFactory.build(id=name, to_node="a") for name in ("good", "bad")])
     stop, failed = threading.Event(), 0

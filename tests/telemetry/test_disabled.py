@@ -1,4 +1,4 @@
-"""Without telemetry a storage is what it was, and OpenTelemetry need not be installed."""
+"""Tests that telemetry is optional, and that the library works without OpenTelemetry installed."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ pytestmark = pytest.mark.slow
     ],
     ids=["nothing of it is imported", "without the extra", "with the API alone"],
 )
-def test_opentelemetry_is_needed_for_telemetry_alone(
+def test_opentelemetry_is_required_only_when_telemetry_is_enabled(
     mesh_storage_url: str, hidden: str, telemetry: str, then: str, printed: str
 ) -> None:
     code = f"""
@@ -39,13 +39,13 @@ print({then})
     assert python(code, mesh_storage_url, measured=True) == printed
 
 
-def test_without_the_extra_telemetry_names_it(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_telemetry_without_opentelemetry_names_extra_to_install(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setitem(sys.modules, "opentelemetry", None)
     with pytest.raises(ConfigurationError, match=r"pip install 'mesh-storage\[otel\]'"):
         Telemetry()
 
 
-def test_the_global_providers_are_used_whenever_they_are_set(mesh_storage_url: str) -> None:
+def test_telemetry_uses_global_providers_even_when_set_after_open(mesh_storage_url: str) -> None:
     code = """
 import sys
 from opentelemetry import metrics, trace
@@ -67,13 +67,13 @@ with MeshStorage.open(sys.argv[1], telemetry=Telemetry()) as before:
 
 
 @pytest.mark.parametrize("given", [True, {}, Telemetry, TracerProvider()])
-def test_what_is_no_telemetry_is_refused_before_anything_is_opened(given: Any) -> None:
+def test_open_rejects_invalid_telemetry_argument_before_connecting(given: Any) -> None:
     with refused("telemetry", match="telemetry"):
         MeshStorage.open("postgresql://nowhere.invalid/none", telemetry=given)
 
 
 @pytest.mark.parametrize("name", ["meter_provider", "tracer_provider"])
-def test_a_wrong_provider_is_refused_by_name(name: str) -> None:
+def test_telemetry_rejects_invalid_meter_or_tracer_provider(name: str) -> None:
     wrong: Any = {name: object()}
     with refused(name, match=name):
         Telemetry(**wrong)

@@ -1,4 +1,4 @@
-"""Calls of repositories: a span and a duration each, named by OpenTelemetry's conventions for databases."""
+"""Tests that each repository call records a span and a duration, following OpenTelemetry's database conventions."""
 
 from __future__ import annotations
 
@@ -21,7 +21,9 @@ from tests.telemetry.recorder import Recorder
 DURATION = "db.client.operation.duration"
 
 
-def test_call_has_a_span_and_a_duration(measured: MeshStorage, recorder: Recorder, mesh_storage_url: str) -> None:
+def test_repository_call_records_span_and_duration_metric(
+    measured: MeshStorage, recorder: Recorder, mesh_storage_url: str
+) -> None:
     with measured.begin() as uow:
         uow.messages.store(message(1))
     (span,) = recorder.spans("messages.store")
@@ -60,7 +62,7 @@ def test_call_has_a_span_and_a_duration(measured: MeshStorage, recorder: Recorde
         ({"host": "db", "options": '-csearch_path="two",public'}, "db", None, "db/mesh.two"),
     ],
 )
-def test_server_attributes(
+def test_telemetry_derives_server_address_attributes_from_connection_parameters(
     recorder: Recorder, connect: dict[str, Any], address: str | None, port: int | None, pool: str
 ) -> None:
     observed = PoolMetrics(recorder.telemetry(), Server({**connect, "dbname": "mesh", "password": "secret"}))
@@ -69,7 +71,7 @@ def test_server_attributes(
     assert observed.pool_attributes == {"db.client.connection.pool.name": pool}
 
 
-def test_what_a_call_calls_itself_is_not_recorded_again(measured: MeshStorage, recorder: Recorder) -> None:
+def test_nested_repository_calls_record_no_extra_spans(measured: MeshStorage, recorder: Recorder) -> None:
     with measured.begin() as uow:
         uow.state.put("k", b"v")
         uow.state.get("k")
@@ -79,25 +81,27 @@ def test_what_a_call_calls_itself_is_not_recorded_again(measured: MeshStorage, r
 
 
 @pytest.mark.parametrize(("number", "size"), [(0, 0), (1, None), (3, 3)])
-def test_a_batch_has_its_size(measured: MeshStorage, recorder: Recorder, number: int, size: int | None) -> None:
+def test_batch_write_span_records_batch_size(
+    measured: MeshStorage, recorder: Recorder, number: int, size: int | None
+) -> None:
     messages = [message(each) for each in range(number)]
     with measured.begin() as uow:
         uow.messages.store_many(messages)
         uow.messages.store_many(messages=messages)
         uow.state.put_many({each.id: b"v" for each in messages}, ttl=None)
         uow.state.get_many([each.id for each in messages])
-    # Many keys of one read are no batch, nor is a unit of work.
+    # A multi-key read and a unit of work have no batch size.
     assert recorder.attributes("db.operation.batch.size") == [size, size, size, None, None]
     assert all("db.operation.batch.size" not in attributes for attributes, _ in recorder.points(DURATION))
 
 
-def test_a_batch_that_nobody_can_count_before_has_no_size(measured: MeshStorage, recorder: Recorder) -> None:
+def test_span_omits_batch_size_for_generator_input(measured: MeshStorage, recorder: Recorder) -> None:
     with measured.begin() as uow:
         assert uow.messages.store_many(message(each) for each in range(3)) == 3
     assert recorder.attributes("db.operation.batch.size", "messages.store_many") == [None]
 
 
-def test_a_call_on_two_tables_names_none_but_in_its_summary(measured: MeshStorage, recorder: Recorder) -> None:
+def test_span_of_multi_table_call_omits_collection_name(measured: MeshStorage, recorder: Recorder) -> None:
     with measured.begin() as uow:
         assert list(uow.nodes.with_state()) == []
         assert uow.changes.since(None, ["state"]).changes == []
@@ -106,7 +110,7 @@ def test_a_call_on_two_tables_names_none_but_in_its_summary(measured: MeshStorag
     assert recorder.attributes("db.collection.name") == [None] * 3
 
 
-def test_a_call_that_fails_has_the_class_of_its_error(measured: MeshStorage, recorder: Recorder) -> None:
+def test_failed_repository_call_records_error_type(measured: MeshStorage, recorder: Recorder) -> None:
     with pytest.raises(AlreadyExistsError), measured.begin() as uow:
         with pytest.raises(NotFoundError):
             uow.messages.get("nobody")
@@ -130,7 +134,7 @@ def test_a_call_that_fails_has_the_class_of_its_error(measured: MeshStorage, rec
         assert span.events == ()
 
 
-def test_a_stream_is_one_call_from_its_first_row_to_its_last(measured: MeshStorage, recorder: Recorder) -> None:
+def test_stream_records_one_span_covering_whole_iteration(measured: MeshStorage, recorder: Recorder) -> None:
     with measured.begin() as uow:
         outside = trace.get_current_span()
         uow.messages.store_many(message(each) for each in range(5))
@@ -145,7 +149,7 @@ def test_a_stream_is_one_call_from_its_first_row_to_its_last(measured: MeshStora
     assert span.parent.span_id == recorder.spans("unit_of_work")[0].context.span_id
 
 
-def test_a_stream_that_fails_says_so(measured: MeshStorage, recorder: Recorder) -> None:
+def test_failed_stream_records_error_status_on_span(measured: MeshStorage, recorder: Recorder) -> None:
     with pytest.raises(UnavailableError), measured.begin() as uow:
         uow.messages.store_many(message(each) for each in range(5))
         rows = uow.messages.stream(batch_size=2)
@@ -157,7 +161,7 @@ def test_a_stream_that_fails_says_so(measured: MeshStorage, recorder: Recorder) 
     assert span.status.status_code is StatusCode.ERROR
 
 
-def test_no_call_between_two_collections_is_lost(measured: MeshStorage, recorder: Recorder) -> None:
+def test_duration_metric_counts_every_call_from_concurrent_threads(measured: MeshStorage, recorder: Recorder) -> None:
     calls, threads = 700, 3
 
     def work(_: int) -> None:
@@ -171,7 +175,7 @@ def test_no_call_between_two_collections_is_lost(measured: MeshStorage, recorder
     assert recorder.by("mesh_storage.unit_of_work.duration") == {(): threads}
 
 
-def test_an_exemplar_leads_to_the_span(measured: MeshStorage, recorder: Recorder) -> None:
+def test_duration_metric_exemplar_links_to_span(measured: MeshStorage, recorder: Recorder) -> None:
     with measured.begin() as uow:
         uow.state.put("k", b"v")
     metrics = recorder.metrics()
@@ -181,8 +185,8 @@ def test_an_exemplar_leads_to_the_span(measured: MeshStorage, recorder: Recorder
         assert [exemplar.span_id for exemplar in point.exemplars] == [span.context.span_id]
 
 
-def test_spans_of_statements_are_inside_of_their_call(measured: MeshStorage, recorder: Recorder) -> None:
-    """As OpenTelemetry's instrumentation of SQLAlchemy makes them: begun and ended by these two events."""
+def test_sql_statement_spans_are_children_of_repository_call_span(measured: MeshStorage, recorder: Recorder) -> None:
+    """OpenTelemetry's SQLAlchemy instrumentation starts and ends its spans in these two events."""
     tracer = recorder.tracer_provider.get_tracer("statements")
 
     def before(_c: Any, _cursor: Any, statement: str, _p: Any, context: Any, _e: bool) -> None:
@@ -209,7 +213,7 @@ def test_spans_of_statements_are_inside_of_their_call(measured: MeshStorage, rec
     ]
 
 
-def test_no_stored_value_key_or_password_gets_out(mesh_storage_url: str, recorder: Recorder) -> None:
+def test_telemetry_never_exports_keys_values_or_passwords(mesh_storage_url: str, recorder: Recorder) -> None:
     canary = "canary-7f3a"
     url = mesh_storage_url.replace("://postgres@", f"://postgres:{canary}-password@", 1)
     assert canary in url

@@ -1,4 +1,4 @@
-"""The statistics of the server: one cheap query for each collection, or none at all."""
+"""Tests for the server statistics gauges, which run one cheap query per collection, or none if disabled."""
 
 from __future__ import annotations
 
@@ -49,7 +49,7 @@ def raw(mesh_storage_url: str) -> Iterator[Raw]:
 
 @pytest.fixture
 def queries(monkeypatch: pytest.MonkeyPatch) -> list[bytes]:
-    """Return the queries that read statistics, as they are executed."""
+    """Return a list that records each execution of the statistics query."""
     seen: list[bytes] = []
     execute = DeadlineConnection.execute
 
@@ -63,22 +63,24 @@ def queries(monkeypatch: pytest.MonkeyPatch) -> list[bytes]:
 
 
 @pytest.mark.usefixtures("observed")
-def test_statistics_of_tables(recorder: Recorder, raw: Raw) -> None:
+def test_gauges_report_change_log_length_dead_rows_and_hot_ratio(recorder: Recorder, raw: Raw) -> None:
     raw.execute("INSERT INTO mesh_state (key, value) VALUES ('k', '')")
     raw.execute("ALTER TABLE mesh_state SET (autovacuum_enabled = off)")
     for _ in range(4):
         raw.execute("UPDATE mesh_state SET value = 'x'")
-    raw.execute("SELECT pg_stat_force_next_flush()")  # so that they are seen at once
+    raw.execute("SELECT pg_stat_force_next_flush()")  # Make the statistics visible immediately.
     assert recorder.by("mesh_storage.changes.length")[()] == 5
     assert recorder.by("mesh_storage.table.dead_rows", TABLE) == {
         "mesh_state": 4, "mesh_node_state": 0, "mesh_routing_table": 0, "mesh_runtime_config": 0,
     }  # fmt: skip
-    # A share of nothing is none.
+    # Tables without updates have no ratio.
     assert recorder.by("mesh_storage.table.hot_ratio", TABLE) == {"mesh_state": 1.0}
     assert recorder.by("mesh_storage.replication.lag") == {}
 
 
-def test_backlog_of_deliveries(observed: MeshStorage, recorder: Recorder, raw: Raw) -> None:
+def test_gauges_report_delivery_backlog_and_oldest_delivery_age(
+    observed: MeshStorage, recorder: Recorder, raw: Raw
+) -> None:
     assert recorder.by("mesh_storage.delivery.oldest_age") == {(): 0}
     with observed.begin() as uow:
         for number, receiver in enumerate(["a", "b", "b", "c"]):
@@ -94,7 +96,7 @@ def test_backlog_of_deliveries(observed: MeshStorage, recorder: Recorder, raw: R
     assert 3600 <= recorder.by("mesh_storage.delivery.oldest_age")[()] < 7000
 
 
-def test_refused_gauges_are_asked_for_once(observed: MeshStorage, recorder: Recorder, raw: Raw) -> None:
+def test_unsupported_gauge_query_is_not_retried(observed: MeshStorage, recorder: Recorder, raw: Raw) -> None:
     with observed.begin() as uow:
         uow.messages.send(MessageFactory.build(to_node="a"))
     raw.execute("CREATE SEQUENCE refusals")
@@ -115,7 +117,7 @@ def test_refused_gauges_are_asked_for_once(observed: MeshStorage, recorder: Reco
 
 
 @pytest.mark.usefixtures("observed")
-def test_the_oldest_transaction_is_seen_by_its_age(recorder: Recorder, mesh_storage_url: str) -> None:
+def test_gauge_reports_age_of_oldest_open_transaction(recorder: Recorder, mesh_storage_url: str) -> None:
     assert recorder.by("mesh_storage.transaction.oldest_age") == {(): 0}
     with psycopg.connect(mesh_storage_url) as other:
         other.execute("SELECT 1")
@@ -123,7 +125,9 @@ def test_the_oldest_transaction_is_seen_by_its_age(recorder: Recorder, mesh_stor
         assert 0.2 <= recorder.by("mesh_storage.transaction.oldest_age")[()] < 60
 
 
-def test_vacuum_does_not_count(observed: MeshStorage, recorder: Recorder, raw: Raw, mesh_storage_url: str) -> None:
+def test_oldest_transaction_gauge_ignores_vacuum(
+    observed: MeshStorage, recorder: Recorder, raw: Raw, mesh_storage_url: str
+) -> None:
     with observed.begin() as uow:
         uow.state.put_many({f"{number}": bytes(1000) for number in range(100)})
     running = "SELECT FROM pg_stat_progress_vacuum WHERE datname = current_database() AND pid = %s"
@@ -138,7 +142,9 @@ def test_vacuum_does_not_count(observed: MeshStorage, recorder: Recorder, raw: R
             vacuum.result()
 
 
-def test_one_query_per_collection(observed: MeshStorage, recorder: Recorder, raw: Raw, queries: list[bytes]) -> None:
+def test_server_gauges_run_one_query_per_collection(
+    observed: MeshStorage, recorder: Recorder, raw: Raw, queries: list[bytes]
+) -> None:
     before = connections(raw)
     for number in range(1, 4):
         recorder.metrics()
@@ -158,7 +164,7 @@ def connections(raw: Raw) -> int:
     return int(number)
 
 
-def test_statistics_survive_idle_session_timeout(mesh_storage_url: str, recorder: Recorder, raw: Raw) -> None:
+def test_server_gauges_survive_idle_session_timeout(mesh_storage_url: str, recorder: Recorder, raw: Raw) -> None:
     raw.execute(f"ALTER DATABASE {raw.info.dbname} SET idle_session_timeout = '50ms'".encode())
     with MeshStorage.open(mesh_storage_url, telemetry=recorder.telemetry(statistics=True)):
         for _ in (1, 2):
@@ -166,7 +172,9 @@ def test_statistics_survive_idle_session_timeout(mesh_storage_url: str, recorder
             raw.execute("SELECT pg_sleep(0.1)")
 
 
-def test_statistics_can_be_off(mesh_storage_url: str, recorder: Recorder, raw: Raw, queries: list[bytes]) -> None:
+def test_disabled_statistics_run_no_queries(
+    mesh_storage_url: str, recorder: Recorder, raw: Raw, queries: list[bytes]
+) -> None:
     with MeshStorage.open(mesh_storage_url, telemetry=recorder.telemetry(statistics=False)):
         assert "db.client.connection.count" in recorder.metrics()
         assert NAMES & recorder.metrics().keys() == set()
@@ -175,7 +183,9 @@ def test_statistics_can_be_off(mesh_storage_url: str, recorder: Recorder, raw: R
 
 
 @pytest.mark.usefixtures("observed")
-def test_statistics_after_a_lost_connection(recorder: Recorder, raw: Raw, caplog: pytest.LogCaptureFixture) -> None:
+def test_server_gauges_recover_after_lost_connection(
+    recorder: Recorder, raw: Raw, caplog: pytest.LogCaptureFixture
+) -> None:
     assert NAMES & recorder.metrics().keys()
     raw.execute(
         "SELECT pg_terminate_backend(pid, 10000) FROM pg_stat_activity WHERE application_name = 'mesh_storage'"
@@ -189,14 +199,14 @@ def test_statistics_after_a_lost_connection(recorder: Recorder, raw: Raw, caplog
 
 
 @pytest.mark.usefixtures("observed")
-def test_a_forked_child_reads_by_a_connection_of_its_own(recorder: Recorder) -> None:
+def test_server_gauges_work_in_forked_child_and_parent(recorder: Recorder) -> None:
     assert NAMES & recorder.metrics().keys()
     assert holds_in_a_child(lambda: NAMES & recorder.metrics().keys())
     assert NAMES & recorder.metrics().keys()
 
 
 @pytest.mark.slow
-def test_the_lag_of_a_standby_is_seen_on_both_sides(recorder: Recorder, programs: Path) -> None:
+def test_replication_lag_gauge_is_reported_on_primary_and_standby(recorder: Recorder, programs: Path) -> None:
     def lags() -> dict[str | None, float]:
         return recorder.by("mesh_storage.replication.lag", "mesh_storage.replica")
 

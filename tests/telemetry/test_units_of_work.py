@@ -1,4 +1,4 @@
-"""Units of work: a span and a duration each, with the outcome, the attempt and the calls."""
+"""Tests that each unit of work records a span and a duration, with its outcome, attempt number and calls."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ def outcomes(recorder: Recorder) -> dict[tuple[str, str | None], int]:
     return recorder.by(DURATION, "mesh_storage.outcome", "error.type")
 
 
-def test_a_unit_of_work_is_a_span_around_those_of_its_calls(measured: MeshStorage, recorder: Recorder) -> None:
+def test_unit_of_work_span_is_parent_of_repository_call_spans(measured: MeshStorage, recorder: Recorder) -> None:
     outer = recorder.tracer_provider.get_tracer("test")
     with outer.start_as_current_span("request") as request, measured.begin() as uow:
         uow.state.put("k", b"v")
@@ -54,7 +54,9 @@ def interrupt(_: ServerConnection, _sql: bytes) -> None:
     raise KeyboardInterrupt
 
 
-def test_outcome_of_a_unit_of_work(measured: MeshStorage, recorder: Recorder, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_unit_of_work_telemetry_records_commit_rollback_or_unknown_outcome(
+    measured: MeshStorage, recorder: Recorder, monkeypatch: pytest.MonkeyPatch
+) -> None:
     with measured.begin() as uow:
         uow.state.put("a", b"v")
     with measured.unit_of_work() as uow:
@@ -83,7 +85,7 @@ def test_outcome_of_a_unit_of_work(measured: MeshStorage, recorder: Recorder, mo
     ]  # fmt: skip
 
 
-def test_one_that_gets_no_connection_is_rolled_back(mesh_storage_url: str, recorder: Recorder) -> None:
+def test_pool_timeout_is_recorded_as_rolled_back_unit_of_work(mesh_storage_url: str, recorder: Recorder) -> None:
     with opened(mesh_storage_url, recorder.telemetry(), pool_size=1, pool_timeout=0.05) as storage, storage.begin():
         with pytest.raises(UnavailableError), storage.begin():
             pass
@@ -92,8 +94,10 @@ def test_one_that_gets_no_connection_is_rolled_back(mesh_storage_url: str, recor
         assert trace.get_current_span() is not span
 
 
-def test_end_in_another_thread(measured: MeshStorage, recorder: Recorder, caplog: pytest.LogCaptureFixture) -> None:
-    """As the dependencies of some frameworks do."""
+def test_unit_of_work_span_can_end_in_different_thread(
+    measured: MeshStorage, recorder: Recorder, caplog: pytest.LogCaptureFixture
+) -> None:
+    """The dependency injection of some frameworks enters and exits a context manager in different threads."""
     scope = measured.begin()
     with ThreadPoolExecutor(1) as one:
         uow = one.submit(scope.__enter__).result()
@@ -105,14 +109,14 @@ def test_end_in_another_thread(measured: MeshStorage, recorder: Recorder, caplog
     assert [record for record in caplog.records if record.levelno >= logging.WARNING] == []
 
 
-def test_one_that_is_not_sampled_records_no_spans_but_metrics(mesh_storage_url: str, recorder: Recorder) -> None:
+def test_unsampled_unit_of_work_still_records_metrics(mesh_storage_url: str, recorder: Recorder) -> None:
     telemetry = Telemetry(recorder.meter_provider, TracerProvider(sampler=ALWAYS_OFF))
     with MeshStorage.open(mesh_storage_url, telemetry=telemetry) as storage, storage.begin() as uow:
         uow.state.put("k", b"v")
     assert recorder.by("db.client.operation.duration", "db.operation.name") == {"state.put": 1}
 
 
-def test_slow_unit_of_work_names_its_calls(mesh_storage_url: str, caplog: pytest.LogCaptureFixture) -> None:
+def test_slow_unit_of_work_log_lists_repository_calls(mesh_storage_url: str, caplog: pytest.LogCaptureFixture) -> None:
     with opened(mesh_storage_url, Recorder().telemetry(), slow_unit_of_work=1e-9) as storage, storage.begin() as uow:
         uow.state.put("a", b"v")
         uow.state.put("b", b"v")

@@ -1,4 +1,4 @@
-"""Shows the factories of mesh_storage.testing, which services use on both sides."""
+"""Tests for the factories in `mesh_storage.testing`, with the sync and async APIs."""
 
 from __future__ import annotations
 
@@ -12,13 +12,13 @@ from tests.support.keyed_repositories import FACTORIES
 
 
 class EdgeFactory(testing.NodeFactory):
-    """A service's own."""
+    """An application's subclass of a library factory."""
 
     region_id = "edge"
 
 
 @pytest.mark.parametrize("name", FACTORIES)
-def test_create_stores_and_build_does_not(uow: UnitOfWork, name: str) -> None:
+def test_factory_create_stores_rows_and_build_does_not(uow: UnitOfWork, name: str) -> None:
     built = FACTORIES[name].build()
     assert len(FACTORIES[name].build_batch(2)) == 2
     assert getattr(uow, name).count() == 0
@@ -28,7 +28,7 @@ def test_create_stores_and_build_does_not(uow: UnitOfWork, name: str) -> None:
 
 
 @pytest.mark.parametrize("name", FACTORIES)
-def test_the_same_for_asyncio(mesh_storage_url: str, name: str) -> None:
+def test_factory_create_works_with_async_unit_of_work(mesh_storage_url: str, name: str) -> None:
     async def main() -> None:
         async with AsyncMeshStorage.open(mesh_storage_url) as storage, storage.unit_of_work() as uow:
             created = [await FACTORIES[name].create(uow=uow), *await FACTORIES[name].create_batch(2, uow=uow)]
@@ -38,17 +38,17 @@ def test_the_same_for_asyncio(mesh_storage_url: str, name: str) -> None:
     asyncio.run(main())
 
 
-def test_attributes_are_passed_on(uow: UnitOfWork) -> None:
+def test_factory_applies_subclass_defaults_and_keyword_overrides(uow: UnitOfWork) -> None:
     nodes = EdgeFactory.create_batch(2, uow=uow, platform="toaster")
     assert [(each.region_id, each.platform) for each in nodes] == [("edge", "toaster")] * 2
 
 
-def test_a_route_makes_the_nodes_that_are_not_there_and_no_others(uow: UnitOfWork) -> None:
+def test_route_factory_creates_only_missing_nodes(uow: UnitOfWork) -> None:
     source = testing.NodeFactory.create(uow=uow)
     route = testing.RouteFactory.create(uow=uow, source_node_id=source.id)
     assert uow.nodes.count() == 2
     assert uow.nodes.find(route.target_node_id) is not None
 
 
-def test_log_entries_go_behind_the_last_one(uow: UnitOfWork) -> None:
+def test_log_entry_factory_assigns_consecutive_indexes(uow: UnitOfWork) -> None:
     assert [each.index for each in testing.LogEntryFactory.create_batch(3, uow=uow)] == [1, 2, 3]

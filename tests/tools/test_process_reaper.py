@@ -1,4 +1,4 @@
-"""What a killed test leaves: nothing."""
+"""Tests that a killed test run leaves no processes or files behind."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ SERVER = """
 
 
 @pytest.mark.parametrize("how", [signal.SIGKILL, signal.SIGTERM])
-def test_a_server_ends_with_the_test_that_was_killed(tmp_path: Path, how: signal.Signals) -> None:
+def test_reaper_stops_server_when_test_process_is_killed(tmp_path: Path, how: signal.Signals) -> None:
     home = tmp_path / "home"
     home.mkdir()
     command = [sys.executable, "-c", textwrap.dedent(SERVER), str(home)]
@@ -52,7 +52,7 @@ def test_waits():
 
 
 @pytest.mark.slow
-def test_a_run_names_a_failure_at_once_and_ends_with_its_make(tmp_path: Path) -> None:
+def test_pytest_reports_failures_immediately_and_stops_when_make_is_killed(tmp_path: Path) -> None:
     (tmp_path / "test_two.py").write_text(RUN)
     (tmp_path / "Makefile").write_text(
         f"test:\n\t@PYTHONPATH={ROOT} exec {sys.executable} -m pytest -p tests.support.pytest_reporting\n"

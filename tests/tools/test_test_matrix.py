@@ -1,4 +1,4 @@
-"""The run over several versions of PostgreSQL: it passes, fails and skips as it says."""
+"""Tests for the pass, fail and skip results of the PostgreSQL version matrix."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ def test_version(mesh_storage_url):
         (["99"], 1, ["PostgreSQL 99: skipped: not found"]),
     ],
 )
-def test_it_fails_if_one_version_does_and_if_none_or_a_required_one_is_not_found(
+def test_matrix_run_fails_when_postgres_version_fails_or_is_missing(
     tmp_path: Path, versions: list[str], status: int, said: list[str]
 ) -> None:
     (tmp_path / "pytest.ini").write_text("[pytest]\n")
@@ -45,9 +45,9 @@ def test_it_fails_if_one_version_does_and_if_none_or_a_required_one_is_not_found
 
 
 @pytest.mark.skipif(os.geteuid() != 0, reason="only root runs the server under another account")
-def test_the_server_is_in_none_of_roots_groups() -> None:
+def test_matrix_server_does_not_inherit_root_groups() -> None:
     matrix = runpy.run_path(str(ROOT / "tools/test_matrix.py"))
-    with tempfile.TemporaryDirectory() as directory:  # not tmp_path, which is root's alone
+    with tempfile.TemporaryDirectory() as directory:  # tmp_path is accessible only to root.
         Path(directory).chmod(0o701)
         installed = Path(directory, "installed")
         installed.symlink_to(matrix["find"]("16").parent)

@@ -1,4 +1,4 @@
-"""What a type checker must see of the library, and the lines that it must refuse; see test_types.py."""
+"""Calls whose types a checker must infer, and invalid calls that it must reject. See test_types.py."""
 # ruff: noqa: B018, ARG005 - they are never run
 
 from __future__ import annotations
@@ -130,7 +130,7 @@ async def of_the_factories(uow: AsyncUnitOfWork) -> None:
 
 
 class Alert(Base):
-    """A service's own model, whose constructor is SQLAlchemy's: what the database makes need not be given."""
+    """An application model with SQLAlchemy's constructor, in which database-generated values are optional."""
 
     __tablename__ = "alerts"
 

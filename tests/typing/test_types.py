@@ -1,4 +1,4 @@
-"""mypy and pyright, both strict, see the right types on the asyncio and the blocking side, and refuse wrong calls."""
+"""Tests that strict mypy and pyright infer the right types for both APIs and reject invalid calls."""
 
 from __future__ import annotations
 
@@ -23,11 +23,11 @@ BLOCKING = {
     "await ": "",
     "Async": "",
 }
-"""What makes calls of the blocking side of those of the asyncio side, in this order."""
+"""The replacements that convert async calls to sync calls, applied in this order."""
 
 
 def mypy(*files: Path) -> set[tuple[str, int]]:
-    """Return the files and lines that it refuses."""
+    """Return the file names and line numbers for which mypy reports errors."""
     said = check("mypy", *files)
     return {(Path(file).name, int(line)) for file, line in re.findall(r"^(\S+):(\d+): error:", said, re.MULTILINE)}
 
@@ -40,7 +40,7 @@ def pyright(*files: Path) -> set[tuple[str, int]]:
 
 
 def check(*command: str | Path) -> str:
-    """Return what a type checker says, with the settings of the project."""
+    """Run a type checker with the project's settings, and return its output."""
     root = CALLS.parents[2]
     ran = subprocess.run([sys.executable, "-m", *command], capture_output=True, text=True, check=False, cwd=root)
     assert ran.returncode in (0, 1), ran.stdout + ran.stderr
@@ -48,7 +48,9 @@ def check(*command: str | Path) -> str:
 
 
 @pytest.mark.parametrize("checker", [mypy, pyright])
-def test_types_are_seen_and_wrong_calls_refused(checker: Callable[..., set[tuple[str, int]]], tmp_path: Path) -> None:
+def test_type_checkers_accept_valid_calls_and_reject_invalid_calls(
+    checker: Callable[..., set[tuple[str, int]]], tmp_path: Path
+) -> None:
     text = CALLS.read_text()
     blocking = tmp_path / "blocking_calls.py"
     for words, replacement in BLOCKING.items():

@@ -1,4 +1,7 @@
-"""Prints what the models of a release use and a database lacks, or has with less room: nothing, if it may work."""
+"""Print the objects that a release's models need but that are missing or too narrow in the database.
+
+Empty output means that the release is compatible.
+"""
 
 from __future__ import annotations
 
@@ -14,7 +17,7 @@ from mesh_storage.models import Base
 
 
 def is_used(item: Any, name: str | None, kind: str, reflected: bool, compared: Any) -> bool:
-    """Leave out what the models do not have, and indexes that cannot be compared."""
+    """Exclude objects that are not in the models, and indexes that cannot be compared."""
     del name
     if kind == "index" and item.info.get("not_reflected"):
         return False
@@ -22,7 +25,7 @@ def is_used(item: Any, name: str | None, kind: str, reflected: bool, compared: A
 
 
 def has_more_room(difference: Any) -> bool:
-    """Return whether all that differs is a text column that is longer than the release needs."""
+    """Return whether the only difference is a string column that is wider than the release needs."""
     return isinstance(difference, list) and all(
         change == "modify_type"
         and isinstance(reflected, sqlalchemy.String)

@@ -1,4 +1,4 @@
-"""A plugin of pytest for the tests of a release: their databases get the schema of this checkout."""
+"""A pytest plugin that makes a release's tests use the schema of this checkout."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ def by_the_checkout(url: str, *command: str) -> str:
 
 
 def upgrade_server(server: Server, revision: str = "head") -> None:
-    """Upgrade by the checkout what the release was to upgrade."""
+    """Upgrade the database with this checkout instead of the release."""
     assert revision == "head"
     parameters = {**server.connect}
     path = quote(str(parameters.pop("dbname")), "")
@@ -34,7 +34,7 @@ def upgrade_server(server: Server, revision: str = "head") -> None:
 
 
 def grants(url: str, *, service: str) -> list[str]:
-    """Return the grants of the checkout, as whoever upgrades is to run them."""
+    """Return the GRANT statements of this checkout, which an operator would run after upgrading."""
     return by_the_checkout(url, "roles", "--service", service).splitlines()
 
 

@@ -1,7 +1,7 @@
-"""Writes without a pause, as the services of a release do, and says how long the longest write took.
+"""Write continuously, as a service of the release would, and report the duration of the slowest write.
 
-Each line of stdin is answered by a line: the number of writes so far, and the longest since the last answer in seconds.
-At the end of stdin it ends; a write that fails for good, or a storage that cannot be opened, ends it with an error.
+For each line on stdin, print the total number of writes and the longest write in seconds since the last report. The
+program exits at the end of stdin. It exits with an error if a write fails permanently or a storage cannot be opened.
 """
 
 from __future__ import annotations
@@ -16,13 +16,13 @@ from concurrent.futures import ThreadPoolExecutor
 from mesh_storage import MeshStorage, Message, UnitOfWork
 
 THREADS = 3
-logging.getLogger("mesh_storage").addHandler(logging.NullHandler())  # what `run` tries again has not failed
+logging.getLogger("mesh_storage").addHandler(logging.NullHandler())  # An error that `run` retries is not a failure.
 ended = threading.Event()
 waits: list[float] = []
 
 
 def write(worker: int) -> int:
-    """Write until the end; return the number of writes."""
+    """Write until stopped, and return the number of writes."""
     with MeshStorage.open() as storage:
         for number in itertools.count():
             name = f"{worker}-{number}"
@@ -43,7 +43,7 @@ def write(worker: int) -> int:
 
 
 def restart() -> int:
-    """Open a storage anew, and ask how it is, until the end."""
+    """Repeatedly open a storage and check its health, until stopped."""
     for number in itertools.count(1):
         with MeshStorage.open() as storage:
             health = storage.health()
@@ -60,7 +60,7 @@ with ThreadPoolExecutor(THREADS + 1) as threads:
         each.add_done_callback(lambda _: ended.set())
     answered = 0
     for _ in sys.stdin:
-        enough = len(waits) + 2 * THREADS  # by then each has ended the write that it was at, and another one
+        enough = len(waits) + 2 * THREADS  # Allow for each thread to finish its current write and one more.
         while len(waits) < enough and not ended.is_set():
             time.sleep(0.01)
         print(len(waits), max(waits[answered:]), flush=True)
