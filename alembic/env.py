@@ -179,7 +179,7 @@ def migrate(connection: sqlalchemy.Connection, check_lock: Callable[[], object])
     context.configure(**options)
     location = runner.enter_schema(connection)
     if changes_revision():
-        runner.refuse_prepared_transactions(connection, location.tables.values())
+        runner.reject_prepared_transactions(connection, location.tables.values())
         if is_of_newer_release(location):
             return
         begin_online(connection, location)

@@ -216,7 +216,7 @@ _LOG_MISSING = (
 _CORRUPT = "The server found corrupt data: check the server log, and restore a backup."
 _ADVICE = {
     "0A000": "The server does not support this operation; for the limits of a distributed database, see docs/citus.md.",
-    "42501": "The database role lacks a privilege; grant it with mesh-storage roles (see docs/operations.md).",
+    "42501": "The database role lacks a privilege; grant it with mesh-storage roles (see docs/roles.md).",
     "42703": _MISSING,
     "42P01": _MISSING,
     "2200H": "A sequence is exhausted, so the server refuses new rows: change it and its column to bigint.",
@@ -371,21 +371,21 @@ def _describe_key(error: psycopg.Error) -> str | None:
 
     Only the value of a library column is quoted. The value of an application column may be a secret.
     """
-    from mesh_storage.models.base import attribute_of, is_ours
+    from mesh_storage.models.base import attribute_of, is_library_table
 
     table, detail = _named(error)[0], error.diag.message_detail or ""
     if table is None:
         return None
     if (
-        error.sqlstate in _OF_ROWS and is_ours(table) and (row := re.search(r"\(([^,]+),", detail))
+        error.sqlstate in _OF_ROWS and is_library_table(table) and (row := re.search(r"\(([^,]+),", detail))
     ):  # In a library table, the first column is the key.
         return repr(row[1])
     # If a referenced row is deleted, the detail has that row's columns, but `table` is the referencing table.
-    is_about_table = error.sqlstate == _OF_KEYS[1] or (error.sqlstate == _OF_KEYS[0] and is_ours(table))
+    is_about_table = error.sqlstate == _OF_KEYS[1] or (error.sqlstate == _OF_KEYS[0] and is_library_table(table))
     if is_about_table and (key := re.match(r"[^(]*\(([^()]+)\)=\((.*)\)", detail, re.DOTALL)):
         columns = [column.strip('"') for column in key[1].split(", ")]
         names = ", ".join(attribute_of(table, column) or column for column in columns)
-        return f"{names} {key[2]!r}" if len(columns) == 1 and is_ours(table, columns[0]) else names
+        return f"{names} {key[2]!r}" if len(columns) == 1 and is_library_table(table, columns[0]) else names
     return None
 
 

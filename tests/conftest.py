@@ -48,7 +48,7 @@ def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
     if os.environ.get("MESH_STORAGE_TEST_DISTRIBUTE") == "1":
         for item in items:
             if item.get_closest_marker("one_server"):
-                item.add_marker(pytest.mark.skip(reason="refused by a distributed database: docs/scaling.md"))
+                item.add_marker(pytest.mark.skip(reason="not supported on Citus; see docs/citus.md"))
 
 
 def pytest_collection_finish() -> None:

@@ -84,7 +84,7 @@ class AsyncConcurrentConsumer(AsyncConsumer):
 
     async def _handle_concurrently(self, delivery: Delivery, is_counted: bool) -> None:  # noqa: FBT001
         try:
-            await self._handle_in_turn([delivery], is_counted=is_counted)
+            await self._handle_sequentially([delivery], is_counted=is_counted)
         finally:
             self._has_room.set()
 

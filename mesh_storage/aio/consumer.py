@@ -97,7 +97,7 @@ class AsyncConsumer:
             self._leased.update(claimed)
             # For a batch, the first attempt is counted in a separate statement. If that statement fails, this worker
             # still holds the claimed deliveries.
-            await self._handle_in_turn(claimed, is_counted=self._options.batch == 1)
+            await self._handle_sequentially(claimed, is_counted=self._options.batch == 1)
 
     async def _wait_for_work(self) -> None:
         """Wait until a delivery may be available to claim, and for at least one `poll` interval."""
@@ -123,7 +123,7 @@ class AsyncConsumer:
                 return await AsyncConsumerQueue(context.transaction).claim_batch(options)
             return await uow.messages.claim(options.receivers, lease=options.lease, max_attempts=options.max_attempts)
 
-    async def _handle_in_turn(self, claimed: list[Delivery], *, is_counted: bool) -> None:
+    async def _handle_sequentially(self, claimed: list[Delivery], *, is_counted: bool) -> None:
         """Handle deliveries sequentially. `is_counted` is True if the first delivery's attempt is already counted."""
         remaining, current = deque(claimed), None
         try:
@@ -200,7 +200,9 @@ class AsyncConsumer:
             self._log(delivery, error)
             await self._retry_or_bury(delivery, error)
 
-    async def _retry_or_bury(self, delivery: Delivery, failure: Exception, put_off: timedelta | None = None) -> bool:
+    async def _retry_or_bury(
+        self, delivery: Delivery, failure: Exception, requeue_delay: timedelta | None = None
+    ) -> bool:
         """Requeue or dead-letter a failed delivery. If the server is unavailable, retry for up to one lease duration.
 
         If `requeue_delay` is given, the attempt does not count toward `max_attempts`. Return False if the lease is
@@ -210,7 +212,7 @@ class AsyncConsumer:
         reason = reason_of(failure)
         while clock.now() < end and not self._pool.closed:
             try:
-                await self._settle(delivery, reason, put_off)
+                await self._settle(delivery, reason, requeue_delay)
             except ConflictError:
                 # An earlier commit with unknown outcome acknowledged the delivery, or another worker has claimed it.
                 return False
@@ -230,11 +232,11 @@ class AsyncConsumer:
                 break
         return True
 
-    async def _settle(self, delivery: Delivery, reason: str, put_off: timedelta | None) -> None:
+    async def _settle(self, delivery: Delivery, reason: str, requeue_delay: timedelta | None) -> None:
         context = self._context(_HANDLING)
         async with context as uow:
-            if put_off is not None:
-                await AsyncConsumerQueue(context.transaction).requeue_uncounted(delivery, put_off)
+            if requeue_delay is not None:
+                await AsyncConsumerQueue(context.transaction).requeue_uncounted(delivery, requeue_delay)
             elif delivery.attempts >= self._options.max_attempts:
                 await uow.messages.bury([delivery], reason)
             else:

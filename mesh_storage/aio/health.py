@@ -17,15 +17,15 @@ from mesh_storage.postgres.transaction.options import TransactionOptions
 from mesh_storage.schema.deploy import locate
 
 
-async def ask_health(pool: AsyncPool, replicas: list[AsyncReplica]) -> Health:
+async def check_health(pool: AsyncPool, replicas: list[AsyncReplica]) -> Health:
     """Query the primary and each replica, with a timeout of `health.TIMEOUT_S`, and return the combined result."""
     calls = [partial(each.check, health.TIMEOUT_S) for each in replicas]
-    (facts, primary), results = await together(partial(_ask_primary, pool, with_position=bool(replicas)), calls)
+    (facts, primary), results = await together(partial(_query_primary, pool, with_position=bool(replicas)), calls)
     checked = [health.of_replica(each.address, result, primary) for each, result in zip(replicas, results, strict=True)]
     return replace(facts, replicas=tuple(checked))
 
 
-async def _ask_primary(pool: AsyncPool, *, with_position: bool) -> tuple[Health, ServerState | None]:
+async def _query_primary(pool: AsyncPool, *, with_position: bool) -> tuple[Health, ServerState | None]:
     """Return the health of the primary. If a later query fails, the results of the earlier queries are kept."""
     facts = unreachable = Health(False, False, None, None, schema.head(), pool.size, pool.in_use)
     primary: ServerState | None = None

@@ -127,7 +127,7 @@ class AsyncMirror(Mirrored):
             return self._watch.waiter.next_delay
         with Spool() as spool:
             try:
-                await self._watch.look(spool)
+                await self._watch.poll(spool)
             except CompactedError:
                 self._watch.cursor = None
                 return 0.0

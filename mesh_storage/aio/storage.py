@@ -15,7 +15,7 @@ from mesh_storage.aio.callbacks import call_work, check_handler, check_work
 from mesh_storage.aio.concurrency import call_blocking, run_to_end
 from mesh_storage.aio.concurrent_consumer import AsyncConcurrentConsumer
 from mesh_storage.aio.consumer import AsyncConsumer
-from mesh_storage.aio.health import ask_health
+from mesh_storage.aio.health import check_health
 from mesh_storage.aio.lease import AsyncLease
 from mesh_storage.aio.mirror import AsyncMirror
 from mesh_storage.aio.open_and_backup import AsyncOpening, open_storage, run_with_progress
@@ -488,7 +488,7 @@ class AsyncMeshStorage:
         Raises:
             ClosedError: The storage was closed.
         """
-        return await ask_health(self._pool, self._replicas.all)
+        return await check_health(self._pool, self._replicas.all)
 
     async def backup(
         self,

@@ -47,7 +47,7 @@ class AsyncUnitOfWorkContext(AbstractAsyncContextManager[AsyncUnitOfWork]):
             raise MeshStorageError(
                 "this unit of work is already open; call begin() or unit_of_work() again for another one"
             )
-        self._is_open, self._begun = True, now()
+        self._is_open, self._started_at = True, now()
         observer = self._pool.observer
         self._telemetry = telemetry = None if observer is None or self._options.overflow else observer.begin(self.retry)
         try:
@@ -73,7 +73,7 @@ class AsyncUnitOfWorkContext(AbstractAsyncContextManager[AsyncUnitOfWork]):
             finally:
                 self._is_open = False
                 await transaction.pool.release(transaction)
-                seconds = now() - self._begun
+                seconds = now() - self._started_at
                 if 0 < self._pool.slow_s <= seconds and not self._options.overflow:
                     log_slow(seconds, self._uow, None if telemetry is None else telemetry.calls, self.handler)
         except BaseException as failure:
@@ -113,7 +113,7 @@ class AsyncLazyUnitOfWorkContext(AsyncUnitOfWorkContext):
     async def __aexit__(
         self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
     ) -> None:
-        self._begun = self._lazy.connected_at or now()
+        self._started_at = self._lazy.connected_at or now()
         await self._lazy.abandon()
         await super().__aexit__(kind, error, traceback)
 

@@ -62,7 +62,7 @@ class AsyncWatch:
             due = clock.now() + self.waiter.next_delay
             with Spool() as spool:
                 try:
-                    await self.look(spool)
+                    await self.poll(spool)
                 except ClosedError:
                     return
                 except MeshStorageError as error:
@@ -84,7 +84,7 @@ class AsyncWatch:
         self.seen_at = max(self.seen_at or 0.0, self.waiter.polled_at)
         return False
 
-    async def look(self, spool: Spool) -> None:
+    async def poll(self, spool: Spool) -> None:
         """Write the changes since the last poll to an empty spool, from which `parts` reads them."""
         started = clock.now()
         try:

@@ -23,7 +23,7 @@ _VERSION_TABLE = table_names.FORMER_VERSION_TABLE
 
 
 @dataclass(frozen=True, slots=True)
-class ServiceTables:
+class AppTables:
     """The application tables of a backup, keyed by their names in the manifest."""
 
     names: Mapping[str, Name]
@@ -31,10 +31,10 @@ class ServiceTables:
     needed: Dependencies
 
 
-def find(connection: Driver, location: Location, named: Collection[str]) -> ServiceTables:
+def find(connection: Driver, location: Location, named: Collection[str]) -> AppTables:
     """Look up the named application tables, and add the version table of the application's Alembic environment."""
     if not named:
-        return ServiceTables({}, {}, Dependencies(frozenset(), {}))
+        return AppTables({}, {}, Dependencies(frozenset(), {}))
     matches = rows(connection, _NAMED, list(named), location.namespace)
     if not_found := sorted({*named} - {name for name, *_ in matches}):
         raise _invalid_tables_error(
@@ -61,10 +61,10 @@ def find(connection: Driver, location: Location, named: Collection[str]) -> Serv
             "this role may not read all of the application tables; run as their owner or a superuser: "
             + "; ".join(grants)
         )
-    return ServiceTables(names, {table: oids[name] for table, name in names.items()}, needed)
+    return AppTables(names, {table: oids[name] for table, name in names.items()}, needed)
 
 
-def describe(connection: Driver, service: ServiceTables, script: str) -> ServicePart:
+def describe(connection: Driver, service: AppTables, script: str) -> ServicePart:
     """Build the manifest section for the application tables. `script` is the schema SQL written by pg_dump."""
     return ServicePart(
         tables=dict(service.names),
@@ -78,7 +78,7 @@ def describe(connection: Driver, service: ServiceTables, script: str) -> Service
     )
 
 
-def warn_of_others(connection: Driver, namespace: str, backed_up: Iterable[int]) -> None:
+def warn_about_omitted_tables(connection: Driver, namespace: str, backed_up: Iterable[int]) -> None:
     """Log a warning that lists the tables that are not in the backup. `backed_up` holds the included tables' OIDs."""
     known = [*table_names.TABLES, _VERSION_TABLE]
     if omitted := column(connection, _OMITTED_TABLES, namespace, list(backed_up), known):

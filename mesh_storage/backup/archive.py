@@ -13,8 +13,8 @@ from typing import IO
 import psycopg
 
 from mesh_storage.backup import client_tools, overwriting
-from mesh_storage.backup.catalog import Name
 from mesh_storage.backup.arguments import Progress, Report
+from mesh_storage.backup.catalog import Name
 from mesh_storage.errors import ConfigurationError, InvalidInputError
 from mesh_storage.schema.sql_helpers import Driver, column, value
 from mesh_storage.schema.triggers import library_tables as library_triggers
@@ -63,7 +63,7 @@ _SETTING = re.compile(rb"SET (\w+) = ")
 class Selection:
     """The archive entries to restore."""
 
-    of_service: Collection[Name]
+    app_owned: Collection[Name]
     """The application tables, which are restored together with their triggers, rules and policies."""
     to_create: Collection[str] | None
     """The qualified names of the tables and sequences to create from the archive, or None to create all of them."""
@@ -98,12 +98,12 @@ def _entries(program: Path, dump: Path, selection: Selection) -> Iterator[str]:
     """Yield the archive's list entries, except the triggers, rules and policies on library tables."""
     with client_tools.output([program, "--list", dump], path=dump) as listing:
         lines = listing.read().decode().splitlines(keepends=True)
-    of_service = tuple(f"{namespace} {table} " for namespace, table in selection.of_service)
+    app_owned = tuple(f"{namespace} {table} " for namespace, table in selection.app_owned)
     created = [f" {table.rpartition('.')[2]} " for table in selection.to_create or ()]
     skipped: list[str] = []
     for line in lines:
         attached = _ATTACHED.match(line)
-        if attached is None or line.startswith(of_service, attached.end()):
+        if attached is None or line.startswith(app_owned, attached.end()):
             yield line
         elif (selection.to_create is None or any(table in line for table in created)) and not _LIBRARY_TRIGGER.search(
             line
@@ -118,7 +118,7 @@ def _entries(program: Path, dump: Path, selection: Selection) -> Iterator[str]:
 
 
 @contextmanager
-def surroundings() -> Generator[None]:
+def translate_missing_prerequisites() -> Generator[None]:
     """Raise `ConfigurationError` for errors that mean the server is missing something that the backup needs."""
     try:
         yield
@@ -183,7 +183,7 @@ class _Script:
         if kind == b"FK CONSTRAINT":
             self._foreign_keys.append(entry)
             return
-        with self._for_roles(self._name.decode()) if kind == b"POLICY" else surroundings():
+        with self._for_roles(self._name.decode()) if kind == b"POLICY" else translate_missing_prerequisites():
             self._connection.execute(entry)
         if kind in (b"INDEX", b"CONSTRAINT"):
             self._note_built()
@@ -193,7 +193,7 @@ class _Script:
         missing: list[str] = []
         for entry in self._foreign_keys:
             try:
-                with surroundings(), self._connection.transaction():
+                with translate_missing_prerequisites(), self._connection.transaction():
                     self._connection.execute(entry)
             except ConfigurationError as error:
                 name = _CONSTRAINT.search(entry)
@@ -253,7 +253,12 @@ class _Script:
                 pass
             return
         cursor = self._connection.cursor()
-        with overwriting.fitting(table.decode()), surroundings(), cursor, cursor.copy(statement) as copy:
+        with (
+            overwriting.fitting(table.decode()),
+            translate_missing_prerequisites(),
+            cursor,
+            cursor.copy(statement) as copy,
+        ):
             unreported = 0
             for rows, size in blocks:
                 copy.write(b"".join(rows))

@@ -24,7 +24,7 @@ from mesh_storage.postgres.connect.libpq_env import for_programs
 from mesh_storage.schema.sql_helpers import Driver
 from mesh_storage.util.redaction import Secret
 
-_PLACES = ("usr/lib/postgresql/*/bin", "usr/pgsql-*/bin")
+_SEARCH_PATTERNS = ("usr/lib/postgresql/*/bin", "usr/pgsql-*/bin")
 """The directories in which Debian and Red Hat packages install the client tools."""
 _BUNDLED = ("18", "16")
 _VERSION = re.compile(r"\d+(\.\d+|[a-z]+\d*)?")
@@ -98,7 +98,7 @@ def suitable(at_least: int, *, server: str = "", tls: bool = False) -> list[Clie
 
 
 def _found(*, tls: bool) -> Generator[ClientTools]:
-    directories = [path for pattern in _PLACES for path in Path("/").glob(pattern)]
+    directories = [path for pattern in _SEARCH_PATTERNS for path in Path("/").glob(pattern)]
     if on_path := shutil.which("pg_dump"):
         directories.append(Path(on_path).parent)
     if not tls:

@@ -15,8 +15,8 @@ from typing import Annotated, Self, cast
 
 from pydantic import BaseModel, ConfigDict, Field
 
-from mesh_storage.backup.client_tools import major
 from mesh_storage.backup.arguments import path_errors
+from mesh_storage.backup.client_tools import major
 from mesh_storage.errors import InvalidInputError, NotFoundError
 
 FORMAT = 1

@@ -17,8 +17,8 @@ import psycopg
 from mesh_storage import schema
 from mesh_storage.backup import catalog, locks
 from mesh_storage.backup.app_tables import is_version
-from mesh_storage.backup.catalog import Name
 from mesh_storage.backup.arguments import Progress, Report
+from mesh_storage.backup.catalog import Name
 from mesh_storage.errors import ConflictError, MissingReferenceError
 from mesh_storage.models import table_names
 from mesh_storage.schema.sql_helpers import Driver, column, execute, oid_of, quoted, rows, value
@@ -39,18 +39,18 @@ class Existing:
     connection: Driver
     location: Location
     """The location of the library tables."""
-    of_service: Mapping[Name, int]
+    app_owned: Mapping[Name, int]
     """The application tables, and the library tables that this release does not know, with their OIDs."""
 
     @property
     def oids(self) -> list[int]:
-        return [*self.location.tables.values(), *self.of_service.values()]
+        return [*self.location.tables.values(), *self.app_owned.values()]
 
     @property
     def names(self) -> list[Name]:
         """The names of all existing tables except the library's version table."""
         library_tables = self.location.tables.keys() - {self.location.version_table}
-        return [*((self.location.namespace, table) for table in library_tables), *self.of_service]
+        return [*((self.location.namespace, table) for table in library_tables), *self.app_owned]
 
 
 def lock(existing: Existing, connect: Mapping[str, Any]) -> None:
@@ -105,7 +105,7 @@ def filling(existing: Existing, foreign_keys: _Dropped, report: Report) -> Gener
         except psycopg.IntegrityError as error:
             if not oids or isinstance(error, psycopg.errors.ForeignKeyViolation):
                 raise
-            raise _does_not_fit(error) from error
+            raise _incompatible_rows_error(error) from error
     violations: dict[str, psycopg.Error] = {}
     for number, (name, create) in enumerate(keys, len(indexes) + 1):
         try:
@@ -179,7 +179,7 @@ def fitting(table: str) -> Generator[None]:
         ) from error
 
 
-def _does_not_fit(error: psycopg.Error) -> ConflictError:
+def _incompatible_rows_error(error: psycopg.Error) -> ConflictError:
     diagnosis = error.diag
     table_suffix = f" of {diagnosis.schema_name}.{diagnosis.table_name}" if diagnosis.table_name else ""
     what = diagnosis.constraint_name or (diagnosis.column_name and f"column {diagnosis.column_name}") or "a constraint"

@@ -20,9 +20,9 @@ from mesh_storage.backup import (
     overwriting,
     table_prerequisites,
 )
+from mesh_storage.backup.arguments import JOBS, Progress, Report, check_flag, check_jobs, checked_path, checked_report
 from mesh_storage.backup.catalog import Name
 from mesh_storage.backup.manifest import Manifest
-from mesh_storage.backup.arguments import JOBS, Progress, Report, check_flag, check_jobs, checked_path, checked_report
 from mesh_storage.errors import ConfigurationError, ConflictError, InvalidInputError, SchemaMismatchError
 from mesh_storage.models import table_names
 from mesh_storage.postgres.connect.target import Server
@@ -178,12 +178,12 @@ def _select(existing: overwriting.Existing, manifest: Manifest) -> archive.Selec
             "separate database, and take a new backup there"
         )
     to_refill = {name: (name[0], target_names[table]) for table, name in manifest.ours.items() if table in target_names}
-    to_refill |= {name: name for name in existing.of_service}
+    to_refill |= {name: name for name in existing.app_owned}
     sequences = [each.name for each in manifest.own.sequences] if manifest.own else []
     new_sequences = [name for name in sequences if not oid_of(connection, quoted(*name))]
     to_create = [name for name in (*manifest.ours.values(), *manifest.own_tables.values()) if name not in to_refill]
     if to_create or new_sequences:
-        with archive.surroundings():
+        with archive.translate_missing_prerequisites():
             table_prerequisites.create(connection, manifest)
 
     def as_dumped(name: Name) -> str:
@@ -191,7 +191,7 @@ def _select(existing: overwriting.Existing, manifest: Manifest) -> archive.Selec
 
     everything = not to_refill and new_sequences == sequences
     return archive.Selection(
-        of_service=manifest.own_tables.values(),
+        app_owned=manifest.own_tables.values(),
         to_create=None if everything else [as_dumped(name) for name in (*to_create, *new_sequences)],
         to_refill={as_dumped(name): as_dumped(name_here) for name, name_here in to_refill.items()},
         rows=sum(manifest.rows.values()),

@@ -40,13 +40,13 @@ class Dependencies:
     """The sequences that column defaults and identity columns use, with their OIDs."""
 
 
-def find(connection: Driver, ours: Collection[int], of_service: Collection[int]) -> Dependencies:
-    """Return the dependencies of the library tables `ours` and the application tables `of_service`, given as OIDs.
+def find(connection: Driver, ours: Collection[int], app_owned: Collection[int]) -> Dependencies:
+    """Return the dependencies of the library tables `ours` and the application tables `app_owned`, given as OIDs.
 
     Triggers, rules and policies are considered only for application tables, because library tables are restored without
     user-defined triggers, rules and policies.
     """
-    dependencies = rows(connection, _NEEDED, list(ours), list(of_service))
+    dependencies = rows(connection, _NEEDED, list(ours), list(app_owned))
     # The backup cannot supply a required relation unless it is a sequence or a composite type.
     if others := sorted({f"{by} needs {what}" for *_, kind, what, by in dependencies if kind and kind not in "Sc"}):
         raise InvalidInputError(

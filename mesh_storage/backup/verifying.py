@@ -8,8 +8,8 @@ from contextlib import closing
 from pydantic import SecretStr
 
 from mesh_storage.backup import catalog
-from mesh_storage.backup.manifest import Manifest
 from mesh_storage.backup.arguments import JOBS, Report, check_jobs, checked_path, checked_report
+from mesh_storage.backup.manifest import Manifest
 from mesh_storage.backup.restoring import read_checked, restore_checked
 from mesh_storage.errors import (
     ConfigurationError,

@@ -12,10 +12,7 @@ from pathlib import Path
 
 from mesh_storage import schema
 from mesh_storage.backup import app_tables, catalog, client_tools, newer_tables, table_prerequisites, verifying
-from mesh_storage.backup.app_tables import ServiceTables
-from mesh_storage.backup.catalog import Name
-from mesh_storage.backup.client_tools import ClientTools
-from mesh_storage.backup.manifest import FORMAT_WITH_OWN, Manifest
+from mesh_storage.backup.app_tables import AppTables
 from mesh_storage.backup.arguments import (
     JOBS,
     Progress,
@@ -26,6 +23,9 @@ from mesh_storage.backup.arguments import (
     checked_report,
     path_errors,
 )
+from mesh_storage.backup.catalog import Name
+from mesh_storage.backup.client_tools import ClientTools
+from mesh_storage.backup.manifest import FORMAT_WITH_OWN, Manifest
 from mesh_storage.backup.restoring import DUMP
 from mesh_storage.errors import AlreadyExistsError, ConfigurationError, MeshStorageError
 from mesh_storage.postgres.connect.target import Server
@@ -162,7 +162,7 @@ def _dump(connection: Driver, directory: Path, named: Sequence[str], jobs: int, 
                 connection, service, script(tools, *table_prerequisites.DUMP_OPTIONS).decode()
             )
             manifest = manifest.model_copy(update={"format": FORMAT_WITH_OWN, "own": described})
-        app_tables.warn_of_others(connection, location.namespace, oids.values())
+        app_tables.warn_about_omitted_tables(connection, location.namespace, oids.values())
         output = ["--format=directory", f"--file={directory / DUMP}", f"--jobs={jobs}"]
         copied, total = catalog.copied(connection, oids, manifest.rows), sum(manifest.rows.values())
         client_tools.run(
@@ -175,7 +175,7 @@ def _dump(connection: Driver, directory: Path, named: Sequence[str], jobs: int, 
     return manifest
 
 
-def _find_tables(connection: Driver, named: Sequence[str]) -> tuple[Location, ServiceTables]:
+def _find_tables(connection: Driver, named: Sequence[str]) -> tuple[Location, AppTables]:
     """Return all library tables, including those of later revisions, and the named application tables."""
     location = catalog.locate(connection)
     if location.version_table is None:
@@ -184,7 +184,7 @@ def _find_tables(connection: Driver, named: Sequence[str]) -> tuple[Location, Se
     return newer_tables.include(connection, location, service.oids.values()), service
 
 
-def _selecting(connection: Driver, location: Location, service: ServiceTables) -> list[str]:
+def _selecting(connection: Driver, location: Location, service: AppTables) -> list[str]:
     """Return the pg_dump options that select the tables and the sequence definitions, without sequence values."""
     sequences = [quoted(*name) for name in service.needed.sequences]
     tables = [quoted(*name) for name in _names(location, service).values()]
@@ -226,7 +226,7 @@ def _unportable(script: str) -> set[str]:
     return options - _STANDARD_COLUMN_OPTIONS
 
 
-def _names(location: Location, service: ServiceTables) -> dict[str, Name]:
+def _names(location: Location, service: AppTables) -> dict[str, Name]:
     """Return the tables of a backup, keyed by their names in the manifest."""
     return {**{table: (location.namespace, table) for table in location.tables}, **service.names}
 

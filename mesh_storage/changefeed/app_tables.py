@@ -87,7 +87,7 @@ LOOK_UP = Statement(
 
 
 @dataclass(frozen=True)
-class ServiceTable(Watched):
+class AppTable(Watched):
     """A watched application table."""
 
     names: tuple[str, ...] = ()
@@ -125,10 +125,10 @@ def service_tables(names: Mapping[str, Any], rows: Sequence[Row]) -> list[Watche
             f"row-level security hides rows of {', '.join(hiding)} from this role, but watching would reveal their "
             "changes: use a role with BYPASSRLS"
         )
-    return [_service_table(each, names[each.name]) for each in tables.values()]
+    return [_app_table(each, names[each.name]) for each in tables.values()]
 
 
-def _service_table(table: _CatalogRow, model: Any) -> ServiceTable:
+def _app_table(table: _CatalogRow, model: Any) -> AppTable:
     alias, logged = f"own_{table.oid}", f"{table.oid}.{table.signature}"
     # The keys logged for other tables may not be valid values of this table's key types, so they must not be cast.
     key = f"CASE changed.aggregate WHEN '{logged}' THEN changed.key END"
@@ -142,7 +142,7 @@ def _service_table(table: _CatalogRow, model: Any) -> ServiceTable:
     if model is not None:
         selected = [f"own.{quoted(each.name)}" for each in model_of(model).columns.values()]
     columns = [f"{each} AS c{number}" for number, each in enumerate(selected, start=1)]
-    return ServiceTable(
+    return AppTable(
         name=table.name,
         model=model,
         logged=logged,

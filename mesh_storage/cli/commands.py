@@ -94,10 +94,7 @@ def _health(_options: argparse.Namespace, server: Server) -> Answer:
         "error": None,
         "message": None,
     }
-    missing_text = (
-        f"this role is missing privileges: {'; '.join(health.missing_privileges)} (see Roles and grants in "
-        "docs/operations.md)"
-    )
+    missing_text = f"this role is missing privileges: {'; '.join(health.missing_privileges)} (see docs/roles.md)"
     error = health.error
     if error is None and not health.writable:
         out_of_xids = health.transactions_left is not None and health.transactions_left <= 0

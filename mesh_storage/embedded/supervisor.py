@@ -87,7 +87,7 @@ class Users:
         self._answer = " ".join(answer.splitlines())
         self._first_due = time.monotonic() + _FIRST_USER_TIMEOUT_S
         for user in self._connected:
-            self._send_answer(user)
+            self._send_response(user)
 
     def serve(self, timeout: float) -> bool:
         """Handle connects and disconnects. Return True if a client is connected or the first is still expected."""
@@ -101,7 +101,7 @@ class Users:
                 user, _ = connection.accept()
                 self._connected.add(user)
                 self._selector.register(user, selectors.EVENT_READ)
-                self._send_answer(user)
+                self._send_response(user)
             else:  # Clients send no data, so a readable connection means that the client has disconnected.
                 self._selector.unregister(connection)
                 self._connected.remove(connection)
@@ -117,7 +117,7 @@ class Users:
             self._selector.unregister(self._listener)
             self._listener.close()
 
-    def _send_answer(self, user: socket.socket) -> None:
+    def _send_response(self, user: socket.socket) -> None:
         # Check that the server is still running before reporting that it is ready.
         if self._answer and (self._answer != READY or self._is_running()):
             with suppress(OSError):

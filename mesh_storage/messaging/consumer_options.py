@@ -10,7 +10,7 @@ from pathlib import Path
 from typing import Protocol
 
 from mesh_storage.errors import InvalidInputError
-from mesh_storage.messaging.types import MOST_ATTEMPTS, Delivery, check_receivers
+from mesh_storage.messaging.types import MAX_ATTEMPTS, Delivery, check_receivers
 from mesh_storage.tables import validation
 from mesh_storage.tables.pagination import MAX_ROWS
 from mesh_storage.util.durations import CENTURY_S, Duration, check_duration, check_seconds
@@ -51,7 +51,7 @@ class ConsumeOptions:
             raise InvalidInputError("receiver must contain at least one name", field="receiver")
         self.batch = validation.integer("batch", batch, 1, MAX_ROWS)
         self.concurrency = validation.integer("concurrency", concurrency, 1, MAX_ROWS)
-        self.max_attempts = validation.integer("max_attempts", max_attempts, 1, MOST_ATTEMPTS)
+        self.max_attempts = validation.integer("max_attempts", max_attempts, 1, MAX_ATTEMPTS)
         if stop is not None and not callable(getattr(stop, "is_set", None)):
             raise InvalidInputError("stop must be an Event", field="stop")
         self.stop = stop

@@ -15,7 +15,7 @@ from mesh_storage.util.durations import CENTURY_S, check_duration
 
 LEASE = timedelta(seconds=30)
 """The default lease duration."""
-MOST_ATTEMPTS = 1_000_000
+MAX_ATTEMPTS = 1_000_000
 _MAX_RECEIVERS = 10_000
 State: TypeAlias = Literal["due", "delayed", "leased", "waiting", "dead"]
 """The state of an unacknowledged delivery: claimable now (`due`), claimable later (`delayed`), claimed (`leased`),

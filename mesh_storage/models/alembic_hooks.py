@@ -64,7 +64,7 @@ def register() -> None:
     _serialize_environments(sys.modules["alembic.runtime.environment"])
     alembic: Any = sys.modules["alembic.autogenerate"]
 
-    def leave_alone(context: Any, *arguments: Any) -> None:
+    def install_filter(context: Any, *arguments: Any) -> None:
         """Hide library and extension objects from all later comparators, including third-party comparators."""
         if not context.opts.get(LIBRARY_ENVIRONMENT):
             context._object_filters.append(_filter(context.connection))  # noqa: SLF001 - see test_dependencies.py
@@ -72,7 +72,7 @@ def register() -> None:
         if "alembic.runtime.plugins" not in sys.modules:
             alembic.comparators.dispatch("schema")(context, *arguments)
 
-    alembic.comparators.dispatch_for("schema", qualifier="postgresql")(leave_alone)
+    alembic.comparators.dispatch_for("schema", qualifier="postgresql")(install_filter)
 
 
 @contextmanager
@@ -99,14 +99,14 @@ def _serialize_environments(alembic: Any) -> None:
         lock.acquire()
         return enter(context)
 
-    def leave_to_others(context: Any, *arguments: Any) -> None:
+    def exit_and_unlock(context: Any, *arguments: Any) -> None:
         try:
             leave(context, *arguments)
         finally:
             with suppress(RuntimeError):  # The environment that imported this module was entered without the lock.
                 lock.release()
 
-    environment.__enter__, environment.__exit__ = wait_and_enter, leave_to_others
+    environment.__enter__, environment.__exit__ = wait_and_enter, exit_and_unlock
 
 
 def _filter(connection: Any) -> Callable[..., bool]:

@@ -48,7 +48,7 @@ If the outcome of the commit was unknown, the row may have that version after al
 class _Unwritten:
     """Placeholder for the undo log of an object that has never been stored."""
 
-    stand = False
+    in_effect = False
 
     def __reduce__(self) -> str:
         return "_NEVER"  # Pickles from all releases refer to this object by this name.
@@ -60,7 +60,7 @@ UNWRITTEN = _NEVER = _Unwritten()
 def is_new(entity: Base) -> bool:
     """Return whether an object was constructed by the application and is not stored, or its insert was rolled back."""
     written = getattr(entity, WRITTEN, None)
-    return written is not None and not written.stand
+    return written is not None and not written.in_effect
 
 
 class _LazyInstanceState:
@@ -199,7 +199,7 @@ def attribute_of(table: str, column: str) -> str | None:
     return None
 
 
-def is_ours(table: str, column: str | None = None) -> bool:
+def is_library_table(table: str, column: str | None = None) -> bool:
     """Return whether a table, or one column of it, belongs to one of this library's models."""
     columns = Base.metadata.tables[table].columns if table in Base.metadata.tables else ()
     return any(each in LIBRARY_OBJECTS for each in columns if column in (None, each.name))

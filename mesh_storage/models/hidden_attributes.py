@@ -61,8 +61,8 @@ WITHHELD = "withheld"
 class StandIn(str):
     """A placeholder string for a withheld value. When given the placeholder, a repository stores the real value."""
 
-    __slots__ = ("stands_for",)
-    stands_for: object
+    __slots__ = ("hidden_value",)
+    hidden_value: object
 
     def __reduce_ex__(self, _protocol: object) -> tuple[Any, ...]:
         return str, (WITHHELD,)
@@ -80,8 +80,8 @@ class Withheld(Unlisted):
             return self._attribute
         key = self._attribute.key
         shown = StandIn(WITHHELD)
-        shown.stands_for = getattr(entity, unlisted(key), WITHHELD)
-        return vars(entity).get(key, shown if inspect(entity).has_identity and shown.stands_for is not None else None)
+        shown.hidden_value = getattr(entity, unlisted(key), WITHHELD)
+        return vars(entity).get(key, shown if inspect(entity).has_identity and shown.hidden_value is not None else None)
 
     def __set__(self, entity: Entity, value: Any) -> None:
         """Ignore the assignment."""

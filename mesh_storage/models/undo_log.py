@@ -19,7 +19,7 @@ class UndoLog:
     """Records the previous state of the objects that a transaction or savepoint has written."""
 
     def __init__(self, outer: UndoLog | None = None) -> None:
-        self.stand = True
+        self.in_effect = True
         """Whether the writes are still in effect, meaning that they have not been rolled back."""
         self.states: list[ref[InstanceState[Any]]] = []
         """The instance states of new objects that these writes have marked as persistent."""
@@ -34,7 +34,7 @@ class UndoLog:
     @property
     def latest(self) -> UndoLog:
         """The undo log for new writes: the log of the latest session savepoint that has not been rolled back."""
-        return self if self._since is None or not self._since.stand else self._since.latest
+        return self if self._since is None or not self._since.in_effect else self._since.latest
 
     def split(self) -> UndoLog:
         """Start and return a nested undo log, so that subsequent writes can be undone separately."""
@@ -53,9 +53,9 @@ class UndoLog:
 
     def undo(self) -> None:
         """Restore the objects: discard database-generated values, and make newly inserted objects transient again."""
-        if not self.stand:
+        if not self.in_effect:
             return  # This savepoint has already been rolled back.
-        self.stand = False
+        self.in_effect = False
         for restore in reversed(self.before):
             restore()
         for each in self.states:

@@ -36,7 +36,7 @@ _MAX_CACHED = 1000
 _MAX_REUSED_PARAMETERS = 1000
 """A statement with more parameters is not cached or kept prepared, because long lists rarely have the same length
 twice."""
-_KEPT: dict[Hashable, Any] = {}
+_CACHE: dict[Hashable, Any] = {}
 _ARRAY = re.compile(r"%\((\w+)\)s::((?:(?! AS )[^,)%])*?\[\])")
 
 
@@ -59,11 +59,11 @@ _statement = lru_cache(_MAX_CACHED)(_Compiled)
 
 def cached(key: Hashable, make: Callable[[], T]) -> T:
     """Return the cached value for a key, creating it if needed. The cache is cleared when it is full."""
-    known: T | None = _KEPT.get(key)
+    known: T | None = _CACHE.get(key)
     if known is None:
-        if len(_KEPT) >= _MAX_CACHED:
-            _KEPT.clear()
-        known = _KEPT[key] = make()
+        if len(_CACHE) >= _MAX_CACHED:
+            _CACHE.clear()
+        known = _CACHE[key] = make()
     return known
 
 

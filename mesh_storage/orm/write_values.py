@@ -66,7 +66,7 @@ class Objects(Generic[M]):
             if isinstance(each.type, (sa.LargeBinary, sa.String)) and not each.type.length and "ulid" not in each.info
         ]
         self._replaced = model.columns.keys() - self.columns.kept - self.columns.overwritten
-        self._made = {
+        self._callable_defaults = {
             name: each
             for name, each in self.columns.defaults.in_python.items()
             if name not in self.columns.constant_names
@@ -125,7 +125,7 @@ class Objects(Generic[M]):
             values = initial | {
                 name: value for name, value in each.items() if name in writable and (value is not None or name in nones)
             }
-            defaults = {name: default(None) for name, default in self._made.items() if name not in values}
+            defaults = {name: default(None) for name, default in self._callable_defaults.items() if name not in values}
             sent = self._sent_for(each, values, originals) if columns.decorated else self.sent(values)
             return sent | self._sent_defaults(each, defaults, originals) if defaults else sent
 

@@ -29,7 +29,7 @@ a claim from a queue that had filled up took 50 times as long.
 """
 _SLOWER, _MARGIN_S = 3, 0.001
 """An execution counts as slow if it takes more than 3 times as long as the fastest execution, plus 1 ms."""
-MOST_PREPARED = 500
+MAX_PREPARED = 500
 """Maximum number of prepared statements per connection, regardless of how many distinct criteria callers use."""
 _ERROR, _END = ExecStatus.FATAL_ERROR.value, ExecStatus.PIPELINE_SYNC.value
 
@@ -45,8 +45,8 @@ class Prepared:
         self.transformer = Transformer(context)
         self.names: dict[tuple[int, ...] | None, bytes] = {}
         """The server-side names of the prepared statement, keyed by parameter types."""
-        self._made = clock.now()
-        self.outdated_at = self._made + PLAN_LIFE_S
+        self._prepared_at = clock.now()
+        self.outdated_at = self._prepared_at + PLAN_LIFE_S
         self._fastest, self._was_slow = math.inf, False
         self.has_loaders = False
         self._context = context
@@ -55,7 +55,7 @@ class Prepared:
         """Record the duration of an execution. Two consecutive slow executions mark the query plan as bad."""
         is_slow = seconds > _SLOWER * self._fastest + _MARGIN_S
         if is_slow and self._was_slow:
-            self.outdated_at = self._made + PLAN_LIFE_S * _BAD_PLAN_LIFE
+            self.outdated_at = self._prepared_at + PLAN_LIFE_S * _BAD_PLAN_LIFE
         elif seconds < self._fastest:
             self._fastest = seconds
         self._was_slow = is_slow

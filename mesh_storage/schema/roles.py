@@ -99,7 +99,7 @@ def grants_on(
         statements = tuple(statement for role in roles for statement in role.statements())
         if apply:
             _apply(connection, names, roles, statements)
-            if service is not None and not relations.of_service.tables:
+            if service is not None and not relations.app_owned.tables:
                 _warn_of_unnamed_tables(connection, service)
     return statements
 

@@ -124,7 +124,7 @@ class Settings(_Checked):
 
     @field_validator("*", mode="before")
     @classmethod
-    def _without_surroundings(cls, value: object, info: ValidationInfo) -> object:
+    def _strip_and_check_quotes(cls, value: object, info: ValidationInfo) -> object:
         """Strip accidental whitespace, such as a secret file's trailing newline, and reject quoted values."""
         text = value.get_secret_value() if isinstance(value, SecretStr) else value
         if not isinstance(text, str):

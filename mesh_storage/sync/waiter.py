@@ -15,7 +15,7 @@ from mesh_storage.sync.postgres.pool import Pool
 from mesh_storage.util import clock
 
 _BUSY_THRESHOLD, _POLLS_SKIPPED_WHEN_BUSY = 3, 15
-"""After 3 changed snapshots in a row, skip the next 15 polls: on a busy server, polling saves no queries."""
+"""After 3 changed snapshots in a row, skip the next 15 polls, because polling saves no queries on a busy server."""
 
 
 class Waiter:
@@ -61,7 +61,7 @@ class Waiter:
 
 
 def interruptible_sleep(should_stop: Callable[[], bool], seconds: float, check_interval: float) -> None:
-    """Sleep for `seconds`, or until `should_stop()` is true; it is checked every `check_interval` seconds."""
+    """Sleep for `seconds` or until `should_stop()` is true, checking every `check_interval` seconds."""
     deadline = clock.now() + seconds
     while (remaining := deadline - clock.now()) > 0:
         time.sleep(min(remaining, check_interval))

@@ -119,7 +119,7 @@ def time(field: str, value: object) -> datetime:
 def join_key_hash(field: str, value: object) -> str:
     """Reject a plaintext join key where a hash is expected. A hash copied from another mesh is accepted."""
     if isinstance(value, StandIn):  # The mesh was copied by reading all of its mapped attributes.
-        value = value.stands_for
+        value = value.hidden_value
     if not isinstance(value, str) or not HASH.match(value):
         raise InvalidInputError(f"{field} must not be set directly; call set_join_key()", field=field)
     return value

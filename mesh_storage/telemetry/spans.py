@@ -68,9 +68,9 @@ class CallSpan:
     """
 
     def __init__(self, tracer: trace.Tracer, operation: Operation, attributes: Attributes, *, current: bool) -> None:
-        self._begun = time.time_ns()
+        self._started_at = time.time_ns()
         self._span = tracer.start_span(
-            operation.summary, kind=SpanKind.CLIENT, attributes=attributes, start_time=self._begun
+            operation.summary, kind=SpanKind.CLIENT, attributes=attributes, start_time=self._started_at
         )
         self._context = trace.set_span_in_context(self._span)
         self._token = context.attach(self._context) if current else None
@@ -81,7 +81,7 @@ class CallSpan:
             context.detach(self._token)
         if failure is not None:
             _set_failure(self._span, failure)
-        self._span.end(self._begun + round(seconds * 1e9))
+        self._span.end(self._started_at + round(seconds * 1e9))
         return self._context
 
 
@@ -101,10 +101,10 @@ class UnitOfWorkSpan:
             name += f" {qualified.rpartition('<locals>.')[2]}"
             if retry.failures:
                 source.instruments.retries.add(1, source.pool_attributes | {"error.type": retry.reason})
-        self._begun = time.perf_counter()
-        self._begun_ns = time.time_ns()
+        self._started_at = time.perf_counter()
+        self._started_ns = time.time_ns()
         self._span = source.tracer.start_span(
-            name, attributes=source.pool_attributes | {"mesh_storage.attempt": attempt}, start_time=self._begun_ns
+            name, attributes=source.pool_attributes | {"mesh_storage.attempt": attempt}, start_time=self._started_ns
         )
         self._recording = self._span.is_recording()
         self._context = trace.set_span_in_context(self._span) if self._recording else None
@@ -133,7 +133,7 @@ class UnitOfWorkSpan:
 
     def end(self, error: BaseException | None) -> None:
         """End the unit of work's span, recording its duration, its outcome and any exception from its block."""
-        seconds = time.perf_counter() - self._begun
+        seconds = time.perf_counter() - self._started_at
         failure = {} if error is None else of_failure(error)
         outcome = {"mesh_storage.outcome": self._outcome}
         instruments, attributes = self._source.instruments, self._source.pool_attributes | outcome | failure
@@ -144,7 +144,7 @@ class UnitOfWorkSpan:
         self._span.set_attributes(outcome)
         if failure:
             _set_failure(self._span, failure)
-        self._span.end(self._begun_ns + round(seconds * 1e9))
+        self._span.end(self._started_ns + round(seconds * 1e9))
 
 
 def _set_failure(span: trace.Span, failure: Attributes) -> None:

@@ -26,7 +26,7 @@ shared = sync_api.shared
 pytestmark = pytest.mark.slow
 
 RUNS = settings(max_examples=25, stateful_step_count=40, deadline=None, suppress_health_check=list(HealthCheck))
-MOST_ATTEMPTS = 4
+MAX_ATTEMPTS = 4
 # The statement uses a single timestamp for all rows, as the library's statements do.
 LAPSE = """
     UPDATE mesh_deliveries SET available_at = (SELECT clock_timestamp())
@@ -148,7 +148,7 @@ class Deliveries(RuleBasedStateMachine):
     @rule(receiver=claimants, limit=st.integers(1, 3), kept=st.booleans())
     def claim(self, receiver: str | list[str], limit: int, kept: bool) -> None:
         with self.storage.unit_of_work() as uow:
-            found = uow.messages.claim(receiver, limit=limit, lease=HOUR, max_attempts=MOST_ATTEMPTS)
+            found = uow.messages.claim(receiver, limit=limit, lease=HOUR, max_attempts=MAX_ATTEMPTS)
             if kept:
                 uow.commit()
         due = [each for each in self.open if each.receiver in receiver and each.due is not None]
@@ -162,7 +162,7 @@ class Deliveries(RuleBasedStateMachine):
             if len(expected) == limit:
                 break
             passed += 1
-            if each.attempts < MOST_ATTEMPTS:
+            if each.attempts < MAX_ATTEMPTS:
                 expected.append(each)
         assert [each.message.id for each in found] == [each.id for each in expected]
         if not kept:
@@ -173,7 +173,7 @@ class Deliveries(RuleBasedStateMachine):
                 each.state, each.attempts = "leased", each.attempts + 1
                 each.token = next(one.token for one in found if one.message.id == each.id)
             else:
-                each.state, each.reason = "dead", f"not acknowledged in {MOST_ATTEMPTS} claims"
+                each.state, each.reason = "dead", f"not acknowledged in {MAX_ATTEMPTS} claims"
         assert [each.attempts for each in found] == [each.attempts for each in expected]
         self.claimed += found
 

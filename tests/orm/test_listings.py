@@ -13,7 +13,8 @@ from hypothesis import strategies as st
 from sqlalchemy import desc, func, insert, or_, select, text, tuple_
 
 from mesh_storage import InvalidInputError, MeshStorage, Message, Node, Route, UnitOfWork
-from mesh_storage.postgres.prepared import MOST_PREPARED
+from mesh_storage.orm import criteria_cache
+from mesh_storage.postgres.prepared import MAX_PREPARED
 from mesh_storage.testing import NodeFactory, RouteFactory
 from tests.orm.models import GUESTS, Person, Team
 from tests.repositories.test_malformed_cursors import BAD, edited
@@ -250,8 +251,8 @@ def test_prepared_statements_are_reused_across_values_and_limited_in_number(url:
         assert uow.session.scalar(prepared) == 1
         for number in range(1200):
             assert people.count(text(f"id = -{number}")) == 0
-        assert uow.session.scalar(prepared) <= MOST_PREPARED
-    assert len(criteria_cache._KEPT) <= 1000
+        assert uow.session.scalar(prepared) <= MAX_PREPARED
+    assert len(criteria_cache._CACHE) <= 1000
 
 
 @pytest.mark.one_server

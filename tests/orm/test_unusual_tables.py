@@ -16,7 +16,7 @@ from sqlalchemy.orm import Mapped, mapped_column
 
 from mesh_storage import AlreadyExistsError, InvalidInputError, MeshStorage, NotFoundError
 from mesh_storage.models import Base
-from mesh_storage.postgres.prepared import MOST_PREPARED
+from mesh_storage.postgres.prepared import MAX_PREPARED
 from tests.support.app_migrations import migrate
 from tests.support.both_apis import opener
 from tests.support.helpers import at_once, executed, listed, refused
@@ -284,7 +284,7 @@ def test_prepared_statements_follow_search_path_changes(storage, raw, setting):
 
 def test_failed_prepares_do_not_count_toward_prepared_statement_limit(url):
     with MeshStorage.open(url) as storage:
-        for _ in range(MOST_PREPARED + 10):
+        for _ in range(MAX_PREPARED + 10):
             with refused("criteria"), storage.begin(read_only=True) as uow:
                 uow.repository(Input).count(Input.place > 5)
         with storage.begin() as uow:

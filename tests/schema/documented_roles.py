@@ -12,7 +12,7 @@ from tests.support.schema_helpers import Connection
 
 BEFORE, COMMAND, PRINTED = re.findall(
     r"^```text\n((?:CREATE ROLE|mesh-storage roles|GRANT CONNECT).*?)^```",
-    (ROOT / "docs" / "operations.md").read_text(),
+    (ROOT / "docs" / "roles.md").read_text(),
     re.MULTILINE | re.DOTALL,
 )
 MIGRATOR, SERVICE, READER = ROLES = tuple(f"mesh_{role}_{os.getpid()}" for role in ("migrator", "service", "reader"))

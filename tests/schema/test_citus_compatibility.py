@@ -38,7 +38,7 @@ from mesh_storage.tables.pagination import Page
 from tests.support.repository_calls import METHODS, REPOSITORIES, fill, message
 from tests.support.schema_helpers import execute, rows
 
-SCALING = Path(__file__).parents[2] / "docs" / "scaling.md"
+CITUS_PAGE = Path(__file__).parents[2] / "docs" / "citus.md"
 TABLES = "|".join(COLUMNS)
 COLUMN = "|".join(sorted({*COLUMNS.values()}))
 READ = re.compile(rf"\b(?:FROM|JOIN|UPDATE|USING) (?:{TABLES})\b")
@@ -95,7 +95,9 @@ def shards(sql: str) -> str:
 
 def documented() -> dict[str, str]:
     """Return the documented shard usage of each call."""
-    lines = re.findall(r"^\| (none|one|those of its rows|all|refused) \| (.*) \|$", SCALING.read_text(), re.MULTILINE)
+    lines = re.findall(
+        r"^\| (none|one|those of its rows|all|refused) \| (.*) \|$", CITUS_PAGE.read_text(), re.MULTILINE
+    )
     return {name: label for label, names in lines for name in re.findall(r"`([^`]+)`", names)}
 
 

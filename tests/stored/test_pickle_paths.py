@@ -11,6 +11,8 @@ import pytest
 from pydantic import TypeAdapter
 
 import mesh_storage
+from mesh_storage.backup import Progress
+from mesh_storage.backup.manifest import Dependency
 from mesh_storage.changefeed.mirror_view import Snapshot
 from mesh_storage.retention_sql import Maintained
 
@@ -58,3 +60,11 @@ def test_old_pickle_path_loads_without_importing_package_first() -> None:
 def test_pydantic_resolves_the_annotations_of_a_public_type() -> None:
     page = TypeAdapter(mesh_storage.Page[int]).validate_python({"items": ["1"], "next": None})
     assert page == mesh_storage.Page([1], None)
+
+
+@pytest.mark.parametrize(
+    ("cls", "module", "name"), [(Progress, "arguments", "Progress"), (Dependency, "manifest", "Need")]
+)
+def test_backup_types_keep_the_pickle_paths_of_earlier_releases(cls: type, module: str, name: str) -> None:
+    assert named_class(cls) == [f"cmesh_storage.backup.{module}".encode(), name.encode()]
+    assert pickle.loads(reference(f"mesh_storage.backup.{module}", name)) is cls  # noqa: S301 - the test's own data

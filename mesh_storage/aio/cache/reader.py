@@ -116,7 +116,7 @@ class AsyncReader:
         """Read the objects from the database, store them in Redis and return them."""
         stores = self._entries.is_available
         async with await self._pool.acquire(_FILLING if stores else _READING) as transaction:
-            position = await self._ask_changes(transaction) if stores else None
+            position = await self._fetch_changes(transaction) if stores else None
             entities = await load(transaction, read)
         if position is None:
             self._changes.distrust()
@@ -154,7 +154,7 @@ class AsyncReader:
                 return
             try:
                 async with await self._pool.acquire(_REFRESHING) as transaction:
-                    await self._ask_changes(transaction)
+                    await self._fetch_changes(transaction)
             except MeshStorageError as error:
                 if not error.retryable and not isinstance(error, StorageTimeoutError):
                     raise
@@ -171,7 +171,7 @@ class AsyncReader:
     def _is_fresh(self, within: float, number: int) -> bool:
         return self._changes.is_current(self._pool.last_commit, within) and self._changes.moment.number >= number
 
-    async def _ask_changes(self, transaction: AsyncTransaction) -> SnapshotPosition:
+    async def _fetch_changes(self, transaction: AsyncTransaction) -> SnapshotPosition:
         """Query the changed keys in `transaction`, and return the position of its snapshot."""
         history, snapshot = self._changes.since
         commit, polled_at = self._pool.last_commit, now()

@@ -26,7 +26,7 @@ from psycopg.pq.abc import PGresult
 from mesh_storage.aio.concurrency import call_sqlalchemy
 from mesh_storage.aio.postgres.deadline_connection import ACTIVE, AsyncDeadlineConnection
 from mesh_storage.postgres import engine_event_dispatch
-from mesh_storage.postgres.prepared import CAN_CLOSE, MOST_PREPARED, Prepared, pipeline_result
+from mesh_storage.postgres.prepared import CAN_CLOSE, MAX_PREPARED, Prepared, pipeline_result
 from mesh_storage.postgres.replication.wal import ServerState
 from mesh_storage.postgres.statement import Parameters, Row, Statement
 from mesh_storage.postgres.types import arrays, jsonb, timestamps
@@ -105,7 +105,7 @@ class AsyncServerConnection(AsyncDeadlineConnection):
             and not self._poll.poll(0)
             and now() - born < _MAX_LIFETIME_S
             # Before libpq 17, prepared statements can be freed only by replacing the connection.
-            and (CAN_CLOSE or self._named < MOST_PREPARED)
+            and (CAN_CLOSE or self._named < MAX_PREPARED)
         )
 
     async def run(self, statement: Statement, parameters: Parameters | None, before: Sequence[bytes]) -> list[Row]:
@@ -246,7 +246,7 @@ class AsyncServerConnection(AsyncDeadlineConnection):
             prepared.is_reused = False
             return prepared
         self._forget(statement)
-        if len(self._statements) >= MOST_PREPARED:
+        if len(self._statements) >= MAX_PREPARED:
             self.forget_prepared()
         return self._statements.setdefault(statement, prepared)
 
@@ -303,7 +303,7 @@ class AsyncServerConnection(AsyncDeadlineConnection):
 
     def _prepare(self, prepared: Prepared, types: tuple[int, ...] | None) -> bytes:
         """Send the request to prepare a statement, and return its name (empty for an unnamed statement)."""
-        is_kept = prepared.is_reused and not self._is_pooled and self._named < MOST_PREPARED
+        is_kept = prepared.is_reused and not self._is_pooled and self._named < MAX_PREPARED
         name = b"%s_%d_%d" % (_NAME, os.getpid(), next(_numbers)) if is_kept else b""
         self._named += is_kept
         prepared.has_loaders = False  # The types of the result columns may have changed.

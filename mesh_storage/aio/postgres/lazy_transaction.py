@@ -44,7 +44,7 @@ class AsyncLazyTransaction(AsyncTransaction):
             return
         self.check_open()
         if not self._busy.acquire(False):
-            raise self._refusal()
+            raise self._unusable_error()
         try:
             try:
                 lent = await self.pool.acquire(self.options)
@@ -53,7 +53,7 @@ class AsyncLazyTransaction(AsyncTransaction):
                 raise self.fail(error) from error.__cause__
             if self.closed:  # The handler has returned while another task or thread was still making this call.
                 await self.pool.release(lent)
-                raise self._refusal()
+                raise self._unusable_error()
             self.connection, self.options, self.lent_at = lent.connection, lent.options, lent.lent_at
             self.connected_at = now()
         finally:

@@ -109,7 +109,7 @@ async def read_in_session(
         if transaction.fall_back is None or not await transaction.fall_back(error):
             raise
         return await read_in_session(transaction, model, work, *args, rows=rows)
-    transaction.has_answered = True
+    transaction.has_results = True
     if ends:
         await transaction.perform(transaction.end_reading)
     return result

@@ -54,7 +54,7 @@ class AsyncReplica:
         except MeshStorageError as error:
             return error
 
-    async def look(self, transaction: AsyncTransaction, needed: int, until: float) -> ServerState:
+    async def poll(self, transaction: AsyncTransaction, needed: int, until: float) -> ServerState:
         """Query the replica's state. The timeline is included only if the cached timeline is stale or too old."""
         known = transaction.connection.state
         if known is None or known.position.timeline < needed or now() - known.at >= FRESH_S:
@@ -80,7 +80,7 @@ class AsyncReplicas:
             for each in server.replicas
         ]
         self._records = defaultdict[Reason, LogThrottle](LogThrottle)
-        self._asking_until = 0.0
+        self._query_deadline = 0.0
 
     async def close(self) -> None:
         for each in self.all:
@@ -113,22 +113,22 @@ class AsyncReplicas:
         cached position is kept.
         """
         newest, current_time = self.positions.newest, now()
-        if newest is not None and (now() - newest.at <= oldest or current_time < self._asking_until):
+        if newest is not None and (now() - newest.at <= oldest or current_time < self._query_deadline):
             return
-        self._asking_until = until
+        self._query_deadline = until
         try:
-            await self._ask_primary(max(0.001, until - current_time))
+            await self._query_primary(max(0.001, until - current_time))
         except ClosedError:
             raise
         except MeshStorageError:
             return
         finally:
-            self._asking_until = 0.0
+            self._query_deadline = 0.0
 
     async def position(self) -> str:
-        return str((await self._ask_primary(None)).position)
+        return str((await self._query_primary(None)).position)
 
-    async def _ask_primary(self, timeout: float | None) -> ServerState:
+    async def _query_primary(self, timeout: float | None) -> ServerState:
         state = await _state_of(self.primary, timeout)
         if state.standby:
             raise ConfigurationError(
@@ -259,7 +259,7 @@ class AsyncReplicaReader:
         needed = 0 if wanted.after is None else wanted.after.timeline
         if positions.newest is not None and wanted.max_age < math.inf:
             needed = max(needed, positions.newest.position.timeline)
-        known = await replica.look(transaction, needed, end)
+        known = await replica.poll(transaction, needed, end)
         reason = wanted.reason_against(known, positions)
         if reason == "foreign":  # The primary may have been replaced, so refresh its position and check again.
             await self._replicas.locate_primary(FRESH_S, end)
@@ -278,7 +278,7 @@ class AsyncReplicaReader:
         """
         if failed.failure is not error or failed.session is not None or failed.connection.is_overdue:
             return False
-        if (failed.options.has_snapshot and failed.has_answered) or not is_of_replica(error):
+        if (failed.options.has_snapshot and failed.has_results) or not is_of_replica(error):
             return False
         if failed.is_lost:
             replica.backoff.fail(0.0)

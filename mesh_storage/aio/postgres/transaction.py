@@ -75,7 +75,7 @@ class AsyncTransaction:
         self.options = options
         self.process = Process.current
         self.closed = False
-        self.has_answered = False
+        self.has_results = False
         self.failure: MeshStorageError | None = None
         self.session: AsyncJoinedSession | None = None
         self.needs_begin = (
@@ -84,7 +84,7 @@ class AsyncTransaction:
             or (options.isolation is not None and options.has_snapshot)
         )
         """Whether statements need a BEGIN. Reads at READ COMMITTED do not, since each takes a new snapshot anyway."""
-        self._alone = (RELAX_ONE,) if options.autocommit and options.durability == "relaxed" else ()
+        self._autocommit_prefix = (RELAX_ONE,) if options.autocommit and options.durability == "relaxed" else ()
         """The commands to send before a statement in autocommit mode."""
         self._changes_versions = False
         self._busy = threading.Lock()
@@ -118,12 +118,12 @@ class AsyncTransaction:
             if self.needs_begin:
                 rows = await self.perform(self._send, statement, parameters)
             else:
-                rows = await self.perform(self.connection.run, statement, parameters, self._alone)
+                rows = await self.perform(self.connection.run, statement, parameters, self._autocommit_prefix)
         except MeshStorageError as error:
             if self.fall_back is None or not await self.fall_back(error):
                 raise
             return await self.fetch_all(statement, parameters)
-        self.has_answered = True
+        self.has_results = True
         if self.session is not None and statement.writes:
             # Save the row count, because a session listener may call a repository and overwrite it.
             affected = self.connection.affected
@@ -168,7 +168,7 @@ class AsyncTransaction:
     async def perform(self, action: Callable[[*Ts], Awaitable[T]], *args: *Ts) -> T:
         """Run an action with exclusive use of the connection, within the timeout. Any error fails the transaction."""
         if self.closed or self.process.is_inherited or not self._busy.acquire(False):
-            raise self._refusal()
+            raise self._unusable_error()
         try:
             if self.failure is not None:
                 raise failed_before(self.failure) from self.failure
@@ -215,7 +215,7 @@ class AsyncTransaction:
             self.failure = UnavailableError("a statement was interrupted")
             return error
         if self.closed:  # Another transaction may already be using the connection.
-            return self._refusal()
+            return self._unusable_error()
         connection = self.connection
         failure, is_lost = classify_error(
             error,
@@ -249,7 +249,7 @@ class AsyncTransaction:
         except Exception as error:
             raise await self.note_failure(error) from error
 
-    def _refusal(self) -> MeshStorageError:
+    def _unusable_error(self) -> MeshStorageError:
         if self.closed:
             return ClosedError("this unit of work has ended; open another one")
         if self.process.is_inherited:
@@ -335,7 +335,7 @@ class AsyncTransaction:
     def check_open(self) -> None:
         """Raise `ClosedError` if the unit of work has ended, or belongs to the parent process."""
         if self.closed or self.process.is_inherited:
-            raise self._refusal()
+            raise self._unusable_error()
 
     def check_may_end(self) -> None:
         """Raise `MeshStorageError` if a savepoint is open, because the transaction cannot end inside a savepoint."""
@@ -365,11 +365,11 @@ class AsyncTransaction:
         connection, options = self.connection, self.options
         status = connection.pgconn.transaction_status
         if self.failure or status == ABORTED:
-            await self._refuse_commit()
+            await self._reject_commit()
         try:
             # In autocommit mode the work is already committed, so an expired deadline is not an error.
-            is_late = connection.deadline is not None and not options.autocommit and connection.is_overdue
-            if status != IDLE or connection.is_shared or options.fence or is_late:
+            is_overdue = connection.deadline is not None and not options.autocommit and connection.is_overdue
+            if status != IDLE or connection.is_shared or options.fence or is_overdue:
                 await self.perform(self._commit)
         except BaseException as error:
             self._note_outcome(error)
@@ -393,7 +393,7 @@ class AsyncTransaction:
         if self.closed or self.process.is_inherited:
             return
         if not self._busy.acquire(False):
-            raise self._refusal()
+            raise self._unusable_error()
         try:
             await self._rollback()
         finally:
@@ -413,7 +413,7 @@ class AsyncTransaction:
         if connection.is_shared and connection.sqlalchemy.in_transaction():
             await call_sqlalchemy(connection.sqlalchemy.commit)  # This only updates SQLAlchemy's transaction state.
 
-    async def _refuse_commit(self) -> NoReturn:
+    async def _reject_commit(self) -> NoReturn:
         failure = self.failure or self.connection.aborted_by or MeshStorageError("a statement of the session failed")
         await self.rollback()
         if failure.committed != "no":  # An earlier COMMIT failed, and the caller caught its error.

@@ -18,9 +18,9 @@ class AsyncChangeReader:
     """Reads the changes to the requested tables, looking up the columns of any application tables first."""
 
     def __init__(self, aggregates: Iterable[Watchable], prefix: str) -> None:
-        self._ours, self._service_tables = split_names(aggregates)
+        self._library_tables, self._app_tables = split_names(aggregates)
         self._keys = key_range(prefix)
-        self._query = None if self._service_tables else query_of(*self._ours)
+        self._query = None if self._app_tables else query_of(*self._library_tables)
 
     async def read(
         self, transaction: AsyncTransaction, since: Cursor | None, limit: int | None = None
@@ -51,16 +51,16 @@ class AsyncChangeReader:
 
     def forget(self) -> bool:
         """Discard the cached columns of application tables, and return whether any were cached."""
-        if not self._service_tables or self._query is None:
+        if not self._app_tables or self._query is None:
             return False
         self._query = None
         return True
 
     async def _look_up(self, transaction: AsyncTransaction) -> ChangeQuery:
         """Build the query for the current columns of the application tables."""
-        names = self._service_tables
+        names = self._app_tables
         rows = await transaction.fetch_all(LOOK_UP, {"names": list(names)}) if names else []
-        self._query = query_of(*self._ours, *service_tables(names, rows))
+        self._query = query_of(*self._library_tables, *service_tables(names, rows))
         return self._query
 
     def _parameters(self, since: Cursor | None, limit: int | None) -> dict[str, object]:

@@ -24,7 +24,7 @@ from mesh_storage.messaging.sql.outcomes import Result
 from mesh_storage.messaging.sql.store import CREATED_AT
 from mesh_storage.messaging.types import (
     LEASE,
-    MOST_ATTEMPTS,
+    MAX_ATTEMPTS,
     Backlog,
     Claims,
     Delivery,
@@ -242,7 +242,7 @@ class AsyncDeliveryQueue(AsyncKeyedRepository[Message]):
         """Claim deliveries. `counted` gives the attempt increments for a queued delivery and for an expired lease."""
         parameters = {
             "lease": check_lease(lease),
-            "max_attempts": validation.integer("max_attempts", max_attempts, 1, MOST_ATTEMPTS),
+            "max_attempts": validation.integer("max_attempts", max_attempts, 1, MAX_ATTEMPTS),
             "counted": counted[0],
             "counted_again": counted[1],
         }
@@ -314,7 +314,7 @@ class AsyncDeliveryQueue(AsyncKeyedRepository[Message]):
     async def _scan(self, statement: Statement, parameters: dict[str, Any]) -> list[Claimed]:
         """Run a claim statement, then fetch any messages that it could not join, except for expired deliveries."""
         rows = await self._transaction.fetch_all(statement, parameters)
-        if lacking := claim_sql.lacking_message_ids(filterfalse(claim_sql.has_expired, rows)):
+        if lacking := claim_sql.missing_message_ids(filterfalse(claim_sql.has_expired, rows)):
             rows = await self._add_messages(rows, lacking)
         return [claim_sql.read_claimed(row) for row in rows]
 
@@ -523,7 +523,7 @@ class AsyncDeliveryQueue(AsyncKeyedRepository[Message]):
     async def _with_messages(self, statement: Statement, parameters: Parameters) -> list[Row]:
         """Fetch deliveries with their messages, using a second statement for messages that the first could not join."""
         rows = await self._transaction.fetch_all(statement, parameters)
-        return await self._add_messages(rows, claim_sql.lacking_message_ids(rows))
+        return await self._add_messages(rows, claim_sql.missing_message_ids(rows))
 
     async def _add_messages(self, rows: list[Row], lacking: list[str]) -> list[Row]:
         """Fetch the messages with the given ids, and add them to the rows of their deliveries."""

@@ -62,7 +62,7 @@ class AsyncNodeStateRepository(AsyncEntryRepository[NodeState]):
         """Return the states that have not been updated for longer than `older_than`, oldest first.
 
         Ages are measured by the database clock. The query scans the whole table, which is small compared to the
-        messages table. See the note on heartbeats in docs/schema.md.
+        messages table. See the note on heartbeats in docs/tables.md.
 
         Args:
             older_than: The minimum time since the last update, at most 1,000 years.

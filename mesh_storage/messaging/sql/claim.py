@@ -295,7 +295,7 @@ def read_delivery(row: Row, state: State | None = None) -> Delivery:
     return Delivery(message, receiver, attempts, token, leased_until, key, reason, dead_at, shown)
 
 
-def lacking_message_ids(rows: Iterable[Row]) -> list[str]:
+def missing_message_ids(rows: Iterable[Row]) -> list[str]:
     return sorted({row[_MESSAGE_ID] for row in rows if row[_BEGIN] is None})
 
 

@@ -23,7 +23,7 @@ _NEW = f"""
 # A message with receivers other than its `to_node` needs a globally unique id. Ids are not globally unique in a
 # distributed database, which therefore rejects this conflict target instead of storing deliveries and their message in
 # different shards.
-_NEW_TO_OTHERS = _NEW.replace("ON CONFLICT", "ON CONFLICT (id)")
+_NEW_TO_OTHER_RECEIVERS = _NEW.replace("ON CONFLICT", "ON CONFLICT (id)")
 # If two transactions queue the same message concurrently, the second waits for the row lock and then finds the message
 # already queued.
 _STORED = f"""
@@ -95,8 +95,8 @@ def _send_keyed(stored: str) -> dict[bool, Statement]:
 SEND = {
     (False, False): _send(_NEW),
     (True, False): _send_keyed(_NEW),
-    (False, True): _send(_NEW_TO_OTHERS),
-    (True, True): _send_keyed(_NEW_TO_OTHERS),
+    (False, True): _send(_NEW_TO_OTHER_RECEIVERS),
+    (True, True): _send_keyed(_NEW_TO_OTHER_RECEIVERS),
 }
 """Stores and queues a message, and returns no row if the id already exists.
 

@@ -90,7 +90,9 @@ def replica_arguments(settings: Settings) -> tuple[list[dict[str, Any]], bool]:
     return replicas, url.get("load_balance_hosts") == "disable"
 
 
-def session_arguments(settings: Settings, url: Mapping[str, Any], surroundings: Mapping[str, str]) -> dict[str, Any]:
+def session_arguments(
+    settings: Settings, url: Mapping[str, Any], inherited_values: Mapping[str, str]
+) -> dict[str, Any]:
     """Return the session-level connection arguments, given the URL's parameters and libpq's defaults.
 
     Raises:
@@ -99,23 +101,23 @@ def session_arguments(settings: Settings, url: Mapping[str, Any], surroundings: 
     arguments: dict[str, Any] = {"client_encoding": "UTF8"}
     seconds = max(2, math.ceil(settings.connect_timeout)) if settings.connect_timeout else 0
     for name, value in {"application_name": settings.application_name, "connect_timeout": seconds}.items():
-        inherited = None if name in settings.model_fields_set else surroundings.get(name)
+        inherited = None if name in settings.model_fields_set else inherited_values.get(name)
         arguments[name] = url.get(name, inherited or value)
     for name, keepalive in _KEEPALIVES.items():
-        arguments[name] = url.get(name, surroundings.get(name, keepalive))
+        arguments[name] = url.get(name, inherited_values.get(name, keepalive))
     check(arguments)
     timeout = str(arguments["connect_timeout"])
     if not WHOLE_NUMBER.fullmatch(timeout):
         raise ConfigurationError("invalid setting 'connect_timeout': it must be a whole number of seconds")
     arguments["connect_timeout"] = int(timeout)
     if not settings.transaction_pooling:
-        return arguments | {"options": _options(settings, url.get("options"), surroundings.get("options", ""))}
+        return arguments | {"options": _options(settings, url.get("options"), inherited_values.get("options", ""))}
     if url.get("options"):
         raise ConfigurationError(
             "invalid setting 'url': its options are set per session, which transaction_pooling rules out; "
             "set them for the role or database (ALTER ROLE ... SET), or connect directly"
         )
-    if surroundings.get("options"):
+    if inherited_values.get("options"):
         logger.warning(
             "PGOPTIONS and the options in a service file are ignored: they are set per session, which is not "
             "possible with transaction_pooling",

@@ -147,7 +147,7 @@ class _Race:
                 if not is_wanted() and all(each.is_silent for each in self._asked):
                     break
                 if self._waiting and clock.now() >= self._turn:
-                    self._ask_next()
+                    self._try_next()
                 for each in self._ready():
                     if each.proceed():
                         return self._take(each)
@@ -160,7 +160,7 @@ class _Race:
                 if each.is_silent:
                     _silent[each.key] = clock.now()
 
-    def _ask_next(self) -> None:
+    def _try_next(self) -> None:
         """Try the next address or resolve the next host name, and schedule the following connection attempt."""
         now = clock.now()
         place, *self._waiting = self._waiting

@@ -46,21 +46,21 @@ class Outage(Backoff):
     def __init__(self, passes: Callable[[MeshStorageError], bool] = is_unavailable_or_locked) -> None:
         super().__init__(first=0.05, longest=1.0)
         self._passes = passes
-        self._begun = 0.0
+        self._started_at = 0.0
 
     def pause(self, error: MeshStorageError) -> float:
         """Return the retry delay in seconds, and log the first failure of an outage. Re-raise non-transient errors."""
         if not self._passes(error):
             raise error
         if not self.failures:
-            self._begun = clock.now()
+            self._started_at = clock.now()
             self._log_begin(type(error).__name__, error.sqlstate)
         return self.next_pause()
 
     def over(self) -> None:
         """Record a successful attempt, and log the end of the outage if there was one."""
         if self.failures:
-            self._log_end(round(clock.now() - self._begun, 3))
+            self._log_end(round(clock.now() - self._started_at, 3))
             self.reset()
 
     def _log_begin(self, error: str, sqlstate: str | None) -> None:
@@ -101,7 +101,7 @@ class DependencyOutage(ConsumingOutage):
     def pause(self, error: MeshStorageError) -> float:
         """Return the delay before a message is retried: about as long as the outage has lasted, up to 30 seconds."""
         shortest = super().pause(error)
-        elapsed = min(_MAX_HANDLER_DELAY_S, clock.now() - self._begun)
+        elapsed = min(_MAX_HANDLER_DELAY_S, clock.now() - self._started_at)
         return max(shortest, with_jitter(elapsed))
 
     def _log_begin(self, error: str, sqlstate: str | None) -> None:

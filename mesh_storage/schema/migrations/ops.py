@@ -159,7 +159,7 @@ def _lock(tables: tuple[str, ...], limit_ms: int) -> None:
     except sqlalchemy.exc.DBAPIError as error:
         if not isinstance(error.orig, runner.IN_USE):
             raise
-        runner.refuse_prepared_transactions(op.get_bind(), oids)
+        runner.reject_prepared_transactions(op.get_bind(), oids)
         raise InUseError(
             f"could not lock {table}, because the transactions that use it did not end in time: {_holders(table)}"
         ) from error

@@ -144,7 +144,7 @@ def retry_while_locked(work: Callable[[], None]) -> None:
         delay = min(5.0, delay * 1.5)
 
 
-def refuse_prepared_transactions(connection: sqlalchemy.Connection, oids: Iterable[int]) -> None:
+def reject_prepared_transactions(connection: sqlalchemy.Connection, oids: Iterable[int]) -> None:
     """Raise an error if an old prepared transaction holds a lock on one of these tables, because waiting is futile."""
     prepared = rows(connection, _PREPARED_TRANSACTIONS.format(oids=numbers(oids), seconds=OLD_TRANSACTION_S))
     if prepared:

@@ -13,7 +13,7 @@ from mesh_storage.schema.sql_helpers import Connection, column, rows
 
 
 @dataclass(frozen=True, slots=True)
-class ServiceTables:
+class AppTables:
     """The application's relations. Each field maps schema-qualified names (quoted where needed) to OIDs."""
 
     tables: Mapping[str, int] = field(default_factory=dict[str, int])
@@ -27,7 +27,7 @@ class ServiceTables:
     """The application's Alembic version table, if it exists and there is at least one application table."""
 
     @classmethod
-    def find(cls, connection: Connection, names: Iterable[str]) -> ServiceTables:
+    def find(cls, connection: Connection, names: Iterable[str]) -> AppTables:
         """Return the named relations that exist and that the connection's role can grant privileges on."""
         relations = named(connection, names)
         sequences = {name: oid for _, name, oid, kind in relations if kind == "S"}
@@ -39,9 +39,9 @@ class ServiceTables:
         versions = {name: oid for _, name, oid, _ in named(connection, [FORMER_VERSION_TABLE])}
         return cls(tables, partitions, sequences | dict(used_sequences), versions)
 
-    def since(self, before: ServiceTables) -> ServiceTables:
+    def since(self, before: AppTables) -> AppTables:
         """Return the relations that are not in `before`. The version table counts as new with the first table."""
-        return ServiceTables(
+        return AppTables(
             dict(self.tables.items() - before.tables.items()),
             dict(self.partitions.items() - before.partitions.items()),
             dict(self.sequences.items() - before.sequences.items()),

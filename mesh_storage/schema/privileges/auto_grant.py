@@ -8,7 +8,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator, Sequence
 
 from mesh_storage.models.table_names import FORMER_VERSION_TABLE, GO_TABLES, TABLES, VERSION_TABLE
-from mesh_storage.schema.privileges.app_tables import ServiceTables, schemas
+from mesh_storage.schema.privileges.app_tables import AppTables, schemas
 from mesh_storage.schema.privileges.required import READER, SEQUENCES, SERVICE, Grants, clauses
 from mesh_storage.schema.sql_helpers import Connection, column, execute, literals, quoted, rows
 
@@ -70,8 +70,8 @@ def granter_for_app_tables(connection: Connection, names: Sequence[str]) -> Call
     new tables belong to, so no service role is granted anything.
     """
 
-    def look() -> tuple[ServiceTables, dict[str, bool]]:
-        existing = ServiceTables.find(connection, names)
+    def look() -> tuple[AppTables, dict[str, bool]]:
+        existing = AppTables.find(connection, names)
         roles: dict[str, bool] = dict(rows(connection, _ROLES_ON, [*(existing.tables or GO_TABLES)]))
         if not existing.tables and sum(roles.values()) > 1:
             roles = {role: writes for role, writes in roles.items() if not writes}
@@ -84,7 +84,7 @@ def granter_for_app_tables(connection: Connection, names: Sequence[str]) -> Call
         nonlocal before, roles, known
         now = {*rows(connection, _APP_TABLES)}
         created = [name for name, _ in now - known]  # Include new tables whether or not they have a model.
-        new = ServiceTables.find(connection, [*names, *created]).since(before)
+        new = AppTables.find(connection, [*names, *created]).since(before)
         for role, writes in roles.items():
             needed = new.needed(writes=writes)
             usage = [f"USAGE ON SCHEMA {name}" for name in schemas(connection, needed, closed_to=role)]

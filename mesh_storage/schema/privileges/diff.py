@@ -8,7 +8,7 @@ from dataclasses import dataclass
 
 from mesh_storage.errors import ConfigurationError
 from mesh_storage.models.table_names import FORMER_VERSION_TABLE, TABLES, VERSION_TABLE
-from mesh_storage.schema.privileges.app_tables import ServiceTables, named, schemas
+from mesh_storage.schema.privileges.app_tables import AppTables, named, schemas
 from mesh_storage.schema.privileges.required import BECOME, SEQUENCES, Grants, by_table, clauses, is_among, missing
 from mesh_storage.schema.sql_helpers import Connection, column, quoted, rows, value
 
@@ -21,7 +21,7 @@ class Relations:
 
     ours: Mapping[str, str]
     """Maps the unqualified name of each library table and sequence to its qualified name."""
-    of_service: ServiceTables
+    app_owned: AppTables
 
     @classmethod
     def find(cls, connection: Connection, namespace: str, models: Iterable[str], required: list[str]) -> Relations:
@@ -38,29 +38,32 @@ class Relations:
             raise ConfigurationError(
                 f"there is no table {not_found} among the application tables that this role can grant privileges on"
             )
-        return cls(library_relations, ServiceTables.find(connection, [*models, *required]))
+        return cls(library_relations, AppTables.find(connection, [*models, *required]))
 
 
 class Role:
     """A role to grant privileges to. It must exist and must not own the tables, whose triggers run as their owner.
 
-    `on_ours` lists the privileges that the role needs on the library tables. `writes` is True if the role writes the
+    `on_library_tables` lists the privileges that the role needs on the library tables. `writes` is True if the role
+    writes the
     application tables, False if it only reads them, and None if it does not use them.
     """
 
     def __init__(
-        self, connection: Connection, relations: Relations, name: str, on_ours: Grants, *, writes: bool | None
+        self, connection: Connection, relations: Relations, name: str, on_library_tables: Grants, *, writes: bool | None
     ) -> None:
         self._connection, self._relations, self._name = connection, relations, name
-        self._ours = [*relations.ours.values()]
+        self._library_tables = [*relations.ours.values()]
         self._anchor = relations.ours[VERSION_TABLE]
-        self._needed = {relations.ours[table]: on_ours[table] for table in on_ours if table in relations.ours}
+        self._needed = {
+            relations.ours[table]: on_library_tables[table] for table in on_library_tables if table in relations.ours
+        }
         if writes is not None:
-            self._needed |= relations.of_service.needed(writes=writes)
+            self._needed |= relations.app_owned.needed(writes=writes)
         self._is_superuser = value(connection, "SELECT rolsuper FROM pg_roles WHERE rolname = %s", name)
         if self._is_superuser is None:
             raise ConfigurationError(f"there is no role {name}; run: CREATE ROLE {quoted(name)} LOGIN")
-        if name in column(connection, _OWNERS, self._ours):
+        if name in column(connection, _OWNERS, self._library_tables):
             raise ConfigurationError(f"{name} owns the tables, so it needs no grants; name another role")
         self._grantee: str = value(connection, "SELECT quote_ident(%s)", name)
         self._by_default = column(connection, _BY_DEFAULT, self._anchor, name)
@@ -74,7 +77,7 @@ class Role:
         if self._by_default:
             yield f"ALTER DEFAULT PRIVILEGES FOR ROLE {owner} IN SCHEMA {namespace} REVOKE ALL ON TABLES FROM {grantee}"
         excess, optional = list[tuple[str, str]](), list[tuple[str, str]]()
-        for table, privilege, grantable in rows(connection, _GRANTED, [*{*self._ours, *needed}], self._name):
+        for table, privilege, grantable in rows(connection, _GRANTED, [*{*self._library_tables, *needed}], self._name):
             if not is_among(privilege, needed.get(table, ())):
                 excess.append((table, privilege))
             elif grantable:
@@ -85,7 +88,7 @@ class Role:
 
     def left_by_default(self) -> Iterator[str]:
         """Yield a REVOKE for privileges that default privileges granted on tables not known to be the application's."""
-        known, privileges = [*self._ours, *self._relations.of_service.tables], self._by_default
+        known, privileges = [*self._library_tables, *self._relations.app_owned.tables], self._by_default
         if privileges and (
             other_tables := column(
                 self._connection, _GRANTED_BY_DEFAULT, self._name, self._anchor, known, privileges, known
@@ -112,7 +115,7 @@ class Role:
         else:
             wanted = [f"{privilege} {table}" for table in needed for privilege in needed[table]]
             excess = clauses(
-                by_table(rows(connection, _EXCESS_PRIVILEGES, tables=self._ours, role=role, wanted=wanted))
+                by_table(rows(connection, _EXCESS_PRIVILEGES, tables=self._library_tables, role=role, wanted=wanted))
             )
             excess += ["CREATE ON the schema"] if creates else []
         if excess:

@@ -58,7 +58,7 @@ class CommitPoller:
                 with acquire(_POLL_OPTIONS) as transaction:
                     (row,) = transaction.fetch_all(_POLL)
                 self._latest = PollResult(polled_at, *row)
-        except MeshStorageError as error:  # each waiter now runs its own query, and handles any error there
+        except MeshStorageError as error:  # Each waiter now runs its own query, and handles any error there.
             logger.debug("commit poll failed", exc_info=error)
         finally:
             self._lock.release()

@@ -21,7 +21,7 @@ T = TypeVar("T")
 
 
 class Paginator(Generic[T]):
-    """A listing by keyset pagination: each page or batch is one statement that starts after the last key."""
+    """Keyset pagination. Each page or batch is fetched by one statement that starts after the previous sort key."""
 
     def __init__(
         self,
@@ -30,9 +30,10 @@ class Paginator(Generic[T]):
         position: Callable[[Row], Position] = itemgetter(slice(1)),
         *shapes: tuple[type[str | int], ...],
     ) -> None:
-        """Initialize with functions that fetch rows, load items, and return a sort key, by default the first column.
+        """Initialize the paginator with functions that fetch rows, load items and extract a row's sort key.
 
-        The last are the types of a sort key, and of those of earlier cursors.
+        The sort key defaults to the first column. `shapes` lists the accepted sort key types, including those of older
+        cursors.
         """
         self._fetch = fetch
         self._load = load
@@ -43,11 +44,11 @@ class Paginator(Generic[T]):
         """Return up to `limit` rows after the cursor `after`."""
         validation.integer("limit", limit, 1, MAX_ROWS)
         rows = self._fetch(None if after is None else decode(after, *self._shapes), limit + 1)
-        following = encode(self._position(rows[limit - 1])) if len(rows) > limit else None
-        return Page(list(self._load(rows[:limit])), following)
+        next_cursor = encode(self._position(rows[limit - 1])) if len(rows) > limit else None
+        return Page(list(self._load(rows[:limit])), next_cursor)
 
     def stream(self, batch_size: int) -> Generator[T, None, None]:
-        """Yield all rows, with at most `batch_size` in memory and nothing open on the server between batches."""
+        """Yield all rows in batches of `batch_size`. No server-side cursor stays open between batches."""
         validation.integer("batch_size", batch_size, 1, MAX_ROWS)
         return self._rows(batch_size)
 
@@ -62,7 +63,7 @@ class Paginator(Generic[T]):
 
 
 class Repository(Generic[M]):
-    """One kind of aggregate in the database, for the lifetime of its unit of work."""
+    """Access to one model's table for the lifetime of a unit of work."""
 
     _aggregate: TableStatements[M]
 
@@ -82,9 +83,9 @@ class Repository(Generic[M]):
         return row[0]
 
     def _is_single_server(self) -> bool:
-        """Return whether this is one server, on which a statement may be about several receivers or nodes.
+        """Return whether the database is not distributed, so that one statement may span several receivers or nodes.
 
-        Asked once a connection: a distributed database refuses such a statement.
+        A distributed database rejects such statements. The result is cached per connection.
         """
         connection = self._transaction.connection
         if connection.is_distributed is None:
@@ -93,7 +94,7 @@ class Repository(Generic[M]):
 
 
 class KeyedRepository(Repository[M]):
-    """A kind of aggregate with a string as its primary key."""
+    """A repository for a model with a string primary key."""
 
     def find(self, key: str) -> M | None:
         """Return the entry with this key, or None."""
@@ -105,7 +106,7 @@ class KeyedRepository(Repository[M]):
         """Return the entry with this key.
 
         Raises:
-            NotFoundError: There is none.
+            NotFoundError: No entry has this key.
         """
         aggregate = self._aggregate
         rows = self._transaction.fetch_all(aggregate.select, {"key": aggregate.check_key.one(key)})
@@ -117,7 +118,7 @@ class KeyedRepository(Repository[M]):
         """Delete the entry with this key.
 
         Raises:
-            NotFoundError: There is none.
+            NotFoundError: No entry has this key.
         """
         if not self._transaction.execute(self._aggregate.delete, {"key": self._aggregate.check_key.one(key)}):
             raise NotFoundError(self._aggregate.name, key)
@@ -131,7 +132,7 @@ class KeyedRepository(Repository[M]):
         return self._by_key().stream(batch_size)
 
     def count(self) -> int:
-        """Return the exact number of entries, which takes a full scan."""
+        """Return the exact number of entries. This requires a full table scan."""
         return int(self._fetch_value(self._aggregate.count))
 
     def _by_key(self) -> Paginator[M]:

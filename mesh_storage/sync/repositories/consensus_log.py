@@ -25,13 +25,13 @@ from mesh_storage.tables import validation
 from mesh_storage.tables.sql import TableStatements
 
 _NAME_LENGTH = 255
-_BROKEN = 1000
-_SWEPT = 10_000
-"""Compacted entries that a call deletes at most; `maintain` deletes those that are left."""
+_MAX_VIOLATIONS = 1000
+_MAX_DELETED = 10_000
+"""The maximum number of compacted entries that one call deletes. `maintain` deletes the rest."""
 
 
 class ConsensusLogRepository(Repository[LogEntry]):
-    """The repository of the consensus log: that of the group "", or of another group."""
+    """The Raft log of one group. The default group is named ""."""
 
     _aggregate = TableStatements(LogEntry)
 
@@ -41,16 +41,16 @@ class ConsensusLogRepository(Repository[LogEntry]):
         self._log = raft_sql.GROUPS if group else raft_sql.SEED
 
     def hard_state(self) -> HardState:
-        """Return the hard state and the ends of the log, without reading an entry."""
+        """Return the hard state and the log boundaries, without reading any entry."""
         return (self._state()).public()
 
     def vote(self, term: int, candidate: str) -> None:
-        """Vote for a candidate (1 to 255 characters) in a term; the same vote again changes nothing.
+        """Record a vote for a candidate (1 to 255 characters) in a term. Repeating the same vote has no effect.
 
-        Term and vote are durable once the unit of work is committed: answer the candidate only then.
+        The term and vote become durable when the unit of work commits. Do not reply to the candidate before then.
 
         Raises:
-            ConflictError: The term is over, or another candidate got the vote in it.
+            ConflictError: `term` is older than the current term, or the vote in this term went to another candidate.
         """
         validation.integer("term", term, 0)
         validation.text("candidate", candidate, _NAME_LENGTH)
@@ -62,7 +62,7 @@ class ConsensusLogRepository(Repository[LogEntry]):
         self._save(state, state._replace(term=term, vote=candidate))
 
     def advance_commit(self, index: int) -> None:
-        """Note that the entries up to an index are committed; a lower one than the commit index changes nothing.
+        """Advance the commit index to `index`. An index below the current commit index has no effect.
 
         Raises:
             ConflictError: The log ends before this index.
@@ -74,10 +74,10 @@ class ConsensusLogRepository(Repository[LogEntry]):
         self._save(state, state._replace(commit_index=max(index, state.commit_index)))
 
     def term(self, index: int) -> int:
-        """Return the term of an entry, or of `snapshot_index`, without reading an entry.
+        """Return the term of the entry at `index`, which may be `snapshot_index`, without reading the entry's payload.
 
         Raises:
-            NotFoundError: The log has no entry at this index, or no longer.
+            NotFoundError: The log has no entry at this index, or the entry was compacted.
         """
         row = self._fetch_row(self._log.term, index=validation.integer("index", index))
         if row is not None:
@@ -88,10 +88,10 @@ class ConsensusLogRepository(Repository[LogEntry]):
         return state.snapshot_term
 
     def compact(self, index: int) -> None:
-        """Take the entries up to an index, inclusive, out of the log; nothing changes if they are out already.
+        """Remove the entries up to and including `index` from the log. Entries that are already compacted are ignored.
 
-        Nobody sees them from the commit on. A call deletes up to 10,000 of them, and `maintain` those that are left;
-        appends do not wait for it.
+        The entries become invisible when the unit of work commits. One call deletes up to 10,000 rows, and `maintain`
+        deletes the rest. The deletion does not block appends.
 
         Raises:
             ConflictError: The entry at this index is not committed.
@@ -101,7 +101,7 @@ class ConsensusLogRepository(Repository[LogEntry]):
         if index > state.commit_index:
             raise ConflictError(f"entry {index} is not committed: the commit index is {state.commit_index}")
         end = max(index, state.snapshot_index)
-        self._execute(self._log.sweep, end=end - 1, limit=_SWEPT)
+        self._execute(self._log.sweep, end=end - 1, limit=_MAX_DELETED)
         self._begin_after(index)
 
     def snapshot(self) -> Snapshot | None:
@@ -110,20 +110,21 @@ class ConsensusLogRepository(Repository[LogEntry]):
         return None if row is None else Snapshot(*row)
 
     def install_snapshot(self, index: int, term: int, data: bytes) -> None:
-        """Store a snapshot of up to 256 MiB, and take the entries that are in it out of the log.
+        """Store a snapshot of up to 256 MiB, and remove the entries that it covers from the log.
 
-        It may be the group's own or that of a leader. Entries behind `index` stay if the log has the entry at `index`
-        with this term; otherwise they go as well (Raft, section 7).
+        The snapshot may be created locally or received from a leader. Entries after `index` are kept if the log has an
+        entry at `index` with this term. Otherwise they are removed too (Raft paper, section 7).
 
         Raises:
-            ConflictError: It is older than `snapshot_index`, or the log has a committed entry of another term there.
+            ConflictError: `index` is lower than `snapshot_index`, or the committed entry at `index` has a different
+                term.
         """
         validation.integer("index", index, 1)
         validation.integer("term", term, 0)
         validation.content("data", data)
         state = self._lock()
         if index < state.snapshot_index:
-            raise ConflictError(f"the snapshot of index {index} is older than that of index {state.snapshot_index}")
+            raise ConflictError(f"the snapshot at index {index} is older than the one at index {state.snapshot_index}")
         stored_term = self._term(index, state)
         if index <= state.commit_index and stored_term not in (None, term):
             raise ConflictError(f"the committed entry {index} is of term {stored_term}, not {term}")
@@ -136,14 +137,14 @@ class ConsensusLogRepository(Repository[LogEntry]):
             changed = changed._replace(term=term, vote=None)
         self._save(state, changed)
         self._execute(raft_sql.KEEP_SNAPSHOT, index=index, term=term, snapshot=data)
-        self._execute(self._log.sweep, end=index, limit=_SWEPT)
+        self._execute(self._log.sweep, end=index, limit=_MAX_DELETED)
 
     def verify(self) -> list[str]:
-        """Return each broken invariant of the log by name and index, up to 1,000; none for a sound log.
+        """Check the log's invariants, and return up to 1,000 violations by name and index (none for a valid log).
 
-        It reads the index and term of every entry, a million in about a second.
+        The check reads the index and term of every entry, at about a million entries per second.
         """
-        faults = self._transaction.fetch_all(self._log.verify, {"group": self._group, "limit": _BROKEN})
+        faults = self._transaction.fetch_all(self._log.verify, {"group": self._group, "limit": _MAX_VIOLATIONS})
         return [broken(*row) for row in faults]
 
     def group(self, name: str) -> ConsensusLogRepository:
@@ -151,18 +152,18 @@ class ConsensusLogRepository(Repository[LogEntry]):
         return ConsensusLogRepository(self._transaction, name)
 
     def groups(self) -> list[str]:
-        """Return the names of all groups in the database, with "" as the first one."""
+        """Return the names of all groups in the database, starting with the default group ""."""
         return [name for (name,) in self._transaction.fetch_all(raft_sql.ALL_GROUPS)]
 
     def append(self, term: int, index: int, entry: JSON | bytes) -> LogEntry:
-        """Append an entry after the last index; appending the same entry again has no effect.
+        """Append an entry after the last index. Appending the same entry again has no effect.
 
-        Terms start at 0, indexes at 1; both end at 2**63 - 1. An empty log may start at any index, unless it was
+        Terms range from 0 and indexes from 1, both up to 2**63 - 1. An empty log may start at any index, unless it was
         compacted.
 
         Raises:
             ConflictError: This index holds a different entry, the index leaves a gap, or the term is lower than the
-                last.
+                last entry's term.
         """
         new, stored = entry_encoding.one(term, index, entry)
         data = new.data[0] if new.data else None
@@ -173,10 +174,13 @@ class ConsensusLogRepository(Repository[LogEntry]):
         return self.get(index)
 
     def append_many(self, entries: Iterable[LogEntry | tuple[int, int, JSON | bytes]]) -> None:
-        """Append entries, or (term, index, entry) tuples, with consecutive indexes; existing ones must be identical.
+        """Append entries, or (term, index, entry) tuples, with consecutive indexes.
+
+        Entries that already exist in the log must be identical.
 
         Raises:
-            ConflictError: As for `append`.
+            ConflictError: An index holds a different entry, the indexes leave a gap, or a term is lower than the last
+                entry's term.
         """
         new = entry_encoding.many(entries)
         if new is not None and self._extend(new) is None:
@@ -190,21 +194,22 @@ class ConsensusLogRepository(Repository[LogEntry]):
         entries: Iterable[LogEntry | tuple[int, int, JSON | bytes]],
         commit_index: int = 0,
     ) -> HardState:
-        """Do what a leader asks of a follower (Raft, 5.3), in one statement, and return the state after it.
+        """Apply a leader's AppendEntries request (Raft paper, section 5.3) in one statement, and return the new state.
 
-        Entries that the log has with the same term stay. From the first one of another term on, the log is replaced.
-        The stored term becomes `term`, and the commit index that of the leader, as far as its entries reach.
+        Existing entries with a matching term are kept. The log is replaced from the first entry whose term differs. The
+        stored term becomes `term`. The commit index advances to the leader's commit index, but not beyond the last of
+        `entries`.
 
         Args:
-            term: The term of the leader.
-            previous_index: The index before the first entry; 0 if that is the first of all.
-            previous_term: The term of the entry there; 0 for index 0.
-            entries: Entries, or (term, index, entry) tuples, with consecutive indexes; none for a heartbeat.
+            term: The leader's term.
+            previous_index: The index that precedes the first of `entries`, or 0 at the start of the log.
+            previous_term: The term of the entry at `previous_index`, or 0 for index 0.
+            entries: Entries, or (term, index, entry) tuples, with consecutive indexes. Pass no entries for a heartbeat.
             commit_index: The leader's commit index.
 
         Raises:
-            ConflictError: The term is over, the log has no entry of `previous_term` at `previous_index`, or an entry
-                contradicts a committed one. Nothing was changed.
+            ConflictError: `term` is older than the current term, the log has no entry with `previous_term` at
+                `previous_index`, or an entry conflicts with a committed entry. Nothing was changed.
         """
         validation.integer("term", term, 0)
         validation.integer("previous_index", previous_index, 0)
@@ -212,13 +217,13 @@ class ConsensusLogRepository(Repository[LogEntry]):
         validation.integer("commit_index", commit_index, 0)
         new = entry_encoding.many(entries, after=previous_index) or NewEntries(previous_index + 1, [], [], [])
         if new.terms and not previous_term <= new.terms[0] <= new.terms[-1] <= term:
-            raise ConflictError(f"the terms of the entries must be from {previous_term} to that of the leader, {term}")
+            raise ConflictError(f"entry terms must be between {previous_term} and the leader's term, {term}")
         parameters = {**new.parameters(), "leader_term": term, "previous_term": previous_term}
         row = self._write(self._log.follow, **parameters, commit_index=commit_index)
-        if row is None or not row[0]:  # the group is new, or another has written meanwhile
+        if row is None or not row[0]:  # The group is new, or another transaction wrote to it concurrently.
             self._lock()
             row = self._write(self._log.follow, **parameters, commit_index=commit_index)
-        assert row is not None, "the group is there"
+        assert row is not None, "the group exists"
         _, is_allowed, follows, cut_from, *state = row
         stored = StoredState(*state)
         if is_allowed:
@@ -227,7 +232,7 @@ class ConsensusLogRepository(Repository[LogEntry]):
             raise ConflictError(f"term {term} is over: the group is in term {stored.term}")
         if not follows:
             raise ConflictError(f"the log has no entry of term {previous_term} at index {previous_index}")
-        raise ConflictError(f"entry {cut_from} is committed, with another term")
+        raise ConflictError(f"entry {cut_from} is committed with a different term")
 
     def find(self, index: int) -> LogEntry | None:
         """Return the entry at this index, or None."""
@@ -238,7 +243,7 @@ class ConsensusLogRepository(Repository[LogEntry]):
         """Return the entry at this index.
 
         Raises:
-            NotFoundError: There is none.
+            NotFoundError: The log has no entry at this index.
         """
         entry = self.find(index)
         if entry is None:
@@ -248,8 +253,8 @@ class ConsensusLogRepository(Repository[LogEntry]):
     def range(self, start: int, end: int, *, max_bytes: int | None = None) -> list[LogEntry]:
         """Return the existing entries from index `start` to index `end`, inclusive, in index order.
 
-        With `max_bytes`, it returns the first ones that have no more bytes together, JSON as PostgreSQL writes it, but
-        at least one.
+        With `max_bytes`, return only the leading entries whose total size fits, but always at least one entry. The size
+        of a JSON entry is the length of PostgreSQL's text output.
         """
         between = {"start": validation.integer("start", start), "end": validation.integer("end", end)}
         if max_bytes is None:
@@ -273,13 +278,13 @@ class ConsensusLogRepository(Repository[LogEntry]):
         return 0 if state.is_empty else state.last_term
 
     def delete_range(self, start: int, end: int) -> int:
-        """Delete the entries from index `start` to index `end`, inclusive, and return their number.
+        """Delete the entries from index `start` to index `end`, inclusive, and return how many were deleted.
 
-        The range must be a prefix of the log (after a snapshot) or a suffix (after a conflict); it may extend beyond
-        the log. Appends do not wait while a prefix is deleted, only for the commit.
+        The range must be a prefix of the log (after a snapshot) or a suffix (after a conflict), and may extend beyond
+        the log. Deleting a prefix blocks appends only from the end of the deletion until the commit.
 
         Raises:
-            ConflictError: The suffix has committed entries, or the prefix others.
+            ConflictError: The suffix contains committed entries, or the prefix contains uncommitted entries.
             InvalidInputError: The range would leave a gap.
         """
         validation.integer("start", start)
@@ -302,7 +307,8 @@ class ConsensusLogRepository(Repository[LogEntry]):
             return self._delete_end(state, max(start, first))
         if state.commit_index and (start > first or end > state.commit_index):
             raise ConflictError(
-                f"the entries up to {state.commit_index} are committed: delete them from the beginning, without others"
+                f"the entries up to {state.commit_index} are committed: delete them only as a prefix, without "
+                "uncommitted entries"
             )
         deleted = self._execute(self._log.delete, start=first, end=end - 1)
         self._begin_after(end)
@@ -318,32 +324,33 @@ class ConsensusLogRepository(Repository[LogEntry]):
         return StoredState(*row)
 
     def _lock(self) -> StoredState:
-        """Keep other writers of the group out until the unit of work ends, and return its state, which its row has."""
+        """Lock the group's row against other writers until the unit of work ends, and return the group's state."""
         if self._fetch_row(raft_sql.LOCK) is None:
             self._execute(raft_sql.CREATE)
-            if self._fetch_row(raft_sql.LOCK) is None:  # nor did another create it
+            # The row is still missing, so no concurrent transaction created it either.
+            if self._fetch_row(raft_sql.LOCK) is None:
                 raise MeshStorageError(
-                    f"the term and vote of group {self._group!r} are lost: let a new server take the place of this one"
+                    f"the term and vote of group {self._group!r} are lost: replace this Raft server with a new one"
                 )
         state = self._state()
         return self._save(state, state._replace(is_known=True))
 
     def _save(self, state: StoredState, changed: StoredState) -> StoredState:
-        """Write a locked state if it has changed, and return it."""
+        """Write the state of a locked group if it has changed, and return the new state."""
         if changed == state:
             return state
         self._execute(raft_sql.SAVE, **changed._asdict())
         return changed._replace(version=changed.version + 1)
 
     def _begin_after(self, index: int) -> None:
-        """Let the log begin after an index, whose entry is still there."""
+        """Move the start of the log to just after `index`. The entry at `index` must still exist."""
         state = self._lock()
         if state.snapshot_index < index <= state.last_index:
             term = self._term(index, state)
             self._save(state, state._replace(snapshot_index=index, snapshot_term=term))
 
     def _term(self, index: int, state: StoredState) -> int | None:
-        """Return the term of an entry or of the boundary; None if there is none, or it is unknown."""
+        """Return the term of an entry or of the snapshot boundary, or None if it is missing or unknown."""
         if index == state.last_index:
             return state.last_term
         if index <= state.snapshot_index:
@@ -358,25 +365,26 @@ class ConsensusLogRepository(Repository[LogEntry]):
         return self._transaction.execute(statement, {"group": self._group, **parameters})
 
     def _delete_end(self, state: StoredState, start: int) -> int:
-        """Delete the entries of a locked log from an index on."""
-        left = state._replace(last_index=start - 1, last_term=self._term(start - 1, state) or 0)
-        if left.is_empty and not state.commit_index:  # it may begin anywhere
-            left = left._replace(snapshot_index=0, snapshot_term=0, last_index=0, last_term=0)
-        self._save(state, left)
+        """Delete the entries from index `start` to the end of a locked log."""
+        remaining = state._replace(last_index=start - 1, last_term=self._term(start - 1, state) or 0)
+        if remaining.is_empty and not state.commit_index:  # An empty log may restart at any index.
+            remaining = remaining._replace(snapshot_index=0, snapshot_term=0, last_index=0, last_term=0)
+        self._save(state, remaining)
         return self._execute(self._log.delete, start=start, end=state.last_index)
 
     def _extend(self, new: NewEntries) -> Row | None:
-        """Append entries behind the last one; return the time, or None if they do not follow it."""
+        """Append entries after the last entry. Return the creation time, or None if they do not directly follow it."""
         return self._write(self._log.extend, **new.parameters(), new_first_term=new.terms[0])
 
     def _write(self, statement: Statement, **parameters: object) -> Row | None:
         try:
             return self._fetch_row(statement, **parameters)
-        except AlreadyExistsError as error:  # an earlier release or another service, which lock nothing
+        # The other writer is an earlier release or another service, which does not lock the group.
+        except AlreadyExistsError as error:
             raise ConflictError("another service appended to the log concurrently", retryable=True) from error
 
     def _append_slowly(self, new: NewEntries) -> None:
-        """Append to a new group or over existing entries, or raise the conflict."""
+        """Handle the slow cases of an append: a new group, an overlap with existing entries, or a conflict."""
         state = self._lock()
         first, last = state.snapshot_index + 1, state.last_index
         if last and new.first_index > last + 1:
@@ -391,7 +399,7 @@ class ConsensusLogRepository(Repository[LogEntry]):
             return
         if rest.terms[0] < state.last_term:
             raise ConflictError(f"term {rest.terms[0]} is lower than the term {state.last_term} of the last entry")
-        if not last and rest.first_index > 1:  # what was before it is unknown
+        if not last and rest.first_index > 1:  # The term of the preceding entry is unknown.
             before = rest.first_index - 1
             self._save(state, state._replace(snapshot_index=before, snapshot_term=None, last_index=before))
         if self._extend(rest) is None:
@@ -401,9 +409,9 @@ class ConsensusLogRepository(Repository[LogEntry]):
         return self._entries(self._transaction.fetch_all(statement, {"group": self._group, **parameters}))
 
     def _entries(self, rows: list[Row]) -> list[LogEntry]:
-        """Return the entries of rows, those of bytes as bytes."""
+        """Load entries from rows, keeping binary payloads as bytes."""
         entries = list(self._aggregate.load.many(rows))
-        data = [row[-1] for row in rows]  # the last column
+        data = [row[-1] for row in rows]  # The binary payload is the last column.
         if data.count(None) < len(data):
             for entry, content in zip(entries, data, strict=True):
                 if content is not None:

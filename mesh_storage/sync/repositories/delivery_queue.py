@@ -25,7 +25,7 @@ from mesh_storage.messaging.sql.outcomes import Result
 from mesh_storage.messaging.sql.store import CREATED_AT
 from mesh_storage.messaging.types import (
     LEASE,
-    MOST_ATTEMPTS,
+    MAX_ATTEMPTS,
     Backlog,
     Claims,
     Delivery,
@@ -46,7 +46,7 @@ from mesh_storage.util import clock
 from mesh_storage.util.backoff import with_jitter
 from mesh_storage.util.durations import Duration
 
-_SWEPT = 10_000
+_SWEEP_LIMIT = 10_000
 """The maximum number of deliveries that one sweep for expired, orphaned or exhausted deliveries examines."""
 
 
@@ -63,49 +63,54 @@ class DeliveryQueue(KeyedRepository[Message]):
         lease: Duration = LEASE,
         max_attempts: int = 10,
     ) -> list[Delivery]:
-        """Claim up to `limit` (at most 10,000) deliveries that are due, those that have been due for longest first.
+        """Claim up to `limit` (at most 10,000) due deliveries, earliest due time first.
 
-        From the commit on, nobody else gets them until the lease is over. One that was claimed `max_attempts` times and
-        never acknowledged is set aside as dead instead. `receiver` may be up to 10,000 names, which cost one statement
-        as well; in a distributed database, one for each of them that gets something. A claim never waits for a row
+        After the commit, no other worker can claim these deliveries until their leases expire. A delivery that was
+        already claimed `max_attempts` times without being acknowledged is dead-lettered instead.
+
+        `receiver` is one name or up to 10,000 names. Claiming for several receivers still takes one statement, except
+        in a distributed database, where it takes one per receiver with due deliveries. A claim never waits for a row
         lock: it skips the deliveries and ordering keys that other transactions have locked.
 
         Raises:
-            InvalidInputError: An argument is invalid; names it.
+            InvalidInputError: An argument is invalid. The error names the argument.
         """
         claimed = self._claim_for(check_receivers("receiver", receiver), limit, lease, max_attempts, (1, 1))
         return [each.delivery for each in claimed]
 
     def ack(self, deliveries: Claims, *, receiver: str | None = None, result: bytes | None = None) -> bool:
-        """Acknowledge deliveries, which are then done; in the unit of work of their effects, so that these happen once.
+        """Acknowledge deliveries as processed.
 
-        Returns False if nothing has changed, as when an answer comes a second time: then leave out its effects.
+        Call this in the same unit of work as the deliveries' effects, so that the effects are committed only once.
+        Returns False if nothing changed, for example when the same result is acknowledged a second time. In that case,
+        do not apply the effects again.
 
         Args:
-            deliveries: One or several, or their receipts.
+            deliveries: One or several deliveries, or their receipts.
             receiver: The receiver that the deliveries must belong to. Pass it with receipts, which can be forged.
-            result: The answer, up to 256 MiB, which `results` lists. With it, the same call again succeeds.
+            result: A result of up to 256 MiB, which `results` returns. With a result, repeating the same call succeeds.
 
         Raises:
-            ConflictError: A lease was lost: it is over, or another has claimed it since. Or it is another receiver's,
-                or was acknowledged with another result. The unit of work can only be rolled back.
-            InvalidInputError: An argument is invalid; names it.
+            ConflictError: A lease expired or another worker claimed the delivery, a delivery does not belong to
+                `receiver`, or a delivery was acknowledged with a different result. The unit of work must be rolled
+                back.
+            InvalidInputError: An argument is invalid. The error names the argument.
         """
-        answer = None if result is None else validation.content("result", result)
+        checked_result = None if result is None else validation.content("result", result)
         groups, has_changed = self._group_for_statement(deliveries, receiver), False
-        if answer is not None:
+        if checked_result is not None:
             self._transaction.require_transaction()
         for group in groups:
             held = self._acknowledge(group)
             has_changed = has_changed or bool(held)
-            self._settled(held if answer is None else self._record_results(held, group, answer), group)
+            self._settled(held if checked_result is None else self._record_results(held, group, checked_result), group)
         return has_changed
 
     def nack(self, deliveries: Claims, *, delay: Duration | None = None, receiver: str | None = None) -> None:
-        """Give deliveries back, to be delivered again after a delay.
+        """Requeue deliveries, so that they are delivered again after a delay.
 
-        Without one, they wait for 1 s after the first attempt, twice as long after each further one and at most 5
-        minutes, minus up to half of that at random.
+        By default, the delay is 1 s after the first attempt and doubles with each further attempt, up to 5 minutes.
+        Random jitter then shortens the default delay by up to half.
 
         Args:
             deliveries: One or several deliveries, or their receipts.
@@ -114,7 +119,7 @@ class DeliveryQueue(KeyedRepository[Message]):
 
         Raises:
             ConflictError: A lease was lost, as for `ack`, or a delivery does not belong to `receiver`.
-            InvalidInputError: An argument is invalid; names it.
+            InvalidInputError: An argument is invalid. The error names the argument.
         """
         fixed = None if delay is None else check_delay(delay)
         for group in self._group_for_statement(deliveries, receiver):
@@ -124,7 +129,7 @@ class DeliveryQueue(KeyedRepository[Message]):
                 self._settle(settle_sql.NACK, group, delay=fixed)
 
     def extend(self, deliveries: Claims, lease: Duration, *, receiver: str | None = None) -> list[Delivery]:
-        """Let the leases of deliveries last for `lease` from now, and return the deliveries with their new end.
+        """Extend the leases to `lease` from now, and return the deliveries with their new `leased_until`.
 
         Args:
             deliveries: One or several deliveries, or their receipts.
@@ -133,7 +138,7 @@ class DeliveryQueue(KeyedRepository[Message]):
 
         Raises:
             ConflictError: A lease was lost, as for `ack`, or a delivery does not belong to `receiver`.
-            InvalidInputError: An argument is invalid; names it.
+            InvalidInputError: An argument is invalid. The error names the argument.
         """
         extended: list[Delivery] = []
         for group in self._group_for_statement(deliveries, receiver):
@@ -146,7 +151,9 @@ class DeliveryQueue(KeyedRepository[Message]):
         return extended
 
     def bury(self, deliveries: Claims, reason: str, *, receiver: str | None = None) -> None:
-        """Set deliveries aside as dead, for a reason of up to 10,000 characters; a key stays held by one.
+        """Dead-letter the deliveries, recording `reason` (at most 10,000 characters).
+
+        A dead delivery continues to block later messages with the same receiver and key.
 
         Args:
             deliveries: One or several deliveries, or their receipts.
@@ -155,7 +162,7 @@ class DeliveryQueue(KeyedRepository[Message]):
 
         Raises:
             ConflictError: A lease was lost, as for `ack`, or a delivery does not belong to `receiver`.
-            InvalidInputError: An argument is invalid; names it.
+            InvalidInputError: An argument is invalid. The error names the argument.
         """
         for group in self._group_for_statement(deliveries, receiver):
             self._settle(settle_sql.BURY, group, reason=check_reason(reason))
@@ -169,30 +176,32 @@ class DeliveryQueue(KeyedRepository[Message]):
         after: str | None = None,
         limit: int = 100,
     ) -> Page[Delivery]:
-        """Return up to `limit` (at most 10,000) open deliveries in the order of sending, starting after a cursor.
+        """Return a page of unacknowledged deliveries, in the order in which they were sent.
 
         Args:
-            receiver: Whose; everybody's if None.
-            state: Only those that are `due`, `delayed`, `leased`, `waiting` behind another one of their key, or `dead`.
-            newest_first: Whether those that were sent last come first.
-            after: The cursor of a page in the same order.
-            limit: How many.
+            receiver: The receiver whose deliveries to list, or None for all receivers.
+            state: List only deliveries in this state: `due`, `delayed`, `leased`, `waiting` (for an earlier delivery
+                with the same key) or `dead`.
+            newest_first: Whether to list the most recently sent deliveries first.
+            after: The cursor from a previous page with the same sort order.
+            limit: The maximum number of deliveries to return, up to 10,000.
 
         Raises:
-            InvalidInputError: An argument is invalid; names it.
+            InvalidInputError: An argument is invalid. The error names the argument.
         """
         begin, forms = backlog_sql.listing(state, of_one=receiver is not None, newest_first=newest_first)
         return self._in_order(forms, receiver, begin, backlog_sql.read_open).page(after, limit)
 
     def dead(self, receiver: str | None = None, *, after: str | None = None, limit: int = 100) -> Page[Delivery]:
-        """Return up to `limit` (at most 10,000) dead deliveries, by receiver and in the order of sending."""
+        """Return up to `limit` (at most 10,000) dead deliveries, ordered by receiver and then by send order."""
         forms = backlog_sql.DEAD_OF_ALL if receiver is None else backlog_sql.DEAD
         return self._in_order(forms, receiver, 0, claim_sql.read_delivery).page(after, limit)
 
     def results(self, message_id: str, *, after: str | None = None, limit: int = 100) -> Page[Result]:
-        """Return what became of a message for up to `limit` (at most 10,000) receivers, by their names.
+        """Return the outcome of a message for up to `limit` (at most 10,000) receivers, ordered by receiver name.
 
-        Not listed are those who acknowledged it without a result, and cancelled deliveries; nobody if it is deleted.
+        Cancelled deliveries and deliveries that were acknowledged without a result are not listed. The page is empty if
+        the message was deleted.
         """
         message_id = self._aggregate.check_key.one(message_id)
         stored = self._transaction.fetch_one(CREATED_AT, {"id": message_id})
@@ -201,7 +210,7 @@ class DeliveryQueue(KeyedRepository[Message]):
             if stored is None:
                 return []
             parameters = {"message_id": message_id, "after": position[0] if position else "", "limit": number}
-            # In this order, one that is settled between the two is in both.
+            # Query unsettled deliveries first, so that a delivery settled between the two queries is not missed.
             rows = self._transaction.fetch_all(outcomes.OPEN, parameters)
             rows += self._transaction.fetch_all(outcomes.SETTLED, {**parameters, "stored_at": stored[0]})
             return [row for _, row in sorted({row[0]: row for row in rows}.items())][:number]
@@ -209,9 +218,9 @@ class DeliveryQueue(KeyedRepository[Message]):
         return Paginator(fetch, lambda rows: starmap(Result, rows)).page(after, limit)
 
     def redrive(self, receiver: str, ids: Iterable[str] | None = None) -> int:
-        """Queue dead deliveries of a receiver anew, with no attempt made: all, or those of some messages.
+        """Requeue a receiver's dead-lettered deliveries with their attempts reset, and return how many were requeued.
 
-        Returns how many there were.
+        If `ids` is given, only the deliveries of those messages are requeued.
         """
         parameters: dict[str, object] = {"receiver": check_receiver("receiver", receiver)}
         if ids is None:
@@ -220,7 +229,7 @@ class DeliveryQueue(KeyedRepository[Message]):
         return self._transaction.execute(backlog_sql.REDRIVE, parameters)
 
     def backlog(self, receiver: str | None = None) -> Backlog:
-        """Count the deliveries of a receiver, or of all, that are not acknowledged yet."""
+        """Count the unacknowledged deliveries of one receiver, or of all receivers."""
         parameters = {} if receiver is None else {"receiver": check_receiver("receiver", receiver)}
         (row,) = self._transaction.fetch_all(
             backlog_sql.BACKLOG_OF_ALL if receiver is None else backlog_sql.BACKLOG, parameters
@@ -230,10 +239,10 @@ class DeliveryQueue(KeyedRepository[Message]):
     def _claim_for(
         self, receivers: list[str], limit: int, lease: Duration, max_attempts: int, counted: tuple[int, int]
     ) -> list[Claimed]:
-        """Claim; `counted` is what is added to the attempts of a queued delivery, and of one whose lease has lapsed."""
+        """Claim deliveries. `counted` gives the attempt increments for a queued delivery and for an expired lease."""
         parameters = {
             "lease": check_lease(lease),
-            "max_attempts": validation.integer("max_attempts", max_attempts, 1, MOST_ATTEMPTS),
+            "max_attempts": validation.integer("max_attempts", max_attempts, 1, MAX_ATTEMPTS),
             "counted": counted[0],
             "counted_again": counted[1],
         }
@@ -245,67 +254,70 @@ class DeliveryQueue(KeyedRepository[Message]):
         return self._claim_one_by_one(receivers, limit, parameters)
 
     def _claim_one_by_one(self, receivers: list[str], limit: int, parameters: dict[str, Any]) -> list[Claimed]:
-        """Claim for several receivers by a statement for each that gets something."""
+        """Claim for several receivers, with one statement for each receiver that has due deliveries."""
         claimed: list[Claimed] = []
-        for ahead in (0, claim_sql.AHEAD, 2 * MAX_ROWS):  # others may be claiming the first ones
-            looked_at = limit + ahead
-            due = self._transaction.fetch_all(claim_sql.DUE_BY_RECEIVER, {"receiver": receivers, "limit": looked_at})
+        # Scan further ahead on each round, because other workers may be claiming the first deliveries.
+        for ahead in (0, claim_sql.AHEAD, 2 * MAX_ROWS):
+            scan_limit = limit + ahead
+            due = self._transaction.fetch_all(claim_sql.DUE_BY_RECEIVER, {"receiver": receivers, "limit": scan_limit})
             for name, number in due:
-                if left := min(number, limit - len(claimed)):
-                    claimed += self._claim([name], left, parameters)
-            if len(claimed) == limit or sum(number for _, number in due) < looked_at:
+                if remaining := min(number, limit - len(claimed)):
+                    claimed += self._claim([name], remaining, parameters)
+            if len(claimed) == limit or sum(number for _, number in due) < scan_limit:
                 break
         return sorted(claimed, key=attrgetter("due_at"))
 
     def _claim(self, receivers: list[str], limit: int, parameters: dict[str, Any]) -> list[Claimed]:
         """Claim with one statement for all receivers, starting at the low-water mark of this connection.
 
-        A scan that meets undeliverable deliveries removes them and is repeated. If the next scan meets more, or if
-        another transaction blocks their removal, one sweep removes all that it can, and later scans skip the rest.
+        A scan that finds undeliverable deliveries removes them and is repeated. If the next scan finds more, or if
+        another transaction blocks their removal, one sweep removes as many as possible, and later scans skip the rest.
         """
         queue, several = queue_of(receivers), len(receivers) > 1
         statement = claim_sql.CLAIM_OF_SEVERAL if several else claim_sql.CLAIM
         parameters["receiver"] = receivers if several else receivers[0]
-        marks, left = scan_hints.low_water_marks(self._transaction.connection), limit
+        marks, remaining = scan_hints.low_water_marks(self._transaction.connection), limit
         has_discarded = has_buried = has_swept = False
-        claimed: dict[tuple[str, str], Claimed] = {}  # one whose lease lapses meanwhile is claimed again
-        while left:
-            floor, begun, asked = marks.of(queue), clock.now(), left
-            locked = self._scan(statement, {**parameters, "limit": left, "floor": floor})
-            seconds = clock.now() - begun
+        # A delivery whose lease expires during this loop may be claimed twice, so deduplicate.
+        claimed: dict[tuple[str, str], Claimed] = {}
+        while remaining:
+            floor, started, requested = marks.of(queue), clock.now(), remaining
+            locked = self._scan(statement, {**parameters, "limit": remaining, "floor": floor})
+            seconds = clock.now() - started
             if locked:
                 marks.note(queue, locked[0].due_at, floor, len(locked), seconds)
             elif floor == BEGINNING and seconds > scan_hints.LONG_S:
-                before = self._fetch_value(claim_sql.BEFORE, seconds=clock.now() - begun)
+                before = self._fetch_value(claim_sql.BEFORE, seconds=clock.now() - started)
                 marks.note(queue, before, floor, 0, seconds)
             leased = [each for each in locked if each.outcome == "leased"]
             claimed |= {(each.delivery.receiver, each.delivery.message.id): each for each in leased}
-            left = limit - len(claimed)
+            remaining = limit - len(claimed)
             if any(each.outcome == "dead" for each in locked):
                 if has_buried:
-                    self._bury_exhausted(receivers, left, parameters["max_attempts"])
+                    self._bury_exhausted(receivers, remaining, parameters["max_attempts"])
                 has_buried = True
             if undeliverable := [each for each in locked if each.outcome in ("expired", "gone")]:
                 is_blocked = self._discard_claimed(undeliverable) < len(undeliverable)
                 if (has_discarded or is_blocked) and not has_swept:
-                    if self._sweep(receivers, undeliverable) == _SWEPT:
-                        break  # The next claim continues, which limits the duration of this one.
+                    if self._sweep(receivers, undeliverable) == _SWEEP_LIMIT:
+                        break  # Leave the rest to the next claim, to limit the duration of this call.
                     several, parameters["receiver"] = self._receiver_parameter(receivers)
                     statement, has_swept = claim_sql.CLAIM_DELIVERABLE[several], True
                 has_discarded = True
-            elif len(locked) < asked and (floor == BEGINNING or not marks.restart_scan(queue)):
+            elif len(locked) < requested and (floor == BEGINNING or not marks.restart_scan(queue)):
                 break
-        return sorted(claimed.values(), key=attrgetter("due_at"))  # a second look may have found earlier ones
+        # A repeated scan may have found deliveries that were due earlier.
+        return sorted(claimed.values(), key=attrgetter("due_at"))
 
     def _scan(self, statement: Statement, parameters: dict[str, Any]) -> list[Claimed]:
-        """Run a claim statement, and fetch the messages that it could not join, except those of expired deliveries."""
+        """Run a claim statement, then fetch any messages that it could not join, except for expired deliveries."""
         rows = self._transaction.fetch_all(statement, parameters)
-        if lacking := claim_sql.lacking_message_ids(filterfalse(claim_sql.has_expired, rows)):
+        if lacking := claim_sql.missing_message_ids(filterfalse(claim_sql.has_expired, rows)):
             rows = self._add_messages(rows, lacking)
         return [claim_sql.read_claimed(row) for row in rows]
 
     def _discard_claimed(self, undeliverable: list[Claimed]) -> int:
-        """Remove the expired and orphaned deliveries that a scan has met, and return the number removed."""
+        """Remove the expired and orphaned deliveries that a scan found, and return the number removed."""
         expired = [_identity(each) for each in undeliverable if each.outcome == "expired"]
         orphaned = {_identity(each): each.due_at for each in undeliverable if each.outcome == "gone"}
         removed = self._discard(discard_sql.DISCARD_ORPHANED, [*orphaned])
@@ -314,32 +326,35 @@ class DeliveryQueue(KeyedRepository[Message]):
         return len(removed) + self._discard_expired(expired)
 
     def _sweep(self, receivers: list[str], met: list[Claimed]) -> int:
-        """Remove undeliverable deliveries of `receivers` in bulk, and return the number of expired ones removed.
+        """Remove undeliverable deliveries of `receivers` in bulk, and return the number of expired deliveries removed.
 
-        No index finds orphaned deliveries, so the sweep searches for them only if the last scan has `met` one.
+        No index covers orphaned deliveries, so the sweep searches for them only if the last scan found at least one.
         """
         if any(each.outcome == "gone" for each in met):
             several, receiver = self._receiver_parameter(receivers)
-            parameters = {"receiver": receiver, "limit": _SWEPT}
+            parameters = {"receiver": receiver, "limit": _SWEEP_LIMIT}
             orphaned = self._transaction.fetch_all(discard_sql.FIND_ORPHANED[several], parameters)
             self._discard(discard_sql.DISCARD_ORPHANED, orphaned)
         several = len(receivers) > 1
-        parameters = {"receiver": receivers if several else receivers[0], "limit": _SWEPT}
+        parameters = {"receiver": receivers if several else receivers[0], "limit": _SWEEP_LIMIT}
         return self._discard_expired(self._transaction.fetch_all(outcomes.EXPIRED_OF[several], parameters))
 
     def _bury_exhausted(self, receivers: list[str], wanted: int, max_attempts: int) -> None:
         """Dead-letter the deliveries without attempts left that precede the next `wanted` claimable deliveries."""
         several, receiver = self._receiver_parameter(receivers)
-        parameters = {"receiver": receiver, "limit": _SWEPT, "wanted": wanted, "max_attempts": max_attempts}
+        parameters = {"receiver": receiver, "limit": _SWEEP_LIMIT, "wanted": wanted, "max_attempts": max_attempts}
         self._transaction.execute(claim_sql.BURY_EXHAUSTED[several], parameters)
 
     def _receiver_parameter(self, receivers: list[str]) -> tuple[bool, list[str] | str]:
-        """Return the form of a statement and its `receiver`; in a distributed database, `receivers` has one name."""
+        """Return whether to use the multi-receiver form of a statement, and the value of its `receiver` parameter.
+
+        In a distributed database, `receivers` must contain exactly one name.
+        """
         several = self._is_single_server()
         return several, receivers if several else receivers[0]
 
     def _group_for_statement(self, deliveries: Claims, receiver: str | None = None) -> list[list[Delivery]]:
-        """Return deliveries in the groups that one statement settles: all, or in a distributed database by receiver.
+        """Group deliveries for settling: one group on a single server, or one per receiver in a distributed database.
 
         Raises:
             ConflictError: `receiver` is given, and a delivery does not belong to it.
@@ -354,10 +369,11 @@ class DeliveryQueue(KeyedRepository[Message]):
         return groups
 
     def _acknowledge(self, group: list[Delivery]) -> list[Row]:
-        """Remove deliveries whose leases are held, and return their receivers and message ids.
+        """Remove the deliveries whose leases are still held, and return their receivers and message ids.
 
-        Deliveries that appear to have no key use a cheaper statement, which skips any that has one. A receipt does
-        not carry its key, so several receipts never use that statement: it would lock deliveries before the lanes.
+        Deliveries that appear to have no key use a cheaper statement, which skips any delivery that does have a key. A
+        receipt does not include its key, so a group of receipts never uses that statement, which would lock deliveries
+        before their ordering groups.
         """
         held: list[Row] = []
         if len(group) == 1 and group[0].key is None:
@@ -366,16 +382,17 @@ class DeliveryQueue(KeyedRepository[Message]):
         elif all(each.key is None and each.message.to_node for each in group):
             held = self._on_leases(settle_sql.ACK, group)
         if len(held) < len(group):
-            self._transaction.require_transaction()  # the lanes stay locked until the next ones follow
+            # The ordering groups must stay locked until their next deliveries are unblocked.
+            self._transaction.require_transaction()
             keyed = self._on_leases(settle_sql.ACK_ANY, group)
             self._advance(settle_sql.heads(keyed))
             held += keyed
         return held
 
     def _record_results(self, held: list[Row], group: list[Delivery], result: bytes) -> list[Row]:
-        """Keep the result of those that were held, and return them with those that had this result before."""
+        """Store the result of the deliveries just acknowledged. Return them and any that already had this result."""
         names = {row[:2] for row in held}
-        # Of two claims of one delivery, only the later one can have been held.
+        # If a delivery was claimed twice, only the later claim can have held the lease.
         latest = {(each.receiver, each.message.id): each for each in group}
         if kept := [each for name, each in latest.items() if name in names]:
             outcome: dict[str, object] = {**outcomes.claims(kept), "at": [], "state": "done", "result": result}
@@ -389,13 +406,14 @@ class DeliveryQueue(KeyedRepository[Message]):
         return before
 
     def _discard(self, forms: settle_sql.ByReceivers, claims: list[Row]) -> list[Row]:
-        """Remove deliveries with a statement of `discarding`, advance their keys, and return the removed rows.
+        """Remove deliveries with a `discard_sql` statement, unblock their ordering groups, and return the removed rows.
 
-        Each of `claims` is a receiver, a message id and a token. This method never waits for a lock.
+        Each item of `claims` is a (receiver, message id, token) tuple. This method never waits for a lock.
         """
         if not claims:
             return []
-        self._transaction.require_transaction()  # The lanes must stay locked until their keys have advanced.
+        # The ordering groups must stay locked until their next deliveries are unblocked.
+        self._transaction.require_transaction()
         removed = self._for_claims(forms, claims)
         self._advance(settle_sql.heads(removed))
         return removed
@@ -422,7 +440,7 @@ class DeliveryQueue(KeyedRepository[Message]):
         return rows
 
     def _load_messages(self, group: list[Delivery]) -> list[Delivery]:
-        """Return deliveries with their messages, which those of receipts lack."""
+        """Return the deliveries with their messages loaded, because a receipt does not contain the message."""
         lacking = sorted({each.message.id for each in group if not each.message.to_node})
         rows = self._transaction.fetch_all(claim_sql.MESSAGES_OF, {"id": lacking}) if lacking else []
         messages = list(claim_sql.MESSAGES.load.many([row[1:] for row in rows]))
@@ -435,7 +453,7 @@ class DeliveryQueue(KeyedRepository[Message]):
         ]
 
     def _advance(self, heads: list[tuple[str, str, int]]) -> None:
-        """Let the next message of each key follow the removed first one; its lane is locked."""
+        """Unblock the next delivery in each ordering group whose head was removed. The groups must be locked."""
         groups = [[*group] for _, group in groupby(sorted(heads), itemgetter(0))]
         if several := len(groups) > 1 and self._is_single_server():
             groups = [sorted(heads)]
@@ -445,7 +463,7 @@ class DeliveryQueue(KeyedRepository[Message]):
             self._transaction.execute(settle_sql.ADVANCE[several], parameters)
 
     def _on_leases(self, forms: settle_sql.ByReceivers, group: list[Delivery], **parameters: object) -> list[Row]:
-        """Run a statement about the leases of a group, in the form that this needs."""
+        """Run a statement on the leases of `group`, in its single-receiver or multi-receiver form."""
         return self._transaction.fetch_all(
             forms[settle_sql.of_several(group)], {**settle_sql.leases(group), **parameters}
         )
@@ -454,7 +472,7 @@ class DeliveryQueue(KeyedRepository[Message]):
         self._settled(self._on_leases(forms, group, **parameters), group)
 
     def _settled(self, held: list[Row], group: list[Delivery]) -> None:
-        """Check that all leases were held, and note if one is what a worker has in hand."""
+        """Check that all leases were held, and record whether the consumer's current delivery was settled."""
         self._check_held(held, group)
         current = CURRENT_DELIVERY.get(self._transaction)
         if current is not None and settle_sql.lease(current) in map(settle_sql.lease, group):
@@ -462,23 +480,24 @@ class DeliveryQueue(KeyedRepository[Message]):
             self._transaction.writes.before.append(partial(CURRENT_DELIVERY.__setitem__, self._transaction, current))
 
     def _check_held(self, held: list[Row], group: list[Delivery]) -> None:
-        """Raise unless there is a row for each delivery, which begins with its receiver and its message id."""
+        """Raise `ConflictError` unless `held` has a row (receiver, message id, ...) for each delivery in `group`."""
         if len(held) < len(group):
             names = {row[:2] for row in held}
             lost = next((each for each in group if (each.receiver, each.message.id) not in names), group[0])
             number = len(group) - len(held)
-            those = f"message {lost.message.id!r} to {lost.receiver!r}" + (f" and {number - 1} more" * (number > 1))
+            described = f"message {lost.message.id!r} to {lost.receiver!r}" + (f" and {number - 1} more" * (number > 1))
             raise self._transaction.fail(
                 ConflictError(
-                    f"{number} of {len(group)} leases are not held ({those}): they are over, another has claimed the "
-                    "deliveries since, or these are settled, cancelled, or deleted with their messages"
+                    f"{number} of {len(group)} leases are not held ({described}): the leases expired, another worker "
+                    "claimed the deliveries, or the deliveries were settled, cancelled, or deleted with their "
+                    "messages"
                 )
             )
 
     def _in_order(
         self, forms: backlog_sql.Listed, receiver: str | None, begin: int, read: Callable[[Row], Delivery]
     ) -> Paginator[Delivery]:
-        """Return a listing that begins behind a number, without those whose messages somebody has deleted."""
+        """Return a paginator that starts after sequence number `begin` and skips deliveries of deleted messages."""
         if receiver is not None:
             check_receiver("receiver", receiver)
 
@@ -486,11 +505,11 @@ class DeliveryQueue(KeyedRepository[Message]):
             name, seq = ("", begin) if position is None else position
             listed: list[Row] = []
             statement = forms[False]
-            while (left := number - len(listed)) > 0:
-                parameters = {"receiver": receiver or name, "seq": seq, "limit": left}
+            while (remaining := number - len(listed)) > 0:
+                parameters = {"receiver": receiver or name, "seq": seq, "limit": remaining}
                 rows = self._with_messages(statement, parameters)
                 listed += filter(claim_sql.has_message, rows)
-                if len(rows) < left:
+                if len(rows) < remaining:
                     break
                 name, seq = backlog_sql.place(rows[-1])
                 if len(listed) < number:  # Many more messages may have been deleted, so let the server skip them.
@@ -500,12 +519,12 @@ class DeliveryQueue(KeyedRepository[Message]):
         return Paginator(fetch, lambda rows: map(read, rows), backlog_sql.place, (str, int))
 
     def _with_messages(self, statement: Statement, parameters: Parameters) -> list[Row]:
-        """Return deliveries with their messages, those that lack theirs by a second statement."""
+        """Fetch deliveries with their messages, using a second statement for messages that the first could not join."""
         rows = self._transaction.fetch_all(statement, parameters)
-        return self._add_messages(rows, claim_sql.lacking_message_ids(rows))
+        return self._add_messages(rows, claim_sql.missing_message_ids(rows))
 
     def _add_messages(self, rows: list[Row], lacking: list[str]) -> list[Row]:
-        """Fetch the messages with the ids `lacking`, and add them to the rows of their deliveries."""
+        """Fetch the messages with the given ids, and add them to the rows of their deliveries."""
         if lacking:
             messages = self._transaction.fetch_all(claim_sql.MESSAGES_OF, {"id": lacking})
             return claim_sql.with_messages(rows, messages)

@@ -15,7 +15,7 @@ from mesh_storage.tables.sql import KeyValueStatements
 
 
 class EntryRepository(KeyedRepository[M]):
-    """A kind of entry stored by key."""
+    """A repository of key-value entries."""
 
     _entries: KeyValueStatements[M]
 
@@ -25,7 +25,7 @@ class EntryRepository(KeyedRepository[M]):
         return entry
 
     def _put_by(self, statement: Statement, key: str, value: object, **parameters: object) -> M | None:
-        """Store a value by a statement that returns what the database gives, or nothing if a condition fails."""
+        """Store a value with `statement`, and return the entry, or None if the statement's condition was not met."""
         sent, stored = self._entries.check_value(value)
         sending = {"key": self._entries.check_key.one(key), "value": sent, **parameters}
         row = self._transaction.fetch_one(statement, sending)
@@ -39,7 +39,7 @@ class EntryRepository(KeyedRepository[M]):
         if not entries:
             return []
         keys, *generated = zip(*self._transaction.fetch_all(statement, {**arrays, **parameters}), strict=True)
-        if list(keys) != arrays["key"]:  # a distributed database returns them shard by shard
+        if list(keys) != arrays["key"]:  # A distributed database returns the rows in shard order.
             stored = list(map(dict(zip(arrays["key"], stored, strict=True)).__getitem__, keys))
         loaded = self._entries.load.many_of_values(zip(keys, stored, *generated, strict=True))
         return list(map(dict(zip(keys, loaded, strict=True)).__getitem__, entries))

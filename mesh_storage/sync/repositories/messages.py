@@ -36,23 +36,23 @@ from mesh_storage.util.durations import Duration
 
 
 class MessageRepository(DeliveryQueue):
-    """The repository of messages, and of their deliveries."""
+    """The repository of messages and their deliveries."""
 
     def find(self, key: str | Criterion, *more: Criterion) -> Message | None:
-        """Return the message with this id, or the only one that matches these criteria, or None.
+        """Return the message with this id, or the only message that matches the criteria, or None.
 
         Raises:
-            ConflictError: Several match.
+            ConflictError: More than one message matches.
         """
         if isinstance(key, str) and not more:
             return super().find(key)
         return self._by_criteria.find(key, *more)
 
     def get(self, key: str | Criterion, *more: Criterion) -> Message:
-        """Return what `find` does.
+        """Return the message with this id, or the only message that matches the criteria.
 
         Raises:
-            NotFoundError: There is none.
+            NotFoundError: No message matches.
         """
         if not isinstance(key, str) or more:
             return self._by_criteria.get(key, *more)
@@ -76,8 +76,8 @@ class MessageRepository(DeliveryQueue):
     ) -> Page[Message]:
         """Return up to `limit` (at most 10,000) messages in time order, starting after the cursor `after`.
 
-        `since` (inclusive) and `until` (exclusive) are Unix times in seconds. `criteria`, `order_by` and `load` are as
-        for any model; without them, a cursor goes on in either direction.
+        `since` (inclusive) and `until` (exclusive) are Unix times in seconds. `criteria`, `order_by` and `load` work as
+        in any model repository. Without those three arguments, a cursor is valid for both values of `newest_first`.
         """
         if criteria or order_by is not None or load:
             matching, order = (
@@ -116,31 +116,31 @@ class MessageRepository(DeliveryQueue):
         since: int | None = None,
         until: int | None = None,
     ) -> int:
-        """Return the exact number of messages that `page` lists, which takes an index scan over all of them."""
+        """Return the exact number of messages that match the filters of `page`. This requires an index scan."""
         if criteria:
             return self._by_criteria.count(*criteria, *store_sql.criteria_of(to_node, from_node, since, until))
         traffic, parameters = store_sql.traffic_of(to_node, from_node, since, until)
         return int(self._fetch_value(traffic.count, **parameters))
 
     def store(self, message: Message) -> Message:
-        """Store a message and return it with its `timestamp` and `created_at`; storing the same again has no effect.
+        """Store a message and return it with `timestamp` and `created_at` set.
 
-        A message without a timestamp gets the time of the database's clock.
+        Storing an identical message again has no effect. A message without a timestamp gets the current database time.
 
         Raises:
             AlreadyExistsError: A different message has this id.
-            InvalidInputError: A value is invalid; names the field.
+            InvalidInputError: A value is invalid. The error names the field.
         """
         with self._transaction.apart([message]):
             self._store_by(store_sql.STORE, None, message)
         return message
 
     def store_many(self, messages: Iterable[Message]) -> int:
-        """Store many messages in one statement and return the number of new ones.
+        """Store many messages in one statement, and return how many were new.
 
         Raises:
-            AlreadyExistsError: A different message has one of the ids; the unit of work can only be rolled back.
-            InvalidInputError: A value is invalid; names the field. Nothing was stored.
+            AlreadyExistsError: A different message has one of the ids. The unit of work must be rolled back.
+            InvalidInputError: A value is invalid, so nothing was stored. The error names the field.
         """
         columns = store_sql.in_order(store_sql.columns_of(messages))
         if not columns["id"]:
@@ -159,24 +159,27 @@ class MessageRepository(DeliveryQueue):
         receivers: Iterable[str] | None = None,
         expires: Duration | None = None,
     ) -> Message:
-        """Store a message and queue it for its receivers, in the same commit; sending the same again has no effect.
+        """Store a message and queue it for its receivers in the same transaction.
 
-        A message that is there already is queued unless it was before, whatever became of its deliveries.
+        Sending an identical message again has no effect. A message that is already stored is queued only if it has
+        never been queued, regardless of the outcome of its deliveries.
 
         Args:
-            message: The message, as for `store`.
-            delay: How long after now it is due; it is at once if None.
-            key: Messages of one key (1 to 255 characters) go to a receiver one at a time, in the order of sending: a
-                message that is delayed, fails or is dead holds up the others of its key. Two units of work that send
-                to the same key and receiver wait for one another.
-            receivers: To whom, one delivery each; to its `to_node` if None. In a distributed database, nobody else.
-            expires: How long after now it is handed out no more; a lease that runs then may finish.
+            message: The message to store, with the same rules as for `store`.
+            delay: The time until the message is due. If None, the message is due immediately.
+            key: An ordering key of 1 to 255 characters. A receiver gets messages with the same key one at a time, in
+                the order they were sent. A delayed, failing or dead delivery blocks later messages with its key. Units
+                of work that send to the same receiver and key block each other.
+            receivers: The receivers, each of which gets one delivery. Defaults to the message's `to_node`, which is the
+                only receiver allowed in a distributed database.
+            expires: The time from now after which the message is no longer delivered. A delivery that is leased at that
+                time can still be completed.
 
         Raises:
             AlreadyExistsError: A different message has this id.
-            ConflictError: An earlier message with this id was deleted beside this library, and its delivery, which
-                nobody has claimed since, has another key. The unit of work can only be rolled back.
-            InvalidInputError: A value is invalid; names the field.
+            ConflictError: An earlier message with this id was deleted outside this library and left an unclaimed
+                delivery with a different key. The unit of work must be rolled back.
+            InvalidInputError: A value is invalid. The error names the field.
         """
         (attributes,) = MESSAGES.attributes("message", [message])
         parameters: dict[str, object] = {
@@ -195,7 +198,8 @@ class MessageRepository(DeliveryQueue):
         except MeshStorageError as error:
             if to_others and error.sqlstate == enqueue_sql.NO_SUCH_KEY:
                 raise InvalidInputError(
-                    "in a distributed database, a message is for its to_node only: send one to each receiver",
+                    "in a distributed database, a message can be sent to its to_node only: send one message to each "
+                    "receiver",
                     field="receivers",
                     sqlstate=error.sqlstate,
                 ) from error
@@ -207,38 +211,40 @@ class MessageRepository(DeliveryQueue):
     ) -> int:
         """Store many messages and queue each for its `to_node`, in one statement and in the order given.
 
-        Returns the number of those queued: the others were before. `delay` and `expires` are as for `send`.
+        Returns the number of newly queued messages. Messages that were queued before are not counted. `delay` and
+        `expires` have the same meaning as in `send`.
 
         Raises:
-            AlreadyExistsError: A different message has one of the ids; the unit of work can only be rolled back.
-            InvalidInputError: A value is invalid; names the field. Nothing was stored.
+            AlreadyExistsError: A different message has one of the ids. The unit of work must be rolled back.
+            InvalidInputError: A value is invalid, so nothing was stored. The error names the field.
         """
         unsorted = store_sql.columns_of(messages)
         columns = store_sql.in_order(unsorted)
         if not columns["id"]:
             return 0
-        places = {key: place for place, key in reversed(list(enumerate(unsorted["id"])))}
-        parameters = {"position": [places[key] for key in columns["id"]], **check_times(delay, expires)}
+        positions = {key: place for place, key in reversed(list(enumerate(unsorted["id"])))}
+        parameters = {"position": [positions[key] for key in columns["id"]], **check_times(delay, expires)}
         send, queue = enqueue_sql.SEND_MANY[expires is not None], enqueue_sql.QUEUE_MANY[expires is not None]
         queued = 0
-        for _ in range(3):  # what is there may be deleted before it is queued
+        for _ in range(3):  # Retry, because an existing message may be deleted before it is queued.
             queued += int(self._fetch_value(send, **store_sql.arrays(columns), **parameters))
             if queued == len(columns["id"]):
                 return queued
             stored = self._check_same(columns)
-            left = sum(not row[store_sql.QUEUED] for row in stored)
+            unqueued = sum(not row[store_sql.QUEUED] for row in stored)
             receivers = {"id": columns["id"], "to_node": columns["to_node"]}
-            again = int(self._fetch_value(queue, **receivers, **parameters)) if left else 0
+            again = int(self._fetch_value(queue, **receivers, **parameters)) if unqueued else 0
             queued += again
-            if len(stored) == len(columns["id"]) and again == left:
+            if len(stored) == len(columns["id"]) and again == unqueued:
                 return queued
         raise ConflictError("some of the messages are being stored and deleted concurrently", retryable=True)
 
     def enqueue(self, *, since: int, limit: int = 10_000) -> int:
-        """Queue up to `limit` stored messages that never were, each for its `to_node`, and return their number.
+        """Queue up to `limit` stored messages that have never been queued, and return how many were queued.
 
-        The oldest come first, from the Unix time `since` in seconds on; call it until it returns 0. It is for messages
-        that `store` or another service wrote, and needs the privilege UPDATE on the messages.
+        Each message is queued for its `to_node`, oldest first, starting at the Unix time `since` (in seconds). Call
+        this method until it returns 0. Use it for messages written by `store` or by another service. It requires the
+        UPDATE privilege on the messages table.
         """
         parameters = {
             "since": validation.integer("since", since),
@@ -247,29 +253,30 @@ class MessageRepository(DeliveryQueue):
         return int(self._fetch_value(enqueue_sql.ENQUEUE[not self._is_single_server()], **parameters))
 
     def delete(self, key: str) -> None:
-        """Delete the message with this id and its deliveries, open ones as well: an `ack` of one fails then.
+        """Delete the message with this id and all of its deliveries. A later `ack` of one of those deliveries fails.
 
         Raises:
-            NotFoundError: There is none.
+            NotFoundError: No message has this id.
         """
         checked = [self._aggregate.check_key.one(key)]
         self._ack_current_delivery(checked)
-        # One that is queued meanwhile is not deleted at first, since its deliveries are not seen.
+        # Try twice. A message that is queued concurrently survives the first statement, which cannot see its new
+        # deliveries.
         if not self._delete(checked) and not self._delete(checked):
             raise NotFoundError(self._aggregate.name, key)
 
     def cancel(self, receiver: str, ids: Iterable[str] | None = None, *, held: bool = False) -> int:
-        """Remove the open deliveries of a receiver: all, or those of some messages.
+        """Cancel a receiver's unacknowledged deliveries, and return how many were cancelled.
 
-        Those that are due, delayed, waiting or dead go, and the next of their keys follow; the messages stay. Returns
-        how many there were.
+        Due, delayed, waiting and dead deliveries are removed, which unblocks the next delivery with the same key. The
+        messages themselves are kept.
 
         Args:
-            receiver: Whose.
-            ids: Only those of these messages.
-            held: Also those that somebody has claimed, whose `ack` is `ConflictError` then. Without it they stay, and
-                are due again if they are not acknowledged: for ever, if nobody claims for this receiver any more.
-                Expired ones, too, go only with it.
+            receiver: The receiver whose deliveries to cancel.
+            ids: Cancel only the deliveries of these messages.
+            held: Also cancel claimed and expired deliveries. An `ack` of a cancelled delivery raises `ConflictError`.
+                By default, claimed deliveries are kept and become due again unless they are acknowledged. They stay due
+                indefinitely if no worker claims for this receiver anymore.
         """
         parameters: dict[str, object] = {"receiver": check_receiver("receiver", receiver)}
         checked = None
@@ -283,9 +290,10 @@ class MessageRepository(DeliveryQueue):
         return int(cancelled) + acknowledged
 
     def delete_many(self, ids: Iterable[str] | Criterion, *criteria: Criterion) -> int:
-        """Delete the messages with these ids, or that match these criteria, and return how many.
+        """Delete the messages that have these ids or match these criteria, and return how many were deleted.
 
-        Those with a delivery that is due, claimed, delayed or waiting stay; dead and expired ones go with theirs.
+        Messages with a due, claimed, delayed or waiting delivery are kept. Dead and expired deliveries are deleted
+        along with their messages.
         """
         if isinstance(ids, EXPRESSIONS) or criteria:
             return self._delete_matching(ids, *criteria)
@@ -302,9 +310,9 @@ class MessageRepository(DeliveryQueue):
         )
 
     def purge(self, before: int, *, limit: int = 10_000) -> int:
-        """Delete up to `limit` messages from before a Unix time in seconds, the oldest first, and return their number.
+        """Delete up to `limit` messages older than the Unix time `before` (in seconds), and return the count.
 
-        Those with a delivery stay, with a dead one as well.
+        The oldest messages are deleted first. Messages that still have a delivery, even a dead one, are kept.
         """
         before, limit = validation.integer("before", before), validation.integer("limit", limit, 1, MAX_ROWS)
         return Maintenance(self._transaction).remove_messages(delete_sql.PURGE, limit, before=before)
@@ -321,9 +329,10 @@ class MessageRepository(DeliveryQueue):
         by_receiver = False
 
         def fetch(after: Position | None, limit: int) -> list[Row]:
-            """Fetch by time and id, and by receiver as well from where an id stands for several messages.
+            """Fetch rows ordered by time and id, adding the receiver to the sort key if several messages share an id.
 
-            It does so in a distributed database alone, where it shows in the rows: in one more, for the last of them.
+            Duplicate ids occur only in a distributed database. One extra row is fetched to detect a duplicate of the
+            last row.
             """
             nonlocal by_receiver
             begins = after is None or (not newest_first and after[0] < parameters["time"])
@@ -348,12 +357,12 @@ class MessageRepository(DeliveryQueue):
     def _store_by(
         self, store: Statement, store_again: Statement | None, message: Message, **parameters: object
     ) -> None:
-        """Store a message by a statement, and what is there already and the same by another one."""
+        """Insert a message with `store`. If an identical message exists but is not queued, run `store_again`."""
         (attributes,) = MESSAGES.attributes("message", [message])
         values = {name: check.one(attributes.get(name)) for name, check in store_sql.CHECKS.items()}
         key = {"to_node": values["to_node"], "id": values["id"]}
         queued = store_again is not None
-        for _ in range(3):  # the conflicting row may be deleted before it is read
+        for _ in range(3):  # Retry, because the conflicting row may be deleted before it is read.
             row = self._transaction.fetch_one(store, {**values, **parameters})
             if row is None:
                 stored_row = self._transaction.fetch_one(store_sql.SELECT_STORED, key)
@@ -370,43 +379,45 @@ class MessageRepository(DeliveryQueue):
                     row = (stored.timestamp, stored.created_at)
                 else:
                     row = self._transaction.fetch_one(store_again, {**key, **parameters})
-                    if row is None:  # queued or deleted meanwhile
+                    if row is None:  # Another transaction queued or deleted the message in the meantime.
                         continue
             timestamp, created_at, *under_another_key = row
             if any(under_another_key):
                 raise self._transaction.fail(
                     ConflictError(
-                        f"an earlier message with id {message.id!r} was deleted beside this library, and its delivery "
-                        "has another key"
+                        f"an earlier message with id {message.id!r} was deleted outside this library, and its "
+                        "delivery has another key"
                     )
                 )
-            lacking = store_sql.GENERATED if attributes.get("timestamp") is None else store_sql.GENERATED[1:]
+            generated = store_sql.GENERATED if attributes.get("timestamp") is None else store_sql.GENERATED[1:]
             attributes.update(timestamp=timestamp, created_at=created_at, queued=queued)
-            mark_written(message, self._transaction.writes, lacking)
+            mark_written(message, self._transaction.writes, generated)
             return
         raise ConflictError(f"message {message.id!r} is being stored and deleted concurrently", retryable=True)
 
     def _check_same(self, columns: dict[str, list[Any]]) -> list[Row]:
-        """Return the rows that are there, after a check that each is the same as the message given."""
+        """Return the rows that already exist, after checking that each is identical to the given message."""
         by_id = dict(zip(columns["id"], zip(*columns.values(), strict=True), strict=True))
-        others: set[str] = set()
+        other_receivers: set[str] = set()
         same: list[Row] = []
         rows = self._transaction.fetch_all(store_sql.SELECT_MANY, {"id": list(by_id)})
         for row, stored in zip(rows, MESSAGES.load.many(rows), strict=True):
             values = dict(zip(store_sql.CHECKS, by_id[stored.id], strict=True))
             if stored.to_node != values["to_node"]:
-                others.add(stored.id)
+                other_receivers.add(stored.id)
             elif store_sql.is_same(stored, values):
                 same.append(row)
             else:
                 raise self._transaction.fail(AlreadyExistsError(f"a different message with id {stored.id!r} exists"))
-        others.difference_update(row[0] for row in same)
-        if others and not self._is_distributed():
-            raise self._transaction.fail(AlreadyExistsError(f"a different message with id {min(others)!r} exists"))
+        other_receivers.difference_update(row[0] for row in same)
+        if other_receivers and not self._is_distributed():
+            raise self._transaction.fail(
+                AlreadyExistsError(f"a different message with id {min(other_receivers)!r} exists")
+            )
         return same
 
     def _ack_current_delivery(self, ids: list[str] | None, receiver: str | None = None) -> int:
-        """Acknowledge what a worker has in hand if it is among those to be removed, since its lease must be held."""
+        """Acknowledge the consumer's current delivery if it is about to be removed, so that its lease is verified."""
         current = CURRENT_DELIVERY.get(self._transaction)
         if (
             current is None
@@ -436,10 +447,13 @@ class MessageRepository(DeliveryQueue):
         return int(deleted)
 
     def _follow(self, heads: list[Any]) -> None:
-        """Let the next message of each key follow."""
+        """Unblock the next delivery in each ordering group whose head was removed."""
         if heads[0] is not None:
             self._advance(list(zip(*heads, strict=True)))
 
     def _is_distributed(self) -> bool:
-        """Ask anew: what the connection remembers may be from before a distribution, and would refuse a message."""
+        """Query whether the database is distributed.
+
+        A stale cached value could cause a valid message to be rejected.
+        """
         return bool(self._fetch_value(enqueue_sql.IS_DISTRIBUTED))

@@ -21,7 +21,7 @@ _ROUTES = model_of(Route)
 
 
 def _directions(a: Any, b: Any) -> list[Any]:
-    """Return the conditions of the routes from `a`, and of the bidirectional routes to `a`; `b` is the other end."""
+    """Return the conditions for routes from `a` and for bidirectional routes to `a`. `b` is the optional other end."""
     source, target, bidirectional = (
         _ROUTES.columns[name] for name in ("source_node_id", "target_node_id", "bidirectional")
     )
@@ -34,7 +34,7 @@ def _directions(a: Any, b: Any) -> list[Any]:
 def _leading_from(model: Model[Any], *, has_target: bool) -> Query:
     """Select the routes from node `a`, optionally only those to node `b`.
 
-    The two directions are combined by UNION ALL, so that each uses its own index, which a single OR would not.
+    The two directions are combined with UNION ALL rather than OR, so that each direction uses its own index.
     """
     a, b = sa.bindparam("a", type_=sa.Text), sa.bindparam("b", type_=sa.Text)
     both = sa.union_all(*map(model.selected.where, _directions(a, b if has_target else None)))

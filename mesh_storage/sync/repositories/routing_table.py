@@ -13,17 +13,17 @@ from mesh_storage.tables.sql import KeyValueStatements, values_by_key
 
 _ROUTING_TABLE = KeyValueStatements(RoutingEntry)
 
-# A single statement, which sees a consistent state of the table.
+# A single statement sees a consistent snapshot of the table.
 _ALL = Statement("SELECT destination, route FROM mesh_routing_table ORDER BY destination")
-# Concurrent replacements would interleave; the lock serializes them without blocking readers.
+# This lock serializes concurrent replacements, which would otherwise interleave. It does not block readers.
 _LOCK = Statement("LOCK TABLE mesh_routing_table IN SHARE ROW EXCLUSIVE MODE")
-# Not NOT IN: its hash table must fit in memory, else PostgreSQL scans all keys for each row. Nor `:key`, which a
-# session would take for the rows that are written.
+# NOT IN is avoided because PostgreSQL scans all keys for each row if the hash table does not fit in memory. The
+# parameter is not named `:key`, because a session would treat it as the keys of the written rows.
 _DELETE_OTHERS = Statement(
     "DELETE FROM mesh_routing_table WHERE NOT EXISTS (SELECT FROM unnest(:kept) AS kept WHERE kept = destination)",
     kept="text[]",
 )
-# As text, since 1 and 1.0 are equal in jsonb.
+# Routes are compared as text, because 1 and 1.0 are equal in jsonb.
 _PUT_CHANGED = _ROUTING_TABLE.of_many(
     f"{_ROUTING_TABLE.upsert_many} WHERE entry.route::text IS DISTINCT FROM excluded.route::text"
 )
@@ -35,7 +35,7 @@ class RoutingTableRepository(EntryRepository[RoutingEntry]):
     _aggregate = _entries = _ROUTING_TABLE
 
     def put(self, destination: str, route: JSON) -> RoutingEntry:
-        """Store the route to a destination (1 to 255 characters), replacing any existing one."""
+        """Store the route to a destination (1 to 255 characters), replacing any existing route."""
         return self._put(destination, route)
 
     def put_many(self, routes: Mapping[str, JSON]) -> list[RoutingEntry]:
@@ -47,7 +47,7 @@ class RoutingTableRepository(EntryRepository[RoutingEntry]):
         return values_by_key(self._transaction.fetch_all(_ALL))
 
     def replace_all(self, routes: Mapping[str, JSON]) -> None:
-        """Replace the contents of the table; readers see the old table or the new one, never a mixture.
+        """Replace the contents of the table atomically. Readers see either the old or the new contents.
 
         Unchanged routes are not rewritten. Other writers of the table wait until this unit of work ends.
         """
