@@ -1,1 +1,1 @@
-"""The cost of the library compared with plain psycopg, measured in the same run: `python -m benchmarks`."""
+"""Benchmarks that compare the library with plain psycopg in the same run. Run `python -m benchmarks`."""

@@ -1,4 +1,4 @@
-"""The command line: runs the benchmarks, prints the tables, and optionally writes them and the chart to files."""
+"""Run the benchmarks, print the result tables, and optionally write the results and a chart to files."""
 
 from __future__ import annotations
 
@@ -78,7 +78,7 @@ def _workloads() -> list[Workload]:
         print(f"skipping asyncio: {error}")
     else:
         found += [*aio.WORKLOADS, *own_models.WORKLOADS]
-    return [*found, *delivery.WORKLOADS]  # the last, since they empty the messages
+    return [*found, *delivery.WORKLOADS]  # These workloads run last, because they truncate the messages.
 
 
 def _parser() -> argparse.ArgumentParser:

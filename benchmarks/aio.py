@@ -1,4 +1,4 @@
-"""asyncio, compared with psycopg's own asyncio connection and with an AsyncSession running the same statement."""
+"""Compare the async API with psycopg's AsyncConnection and with an AsyncSession that runs the same statement."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ _AGAINST_PSYCOPG = Target(cpu=0.9, throughput=0.95)
 _AGAINST_SESSION = Target(cpu=1.15)
 _AGAINST_TASKS = Target(throughput=0.7)
 
-# Core statements, since the ORM's own would only make a session slower.
+# The session uses Core statements, because ORM statements would only make it slower.
 _MESSAGES, _STATE, _LOG = table_of(Message), table_of(StateEntry), table_of(LogEntry)
 _STORE_NAMES = ("id", "from_node", "to_node", "content")
 _APPEND_NAMES = ("term", "index", "entry", "previous", "highest")
@@ -41,7 +41,7 @@ Arguments = tuple[Any, ...]
 
 
 class Arena:
-    """An event loop with everything the contestants need, for one contest."""
+    """An event loop and the connections that all implementations need for one comparison."""
 
     def __init__(self, database: Database) -> None:
         self._database = database
@@ -59,7 +59,7 @@ class Arena:
         self._runner.close()
 
     def round(self, work: Callable[[int], Coroutine[Any, Any, None]]) -> Round:
-        """Return a round that runs a coroutine function."""
+        """Wrap a coroutine function as a benchmark round."""
         return lambda calls: self._runner.run(work(calls))
 
     def connect(self, *, autocommit: bool = False) -> psycopg.AsyncConnection[Any]:
@@ -91,7 +91,7 @@ def _writing(
     arguments: Callable[[Database], Callable[[], Arguments]],
     names: tuple[str, ...],
 ) -> Callable[[Database], Any]:
-    """Return the workload that writes one aggregate per unit of work."""
+    """Return a workload that writes one row per unit of work."""
 
     @contextmanager
     def write(database: Database) -> Generator[Contest]:
@@ -131,7 +131,7 @@ def _writing(
 
 @contextmanager
 def get_message(database: Database) -> Generator[Contest]:
-    """Get one message by id in a read-only unit of work, compared with autocommit."""
+    """Get one message by id in a read-only unit of work, compared with psycopg in autocommit mode."""
     by_id = select(_MESSAGES).where(_MESSAGES.c.id == bindparam("key"))
     with Arena(database) as arena:
         cursor = arena.connect(autocommit=True).cursor(binary=True)
@@ -163,7 +163,7 @@ def get_message(database: Database) -> Generator[Contest]:
 
 @contextmanager
 def store_message_in_tasks(database: Database) -> Generator[Contest]:
-    """Store one message per unit of work in eight tasks; also compared with the library in eight threads."""
+    """Store one message per unit of work in eight tasks, compared with psycopg and with the sync API in threads."""
     with Arena(database) as arena, ThreadPoolExecutor(THREADS) as executor:
         connections = [arena.connect() for _ in range(TASKS)]
 

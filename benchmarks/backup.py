@@ -1,4 +1,4 @@
-"""Backup and restore of a million messages, compared with plain pg_dump and pg_restore on the same server.
+"""Compare backup and restore of a million messages with plain pg_dump and pg_restore on the same server.
 
 python benchmarks/backup.py [--rows N] [--size BYTES] [--jobs N] [--repeat N]
 """
@@ -50,9 +50,9 @@ def run(program: str, connect: dict[str, Any], *arguments: str) -> None:
 
 
 def timed(work: Callable[[], object]) -> float:
-    begun = time.perf_counter()
+    started = time.perf_counter()
     work()
-    return time.perf_counter() - begun
+    return time.perf_counter() - started
 
 
 def main() -> None:
@@ -64,7 +64,7 @@ def main() -> None:
     given = parser.parse_args()
     with tempfile.TemporaryDirectory(prefix="mesh_storage-benchmark-") as name:
         home = Path(name)
-        embedded = EmbeddedServer.open(home / "server")  # on disk, with default durability
+        embedded = EmbeddedServer.open(home / "server")  # The server runs on disk with default durability.
         try:
             measure(given, home, {**embedded.connect_arguments, "dbname": "postgres", "options": ""})
         finally:
@@ -91,7 +91,7 @@ def measure(given: argparse.Namespace, home: Path, connect: dict[str, Any]) -> N
             shutil.rmtree(path, ignore_errors=True)
         works: dict[str, Callable[[], object]] = {
             "backup, plain": partial(plain_backup, source.connect, plain, jobs),
-            "backup, ours": partial(backup.backup, source, ours, jobs=jobs),
+            "backup, library": partial(backup.backup, source, ours, jobs=jobs),
         }
         for what, work in works.items():
             times.setdefault(what, []).append(timed(work))
@@ -104,16 +104,16 @@ def measure(given: argparse.Namespace, home: Path, connect: dict[str, Any]) -> N
             timed(partial(plain_restore, target, plain, "--single-transaction"))
         )
         server = Server(fresh("target"))
-        times.setdefault("restore, ours", []).append(timed(partial(backup.restore, server, ours, jobs=jobs)))
-    middle = {what: statistics.median(measured) for what, measured in times.items()}
+        times.setdefault("restore, library", []).append(timed(partial(backup.restore, server, ours, jobs=jobs)))
+    medians = {what: statistics.median(measured) for what, measured in times.items()}
     print(
         f"{given.rows:,} messages of {given.size} bytes, jobs {jobs}, {os.cpu_count()} CPUs, median of {given.repeat}"
     )
-    for what, seconds in middle.items():
+    for what, seconds in medians.items():
         print(f"{what:32} {seconds:7.2f} s   ({', '.join(f'{second:.2f}' for second in times[what])})")
-    print(f"backup ratio                     {middle['backup, ours'] / middle['backup, plain']:.2f}")
+    print(f"backup ratio                     {medians['backup, library'] / medians['backup, plain']:.2f}")
     for plain_name in (f"restore, plain -j {jobs}", "restore, plain, one transaction"):
-        print(f"ratio to {plain_name:31} {middle['restore, ours'] / middle[plain_name]:.2f}")
+        print(f"ratio to {plain_name:31} {medians['restore, library'] / medians[plain_name]:.2f}")
 
 
 if __name__ == "__main__":

@@ -1,4 +1,4 @@
-"""Many rows: stored in one statement, streamed, or read by range."""
+"""Bulk workloads, which insert many rows in one statement, stream them, or read them by range."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ _READ = Target(throughput=0.7)
 
 @contextmanager
 def store_messages(database: Database) -> Generator[Contest]:
-    """Store a thousand messages per unit of work, including the creation of the objects, on both sides."""
+    """Store 1,000 messages per unit of work. The library and the baseline both include the time to build the rows."""
 
     def ours(calls: int) -> None:
         for _ in range(calls):
@@ -46,7 +46,7 @@ def store_messages(database: Database) -> Generator[Contest]:
 
 @contextmanager
 def append_entries(database: Database) -> Generator[Contest]:
-    """Append a hundred entries per unit of work."""
+    """Append 100 log entries per unit of work."""
     index = next_index(database)
 
     def ours(calls: int) -> None:
@@ -70,7 +70,7 @@ def append_entries(database: Database) -> Generator[Contest]:
 
 @contextmanager
 def put_node_states(database: Database) -> Generator[Contest]:
-    """Put the states of a thousand nodes, most of which already exist."""
+    """Upsert the states of 1,000 nodes, most of which already exist."""
 
     def ours(calls: int) -> None:
         for _ in range(calls):
@@ -91,7 +91,7 @@ def put_node_states(database: Database) -> Generator[Contest]:
 
 @contextmanager
 def add_topology(database: Database) -> Generator[Contest]:
-    """Add ten thousand nodes, each with five routes, including the generation of ids, on both sides."""
+    """Add 10,000 nodes with five routes each. The library and the baseline both include the time to generate ids."""
 
     def ours(calls: int) -> None:
         nodes, routes = NODES * calls // 100, ROUTES * calls // 100
@@ -129,7 +129,7 @@ def _ends(routes: int, nodes: int) -> Generator[tuple[int, int]]:
 
 @contextmanager
 def stream_messages(database: Database) -> Generator[Contest]:
-    """Stream all messages in time order."""
+    """Stream all messages in chronological order."""
 
     def ours(calls: int) -> None:
         with database.storage.unit_of_work(read_only=True) as uow:
@@ -148,7 +148,7 @@ def stream_messages(database: Database) -> Generator[Contest]:
 
 @contextmanager
 def read_log(database: Database) -> Generator[Contest]:
-    """Read a thousand entries of the log."""
+    """Read 1,000 log entries."""
     last = max(1, min(database.rows, 1_000_000) - 999)
 
     def ours(calls: int) -> None:
@@ -171,7 +171,7 @@ WORKLOADS = [
     Workload("store 10,000 messages by 1,000", store_messages, calls=10, quick_calls=1, items=MESSAGES_A_CALL),
     Workload("append 10,000 log entries by 100", append_entries, calls=100, quick_calls=2, items=ENTRIES_A_CALL),
     Workload("put 1,000 node states", put_node_states, calls=10, quick_calls=1, items=NODES_A_CALL),
-    # A call adds a hundredth of it, so that the quick run uses a small topology.
+    # Each call adds 1% of the topology, so that the quick run uses a small topology.
     Workload(
         "add 10,000 nodes and 50,000 routes",
         add_topology,

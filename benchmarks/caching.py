@@ -1,4 +1,4 @@
-"""What a read through the cache takes, compared with one of the database, both over Unix sockets."""
+"""Compare the latency of a cache hit with a database read. Both use Unix sockets."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ _CALLS = 200
 
 
 def hits(database: Database) -> Fact:
-    """Measure the latency of a hit as a multiple of the database's, in turns, so that both meet the same machine."""
+    """Measure the ratio of cache hit latency to database latency, alternating so that both see the same load."""
     storage = database.storage
     with storage.begin() as uow:
         uow.runtime_config.put("cached", {"interval_ms": 500})
@@ -34,27 +34,27 @@ def hits(database: Database) -> Fact:
         def from_redis() -> None:
             cached.runtime_config.get("cached")
 
-        ours: list[float] = []
-        others: list[float] = []
+        cache_times: list[float] = []
+        database_times: list[float] = []
         for _ in range(_ROUNDS):
-            others += _times(from_database)
-            ours += _times(from_redis)
-    ratio = statistics.median(ours) / statistics.median(others)
+            database_times += _times(from_database)
+            cache_times += _times(from_redis)
+    ratio = statistics.median(cache_times) / statistics.median(database_times)
     return Fact("a hit of the cache, against the database", ratio, "x", limit=0.6)
 
 
 def _times(call: Callable[[], None]) -> list[float]:
     times: list[float] = []
     for _ in range(_CALLS):
-        begun = time.perf_counter()
+        started = time.perf_counter()
         call()
-        times.append(time.perf_counter() - begun)
+        times.append(time.perf_counter() - started)
     return times
 
 
 @contextmanager
 def _redis() -> Generator[str]:
-    """Yield the URL of a Redis that keeps nothing."""
+    """Start a Redis server without persistence, and yield its URL."""
     with tempfile.TemporaryDirectory(prefix="mesh_storage-benchmark-") as name:
         path = Path(name) / "redis.sock"
         command = [get_binary_path(), "--port", "0", "--save", "", "--unixsocket", path]

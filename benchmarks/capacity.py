@@ -1,9 +1,9 @@
-"""What one server carries: a table for meshes of three sizes, computed from what is measured here in half a minute.
+"""Estimate the load on one server for three mesh sizes, from measurements that take about half a minute.
 
     python -m benchmarks.capacity [--seconds S] [--heartbeat S] [--messages N] [--json FILE] [--figures FILE]
         [--picture FILE]
 
-Client and server share the machine, and one process does all the work, so that a real service has more, not less.
+The client and the server share one machine, and a single process does all the work, so the estimate is conservative.
 """
 
 from __future__ import annotations
@@ -29,44 +29,48 @@ _RECEIVER = "capacity"
 _DAY_S = 86_400
 _GIB = 2**30
 _WIDTH, _BAR, _LEFT = 640, 34, 110
-_COLOURS = {"heartbeats": "#0b62c4", "messages": "#d97706"}
+_COLORS = {"heartbeats": "#0b62c4", "messages": "#d97706"}
 
 
 @dataclass(frozen=True)
 class Measured:
-    """What a server does here."""
+    """The measured throughput and storage cost of the server."""
 
     heartbeats: float
-    """Node states a second that are written by 1,000."""
+    """Node states written per second, in batches of 1,000."""
     messages: float
-    """Messages a second that are sent by 1,000, claimed by 50 and acknowledged."""
+    """Messages delivered per second, when they are sent in batches of 1,000 and claimed and acknowledged in batches of
+    50."""
     node_bytes: float
-    """Size of a node and its state, with their indexes."""
+    """The size in bytes of a node and its state, including indexes."""
     message_bytes: float
-    """Size of a message of 129 bytes once it is delivered, with its indexes."""
+    """The stored size in bytes of a delivered message with 129 bytes of content, including indexes."""
     heartbeat_wal: float
-    """Bytes of write-ahead log of a heartbeat."""
+    """Bytes of WAL written per heartbeat."""
     message_wal: float
-    """Bytes of write-ahead log of a message, from sending to acknowledging."""
+    """Bytes of WAL written per message, from sending to acknowledgment."""
 
 
 @dataclass(frozen=True)
 class Load:
-    """What a mesh of a size asks of the server."""
+    """The load that a mesh of a given size puts on the server."""
 
     nodes: int
     heartbeats: float
-    """A second."""
+    """Heartbeats per second."""
     messages: float
-    """A second."""
+    """Messages per second."""
 
     @classmethod
     def of(cls, nodes: int, heartbeat_s: float, messages_a_minute: float) -> Load:
-        """Return the load of so many nodes, each with a heartbeat every so often and so many messages a minute."""
+        """Compute the load from the node count, the heartbeat interval and each node's messages per minute."""
         return cls(nodes, nodes / heartbeat_s, nodes * messages_a_minute / 60)
 
     def shares(self, measured: Measured) -> dict[str, float]:
-        """Return which parts of the server's time heartbeats and messages take; more than 1 is more than it has."""
+        """Return the fractions of server capacity used by heartbeats and by messages.
+
+        A total above 1 is an overload.
+        """
         return {
             "heartbeats": self.heartbeats / measured.heartbeats,
             "messages": self.messages / measured.messages,
@@ -74,7 +78,7 @@ class Load:
 
 
 def measure(database: Database, seconds: float) -> Measured:
-    """Measure each kind of work for so many seconds, on empty tables, beside a checkpoint at most."""
+    """Measure heartbeats and messages for `seconds` each, starting with empty tables and a fresh checkpoint."""
     storage = database.storage
 
     def register(nodes: Sequence[int]) -> None:
@@ -114,7 +118,7 @@ def measure(database: Database, seconds: float) -> Measured:
 def _repeat(
     database: Database, work: Callable[[Sequence[int]], None], parts: Sequence[Sequence[int]], seconds: float
 ) -> tuple[float, float]:
-    """Repeat work on a thousand, and return how many there are a second, and their bytes of write-ahead log."""
+    """Repeat `work` on batches of 1,000 items, and return the items per second and the WAL bytes per item."""
     work(parts[0])
     begun, wal, done = time.perf_counter(), _wal(database), 0
     for part in itertools.cycle(parts):
@@ -137,10 +141,10 @@ def _size(database: Database, *tables: str) -> int:
 
 
 def table(measured: Measured, loads: Sequence[Load]) -> str:
-    """Return the table as Markdown."""
+    """Return the capacity table as Markdown."""
     head = (
-        "| nodes | heartbeats a second | messages a second | of one server | tables of nodes | messages a day | "
-        "of these, with indexes | write-ahead log a day |\n| --- | --- | --- | --- | --- | --- | --- | --- |"
+        "| nodes | heartbeats per second | messages per second | server load | node tables | messages per day | "
+        "message storage per day | WAL per day |\n| --- | --- | --- | --- | --- | --- | --- | --- |"
     )
     return "\n".join([head, *(_line(measured, load) for load in loads)])
 
@@ -162,44 +166,48 @@ def _line(measured: Measured, load: Load) -> str:
 
 
 def draw(measured: Measured, loads: Sequence[Load]) -> str:
-    """Return an SVG with a bar for each size: the part of one server that it takes."""
-    most = max(1.0, *(sum(load.shares(measured).values()) for load in loads))
-    scale = (_WIDTH - _LEFT - 70) / most
+    """Return an SVG bar chart of the server load for each mesh size."""
+    max_load = max(1.0, *(sum(load.shares(measured).values()) for load in loads))
+    scale = (_WIDTH - _LEFT - 70) / max_load
     bars = []
     for number, load in enumerate(loads):
         x, y, shares = float(_LEFT), 50 + number * (_BAR + 14), load.shares(measured)
         bars.append(f'<text x="{_LEFT - 8}" y="{y + 22}" text-anchor="end">{load.nodes:,}</text>')
         for name, share in shares.items():
             width = max(1.0, share * scale)
-            bars.append(f'<rect x="{x:.1f}" y="{y}" width="{width:.1f}" height="{_BAR}" fill="{_COLOURS[name]}"/>')
+            bars.append(f'<rect x="{x:.1f}" y="{y}" width="{width:.1f}" height="{_BAR}" fill="{_COLORS[name]}"/>')
             x += width
         bars.append(f'<text x="{x + 6:.1f}" y="{y + 22}">{sum(shares.values()):.1%}</text>')
     height = 60 + len(loads) * (_BAR + 14)
     limit = _LEFT + scale
     legend = "".join(
-        f'<text x="{_LEFT + 110 * number}" y="36" fill="{colour}">■ {name}</text>'
-        for number, (name, colour) in enumerate(_COLOURS.items())
+        f'<text x="{_LEFT + 110 * number}" y="36" fill="{color}">■ {name}</text>'
+        for number, (name, color) in enumerate(_COLORS.items())
     )
     return (
         f'<svg xmlns="http://www.w3.org/2000/svg" viewBox="0 0 {_WIDTH} {height}" width="{_WIDTH}" height="{height}"'
         ' font-family="sans-serif" font-size="12"><rect width="100%" height="100%" fill="white"/>'
-        '<text x="12" y="18" font-size="14">The part of one server that a mesh of so many nodes takes</text>'
+        '<text x="12" y="18" font-size="14">Load on one server, by number of nodes in the mesh</text>'
         f"{legend}{''.join(bars)}"
         f'<path d="M{limit:.1f} 44 V{height - 10}" stroke="#444" stroke-dasharray="4 3"/></svg>\n'
     )
 
 
 def main(arguments: Sequence[str] | None = None) -> None:
-    """Measure, or read what was measured, and print and draw the table."""
-    parser = argparse.ArgumentParser(prog="python -m benchmarks.capacity", description="What one server carries.")
-    parser.add_argument(
-        "--seconds", type=float, default=10.0, help="how long each kind of work is measured (%(default)s)"
+    """Run the measurements or load saved results, then print the table and optionally draw the chart."""
+    parser = argparse.ArgumentParser(
+        prog="python -m benchmarks.capacity", description="Estimate the capacity of one server."
     )
-    parser.add_argument("--heartbeat", type=float, default=30.0, help="seconds between two of a node (%(default)s)")
-    parser.add_argument("--messages", type=float, default=1.0, help="messages of a node a minute (%(default)s)")
-    parser.add_argument("--json", type=Path, metavar="FILE", help="write what was measured")
-    parser.add_argument("--figures", type=Path, metavar="FILE", help="compute from such a file instead of measuring")
-    parser.add_argument("--picture", type=Path, metavar="FILE", help="write an SVG")
+    parser.add_argument("--seconds", type=float, default=10.0, help="seconds to measure each workload (%(default)s)")
+    parser.add_argument(
+        "--heartbeat", type=float, default=30.0, help="seconds between a node's heartbeats (%(default)s)"
+    )
+    parser.add_argument("--messages", type=float, default=1.0, help="messages per node per minute (%(default)s)")
+    parser.add_argument("--json", type=Path, metavar="FILE", help="write the measurements as JSON")
+    parser.add_argument(
+        "--figures", type=Path, metavar="FILE", help="load a file written by --json instead of measuring"
+    )
+    parser.add_argument("--picture", type=Path, metavar="FILE", help="write the chart as SVG")
     given = parser.parse_args(arguments)
     if given.figures is not None:
         measured = Measured(**json.loads(given.figures.read_text()))

@@ -1,4 +1,4 @@
-"""A contest: the same work done by the library and its rivals in turn, and its cost for each."""
+"""Run the same workload alternately with the library and with baseline implementations, and compare their costs."""
 
 from __future__ import annotations
 
@@ -19,13 +19,13 @@ class Sample(NamedTuple):
     """The cost of one round."""
 
     cpu: float
-    """CPU seconds of the client; the server is a separate process."""
+    """CPU seconds used by the client. The server runs in a separate process and is not included."""
     wall: float
     """Wall-clock seconds."""
 
 
 class Target(NamedTuple):
-    """The target for the library against a rival: the maximum CPU ratio, the minimum throughput ratio."""
+    """The performance target relative to a baseline: a maximum CPU ratio and a minimum throughput ratio."""
 
     cpu: float | None = None
     throughput: float | None = None
@@ -42,12 +42,13 @@ class Target(NamedTuple):
 NO_TARGET = Target()
 
 Round = Callable[[int], Sample | None]
-"""Does the work the given number of times; returns the cost if this process cannot measure it."""
+"""A function that runs the workload a given number of times. It returns the cost only if this process cannot measure
+it."""
 
 
 @dataclass(frozen=True)
 class Rival:
-    """Another implementation of the same work."""
+    """A baseline implementation of the same workload."""
 
     name: str
     round: Round
@@ -56,17 +57,17 @@ class Rival:
 
 @dataclass(frozen=True)
 class Contest:
-    """The library and its rivals, ready for their rounds; the first rival is the one to keep up with."""
+    """The library's implementation of a workload and its baselines. The first baseline is the primary comparison."""
 
     ours: Round
     rivals: list[Rival]
     tidy: Callable[[], object] = lambda: None
-    """Cleans up after a round; not measured."""
+    """A function that cleans up after a round. Its time is not measured."""
 
 
 @dataclass(frozen=True)
 class Workload:
-    """A kind of work, with the name it is reported under."""
+    """A benchmark workload and the name under which it is reported."""
 
     name: str
     open: Callable[[Database], AbstractContextManager[Contest]]
@@ -76,24 +77,24 @@ class Workload:
     items: int = 1
     """Number of items per call."""
     turns: int = 10
-    """How often the library and its first rival take turns within a round, so that both meet the same speed of the
-    machine; 1 if a turn has costs of its own, such as threads to start or a queue to fill."""
+    """The number of times the library and the primary baseline alternate within a round, so that both see the same
+    machine load. Use 1 if each turn has a setup cost, such as starting threads or filling a queue."""
 
 
 @dataclass(frozen=True)
 class Comparison:
-    """The library compared with one rival."""
+    """The result of comparing the library with one baseline."""
 
     workload: str
     rival: str
     target: Target
     cpu_ours: float
-    """Microseconds per item, as the median of the rounds; likewise the next three."""
+    """The median time per item across rounds, in microseconds. The next three fields use the same unit."""
     cpu_rival: float
     wall_ours: float
     wall_rival: float
     cpu_ratio: float
-    """The median of the ratios within each round, which is robust against changes in the speed of the machine."""
+    """The median of the per-round ratios, which is robust to changes in machine speed."""
     throughput_ratio: float
 
     @property
@@ -104,11 +105,11 @@ class Comparison:
 
 
 def compare(workload: Workload, database: Database, rounds: int, *, quick: bool = False) -> list[Comparison]:
-    """Run all contestants in turn, in varying order, and compare the library with each rival."""
+    """Run the library and the baselines in alternating order, and compare the library with each baseline."""
     calls, turns = (workload.quick_calls, 1) if quick else (workload.calls // workload.turns, workload.turns)
     with workload.open(database) as contest:
         sides = [contest.ours, *(rival.round for rival in contest.rivals)]
-        for side in () if quick else sides:  # warm-up: statements are prepared, caches filled
+        for side in () if quick else sides:  # Warm up, so that statements are prepared and caches are filled.
             side(min(calls * turns, WARM_UP_CALLS))
             contest.tidy()
         measured = [_round(contest, sides, calls, range(number, number + turns)) for number in range(rounds)]
@@ -131,17 +132,20 @@ def compare(workload: Workload, database: Database, rounds: int, *, quick: bool 
 
 
 def _round(contest: Contest, sides: list[Round], calls: int, turns: range) -> list[Sample]:
-    """Let the library and its first rival do so many calls in each turn, and the others all theirs; return the sums.
+    """Run one round and return the total cost of each implementation.
 
-    The others come last: what an ORM leaves for the collector would otherwise cost the library three times its work.
+    The library and the primary baseline alternate, making `calls` calls per turn. The remaining baselines make all of
+    their calls at the end, because collecting an ORM's garbage would otherwise cost the library three times as much as
+    its own work.
     """
     sums = [Sample(0.0, 0.0)] * len(sides)
-    order = [(place, calls) for turn in turns for place in (turn % 2, 1 - turn % 2)]
-    for place, number in order + [(place, calls * len(turns)) for place in range(2, len(sides))]:
-        # Start without the garbage of the others; the collector stays on, so that each pays for its own.
-        gc.collect(1 if sums[place].wall else 2)
-        cost = _measure(sides[place], number)
-        sums[place] = Sample(sums[place].cpu + cost.cpu, sums[place].wall + cost.wall)
+    order = [(index, calls) for turn in turns for index in (turn % 2, 1 - turn % 2)]
+    for index, number in order + [(index, calls * len(turns)) for index in range(2, len(sides))]:
+        # Collect the garbage of the other implementations first. The collector stays enabled, so each implementation
+        # pays for its own garbage.
+        gc.collect(1 if sums[index].wall else 2)
+        cost = _measure(sides[index], number)
+        sums[index] = Sample(sums[index].cpu + cost.cpu, sums[index].wall + cost.wall)
         contest.tidy()
     return sums
 

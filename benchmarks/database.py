@@ -1,4 +1,4 @@
-"""The database under test: a bundled PostgreSQL on disk with default durability, with filled tables."""
+"""The benchmark database: a bundled PostgreSQL server on disk, with default durability and prefilled tables."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ from mesh_storage.embedded.server import EmbeddedServer
 from mesh_storage.postgres.connect.target import Server
 
 MOST_OTHER_ROWS = 1_000_000
-"""Beyond this, only the number of messages grows."""
+"""The maximum number of rows in every table except the message table."""
 
 _FILL_MESSAGES = """
     INSERT INTO mesh_messages (id, from_node, to_node, content, timestamp)
@@ -46,7 +46,7 @@ _TABLES = (
 
 @dataclass
 class Database:
-    """A storage on its own server, and how to connect to the same database without the library."""
+    """A storage on a dedicated server, and the arguments for connecting to the same database without the library."""
 
     storage: MeshStorage
     url: str
@@ -63,7 +63,7 @@ class Database:
 
     @contextmanager
     def without_triggers(self) -> Generator[MeshStorage]:
-        """Open a storage on another database of the server, whose state is written without triggers."""
+        """Open a storage on a second database of the same server, with the triggers on `mesh_state` disabled."""
         connect = {**self.connect_arguments, "dbname": "without_triggers"}
         with self.connection(autocommit=True) as admin:
             admin.execute("CREATE DATABASE without_triggers TEMPLATE template0 ENCODING 'UTF8'")
@@ -84,7 +84,7 @@ class Database:
                 connection.execute(f"ALTER TABLE {table} SET ({parameter})")
 
     def fill(self, rows: int) -> None:
-        """Empty all tables, and fill those of the runtime layer with rows numbered from 1."""
+        """Truncate all tables, and fill the runtime tables with rows numbered from 1."""
         with self.connection(autocommit=True) as connection:
             connection.execute(f"TRUNCATE {_TABLES}")
             connection.execute(_FILL_MESSAGES.format(rows=rows))
@@ -99,7 +99,7 @@ class Database:
 def durable_database(parameters: Iterable[str] = ()) -> Generator[Database]:
     """Create a database with durable commits, and remove it afterwards.
 
-    The server has the parameters given as `NAME=VALUE`.
+    `parameters` are server settings in the form `NAME=VALUE`.
     """
     with tempfile.TemporaryDirectory(prefix="mesh_storage-benchmark-") as name:
         path = Path(name) / "postgresql"

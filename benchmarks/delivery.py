@@ -1,4 +1,4 @@
-"""Queues: drained by four processes of the library, of plain psycopg on the same tables, and of its peers."""
+"""Queue benchmarks, in which four processes drain a queue using the library, plain psycopg or another queue library."""
 
 from __future__ import annotations
 
@@ -59,9 +59,9 @@ class _Drained:
         for process in processes:
             process.start()
         ready.wait(120)
-        begun = time.perf_counter()
+        started = time.perf_counter()
         done = [results.get(timeout=600) for _ in processes]
-        wall = time.perf_counter() - begun
+        wall = time.perf_counter() - started
         for process in processes:
             process.join()
         drained = sum(drained for drained, _ in done)
@@ -70,12 +70,12 @@ class _Drained:
         return Sample(sum(cpu for _, cpu in done) * factor, wall * factor)
 
     def work(self, ready: Barrier, results: Any) -> None:
-        """Drain the queue together with the others, and tell how many it were and the CPU seconds."""
+        """Drain the queue together with the other workers, and report the message count and the CPU seconds used."""
         with self.queue.open(self.url, self.connect, self.batch) as drain:
             ready.wait(120)
-            begun = time.process_time()
+            started = time.process_time()
             number = drain()
-            results.put((number, time.process_time() - begun))
+            results.put((number, time.process_time() - started))
 
 
 @contextmanager
@@ -105,20 +105,20 @@ WORKLOADS = [
 
 
 def _claim_ms(database: Database, calls: int, receivers: str | list[str] = queues.RECEIVER) -> float:
-    """Return the median time of a claim and an acknowledgement of one delivery in milliseconds."""
+    """Return the median time in milliseconds to claim and acknowledge one delivery."""
     times = []
     for _ in range(calls):
-        begun = time.perf_counter()
+        started = time.perf_counter()
         with database.storage.begin() as uow:
             claimed = uow.messages.claim(receivers)
         with database.storage.begin() as uow:
             uow.messages.ack(claimed)
-        times.append((time.perf_counter() - begun) * 1000)
+        times.append((time.perf_counter() - started) * 1000)
     return median(times)
 
 
 def _queued(database: Database, number: int) -> None:
-    """Queue so many messages by SQL."""
+    """Queue `number` messages using plain SQL."""
     with database.connection(autocommit=True) as connection:
         connection.execute("TRUNCATE mesh_deliveries, mesh_delivery_lanes")
         connection.execute("DELETE FROM mesh_messages WHERE id LIKE 'queued-%'")
@@ -137,23 +137,23 @@ def _queued(database: Database, number: int) -> None:
 
 
 def _claim_of_many_ms(database: Database, calls: int) -> float:
-    """Return the median time of a claim for 1,000 receivers, of whom one has messages."""
+    """Return the median time of a claim for 1,000 receivers, only one of which has messages."""
     return _claim_ms(database, calls, [queues.RECEIVER, *(f"nobody-{number}" for number in range(999))])
 
 
 def _page_ms(database: Database, calls: int) -> float:
-    """Return the median time of a page of what is open, each behind the one before."""
+    """Return the median time to fetch each successive page of unacknowledged deliveries."""
     times, after = [], None
     for _ in range(calls):
-        begun = time.perf_counter()
+        started = time.perf_counter()
         with database.storage.begin(read_only=True) as uow:
             after = uow.messages.deliveries(queues.RECEIVER, after=after, limit=10).next
-        times.append((time.perf_counter() - begun) * 1000)
+        times.append((time.perf_counter() - started) * 1000)
     return median(times)
 
 
 def growth(what: str, measure: Callable[[Database, int], float], database: Database) -> Fact:
-    """Measure how a call grows with the queue, from 10,000 to 1,000,000 (in a quick run, a tenth of the rows)."""
+    """Measure how a call slows down as the queue grows from 10,000 to 1,000,000 (200 to 2,000 in a quick run)."""
     times = []
     for number in (10_000, 1_000_000) if database.rows > _QUICK_ROWS else (200, 2_000):
         _queued(database, number)
@@ -163,17 +163,17 @@ def growth(what: str, measure: Callable[[Database, int], float], database: Datab
 
 
 def idle(database: Database) -> Fact:
-    """Measure the CPU time of a worker for 1,000 receivers that have nothing."""
+    """Measure the CPU usage of an idle consumer for 1,000 receivers."""
     seconds, stop = 10.0 if database.rows > _QUICK_ROWS else 0.5, Event()
-    begun = time.process_time()
+    started = time.process_time()
     Timer(seconds, stop.set).start()
     database.storage.consume([f"nobody-{number}" for number in range(1000)], lambda *_: None, stop=stop)
-    used = time.process_time() - begun
+    used = time.process_time() - started
     return Fact("queue: CPU of a worker for 1,000 receivers without messages", 100 * used / seconds, "%", limit=2)
 
 
 def waiting(database: Database) -> Fact:
-    """Measure the server's CPU for a process with a mirror of five repositories, two leases and three workers."""
+    """Measure the server CPU used by an idle process with a five-table mirror, two leases and three consumers."""
     seconds, stop, storage = 30.0 if database.rows > _QUICK_ROWS else 0.5, Event(), database.storage
     _queued(database, 0)
 
@@ -197,12 +197,13 @@ def waiting(database: Database) -> Fact:
             stop.set()
         for each in others:
             each.result()
-    spent = sum(after[pid] - before.get(pid, 0) for pid in after)  # by backend: the pool replaces old connections
+    # Compare per backend, because the pool replaces old connections.
+    spent = sum(after[pid] - before.get(pid, 0) for pid in after)
     return Fact("queue: CPU of the server for a process that waits", 100 * spent / seconds, "%", limit=0.4)
 
 
 def fleet(database: Database) -> Fact:
-    """Measure two commands of one key to each of 1,000 devices, which answer within 0.3 to 0.7 s, on asyncio."""
+    """Measure async delivery of two ordered commands to each of 1,000 devices that respond in 0.3 to 0.7 seconds."""
     names = [f"device-{number}" for number in range(1000 if database.rows > _QUICK_ROWS else 10)]
     _queued(database, 0)
     with database.storage.begin() as uow:
@@ -222,13 +223,13 @@ def fleet(database: Database) -> Fact:
         async with AsyncMeshStorage.open(database.url) as storage:
             await storage.consume(names, handle, concurrency=1000, stop=stop)
 
-    begun = time.perf_counter()
+    started = time.perf_counter()
     asyncio.run(work())
-    return Fact("queue: two commands to each of 1,000 slow devices", time.perf_counter() - begun, "s", limit=5)
+    return Fact("queue: two commands to each of 1,000 slow devices", time.perf_counter() - started, "s", limit=5)
 
 
 def old_snapshot(database: Database) -> Fact:
-    """Measure a claim behind the rows that were acknowledged while an old snapshot is held."""
+    """Measure how much a claim slows down when an old snapshot prevents the cleanup of acknowledged deliveries."""
     dead = 100_000 if database.rows > _QUICK_ROWS else 500
     _queued(database, dead + 1_000)
     _claim_ms(database, 20)
@@ -249,23 +250,23 @@ def old_snapshot(database: Database) -> Fact:
 
 
 def send_against_store(database: Database) -> Fact:
-    """Measure `send` against `store`."""
+    """Measure the latency of `send` relative to `store`."""
     times: dict[str, list[float]] = {"store": [], "send": []}
     for _ in range(400):
         for call, found in times.items():
-            begun = time.perf_counter()
+            started = time.perf_counter()
             with database.storage.begin() as uow:
                 getattr(uow.messages, call)(new_message())
-            found.append(time.perf_counter() - begun)
+            found.append(time.perf_counter() - started)
     return Fact("queue: send against store", median(times["send"]) / median(times["store"]), "x", limit=1.5)
 
 
 def wal(database: Database) -> Fact:
-    """Measure the bytes of WAL for a message: its delivery queued, claimed by 50 and acknowledged."""
+    """Measure the WAL bytes per message for claiming and acknowledging queued deliveries in batches of 50."""
     number = 5_000 if database.rows > _QUICK_ROWS else 500
     _queued(database, number)
     with database.connection(autocommit=True) as connection:
-        (begun,) = connection.execute("SELECT pg_current_wal_insert_lsn()").fetchall()[0]
+        (started,) = connection.execute("SELECT pg_current_wal_insert_lsn()").fetchall()[0]
         while True:
             with database.storage.begin() as uow:
                 claimed = uow.messages.claim(queues.RECEIVER, limit=50)
@@ -274,7 +275,7 @@ def wal(database: Database) -> Fact:
             with database.storage.begin() as uow:
                 uow.messages.ack(claimed)
         query = "SELECT pg_current_wal_insert_lsn() - %s::pg_lsn"
-        (written,) = connection.execute(query, [begun]).fetchall()[0]
+        (written,) = connection.execute(query, [started]).fetchall()[0]
     return Fact("queue: WAL to claim and acknowledge a message", float(written) / number, "B", limit=1_000)
 
 

@@ -1,9 +1,9 @@
-"""What calls cost in a distributed database, and how many times that is what they cost on one server.
+"""Compare the latency of calls on a distributed database with their latency on a single server.
 
     python -m benchmarks.distributed ONE_SERVER DISTRIBUTED [--rounds N]
 
-Both are URLs of databases with the schema that nobody else uses. They are measured by turns, so that what else the
-machine does falls on both. Messages and node states are left in them.
+Both arguments are URLs of otherwise unused databases that have the schema deployed. The benchmark alternates between
+the databases, so that other load on the machine affects both equally. It leaves messages and node states behind.
 """
 
 from __future__ import annotations
@@ -47,32 +47,34 @@ CALLS: dict[str, Callable[[UnitOfWork], object]] = {
     f"put_many of {_MANY:,}": lambda uow: uow.node_states.put_many({f"n-{n}": NODE_STATE for n in range(_MANY)}),
     "state.put": lambda uow: uow.state.put("key", CONTENT),
 }
-"""Each is a unit of work of its own, with its commit."""
+"""The calls to measure. Each call runs in a separate unit of work, and its time includes the commit."""
 
 
 def measure(storages: Sequence[MeshStorage], rounds: int) -> dict[str, list[float]]:
     """Return the median duration in ms of each call in each database."""
     taken: dict[str, list[list[float]]] = {name: [[] for _ in storages] for name in CALLS}
-    for number in range(-1, rounds):  # the first one is for connections and plans
-        for (name, call), (place, storage) in itertools.product(CALLS.items(), enumerate(storages)):
-            begun = time.perf_counter()
+    for number in range(-1, rounds):  # The first round only warms up connections and query plans.
+        for (name, call), (index, storage) in itertools.product(CALLS.items(), enumerate(storages)):
+            started = time.perf_counter()
             with storage.begin() as uow:
                 call(uow)
             if number >= 0:
-                taken[name][place].append((time.perf_counter() - begun) * 1000)
+                taken[name][index].append((time.perf_counter() - started) * 1000)
     return {name: [*map(statistics.median, each)] for name, each in taken.items()}
 
 
 def main(arguments: list[str] | None = None) -> None:
-    """Measure, and print the table as Markdown."""
+    """Run the measurements and print the results as a Markdown table."""
     parser = argparse.ArgumentParser(prog="benchmarks.distributed", description=__doc__)
-    parser.add_argument("urls", nargs=2, metavar="URL", help="of a database on one server, and of a distributed one")
-    parser.add_argument("--rounds", type=int, default=100, help="how often each call is made (default: %(default)s)")
+    parser.add_argument(
+        "urls", nargs=2, metavar="URL", help="the URLs of a single-server database and a distributed database"
+    )
+    parser.add_argument("--rounds", type=int, default=100, help="repetitions of each call (default: %(default)s)")
     given = parser.parse_args(arguments)
     one_server, distributed = given.urls
     with MeshStorage.open(one_server) as one, MeshStorage.open(distributed) as other:
         found = measure([one, other], given.rounds)
-    print("| call | one server | distributed | times |\n| --- | ---: | ---: | ---: |")
+    print("| call | one server | distributed | ratio |\n| --- | ---: | ---: | ---: |")
     for name, (before, after) in found.items():
         print(f"| `{name}` | {before:.2f} ms | {after:.2f} ms | {after / before:.1f} |")
 

@@ -1,4 +1,4 @@
-"""The cost of a call as the tables grow, compared with plain psycopg on the same tables."""
+"""Measure how the cost of a call changes as the tables grow, compared with plain psycopg on the same tables."""
 
 from __future__ import annotations
 
@@ -18,15 +18,16 @@ WORKLOADS = [
 
 @dataclass(frozen=True)
 class Point:
-    """The growth in the time of a workload from the smallest tables to larger ones."""
+    """The slowdown of a workload at one table size, relative to the smallest size."""
 
     workload: str
     rows: int
     ours: float
-    """Wall-clock time per item, as a multiple of that on the smallest tables; likewise the next."""
+    """The library's wall-clock time per item, relative to the smallest size. `plain` is the same ratio for plain
+    psycopg."""
     plain: float
     ratio: float
-    """The growth of ours relative to plain psycopg's, from the ratios within each round."""
+    """The library's slowdown relative to the slowdown of plain psycopg, computed from the per-round ratios."""
 
 
 def measure(

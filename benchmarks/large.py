@@ -1,10 +1,11 @@
-"""Big tables: what filling, listing, purging and backing up messages take as their number grows.
+"""Measure the cost of storing, listing, purging and backing up messages as the message table grows.
 
     python -m benchmarks.large [--sizes N,N] [--batch N] [--purge N] [--wait S] [--ordered]
         [--server NAME=VALUE] [--set TABLE:NAME=VALUE] [--json FILE]
 
-The ids are random, as UUIDs are, or in the order of time, as ULIDs are, and 50 nodes write to 47 of them. Client and
-server share the machine. It needs about 1 GB of disk for a million messages, in the directory for temporary files.
+Message ids are random UUIDs, or time-ordered ULIDs with --ordered. The messages have 50 senders and 47 recipients. The
+client and the server share one machine. The benchmark needs about 1 GB of space in the temporary directory per million
+messages.
 """
 
 from __future__ import annotations
@@ -33,35 +34,36 @@ from mesh_storage import Message
 _SENDERS, _RECEIVERS = 50, 47
 _NODE = "node-7"
 _BEGINNING = 1_700_000_000
-_A_SECOND = 100
+_MESSAGES_PER_SECOND = 100
 _PAGES = 50
 _MIB = 2**20
 
 
 @dataclass
 class Cost:
-    """What some work took."""
+    """The time and memory used by an operation."""
 
     seconds: float = 0.0
     cpu: float = 0.0
-    """Seconds of processor time of the client and the whole server, which vary less on a machine that others use."""
+    """CPU seconds used by the client and all server processes. On a shared machine, this varies less than elapsed time.
+    """
     peak: int = 0
-    """The most bytes that the client had in memory; for a backup, the command and its children."""
+    """The client's peak memory in bytes. For a backup, this is the peak of the command and its child processes."""
 
 
 @dataclass(frozen=True)
 class Point:
-    """What was measured with so many messages; times in seconds, sizes in bytes."""
+    """The measurements at one table size. Times are in seconds and sizes are in bytes."""
 
     messages: int
     part: int
-    """How many messages were stored last; their number is that of the smallest size."""
+    """The number of messages in the last chunk that was stored, which equals the smallest table size."""
     store: Cost
-    """Of these."""
+    """The cost of storing the last chunk of messages."""
     table: int
     indexes: int
     page_first: float
-    """A page of 100 of all messages; likewise the next three."""
+    """The time to fetch the first page of 100 messages. The next three fields also time pages of 100 messages."""
     page_deep: float
     page_to_node_first: float
     page_to_node_deep: float
@@ -72,44 +74,45 @@ class Point:
     purged: int
     purge: Cost
     purge_slowest: float
-    """The slowest unit of work, each of one `purge`."""
+    """The duration of the slowest unit of work, each of which makes one `purge` call."""
     page_purged: float
-    """The first page, with the rows that were purged before it; likewise the next, some time later."""
+    """The time to fetch the first page immediately after the purge. `page_later` repeats the measurement after a wait.
+    """
     page_later: float
 
 
 _Shown: TypeAlias = tuple[str, float, Callable[[Point], float]]
 _ROWS: dict[str, _Shown] = {
-    "store_many, the last part, a message": ("{:.1f} µs", 1e-6, lambda point: point.store.seconds / point.part),
-    "store_many, processor time, a message": ("{:.1f} µs", 1e-6, lambda point: point.store.cpu / point.part),
-    "store_many, memory of the client": ("{:,.0f} MiB", _MIB, lambda point: point.store.peak),
+    "store_many, last chunk, per message": ("{:.1f} µs", 1e-6, lambda point: point.store.seconds / point.part),
+    "store_many, CPU time per message": ("{:.1f} µs", 1e-6, lambda point: point.store.cpu / point.part),
+    "store_many, client memory": ("{:,.0f} MiB", _MIB, lambda point: point.store.peak),
     "table": ("{:,.0f} MiB", _MIB, lambda point: point.table),
-    "its indexes": ("{:,.0f} MiB", _MIB, lambda point: point.indexes),
-    "page, the first": ("{:.2f} ms", 1e-3, lambda point: point.page_first),
-    "page, after nine tenths": ("{:.2f} ms", 1e-3, lambda point: point.page_deep),
-    "page to a node, the first": ("{:.2f} ms", 1e-3, lambda point: point.page_to_node_first),
-    "page to a node, after nine tenths": ("{:.2f} ms", 1e-3, lambda point: point.page_to_node_deep),
+    "indexes": ("{:,.0f} MiB", _MIB, lambda point: point.indexes),
+    "first page": ("{:.2f} ms", 1e-3, lambda point: point.page_first),
+    "page at 90% depth": ("{:.2f} ms", 1e-3, lambda point: point.page_deep),
+    "first page to one node": ("{:.2f} ms", 1e-3, lambda point: point.page_to_node_first),
+    "page to one node at 90% depth": ("{:.2f} ms", 1e-3, lambda point: point.page_to_node_deep),
     "count": ("{:.2f} s", 1, lambda point: point.count.seconds),
-    "stream, a message": ("{:.2f} µs", 1e-6, lambda point: point.stream.seconds / point.messages),
-    "stream, processor time, a message": ("{:.2f} µs", 1e-6, lambda point: point.stream.cpu / point.messages),
-    "stream, memory of the client": ("{:,.0f} MiB", _MIB, lambda point: point.stream.peak),
+    "stream, per message": ("{:.2f} µs", 1e-6, lambda point: point.stream.seconds / point.messages),
+    "stream, CPU time per message": ("{:.2f} µs", 1e-6, lambda point: point.stream.cpu / point.messages),
+    "stream, client memory": ("{:,.0f} MiB", _MIB, lambda point: point.stream.peak),
     "backup": ("{:.1f} s", 1, lambda point: point.backup.seconds),
-    "backup, processor time": ("{:.1f} s", 1, lambda point: point.backup.cpu),
-    "backup, memory of all its processes": ("{:,.0f} MiB", _MIB, lambda point: point.backup.peak),
+    "backup, CPU time": ("{:.1f} s", 1, lambda point: point.backup.cpu),
+    "backup, memory of all processes": ("{:,.0f} MiB", _MIB, lambda point: point.backup.peak),
     "backup, size": ("{:,.1f} MiB", _MIB, lambda point: point.backup_size),
-    "purge, messages": ("{:,.0f}", 1, lambda point: point.purged),
+    "purge, messages deleted": ("{:,.0f}", 1, lambda point: point.purged),
     "purge": ("{:.1f} s", 1, lambda point: point.purge.seconds),
-    "purge, processor time": ("{:.1f} s", 1, lambda point: point.purge.cpu),
-    "purge, the slowest unit of work": ("{:,.0f} ms", 1e-3, lambda point: point.purge_slowest),
-    "purge, memory of the client": ("{:,.0f} MiB", _MIB, lambda point: point.purge.peak),
-    "page, the first after the purge": ("{:.2f} ms", 1e-3, lambda point: point.page_purged),
-    "page, the first after the wait": ("{:.2f} ms", 1e-3, lambda point: point.page_later),
+    "purge, CPU time": ("{:.1f} s", 1, lambda point: point.purge.cpu),
+    "purge, slowest unit of work": ("{:,.0f} ms", 1e-3, lambda point: point.purge_slowest),
+    "purge, client memory": ("{:,.0f} MiB", _MIB, lambda point: point.purge.peak),
+    "first page after the purge": ("{:.2f} ms", 1e-3, lambda point: point.page_purged),
+    "first page after the wait": ("{:.2f} ms", 1e-3, lambda point: point.page_later),
 }
-"""How each line of the table is shown: its form, its unit, and its value."""
+"""The format string, the unit and the value function for each row of the result table."""
 
 
 class Run:
-    """A table of messages that grows from size to size, and loses its oldest tenth after each is measured."""
+    """A benchmark run that grows the message table to each size, measures it, and purges the oldest 10%."""
 
     def __init__(self, database: Database, new_id: Callable[[], str], batch: int, purge: int, wait: float) -> None:
         self._database = database
@@ -120,12 +123,12 @@ class Run:
         self._wait = wait
         self._first = 0
         self._last = 0
-        """The messages from the first number up to this one are there."""
+        """The table contains the messages numbered from `_first` up to, but not including, `_last`."""
         pid_file = Path(database.url.removeprefix("embedded:")) / "data" / "postmaster.pid"
         self._server = int(pid_file.read_text().split()[0])
 
     def measure(self, size: int, part: int) -> Point:
-        """Fill the table up to a size, in parts of which the last is measured, and measure the table."""
+        """Fill the table to `size` messages in chunks of `part`, timing the last chunk, and run the measurements."""
         parts = list[Cost]()
         while (missing := size - (self._last - self._first)) > 0:
             number = (missing - 1) % part + 1
@@ -172,11 +175,11 @@ class Run:
 
     @contextmanager
     def _measured(self) -> Generator[Cost]:
-        """Yield what the block costs, complete at its end."""
-        cost, begun, cpu = Cost(), time.perf_counter(), self._cpu()
+        """Yield a `Cost` object that is filled in when the block exits."""
+        cost, started, cpu = Cost(), time.perf_counter(), self._cpu()
         processes.forget_peak()
         yield cost
-        cost.seconds = time.perf_counter() - begun
+        cost.seconds = time.perf_counter() - started
         cost.cpu = self._cpu() - cpu
         cost.peak = processes.peak()
 
@@ -199,35 +202,35 @@ class Run:
         return int(table), int(indexes)
 
     def _pages(self, to_node: str | None) -> tuple[float, float]:
-        """Return how long the first page takes, and one that begins where nine tenths come before it."""
+        """Return the times to fetch the first page and a page that starts 90% of the way through the messages."""
         since = _timestamp(self._first + (self._last - self._first) * 9 // 10)
         with self._storage.begin(read_only=True) as uow:
             cursor = uow.messages.page(to_node=to_node, since=since, limit=1).next
         times: dict[str | None, list[float]] = {None: [], cursor: []}
         for _ in range(_PAGES):
             for after, took in times.items():
-                begun = time.perf_counter()
+                started = time.perf_counter()
                 with self._storage.begin(read_only=True) as uow:
                     assert uow.messages.page(to_node=to_node, after=after).items
-                took.append(time.perf_counter() - begun)
+                took.append(time.perf_counter() - started)
         first, deep = map(statistics.median, times.values())
         return first, deep
 
     def _backup(self) -> tuple[int, int]:
-        """Take a backup by the command; return the most memory of its processes, and the size of the backup."""
+        """Run the backup command, and return the peak memory of its processes and the size of the backup."""
         with tempfile.TemporaryDirectory(prefix="mesh_storage-benchmark-") as name:
             path = Path(name) / "backup"
             command = [sys.executable, "-m", "mesh_storage", "backup", "--url", self._database.url, str(path)]
             return processes.run(command), sum(each.stat().st_size for each in path.rglob("*") if each.is_file())
 
     def _purge(self, number: int) -> tuple[int, float]:
-        """Delete the oldest; return how many they were, and how long the slowest unit of work took."""
+        """Purge the oldest messages, and return the number deleted and the duration of the slowest unit of work."""
         before, slowest, purged = _timestamp(self._first + number), 0.0, 0
         while True:
-            begun = time.perf_counter()
+            started = time.perf_counter()
             with self._storage.begin() as uow:
                 now = uow.messages.purge(before, limit=self._purge_by)
-            slowest = max(slowest, time.perf_counter() - begun)
+            slowest = max(slowest, time.perf_counter() - started)
             purged += now
             if not now:
                 self._first += purged
@@ -253,7 +256,7 @@ def _ordered() -> str:
 
 
 def _timestamp(number: int) -> int:
-    return _BEGINNING + number // _A_SECOND
+    return _BEGINNING + number // _MESSAGES_PER_SECOND
 
 
 def _report(words: str) -> None:
@@ -261,33 +264,36 @@ def _report(words: str) -> None:
 
 
 def table(points: Sequence[Point]) -> str:
-    """Return the figures as Markdown: a column for each size, and how many times the first the last is."""
+    """Return the results as a Markdown table, with a column per size and the ratio of the last size to the first."""
     sizes = " | ".join(f"{point.messages:,}" for point in points)
     growth = points[-1].messages / points[0].messages
     lines = [f"| messages | {sizes} | {growth:.2f} |", f"| --- |{' ---: |' * (len(points) + 1)}"]
     for words, (form, unit, of) in _ROWS.items():
         values = [of(point) for point in points]
         shown = " | ".join(form.format(value / unit) for value in values)
-        ratio = f"{values[-1] / values[0]:.2f}" if values[0] else ""  # less than a tick of processor time
+        # The first value is 0 if it was shorter than one CPU clock tick.
+        ratio = f"{values[-1] / values[0]:.2f}" if values[0] else ""
         lines.append(f"| {words} | {shown} | {ratio} |")
     return "\n".join(lines)
 
 
 def main(arguments: Sequence[str] | None = None) -> None:
-    """Measure, and print the table."""
-    parser = argparse.ArgumentParser(prog="python -m benchmarks.large", description="What big tables take.")
+    """Run the measurements and print the result table."""
+    parser = argparse.ArgumentParser(prog="python -m benchmarks.large", description="Benchmark large message tables.")
     parser.add_argument("--sizes", default="1000000,2000000,5000000,10000000", metavar="N,N", help="(%(default)s)")
-    parser.add_argument("--batch", type=int, default=5_000, metavar="N", help="messages of a store_many (%(default)s)")
-    parser.add_argument("--purge", type=int, default=10_000, metavar="N", help="messages of a purge (%(default)s)")
-    parser.add_argument("--wait", type=float, default=150.0, metavar="S", help="seconds after a purge (%(default)s)")
-    parser.add_argument("--ordered", action="store_true", help="ids in the order of time, not random ones")
+    parser.add_argument("--batch", type=int, default=5_000, metavar="N", help="messages per store_many (%(default)s)")
+    parser.add_argument("--purge", type=int, default=10_000, metavar="N", help="messages per purge (%(default)s)")
     parser.add_argument(
-        "--server", action="append", default=[], metavar="NAME=VALUE", help="a parameter of the server; may be repeated"
+        "--wait", type=float, default=150.0, metavar="S", help="seconds to wait after a purge (%(default)s)"
+    )
+    parser.add_argument("--ordered", action="store_true", help="use time-ordered ids instead of random ids")
+    parser.add_argument(
+        "--server", action="append", default=[], metavar="NAME=VALUE", help="a server setting; may be repeated"
     )
     parser.add_argument(
         "--set", action="append", default=[], metavar="TABLE:NAME=VALUE", help="a storage parameter; may be repeated"
     )
-    parser.add_argument("--json", type=Path, metavar="FILE", help="write what was measured")
+    parser.add_argument("--json", type=Path, metavar="FILE", help="write the measurements as JSON")
     given = parser.parse_args(arguments)
     sizes = sorted(int(size) for size in given.sizes.split(","))
     with durable_database(given.server) as database:

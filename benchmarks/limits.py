@@ -1,4 +1,4 @@
-"""Absolute limits without a rival: the memory of a stream, the time to open, the share of a single module."""
+"""Measurements with absolute limits: streaming memory, time to open a database, and CPU share of a single module."""
 
 from __future__ import annotations
 
@@ -37,23 +37,23 @@ def stream_memory(database: Database) -> Fact:
         try:
             for _ in uow.messages.stream():
                 pass
-            _, most = tracemalloc.get_traced_memory()
+            _, largest = tracemalloc.get_traced_memory()
         finally:
             tracemalloc.stop()
-    return Fact("memory of streaming all messages", most / 2**20, "MiB", limit=16)
+    return Fact("memory of streaming all messages", largest / 2**20, "MiB", limit=16)
 
 
 def open_memory(_database: Database) -> Fact:
-    """Measure the time from opening a temporary database to its first result."""
-    begun = time.perf_counter()
+    """Measure the time from opening a temporary database to receiving the first query result."""
+    started = time.perf_counter()
     with MeshStorage.open("memory:") as storage, storage.unit_of_work(read_only=True) as uow:
         uow.messages.count()
-        seconds = time.perf_counter() - begun
+        seconds = time.perf_counter() - started
     return Fact("open memory: to the first answer", seconds, "s", limit=2.5)
 
 
 def largest_layer(database: Database) -> Fact:
-    """Measure the share of the most expensive of our modules in the time of storing a message."""
+    """Measure the share of CPU time that the most expensive library module uses while storing a message."""
 
     def store(calls: int) -> None:
         for _ in range(calls):
@@ -61,18 +61,20 @@ def largest_layer(database: Database) -> Fact:
                 uow.messages.store(new_message())
 
     store(20)
-    profile = cProfile.Profile(time.process_time)  # not what it waits for
+    profile = cProfile.Profile(time.process_time)  # Profile CPU time, which excludes waiting.
     profile.runcall(store, _PROFILED_CALLS)
-    ours = Path(mesh_storage.__file__).parent
+    package = Path(mesh_storage.__file__).parent
     layers: Counter[Path] = Counter()
     statistics: Any = pstats.Stats(profile)
     for (file, _, _), (_, _, own_time, _, _) in statistics.stats.items():
         layers[Path(file)] += own_time
     whole = sum(layers.values())
-    name, most = max(
-        ((path, time) for path, time in layers.items() if ours in path.parents), key=lambda layer: layer[1]
+    name, largest = max(
+        ((path, time) for path, time in layers.items() if package in path.parents), key=lambda layer: layer[1]
     )
-    return Fact(f"largest layer of storing one message ({name.relative_to(ours)})", 100 * most / whole, "%", limit=15)
+    return Fact(
+        f"largest layer of storing one message ({name.relative_to(package)})", 100 * largest / whole, "%", limit=15
+    )
 
 
 FACTS: dict[str, Callable[[Database], Fact]] = {

@@ -1,8 +1,8 @@
-"""Times lists of nodes, their first page and their thousandth, among few nodes and among many.
+"""Time the first and the thousandth page of node listings, with small and large node tables.
 
 python -m benchmarks.nodes [--sizes 10000 1000000]
 
-It fills a bundled server in RAM, and prints a table in Markdown.
+The benchmark fills a bundled server that runs in RAM, and prints the results as a Markdown table.
 """
 
 from __future__ import annotations
@@ -28,8 +28,8 @@ LISTS: dict[str, dict[str, Any]] = {
     "two statuses": {"status": ["STATUS_B", "STATUS_C"]},
     "a rare status, by creation": {"status": "STATUS_RARE", "order_by": "created"},
     "a region, by name": {"region_id": REGION, "order_by": "name"},
-    "a part of every tenth name, by name": {"name_contains": "ab", "order_by": "name"},
-    "a part of one name, by name": {
+    "substring of 10% of names, by name": {"name_contains": "ab", "order_by": "name"},
+    "substring of one name, by name": {
         "name_contains": md5(b"9999", usedforsecurity=False).hexdigest(),
         "order_by": "name",
     },
@@ -63,32 +63,34 @@ def fill(storage: MeshStorage, first: int, last: int) -> None:
 
 
 def milliseconds(work: Callable[[], object]) -> float:
-    """Return the median time of some rounds."""
+    """Return the median time in milliseconds over `ROUNDS` calls of `work`."""
     times: list[float] = []
     for _ in range(ROUNDS):
-        begun = time.perf_counter()
+        started = time.perf_counter()
         work()
-        times.append(1000 * (time.perf_counter() - begun))
+        times.append(1000 * (time.perf_counter() - started))
     return median(times)
 
 
 def measure(uow: UnitOfWork, arguments: dict[str, Any]) -> tuple[float, float]:
-    """Return the times of the first page of a list, and of the thousandth or the last."""
+    """Return the times to fetch the first page of a listing and its thousandth page (or last page, if shorter)."""
     first = milliseconds(lambda: uow.nodes.page(**arguments))
-    after, left = None, 99_900
-    while left:
-        page = uow.nodes.page(**arguments, after=after, limit=min(left, 10_000))
+    after, remaining = None, 99_900
+    while remaining:
+        page = uow.nodes.page(**arguments, after=after, limit=min(remaining, 10_000))
         if page.next is None:
             break
-        after, left = page.next, left - len(page.items)
+        after, remaining = page.next, remaining - len(page.items)
     return first, milliseconds(lambda: uow.nodes.page(**arguments, after=after))
 
 
 def main() -> None:
-    parser = argparse.ArgumentParser(description="Times lists of nodes.")
-    parser.add_argument("--sizes", type=int, nargs="+", default=[10_000, 1_000_000], help="numbers of nodes, rising")
+    parser = argparse.ArgumentParser(description="Time node listings.")
+    parser.add_argument(
+        "--sizes", type=int, nargs="+", default=[10_000, 1_000_000], help="node counts, in ascending order"
+    )
     sizes: list[int] = parser.parse_args().sizes
-    found: dict[str, list[str]] = {name: [] for name in (*LISTS, "`mark_lost`, with nobody silent")}
+    found: dict[str, list[str]] = {name: [] for name in (*LISTS, "`mark_lost`, with no stale nodes")}
     with MeshStorage.open("memory:") as storage:
         for before, size in itertools.pairwise([0, *sizes]):
             fill(storage, before + 1, size)
@@ -96,7 +98,7 @@ def main() -> None:
                 for name, arguments in LISTS.items():
                     found[name].append(" / ".join(f"{each:.1f}" for each in measure(uow, arguments)))
                 marking = milliseconds(lambda uow=uow: uow.node_states.mark_lost(10**6))  # type: ignore[misc]
-                found["`mark_lost`, with nobody silent"].append(f"{marking:.1f}")
+                found["`mark_lost`, with no stale nodes"].append(f"{marking:.1f}")
     print(f"| ms | {' | '.join(f'{size:,} nodes' for size in sizes)} |")
     print("| --- |" + " ---: |" * len(sizes))
     for name, times in found.items():

@@ -1,4 +1,4 @@
-"""The repository of a service's own model, on asyncio: against `uow.nodes`, plain psycopg, and sessions."""
+"""Compare the async repository of an application model with `uow.nodes`, plain psycopg and SQLAlchemy sessions."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ class Own(Base):
 
 
 class Device(Own):
-    """As wide as a node."""
+    """An application model with about as many columns as `Node`."""
 
     __tablename__ = "devices"
 
@@ -48,11 +48,12 @@ class Device(Own):
     updated: Mapped[datetime] = mapped_column(server_default=sa.func.now(), onupdate=sa.func.now())
     version: Mapped[int] = mapped_column()
 
-    __mapper_args__ = {"version_id_col": version, "eager_defaults": True}  # noqa: RUF012 - as SQLAlchemy declares it
+    # SQLAlchemy's declarative convention
+    __mapper_args__ = {"version_id_col": version, "eager_defaults": True}  # noqa: RUF012
 
 
 class BySession:
-    """What a service writes with a session, behind the names of a repository."""
+    """An adapter that implements the repository methods with a plain SQLAlchemy session."""
 
     def __init__(self, session: AsyncSession) -> None:
         self._session = session
@@ -67,7 +68,7 @@ class BySession:
         self._session.add_all(devices)
 
     async def update(self, _device: Device) -> None:
-        """Leave it to the commit."""
+        """Do nothing, because the session flushes the change on commit."""
 
     async def page(self, *criteria: Any, order_by: Any, limit: int) -> list[Device]:
         return list(await self._session.scalars(sa.select(Device).where(*criteria).order_by(order_by).limit(limit)))
@@ -90,7 +91,7 @@ _ADVANCED: Any = importlib.util.find_spec("advanced_alchemy") and type(
 
 
 class Side(NamedTuple):
-    """What the work is done with."""
+    """The repository, model and key that a workload operates on."""
 
     repository: Any
     model: Any
@@ -137,7 +138,7 @@ def _add_many(side: Side) -> Awaitable[object]:
 
 
 def _workload(work: Callable[[Side], Awaitable[object]], target: Target, *, reads: bool = False) -> Any:
-    """Return a contest. With the target `_FALLBACK`, listeners send the repository's calls through a Session."""
+    """Build a comparison. If `target` is `_FALLBACK`, event listeners force the repository to use a Session."""
 
     @contextmanager
     def contest(database: Database) -> Generator[Contest]:
@@ -187,11 +188,18 @@ def _workload(work: Callable[[Side], Awaitable[object]], target: Target, *, read
     return contest
 
 
-_AS_OURS, _FALLBACK = Target(cpu=1.2), Target(cpu=1.4)
+_LIKE_LIBRARY_MODEL, _FALLBACK = Target(cpu=1.2), Target(cpu=1.4)
 WORKLOADS = [
-    Workload("own model: get", _workload(lambda side: side.repository.get(side.key), _AS_OURS, reads=True), 1000, 10),
-    Workload("own model: add", _workload(lambda side: side.repository.add(_new(side.model)), _AS_OURS), 300, 10),
-    Workload("own model: get and update", _workload(_update, _AS_OURS), 300, 10),
+    Workload(
+        "own model: get",
+        _workload(lambda side: side.repository.get(side.key), _LIKE_LIBRARY_MODEL, reads=True),
+        1000,
+        10,
+    ),
+    Workload(
+        "own model: add", _workload(lambda side: side.repository.add(_new(side.model)), _LIKE_LIBRARY_MODEL), 300, 10
+    ),
+    Workload("own model: get and update", _workload(_update, _LIKE_LIBRARY_MODEL), 300, 10),
     Workload("own model: a page of 50 by three criteria", _workload(_page, Target(cpu=2.5), reads=True), 300, 10),
     Workload(
         "own model: add 1,000",

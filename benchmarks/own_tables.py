@@ -1,6 +1,6 @@
-"""What it costs a writer that a service's own table is watched, compared with one of ours.
+"""Compare the cost of writing to a watched application table with the cost of writing to a library table.
 
-Measured is the processor time of the server, which other work on the machine changes least.
+The benchmark measures the server's CPU time, which is least affected by other load on the machine.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ from benchmarks.database import Database
 from benchmarks.limits import Fact
 from mesh_storage import schema
 
-_OURS, _OWN = "mesh_routing_table", "own_routes"
+_LIBRARY_TABLE, _APP_TABLE = "mesh_routing_table", "own_routes"
 _UPDATE = "UPDATE {} SET route = '{{}}' WHERE destination = %s"
 _INSERT = "INSERT INTO {} (destination, route) SELECT 'own-' || n, '{{\"cost\": 1}}' FROM generate_series(1, %s) AS n"
 _CALLS = 5_000
@@ -26,7 +26,7 @@ _ROUNDS = 5
 
 
 def update(database: Database) -> Fact:
-    """Measure updates of single rows, as a multiple of what they take with one of our tables."""
+    """Measure the cost of single-row updates in an application table, relative to a library table."""
 
     def work(cursor: psycopg.Cursor[tuple[object, ...]], table: str) -> None:
         for number in range(_CALLS):
@@ -36,7 +36,7 @@ def update(database: Database) -> Fact:
 
 
 def insert(database: Database) -> Fact:
-    """Measure an INSERT of many rows likewise."""
+    """Measure the cost of a multi-row INSERT into an application table, relative to a library table."""
     rows = 50_000 if database.rows > _QUICK_ROWS else 10 * _QUICK_ROWS
 
     def work(cursor: psycopg.Cursor[tuple[object, ...]], table: str) -> None:
@@ -46,26 +46,26 @@ def insert(database: Database) -> Fact:
 
 
 def _ratio(database: Database, work: Callable[[psycopg.Cursor[tuple[object, ...]], str], None]) -> float:
-    """Return what work takes on an own table by what it takes on ours, of the same columns and rows, in turns."""
+    """Run `work` alternately on an application table and an identical library table, and return the CPU ratio."""
     _make(database)
-    best = dict.fromkeys((_OURS, _OWN), float("inf"))
+    best = dict.fromkeys((_LIBRARY_TABLE, _APP_TABLE), float("inf"))
     with database.connection() as connection, connection.cursor() as cursor:
         for _ in range(_ROUNDS):
             for table in best:
-                begun = processes.cpu(connection.info.backend_pid)
+                started = processes.cpu(connection.info.backend_pid)
                 work(cursor, table)
-                best[table] = min(best[table], processes.cpu(connection.info.backend_pid) - begun)
+                best[table] = min(best[table], processes.cpu(connection.info.backend_pid) - started)
                 connection.rollback()
-        cursor.execute(f"DROP TABLE {_OWN}".encode())
-    return best[_OWN] / best[_OURS]
+        cursor.execute(f"DROP TABLE {_APP_TABLE}".encode())
+    return best[_APP_TABLE] / best[_LIBRARY_TABLE]
 
 
 def _make(database: Database) -> None:
     engine = sqlalchemy.create_engine("postgresql+psycopg://", connect_args=database.connect_arguments)
     with engine.begin() as connection:
-        connection.exec_driver_sql(f"CREATE TABLE {_OWN} (LIKE {_OURS} INCLUDING ALL)")
-        connection.exec_driver_sql(f"INSERT INTO {_OWN} SELECT * FROM {_OURS}")
-        schema.watch_table(Operations(MigrationContext.configure(connection)), _OWN)
+        connection.exec_driver_sql(f"CREATE TABLE {_APP_TABLE} (LIKE {_LIBRARY_TABLE} INCLUDING ALL)")
+        connection.exec_driver_sql(f"INSERT INTO {_APP_TABLE} SELECT * FROM {_LIBRARY_TABLE}")
+        schema.watch_table(Operations(MigrationContext.configure(connection)), _APP_TABLE)
     engine.dispose()
 
 

@@ -1,4 +1,4 @@
-"""Other libraries on the same tables: SQLAlchemy's ORM used as in its tutorial, and others if installed."""
+"""Baselines that use the same tables: the SQLAlchemy ORM as shown in its tutorial, and other libraries if installed."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ def store_one(database: Database) -> Generator[list[Rival]]:
 
 @contextmanager
 def get_one(database: Database, prefix: str) -> Generator[list[Rival]]:
-    """Get one aggregate by key."""
+    """Get one row by its primary key."""
     with _engine(database) as engine:
         model = _MODELS[prefix]
 
@@ -82,7 +82,7 @@ def _message() -> Message:
 
 
 def _by_repository(engine: sqlalchemy.Engine, work: Callable[[Any], object], *, commit: bool = True) -> list[Rival]:
-    """Yield advanced-alchemy's repository as a rival, if it is installed."""
+    """Return a baseline that uses advanced-alchemy's repository, or an empty list if that package is not installed."""
     try:
         module: Any = importlib.import_module("advanced_alchemy.repository")
     except ImportError:

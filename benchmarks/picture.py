@@ -1,4 +1,4 @@
-"""A chart of the cost by table size: an SVG with a small plot per workload."""
+"""Draw an SVG chart of cost by table size, with one small plot per workload."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from html import escape
 from benchmarks.growth import Point
 
 WIDTH, HEIGHT, MARGIN, COLUMNS = 280, 180, 36, 3
-_OURS, _PLAIN = "#0b62c4", "#8a8a8a"
+_LIBRARY, _PLAIN = "#0b62c4", "#8a8a8a"
 
 
 def draw(points: Sequence[Point]) -> str:
@@ -25,13 +25,13 @@ def draw(points: Sequence[Point]) -> str:
     ]
     width, height = COLUMNS * WIDTH, 40 + math.ceil(len(charts) / COLUMNS) * HEIGHT
     legend = "".join(
-        f'<text x="{12 + 110 * number}" y="34" fill="{colour}">■ {name}</text>'
-        for number, (name, colour) in enumerate((("mesh_storage", _OURS), ("plain psycopg", _PLAIN)))
+        f'<text x="{12 + 110 * number}" y="34" fill="{color}">■ {name}</text>'
+        for number, (name, color) in enumerate((("mesh_storage", _LIBRARY), ("plain psycopg", _PLAIN)))
     )
     return (
         f'<svg xmlns="http://www.w3.org/2000/svg" viewBox="0 0 {width} {height}" width="{width}" height="{height}"'
         ' font-family="sans-serif" font-size="11"><rect width="100%" height="100%" fill="white"/>'
-        '<text x="12" y="18" font-size="14">Time of a call by table size, as a multiple of that on the smallest</text>'
+        '<text x="12" y="18" font-size="14">Time per call by table size, relative to the smallest size</text>'
         f"{legend}{''.join(charts)}</svg>\n"
     )
 
@@ -47,10 +47,10 @@ def _chart(name: str, series: list[Point], top: float, *, x: int, y: int) -> str
         return round(bottom - value / top * (bottom - MARGIN), 1)
 
     def line(colour: str, values: Sequence[float]) -> str:
-        places = " ".join(f"{across(point.rows)},{up(value)}" for point, value in zip(series, values, strict=True))
-        return f'<polyline fill="none" stroke="{colour}" stroke-width="2" points="{places}"/>'
+        coordinates = " ".join(f"{across(point.rows)},{up(value)}" for point, value in zip(series, values, strict=True))
+        return f'<polyline fill="none" stroke="{colour}" stroke-width="2" points="{coordinates}"/>'
 
-    lines = line(_OURS, [point.ours for point in series]) + line(_PLAIN, [point.plain for point in series])
+    lines = line(_LIBRARY, [point.ours for point in series]) + line(_PLAIN, [point.plain for point in series])
     labels = "".join(
         f'<text x="{across(point.rows)}" y="{bottom + 14}" text-anchor="middle">{_short(point.rows)}</text>'
         for point in series

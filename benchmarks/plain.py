@@ -1,4 +1,4 @@
-"""The SQL for plain psycopg, written by hand with the same conflict handling as the library's."""
+"""Handwritten SQL for the plain psycopg baseline, with the same conflict handling as the library's SQL."""
 
 from __future__ import annotations
 

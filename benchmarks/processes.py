@@ -1,4 +1,4 @@
-"""The memory and the processor time that processes use, from Linux's /proc."""
+"""Read the memory usage and CPU time of processes from Linux's /proc."""
 
 from __future__ import annotations
 
@@ -13,29 +13,29 @@ _TICKS = os.sysconf("SC_CLK_TCK")
 
 
 def forget_peak() -> None:
-    """Begin a new peak of this process."""
+    """Reset the peak memory counter of this process."""
     Path("/proc/self/clear_refs").write_text("5")
 
 
 def peak(pid: int | str = "self") -> int:
-    """Return the most bytes that a process has had in memory."""
+    """Return the peak resident memory of a process, in bytes."""
     return _status(pid, "VmHWM")
 
 
 def run(command: Sequence[str | Path]) -> int:
-    """Run a command, and return the most bytes that it and its children had in memory; shared pages count for each."""
+    """Run a command and return the peak total RSS of its process tree in bytes, counting shared pages per process."""
     with subprocess.Popen(command, stdout=subprocess.DEVNULL) as process:
-        most = 0
+        peak_bytes = 0
         while process.poll() is None:
-            most = max(most, sum(_status(each, "VmRSS") for each in _with_descendants(process.pid)))
+            peak_bytes = max(peak_bytes, sum(_status(each, "VmRSS") for each in _with_descendants(process.pid)))
             time.sleep(_INTERVAL_S)
     if process.returncode:
         raise subprocess.CalledProcessError(process.returncode, command)
-    return most
+    return peak_bytes
 
 
 def cpu(pid: int) -> float:
-    """Return the processor time of a process, its descendants and those that have ended, in seconds."""
+    """Return the CPU seconds used by a process and its descendants, including descendants that have exited."""
     return sum(_cpu(each) for each in _with_descendants(pid))
 
 
@@ -43,13 +43,13 @@ def _with_descendants(pid: int) -> list[int]:
     try:
         listed = [each.read_text().split() for each in Path(f"/proc/{pid}/task").glob("*/children")]
     except (FileNotFoundError, ProcessLookupError):
-        return []  # it has ended; likewise below
+        return []  # The process has exited. The functions below handle this case in the same way.
     return [pid, *(found for children in listed for child in children for found in _with_descendants(int(child)))]
 
 
 def _cpu(pid: int) -> float:
     try:
-        # The name, in parentheses, may contain spaces; then utime, stime, cutime and cstime are 14 to 17.
+        # The process name, in parentheses, may contain spaces. Fields 14 to 17 are utime, stime, cutime and cstime.
         fields = Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()
     except (FileNotFoundError, ProcessLookupError):
         return 0.0

@@ -1,4 +1,4 @@
-"""The queues that are compared: how each is installed, filled and drained."""
+"""The queue implementations under comparison, with the code to install, fill and drain each one."""
 
 from __future__ import annotations
 
@@ -21,37 +21,38 @@ from mesh_storage import MeshStorage, Message
 RECEIVER = "benchmark"
 _LEASE = timedelta(minutes=5)
 _CONTENT = b"x" * 128
-_FILL_BY = 1_000
+_FILL_BATCH = 1_000
 
 Drain = Callable[[], int]
-"""Empties the queue, and returns how many messages there were."""
+"""A function that empties the queue and returns the number of messages it processed."""
 
 
 class Queue:
-    """A queue; the processes that drain it get it pickled."""
+    """The base class for queue implementations. Instances are pickled and sent to the worker processes."""
 
     name = ""
     modules: tuple[str, ...] = ()
-    """What must be installed."""
+    """The Python modules that must be installed to run this queue."""
     targets: Mapping[int, float] = MappingProxyType({})
-    """How many times as fast we are to be, by how many are claimed at a time."""
+    """The library's target throughput relative to this queue, keyed by batch size."""
     part = 1
-    """By how much fewer messages it gets than the others, since it takes long; its time is multiplied by that."""
+    """A slow queue gets the message count divided by this factor, and its measured time is multiplied by the same
+    factor."""
 
     def install(self, connection: psycopg.Connection[Any]) -> None:
-        """Create what it needs."""
+        """Create the database objects that the queue needs."""
 
     def fill(self, connection: psycopg.Connection[Any], url: str, number: int) -> None:
-        """Fill it; this is not measured."""
+        """Fill the queue with `number` messages. This step is not timed."""
         raise NotImplementedError
 
     def open(self, url: str, connect: dict[str, Any], batch: int) -> Any:
-        """Return a context manager that connects, and yields what drains it."""
+        """Return a context manager that connects to the database and yields a function that drains the queue."""
         raise NotImplementedError
 
 
 class Ours(Queue):
-    """The library: each claim and each acknowledgement is a unit of work."""
+    """The library's queue, using one unit of work per claim and one per acknowledgment."""
 
     name = "mesh_storage"
 
@@ -59,11 +60,11 @@ class Ours(Queue):
         connection.execute("TRUNCATE mesh_messages, mesh_deliveries, mesh_delivery_lanes")
         prefix = str(time.time_ns())
         with MeshStorage.open(url) as storage:
-            for start in range(0, number, _FILL_BY):
+            for start in range(0, number, _FILL_BATCH):
                 with storage.begin() as uow:
                     uow.messages.send_many(
                         Message(id=f"{prefix}-{n}", from_node="a", to_node=RECEIVER, content=_CONTENT)
-                        for n in range(start, min(start + _FILL_BY, number))
+                        for n in range(start, min(start + _FILL_BATCH, number))
                     )
 
     @contextmanager
@@ -74,7 +75,8 @@ class Ours(Queue):
             def drain() -> int:
                 done = 0
                 while True:
-                    with storage.begin(durability="relaxed") as uow:  # one that is lost in a crash was none
+                    # If a crash loses a claim, the delivery is simply claimed again.
+                    with storage.begin(durability="relaxed") as uow:
                         claimed = uow.messages.claim(RECEIVER, limit=batch, lease=_LEASE)
                     if not claimed:
                         return done
@@ -87,7 +89,7 @@ class Ours(Queue):
 
 
 def _warm_up(storage: MeshStorage) -> None:
-    """Deliver a message to a receiver of this process alone, so that all statements are compiled."""
+    """Deliver one message to a receiver private to this process, so that all statements are compiled."""
     receiver = f"warm-up-{os.getpid()}"
     with storage.begin() as uow:
         uow.messages.send(Message(id=receiver, from_node="a", to_node=receiver, content=b""))
@@ -99,7 +101,7 @@ def _warm_up(storage: MeshStorage) -> None:
 
 
 class Consuming(Ours):
-    """The worker loop of the library: each message is handled in a unit of work of its own."""
+    """The library's consumer loop, which handles each message in a separate unit of work."""
 
     name = "mesh_storage, consume"
 
@@ -109,7 +111,7 @@ class Consuming(Ours):
         with MeshStorage.open(url) as storage:
 
             class Empty:
-                """Is set once nothing is due or claimed any more."""
+                """A stop event that is set once no delivery is due or leased."""
 
                 done = 0
                 _following = 0.0
@@ -137,7 +139,7 @@ class Consuming(Ours):
 
 
 class Plain(Ours):
-    """The same tables by hand: each claim and each acknowledgement is a statement that commits by itself."""
+    """Handwritten SQL on the library's tables, with each claim and acknowledgment in autocommit mode."""
 
     name = "plain psycopg"
 
@@ -180,7 +182,7 @@ class Plain(Ours):
 
 
 class Pgmq(Queue):
-    """PGMQ: SQL functions, called by psycopg."""
+    """The PGMQ queue, whose SQL functions are called through psycopg."""
 
     name = "pgmq"
     modules = ("pgmq",)
@@ -195,8 +197,8 @@ class Pgmq(Queue):
         del url
         connection.execute("SELECT pgmq.purge_queue(%s)", [RECEIVER])
         message = json.dumps({"content": _CONTENT.decode()})
-        for start in range(0, number, _FILL_BY):
-            count = min(_FILL_BY, number - start)
+        for start in range(0, number, _FILL_BATCH):
+            count = min(_FILL_BATCH, number - start)
             connection.execute("SELECT pgmq.send_batch(%s, %s::jsonb[])", [RECEIVER, [message] * count])
 
     @contextmanager
@@ -216,7 +218,7 @@ class Pgmq(Queue):
 
 
 class PgQueuer(Queue):
-    """PGQueuer: its queries by its psycopg driver."""
+    """The PGQueuer queue, whose queries run through its psycopg driver."""
 
     name = "PGQueuer"
     modules = ("pgqueuer",)
@@ -256,7 +258,7 @@ class PgQueuer(Queue):
 
 
 class Procrastinate(Queue):
-    """Procrastinate: its job manager, which fetches jobs one by one."""
+    """The Procrastinate queue, whose job manager fetches one job at a time."""
 
     name = "Procrastinate"
     modules = ("procrastinate",)

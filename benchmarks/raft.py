@@ -1,4 +1,4 @@
-"""The Raft store: appends of a follower against plain psycopg with the same statement, and what must not grow."""
+"""Raft store benchmarks: follower appends compared with plain psycopg, and costs that must not grow with the log."""
 
 from __future__ import annotations
 
@@ -18,14 +18,14 @@ from mesh_storage import LogEntry
 from mesh_storage.raft import sql as raft_sql
 
 TERM = 7
-_MOST, _FEW, _DEAD = 1_000_000, 10_000, 300_000
+_LARGE, _SMALL, _DEAD = 1_000_000, 10_000, 300_000
 _BATCH = 1000
 _new_groups = map("group-{}".format, count(1))
 
 
 @contextmanager
 def _follow(size: int, target: Target, database: Database) -> Generator[Contest]:
-    """Append entries with term and commit index, each side to a group of its own."""
+    """Append entries along with the term and commit index. The library and the baseline use separate groups."""
     ours_name, theirs_name = next(_new_groups), next(_new_groups)
     last = dict.fromkeys((ours_name, theirs_name), 0)
     for name in last:
@@ -80,38 +80,38 @@ WORKLOADS = [
 
 
 def _fill(database: Database, name: str, rows: int) -> float:
-    """Append committed entries by the thousand, and return the seconds that it took."""
-    begun = time.perf_counter()
+    """Append committed entries in batches of 1,000, and return the elapsed seconds."""
+    started = time.perf_counter()
     for first in range(1, rows + 1, _BATCH):
         entries = [(TERM, index, LOG_ENTRY) for index in range(first, min(first + _BATCH, rows + 1))]
         with database.storage.begin() as uow:
             uow.consensus_log.group(name).append_entries(
                 TERM, first - 1, TERM if first > 1 else 0, entries, entries[-1][1]
             )
-    return time.perf_counter() - begun
+    return time.perf_counter() - started
 
 
 def million(database: Database) -> Fact:
-    """Measure the time of a million entries, a thousand in a unit of work."""
-    rows = min(database.rows * 5, _MOST)
-    seconds = _fill(database, next(_new_groups), rows) * _MOST / rows
+    """Measure the time to append a million entries, at 1,000 entries per unit of work."""
+    rows = min(database.rows * 5, _LARGE)
+    seconds = _fill(database, next(_new_groups), rows) * _LARGE / rows
     return Fact("append a million log entries by 1,000", seconds, "s", limit=15)
 
 
 def compaction(database: Database) -> Fact:
-    """Measure the slowest append while half of the log is compacted."""
-    name, rows = next(_new_groups), min(database.rows * 5, _MOST)
+    """Measure the slowest append while half of the log is being compacted."""
+    name, rows = next(_new_groups), min(database.rows * 5, _LARGE)
     _fill(database, name, rows)
-    over, times = Event(), [0.0]
+    done, times = Event(), [0.0]
 
     def append() -> None:
         for index in count(rows + 1):
-            if over.is_set():
+            if done.is_set():
                 return
-            begun = time.perf_counter()
+            started = time.perf_counter()
             with database.storage.begin() as uow:
                 uow.consensus_log.group(name).append(TERM, index, LOG_ENTRY)
-            times.append(time.perf_counter() - begun)
+            times.append(time.perf_counter() - started)
 
     appending = Thread(target=append)
     appending.start()
@@ -120,30 +120,30 @@ def compaction(database: Database) -> Fact:
             uow.consensus_log.group(name).compact(rows // 2)
         database.storage.maintain()
     finally:
-        over.set()
+        done.set()
         appending.join()
     return Fact("slowest append while 500,000 of a million entries are compacted", max(times) * 1000, "ms", limit=50)
 
 
 def _reads(database: Database, name: str) -> Iterator[float]:
     for _ in range(300):
-        begun = time.perf_counter()
+        started = time.perf_counter()
         with database.storage.unit_of_work(read_only=True) as uow:
             uow.consensus_log.group(name).hard_state()
             uow.consensus_log.group(name).last_index()
-        yield time.perf_counter() - begun
+        yield time.perf_counter() - started
 
 
 def growth(database: Database) -> Fact:
-    """Compare the hard state of a large log, of which a part is gone that an old snapshot still sees, with a small."""
+    """Compare hard state reads on a small log and on a large log whose deleted entries an old snapshot retains."""
     small, large = next(_new_groups), next(_new_groups)
-    _fill(database, small, min(database.rows, _FEW))
-    _fill(database, large, rows := min(database.rows * 5, _MOST))
+    _fill(database, small, min(database.rows, _SMALL))
+    _fill(database, large, rows := min(database.rows * 5, _LARGE))
     before = median(_reads(database, small))
     with database.storage.unit_of_work(isolation="repeatable read") as old:
         old.state.count()
         with database.storage.begin() as uow:
-            uow.consensus_log.group(large).delete_range(1, rows * _DEAD // _MOST)
+            uow.consensus_log.group(large).delete_range(1, rows * _DEAD // _LARGE)
         after = median(_reads(database, large))
     name = "hard state of a million log entries, 300,000 of them dead, by that of 10,000"
     return Fact(name, after / before, "times", limit=1.5)

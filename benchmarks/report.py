@@ -1,4 +1,4 @@
-"""The results as tables and as JSON."""
+"""Format benchmark results as text tables and as JSON."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ class Report:
     growth: list[Point] = field(default_factory=list)
 
     def comparison_text(self) -> str:
-        """Return the comparisons and the values with limits as tables."""
+        """Format the comparisons and the measurements that have absolute limits as tables."""
         parts = [", ".join(f"{name} {value}" for name, value in _machine().items())]
         if self.comparisons:
             parts.append(_table(_COMPARISON_HEAD, [_comparison_row(one) for one in self.comparisons]))
@@ -33,7 +33,7 @@ class Report:
         return "\n\n".join(parts)
 
     def growth_text(self) -> str:
-        """Return the growth as a table, without the smallest size, which is the baseline."""
+        """Format the growth results as a table, omitting the smallest size, which is the reference."""
         smallest = min(one.rows for one in self.growth)
         return _table(_GROWTH_HEAD, [_growth_row(one) for one in self.growth if one.rows > smallest])
 
@@ -52,10 +52,11 @@ class Report:
 
 
 _COMPARISON_HEAD = (
-    "workload", "against", "CPU µs", "its CPU µs", "CPU x", "items/s", "its items/s", "throughput x", "target", "",
+    "workload", "against", "CPU µs", "baseline CPU µs", "CPU x",
+    "items/s", "baseline items/s", "throughput x", "target", "",
 )  # fmt: skip
 _FACT_HEAD = ("", "measured", "target", "")
-_GROWTH_HEAD = ("workload", "rows", "ours x", "plain x", "ours / plain", "target", "")
+_GROWTH_HEAD = ("workload", "rows", "library x", "plain x", "library / plain", "target", "")
 
 
 def _comparison_row(one: Comparison) -> tuple[str, ...]:

@@ -1,10 +1,10 @@
-"""Retention under load: whether `mesh-storage maintain` keeps a table of messages small while many are sent.
+"""Check whether `mesh-storage maintain` keeps the message table small under a sustained write load.
 
     python -m benchmarks.retention [--seconds S] [--rate N] [--keep S] [--every S] [--deliveries]
         [--server NAME=VALUE] [--set TABLE:NAME=VALUE] [--json FILE]
 
-Writers send at a steady rate, and the command removes what is too old. With `--deliveries`, the messages are queued,
-claimed and acknowledged as well. Clients and server share the machine.
+Writers store messages at a steady rate while the command deletes old messages. With `--deliveries`, the messages are
+also queued, claimed and acknowledged. The clients and the server share one machine.
 """
 
 from __future__ import annotations
@@ -36,7 +36,7 @@ _CLAIMED = 500
 _LEASE = timedelta(minutes=5)
 _MIB = 2**20
 _HEAD = """\
-| seconds | sent a second | median | 99 % | slowest | overdue | messages | indexes | dead | vacuums | deliveries | all |
+| seconds | sent/s | median | p99 | slowest | overdue | messages | indexes | dead rows | vacuums | deliveries | total |
 | ---: | ---: | ---: | ---: | ---: | ---: | ---: | ---: | ---: | ---: | ---: | ---: |"""
 _SIZES = """
     SELECT relname, pg_table_size(relid), pg_indexes_size(relid), n_live_tup, n_dead_tup, autovacuum_count,
@@ -48,76 +48,76 @@ _OVERDUE = "SELECT count(*) FROM mesh_messages WHERE timestamp < floor(extract(e
 
 @dataclass(frozen=True)
 class Table:
-    """A table at some time; sizes in bytes, and rows as the server's statistics estimate them."""
+    """The statistics of a table at one point in time. Sizes are in bytes, and row counts are the server's estimates."""
 
     heap: int
     indexes: int
     live: int
     dead: int
     vacuums: int
-    """How often autovacuum has ended since the beginning."""
+    """The number of autovacuum runs completed since the benchmark started."""
     vacuum_seconds: float
-    """How long it took in total, which only PostgreSQL 18 tells."""
+    """The total time spent in autovacuum, which only PostgreSQL 18 reports."""
 
 
 @dataclass(frozen=True)
 class Sample:
-    """What was seen at some time, and since the last one."""
+    """The measurements for one sampling interval."""
 
     seconds: float
-    """Since the writers began."""
+    """Seconds since the writers started."""
     sent: float
-    """Messages a second."""
+    """Messages sent per second."""
     median: float
-    """Latency of a unit of work that stores or sends a batch, in seconds; likewise the next two."""
+    """The median latency in seconds of a unit of work that stores or sends one batch."""
     late: float
-    """At the 99th percentile."""
+    """The 99th percentile latency in seconds."""
     slowest: float
     overdue: int
-    """Messages that are older than what is kept."""
+    """The number of messages that are older than the retention period."""
     maintain_memory: int
-    """The most that the command has used, in bytes."""
+    """The peak memory of the `maintain` command, in bytes."""
     tables: dict[str, Table]
 
     @property
     def size(self) -> int:
-        """The bytes of all tables and their indexes."""
+        """The total size in bytes of all tables and their indexes."""
         return sum(each.heap + each.indexes for each in self.tables.values())
 
 
 @dataclass(frozen=True)
 class Load:
-    """What the writers and consumers do."""
+    """The workload of the writers and consumers."""
 
     rate: float
-    """Messages a second, of all writers."""
+    """The total number of messages per second across all writers."""
     writers: int
     batch: int
-    """Messages in a unit of work."""
+    """The number of messages per unit of work."""
     deliveries: bool
 
     def write(self, url: str, number: int, stop: Event, latencies: Any) -> None:
-        """Send batches at a steady pace until told to stop, and hand over how long each took; it catches up if late."""
+        """Send batches at a steady rate until `stop` is set, catching up after delays, and report each latency."""
         signal.signal(signal.SIGINT, signal.SIG_IGN)
-        pause = self.batch * self.writers / self.rate
+        interval = self.batch * self.writers / self.rate
         with MeshStorage.open(url) as storage:
-            due = time.monotonic() + pause * number / self.writers
+            due = time.monotonic() + interval * number / self.writers
             while not stop.wait(max(0.0, due - time.monotonic())):
                 messages = [
                     Message(id=uuid4().hex, from_node=f"node-{number}", to_node=_receiver(number), content=CONTENT)
                     for _ in range(self.batch)
                 ]
-                begun = time.perf_counter()
+                started = time.perf_counter()
                 with storage.begin() as uow:
                     if self.deliveries:
                         uow.messages.send_many(messages)
                     else:
                         uow.messages.store_many(messages)
-                latencies.put(time.perf_counter() - begun)
-                due += pause
+                latencies.put(time.perf_counter() - started)
+                due += interval
 
     def consume(self, url: str, number: int, stop: Event) -> None:
-        """Claim and acknowledge what one of the writers sends, until told to stop."""
+        """Claim and acknowledge the messages of one writer until `stop` is set."""
         signal.signal(signal.SIGINT, signal.SIG_IGN)
         with MeshStorage.open(url) as storage:
             while not stop.is_set():
@@ -144,20 +144,20 @@ def measure(
     interval: float,
     progress: Callable[[str], None] = lambda _: None,
 ) -> list[Sample]:
-    """Run writers and the command beside one another, and sample the tables at intervals."""
+    """Run the writers and the `maintain` command concurrently, and sample the tables at regular intervals."""
     latencies = multiprocessing.get_context("spawn").Queue()
     samples = list[Sample]()
     progress(_HEAD)
     with _maintaining(database.url, keep, every) as maintaining, _processes(database.url, load, latencies):
         took = [latencies.get()]
-        begun = last = time.monotonic()
+        started = last = time.monotonic()
         for number in itertools.count(1):
-            time.sleep(max(0.0, begun + number * interval - time.monotonic()))
+            time.sleep(max(0.0, started + number * interval - time.monotonic()))
             now = time.monotonic()
             took = sorted([*took, *(latencies.get() for _ in range(latencies.qsize()))])
-            tables, overdue = _look(database, keep)
+            tables, overdue = _sample_tables(database, keep)
             sample = Sample(
-                seconds=now - begun,
+                seconds=now - started,
                 sent=len(took) * load.batch / (now - last),
                 median=_quantile(took, 0.5),
                 late=_quantile(took, 0.99),
@@ -169,9 +169,9 @@ def measure(
             last, took = now, []
             samples.append(sample)
             progress(_line(sample))
-            if now - begun >= seconds:
+            if now - started >= seconds:
                 return samples
-    raise AssertionError("the loop returns")
+    raise AssertionError("unreachable: the loop always returns")
 
 
 def _quantile(ordered: Sequence[float], part: float) -> float:
@@ -185,7 +185,7 @@ def _maintaining(url: str, keep: int, every: int) -> Generator[subprocess.Popen[
     with subprocess.Popen(command, stdout=subprocess.DEVNULL) as process:
         try:
             yield process
-            assert process.poll() is None, "the command has ended"
+            assert process.poll() is None, "the maintain command exited early"
         finally:
             process.terminate()
 
@@ -205,7 +205,7 @@ def _processes(url: str, load: Load, latencies: Any) -> Generator[None]:
         yield
 
 
-def _look(database: Database, keep: int) -> tuple[dict[str, Table], int]:
+def _sample_tables(database: Database, keep: int) -> tuple[dict[str, Table], int]:
     with database.connection(autocommit=True) as connection:
         rows = connection.execute(_SIZES, [list(TABLES)]).fetchall()
         ((overdue,),) = connection.execute(_OVERDUE, [keep]).fetchall()
@@ -230,35 +230,37 @@ def _line(sample: Sample) -> str:
 
 
 def conclusion(samples: Sequence[Sample], settled: float) -> str:
-    """Return how the sizes at the end, and the largest of the second half, compare with those once it had settled."""
+    """Compare the final size and the peak size in the second half of the run with the size at `settled` seconds."""
     first = next((each for each in samples if each.seconds >= settled), samples[-1])
     largest = max(each.size for each in samples[len(samples) // 2 :])
     return (
-        f"After {first.seconds:.0f} s {first.size / _MIB:,.0f} MiB; at the end {samples[-1].size / first.size:.2f} "
-        f"times that, in the second half {largest / first.size:.2f} times at most; "
-        f"`maintain` used {max(each.maintain_memory for each in samples) / _MIB:,.0f} MiB at most."
+        f"Size after {first.seconds:.0f} s: {first.size / _MIB:,.0f} MiB. Final size: "
+        f"{samples[-1].size / first.size:.2f}x. Peak size in the second half: {largest / first.size:.2f}x. Peak "
+        f"memory of `maintain`: {max(each.maintain_memory for each in samples) / _MIB:,.0f} MiB."
     )
 
 
 def main(arguments: Sequence[str] | None = None) -> None:
-    """Measure, and print a line for each sample and a conclusion."""
+    """Run the benchmark, printing one line per sample and then a summary."""
     parser = argparse.ArgumentParser(prog="python -m benchmarks.retention", description="Retention under load.")
-    parser.add_argument("--seconds", type=float, default=600.0, help="how long (%(default)s)")
+    parser.add_argument("--seconds", type=float, default=600.0, help="duration of the run in seconds (%(default)s)")
     parser.add_argument("--interval", type=float, default=10.0, help="seconds between samples (%(default)s)")
-    parser.add_argument("--settled", type=float, default=60.0, help="after how long it is to be flat (%(default)s)")
-    parser.add_argument("--rate", type=float, default=5_000.0, help="messages a second (%(default)s)")
-    parser.add_argument("--writers", type=int, default=4, help="processes that send (%(default)s)")
-    parser.add_argument("--batch", type=int, default=100, help="messages in a unit of work (%(default)s)")
-    parser.add_argument("--keep", type=int, default=30, help="seconds that messages are kept (%(default)s)")
-    parser.add_argument("--every", type=int, default=5, help="seconds between two removals (%(default)s)")
-    parser.add_argument("--deliveries", action="store_true", help="also queue, claim and acknowledge them")
     parser.add_argument(
-        "--server", action="append", default=[], metavar="NAME=VALUE", help="a parameter of the server; may be repeated"
+        "--settled", type=float, default=60.0, help="seconds until the size should be stable (%(default)s)"
+    )
+    parser.add_argument("--rate", type=float, default=5_000.0, help="messages per second (%(default)s)")
+    parser.add_argument("--writers", type=int, default=4, help="number of writer processes (%(default)s)")
+    parser.add_argument("--batch", type=int, default=100, help="messages per unit of work (%(default)s)")
+    parser.add_argument("--keep", type=int, default=30, help="message retention in seconds (%(default)s)")
+    parser.add_argument("--every", type=int, default=5, help="seconds between maintain runs (%(default)s)")
+    parser.add_argument("--deliveries", action="store_true", help="also queue, claim and acknowledge the messages")
+    parser.add_argument(
+        "--server", action="append", default=[], metavar="NAME=VALUE", help="a server setting; may be repeated"
     )
     parser.add_argument(
         "--set", action="append", default=[], metavar="TABLE:NAME=VALUE", help="a storage parameter; may be repeated"
     )
-    parser.add_argument("--json", type=Path, metavar="FILE", help="write what was measured")
+    parser.add_argument("--json", type=Path, metavar="FILE", help="write the measurements as JSON")
     given = parser.parse_args(arguments)
     load = Load(given.rate, given.writers, given.batch, given.deliveries)
     with durable_database(given.server) as database:

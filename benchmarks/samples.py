@@ -1,4 +1,4 @@
-"""The values to be stored, the same for the library and its rivals."""
+"""The sample values that both the library and the baselines store."""
 
 from __future__ import annotations
 

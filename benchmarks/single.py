@@ -1,4 +1,4 @@
-"""One or a few calls per unit of work: the cost of a message or a heartbeat."""
+"""Workloads with one or a few calls per unit of work, such as storing a single message or heartbeat."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from benchmarks.samples import CONTENT, LOG_ENTRY, NODE_STATE, encode, new_numbe
 from mesh_storage import Message, UnitOfWork
 
 TERM = 1_000_000
-"""Higher than any term in the filled log."""
+"""A term higher than any term in the prefilled log."""
 _READ = Target(cpu=1.1, throughput=0.9)
 _GETS = 100
 
@@ -26,7 +26,7 @@ def new_message() -> Message:
 
 
 def next_index(database: Database) -> Callable[[], int]:
-    """Return a counter of log indexes from the end of the log on, shared by all contestants."""
+    """Return a counter of log indexes that starts after the last entry. All implementations share the counter."""
     with database.storage.begin(read_only=True) as uow:
         return itertools.count(uow.consensus_log.last_index() + 1).__next__
 
@@ -54,7 +54,7 @@ def store_message(database: Database) -> Generator[Contest]:
 
 @contextmanager
 def put_state(database: Database) -> Generator[Contest]:
-    """Put one state, new or replacing another."""
+    """Insert or replace one state entry."""
 
     def ours(calls: int) -> None:
         for key in _random_keys("key", database, calls):
@@ -92,7 +92,7 @@ def append_entry(database: Database) -> Generator[Contest]:
 
 
 def _reading(prefix: str, sql: str, get: Callable[[UnitOfWork, str], Any]) -> Callable[[Database], Any]:
-    """Return the workload that gets one aggregate by key."""
+    """Return a workload that gets one row by its primary key."""
 
     @contextmanager
     def read(database: Database) -> Generator[Contest]:
@@ -115,7 +115,7 @@ def _reading(prefix: str, sql: str, get: Callable[[UnitOfWork, str], Any]) -> Ca
 
 @contextmanager
 def get_many(database: Database) -> Generator[Contest]:
-    """Get a hundred messages one by one in one unit of work."""
+    """Get 100 messages individually in one unit of work."""
 
     def ours(calls: int) -> None:
         for _ in range(calls):
@@ -180,7 +180,7 @@ get_route = _reading("dest", plain.GET_ROUTE, lambda uow, key: uow.routing_table
 
 @contextmanager
 def with_a_timeout(database: Database) -> Generator[Contest]:
-    """Put and get one state with a timeout, against the same without one."""
+    """Put and get one state entry with a timeout, compared with the same calls without a timeout."""
 
     def work(calls: int, timeout: float | None) -> None:
         for key in _random_keys("key", database, calls):

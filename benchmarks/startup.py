@@ -1,4 +1,4 @@
-"""The time to import the library, in separate processes."""
+"""Measure the time to import the library, using a new process for each import."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ print(time.process_time() - cpu, time.perf_counter() - wall)
 
 @contextmanager
 def import_library(_database: Database) -> Generator[Contest]:
-    """Import the library, compared with its main dependencies; all from bytecode, which the first round writes."""
+    """Compare importing the library with importing its main dependencies. The first round writes the bytecode."""
     environment = {name: value for name, value in os.environ.items() if name != "PYTHONDONTWRITEBYTECODE"}
 
     def importing(statement: str) -> Round:
@@ -34,7 +34,7 @@ def import_library(_database: Database) -> Generator[Contest]:
     orm = importing("import sqlalchemy.orm, sqlalchemy.dialects.postgresql")
     parts = importing("import sqlalchemy.orm, sqlalchemy.dialects.postgresql, psycopg, pydantic_settings")
     yield Contest(
-        importing("from mesh_storage import MeshStorage"),  # the package itself imports what is asked for
+        importing("from mesh_storage import MeshStorage"),  # The package imports its public names lazily.
         [Rival("importing SQLAlchemy's ORM", orm, Target(cpu=1.1)), Rival("importing its parts", parts)],
     )
 

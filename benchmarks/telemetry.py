@@ -1,4 +1,4 @@
-"""What telemetry adds to a call, with the reader in memory of OpenTelemetry's SDK: metrics alone, and with spans."""
+"""Measure the overhead of metrics and spans per call, using the in-memory reader of the OpenTelemetry SDK."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ def _calls(storage: MeshStorage) -> None:
 
 
 def _units(storage: MeshStorage) -> None:
-    """Make many units of work of one call each."""
+    """Run many units of work with one call each."""
     for _ in range(_CALLS):
         with storage.begin(read_only=True) as uow:
             uow.state.get("key-1")
@@ -37,10 +37,10 @@ def _units(storage: MeshStorage) -> None:
 def _measure(
     database: Database, work: Callable[[MeshStorage], None], *, collecting: bool = False, spans: bool = False
 ) -> float:
-    """Return the CPU in microseconds that is added to one, on request with the collection.
+    """Return the CPU overhead of telemetry per call in microseconds, including metric collection if `collecting`.
 
-    It is the difference between the cheapest rounds of both sides, since whatever else runs on the machine only adds;
-    0 if it is lost in what that adds.
+    The overhead is the difference between the fastest rounds with and without telemetry, because other load on the
+    machine can only add time. The result is 0 if the overhead is lost in that noise.
     """
     reader = InMemoryMetricReader()
     tracers = TracerProvider() if spans else NoOpTracerProvider()
@@ -49,33 +49,33 @@ def _measure(
     with MeshStorage.open(database.url, telemetry=telemetry) as storage:
         for _ in range(_ROUNDS if database.rows > _QUICK_ROWS else 2):
             for side, costs in ((storage, with_it), (database.storage, without)):
-                begun = time.process_time()
+                started = time.process_time()
                 work(side)
                 if collecting and side is storage:
                     reader.get_metrics_data()
-                costs.append(time.process_time() - begun)
+                costs.append(time.process_time() - started)
             reader.get_metrics_data()
     return max(0.0, min(with_it) - min(without)) / _CALLS * 1e6
 
 
 def call(database: Database) -> Fact:
-    """Measure what metrics add to a call."""
+    """Measure the overhead of metrics per call."""
     return Fact("telemetry: metrics of a call", _measure(database, _calls), "µs", _LIMIT_US)
 
 
 def unit_of_work(database: Database) -> Fact:
-    """Measure what metrics add to a unit of work of one call, which has three durations besides."""
+    """Measure the overhead of metrics for a single-call unit of work, which records three additional durations."""
     return Fact("telemetry: metrics of a unit of work of one call", _measure(database, _units), "µs", 4 * _LIMIT_US)
 
 
 def collected_call(database: Database) -> Fact:
-    """Measure the same of a call, together with its share of the collection, which runs elsewhere."""
+    """Measure the overhead of metrics per call, including its share of the collection that normally runs elsewhere."""
     added = _measure(database, _calls, collecting=True)
     return Fact("telemetry: metrics of a call, and recording them", added, "µs", 3 * _LIMIT_US)
 
 
 def call_with_span(database: Database) -> Fact:
-    """Measure what metrics and a span, which is made but not exported, add to a call."""
+    """Measure the per-call overhead of metrics plus a span that is created but not exported."""
     return Fact("telemetry: metrics and span of a call", _measure(database, _calls, spans=True), "µs", 8 * _LIMIT_US)
 
 

@@ -1,4 +1,4 @@
-"""Eight concurrent threads."""
+"""Workloads that run in eight concurrent threads."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ THREADS = 8
 
 @contextmanager
 def store_message_in_threads(database: Database) -> Generator[Contest]:
-    """Store one message per unit of work in eight threads that share the storage, or have a connection each."""
+    """Store one message per transaction in eight threads, which share a storage or each use a psycopg connection."""
     with ThreadPoolExecutor(THREADS) as executor, ExitStack() as stack:
         connections = [stack.enter_context(database.connection()) for _ in range(THREADS)]
         cursors = [stack.enter_context(connection.cursor(binary=True)) for connection in connections]
@@ -35,20 +35,20 @@ def store_message_in_threads(database: Database) -> Generator[Contest]:
 
 
 def in_all(executor: ThreadPoolExecutor, work: Callable[[int], None]) -> None:
-    """Run the work in all threads, and wait for them."""
+    """Run `work` in every thread, and wait for all threads to finish."""
     for _ in executor.map(work, range(THREADS)):
         pass
 
 
 def store_by_library(database: Database, calls: int) -> None:
-    """Store messages, each in a unit of work."""
+    """Store messages with the library, using one unit of work per message."""
     for _ in range(calls):
         with database.storage.begin() as uow:
             uow.messages.store(new_message())
 
 
 def store_by_psycopg(cursor: psycopg.Cursor[Any], calls: int) -> None:
-    """Store messages, each in a transaction."""
+    """Store messages with plain psycopg, using one transaction per message."""
     for _ in range(calls):
         assert cursor.execute(plain.STORE_MESSAGE, (f"new-{next(new_number)}", "node-a", "node-b", CONTENT)).fetchone()
         cursor.connection.commit()

@@ -1,4 +1,4 @@
-"""What versions cost: compare-and-set of one key by eight threads, and puts with and without the triggers."""
+"""Measure the cost of row versions: contended compare-and-set, and writes with and without the triggers."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ _COUNTER = "counter"
 
 @contextmanager
 def count_in_threads(database: Database) -> Generator[Contest]:
-    """Count one key up by compare-and-set, in eight threads that share the storage or have a connection each."""
+    """Increment one key with compare-and-set in eight threads, which share a storage or each use a connection."""
     with database.storage.begin() as uow:
         uow.state.put(_COUNTER, b"0")
     with ThreadPoolExecutor(THREADS) as executor, ExitStack() as stack:
@@ -63,7 +63,7 @@ def _count_by_psycopg(cursor: psycopg.Cursor[Any], calls: int) -> None:
 
 @contextmanager
 def put_beside_triggers(database: Database) -> Generator[Contest]:
-    """Put one state of a table with the triggers for versions and changes, against one without them."""
+    """Compare state writes with and without the version and change log triggers."""
     with ThreadPoolExecutor(THREADS) as executor, database.without_triggers() as bare:
 
         def put_all(storage: MeshStorage, calls: int) -> None:

@@ -1,4 +1,4 @@
-"""What a watch costs: how late a change is seen, and catching up with many compared with selecting their rows."""
+"""Measure the latency of `watch`, and its time to catch up on many changes compared with a plain SELECT."""
 
 from __future__ import annotations
 
@@ -19,17 +19,17 @@ _ROUNDS = 3
 
 
 def latency(database: Database) -> Fact:
-    """Measure how long after its commit half of the changes are seen, at 200 puts a second."""
+    """Measure the median delay between a commit and the watcher seeing the change, at 200 writes per second."""
     sent: dict[str, float] = {}
-    late: list[float] = []
+    delays: list[float] = []
 
     def write() -> None:
-        begun = time.perf_counter()
+        started = time.perf_counter()
         for number in range(_CHANGES):
             with database.storage.begin() as uow:
                 uow.state.put(f"watched/{number}", b"x")
             sent[f"watched/{number}"] = time.perf_counter()
-            time.sleep(max(0.0, begun + (number + 1) / _PER_SECOND - time.perf_counter()))
+            time.sleep(max(0.0, started + (number + 1) / _PER_SECOND - time.perf_counter()))
 
     batches = database.storage.watch("state", prefix="watched/", poll=_POLL_S)
     next(batches)
@@ -37,16 +37,16 @@ def latency(database: Database) -> Fact:
     writer.start()
     for batch in batches:
         seen = time.perf_counter()
-        late += [max(0.0, seen - sent.get(change.key, seen)) for change in batch.changes]
-        if len(late) >= _CHANGES:
+        delays += [max(0.0, seen - sent.get(change.key, seen)) for change in batch.changes]
+        if len(delays) >= _CHANGES:
             break
     writer.join()
-    median = statistics.median(late) * 1000
+    median = statistics.median(delays) * 1000
     return Fact("a change is seen, median at poll=0.1", median, "ms", limit=_POLL_S * 1000 / 2 + 5)
 
 
 def catch_up(database: Database) -> Fact:
-    """Measure the time for many changes as a multiple of selecting their rows by a server-side cursor, in turns."""
+    """Measure the time to catch up on many changes, relative to reading the same rows with a server-side cursor."""
     with database.storage.begin() as uow:
         cursor = uow.changes.cursor()
         many = _MANY if database.rows > _QUICK_ROWS else _QUICK_ROWS
@@ -56,15 +56,15 @@ def catch_up(database: Database) -> Fact:
 
 
 def _watch(database: Database, cursor: str) -> float:
-    begun = time.perf_counter()
+    started = time.perf_counter()
     for batch in database.storage.watch("state", prefix="many/", after=cursor):
         if not batch.more:
             break
-    return time.perf_counter() - begun
+    return time.perf_counter() - started
 
 
 def _select(database: Database) -> float:
-    begun = time.perf_counter()
+    started = time.perf_counter()
     with database.connection() as connection, connection.cursor("rows") as rows:
         rows.itersize = 1000
         rows.execute(
@@ -73,7 +73,7 @@ def _select(database: Database) -> float:
         )
         for _ in rows:
             pass
-    return time.perf_counter() - begun
+    return time.perf_counter() - started
 
 
 FACTS: dict[str, Callable[[Database], Fact]] = {"watch: latency": latency, "watch: catching up": catch_up}

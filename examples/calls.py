@@ -1,4 +1,7 @@
-"""One use of each call, from which docs/reference takes its examples: `python examples/calls.py` runs them all."""
+"""One example of each public call, from which docs/reference takes its examples.
+
+Run `python examples/calls.py` to execute all of them.
+"""
 
 import os
 import tempfile
@@ -15,7 +18,7 @@ from mesh_storage.models import Base
 
 
 class Device(Base):
-    """A model of a service's own."""
+    """An application model."""
 
     __tablename__ = "devices"
 
@@ -25,7 +28,7 @@ class Device(Base):
 
 
 def meshes(uow: UnitOfWork) -> None:
-    """Use the meshes."""
+    """Demonstrate `uow.meshes`."""
     mesh = uow.meshes.add(Mesh(name="plant"))
     uow.meshes.add_many([Mesh(name="test-1"), Mesh(name="test-2")])
     uow.meshes.put(Mesh(name="plant", allow_join=True), by=[Mesh.name])
@@ -36,7 +39,7 @@ def meshes(uow: UnitOfWork) -> None:
     assert uow.meshes.find(Mesh.name == "nowhere") is None
     mesh = uow.meshes.get_by_name("plant")
     mesh.allow_join = False
-    mesh = uow.meshes.update(mesh)  # after a change of its attributes
+    mesh = uow.meshes.update(mesh)  # Saves the changed attributes.
     print(uow.meshes.count(Mesh.allow_join.is_(True)))
     print(uow.meshes.page(order_by=Mesh.name, limit=20).items)
     print([mesh.name for mesh in uow.meshes.stream()])
@@ -51,18 +54,18 @@ def meshes(uow: UnitOfWork) -> None:
 
 
 def nodes(uow: UnitOfWork) -> None:
-    """Use the nodes."""
+    """Demonstrate `uow.nodes`."""
     node = uow.nodes.add(Node(name="gw-1", ip_address="10.0.0.1"))
     uow.nodes.add_many(Node(name=f"gw-{n}", ip_address=f"10.0.0.{n}") for n in range(2, 10))
-    node = uow.nodes.put(Node(name="gw-1", ip_address="10.0.1.1"))  # by its name, so it keeps its id
+    node = uow.nodes.put(Node(name="gw-1", ip_address="10.0.1.1"))  # Matches by name, so the node keeps its id.
     uow.nodes.put_many([Node(name="gw-2", ip_address="10.0.1.2"), Node(name="gw-10", ip_address="10.0.1.10")])
     node = uow.nodes.get(node.id)
     assert uow.nodes.find(Node.name == "nobody") is None
     node = uow.nodes.get_by_name("gw-1", load=[Node.state])
     node.port = 9443
-    node = uow.nodes.update(node)  # after a change of its attributes
+    node = uow.nodes.update(node)  # Saves the changed attributes.
     print(uow.nodes.count(name_contains="gw"))
-    page = uow.nodes.page(name_contains="gw", order_by=Node.name, limit=5)  # then the same with after=page.next
+    page = uow.nodes.page(name_contains="gw", order_by=Node.name, limit=5)  # Pass after=page.next for the next page.
     print(page.items)
     print([node.name for node in uow.nodes.stream(Node.port == 8443)])
     print({node.name: state and state.state for node, state in uow.nodes.with_state()})
@@ -77,7 +80,7 @@ def nodes(uow: UnitOfWork) -> None:
 
 
 def routes(uow: UnitOfWork) -> None:
-    """Use the routes."""
+    """Demonstrate `uow.routes`."""
     a, b, c = (each.id for each in uow.nodes.page(limit=3).items)
     route = uow.routes.add(Route(source_node_id=a, target_node_id=b, cost=10))
     uow.routes.add_many(Route(source_node_id=each, target_node_id=c) for each in (a, b))
@@ -86,7 +89,7 @@ def routes(uow: UnitOfWork) -> None:
     route = uow.routes.get(route.id)
     assert uow.routes.find(Route.cost > 1000) is None
     route.cost = 30
-    route = uow.routes.update(route)  # after a change of its attributes
+    route = uow.routes.update(route)  # Saves the changed attributes.
     print(uow.routes.between(a, b))
     print(uow.routes.for_node(a))
     print(uow.routes.count(Route.cost < 50))
@@ -103,11 +106,11 @@ def routes(uow: UnitOfWork) -> None:
 
 
 def node_states(uow: UnitOfWork) -> None:
-    """Use the states of nodes."""
+    """Demonstrate `uow.node_states`."""
     node, *others = uow.nodes.page(limit=3).items
     uow.node_states.put(node.id, {"load": 0.3, "version": "1.4"})
     uow.node_states.put_many({each.id: {"load": 0.1} for each in others})
-    uow.node_states.merge(node.id, {"load": 0.4})  # a heartbeat; "version" stays
+    uow.node_states.merge(node.id, {"load": 0.4})  # Records a heartbeat and keeps the "version" key.
     print(uow.node_states.get(node.id).state)
     assert uow.node_states.find("nobody") is None
     print([state.node_id for state in uow.node_states.mark_lost(older_than=30)])
@@ -119,7 +122,7 @@ def node_states(uow: UnitOfWork) -> None:
 
 
 def messages(uow: UnitOfWork) -> None:
-    """Use the messages and their deliveries."""
+    """Demonstrate `uow.messages`, including the delivery queue."""
     many = [Message(id=f"m-{n}", from_node="hub", to_node="gw-2", content=b"") for n in range(2, 9)]
     uow.messages.store(Message(id="m-1", from_node="hub", to_node="gw-2", content=b"hello"))
     uow.messages.store_many(many)
@@ -148,9 +151,9 @@ def messages(uow: UnitOfWork) -> None:
 
 
 def state(uow: UnitOfWork) -> None:
-    """Use the shared state."""
-    entry = uow.state.put("jobs/7", b"gw-2", if_version=0, ttl=30)  # only if nobody has it
-    assert entry.version is not None  # as of all that is stored
+    """Demonstrate `uow.state`."""
+    entry = uow.state.put("jobs/7", b"gw-2", if_version=0, ttl=30)  # Succeeds only if the key does not exist.
+    assert entry.version is not None  # Every stored entry has a version.
     uow.state.put_many({"jobs/8": b"gw-3", "jobs/9": b"gw-3"})
     uow.state.touch("jobs/7", if_version=entry.version, ttl=60)
     uow.state.check("jobs/7", version=entry.version)
@@ -165,7 +168,7 @@ def state(uow: UnitOfWork) -> None:
 
 
 def runtime_config(uow: UnitOfWork) -> None:
-    """Use the runtime configuration."""
+    """Demonstrate `uow.runtime_config`."""
     entry = uow.runtime_config.put("gossip.interval_ms", 500)
     assert entry.version is not None
     uow.runtime_config.put_many({"gossip.fanout": 3, "gossip.seeds": ["gw-2", "gw-3"]})
@@ -183,7 +186,7 @@ def runtime_config(uow: UnitOfWork) -> None:
 
 
 def routing_table(uow: UnitOfWork) -> None:
-    """Use the routing table."""
+    """Demonstrate `uow.routing_table`."""
     uow.routing_table.replace_all({"gw-2": {"next_hop": "gw-2"}, "gw-3": {"next_hop": "gw-2"}})
     uow.routing_table.put("gw-4", {"next_hop": "gw-3"})
     uow.routing_table.put_many({"gw-5": {"next_hop": "gw-3"}, "gw-6": {"next_hop": "gw-3"}})
@@ -197,7 +200,7 @@ def routing_table(uow: UnitOfWork) -> None:
 
 
 def consensus_log(uow: UnitOfWork) -> None:
-    """Use the consensus log."""
+    """Demonstrate `uow.consensus_log`."""
     uow.consensus_log.vote(term=1, candidate="gw-2")
     uow.consensus_log.append(term=1, index=1, entry={"set": "a"})
     uow.consensus_log.append_many([(1, 2, {"set": "b"}), (1, 3, b"raw")])
@@ -222,13 +225,13 @@ def consensus_log(uow: UnitOfWork) -> None:
 
 
 def changes(uow: UnitOfWork) -> None:
-    """Ask what has changed."""
+    """Demonstrate `uow.changes`."""
     cursor = uow.changes.cursor()
     print(uow.changes.since(cursor, ["nodes", "state"]).changes)
 
 
 def own_model(uow: UnitOfWork) -> None:
-    """Use a model of a service's own."""
+    """Demonstrate the repository of an application model."""
     Base.metadata.tables["devices"].create(uow.session.connection())
     devices = uow.repository(Device)
     device = devices.add(Device(serial="A1"))
@@ -238,7 +241,7 @@ def own_model(uow: UnitOfWork) -> None:
     device = devices.get(Device.serial == "A1")
     assert devices.find(404) is None
     device.room = "cellar"
-    device = devices.update(device)  # after a change of its attributes
+    device = devices.update(device)  # Saves the changed attributes.
     print(devices.count(Device.room.is_(None)))
     print(devices.page(Device.serial.startswith("A"), order_by=Device.room.desc(), limit=20).items)
     print([device.serial for device in devices.stream(order_by=Device.serial)])
@@ -253,11 +256,11 @@ def own_model(uow: UnitOfWork) -> None:
 
 
 def transactions(storage: MeshStorage) -> None:
-    """Begin and end units of work."""
+    """Demonstrate how to start, commit and roll back units of work."""
     with storage.begin(timeout=2) as uow:
         uow.state.put("leader", b"gw-2")
     with storage.unit_of_work() as uow:
-        uow.state.put("leader", b"gw-3")  # is rolled back, since nothing commits it
+        uow.state.put("leader", b"gw-3")  # This write is rolled back, because the block does not commit.
     print(storage.run(lambda uow: uow.state.get("leader").value, isolation="serializable", within=30))
     with storage.unit_of_work(position=True) as uow:
         with uow.savepoint():
@@ -270,7 +273,7 @@ def transactions(storage: MeshStorage) -> None:
 
 
 def coordination(storage: MeshStorage) -> None:
-    """Lead, follow and consume."""
+    """Demonstrate consumers, leases, watches and mirrors."""
     stop = threading.Event()
 
     def handle(_uow: UnitOfWork, _delivery: Delivery) -> None:
@@ -278,12 +281,12 @@ def coordination(storage: MeshStorage) -> None:
 
     storage.consume("gw-3", handle, concurrency=10, stop=stop)
     with storage.lease("leader-of-routing", b"gw-2", ttl=10) as lease, storage.begin(lease=lease) as uow:
-        uow.routing_table.put("gw-7", {"next_hop": "gw-2"})  # commits only while it leads
+        uow.routing_table.put("gw-7", {"next_hop": "gw-2"})  # Commits only while the lease is held.
     with storage.lease("cleaner", b"gw-2", ttl=10, wait=0) as lease:
         assert lease.held
         print(lease.token)
     for batch in storage.watch("nodes", "routes"):
-        print(batch.changes)  # at first, all that is there
+        print(batch.changes)  # The first batch contains all existing rows.
         break
     with storage.mirror("routing_table") as mirror:
         print(mirror["gw-2"].route)
@@ -297,7 +300,7 @@ def coordination(storage: MeshStorage) -> None:
 
 
 def operations(storage: MeshStorage) -> None:
-    """Look after the database."""
+    """Demonstrate health checks, maintenance, backup and restore."""
     assert storage.health().ok
     storage.maintain(messages_older_than=7 * 86400)
     storage.backup("monday", tables=["devices"])
@@ -306,24 +309,24 @@ def operations(storage: MeshStorage) -> None:
 
 
 def migrations(storage: MeshStorage, url: str) -> None:
-    """Look after the schema."""
+    """Demonstrate the schema management functions."""
     with storage.begin() as uow:
         connection = uow.session.connection()
-        op = Operations(MigrationContext.configure(connection))  # in a migration, `from alembic import op`
+        op = Operations(MigrationContext.configure(connection))  # In a migration, use `from alembic import op`.
         schema.watch_table(op, "devices")
         schema.unwatch_table(op, "devices")
         revision = schema.current(connection)
-        revision, lacking = schema.examine(connection)
-    assert not lacking
+        revision, missing = schema.examine(connection)
+    assert not missing
     assert schema.fits(revision)
     schema.check(revision)
     print(schema.head())
     print(schema.script_location())
     print(schema.alembic_config().get_main_option("script_location"))
     print(schema.repair(url))
-    with suppress(MeshStorageError):  # unless there is such a role
+    with suppress(MeshStorageError):  # The call fails if the role does not exist.
         print(schema.grants(url, service="mesh_service"))
-    with suppress(MeshStorageError):  # unless there is Citus
+    with suppress(MeshStorageError):  # The call fails if Citus is not installed.
         print(schema.distribute(url, apply=False).steps)
     before = schema.revisions()[-2]
     schema.downgrade(before, url, discard=True)
@@ -331,7 +334,7 @@ def migrations(storage: MeshStorage, url: str) -> None:
 
 
 def cached(storage: MeshStorage, redis_url: str) -> None:
-    """Read through Redis."""
+    """Demonstrate cached reads through Redis."""
     with storage.begin() as uow:
         a, b = (each.id for each in uow.nodes.page(limit=2).items)
         mesh, route = uow.meshes.add(Mesh(name="plant")), uow.routes.add(Route(source_node_id=a, target_node_id=b))
@@ -361,7 +364,7 @@ def cached(storage: MeshStorage, redis_url: str) -> None:
 
 
 def main(redis_url: str | None = None) -> None:
-    """Run all of them on a database that is gone at the end; those of the cache if there is a Redis."""
+    """Run all examples on a temporary database. The cache examples run only if `redis_url` is given."""
     storage = MeshStorage.open("memory:")
     for use in (meshes, nodes, routes, node_states, messages, state, runtime_config, routing_table, consensus_log):
         storage.run(use)

@@ -1,4 +1,4 @@
-"""Where the cities of a network are on a map, and where their labels have room."""
+"""Compute the map positions of a network's cities and their labels."""
 
 from __future__ import annotations
 
@@ -11,25 +11,25 @@ from typing import NamedTuple
 from network import Link, Network
 
 MAP_WIDTH, MAP_HEIGHT = 820.0, 420.0
-"""What the cities of a map may take, without their labels."""
+"""The size of the map area available for cities, excluding their labels."""
 RADIUS = 6.0
-"""Of the mark of a city."""
+"""The radius of a city marker."""
 NAME_SIZE, TEXT_SIZE = 14.0, 13.0
 LINE_HEIGHT = 1.35
-"""Of a line of text, in units of its size."""
+"""The height of a line of text, as a multiple of the font size."""
 RINGS = 4
-"""Within how many rings around its city the best place of a label is looked for."""
+"""The number of rings around a city that are searched for the best label position."""
 
 
 class Point(NamedTuple):
-    """A place in the picture; y grows downwards."""
+    """A position in the picture. The y axis points down."""
 
     x: float
     y: float
 
 
 class Box(NamedTuple):
-    """A rectangle of the picture."""
+    """A rectangle in the picture."""
 
     left: float
     top: float
@@ -37,39 +37,39 @@ class Box(NamedTuple):
     bottom: float
 
     def overlaps(self, other: Box) -> bool:
-        """Return whether two boxes have more than an edge in common."""
+        """Return whether two boxes overlap. Boxes that only share an edge do not overlap."""
         across = self.left < other.right and other.left < self.right
         return across and self.top < other.bottom and other.top < self.bottom
 
     def contains(self, point: Point) -> bool:
-        """Return whether a point is inside."""
+        """Return whether a point is strictly inside the box."""
         return self.left < point.x < self.right and self.top < point.y < self.bottom
 
 
 class Label(NamedTuple):
-    """Where the label of a city is."""
+    """The position of a city's label."""
 
     box: Box
     anchor: str
-    """Which part of a line of its text is at `x`, in the words of SVG."""
+    """The SVG `text-anchor` value, which determines how the text is aligned at `x`."""
     distant: bool
-    """Whether it is so far from its city that a line must connect them."""
+    """Whether the label is far enough from its city to need a leader line."""
 
     @property
     def x(self) -> float:
-        """Where its text is aligned."""
+        """The x coordinate at which the text is anchored."""
         middle = (self.box.left + self.box.right) / 2
         return {"start": self.box.left, "middle": middle, "end": self.box.right}[self.anchor]
 
 
 def project(network: Network) -> dict[str, Point]:
-    """Return where the cities are on a map: north is up, and east is as wide as it is in the middle of them."""
+    """Return the map position of each city, using an equirectangular projection centered on the middle latitude."""
     latitudes = [latitude for latitude, _ in network.positions.values()] or [0.0]
     shrink = math.cos(math.radians((min(latitudes) + max(latitudes)) / 2))
     places = {city: Point(east * shrink, -north) for city, (north, east) in network.positions.items()}
     known = list(places.values()) or [Point(0, 0)]
     (left, right), (top, bottom) = ((min(values), max(values)) for values in zip(*known, strict=True))
-    # Where a city is may be unknown: it is drawn on an oval around the others.
+    # Cities without coordinates are drawn on an ellipse around the other cities.
     unknown = [city for city in network.cities if city not in places]
     for i, city in enumerate(unknown):
         angle = 2 * math.pi * i / len(unknown)
@@ -83,9 +83,9 @@ def project(network: Network) -> dict[str, Point]:
 def place_labels(
     points: Mapping[str, Point], links: Iterable[Link], details: Mapping[str, list[str]]
 ) -> dict[str, Label]:
-    """Find a place for the label of each city, where it overlaps no other and hides as little of the links as it can.
+    """Position each city's label so that it overlaps no other label and covers the links as little as possible.
 
-    A label is the city's name, and below it room for any one of the city's details.
+    A label consists of the city's name and, below the name, space for the longest of the city's details.
     """
     taken = [around(point) for point in points.values()]
     ink = [dot for link in links for dot in dots(points[link.a], points[link.b])]
@@ -105,7 +105,7 @@ def place_labels(
 
 
 def candidates(point: Point, width: float, height: float, ring: int) -> Iterator[Label]:
-    """Yield places for a label around a city, the better ones first; each ring is farther away than the one before."""
+    """Yield candidate label positions around a city, best first. Higher `ring` values are farther from the city."""
     for right, down in ((1, 0), (-1, 0), (0, -1), (0, 1), (1, -1), (1, 1), (-1, -1), (-1, 1)):
         distance = (RADIUS + 7 + 10 * ring) / math.hypot(right, down)
         left = point.x + right * distance - width * (1 - right) / 2
@@ -115,19 +115,19 @@ def candidates(point: Point, width: float, height: float, ring: int) -> Iterator
 
 
 def around(point: Point) -> Box:
-    """Return the box of a city's mark."""
+    """Return the bounding box of a city marker."""
     size = RADIUS + 3
     return Box(point.x - size, point.y - size, point.x + size, point.y + size)
 
 
 def dots(a: Point, b: Point) -> Iterator[Point]:
-    """Yield points of a line that are 4 units apart."""
+    """Yield points along the line from `a` to `b`, about 4 units apart."""
     number = int(math.dist(a, b) / 4) + 1
     return (Point(a.x + (b.x - a.x) * i / number, a.y + (b.y - a.y) * i / number) for i in range(number + 1))
 
 
 def text_width(text: str, size: float, *, bold: bool = False) -> float:
-    """Return about how wide a text is, rather too wide than too narrow."""
+    """Estimate the rendered width of a string, erring on the wide side."""
     wide = sum(
         0.4 if c in " .,:;()'|fijlt-" else 0.98 if c in "mwMW%@" else 0.78 if c.isupper() else 0.66 for c in text
     )

@@ -1,9 +1,9 @@
-"""A day of a mesh: a real network is defined, lives through its hours, and is read back from the database.
+"""Simulate one day of a mesh on a real network topology, then read the results back from the database.
 
     python examples/mesh_day.py [NETWORK.graphml] [--picture FILE.svg]
 
-It works on the database of MESH_STORAGE_URL, where it deploys the schema, or on a throw-away one of its own; and it may
-be run again on the same one.
+If MESH_STORAGE_URL is set, the script deploys the schema to that database and uses it. Otherwise it starts a temporary
+database. The script can be run repeatedly on the same database.
 """
 
 from __future__ import annotations
@@ -38,7 +38,7 @@ BATCH = 1000
 
 
 def main() -> None:
-    """Live the day, report it, and draw its network."""
+    """Simulate the day, print the report, and draw the network."""
     options = arguments(__doc__)
     network: Network = options.network
     url = os.environ.get("MESH_STORAGE_URL")
@@ -47,7 +47,7 @@ def main() -> None:
             schema.upgrade(url)
         storage = MeshStorage.open(url)
     else:
-        with step("Starting a PostgreSQL for this day alone"):
+        with step("Starting a temporary PostgreSQL server"):
             storage = MeshStorage.open("memory:")
     with storage:
         failure = run(storage, network)
@@ -56,14 +56,14 @@ def main() -> None:
 
 
 def run(storage: MeshStorage, network: Network) -> LinkFailure | None:
-    """Live one day of a network, report it, and return what failed."""
-    with step(f"Living a day of {in_short(network)}"):
+    """Simulate one day of a network, print the report, and return the link failure, if there was one."""
+    with step(f"Simulating a day of {in_short(network)}"):
         with storage.begin() as uow:
             mesh = define_mesh(uow, network)
         with storage.begin() as uow:
             nodes = register_nodes(uow, network)
             configure_routes(uow, network, nodes)
-        with storage.begin(durability="relaxed") as uow:  # What a heartbeat says is said again soon.
+        with storage.begin(durability="relaxed") as uow:  # A lost heartbeat is soon replaced by the next one.
             report_states(uow, nodes)
         with storage.begin() as uow:
             uow.runtime_config.put("gossip.interval_ms", 500)
@@ -72,10 +72,11 @@ def run(storage: MeshStorage, network: Network) -> LinkFailure | None:
             storage.run(partial(send, batch))
         for city, node in nodes.items():
             receive(storage, city, node)
-        with storage.begin() as uow:  # Not `run`: behind a last index that is read anew, the entries would go twice.
+        # Avoid `run` here: a retry would reread the last index and could append the entries twice.
+        with storage.begin() as uow:
             grow_log(uow, network)
 
-        # One node at a time computes the best routes, anew after each change of the configured ones.
+        # The lease ensures that only one node computes the best routes, which are recomputed after each route change.
         holder = network.cities[0].encode()
         with storage.lease("routing", holder, ttl=timedelta(seconds=10)) as lease, storage.mirror("routes") as routes:
             compute = partial(compute_routes, storage, network, nodes, lease, routes)
@@ -87,37 +88,37 @@ def run(storage: MeshStorage, network: Network) -> LinkFailure | None:
 
 
 def define_mesh(uow: UnitOfWork, network: Network) -> Mesh:
-    """Define the mesh, or find the one of an earlier run, and set the key that a node must show to join."""
+    """Create the mesh or reuse it from an earlier run, and set the key that nodes need in order to join."""
     try:
         with uow.savepoint():
             mesh = uow.meshes.add(Mesh(name=network.name, description="a day of a real network", allow_join=True))
     except AlreadyExistsError:
         mesh = uow.meshes.get_by_name(network.name)
-        mesh.allow_join = True  # Somebody may have closed it since.
+        mesh.allow_join = True  # Joining may have been disabled since the last run.
         uow.meshes.update(mesh)
     uow.meshes.set_join_key(mesh.id, JOIN_KEY)
     return mesh
 
 
 def register_nodes(uow: UnitOfWork, network: Network) -> dict[str, Node]:
-    """Register a node for each city that has none."""
-    there = {node.name: node for node in uow.nodes.stream()}
+    """Register a node for each city that does not have one yet."""
+    existing = {node.name: node for node in uow.nodes.stream()}
     new = [
         Node(name=f"{network.name}/{city}", ip_address=f"10.{i >> 16 & 255}.{i >> 8 & 255}.{i & 255}")
         for i, city in enumerate(network.cities)
-        if f"{network.name}/{city}" not in there
+        if f"{network.name}/{city}" not in existing
     ]
-    there |= {node.name: node for node in uow.nodes.add_many(new)}
-    return {city: there[f"{network.name}/{city}"] for city in network.cities}
+    existing |= {node.name: node for node in uow.nodes.add_many(new)}
+    return {city: existing[f"{network.name}/{city}"] for city in network.cities}
 
 
 def configure_routes(uow: UnitOfWork, network: Network, nodes: dict[str, Node]) -> None:
-    """Configure a route for each link that has none, and repair those that failed on an earlier day."""
-    there = {(route.source_node_id, route.target_node_id): route for route in uow.routes.stream()}
+    """Add a route for each link that lacks one, and reconnect the routes that failed in an earlier run."""
+    existing = {(route.source_node_id, route.target_node_id): route for route in uow.routes.stream()}
     new = []
     for link in network.links:
         ends = (nodes[link.a].id, nodes[link.b].id)
-        route = there.get(ends)
+        route = existing.get(ends)
         if route is None:
             new.append(
                 Route(
@@ -136,13 +137,13 @@ def configure_routes(uow: UnitOfWork, network: Network, nodes: dict[str, Node]) 
 
 
 def report_states(uow: UnitOfWork, nodes: dict[str, Node]) -> None:
-    """Let every node report its state, all in one statement, and one of them add something."""
+    """Store the state of every node in one statement, then merge an extra field into the first node's state."""
     uow.node_states.put_many({node.id: {"status": "up", "load": i % 10 / 10} for i, node in enumerate(nodes.values())})
     uow.node_states.merge(next(iter(nodes.values())).id, {"leader": True})
 
 
 def all_pairs(network: Network) -> Iterator[Message]:
-    """Yield a message from each city to each other one."""
+    """Yield a message from each city to every other city."""
     day = uuid.uuid4().hex[:8]
     number = 0
     for source in network.cities:
@@ -154,7 +155,7 @@ def all_pairs(network: Network) -> Iterator[Message]:
 
 
 def batches(messages: Iterator[Message], size: int) -> Iterator[list[Message]]:
-    """Yield the messages in lists, each of which goes in one statement."""
+    """Split the messages into lists of up to `size`, each of which is sent in one statement."""
     batch: list[Message] = []
     for message in messages:
         batch.append(message)
@@ -166,12 +167,12 @@ def batches(messages: Iterator[Message], size: int) -> Iterator[list[Message]]:
 
 
 def send(batch: list[Message], uow: UnitOfWork) -> None:
-    """Send messages; it may be done twice, as `run` does after a lost connection, since each id is sent once."""
+    """Send messages. Sending is idempotent per message id, so `run` can safely retry after a lost connection."""
     uow.messages.send_many(batch)
 
 
 def receive(storage: MeshStorage, city: str, node: Node) -> None:
-    """Let a city claim what was sent to it, and acknowledge it in the transaction of the effect, which happens once."""
+    """Claim a city's messages, and acknowledge them in the transaction that applies their effect exactly once."""
     while True:
         with storage.begin() as uow:
             deliveries = uow.messages.claim(city[:64], limit=BATCH)
@@ -183,7 +184,7 @@ def receive(storage: MeshStorage, city: str, node: Node) -> None:
 
 
 def grow_log(uow: UnitOfWork, network: Network) -> None:
-    """Agree on the day's events: a new term begins, and each city is an entry."""
+    """Start a new term in the consensus log, and append one entry for the leader and one for each city."""
     term, index = uow.consensus_log.last_term() + 1, uow.consensus_log.last_index()
     uow.consensus_log.append(term, index + 1, {"command": "leader", "city": network.cities[0]})
     uow.consensus_log.append_many(
@@ -195,21 +196,21 @@ def grow_log(uow: UnitOfWork, network: Network) -> None:
 def compute_routes(
     storage: MeshStorage, network: Network, nodes: dict[str, Node], lease: Lease, routes: Mirror
 ) -> None:
-    """Compute the best routes from the configured ones as they are now, and swap the whole routing table at once."""
+    """Compute the best routes from the currently configured routes, and replace the routing table atomically."""
     cities = {node.id: city for city, node in nodes.items()}
     network.down = {
         frozenset((cities[route.source_node_id], cities[route.target_node_id]))
         for route in routes.values()
-        if route.status == "STATUS_DISCONNECTED" and route.source_node_id in cities  # not of another network
+        if route.status == "STATUS_DISCONNECTED" and route.source_node_id in cities  # Skip other networks.
     }
-    with storage.begin(lease=lease) as uow:  # refused if another has the lease by now
+    with storage.begin(lease=lease) as uow:  # This fails if another process has taken over the lease.
         uow.routing_table.replace_all(network.routing_table())
 
 
 def fail_link(
     storage: MeshStorage, network: Network, nodes: dict[str, Node], routes: Mirror, compute: Callable[[], None]
 ) -> LinkFailure | None:
-    """Let a link fail, if there is one: mark its route as disconnected, and compute the others once that is seen."""
+    """Mark one link's route as disconnected, wait for the mirror to see the change, and recompute the best routes."""
     link = network.link_to_fail()
     if link is None:
         return None
@@ -226,12 +227,12 @@ def fail_link(
 
 
 def fail_half_way(storage: MeshStorage, nodes: dict[str, Node]) -> bool:
-    """Begin something that fails in its middle, and return whether all of it was undone."""
+    """Run a transaction that fails partway through, and return whether it was completely rolled back."""
     name = next(iter(nodes.values())).name
     try:
         with storage.begin() as uow:
             uow.state.put("half-way", b"this must not stay")
-            uow.nodes.add(Node(name=name, ip_address="10.0.0.1"))  # The name is taken.
+            uow.nodes.add(Node(name=name, ip_address="10.0.0.1"))  # A node with this name already exists.
     except AlreadyExistsError:
         with storage.begin(read_only=True) as uow:
             return uow.state.find("half-way") is None
@@ -239,7 +240,7 @@ def fail_half_way(storage: MeshStorage, nodes: dict[str, Node]) -> bool:
 
 
 def collect_facts(storage: MeshStorage, mesh_id: str, *, undone: bool) -> Facts:
-    """Read what the database holds, all as of one moment."""
+    """Read the data for the report from one consistent snapshot."""
     health = storage.health()
     with storage.unit_of_work(read_only=True, isolation="repeatable read") as uow:
         return Facts(

@@ -1,9 +1,9 @@
-"""The day of mesh_day.py once more, for asyncio: the same calls awaited, and what may go on at once does.
+"""The asyncio version of mesh_day.py, which awaits the same calls and runs independent steps concurrently.
 
     python examples/mesh_day_async.py [NETWORK.graphml] [--picture FILE.svg]
 
-It works on the database of MESH_STORAGE_URL, where it deploys the schema, or on a throw-away one of its own; and it may
-be run again on the same one.
+If MESH_STORAGE_URL is set, the script deploys the schema to that database and uses it. Otherwise it starts a temporary
+database. The script can be run repeatedly on the same database.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ from mesh_storage.aio import AsyncLease, AsyncMeshStorage, AsyncMirror, AsyncUni
 
 
 async def main() -> None:
-    """Live the day, report it, and draw its network."""
+    """Simulate the day, print the report, and draw the network."""
     options = arguments(__doc__)
     network: Network = options.network
     url = os.environ.get("MESH_STORAGE_URL")
@@ -34,7 +34,7 @@ async def main() -> None:
             await asyncio.to_thread(schema.upgrade, url)
         storage = await AsyncMeshStorage.open(url)
     else:
-        with step("Starting a PostgreSQL for this day alone"):
+        with step("Starting a temporary PostgreSQL server"):
             storage = await AsyncMeshStorage.open("memory:")
     async with storage:
         failure = await run(storage, network)
@@ -43,19 +43,19 @@ async def main() -> None:
 
 
 async def run(storage: AsyncMeshStorage, network: Network) -> LinkFailure | None:
-    """Live one day of a network, report it, and return what failed."""
-    with step(f"Living a day of {in_short(network)}"):
+    """Simulate one day of a network, print the report, and return the link failure, if there was one."""
+    with step(f"Simulating a day of {in_short(network)}"):
         async with storage.begin() as uow:
             mesh = await define_mesh(uow, network)
         async with storage.begin() as uow:
             nodes = await register_nodes(uow, network)
             await configure_routes(uow, network, nodes)
-        async with storage.begin(durability="relaxed") as uow:  # What a heartbeat says is said again soon.
+        async with storage.begin(durability="relaxed") as uow:  # A lost heartbeat is soon replaced by the next one.
             await report_states(uow, nodes)
         async with storage.begin() as uow:
             await uow.runtime_config.put("gossip.interval_ms", 500)
             await uow.runtime_config.put("gossip.fanout", min(3, len(nodes) - 1))
-        async with asyncio.TaskGroup() as group:  # Each task has units of work of its own.
+        async with asyncio.TaskGroup() as group:  # Each task uses its own units of work.
             group.create_task(agree(storage, network))
             for batch in batches(all_pairs(network), BATCH):
                 group.create_task(storage.run(partial(send, batch)))
@@ -63,7 +63,7 @@ async def run(storage: AsyncMeshStorage, network: Network) -> LinkFailure | None
             for city, node in nodes.items():
                 group.create_task(receive(storage, city, node))
 
-        # One node at a time computes the best routes, anew after each change of the configured ones.
+        # The lease ensures that only one node computes the best routes, which are recomputed after each route change.
         lease_of_routing = storage.lease("routing", network.cities[0].encode(), ttl=timedelta(seconds=10))
         async with lease_of_routing as lease, storage.mirror("routes") as routes:
             compute = partial(compute_routes, storage, network, nodes, lease, routes)
@@ -75,37 +75,37 @@ async def run(storage: AsyncMeshStorage, network: Network) -> LinkFailure | None
 
 
 async def define_mesh(uow: AsyncUnitOfWork, network: Network) -> Mesh:
-    """Define the mesh, or find the one of an earlier run, and set the key that a node must show to join."""
+    """Create the mesh or reuse it from an earlier run, and set the key that nodes need in order to join."""
     try:
         async with uow.savepoint():
             mesh = await uow.meshes.add(Mesh(name=network.name, description="a day of a real network", allow_join=True))
     except AlreadyExistsError:
         mesh = await uow.meshes.get_by_name(network.name)
-        mesh.allow_join = True  # Somebody may have closed it since.
+        mesh.allow_join = True  # Joining may have been disabled since the last run.
         await uow.meshes.update(mesh)
     await uow.meshes.set_join_key(mesh.id, JOIN_KEY)
     return mesh
 
 
 async def register_nodes(uow: AsyncUnitOfWork, network: Network) -> dict[str, Node]:
-    """Register a node for each city that has none."""
-    there = {node.name: node async for node in uow.nodes.stream()}
+    """Register a node for each city that does not have one yet."""
+    existing = {node.name: node async for node in uow.nodes.stream()}
     new = [
         Node(name=f"{network.name}/{city}", ip_address=f"10.{i >> 16 & 255}.{i >> 8 & 255}.{i & 255}")
         for i, city in enumerate(network.cities)
-        if f"{network.name}/{city}" not in there
+        if f"{network.name}/{city}" not in existing
     ]
-    there |= {node.name: node for node in await uow.nodes.add_many(new)}
-    return {city: there[f"{network.name}/{city}"] for city in network.cities}
+    existing |= {node.name: node for node in await uow.nodes.add_many(new)}
+    return {city: existing[f"{network.name}/{city}"] for city in network.cities}
 
 
 async def configure_routes(uow: AsyncUnitOfWork, network: Network, nodes: dict[str, Node]) -> None:
-    """Configure a route for each link that has none, and repair those that failed on an earlier day."""
-    there = {(route.source_node_id, route.target_node_id): route async for route in uow.routes.stream()}
+    """Add a route for each link that lacks one, and reconnect the routes that failed in an earlier run."""
+    existing = {(route.source_node_id, route.target_node_id): route async for route in uow.routes.stream()}
     new = []
     for link in network.links:
         ends = (nodes[link.a].id, nodes[link.b].id)
-        route = there.get(ends)
+        route = existing.get(ends)
         if route is None:
             new.append(
                 Route(
@@ -124,19 +124,19 @@ async def configure_routes(uow: AsyncUnitOfWork, network: Network, nodes: dict[s
 
 
 async def report_states(uow: AsyncUnitOfWork, nodes: dict[str, Node]) -> None:
-    """Let every node report its state, all in one statement, and one of them add something."""
+    """Store the state of every node in one statement, then merge an extra field into the first node's state."""
     states = {node.id: {"status": "up", "load": i % 10 / 10} for i, node in enumerate(nodes.values())}
     await uow.node_states.put_many(states)
     await uow.node_states.merge(next(iter(nodes.values())).id, {"leader": True})
 
 
 async def send(batch: list[Message], uow: AsyncUnitOfWork) -> None:
-    """Send messages; it may be done twice, as `run` does after a lost connection, since each id is sent once."""
+    """Send messages. Sending is idempotent per message id, so `run` can safely retry after a lost connection."""
     await uow.messages.send_many(batch)
 
 
 async def receive(storage: AsyncMeshStorage, city: str, node: Node) -> None:
-    """Let a city claim what was sent to it, and acknowledge it in the transaction of the effect, which happens once."""
+    """Claim a city's messages, and acknowledge them in the transaction that applies their effect exactly once."""
     while True:
         async with storage.begin() as uow:
             deliveries = await uow.messages.claim(city[:64], limit=BATCH)
@@ -148,13 +148,13 @@ async def receive(storage: AsyncMeshStorage, city: str, node: Node) -> None:
 
 
 async def agree(storage: AsyncMeshStorage, network: Network) -> None:
-    """Grow the log, once: behind a last index that is read anew, `run` could append the entries twice."""
+    """Append to the log without `run`, because a retry would reread the last index and could append twice."""
     async with storage.begin() as uow:
         await grow_log(network, uow)
 
 
 async def grow_log(network: Network, uow: AsyncUnitOfWork) -> None:
-    """Agree on the day's events: a new term begins, and each city is an entry."""
+    """Start a new term in the consensus log, and append one entry for the leader and one for each city."""
     term, index = await uow.consensus_log.last_term() + 1, await uow.consensus_log.last_index()
     await uow.consensus_log.append(term, index + 1, {"command": "leader", "city": network.cities[0]})
     await uow.consensus_log.append_many(
@@ -166,15 +166,16 @@ async def grow_log(network: Network, uow: AsyncUnitOfWork) -> None:
 async def compute_routes(
     storage: AsyncMeshStorage, network: Network, nodes: dict[str, Node], lease: AsyncLease, routes: AsyncMirror
 ) -> None:
-    """Compute the best routes from the configured ones as they are now, and swap the whole routing table at once."""
+    """Compute the best routes from the currently configured routes, and replace the routing table atomically."""
     cities = {node.id: city for city, node in nodes.items()}
     network.down = {
         frozenset((cities[route.source_node_id], cities[route.target_node_id]))
         for route in routes.values()
-        if route.status == "STATUS_DISCONNECTED" and route.source_node_id in cities  # not of another network
+        if route.status == "STATUS_DISCONNECTED" and route.source_node_id in cities  # Skip other networks.
     }
-    table = await asyncio.to_thread(network.routing_table)  # in a thread, for the lease is renewed meanwhile
-    async with storage.begin(lease=lease) as uow:  # refused if another has the lease by now
+    # Compute in a thread so that the event loop can keep renewing the lease.
+    table = await asyncio.to_thread(network.routing_table)
+    async with storage.begin(lease=lease) as uow:  # This fails if another process has taken over the lease.
         await uow.routing_table.replace_all(table)
 
 
@@ -185,7 +186,7 @@ async def fail_link(
     routes: AsyncMirror,
     compute: Callable[[], Awaitable[None]],
 ) -> LinkFailure | None:
-    """Let a link fail, if there is one: mark its route as disconnected, and compute the others once that is seen."""
+    """Mark one link's route as disconnected, wait for the mirror to see the change, and recompute the best routes."""
     link = network.link_to_fail()
     if link is None:
         return None
@@ -202,12 +203,12 @@ async def fail_link(
 
 
 async def fail_half_way(storage: AsyncMeshStorage, nodes: dict[str, Node]) -> bool:
-    """Begin something that fails in its middle, and return whether all of it was undone."""
+    """Run a transaction that fails partway through, and return whether it was completely rolled back."""
     name = next(iter(nodes.values())).name
     try:
         async with storage.begin() as uow:
             await uow.state.put("half-way", b"this must not stay")
-            await uow.nodes.add(Node(name=name, ip_address="10.0.0.1"))  # The name is taken.
+            await uow.nodes.add(Node(name=name, ip_address="10.0.0.1"))  # A node with this name already exists.
     except AlreadyExistsError:
         async with storage.begin(read_only=True) as uow:
             return await uow.state.find("half-way") is None
@@ -215,7 +216,7 @@ async def fail_half_way(storage: AsyncMeshStorage, nodes: dict[str, Node]) -> bo
 
 
 async def collect_facts(storage: AsyncMeshStorage, mesh_id: str, *, undone: bool) -> Facts:
-    """Read what the database holds, all as of one moment."""
+    """Read the data for the report from one consistent snapshot."""
     health = await storage.health()
     async with storage.unit_of_work(read_only=True, isolation="repeatable read") as uow:
         return Facts(

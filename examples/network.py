@@ -1,4 +1,4 @@
-"""A network as the examples know it: read from GraphML, latencies from distances, best routes from latencies."""
+"""The network model for the examples: read GraphML, derive latencies from distances, and compute best routes."""
 
 from __future__ import annotations
 
@@ -11,21 +11,21 @@ from typing import Any
 import networkx as nx
 
 KM_PER_MS = 200.0
-"""Light in glass fibre."""
+"""The speed of light in optical fiber."""
 EARTH_RADIUS_KM = 6371.0
 
 Table = dict[str, Any]
-"""A routing table: the next hop, latency and number of hops by the key of a pair of cities."""
+"""A routing table, which maps the key of a city pair to the next hop, the latency and the hop count."""
 
 
 def table_key(source: str, target: str) -> str:
-    """Return the key that the route between two cities has in the routing table."""
+    """Return the routing table key for the route between two cities."""
     return f"{source[:120]} > {target[:120]}"
 
 
 @dataclass(frozen=True)
 class Link:
-    """A line between two cities."""
+    """A network link between two cities."""
 
     a: str
     b: str
@@ -40,16 +40,16 @@ class Network:
     cities: list[str]
     links: list[Link]
     positions: dict[str, tuple[float, float]]
-    """Latitude and longitude of the cities that have them, in degrees."""
+    """The latitude and longitude in degrees of each city whose coordinates are known."""
     down: set[frozenset[str]] = field(default_factory=set)
     """The pairs of cities whose link has failed."""
 
     def link_to_fail(self) -> Link | None:
-        """Return the link in the middle of the list, which stands for any; None where there are no links."""
+        """Return an arbitrary link (the middle one in the list), or None if the network has no links."""
         return next(iter(self.links[len(self.links) // 2 :]), None)
 
     def best_routes(self, source: str) -> dict[str, dict[str, Any]]:
-        """Return the route of least latency from a city to each other one that can be reached."""
+        """Return the lowest-latency route from `source` to every reachable city."""
         graph: Any = nx.Graph()
         graph.add_nodes_from(self.cities)
         for link in self.links:
@@ -63,7 +63,7 @@ class Network:
         }
 
     def routing_table(self) -> Table:
-        """Return the best route from each city to each other one that can be reached."""
+        """Return the best route from each city to every city that it can reach."""
         return {
             table_key(source, target): route
             for source in self.cities
@@ -73,7 +73,7 @@ class Network:
 
 @dataclass(frozen=True)
 class LinkFailure:
-    """A link that failed, and the routing table before and after."""
+    """A failed link, with the routing tables from before and after the failure."""
 
     cities: list[str]
     link: Link
@@ -82,30 +82,30 @@ class LinkFailure:
 
     @property
     def changed(self) -> list[tuple[str, str]]:
-        """The pairs of cities between which the best route is another one now."""
+        """The pairs of cities whose best route changed."""
         pairs = [(source, target) for source in self.cities for target in self.cities if source != target]
         return [pair for pair in pairs if self.before.get(table_key(*pair)) != self.after.get(table_key(*pair))]
 
     def most_affected(self) -> tuple[str, list[str]]:
-        """Return the city from which most routes changed, and where those lead."""
+        """Return the source city with the most changed routes, and the targets of those routes."""
         changed = self.changed
         [(city, _)] = Counter(source for source, _ in changed).most_common(1) or [(self.link.a, 0)]
         return city, [target for source, target in changed if source == city]
 
 
 def follow(table: Table, source: str, target: str) -> list[str]:
-    """Return the cities along a route, hop by hop as the routing table says; none if the target cannot be reached."""
+    """Follow the routing table hop by hop and return the cities on the path. The list is empty if there is no path."""
     path = [source]
     while path[-1] != target:
         route = table.get(table_key(path[-1], target))
-        if route is None or route["next_hop"] in path:  # Cities in one place may send to each other in circles.
+        if route is None or route["next_hop"] in path:  # Cities at the same location can form a routing loop.
             return []
         path.append(route["next_hop"])
     return path
 
 
 def read_network(path: Path) -> Network:
-    """Read a network in the form of the Internet Topology Zoo: nodes with label, Latitude and Longitude."""
+    """Read a network in Internet Topology Zoo format, whose nodes have label, Latitude and Longitude attributes."""
     graph: Any = nx.read_graphml(path)
     cities: dict[Any, str] = {}
     positions: dict[str, tuple[float, float]] = {}
@@ -117,7 +117,7 @@ def read_network(path: Path) -> Network:
     pairs = sorted({(min(cities[a], cities[b]), max(cities[a], cities[b])) for a, b in graph.edges() if a != b})
     known = {(a, b): _latency(a, b, positions) for a, b in pairs}
     measured = [latency for latency in known.values() if latency is not None]
-    # A place that is not known is taken to be as far away as the others are on average.
+    # A link to a city without coordinates gets the average latency of the other links.
     average = sum(measured) / len(measured) if measured else 1.0
     links = [Link(a, b, average if latency is None else latency) for (a, b), latency in known.items()]
     return Network(path.stem, list(cities.values()), links, positions)
@@ -133,7 +133,7 @@ def _unique(name: str, taken: set[str]) -> str:
 
 
 def _latency(a: str, b: str, positions: dict[str, tuple[float, float]]) -> float | None:
-    """Return the great-circle distance by the haversine formula, as milliseconds in fibre."""
+    """Return the latency in milliseconds over fiber, from the great-circle distance given by the haversine formula."""
     if a not in positions or b not in positions:
         return None
     (lat_a, lon_a), (lat_b, lon_b) = (tuple(map(math.radians, positions[city])) for city in (a, b))

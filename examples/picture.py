@@ -1,4 +1,4 @@
-"""A picture of a network as SVG: where its cities are, and the routes before and after a link failed."""
+"""Draw a network as SVG, showing its cities and the routes before and after a link failure."""
 
 from __future__ import annotations
 
@@ -45,7 +45,7 @@ DARK = {
     "route": "#58a6ff",
     "failed": "#ff7b72",
 }
-# Verdana and DejaVu Sans are equally wide, and most others narrower: what fits with them fits with any.
+# Verdana and DejaVu Sans are equally wide, and most other fonts are narrower, so fallback fonts also fit.
 SHAPES = """
 text { font-family: Verdana, 'DejaVu Sans', sans-serif }
 .title, .heading, .name { font-weight: bold }
@@ -66,24 +66,24 @@ LEGEND = {
     "failed": "failed link",
 }
 SAMPLE = 46.0
-"""How wide a mark of the legend is."""
+"""The width of a symbol in the legend."""
 
 
 @dataclass(frozen=True)
 class DrawnRoute:
-    """A route as a map shows it."""
+    """A route as it is drawn on a map."""
 
     path: list[str]
-    """Its cities in order; none if there is no route any more."""
+    """The cities along the route, in order. The list is empty if the route no longer exists."""
     title: str
-    """What a viewer shows when it is pointed at."""
+    """The tooltip shown when the pointer is over the route."""
     detail: str
-    """What stands below the name of its target."""
+    """The text shown below the name of the target city."""
 
 
 @dataclass(frozen=True)
 class Panel:
-    """One state of the network, which has a map of its own."""
+    """One state of the network, drawn as a separate map."""
 
     name: str
     heading: str
@@ -91,28 +91,28 @@ class Panel:
     failed: Link | None = None
     source: str | None = None
     routes: Mapping[str, DrawnRoute] = field(default_factory=dict)
-    """By their targets."""
+    """The routes to draw, keyed by target city."""
 
     def kind(self, city: str) -> str:
-        """Return how a city is marked."""
+        """Return the CSS class of a city's marker."""
         return "source" if city == self.source else "target" if city in self.routes else "city"
 
 
 def save(picture: str, name: str, path: Path | None = None) -> Path:
-    """Write a picture and return where: by default in build/ or, where that cannot be written, a new directory."""
+    """Write a picture and return its path. The default is build/, or a temporary directory if build/ is read-only."""
     if path is None:
         path = Path(__file__).parents[1] / "build" / f"{name}.svg"
         try:
             path.parent.mkdir(exist_ok=True)
             path.touch()
-        except OSError:  # The checkout is read-only, or another user's.
+        except OSError:  # The checkout is read-only or belongs to another user.
             path = Path(tempfile.mkdtemp(prefix="mesh_day-")) / path.name
     path.write_text(picture, encoding="utf-8")
     return path.absolute()
 
 
 def draw(network: Network, failure: LinkFailure | None) -> str:
-    """Draw a network before and after a link failed, one map below the other; once, if no link did."""
+    """Draw the network before and after a link failure as two stacked maps, or as one map if no link failed."""
     panels = before_and_after(failure) if failure else [Panel("network", "All day", "There is no link that could fail")]
     points = project(network)
     details = {city: [panel.routes[city].detail for panel in panels if city in panel.routes] for city in points}
@@ -126,7 +126,7 @@ def draw(network: Network, failure: LinkFailure | None) -> str:
 
 
 def before_and_after(failure: LinkFailure) -> list[Panel]:
-    """Return the states of a network before and after a failure, with the routes of the city with most changes."""
+    """Return the panels for before and after a failure, showing the routes from the most affected city."""
     source, targets = failure.most_affected()
     routes: dict[str, dict[str, DrawnRoute]] = {"before": {}, "after": {}}
     for target in targets:
@@ -162,14 +162,14 @@ def before_and_after(failure: LinkFailure) -> list[Panel]:
 
 
 class Page:
-    """A page that is drawn from top to bottom."""
+    """An SVG page that is drawn from top to bottom."""
 
     def __init__(self, title: str) -> None:
         self._svg = ET.Element("svg", {"xmlns": "http://www.w3.org/2000/svg", "role": "img"})
         self._right, self._bottom = 0.0, MARGIN / 2
         add(self._svg, "title", text=title)
-        add(self._svg, "style", text=SHAPES + colours(LIGHT))
-        add(self._svg, "style", text=f"@media (prefers-color-scheme: dark) {{{colours(DARK)}}}")
+        add(self._svg, "style", text=SHAPES + colors(LIGHT))
+        add(self._svg, "style", text=f"@media (prefers-color-scheme: dark) {{{colors(DARK)}}}")
         add(self._svg, "rect", "paper", width="100%", height="100%")
         self.write(title, "title", TITLE_SIZE)
 
@@ -207,7 +207,7 @@ class Page:
         self._grow(right - left, bottom - top)
 
     def draw_legend(self, kinds: Iterable[str]) -> None:
-        """Explain the marks, in as many rows as it takes."""
+        """Draw the legend, wrapping it onto as many rows as needed."""
         self._bottom += MARGIN / 2
         legend = add(self._svg, "g", id="legend")
         left, top = MARGIN, self._bottom
@@ -229,7 +229,7 @@ class Page:
         self._bottom = top + 2 * TEXT_SIZE
 
     def finish(self) -> str:
-        """Return the picture in the size that it has got."""
+        """Set the final size of the picture and return the SVG source."""
         width, height = self._right + MARGIN, self._bottom + MARGIN / 2
         self._svg.attrib |= {
             "width": f"{width:.0f}",
@@ -245,18 +245,18 @@ class Page:
 
 
 def draw_city(group: ET.Element, kind: str, point: Point) -> ET.Element:
-    """Draw the mark of a city; the one where routes begin is larger."""
+    """Draw a city marker. The marker of the source city is larger."""
     return add(group, "circle", kind, cx=point.x, cy=point.y, r=RADIUS + 1 if kind == "source" else RADIUS)
 
 
 def draw_link(group: ET.Element, link: Link, a: Point, b: Point) -> None:
-    """Draw a link that works."""
+    """Draw a working link."""
     title = f"{link.a} to {link.b}: {link.latency_ms:.1f} ms"
     add(add(group, "path", "link", d=line([a, b])), "title", text=title)
 
 
 def draw_failed_link(group: ET.Element, link: Link, a: Point, b: Point) -> None:
-    """Draw the link that failed, with a cross on it."""
+    """Draw the failed link and mark it with a cross."""
     add(add(group, "path", "failed", d=line([a, b])), "title", text=f"{link.a} to {link.b}: failed")
     draw_cross(group, a, b)
 
@@ -269,7 +269,7 @@ def draw_cross(group: ET.Element, a: Point, b: Point) -> None:
 
 
 def draw_label(group: ET.Element, city: str, label: Label, point: Point, route: DrawnRoute | None) -> None:
-    """Write the name of a city, and below it what becomes of the route to it."""
+    """Draw the name of a city and, below the name, the details of the route to that city."""
     box = label.box
     if label.distant:
         nearest = Point(min(max(point.x, box.left), box.right), min(max(point.y, box.top), box.bottom))
@@ -281,28 +281,28 @@ def draw_label(group: ET.Element, city: str, label: Label, point: Point, route: 
 
 
 def write(group: ET.Element, kind: str, text: str, top: Point, size: float, *, anchor: str = "start") -> None:
-    """Write a text whose first line begins, ends or is centred below a point."""
+    """Draw a line of text below the point `top`, aligned according to `anchor`."""
     attributes = {"x": top.x, "y": top.y + size, "font-size": size, "text-anchor": anchor}
     add(group, "text", kind, text, **attributes)
 
 
 def line(points: Iterable[Point]) -> str:
-    """Return the straight lines from each point to the next, as a path of SVG."""
+    """Return the SVG path data for straight lines through the given points."""
     return "M" + " L".join(f"{point.x:.1f},{point.y:.1f}" for point in points)
 
 
 def add(
     parent: ET.Element, tag: str, kind: str | None = None, text: str | None = None, **attributes: Any
 ) -> ET.Element:
-    """Add an element; numbers are rounded to what the eye can see."""
+    """Add a child element, rounding float attributes to one decimal place."""
     values = {name: f"{value:.1f}" if isinstance(value, float) else str(value) for name, value in attributes.items()}
     element = ET.SubElement(parent, tag, ({"class": kind} if kind else {}) | values)
     element.text = text
     return element
 
 
-def colours(palette: Mapping[str, str]) -> str:
-    """Return the style that colours the picture."""
+def colors(palette: Mapping[str, str]) -> str:
+    """Return the CSS that applies a color palette to the picture."""
     return """
 .paper {{ fill: {paper} }}
 .map {{ fill: {map} }}

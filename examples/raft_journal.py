@@ -1,7 +1,7 @@
-"""PySyncObj with its Raft log in PostgreSQL: a journal whose every read goes to the database.
+"""A PySyncObj journal that stores the Raft log in PostgreSQL and serves every read from the database.
 
-PySyncObj (github.com/bakwc/PySyncObj) replicates Python objects. It moves its log freely when it loads a dump, so the
-journal uses the log without a commit index, and keeps that as an entry of the shared state.
+PySyncObj (github.com/bakwc/PySyncObj) replicates Python objects. It freely rewrites its log when it loads a dump, so
+the journal does not set the log's commit index. The commit index is stored in `uow.state` instead.
 """
 
 from __future__ import annotations
@@ -18,17 +18,17 @@ from mesh_storage.sync.repositories import ConsensusLogRepository
 
 T = TypeVar("T")
 Record: TypeAlias = tuple[bytes, int, int]
-"""A command, its index and its term."""
+"""A journal record: the command, its index and its term."""
 LAST = 2**63 - 1
 
 
 def keep_journals(storage: MeshStorage) -> None:
-    """Let every `SyncObj` that is made from now on with a `journalFile` keep it in this database, by that name."""
+    """Make every new `SyncObj` with a `journalFile` store its journal in this database, under that name."""
     pysyncobj.syncobj.createJournal = lambda name=None: PostgresJournal(storage, name) if name else MemoryJournal()
 
 
 class PostgresJournal(Journal):  # type: ignore[misc]  # PySyncObj has no types
-    """The journal of one server, which is the log of a Raft group."""
+    """The journal of one server, stored as the log of a Raft group."""
 
     def __init__(self, storage: MeshStorage, name: str) -> None:
         self._storage = storage
@@ -40,7 +40,7 @@ class PostgresJournal(Journal):  # type: ignore[misc]  # PySyncObj has no types
     def clear(self) -> None:
         self._write(lambda uow: self._log(uow).delete_range(1, LAST))
 
-    def deleteEntriesFrom(self, place: int) -> None:  # noqa: N802 - PySyncObj's names, here and below
+    def deleteEntriesFrom(self, place: int) -> None:  # noqa: N802 - PySyncObj defines these method names
         self._write(lambda uow: self._log(uow).delete_range(self._log(uow).first_index() + place, LAST))
 
     def deleteEntriesTo(self, place: int) -> None:  # noqa: N802
@@ -56,12 +56,12 @@ class PostgresJournal(Journal):  # type: ignore[misc]  # PySyncObj has no types
         if isinstance(place, int):
             return LazyRecord(self, indexes[place])
         wanted = indexes[place]
-        if len(wanted) == 1:  # mostly for its term alone
+        if len(wanted) == 1:  # PySyncObj usually needs only the term of a single record.
             return [LazyRecord(self, wanted[0])]
         return self.records(wanted[0], wanted[-1]) if wanted else []
 
     def records(self, start: int, end: int) -> list[Record]:
-        """Return the records from one index to another."""
+        """Return the records from index `start` to index `end`, inclusive."""
         found = self._read(lambda uow: self._log(uow).range(start, end))
         return [(entry.entry, entry.index, entry.term) for entry in found]
 
@@ -94,7 +94,7 @@ class PostgresJournal(Journal):  # type: ignore[misc]  # PySyncObj has no types
         return 1 if found is None else int(found.value)
 
     def _destroy(self) -> None:
-        """Leave the storage open: it is that of others too."""
+        """Leave the storage open, because other journals share it."""
 
     def _ends(self) -> tuple[int, int]:
         state = self._read(lambda uow: self._log(uow).hard_state())
@@ -112,7 +112,7 @@ class PostgresJournal(Journal):  # type: ignore[misc]  # PySyncObj has no types
 
 
 class LazyRecord(Sequence[Any]):
-    """A record whose command is read when it is asked for: PySyncObj mostly needs the index and the term."""
+    """A record that loads its command on first access, because PySyncObj usually needs only the index and term."""
 
     def __init__(self, journal: PostgresJournal, index: int) -> None:
         self._journal = journal
@@ -144,5 +144,5 @@ class LazyRecord(Sequence[Any]):
         return hash(self._index)
 
     def __reduce__(self) -> tuple[type[tuple[Any, ...]], tuple[Record]]:
-        """Let other servers get a tuple."""
+        """Pickle the record as a plain tuple, which is the form that other servers expect."""
         return tuple, (self._record,)

@@ -1,4 +1,4 @@
-"""What the examples print: each step as it is taken, and what the database holds at the end of the day."""
+"""Console output of the examples: progress messages, and a final report on the contents of the database."""
 
 from __future__ import annotations
 
@@ -18,12 +18,12 @@ from networkx import NetworkXException
 from mesh_storage import JSON, Backlog, Health, Mesh
 
 SHOWN = 10
-"""Routes that are printed at most."""
+"""The maximum number of routes to print."""
 
 
 @dataclass(frozen=True)
 class Facts:
-    """What was read from the database at the end of the day."""
+    """The values read from the database at the end of the simulated day."""
 
     mesh: Mesh
     right_key_admitted: bool
@@ -45,7 +45,7 @@ class Facts:
 
 
 def arguments(description: str | None) -> argparse.Namespace:
-    """Read the command line and its network; from then on each line goes out at once, escaped where it must be."""
+    """Parse the command line and load the network. Also make stdout line-buffered and safe for any character."""
     if isinstance(sys.stdout, io.TextIOWrapper):
         sys.stdout.reconfigure(errors="backslashreplace", line_buffering=True)
     parser = argparse.ArgumentParser(description=description, formatter_class=argparse.RawDescriptionHelpFormatter)
@@ -55,16 +55,19 @@ def arguments(description: str | None) -> argparse.Namespace:
         type=_network,
         default=str(Path(__file__).with_name("abilene.graphml")),
         metavar="NETWORK.graphml",
-        help="a network in the form of the Internet Topology Zoo (default: the Abilene network)",
+        help="a network in Internet Topology Zoo format (default: the Abilene network)",
     )
     parser.add_argument(
-        "--picture", type=Path, metavar="FILE.svg", help="where to draw the network (default: build/ of the checkout)"
+        "--picture",
+        type=Path,
+        metavar="FILE.svg",
+        help="the output file for the picture (default: in build/ of the checkout)",
     )
     return parser.parse_args()
 
 
 def _network(path: str) -> Network:
-    """Read the network of the command line, or say in one line what is wrong with its file."""
+    """Read the network file given on the command line, or raise a one-line argument error."""
     try:
         network = read_network(Path(path))
     except (OSError, ValueError, ParseError, NetworkXException) as error:
@@ -76,19 +79,19 @@ def _network(path: str) -> Network:
 
 @contextmanager
 def step(what: str) -> Generator[None]:
-    """Print what is being done, and then how long it took: in one line on a terminal, elsewhere in two."""
-    one_line = sys.stdout.isatty()  # Who reads a pipe or a log sees a line only once it has ended.
+    """Print a step's description and then its duration, on one line in a terminal and on two lines elsewhere."""
+    one_line = sys.stdout.isatty()  # A reader of a pipe or log sees only complete lines.
     print(f"{what} ...", end="" if one_line else "\n", flush=True)
-    begun, outcome = time.perf_counter(), "failed"
+    started, outcome = time.perf_counter(), "failed"
     try:
         yield
-        outcome = f"{time.perf_counter() - begun:.1f} s"
+        outcome = f"{time.perf_counter() - started:.1f} s"
     finally:
         print(f" {outcome}" if one_line else f"  ... {outcome}", flush=True)
 
 
 def print_report(network: Network, facts: Facts, failure: LinkFailure | None) -> None:
-    """Print what the database holds, each number with its reason, and what the failed link changed."""
+    """Print the row counts with an explanation for each, and the effects of the link failure."""
     cities, links = len(network.cities), len(network.links)
     pairs = cities * (cities - 1)
     each_pair = f"one from each city to each other city, {cities} x {cities - 1}"
@@ -108,11 +111,11 @@ def print_report(network: Network, facts: Facts, failure: LinkFailure | None) ->
     reason = each_pair if facts.best_routes == pairs else "one from each city to each other city that it can reach"
     print(f"  {counted(facts.best_routes, 'best route', 'best routes')} in the routing table: {reason}")
 
-    print("\nWhat the database promises:")
+    print("\nWhat the database guarantees:")
     right, wrong = ("admits" if ok else "refuses" for ok in (facts.right_key_admitted, facts.wrong_key_admitted))
     print(f"  the mesh {facts.mesh.name} {right} a node that shows the join key, and {wrong} one that guesses")
-    left = facts.backlog.due + facts.backlog.leased + facts.backlog.dead
-    print(f"  each message was delivered to its receiver once, and {left or 'none'} of them is left to deliver")
+    remaining = facts.backlog.due + facts.backlog.leased + facts.backlog.dead
+    print(f"  each message was delivered to its receiver once, and {remaining or 'none'} of them is left to deliver")
     print(f"  a transaction that failed half-way left {'nothing' if facts.undone else 'something'} behind")
     print(
         f"  it is {'healthy' if facts.health.ok else 'not healthy'}, and its schema is revision {facts.health.revision}"
@@ -122,7 +125,7 @@ def print_report(network: Network, facts: Facts, failure: LinkFailure | None) ->
 
 
 def print_failure(failure: LinkFailure) -> None:
-    """Print how the routes from the city with the most changes were, and how they are now."""
+    """Print the routes from the most affected city, before and after the failure."""
     source, targets = failure.most_affected()
     print(f"\nThe link between {failure.link.a} and {failure.link.b} failed:")
     changed = f"{len(failure.changed)} of the {counted(len(failure.before), 'best route', 'best routes')} changed"
@@ -142,25 +145,25 @@ def print_failure(failure: LinkFailure) -> None:
 
 
 def in_short(network: Network) -> str:
-    """Return the name and the size of a network."""
+    """Return a one-line description of a network's name and size."""
     cities, links = counted(len(network.cities), "city", "cities"), counted(len(network.links), "link", "links")
     return f"{network.name}, a network of {cities} and {links}"
 
 
 def counted(number: int, singular: str, plural: str) -> str:
-    """Return a number of things."""
+    """Format a count followed by the singular or plural noun."""
     return f"{number} {singular if number == 1 else plural}"
 
 
 def explained(number: int, singular: str, plural: str, expected: int, reason: str) -> str:
-    """Return a number of things with its reason; what is more than expected was there before this day."""
+    """Format a count and its explanation. Any excess over `expected` is attributed to earlier runs."""
     if number == expected:
         return f"{counted(number, singular, plural)}: {reason}"
     return f"{counted(number, singular, plural)}: {expected} of this day ({reason}) and {number - expected} from before"
 
 
 def in_words(table: Table, source: str, target: str) -> str:
-    """Return the route from one city to another in words."""
+    """Describe the latency and next hop of the route between two cities."""
     route = table.get(table_key(source, target))
     if route is None:
         return "unreachable"

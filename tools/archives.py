@@ -12,7 +12,7 @@ from pathlib import Path
 
 
 def extract(archive: tarfile.TarFile, directory: Path) -> None:
-    """Extract regular files and directories. Of the stored owners and modes, only the executable bit is applied.
+    """Extract regular files and directories, ignoring stored owners and all mode bits except the executable bit.
 
     Raises:
         tarfile.TarError: A member is a link or a special file, or its path is outside `directory`.

@@ -45,7 +45,7 @@ def is_derived(path: Path) -> bool:
 def derive(files: dict[str, str]) -> None:
     """Generate each target file in `files`, which maps source paths to target paths."""
     run("unasyncd", "--force", "--quiet", *(f"{source}:{target}" for source, target in files.items()))
-    run("ruff", "check", "--fix", "--select", "F401", *files.values())  # remove the imports of replaced async classes
+    run("ruff", "check", "--fix", "--select", "F401", *files.values())  # Remove the imports of replaced async classes.
     for target in map(Path, files.values()):
         text = target.read_text(encoding="utf-8").replace("mesh_storage.aio", "mesh_storage.sync")
         target.write_text(re.sub(r"\bAsync(?=[A-Z])", "", text), encoding="utf-8")
@@ -69,7 +69,7 @@ def regenerate(sources: Collection[str]) -> list[str]:
     for path in before:
         if not (SOURCE / path.relative_to(TARGET)).exists():
             path.unlink()
-    if files:  # without file arguments, ruff would rewrite the whole directory
+    if files:  # Without file arguments, ruff would rewrite the whole directory.
         derive(files)
     after = contents(path for path in TARGET.rglob("*.py") if is_derived(path))
     return sorted({str(path) for path, _ in before.items() ^ after.items()})
@@ -77,7 +77,7 @@ def regenerate(sources: Collection[str]) -> list[str]:
 
 def find_stale(sources: Collection[str]) -> list[str]:
     """Return the paths that `regenerate` would add, change or delete, without modifying the checkout."""
-    package = SOURCE.parent  # ruff needs the whole package to classify and sort imports
+    package = SOURCE.parent  # Ruff needs the whole package to classify and sort imports.
     with tempfile.TemporaryDirectory(prefix="derive-") as copy:
         shutil.copytree(package, copy / package, ignore=shutil.ignore_patterns("__pycache__"))
         shutil.copy("pyproject.toml", copy)

@@ -1,10 +1,11 @@
-"""Makes small faults in a random sample of places of the package, and reports those that no test finds.
+"""Run mutation tests on a random sample of locations in the package, and report the mutants that survive.
 
 python tools/mutants.py [--sample NUMBER] [--seed NUMBER] [--jobs NUMBER] [--limit SECONDS] [--measure] [FILE ...]
 
-cosmic-ray makes the faults. Each is made in a copy of the checkout, in what is written by hand; what is derived from
-that is derived again. It is put to the tests that run the changed lines, and to the tests of the package's folder if
-those lines run on import only. Which tests run which line is measured first, by coverage, and kept until `--measure`.
+cosmic-ray generates the mutants. Each mutant is applied to a handwritten file in a copy of the checkout, and the
+corresponding generated file is regenerated. The script then runs the tests that cover the changed lines. If those lines
+run only at import time, it runs the tests for the file's subpackage instead. Per-test coverage is measured on the first
+run and reused until you pass `--measure`.
 """
 
 from __future__ import annotations
@@ -57,7 +58,7 @@ CORE = (
 )
 COPIED = ("mesh_storage", "alembic", "alembic.ini", "benchmarks", "docs", "examples", "tests", "tools", "typings")
 COPIED_TOO = ("pyproject.toml", "README.md", "CHANGELOG.md", "LICENSE", "Makefile", "properdocs.yml")
-# Slow, and about the package's surroundings.
+# These tests are slow, and they cover tooling and documentation rather than the package's behavior.
 NOT_RUN = ("tests/benchmarks", "tests/docs", "tests/packaging", "tests/tools", "tests/typing")
 # The directories that test the public API of the repositories and of units of work.
 FEATURES = ("repositories", "transactions", "errors", "nodes", "kv", "messaging", "changefeed", "leases", "raft")
@@ -66,7 +67,7 @@ PYTEST = (sys.executable, "-m", "pytest", "-q", "-p", "no:cacheprovider")
 
 @dataclass(frozen=True)
 class Place:
-    """A piece of code, and the operators of cosmic-ray that change it, each with the number of its occurrence."""
+    """A source location and the cosmic-ray operators that can mutate it, each with its occurrence number."""
 
     path: str
     line: int
@@ -76,7 +77,7 @@ class Place:
 
 @dataclass(frozen=True)
 class Mutant:
-    """A changed file."""
+    """A source file with one mutation applied."""
 
     path: str
     line: int
@@ -86,7 +87,7 @@ class Mutant:
 
 @dataclass(frozen=True)
 class Verdict:
-    """What the tests said."""
+    """The test result for one mutant."""
 
     mutant: Mutant
     tests: int
@@ -95,14 +96,14 @@ class Verdict:
 
 
 def hand_written(paths: Sequence[str]) -> list[str]:
-    """Return the files at and below these paths that nothing derives."""
+    """Return the Python files at or below the given paths, excluding generated files."""
     below = [ROOT / path for path in paths]
     files = [file for path in below for file in ([path] if path.is_file() else path.rglob("*.py"))]
     return sorted({str(file.relative_to(ROOT)) for file in files} - set(derived().values()))
 
 
 def places(path: str) -> Iterator[Place]:
-    """Find all code of a file that an operator changes."""
+    """Yield every location in a file that a cosmic-ray operator can mutate."""
     nodes = list(ast_nodes(get_ast((ROOT / path).read_text())))
     found: dict[tuple[int, int], list[tuple[str, int]]] = {}
     for name in operator_names():
@@ -117,7 +118,7 @@ def places(path: str) -> Iterator[Place]:
 
 
 def meaning(code: str) -> str | None:
-    """Return what is executed of a file, for a comparison: annotations and comments are not; None if nothing can be."""
+    """Return an AST dump without annotations and comments, for comparing code. Return None on a syntax error."""
     try:
         tree = ast.parse(code)
     except SyntaxError:
@@ -133,18 +134,18 @@ def meaning(code: str) -> str | None:
 
 
 def sampled(paths: Sequence[str], number: int, seed: int) -> Iterator[Mutant]:
-    """Choose places at random, and one change of each that differs when it is executed."""
-    chance = random.Random(seed)
-    everywhere = [place for path in hand_written(paths) for place in places(path)]
-    chance.shuffle(everywhere)
-    for place in everywhere:
+    """Choose random locations and one mutation for each, skipping mutations that do not change the executed code."""
+    rng = random.Random(seed)
+    locations = [place for path in hand_written(paths) for place in places(path)]
+    rng.shuffle(locations)
+    for place in locations:
         if number == 0:
             return
-        name, occurrence = chance.choice(place.changes)
+        name, occurrence = rng.choice(place.changes)
         before = (ROOT / place.path).read_text()
         try:
             after = mutate_code(before, get_operator(name)(), occurrence)
-        except AttributeError:  # cosmic-ray knows exceptions by plain names only
+        except AttributeError:  # cosmic-ray supports only unqualified exception names.
             continue
         if after is not None and meaning(after) not in (None, meaning(before)):
             number -= 1
@@ -152,11 +153,11 @@ def sampled(paths: Sequence[str], number: int, seed: int) -> Iterator[Mutant]:
 
 
 def measure() -> None:
-    """Run all tests once and record which lines each of them runs; one that fails judges nothing later either."""
+    """Run all tests once and record per-test coverage. Tests that fail without a mutation never count as killers."""
     HOME.mkdir(parents=True, exist_ok=True)
-    left_out = [f"--ignore={path}" for path in NOT_RUN]
+    ignored = [f"--ignore={path}" for path in NOT_RUN]
     run = subprocess.run(
-        [*PYTEST, "-n", "2", "--dist", "worksteal", "--cov", "--cov-context=test", "--cov-report=", *left_out],
+        [*PYTEST, "-n", "2", "--dist", "worksteal", "--cov", "--cov-context=test", "--cov-report=", *ignored],
         cwd=ROOT,
         env={**os.environ, "COVERAGE_FILE": str(MEASURED)},
         check=False,
@@ -166,7 +167,7 @@ def measure() -> None:
 
 
 def copy_of_the_checkout(number: int) -> Path:
-    """Make a directory with what the tests need, in which mutants live."""
+    """Copy the files that the tests need into a directory where mutants can be applied."""
     copy = HOME / f"copy-{number}"
     shutil.rmtree(copy, ignore_errors=True)
     copy.mkdir(parents=True)
@@ -179,7 +180,7 @@ def copy_of_the_checkout(number: int) -> Path:
 
 
 def changed_lines(path: str, copy: Path) -> set[int]:
-    """Return the lines of the statements of a file of the checkout that differ in the copy."""
+    """Return the line numbers of all statements in a file that differ between the checkout and the copy."""
     text = (ROOT / path).read_text()
     before, after = text.splitlines(), (copy / path).read_text().splitlines()
     matcher = difflib.SequenceMatcher(None, before, after, autojunk=False)
@@ -200,13 +201,13 @@ def changed_lines(path: str, copy: Path) -> set[int]:
 
 
 class Runs:
-    """Which tests run which lines, as measured, of the tests that there still are."""
+    """The recorded per-test line coverage, restricted to tests that still exist."""
 
     def __init__(self) -> None:
-        there = subprocess.run(
+        collected = subprocess.run(
             [*PYTEST, "--collect-only", "--no-header"], cwd=ROOT, capture_output=True, text=True, check=True
         )
-        tests = {*there.stdout.splitlines()}
+        tests = {*collected.stdout.splitlines()}
         data = CoverageData(str(MEASURED))
         data.read()
         self._tests = {
@@ -220,7 +221,7 @@ class Runs:
         self._weights = Counter(test for tests in lines for test in tests)
 
     def tests_of(self, lines: dict[str, set[int]]) -> list[str]:
-        """Return the tests that run one of these lines: those first that run little, for they are short and close."""
+        """Return the tests that cover any of these lines. Tests that cover few lines are fast, so they come first."""
         found = {
             test
             for path, numbers in lines.items()
@@ -231,7 +232,7 @@ class Runs:
 
 
 def nearest_tests(path: str) -> list[str]:
-    """Return the tests that are named as a file of the package, those of its folders, and those of FEATURES."""
+    """Return the test files named after a module, and the test directories for its subpackages and for FEATURES."""
     own = Path(path).relative_to("mesh_storage")
     folders = [ROOT / "tests" / name for name in dict.fromkeys((*reversed(own.parts[:-1]), *FEATURES))]
     nearest = [*sorted((ROOT / "tests").rglob(f"test_{own.stem}.py")), *filter(Path.exists, folders)]
@@ -239,7 +240,7 @@ def nearest_tests(path: str) -> list[str]:
 
 
 def runs_on_import(path: str, lines: set[int]) -> bool:
-    """Return whether lines of a file are in no function, so that it is chance which test runs them."""
+    """Return whether the lines are all outside functions, so that coverage attributes them to an arbitrary test."""
     functions = (
         range(node.body[0].lineno, (node.end_lineno or 0) + 1)
         for node in ast.walk(ast.parse((ROOT / path).read_text()))
@@ -250,7 +251,7 @@ def runs_on_import(path: str, lines: set[int]) -> bool:
 
 @contextmanager
 def faulty(mutant: Mutant, copy: Path) -> Generator[dict[str, set[int]]]:
-    """Make the fault in a copy for a block, and yield the lines that it changes, by file."""
+    """Apply a mutant to a copy for the duration of a block, and yield the changed lines of each file."""
     touched = [mutant.path, *filter(None, [derived().get(mutant.path)])]
     try:
         (copy / mutant.path).write_text(mutant.code)
@@ -264,17 +265,17 @@ def faulty(mutant: Mutant, copy: Path) -> Generator[dict[str, set[int]]]:
 
 
 class Judge:
-    """Puts mutants to the tests; one is killed by a test that fails with the fault and passes without it."""
+    """Runs tests against mutants. A test kills a mutant if it fails with the mutation and passes without it."""
 
     def __init__(self, runs: Runs, limit: float) -> None:
         self._runs = runs
         self._limit = limit
         self._passing = set[str]()
         self._unfit = set[str]()
-        """Tests that fail without a fault too, here and now."""
+        """The tests that also fail without a mutation in this run."""
 
     def verdict(self, mutant: Mutant, copy: Path) -> Verdict:
-        """Run the tests of a mutant until one fails that passes without it."""
+        """Run a mutant's tests until one fails that passes without the mutation."""
         while True:
             with faulty(mutant, copy) as lines:
                 tests = [] if runs_on_import(mutant.path, lines[mutant.path]) else self._runs.tests_of(lines)
@@ -286,19 +287,20 @@ class Judge:
             if self._failing([tried], copy) is None:
                 self._passing.update({killer} - {""})
                 break
-            print(f"{tried} fails without a fault too", flush=True)
+            print(f"{tried} also fails without the mutation", flush=True)
             self._unfit.add(tried)
         old, new = (text.splitlines(keepends=True) for text in ((ROOT / mutant.path).read_text(), mutant.code))
         difference = difflib.unified_diff(old, new, mutant.path, mutant.operator, n=1)
         return Verdict(mutant, len(tests), killer, "".join(difference))
 
     def _failing(self, tests: Sequence[str], copy: Path) -> str | None:
-        """Run tests in a copy until one fails; return its name, or an empty one if none can be loaded.
+        """Run tests in a copy and return the name of the first failing test, or an empty string if collection fails.
 
-        None is for tests that all pass, or of which none fails within the limit.
+        Return None if all tests pass, or if no test fails within the time limit.
         """
         given, output = copy / "tests.txt", copy / "output.txt"
-        # A root of its own: each run of pytest closes that of all others to other accounts, and thus to servers.
+        # Use a separate temporary root. Each pytest run resets the permissions of the shared root, which locks out
+        # database servers that run under other accounts.
         temporary = Path(tempfile.gettempdir(), f"mesh_storage-mutants-{copy.name}")
         temporary.mkdir(exist_ok=True)
         given.write_text("\n".join([*tests, *(f"--deselect={test}" for test in self._unfit)]))
@@ -329,14 +331,23 @@ class Judge:
 
 def main(arguments: Sequence[str]) -> int:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("--sample", type=int, default=300, metavar="NUMBER", help="of mutants (default: 300)")
-    parser.add_argument("--seed", type=int, default=1, metavar="NUMBER", help="of the random choice (default: 1)")
-    parser.add_argument("--jobs", type=int, default=2, metavar="NUMBER", help="mutants at the same time (default: 2)")
-    parser.add_argument("--limit", type=float, default=120, metavar="SECONDS", help="for one mutant (default: 120)")
-    parser.add_argument("--measure", action="store_true", help="measure anew which tests run which lines")
-    parser.add_argument("paths", nargs="*", default=CORE, metavar="FILE", help="what to change instead of the core")
+    parser.add_argument(
+        "--sample", type=int, default=300, metavar="NUMBER", help="the number of mutants (default: 300)"
+    )
+    parser.add_argument("--seed", type=int, default=1, metavar="NUMBER", help="the random seed (default: 1)")
+    parser.add_argument(
+        "--jobs", type=int, default=2, metavar="NUMBER", help="mutants to test in parallel (default: 2)"
+    )
+    parser.add_argument(
+        "--limit", type=float, default=120, metavar="SECONDS", help="the time limit per mutant (default: 120)"
+    )
+    parser.add_argument("--measure", action="store_true", help="measure per-test coverage again")
+    parser.add_argument(
+        "paths", nargs="*", default=CORE, metavar="FILE", help="files to mutate instead of the core modules"
+    )
     given = parser.parse_args(arguments)
-    signal.signal(signal.SIGINT, signal.default_int_handler)  # a shell's background job ignores it, and so would tests
+    # A shell's background job ignores SIGINT, and the tests would inherit that setting.
+    signal.signal(signal.SIGINT, signal.default_int_handler)
     if given.measure or not MEASURED.exists():
         measure()
     judge = Judge(Runs(), given.limit)

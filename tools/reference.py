@@ -1,4 +1,4 @@
-"""Writes what the documents take from the code: the reference, attributes of models, log events, the picture of tables.
+"""Generate the reference manual, the model attribute tables, the log event table and the schema diagram.
 
 python tools/reference.py [--check] [--docs DIRECTORY]
 """
@@ -33,7 +33,7 @@ GENERATED = re.compile(r"(<!-- generated from the code by make generate -->\n).*
 
 
 def models() -> list[type[Base]]:
-    """Return the models in the order in which they are defined, infrastructure first."""
+    """Return the models in definition order, starting with the infrastructure models."""
     return [
         each
         for module in (infrastructure, runtime)
@@ -46,8 +46,8 @@ def models() -> list[type[Base]]:
 
 
 def attributes(model: type[Base]) -> str:
-    """Describe a model: a table of its attributes, and a list of its relationships."""
-    hints, texts = typing.get_type_hints(model), docstrings(model)
+    """Return the Markdown for a model: a table of its attributes and a list of its relationships."""
+    hints, descriptions = typing.get_type_hints(model), docstrings(model)
     lines = [
         f"### {model.__name__}",
         "",
@@ -58,37 +58,37 @@ def attributes(model: type[Base]) -> str:
     ]
     for name, column in zip(attribute_names(model), table_of(model).columns, strict=True):
         (hint,) = typing.get_args(hints[name])
-        place = f"`{column.name}` {type_of(column)}"
-        # What the database gives at every write is None only before the first one.
+        column_text = f"`{column.name}` {type_of(column)}"
+        # The database assigns the version on every write, so it is None only before the first write.
         kind = "`int`" if column is model.__mapper__.version_id_col else type_name(hint)
-        cells = [f"`{public_name(name)}`", kind, place, default(column), limits(column), texts[name]]
+        cells = [f"`{public_name(name)}`", kind, column_text, default(column), limits(column), descriptions[name]]
         lines.append(f"| {' | '.join(cells)} |")
     relationships = model.__mapper__.relationships.items()
     if relationships:
         lines += ["", "Relationships:", ""]
     for name, relationship in relationships:
         other = f"{'list of ' if relationship.uselist else ''}`{relationship.mapper.class_.__name__}`"
-        lines.append(f"- `{name}` ({other}): {texts[name]}")
+        lines.append(f"- `{name}` ({other}): {descriptions[name]}")
     return "\n".join(lines)
 
 
 def docstrings(model: type[Base]) -> dict[str, str]:
-    """Return the docstring of each attribute of a model: its own, or that of its annotated type."""
+    """Return the docstring of each model attribute, falling back to the docstring of its annotated type."""
     shared = {name: text for _, name, text in documented(ast.parse(inspect.getsource(column_types)).body)}
     (definition,) = ast.parse(textwrap.dedent(inspect.getsource(model))).body
     assert isinstance(definition, ast.ClassDef)
     own = {name: text for _, name, text in documented(definition.body)}
     annotated = {ast.unparse(each.target): each for each in definition.body if isinstance(each, ast.AnnAssign)}
     types = {name: ast.unparse(each.annotation).removeprefix("Mapped[")[:-1] for name, each in annotated.items()}
-    texts = {name: own.get(name) or shared.get(kind) for name, kind in types.items()}
-    missing = [name for name, text in texts.items() if text is None]
+    descriptions = {name: own.get(name) or shared.get(kind) for name, kind in types.items()}
+    missing = [name for name, text in descriptions.items() if text is None]
     if missing:
         raise SystemExit(f"{model.__name__} has attributes without a docstring: {', '.join(missing)}")
-    return {name: str(text) for name, text in texts.items()}
+    return {name: str(text) for name, text in descriptions.items()}
 
 
 def type_name(hint: Any) -> str:
-    """Spell a type of Python out."""
+    """Format a Python type as Markdown."""
     if hint is Any:
         return "`JSON`"
     if hint is NoneType:
@@ -99,9 +99,9 @@ def type_name(hint: Any) -> str:
 
 
 def default(column: Column[Any]) -> str:
-    """Say what is stored where no value is given."""
+    """Describe a column's default value."""
     if isinstance(column.default, CallableColumnDefault) or column.server_onupdate is not None:
-        return "a new one"
+        return "generated"
     if isinstance(column.default, ScalarElementColumnDefault):
         return f"`{column.default.arg!r}`"
     if isinstance(column.server_default, DefaultClause):
@@ -110,7 +110,7 @@ def default(column: Column[Any]) -> str:
 
 
 def limits(column: Column[Any]) -> str:
-    """Say what a value must be: by the constraints of the database, then by what the library checks beyond them."""
+    """Describe a column's database constraints, followed by the additional limits that the library enforces."""
     table, found = column.table, list[str]()
     if list(table.primary_key) == [column]:
         found.append("primary key")
@@ -131,7 +131,8 @@ def limits(column: Column[Any]) -> str:
         found.append(f"at most 256 MiB, nested at most {MAX_DEPTH} levels deep")
     elif isinstance(column.type, Numeric):
         found.append(
-            f"at most {validation._NUMERIC_DIGITS:,} digits before the point, {validation._NUMERIC_SCALE:,} after it"
+            f"at most {validation._NUMERIC_DIGITS:,} digits before the decimal point and "
+            f"{validation._NUMERIC_SCALE:,} after it"
         )
     return "; ".join(found)
 
@@ -140,7 +141,7 @@ def limits(column: Column[Any]) -> str:
 
 
 class Event(NamedTuple):
-    """A call of the logger that has an event."""
+    """A logger call that has an `event` field."""
 
     name: str
     level: str
@@ -149,7 +150,7 @@ class Event(NamedTuple):
 
 
 def events(package: Path) -> set[Event]:
-    """Find each call of the logger in the source that has the extra field `event`."""
+    """Find all logger calls in the source code that pass the extra field `event`."""
     calls = (
         node
         for path in package.rglob("*.py")
@@ -173,7 +174,7 @@ def events(package: Path) -> set[Event]:
 
 
 def event_table(found: set[Event]) -> str:
-    """Describe the events."""
+    """Return a Markdown table of the log events."""
     rows = [
         f"| `{each.name}` | {each.level} | {each.message} | {' '.join(f'`{field}`' for field in each.fields)} |"
         for each in sorted(found)
@@ -185,7 +186,7 @@ def event_table(found: set[Event]) -> str:
 
 
 def outdated(docs: Path) -> dict[Path, str]:
-    """Return the documents that are not what the code says, with what they should be."""
+    """Return the documentation files that are out of date, each with its correct contents."""
     found = models()
     sections = {
         docs / "models.md": "\n\n".join(map(attributes, found)),
@@ -199,7 +200,7 @@ def outdated(docs: Path) -> dict[Path, str]:
             path.read_text(encoding="utf-8"),
         )
         if count != 1:
-            raise SystemExit(f"{path} has {count} generated sections, not one")
+            raise SystemExit(f"{path} has {count} generated sections, but must have exactly one")
         wanted[path] = text
     return {
         path: text
@@ -210,8 +211,8 @@ def outdated(docs: Path) -> dict[Path, str]:
 
 def main(arguments: Sequence[str]) -> int:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("--check", action="store_true", help="only say what is out of date, and fail then")
-    parser.add_argument("--docs", type=Path, default=ROOT / "docs", help="where the documents are")
+    parser.add_argument("--check", action="store_true", help="only list outdated files, and fail if there are any")
+    parser.add_argument("--docs", type=Path, default=ROOT / "docs", help="the documentation directory")
     given = parser.parse_args(arguments)
     found = outdated(given.docs)
     for path, text in found.items():

@@ -1,4 +1,4 @@
-"""Makes the pages of docs/reference from the docstrings, with the line of examples/calls.py that shows each call."""
+"""Generate the pages in docs/reference from the docstrings and the example calls in examples/calls.py."""
 
 from __future__ import annotations
 
@@ -26,11 +26,11 @@ WIDTH = 110
 MARK = "<!-- generated from the docstrings and examples/calls.py by make generate -->"
 EXAMPLES = ("calls.py", "service/migrations/env.py")
 INTERNAL = {"fence", "maintenance"}
-"""What the parts of the library call of one another."""
+"""Names without a leading underscore that are used only inside the library, and are omitted from the reference."""
 
 
 class Page(NamedTuple):
-    """The classes of a page by what a caller names their objects, and the model that their methods are about."""
+    """The classes on one reference page, keyed by their variable names, and the model that their methods handle."""
 
     classes: dict[str, type]
     model: str = "Model"
@@ -60,7 +60,7 @@ CALLS = dict(
         ("repository", Page({"devices": repositories.ModelRepository}, "Device")),
     ]
 )
-"""The pages on which each call has an example."""
+"""The pages on which every method must have an example."""
 CACHED = {
     "cache": mesh_storage.Cached,
     "cache.meshes": cached.CachedMeshes,
@@ -102,7 +102,7 @@ ALIASES = (
 
 
 def documented(body: Sequence[ast.stmt]) -> Iterator[tuple[ast.Assign | ast.AnnAssign, str, str]]:
-    """Yield the assignments that a text follows, each with the name that is assigned to and with that text."""
+    """Yield (assignment, target name, docstring) for each assignment that is followed by a docstring."""
     for each, following in pairwise(body):
         is_text = isinstance(following, ast.Expr) and isinstance(following.value, ast.Constant)
         if is_text and isinstance(each, (ast.Assign, ast.AnnAssign)):
@@ -111,7 +111,7 @@ def documented(body: Sequence[ast.stmt]) -> Iterator[tuple[ast.Assign | ast.AnnA
 
 
 def prose(thing: object) -> str:
-    """Return a docstring as Markdown: its sections become lists."""
+    """Convert a docstring to Markdown, turning its sections into lists."""
     text = inspect.getdoc(thing) or ""
     text = re.sub(r"\n {8}", " ", text)
     text = re.sub(r"^ {4}([\w, ]+): ", lambda item: f"- `{item[1].replace(', ', '`, `')}`: ", text, flags=re.MULTILINE)
@@ -123,7 +123,7 @@ def prose(thing: object) -> str:
 
 
 def signature(name: str, function: Any, model: str) -> str:
-    """Spell a call out with its types and defaults, on several lines if it is long."""
+    """Format a signature with its types and defaults, splitting it over several lines if it is long."""
     if isinstance(function, property):
         return re.sub(r"\(\) ->", ":", signature(name, function.fget, model))
     whole = inspect.signature(function)
@@ -145,14 +145,14 @@ def signature(name: str, function: Any, model: str) -> str:
 
 
 def _annotation(annotation: object) -> str:
-    """Return an annotation as it would be written in a program, whether or not its evaluation was postponed."""
+    """Format an annotation as source code, whether or not its evaluation was postponed."""
     text = annotation if isinstance(annotation, str) else inspect.formatannotation(annotation)
     return re.sub(r"\b(builtins|collections\.abc|typing)\.", "", text)
 
 
 @cache
 def _examples() -> list[tuple[str, str]]:
-    """Return the statements of the examples: what of each counts, which is the first line of a block, and all of it."""
+    """Return (first line, full source) for each example statement. Only the first line is searched for calls."""
     source = "".join((ROOT / "examples" / name).read_text(encoding="utf-8") for name in EXAMPLES)
     statements = [each for each in ast.walk(ast.parse(source)) if isinstance(each, ast.stmt)]
     texts = [
@@ -164,7 +164,7 @@ def _examples() -> list[tuple[str, str]]:
 
 
 def example(name: str) -> str | None:
-    """Return the shortest statement that begins with a call, or else the first that uses it."""
+    """Return the shortest example statement that starts with the call `name`, or else the first that uses it."""
     used = re.compile(rf"(?<![\w.]){re.escape(name)}\b")
     texts = [text for head, text in _examples() if used.search(head)]
     is_main = re.compile(rf"(with |for .* in |[\w, ()]+ = )?{re.escape(name)}\b")
@@ -172,7 +172,7 @@ def example(name: str) -> str | None:
 
 
 def call(name: str, function: Any, model: str = "Model", *, needs_example: bool = False) -> str:
-    """Describe a function, a method or a property."""
+    """Return the Markdown section for a function, method or property."""
     name = name.replace("storage.open", "MeshStorage.open")
     shown = example(name)
     if shown is None and needs_example:
@@ -182,13 +182,13 @@ def call(name: str, function: Any, model: str = "Model", *, needs_example: bool 
 
 
 def _ours(kind: type) -> list[type]:
-    if testing.AggregateFactory in kind.__bases__:  # what they share stands once
+    if testing.AggregateFactory in kind.__bases__:  # Members shared by all factories are documented only once.
         return [kind]
     return [each for each in reversed(kind.__mro__) if each.__module__.startswith("mesh_storage")]
 
 
 def attributes(kind: type) -> str:
-    """List the attributes that a class documents, in its body or where it is made."""
+    """List the attributes that a class documents in its body or in `__init__`."""
     module = ast.parse(inspect.getsource(sys.modules[SOURCE_MODULES.get(kind, kind.__module__)]))
     definition = next(each for each in module.body if isinstance(each, ast.ClassDef) and each.name == kind.__name__)
     made = [each.body for each in definition.body if isinstance(each, ast.FunctionDef) and each.name == "__init__"]
@@ -203,7 +203,7 @@ def attributes(kind: type) -> str:
 
 
 def described(name: str, kind: type, model: str = "Model", *, needs_example: bool = False) -> list[str]:
-    """Describe a class with all its members, whose objects a caller knows by this name."""
+    """Return the Markdown for a class and its members. `name` is the variable name used for its instances."""
     members = sorted({each for owner in _ours(kind) for each in vars(owner) if each[0] != "_"} - INTERNAL)
     calls = {each: getattr(kind, each, None) for each in members}
     calls = {
@@ -222,7 +222,7 @@ def described(name: str, kind: type, model: str = "Model", *, needs_example: boo
 
 
 def module(package: Any) -> list[str]:
-    """Describe the functions and the classes of a package."""
+    """Return the Markdown for the public functions and classes of a package."""
     things = {name: getattr(package, name) for name in package.__all__}
     short = package.__name__.rpartition(".")[2]
     functions = {name: inspect.unwrap(each) for name, each in things.items()}
@@ -235,7 +235,7 @@ def module(package: Any) -> list[str]:
 
 
 def aliases() -> str:
-    """List what the names of types in signatures stand for."""
+    """List the definitions of the type aliases that appear in signatures."""
     found = {
         name: f"- **{name}** is `{ast.unparse(assignment.value)}`. {text}"
         for path in sorted((ROOT / "mesh_storage").rglob("*.py"))
@@ -246,7 +246,7 @@ def aliases() -> str:
 
 
 def pages() -> dict[str, str]:
-    """Return the text of each page by its name."""
+    """Return the contents of each reference page, keyed by file name."""
     errors = [getattr(mesh_storage, name) for name in mesh_storage.__all__ if name.endswith("Error")]
     types = [*(getattr(mesh_storage, name) for name in RESULTS), Maintained, Manifest, mesh_storage.Telemetry, *errors]
     parts = {
@@ -259,7 +259,10 @@ def pages() -> dict[str, str]:
         "backup": module(backup),
         "testing": module(testing),
     }
-    about = "[All pages](README.md), [types and errors](types.md). On asyncio, the same calls are awaited."
+    about = (
+        "See also the [reference index](README.md) and [types and errors](types.md). The async API has the same "
+        "methods."
+    )
     return {
         f"{title}.md": "\n\n".join(filter(None, [f"# Reference: {title}", MARK, about, *body])) + "\n"
         for title, body in parts.items()

@@ -1,13 +1,13 @@
-"""Makes samples of what a release has stored, so that tests can open it with later ones.
+"""Create sample data from a release, so that tests can check that later releases can read it.
 
 python tools/samples.py REVISION
 
-The revision comes from the history of this checkout, and its code fills a database on the bundled PostgreSQL 16, whose
-dump every supported version can load. The samples are in tests/stored, in a folder for each schema revision:
+REVISION is a Git revision of this repository. Its code fills a database on the bundled PostgreSQL 16, whose dumps every
+supported PostgreSQL version can load. The samples are written to tests/stored, in one directory per schema revision:
 
-- `database.dump`: the database, by `pg_dump --format=custom`,
-- `backup.tar.gz`: a backup of it, and
-- `expected.json`: what that release read, and cursors that it gave out.
+- `database.dump`: the database, dumped with `pg_dump --format=custom`,
+- `backup.tar.gz`: a backup of the database, and
+- `expected.json`: the values that the release read, and the cursors that it returned.
 """
 
 from __future__ import annotations
@@ -33,7 +33,7 @@ MOST_BYTES = 500_000
 
 
 def make(revision: str) -> Path:
-    """Make the samples of a revision, and return their folder."""
+    """Create the samples for a Git revision, and return their directory."""
     archived = subprocess.run(["git", "archive", revision], cwd=ROOT, check=True, capture_output=True).stdout
     with tempfile.TemporaryDirectory() as temporary, closing(EmbeddedServer.temporary(version=VERSION)) as server:
         release, made = Path(temporary, "release"), Path(temporary, "made")
@@ -56,13 +56,13 @@ def make(revision: str) -> Path:
         target = STORED / str(manifest["revision"])
         target.mkdir(exist_ok=True)
         with tarfile.open(target / "backup.tar.gz", "w:gz") as archive:
-            archive.add(made / "backup", "backup", filter=_of_nobody)
+            archive.add(made / "backup", "backup", filter=_without_owner)
         for name in ("database.dump", "expected.json"):
             (target / name).write_bytes((made / name).read_bytes())
     return target
 
 
-def _of_nobody(item: tarfile.TarInfo) -> tarfile.TarInfo:
+def _without_owner(item: tarfile.TarInfo) -> tarfile.TarInfo:
     item.uid = item.gid = 0
     item.uname = item.gname = ""
     return item
@@ -73,4 +73,4 @@ if __name__ == "__main__":
     for file in sorted(make(given).iterdir()):
         print(f"{file.stat().st_size:>9,} {file.relative_to(ROOT)}")
         if file.stat().st_size > MOST_BYTES:
-            sys.exit(f"{file.name} is too large to be kept: store less in tests/stored/contents.py")
+            sys.exit(f"{file.name} is too large to commit: store less data in tests/stored/contents.py")

@@ -1,4 +1,4 @@
-"""Draws tables as an entity-relationship diagram: SVG, with crow's feet where a table refers to another one."""
+"""Draw tables as an SVG entity-relationship diagram, with foreign keys in crow's foot notation."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ LEGEND = "PK primary key · FK foreign key · U unique · ? may be null"
 
 @dataclass(frozen=True)
 class Box:
-    """A table, and where its upper left corner is."""
+    """A table and the position of its upper left corner."""
 
     table: Table[Any]
     x: int
@@ -38,21 +38,21 @@ class Box:
 
     @property
     def height(self) -> int:
-        """How high it is."""
+        """The height of the box."""
         return height(self.table)
 
     def line(self, column: Column[Any]) -> int:
-        """Return the middle of a column's line."""
+        """Return the y coordinate of the center of a column's row."""
         return self.y + HEADING + PADDING + LINE * list(self.table.columns).index(column) + LINE // 2
 
 
 def height(table: Table[Any]) -> int:
-    """Return how high a table is drawn."""
+    """Return the height of a table's box."""
     return HEADING + LINE * len(table.columns) + 2 * PADDING
 
 
 def draw(tables: Sequence[Table[Any]]) -> str:
-    """Draw tables, so many in a row; one that refers to another must come after it in the same row."""
+    """Draw tables in rows of `IN_A_ROW`. A table must follow the tables that it references, in the same row."""
     boxes: dict[str, Box] = {}
     y = MARGIN
     for first in range(0, len(tables), IN_A_ROW):
@@ -82,12 +82,12 @@ def draw(tables: Sequence[Table[Any]]) -> str:
 
 
 def type_of(column: Column[Any]) -> str:
-    """Return the type of a column as PostgreSQL writes it."""
+    """Return the PostgreSQL name of a column's type."""
     return column.type.compile(dialect=_DIALECT).lower()
 
 
 def is_unique(column: Column[Any]) -> bool:
-    """Whether a constraint or an index keeps the column by itself unique, apart from the primary key."""
+    """Return whether the column has a single-column unique constraint or index other than the primary key."""
     constraints = [each.columns for each in column.table.constraints if isinstance(each, UniqueConstraint)]
     indexes = [each.columns for each in column.table.indexes if each.unique]
     return any(list(columns) == [column] for columns in (*constraints, *indexes))
@@ -117,7 +117,7 @@ def _mark(column: Column[Any]) -> str:
 
 
 def _reference(parent: Box, key: Column[Any], child: Box, column: Column[Any]) -> str:
-    """Draw a reference from a column to the key of a table on its left: many rows to one."""
+    """Draw a many-to-one foreign key from a column to the key of a table on its left."""
     if child.y != parent.y or child.x <= parent.x:
         raise SystemExit(f"{child.table.name} refers to {parent.table.name}, which must be on its left")
     start, end = parent.x + WIDTH, child.x

@@ -1,4 +1,4 @@
-"""Hooks of the site that `make docs` builds: README is its first page, and links lead where they do in a checkout."""
+"""Hooks for the site that `make docs` builds. They make the README the home page and rewrite relative links."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ ROOT = Path(__file__).parent.parent
 
 
 def on_files(files: Files, config: ProperDocsConfig) -> Files:
-    """Add README, the changelog, and the examples that documents lead to."""
+    """Add the README, the changelog, and the example files that the documentation links to."""
     files.append(File.generated(config, "index.md", abs_src_path=str(ROOT / "README.md")))
     documents = "".join(path.read_text(encoding="utf-8") for path in sorted((ROOT / "docs").rglob("*.md")))
     for path in sorted({"CHANGELOG.md", *re.findall(r"\]\((?:\.\./)+(examples/[^)]+)\)", documents)}):
@@ -21,7 +21,7 @@ def on_files(files: Files, config: ProperDocsConfig) -> Files:
 
 
 def on_page_markdown(markdown: str, **_: object) -> str:
-    """Take the words behind a block's language away, which say how the tests run it, and docs/ from links."""
+    """Remove the test directives that follow a code block's language, and adapt relative links to the site layout."""
     markdown = re.sub(r"^(```\w+) [^\n]*$", r"\1", markdown, flags=re.MULTILINE)
     return (
         re.sub(r"\]\(\.\./(?=(\.\./)?(examples/|CHANGELOG))", "](", markdown)

@@ -1,6 +1,6 @@
-"""Runs the tests on a temporary server of each PostgreSQL version found, of 15, 16 and 18, and reports missing ones.
+"""Run the tests on a temporary server for each of PostgreSQL 15, 16 and 18, and report versions that are missing.
 
-python tools/test_matrix.py [--require] [VERSION ...] [-- arguments of pytest]
+python tools/test_matrix.py [--require] [VERSION ...] [-- pytest arguments]
 """
 
 from __future__ import annotations
@@ -21,7 +21,8 @@ from mesh_storage.embedded.server import programs
 from mesh_storage.errors import ConfigurationError
 
 VERSIONS = ("15", "16", "18")
-# The server need not survive a crash (PostgreSQL manual, 14.5). Enough connections for all test processes.
+# The server does not need to survive a crash (PostgreSQL manual, section 14.5). It allows enough connections for all
+# test processes.
 PARAMETERS = (
     "listen_addresses=",
     "max_connections=300",
@@ -34,7 +35,7 @@ ROOT = Path(__file__).parent.parent
 
 
 def find(version: str) -> Path | None:
-    """Return the directory of a version's programs: the system's, or else the bundled server's."""
+    """Return the binary directory for a PostgreSQL version, preferring a system installation to the bundled server."""
     for pattern in WHERE:
         directory = Path(pattern.format(version))
         if (directory / "initdb").exists() and (directory / "postgres").exists():
@@ -55,9 +56,10 @@ def account() -> tuple[int, int] | tuple[None, None]:
 
 @contextmanager
 def server(programs: Path) -> Generator[str]:
-    """Run a server of these programs for the block, and yield its URL."""
+    """Run a temporary server from the binaries in `programs` during the block, and yield its URL."""
     user, group = account()
-    # Without root's groups: group permissions of a parent directory may be stricter than those of others.
+    # Drop root's supplementary groups, because a parent directory may give its group fewer permissions than other
+    # users.
     extra_groups = None if user is None else list[int]()
     ram = Path("/dev/shm")  # noqa: S108 - a private directory is created in it
     home = Path(tempfile.mkdtemp(prefix="mesh_storage-matrix-", dir=ram if os.access(ram, os.W_OK) else None))
@@ -90,7 +92,7 @@ def server(programs: Path) -> Generator[str]:
             deadline = time.monotonic() + 60
             while not _is_ready(data):
                 if process.poll() is not None or time.monotonic() > deadline:
-                    raise SystemExit(f"the server does not start: {(home / 'log').read_text()}")
+                    raise SystemExit(f"the server did not start: {(home / 'log').read_text()}")
                 time.sleep(0.05)
             yield f"postgresql://postgres@/postgres?host={home}&port=5432"
         finally:
@@ -105,7 +107,7 @@ def server(programs: Path) -> Generator[str]:
 
 
 def _is_ready(data: Path) -> bool:
-    """Return whether the server is ready, according to postmaster.pid (PostgreSQL's source, utils/pidfile.h)."""
+    """Return whether postmaster.pid reports that the server is ready (see utils/pidfile.h in the PostgreSQL source)."""
     try:
         return (data / "postmaster.pid").read_text().split("\n")[7:8] == ["ready   "]
     except OSError:

@@ -1,8 +1,8 @@
-"""Runs the tests of what dependencies do for us on the lowest and on the newest versions that pyproject.toml allows.
+"""Run the dependency-sensitive tests with the lowest and the newest dependency versions that pyproject.toml allows.
 
-python tools/test_versions.py [lowest] [newest] [-- tests, instead of those]
+python tools/test_versions.py [lowest] [newest] [-- tests to run instead of the default set]
 
-Each has a virtual environment in build/versions, in which only what has changed is installed anew.
+Each set of versions has a virtual environment in build/versions, where only changed packages are reinstalled.
 """
 
 from __future__ import annotations
@@ -42,7 +42,7 @@ TESTS = (
 
 
 def prepare(name: str) -> Path:
-    """Return the Python of an environment that has the versions of a resolution."""
+    """Create or update the virtual environment for `lowest` or `newest`, and return its Python executable."""
     home, packages = HOME / name, HOME / f"{name}.txt"
     uv("pip", "compile", "--resolution", RESOLUTIONS[name], "--python", sys.executable, "--all-extras",
        "--group", "tests", "--upgrade", "pyproject.toml", "--output-file", str(packages))  # fmt: skip

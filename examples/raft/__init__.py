@@ -1,8 +1,8 @@
-"""A Raft group of three processes, each with its log in a database of its own.
+"""A Raft group of three processes, each of which stores its log in a separate database.
 
-`follower` answers candidates and leaders, `leader` brings the other logs forward, `tickets` is the state machine, and
-`__main__` is a server, which stands for election. `calls` carries their messages; `play` and `checks` test them.
+`follower` responds to candidates and leaders, `leader` replicates the log, `tickets` is the state machine, and
+`__main__` runs a server and its elections. `calls` implements the RPCs. `play` and `checks` test the group.
 
-A service of your own needs more: servers that join and leave, reads without a log entry, snapshots in parts, and calls
-that are encrypted and say who calls.
+A production service also needs membership changes, reads that do not append a log entry, chunked snapshots, and
+encrypted, authenticated RPCs.
 """

@@ -1,4 +1,4 @@
-"""Runs one server of the group, with its log in the database of MESH_STORAGE_URL.
+"""Run one server of the Raft group, storing its log in the database at MESH_STORAGE_URL.
 
 python -m raft PORT PORT_OF_ANOTHER ...
 """
@@ -19,12 +19,12 @@ from raft.follower import Follower
 from raft.leader import Leader
 from raft.tickets import Tickets
 
-_PATIENCE_S = 0.5
-"""How long nobody has led when a server stands for election; each looks at moments of its own."""
+_ELECTION_TIMEOUT_S = 0.5
+"""The election timeout in seconds. Each server checks for the timeout at randomized intervals."""
 
 
 class Server:
-    """A server that follows, stands for election when nobody leads, and leads if it is elected."""
+    """A Raft server that acts as a follower, starts an election if there is no leader, and leads if it wins."""
 
     def __init__(self, storage: AsyncMeshStorage, port: int, others: list[int]) -> None:
         self._storage = storage
@@ -34,10 +34,10 @@ class Server:
         self._follower = Follower(storage, self._tickets)
         self._leader: Leader | None = None
         self._latest_term = 0
-        """The latest term that another server answered with."""
+        """The latest term seen in a response from another server."""
 
     async def run(self) -> None:
-        """Serve until cancelled."""
+        """Handle RPCs and run elections until cancelled."""
         answers: dict[str, Callable[..., Awaitable[object]]] = {
             "vote": self._follower.vote,
             "append": self._follower.append,
@@ -49,20 +49,21 @@ class Server:
             tasks.create_task(self._stand())
 
     async def _draw(self, person: str) -> int | None:
-        """Give a person a number, if this server leads."""
+        """Issue a ticket number to a person, or return None if this server is not the leader."""
         return None if self._leader is None else await self._leader.draw(person)
 
     async def _stand(self) -> None:
-        """Stand for election whenever nobody has led for a while."""
+        """Start an election whenever the election timeout passes without contact from a leader."""
         clock = asyncio.get_running_loop().time
         while True:
-            await asyncio.sleep(random.uniform(1, 2) * _PATIENCE_S)
-            if clock() - self._follower.heard > _PATIENCE_S:
-                with suppress(MeshStorageError):  # its database is away: the others elect one of themselves
+            await asyncio.sleep(random.uniform(1, 2) * _ELECTION_TIMEOUT_S)
+            if clock() - self._follower.heard > _ELECTION_TIMEOUT_S:
+                # If this server's database is unavailable, the other servers elect a leader among themselves.
+                with suppress(MeshStorageError):
                     await self._campaign()
 
     async def _campaign(self) -> None:
-        """Ask for votes in a new term, and lead if most servers give theirs (Raft, 5.2)."""
+        """Request votes in a new term, and become the leader on winning a majority (Raft paper, section 5.2)."""
         async with self._storage.begin() as uow:
             log = uow.consensus_log
             term = max(self._latest_term, (await log.hard_state()).term) + 1
@@ -73,13 +74,13 @@ class Server:
             self._leader = Leader(self._storage, self._tickets, state, self._others)
             try:
                 await self._leader.lead()
-            except* MeshStorageError:  # the term is over, or the database away
+            except* MeshStorageError:  # The term has ended, or the database is unavailable.
                 pass
             finally:
                 self._leader = None
 
     async def _ask(self, port: int, state: HardState) -> bool:
-        """Return whether another server votes for this one."""
+        """Request a vote from another server, and return whether it was granted."""
         try:
             answer = await call(port, "vote", state.term, str(self._port), state.last_term, state.last_index)
         except OSError:
@@ -89,14 +90,14 @@ class Server:
 
 
 async def main() -> None:
-    """Serve until the process is killed."""
-    logging.basicConfig(level=logging.ERROR)  # lost connections are the rule here
+    """Run the server until the process is killed."""
+    logging.basicConfig(level=logging.ERROR)  # Lost connections are expected in this example.
     parser = argparse.ArgumentParser(prog="python -m raft", description=__doc__.splitlines()[0])
-    parser.add_argument("port", type=int, help="where it answers, on this machine")
+    parser.add_argument("port", type=int, help="the port to listen on, on localhost")
     parser.add_argument("others", type=int, nargs="+", help="the ports of the other servers")
     given = parser.parse_args()
     while True:
-        with suppress(UnavailableError):  # the database may be away for longer than `open` waits
+        with suppress(UnavailableError):  # The database may be unavailable for longer than `open` waits.
             async with AsyncMeshStorage.open() as storage:
                 await Server(storage, given.port, given.others).run()
 

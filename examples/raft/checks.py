@@ -1,4 +1,4 @@
-"""What Raft would not have allowed to happen: to the people who drew tickets, and in the logs of the servers."""
+"""Check the issued tickets and the servers' logs for violations of Raft's guarantees."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from mesh_storage import MeshStorage
 
 
 class Ticket(NamedTuple):
-    """What somebody got, and when, on one clock."""
+    """A ticket number, with the times of its request and its response on a shared clock."""
 
     asked_at: float
     got_at: float
@@ -18,7 +18,7 @@ class Ticket(NamedTuple):
 
 
 def wrong_tickets(tickets: Iterable[Ticket]) -> list[str]:
-    """Return which numbers are missing, given twice, or lower than one that somebody had before this person asked."""
+    """Describe ticket numbers that are missing, duplicated, or inconsistent with the order of the requests."""
     found: list[str] = []
     latest_asked_at = 0.0
     for expected, ticket in enumerate(sorted(tickets, key=lambda each: each.number), 1):
@@ -26,12 +26,12 @@ def wrong_tickets(tickets: Iterable[Ticket]) -> list[str]:
             return [*found, f"number {expected} is missing, or the one before it was given twice"]
         latest_asked_at = max(latest_asked_at, ticket.asked_at)
         if ticket.got_at < latest_asked_at:
-            found.append(f"number {ticket.number} was given before somebody asked who has a lower one")
+            found.append(f"number {ticket.number} was issued before a lower number was requested")
     return found
 
 
 def wrong_logs(folders: Iterable[Path]) -> list[str]:
-    """Return what is broken in the logs of the databases in these folders, and where they contradict each other."""
+    """Describe corruption in the logs stored in `folders`, and any committed entries on which the logs disagree."""
     found: list[str] = []
     committed: dict[int, tuple[int, object]] = {}
     for folder in folders:
@@ -41,5 +41,7 @@ def wrong_logs(folders: Iterable[Path]) -> list[str]:
             for entry in log.range(1, log.hard_state().commit_index):
                 here = (entry.term, entry.entry)
                 if committed.setdefault(entry.index, here) != here:
-                    found.append(f"{folder.name}: entry {entry.index} is committed elsewhere as another")
+                    found.append(
+                        f"{folder.name}: committed entry {entry.index} differs from the entry on another server"
+                    )
     return found

@@ -1,6 +1,6 @@
-"""What a server does while it leads: it appends what people ask for, and brings the other logs to where its own is.
+"""The leader side of a Raft server, which appends client requests and replicates its log to the followers.
 
-That its term is over, a leader learns from its own database, where a later term may be, and from the others' answers.
+A leader steps down when it finds a later term in its own database or in a follower's response.
 """
 
 from __future__ import annotations
@@ -15,46 +15,48 @@ from raft.calls import call
 from raft.tickets import Tickets
 
 HEARTBEAT_S = 0.1
-_BYTES_TO_A_CALL = 2**20
+_MAX_BYTES_PER_CALL = 2**20
 
 
 class Leader:
-    """A server that leads in one term."""
+    """The leader for one term."""
 
     def __init__(self, storage: AsyncMeshStorage, tickets: Tickets, elected: HardState, others: Iterable[int]) -> None:
         self._storage = storage
         self._tickets = tickets
         self._term = elected.term
         self._first_index = self._last_index = elected.last_index + 1
-        """Where its first entry is, and its last one."""
+        """The indexes of the first and the last entry that this leader appended."""
         self._stored = dict.fromkeys(others, 0)
-        """Up to which index each other server has the same log."""
+        """For each follower, the highest index up to which its log matches the leader's log."""
         self._committed = elected.last_index
-        """Up to which index nothing is left to commit: the first entry of its own also commits those before it."""
+        """The index above which the leader may commit. Committing its first entry also commits all earlier entries."""
         self._appended = asyncio.Condition()
-        """Notified when this server has appended; its lock is held meanwhile."""
+        """A condition that is notified after each append. Its lock is held during the append."""
 
     async def lead(self) -> None:
-        """Lead until the term is over.
+        """Act as the leader until the term ends.
 
         Raises:
             ConflictError: Another server is in a later term.
         """
-        await self._append(None)  # an entry of its own term also commits those of earlier ones (Raft, 5.4.2)
+        # Committing an entry from the current term also commits the entries of earlier terms (Raft paper, section
+        # 5.4.2).
+        await self._append(None)
         async with asyncio.TaskGroup() as tasks:
             for port in self._stored:
                 tasks.create_task(self._replicate(port))
 
     async def draw(self, person: str) -> int | None:
-        """Give a person the next number, or the same one if asked again; None if the leader changes meanwhile."""
+        """Issue the next number to a person, or repeat their earlier number. Return None if the leader changes."""
         try:
             index = await self._append(person)
-        except ConflictError:  # the term is over
+        except ConflictError:  # The term has ended.
             return None
         return await self._tickets.number(person, index)
 
     async def _append(self, entry: str | None) -> int:
-        """Append an entry to the own log, and return its index."""
+        """Append an entry to the leader's log, and return its index."""
         async with self._appended:
             async with self._storage.begin() as uow:
                 log = uow.consensus_log
@@ -66,7 +68,7 @@ class Leader:
         return index
 
     async def _replicate(self, port: int) -> None:
-        """Bring the log of another server to where this one is, and keep it there (Raft, 5.3)."""
+        """Replicate the log to one follower and keep that follower up to date (Raft paper, section 5.3)."""
         next_index = self._first_index
         while True:
             message = await self._message(next_index)
@@ -86,7 +88,7 @@ class Leader:
                         await self._appended.wait_for(lambda: self._last_index >= next_index)  # noqa: B023
 
     async def _message(self, next_index: int) -> tuple[str, *tuple[object, ...]]:
-        """Return the call that brings a log forward from an index on."""
+        """Build the RPC that sends the entries from `next_index` on, or a snapshot if they were compacted."""
         async with self._storage.unit_of_work(read_only=True, isolation="repeatable read") as uow:
             log = uow.consensus_log
             state = await log.hard_state()
@@ -95,12 +97,12 @@ class Leader:
             if next_index <= state.snapshot_index and (snapshot := await log.snapshot()):
                 return "install", snapshot.index, snapshot.term, snapshot.data.decode()
             before = next_index - 1
-            found = await log.range(next_index, state.last_index, max_bytes=_BYTES_TO_A_CALL)
+            found = await log.range(next_index, state.last_index, max_bytes=_MAX_BYTES_PER_CALL)
             entries = [(entry.term, entry.index, entry.entry) for entry in found]
             return "append", self._term, before, await log.term(before) if before else 0, entries, state.commit_index
 
     async def _commit(self) -> None:
-        """Commit what most servers have, as far as it is of this term (Raft, 5.3 and 5.4.2)."""
+        """Commit the current term's entries that a majority has stored (Raft paper, sections 5.3 and 5.4.2)."""
         indexes = sorted([self._last_index, *self._stored.values()])
         index = indexes[(len(indexes) - 1) // 2]
         if index > self._committed:

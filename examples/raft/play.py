@@ -1,8 +1,8 @@
-"""Lets people draw tickets from a group of three servers, kills these at random, and checks what the people got.
+"""Request tickets from a group of three servers while killing the servers at random, then check the results.
 
     python -m raft.play [SECONDS]
 
-Each server has a database of its own, in a folder that is deleted at the end.
+Each server has a separate database in a temporary directory, which is deleted at the end.
 """
 
 from __future__ import annotations
@@ -22,35 +22,35 @@ from pathlib import Path
 from raft.calls import call
 from raft.checks import Ticket, wrong_logs, wrong_tickets
 
-_PEOPLE_AT_A_TIME = 4
-_KILLERS = 0.02
+_CONCURRENT_CLIENTS = 4
+_KILL_PROBABILITY = 0.02
 
 
 class Play:
-    """A group of three servers, and what happens to it."""
+    """A simulation that runs three servers and their clients, and injects failures."""
 
     def __init__(self, folder: Path) -> None:
         self.databases = {port: folder / str(port) for port in _unused_ports(3)}
         self._processes: dict[int, Process] = {}
         self._leader = next(iter(self.databases))
-        """The server that gave the last number."""
+        """The port of the server that issued the last ticket."""
         self.tickets: list[Ticket] = []
         self.killed: Counter[str] = Counter()
 
     async def run(self, seconds: float) -> None:
-        """Play for so long after the first ticket, and until everybody has one."""
+        """Run for `seconds` after the first ticket is issued, then wait until every pending request has a ticket."""
         servers = [asyncio.create_task(self._keep(port)) for port in self.databases]
         clock = asyncio.get_running_loop().time
         await self._draw("the first")
         self._kill("processes", self._leader)
         end = clock() + seconds
-        await asyncio.gather(*(self._draw_until(end, queue) for queue in range(_PEOPLE_AT_A_TIME)))
+        await asyncio.gather(*(self._draw_until(end, queue) for queue in range(_CONCURRENT_CLIENTS)))
         for each in servers:
             each.cancel()
         await asyncio.wait(servers)
 
     async def _keep(self, port: int) -> None:
-        """Run a server, and start it anew whenever it was killed."""
+        """Run a server process, and restart it whenever it is killed."""
         others = [str(other) for other in self.databases if other != port]
         environment = {**os.environ, "MESH_STORAGE_URL": f"embedded:{self.databases[port]}"}
         while True:
@@ -66,8 +66,8 @@ class Play:
                 raise
 
     def _kill(self, kind: str, port: int) -> None:
-        """Kill a process, or its database, which comes back by itself."""
-        with suppress(FileNotFoundError, ProcessLookupError):  # it is not back yet
+        """Kill a server process or its database. Both restart automatically."""
+        with suppress(FileNotFoundError, ProcessLookupError):  # The target has not restarted yet.
             if kind == "processes":
                 self._processes[port].kill()
             else:
@@ -76,29 +76,29 @@ class Play:
             self.killed[kind] += 1
 
     async def _draw_until(self, end: float, queue: int) -> None:
-        """Let one after the other draw a ticket; some of them then kill a server."""
-        place = 0
+        """Request tickets sequentially until the time `end`, occasionally killing a server or a database."""
+        position = 0
         while asyncio.get_running_loop().time() < end:
-            place += 1
-            await self._draw(f"{queue}/{place}")
-            while random.random() < _KILLERS:
+            position += 1
+            await self._draw(f"{queue}/{position}")
+            while random.random() < _KILL_PROBABILITY:
                 self._kill(random.choice(["processes", "databases"]), random.choice(list(self.databases)))
 
     async def _draw(self, person: str) -> None:
-        """Let somebody ask for a ticket until there is one."""
+        """Request a ticket for one person, retrying until a ticket is issued."""
         clock = asyncio.get_running_loop().time
         asked_at, number = clock(), None
         while number is None:
             with suppress(OSError):
                 number = await call(self._leader, "draw", person)
-            if number is None:  # it does not lead, or has died
+            if number is None:  # The server is not the leader, or it has died.
                 self._leader = random.choice(list(self.databases))
                 await asyncio.sleep(0.01)
         self.tickets.append(Ticket(asked_at, clock(), number))
 
 
 def _unused_ports(number: int) -> list[int]:
-    """Return free ports of those that the system gives to no client: a server that was killed gets its own again."""
+    """Return free ports below the ephemeral range, so that a restarted server can bind its port again."""
     with ExitStack() as opened:
         found: list[int] = []
         while len(found) < number:
@@ -110,7 +110,7 @@ def _unused_ports(number: int) -> list[int]:
 
 
 def main(seconds: float = 30) -> int:
-    """Play, and print what happened; return the exit status."""
+    """Run the simulation, print the results, and return the exit status."""
     with tempfile.TemporaryDirectory() as folder:
         play = Play(Path(folder))
         asyncio.run(play.run(seconds))

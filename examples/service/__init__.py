@@ -1,1 +1,1 @@
-"""A mesh service as a team would start one: an HTTP interface, a leader that computes routes, a page that shows it."""
+"""A starter mesh service with an HTTP API, a leader that computes routes, and a live status page."""

@@ -1,8 +1,8 @@
-"""Starts the service, on the database of MESH_STORAGE_URL or on a throw-away one.
+"""Start the service on the database at MESH_STORAGE_URL, or on a temporary database.
 
     python -m service [--port 8080] [--play]
 
-With --play, it also plays the nodes of a network, so that its page shows something.
+With --play, the process also simulates the nodes of a network, so that the status page has data to show.
 """
 
 from __future__ import annotations
@@ -22,10 +22,10 @@ from service.play import play
 
 
 async def main() -> int:
-    """Serve until a signal, or until the work in the background fails; return the exit status."""
+    """Serve until a signal arrives or a background task fails, and return the exit status."""
     parser = argparse.ArgumentParser(prog="python -m service", description=__doc__.splitlines()[0])
     parser.add_argument("--port", type=int, default=8080)
-    parser.add_argument("--play", action="store_true", help="play the nodes of a network")
+    parser.add_argument("--play", action="store_true", help="simulate the nodes of a network")
     given = parser.parse_args()
     logging.basicConfig(format="%(levelname)s: %(name)s: %(message)s")
     os.environ.setdefault("MESH_STORAGE_URL", "memory:")
@@ -43,13 +43,12 @@ async def main() -> int:
 
 
 async def act(server: uvicorn.Server, url: str) -> None:
-    """Play as soon as the server answers."""
-    while not server.started:  # noqa: ASYNC110 - uvicorn has no event for it
+    """Start the simulation as soon as the server is running."""
+    while not server.started:  # noqa: ASYNC110 - uvicorn has no startup event to await
         await asyncio.sleep(0.1)
     print(
-        f"\nThe mesh, live: {url}/\n"
-        "The failed deliveries that are logged here are part of the play, which cuts a city off now and then:"
-        ' see them on that page, under "Dead messages".\n',
+        f"\nLive status page: {url}/\nThe failed deliveries that are logged here are part of the simulation, which "
+        'periodically disconnects a city. They are listed on that page, under "Dead messages".\n',
         flush=True,
     )
     await play(url)

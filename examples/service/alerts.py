@@ -1,4 +1,4 @@
-"""The service's own table, in the same database: the nodes that fell silent, and until when."""
+"""An application table in the same database that records when nodes stopped and resumed sending heartbeats."""
 
 from __future__ import annotations
 
@@ -13,10 +13,10 @@ from mesh_storage.models import Base
 
 
 class Alert(Base):
-    """A node that has not reported its state for too long, until it does again."""
+    """An alert for a node that has missed its heartbeats. The alert ends when the node reports again."""
 
     __tablename__ = "service_alerts"
-    # Not more than one open alert for each node.
+    # Each node can have at most one open alert.
     __table_args__ = (Index(None, "node_id", unique=True, postgresql_where=text("ended_at IS NULL")),)
 
     id: Mapped[int] = mapped_column(primary_key=True)
@@ -26,12 +26,12 @@ class Alert(Base):
 
 
 async def alerts(uow: AsyncUnitOfWork) -> list[Alert]:
-    """Return the alerts that have not ended."""
+    """Return the open alerts."""
     return [alert async for alert in uow.repository(Alert).stream(Alert.ended_at.is_(None))]
 
 
 async def end_alerts(uow: AsyncUnitOfWork) -> None:
-    """End the alerts of the nodes that are back."""
+    """End the alerts of nodes that have resumed sending heartbeats."""
     back = select(NodeState.node_id).where(NodeState.lost_at.is_(None))
     ended = update(Alert).where(Alert.ended_at.is_(None), Alert.node_id.in_(back))
     await uow.session.execute(ended.values(ended_at=func.now()))

@@ -1,4 +1,4 @@
-"""The HTTP interface: nodes join and report, links and settings are configured, messages are sent."""
+"""The HTTP API for joining nodes, reporting their state, configuring links and settings, and sending messages."""
 
 from __future__ import annotations
 
@@ -17,18 +17,18 @@ from service.routing import DOWN, LONGEST_LATENCY_MS, UP, follow
 
 router = APIRouter()
 
-_AT_A_TIME = 8
-"""What a part of a list holds, so that it has room beside the others on the page."""
+_PAGE_SIZE = 8
+"""The page size for listings, chosen so that all lists fit on the status page."""
 
 
 def the_storage(request: Request) -> AsyncMeshStorage:
-    """Return the storage of the application."""
+    """Return the application's storage."""
     storage: AsyncMeshStorage = request.app.state.storage
     return storage
 
 
 def the_routing_table(request: Request) -> AsyncMirror:
-    """Return the best routes, which are in memory."""
+    """Return the in-memory mirror of the routing table."""
     table: AsyncMirror = request.app.state.routing_table
     return table
 
@@ -65,7 +65,7 @@ class NewMessage(BaseModel):
 
 @router.post("/meshes", status_code=status.HTTP_201_CREATED)
 async def create_mesh(new: NewMesh, storage: Storage) -> str:
-    """Create a mesh that nodes with the key may join, and return its id."""
+    """Create a mesh that nodes can join with the given key, and return its id."""
     async with storage.begin() as uow:
         mesh = await uow.meshes.add(Mesh(name=new.name, allow_join=True))
         await uow.meshes.set_join_key(mesh.id, new.join_key)
@@ -74,7 +74,7 @@ async def create_mesh(new: NewMesh, storage: Storage) -> str:
 
 @router.post("/nodes", status_code=status.HTTP_201_CREATED)
 async def join(joining: Joining, storage: Storage) -> str:
-    """Let a node join a mesh, and return its id; one that joins again under its name keeps it."""
+    """Add a node to a mesh and return its id. A node that rejoins under the same name keeps its id."""
     async with storage.begin() as uow:
         mesh = await uow.meshes.get_by_name(joining.mesh)
         if not await uow.meshes.admits(mesh.id, joining.join_key):
@@ -91,30 +91,30 @@ async def join(joining: Joining, storage: Storage) -> str:
 
 @router.get("/nodes")
 async def find_nodes(storage: Storage, name: str = "", after: str | None = None) -> dict[str, Any]:
-    """Return the nodes with this text in their names, some at a time, and where the next ones begin."""
+    """Return one page of the nodes whose name contains `name`, and the cursor for the next page."""
     async with storage.begin(read_only=True) as uow:
-        page = await uow.nodes.page(name_contains=name or None, order_by="name", after=after, limit=_AT_A_TIME)
+        page = await uow.nodes.page(name_contains=name or None, order_by="name", after=after, limit=_PAGE_SIZE)
     found = [{"id": node.id, "name": node.name, "ip_address": node.ip_address} for node in page.items]
     return {"nodes": found, "next": page.next}
 
 
 @router.put("/nodes/{node_id}/state", status_code=status.HTTP_204_NO_CONTENT)
 async def report_state(node_id: str, state: dict[str, Any], storage: Storage) -> None:
-    """Take a heartbeat: the state of a node. What is lost in a crash is soon said again."""
+    """Store a node's heartbeat. Durability is relaxed, because the next heartbeat replaces one lost in a crash."""
     async with storage.begin(durability="relaxed") as uow:
         await uow.node_states.put(node_id, state)
 
 
 @router.put("/links", status_code=status.HTTP_204_NO_CONTENT)
 async def set_link(link: Link, storage: Storage) -> None:
-    """Configure the link between two nodes, or say that it is down; the leader then computes the best routes anew."""
+    """Configure the link between two nodes, or mark it as down. The leader then recomputes the best routes."""
     state = UP if link.up else DOWN
     async with storage.begin() as uow:
-        there = await uow.routes.between(link.source, link.target)
-        for route in there:
+        existing = await uow.routes.between(link.source, link.target)
+        for route in existing:
             route.status, route.latency_ms = state, link.latency_ms
             await uow.routes.update(route)
-        if not there:
+        if not existing:
             await uow.routes.add(
                 Route(
                     source_node_id=link.source,
@@ -137,7 +137,7 @@ async def path(source: str, target: str, table: RoutingTable) -> list[str]:
 
 @router.post("/messages", status_code=status.HTTP_202_ACCEPTED)
 async def send(new: NewMessage, storage: Storage) -> None:
-    """Take a message for its receiver, where it arrives once, although the same one may be sent again."""
+    """Queue a message for its receiver. The message arrives once, even if the client sends it repeatedly."""
     message = Message(id=new.id, from_node=new.from_node, to_node=new.to_node, content=new.text.encode())
     async with storage.begin() as uow:
         await arrivals.send(uow, message)
@@ -145,9 +145,9 @@ async def send(new: NewMessage, storage: Storage) -> None:
 
 @router.get("/messages")
 async def history(storage: Storage, after: str | None = None) -> dict[str, Any]:
-    """Return the messages, the newest first, some at a time, and where the earlier ones begin."""
+    """Return one page of messages, newest first, and the cursor for the next page."""
     async with storage.begin(read_only=True) as uow:
-        page = await uow.messages.page(newest_first=True, after=after, limit=_AT_A_TIME)
+        page = await uow.messages.page(newest_first=True, after=after, limit=_PAGE_SIZE)
     sent = [
         {
             "id": message.id,
@@ -163,7 +163,7 @@ async def history(storage: Storage, after: str | None = None) -> dict[str, Any]:
 
 @router.get("/messages/dead")
 async def dead(storage: Storage, after: str | None = None) -> dict[str, Any]:
-    """Return the messages that were set aside, a hundred at a time, and where the next ones begin."""
+    """Return up to 100 dead-lettered messages, and the cursor for the next page."""
     async with storage.begin(read_only=True) as uow:
         page = await uow.messages.dead(arrivals.QUEUE, after=after)
     return {"dead": [arrivals.dead_as_json(delivery) for delivery in page.items], "next": page.next}
@@ -171,7 +171,7 @@ async def dead(storage: Storage, after: str | None = None) -> dict[str, Any]:
 
 @router.post("/messages/redrive")
 async def redrive(storage: Storage, ids: Annotated[list[str] | None, Body()] = None) -> int:
-    """Drive messages back that were set aside, some or all, and return how many."""
+    """Redrive the given dead-lettered messages, or all of them, and return the number redriven."""
     async with storage.begin() as uow:
         return await uow.messages.redrive(arrivals.QUEUE, ids)
 
@@ -185,6 +185,6 @@ async def set_config(name: str, value: Annotated[JSON, Body()], storage: Storage
 
 @router.get("/overview")
 async def get_overview(storage: Storage, table: RoutingTable, response: Response) -> dict[str, Any]:
-    """Return what the page shows."""
+    """Return the data for the status page."""
     response.headers["Cache-Control"] = "no-store"
     return await overview(storage, table)

@@ -1,4 +1,4 @@
-"""The application: opens the storage, starts the background work, and turns the library's errors into responses."""
+"""The FastAPI application, which opens the storage, starts background tasks, and maps library errors to responses."""
 
 from __future__ import annotations
 
@@ -42,7 +42,7 @@ _STATUS: dict[type[MeshStorageError], int] = {
     InvalidInputError: status.HTTP_422_UNPROCESSABLE_CONTENT,
 }
 _OUTAGE = status.HTTP_503_SERVICE_UNAVAILABLE
-"""Whatever else goes wrong is not the client's fault, and may be over when it asks again."""
+"""The status for all other library errors, which are not the client's fault and may be transient."""
 
 
 def migrate(connection: Connection) -> None:
@@ -52,7 +52,7 @@ def migrate(connection: Connection) -> None:
 
 @asynccontextmanager
 async def lifespan(app: FastAPI) -> AsyncGenerator[None, None]:
-    """Open the storage and work in the background until the application is shut down."""
+    """Open the storage and run the background tasks until the application shuts down."""
     name = f"{os.uname().nodename}-{secrets.token_hex(4)}"
     meters = MeterProvider([PrometheusMetricReader()])
     async with AsyncMeshStorage.open(telemetry=Telemetry(meters)) as storage:
@@ -67,11 +67,11 @@ async def lifespan(app: FastAPI) -> AsyncGenerator[None, None]:
 
 
 def create_app(on_failure: Callable[[], None]) -> FastAPI:
-    """Return the application; the database is that of the environment's `MESH_STORAGE_URL`.
+    """Create the application, which uses the database at `MESH_STORAGE_URL`.
 
-    If the work in the background fails for good, as it does without a privilege, `on_failure` is called. It should end
-    the process, for whoever started it to start it anew: one that answers requests but does nothing else is worse than
-    none, and to be not ready would keep it as it is.
+    `on_failure` is called if a background task fails permanently, for example because of a missing privilege. The
+    callback should exit the process so that a supervisor can restart it. A process that serves requests but does no
+    background work is worse than no process, and failing the readiness check would not restart it.
     """
     app = FastAPI(title="mesh", lifespan=lifespan)
     app.state.on_failure = on_failure
@@ -83,12 +83,12 @@ def create_app(on_failure: Callable[[], None]) -> FastAPI:
 
     @app.get("/live")
     def live() -> str:
-        """Say that the process works; this needs no database, whose outage a restart would not end."""
+        """Report liveness. This check does not use the database, because a restart would not fix a database outage."""
         return "alive"
 
     @app.get("/ready")
     async def ready(request: Request) -> Response:
-        """Say whether requests can be served; why not is for the log, since it names the database."""
+        """Report readiness. The reason for a failure is only logged, because it names the database."""
         storage: AsyncMeshStorage = request.app.state.storage
         health = await storage.health()
         if not health.ok:
@@ -96,7 +96,7 @@ def create_app(on_failure: Callable[[], None]) -> FastAPI:
         return JSONResponse({"ready": health.ok}, status.HTTP_200_OK if health.ok else _OUTAGE)
 
     @app.get("/metrics")
-    def metrics() -> Response:  # in a thread, since it asks the database for its statistics
+    def metrics() -> Response:  # This handler runs in a thread, because it queries the database for statistics.
         return Response(generate_latest(), media_type=CONTENT_TYPE_LATEST)
 
     @app.exception_handler(MeshStorageError)
@@ -105,6 +105,6 @@ def create_app(on_failure: Callable[[], None]) -> FastAPI:
         if code != _OUTAGE:
             return JSONResponse({"detail": str(error)}, code)
         logger.warning("a request failed: %s", error)
-        return JSONResponse({"detail": "not possible at the moment"}, code, {"Retry-After": "1"})
+        return JSONResponse({"detail": "the service is temporarily unavailable"}, code, {"Retry-After": "1"})
 
     return app

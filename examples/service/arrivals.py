@@ -1,4 +1,4 @@
-"""Messages on their way: the queue, what its workers do, and the service's own table of those that have arrived."""
+"""Message delivery: the queue, its handler, and an application table that records the delivered messages."""
 
 from __future__ import annotations
 
@@ -14,16 +14,16 @@ from mesh_storage.models import Base
 from service.routing import table_key
 
 QUEUE = "service.messages"
-"""All processes of the service work it off together."""
+"""The name of the queue that all processes of the service consume together."""
 
 
 class Arrival(Base):
-    """A message that was carried to its node, along the best route of that moment."""
+    """A record that a message reached its node, using the best route at the time of delivery."""
 
     __tablename__ = "service_arrivals"
 
     id: Mapped[int] = mapped_column(primary_key=True)
-    # Not unique: that a message arrives once is what its delivery promises.
+    # No unique constraint is needed, because the queue guarantees that a message arrives only once.
     message_id: Mapped[str] = mapped_column(ForeignKey("mesh_messages.id", ondelete="CASCADE"), index=True)
     hops: Mapped[int]
     latency_ms: Mapped[float]
@@ -32,17 +32,17 @@ class Arrival(Base):
 
 
 class NoRouteError(Exception):
-    """No route leads from the sender of a message to its receiver, for now."""
+    """There is currently no route from a message's sender to its receiver."""
 
 
 async def send(uow: AsyncUnitOfWork, message: Message) -> None:
-    """Queue a message; those from one node to another arrive in the order of sending."""
+    """Queue a message. Messages from one node to another arrive in the order they were sent."""
     key = table_key(message.from_node, message.to_node)
     await uow.messages.send(message, key=key, receivers=[QUEUE])
 
 
 async def carry(uow: AsyncUnitOfWork, delivery: Delivery) -> None:
-    """Let a message arrive, in the unit of work that acknowledges its delivery."""
+    """Record a message's arrival in the same unit of work that acknowledges its delivery."""
     message = delivery.message
     found = await uow.routing_table.find(table_key(message.from_node, message.to_node))
     if found is None:
@@ -54,7 +54,7 @@ async def carry(uow: AsyncUnitOfWork, delivery: Delivery) -> None:
 
 
 def dead_as_json(delivery: Delivery) -> dict[str, Any]:
-    """Return what an operator wants to know of a message that was set aside."""
+    """Return the details that an operator needs about a dead-lettered message."""
     return {
         "id": delivery.message.id,
         "from": delivery.message.from_node,

@@ -1,4 +1,4 @@
-"""What the service does on its own: carry messages, lead in its turn, and tidy up."""
+"""The service's background tasks: message delivery, leader election and maintenance."""
 
 from __future__ import annotations
 
@@ -20,42 +20,42 @@ logger = logging.getLogger("service")
 LEASE = "service.leader"
 PREFIX = "service."
 _SILENT_AFTER_S = 5.0
-_LONGEST_SILENCE_S = 86_400.0
+_MAX_SILENCE_S = 86_400.0
 _TTL = timedelta(seconds=5)
-_LOOK_EVERY_S = 0.5
+_POLL_INTERVAL_S = 0.5
 _MAINTAIN_EVERY_S = 60.0
-_PAUSE_S = 1.0
+_RETRY_DELAY_S = 1.0
 _WORKERS = 2
 _MOST_ATTEMPTS = 4
-"""A message that finds no route is tried again for some seconds; then an operator has to look at it."""
+"""A message without a route is retried for a few seconds, and is then dead-lettered for an operator to review."""
 _HANDOVER = timedelta(seconds=10)
-"""How long the message in the hands of a process that was killed waits for another one."""
+"""The delivery lease duration. If a process is killed, another process takes over its message after this time."""
 
 
 def silent_after_s(config: AsyncMirror) -> float:
-    """Return after how many seconds without a report a node has fallen silent: a setting, as it is now."""
+    """Return the current setting for how many seconds a node may go without a heartbeat before it counts as lost."""
     entry = config.get(f"{PREFIX}silent_after_s")
     value = None if entry is None else entry.value
-    if isinstance(value, (int, float)) and 0 < value <= _LONGEST_SILENCE_S:
+    if isinstance(value, (int, float)) and 0 < value <= _MAX_SILENCE_S:
         return float(value)
-    return _SILENT_AFTER_S  # also if somebody wrote something else by mistake, which must not end the service
+    return _SILENT_AFTER_S  # An invalid setting also falls back to the default, so it cannot stop the service.
 
 
 @asynccontextmanager
 async def running(*works: Coroutine[Any, Any, None], on_failure: Callable[[], None]) -> AsyncGenerator[None, None]:
-    """Let some work go on in the background of a block; if it fails for good, that is logged and `on_failure` called.
+    """Run coroutines in the background during a block. If one fails, log the error and call `on_failure`.
 
-    At the end of the block a worker finishes the message in hand.
+    When the block exits, each consumer finishes the message that it is handling.
     """
 
-    def look_at(task: asyncio.Task[None]) -> None:
+    def check_result(task: asyncio.Task[None]) -> None:
         if not task.cancelled() and (error := task.exception()) is not None:
-            logger.critical("work in the background failed for good", exc_info=error)
+            logger.critical("a background task failed permanently", exc_info=error)
             on_failure()
 
     tasks = [asyncio.create_task(work) for work in works]
     for task in tasks:
-        task.add_done_callback(look_at)
+        task.add_done_callback(check_result)
     try:
         yield
     finally:
@@ -65,50 +65,51 @@ async def running(*works: Coroutine[Any, Any, None], on_failure: Callable[[], No
 
 
 def workers(storage: AsyncMeshStorage) -> list[Coroutine[Any, Any, None]]:
-    """Return what carries the messages, together with the workers of all other processes."""
+    """Return this process's consumers, which share the queue with the consumers of all other processes."""
     return [storage.consume(QUEUE, carry, lease=_HANDOVER, max_attempts=_MOST_ATTEMPTS) for _ in range(_WORKERS)]
 
 
 async def stand_for_leader(storage: AsyncMeshStorage, name: str, config: AsyncMirror) -> None:
-    """Lead whenever no other process does."""
+    """Act as the leader whenever no other process holds the leader lease."""
     while True:
         async with storage.lease(LEASE, name.encode(), ttl=_TTL) as lease:
-            logger.info("%s leads", name)
+            logger.info("%s is now the leader", name)
             try:
                 async with asyncio.TaskGroup() as group:
                     routes = group.create_task(compute_routes(storage, lease))
                     await watch_over_nodes(storage, lease, config)
                     routes.cancel()
             except* MeshStorageError as errors:
-                logger.warning("%s no longer leads: %s", name, errors.exceptions[0])
-        await asyncio.sleep(_PAUSE_S)
+                logger.warning("%s is no longer the leader: %s", name, errors.exceptions[0])
+        await asyncio.sleep(_RETRY_DELAY_S)
 
 
 async def compute_routes(storage: AsyncMeshStorage, lease: AsyncLease) -> None:
-    """Compute the routing table anew after each change of the routes."""
+    """Recompute the routing table after each change to the routes."""
     async with storage.mirror("routes") as routes:
         while True:
-            table = await asyncio.to_thread(best_routes, routes.values())  # in a thread, for the lease is renewed here
-            async with storage.begin(lease=lease) as uow:  # refused if another leads by now
+            # Compute in a thread so that the event loop can keep renewing the lease.
+            table = await asyncio.to_thread(best_routes, routes.values())
+            async with storage.begin(lease=lease) as uow:  # This fails if another process has become the leader.
                 await uow.routing_table.replace_all(table)
             await routes.wait()
 
 
 async def watch_over_nodes(storage: AsyncMeshStorage, lease: AsyncLease, config: AsyncMirror) -> None:
-    """Open and end the alerts of the nodes, as long as this process leads."""
+    """Open and end node alerts for as long as this process is the leader."""
     while lease.held:
         async with storage.begin(lease=lease) as uow:
             await end_alerts(uow)
             lost = await uow.node_states.mark_lost(silent_after_s(config))
             await uow.repository(Alert).add_many(Alert(node_id=state.node_id) for state in lost)
-        await asyncio.sleep(_LOOK_EVERY_S)
+        await asyncio.sleep(_POLL_INTERVAL_S)
 
 
 async def maintain(storage: AsyncMeshStorage) -> None:
-    """Remove what has expired and what is no longer kept, every minute."""
+    """Delete expired data and messages older than seven days, once per minute."""
     while True:
         try:
             await storage.maintain(messages_older_than=timedelta(days=7))
-        except MeshStorageError as error:  # the next time will do
-            logger.warning("not tidied up: %s", error)
+        except MeshStorageError as error:  # The next run will catch up.
+            logger.warning("maintenance failed: %s", error)
         await asyncio.sleep(_MAINTAIN_EVERY_S)

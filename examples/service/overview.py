@@ -1,4 +1,4 @@
-"""What the page shows of the mesh: all of it but the best routes as of one moment."""
+"""Collect the data for the status page. Everything except the best routes is read from one snapshot."""
 
 from __future__ import annotations
 
@@ -13,8 +13,8 @@ from service.arrivals import Arrival
 from service.background import LEASE
 from service.routing import UP
 
-_MOST_NODES = 200
-"""More would not be seen on a page."""
+_MAX_NODES = 200
+"""The maximum number of nodes to show, because more would not be legible on the page."""
 _LAST_MESSAGES = 5
 
 
@@ -81,9 +81,9 @@ async def _delivery(uow: AsyncUnitOfWork) -> dict[str, Any]:
 
 async def _first_nodes(uow: AsyncUnitOfWork) -> list[tuple[Node, NodeState | None]]:
     found: list[tuple[Node, NodeState | None]] = []
-    async with aclosing(uow.nodes.with_state(batch_size=_MOST_NODES)) as nodes:
+    async with aclosing(uow.nodes.with_state(batch_size=_MAX_NODES)) as nodes:
         async for node in nodes:
             found.append(node)
-            if len(found) == _MOST_NODES:
+            if len(found) == _MAX_NODES:
                 break
     return found

@@ -1,4 +1,4 @@
-"""The best routes between all nodes, computed from the configured ones."""
+"""Compute the best routes between all nodes from the configured routes."""
 
 from __future__ import annotations
 
@@ -12,16 +12,16 @@ from mesh_storage import JSON, Route
 UP = "STATUS_CONNECTED"
 DOWN = "STATUS_DISCONNECTED"
 LONGEST_LATENCY_MS = 86_400_000
-"""A day. A link that is said to be slower is not used: one mistake must not stop the routing of all others."""
+"""One day. Links with a higher latency are ignored, so that one bad value cannot stop routing for all nodes."""
 
 
 def table_key(source: str, target: str) -> str:
-    """Return the key that the best route between two nodes has in the routing table."""
+    """Return the routing table key for the best route between two nodes."""
     return f"{source}>{target}"
 
 
 def best_routes(routes: Iterable[Route]) -> dict[str, JSON]:
-    """Return the routes of least latency between all nodes, as entries of the routing table."""
+    """Return the lowest-latency routes between all nodes, as routing table entries."""
     graph: Any = nx.DiGraph()
     for route in routes:
         if route.status == UP and (route.latency_ms or 0) <= LONGEST_LATENCY_MS:
@@ -37,7 +37,7 @@ def best_routes(routes: Iterable[Route]) -> dict[str, JSON]:
 
 
 def follow(table: Mapping[str, Any], source: str, target: str) -> list[str]:
-    """Return the nodes along the best route, none if the target cannot be reached."""
+    """Return the nodes along the best route, or an empty list if the target is unreachable."""
     path = [source]
     while path[-1] != target:
         entry = table.get(table_key(path[-1], target))

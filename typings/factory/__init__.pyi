@@ -1,4 +1,4 @@
-# The part of factory_boy that mesh_storage.testing uses; the package itself has no complete types.
+# Type stubs for the parts of factory_boy that mesh_storage.testing uses. The package's own type hints are incomplete.
 from collections.abc import Callable
 from typing import Any, Generic, TypeVar
 
@@ -12,7 +12,7 @@ class Factory(Generic[_T]):
     @classmethod
     def build_batch(cls, size: int, **kwargs: Any) -> list[_T]: ...
 
-# Declarations stand for the value that they make, so that an attribute has the type of its values.
+# Each declaration is typed as the value that it generates, so factory attributes have the types of their values.
 def Sequence(function: Callable[[int], _T]) -> _T: ...  # noqa: N802 - factory_boy's name
 def LazyFunction(function: Callable[[], _T]) -> _T: ...  # noqa: N802 - factory_boy's name
 def LazyAttribute(function: Callable[[Any], _T]) -> _T: ...  # noqa: N802 - factory_boy's name

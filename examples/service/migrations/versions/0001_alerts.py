@@ -1,4 +1,4 @@
-"""Alerts of nodes that fell silent."""
+"""Create the table of alerts for nodes that have missed their heartbeats."""
 
 import sqlalchemy as sa
 from alembic import op

@@ -1,4 +1,4 @@
-"""Arrivals of messages."""
+"""Create the table of message arrivals."""
 
 import sqlalchemy as sa
 from alembic import op
