@@ -25,7 +25,15 @@ ROOT = Path(__file__).parent.parent
 WIDTH = 110
 MARK = "<!-- generated from the docstrings and examples/calls.py by make generate -->"
 EXAMPLES = ("calls.py", "service/migrations/env.py")
-INTERNAL = {"fence", "maintenance"}
+INTERNAL = {
+    "Lease.fence",
+    "UnitOfWork.maintenance",
+    *(f"Manifest.{name}" for name in ("ours", "tool_major", "verify_files", "write")),
+    "backup.check_jobs",
+    "backup.checked_report",
+    "schema.ensure",
+    "schema.upgrade_server",
+}
 """Names without a leading underscore that are used only inside the library, and are omitted from the reference."""
 
 
@@ -181,7 +189,7 @@ def call(name: str, function: Any, model: str = "Model", *, needs_example: bool 
     return "\n\n".join(parts + ([f"Example:\n\n```python\n{shown}\n```"] if shown else []))
 
 
-def _ours(kind: type) -> list[type]:
+def _library_bases(kind: type) -> list[type]:
     if testing.AggregateFactory in kind.__bases__:  # Members shared by all factories are documented only once.
         return [kind]
     return [each for each in reversed(kind.__mro__) if each.__module__.startswith("mesh_storage")]
@@ -196,7 +204,7 @@ def attributes(kind: type) -> str:
     for assignment, target, text in documented([*definition.body, *(each for body in made for each in body)]):
         name = target.removeprefix("self.")
         hint = f": {ast.unparse(assignment.annotation)}" if isinstance(assignment, ast.AnnAssign) else ""
-        if not name.startswith("_") and name not in INTERNAL:
+        if not name.startswith("_") and f"{kind.__name__}.{name}" not in INTERNAL:
             shown = f"[`{name}`]({name}.md)" if kind is mesh_storage.UnitOfWork else f"`{name}{hint}`"
             lines.append(textwrap.fill(f"- {shown}: {text}", 120, subsequent_indent="  "))
     return "\n".join(lines)
@@ -204,7 +212,8 @@ def attributes(kind: type) -> str:
 
 def described(name: str, kind: type, model: str = "Model", *, needs_example: bool = False) -> list[str]:
     """Return the Markdown for a class and its members. `name` is the variable name used for its instances."""
-    members = sorted({each for owner in _ours(kind) for each in vars(owner) if each[0] != "_"} - INTERNAL)
+    public = {each for owner in _library_bases(kind) for each in vars(owner) if each[0] != "_"}
+    members = sorted(each for each in public if f"{kind.__name__}.{each}" not in INTERNAL)
     calls = {each: getattr(kind, each, None) for each in members}
     calls = {
         each: thing
@@ -223,8 +232,8 @@ def described(name: str, kind: type, model: str = "Model", *, needs_example: boo
 
 def module(package: Any) -> list[str]:
     """Return the Markdown for the public functions and classes of a package."""
-    things = {name: getattr(package, name) for name in package.__all__}
     short = package.__name__.rpartition(".")[2]
+    things = {name: getattr(package, name) for name in package.__all__ if f"{short}.{name}" not in INTERNAL}
     functions = {name: inspect.unwrap(each) for name, each in things.items()}
     return [
         f"```python\nfrom mesh_storage import {short}\n```",

@@ -35,9 +35,9 @@ TESTS = (
     "tests/schema/test_app_alembic_environment.py",
     "tests/telemetry/test_operations.py",
     "tests/ecosystem/test_third_party_tools.py",
-    "tests/embedded/test_hostile_environment.py::test_all_variables_together_have_no_say_and_stay",
-    "tests/embedded/test_hostile_environment.py::test_a_server_is_found_by_a_service_while_the_bundled_one_is_in_use",
-    "tests/postgres/test_connecting.py::test_a_frozen_host_leaves_time_for_the_next_one_and_then_comes_last",
+    "tests/embedded/test_hostile_environment.py::test_embedded_server_ignores_and_preserves_libpq_environment_variables",
+    "tests/embedded/test_hostile_environment.py::test_pgservice_connection_works_alongside_embedded_server",
+    "tests/postgres/test_connecting.py::test_connect_skips_unresponsive_host_and_tries_it_last_next_time",
 )
 
 
