@@ -20,7 +20,7 @@ from mesh_storage.util.redaction import printable
 
 _ID = re.compile(r"[a-z]+_[0-9A-Z]{26}")
 QUOTED = re.compile(r'["«»„“].*["«»“”]', re.DOTALL)
-"""Matches the value that a server message quotes, with the quotation marks of any language."""
+"""Matches a quoted value in a server error message, whatever quotation marks the server's language uses."""
 
 Committed = Literal["no", "unknown", "locally"]
 
@@ -99,13 +99,18 @@ class ConflictError(MeshStorageError):
     ) -> None:
         super().__init__(*args, sqlstate=sqlstate, constraint=constraint, retryable=retryable)
         self.actual = actual
-        """The stored version, 0 if there is no entry; None if no version was compared."""
+        """The version currently stored, or 0 if the entry does not exist. None if the conflict did not involve a
+        version."""
         self.holder = holder
-        """The current holder, if the error concerns a lease that was not acquired or was lost. None if it has no
-        holder."""
+        """The current holder of the lease, if the error is about a lease that could not be acquired or was lost.
+
+        The value is None if the lease has no holder.
+        """
         self.compared = compared
-        """Identifies the object and expected version in a version conflict. A retry that expects the same version fails
-        again."""
+        """Identifies the object and the expected version in a version conflict.
+
+        A retry that expects the same version will fail again.
+        """
 
 
 class InvalidInputError(MeshStorageError, ValueError):
@@ -231,8 +236,8 @@ _ADVICE = {
 }
 """Advice by SQLSTATE, for errors whose exception class does not make the remedy clear."""
 
-# SQLSTATE 54000 (program_limit_exceeded) is also used for oversized values. From these server functions, it means that
-# the server has stopped assigning transaction IDs to prevent wraparound.
+# SQLSTATE 54000 (program_limit_exceeded) has several causes, including oversized values. When the PostgreSQL functions
+# listed here raise 54000, the server has stopped assigning transaction IDs to prevent wraparound.
 _WRAPAROUND = {("54000", "GetNewTransactionId"), ("54000", "GetNewMultiXactId")}
 FREEZE = (
     "end old transactions, remove unused prepared transactions and replication slots, and run VACUUM in each "
@@ -243,15 +248,19 @@ _OF_KEYS, _OF_ROWS = ("23503", "23505"), ("23502", "23514")
 # These errors mean that a pooler ran a statement in a different session from the one that prepared it.
 _PREPARED_ELSEWHERE = ("26000", "42P05")
 NOT_SUPPORTED = "0A000"
-# SQLSTATE 0A000 (feature_not_supported) has many causes. From this server function, it means a changed result type.
+# SQLSTATE 0A000 (feature_not_supported) has many causes. When `RevalidateCachedQuery` raises 0A000, the result type of
+# a prepared statement has changed.
 _RESULT_TYPE_CHANGED = (NOT_SUPPORTED, "RevalidateCachedQuery")
 LOCK_NOT_AVAILABLE = "55P03"
 IN_FAILED_TRANSACTION = "25P02"
 INTERNAL_ERROR = "XX000"
-"""The SQLSTATE of errors that have no specific code. A COMMIT that fails with it may still have succeeded, because
-Citus uses this code when a worker does not respond."""
-# These Citus functions raise XX000 when a table or shard was distributed, moved or split after a statement was planned,
-# or when a worker failed. Most other XX000 errors would recur on a retry.
+"""The SQLSTATE of errors that have no specific code.
+
+A COMMIT that fails with XX000 may still have succeeded, because Citus reports XX000 when a worker does not respond.
+"""
+# The Citus functions in `_SHARDS_CHANGED` raise XX000 if a table or shard was distributed, moved or split after a
+# statement was planned. The functions in `_WORKER_FAILED` raise XX000 if a worker failed. Most other XX000 errors would
+# recur on a retry.
 _SHARDS_CHANGED = ("GetCitusTableCacheEntry", "LookupShardRelationFromCatalog")
 _WORKER_FAILED = (
     "CheckRemoteTransactionsHealth",
@@ -307,13 +316,14 @@ def waited_for(error: Exception, tables: Iterable[str] = ()) -> str:
 def connection_refused(error: Exception) -> tuple[MeshStorageError, Exception | None]:
     """Return the mesh_storage exception for a failed connection attempt, and the cause to chain to it.
 
-    psycopg's error references the half-open connection, which contains the password. A copy of the error does not.
-    Raise the result outside the `except` block, so that the original error does not become its context.
+    psycopg's original error references the half-open connection, which contains the password. The returned cause is
+    therefore a copy of the error, without that reference. Raise the result outside the `except` block, so that the
+    original error does not become its context.
     """
     original = error.orig if isinstance(error, sqlalchemy.exc.DBAPIError) else error
     for each in (error, original):
-        # The frames hold the half-open connection in a reference cycle, which would keep its socket open until the next
-        # garbage collection.
+        # Clear the traceback frames, which hold the half-open connection in a reference cycle. The connection's socket
+        # would otherwise stay open until the next garbage collection.
         traceback.clear_frames(each.__traceback__ if each else None)
     return translate(error), copy.copy(original) if isinstance(original, psycopg.Error) else None
 
@@ -367,9 +377,11 @@ def _reported(error: psycopg.Error) -> str | None:
 
 
 def _describe_key(error: psycopg.Error) -> str | None:
-    """Return the attributes of a duplicate or missing key, or the key of a rejected row, from the error's detail.
+    """Describe the key that caused a constraint violation, using the error's DETAIL field.
 
-    Only the value of a library column is quoted. The value of an application column may be a secret.
+    For a duplicate or missing key, the description names the key's attributes. For a rejected row, the description is
+    the row's key. Values are included only for library columns, because the value of an application column may be a
+    secret.
     """
     from mesh_storage.models.base import attribute_of, is_library_table
 
@@ -380,7 +392,8 @@ def _describe_key(error: psycopg.Error) -> str | None:
         error.sqlstate in _OF_ROWS and is_library_table(table) and (row := re.search(r"\(([^,]+),", detail))
     ):  # In a library table, the first column is the key.
         return repr(row[1])
-    # If a referenced row is deleted, the detail has that row's columns, but `table` is the referencing table.
+    # When deleting a referenced row fails, the DETAIL field lists the columns of the referenced table, but `table`
+    # names the referencing table.
     is_about_table = error.sqlstate == _OF_KEYS[1] or (error.sqlstate == _OF_KEYS[0] and is_library_table(table))
     if is_about_table and (key := re.match(r"[^(]*\(([^()]+)\)=\((.*)\)", detail, re.DOTALL)):
         columns = [column.strip('"') for column in key[1].split(", ")]
@@ -390,7 +403,10 @@ def _describe_key(error: psycopg.Error) -> str | None:
 
 
 def _field(error: psycopg.Error) -> str | None:
-    """Return the rejected attribute, by column name or check constraint name (`{table}_{column}_check`)."""
+    """Return the name of the attribute that the server rejected.
+
+    The name is derived from the error's column name, or from a check constraint named `{table}_{column}_check`.
+    """
     from mesh_storage.models.base import attribute_of
 
     (table, constraint), column = _named(error), error.diag.column_name
@@ -399,7 +415,10 @@ def _field(error: psycopg.Error) -> str | None:
 
 
 def _named(error: psycopg.Error) -> tuple[str | None, str | None]:
-    """Return the error's table and constraint names, without any Citus shard ID suffix on a mapped table."""
+    """Return the table name and the constraint name from a server error.
+
+    If the table is a Citus shard of a mapped table, the shard ID suffix is removed from both names.
+    """
     from mesh_storage.models.base import Base
 
     table, constraint = error.diag.table_name, error.diag.constraint_name

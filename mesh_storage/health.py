@@ -12,7 +12,10 @@ from mesh_storage.postgres.statement import Statement
 from mesh_storage.schema.repairing import BROKEN
 
 TIMEOUT_S = 1.5
-"""The health check timeout in seconds. With the grace period for an unresponsive server, a check takes at most 2 s."""
+"""The timeout of a health check, in seconds.
+
+Including the grace period for an unresponsive server, a health check takes at most 2 s.
+"""
 
 _WRAPAROUND_WARNING = 37_000_000
 """PostgreSQL logs warnings when this many transaction IDs remain (see "Preventing Transaction ID Wraparound Failures").
@@ -43,11 +46,15 @@ FACTS = Statement(
         {_CHANGED}
     """,  # noqa: S608 - no user input
 )
-"""Returns whether the server is read-only, whether Citus is installed, and the values for `transactions_left`, `broken`
-and `changed_collations`."""
+"""Query for the server's status.
+
+The query returns whether the server is read-only and whether Citus is installed. It also returns the values for the
+`Health` fields `transactions_left`, `broken` and `changed_collations`.
+"""
 ROOM = Statement("SELECT pg_export_snapshot()")
-"""Fails if the server's disk is full, because it writes a small temporary file."""
-# The argument is evaluated first, so `set_config` sets the worker connection timeout before the call connects.
+"""A query that writes a small temporary file, and therefore fails if the server's disk is full."""
+# `set_config` is called inside the argument of `run_command_on_workers`, so the connection timeout is set before Citus
+# connects to the workers.
 WORKERS = Statement(
     """
     SELECT concat(nodename, ':', nodeport) FROM run_command_on_workers(
@@ -111,22 +118,29 @@ class Health:
     """
 
     transactions_left: int | None = None
-    """The number of write transactions left before the server refuses writes to prevent wraparound, or None if not
-    connected. At 37,000,000 or fewer, both PostgreSQL and `advice` warn about it."""
+    """The number of write transactions left before the server refuses writes to prevent transaction ID wraparound.
+
+    The value is None if the health check could not connect. When 37,000,000 or fewer are left, PostgreSQL logs warnings
+    and `advice` includes a warning.
+    """
     broken: tuple[str, ...] = ()
-    """The missing or disabled database objects that row versions, delivery order and the change log depend on, such as
-    `trigger mesh_state_log on mesh_state`. Run `mesh-storage repair` to restore them."""
+    """The required database objects that are missing or disabled, such as `trigger mesh_state_log on mesh_state`.
+
+    Row versions, delivery order and the change log depend on these objects. Run `mesh-storage repair` to restore the
+    objects.
+    """
     oldest_release: str | None = None
-    """The `head` of the oldest release that is compatible with the database schema, or None if unknown."""
+    """The head revision of the oldest library release that can use the current schema, or None if unknown."""
     changed_collations: tuple[str, ...] = ()
     """The collations whose version has changed since indexes were built with them, such as `DATABASE mesh`. The
     affected indexes may miss existing rows and allow duplicates."""
 
     @property
     def advice(self) -> tuple[str, ...]:
-        """Actions for an operator, with reasons, for a full disk, wraparound, broken objects or changed collations.
+        """Messages that tell an operator which problems were found and how to fix them.
 
-        These problems may not have caused a failure yet, so `ok` can be True even if there is advice.
+        The messages cover a full disk, transaction ID wraparound, missing or disabled database objects, and changed
+        collations. These problems may not have caused a failure yet, so `ok` can be True even if there is advice.
         """
         advice: list[str] = []
         if self.error is not None and self.error.sqlstate == DISK_FULL:

@@ -1,7 +1,8 @@
 """Keep pickles compatible between releases, although the pickled classes have moved to other modules.
 
 A pickle names each class by its module. Pickles of earlier releases name modules under `mesh_storage.statements`, which
-no longer exists, so this module provides stand-ins for them. New pickles use only paths that earlier releases can load.
+no longer exists, so this module registers placeholder modules under the old names. New pickles use only paths that
+earlier releases can load.
 """
 
 from __future__ import annotations
@@ -25,13 +26,16 @@ _FORMER_MODULES = {
     "pages": ("tables.pagination", "Page"),
     "removal": ("retention_sql", "Maintained"),
 }
-"""For each former module, the current module and the classes that pickles may name."""
+"""Maps each removed module to its replacement and to the class names that old pickles may refer to."""
 SOURCE_MODULES: dict[type, str] = {}
 """The module that defines each class whose `__module__` was replaced by `pickled_in`."""
 
 
 def register_former_modules() -> None:
-    """Make the former modules importable. Each stand-in imports the current module only when a class is looked up."""
+    """Make the removed modules importable as placeholders.
+
+    A placeholder imports the replacement module only when one of its classes is accessed.
+    """
     package = sys.modules[FORMER_PACKAGE] = ModuleType(FORMER_PACKAGE)
     package.__path__ = []
     for name, (current, *classes) in _FORMER_MODULES.items():
@@ -41,10 +45,11 @@ def register_former_modules() -> None:
 
 
 def pickled_in(module: str = "mesh_storage") -> Callable[[C], C]:
-    """Return a class decorator that makes pickles name the class in `module`.
+    """Return a class decorator that sets `__module__`, so that pickles refer to the class through `module`.
 
     The class must not use postponed annotations, because libraries such as pydantic would resolve them in `module`.
-    `inspect.getsource` cannot find such a class; `SOURCE_MODULES` has the module that defines it.
+    `inspect.getsource` cannot find a decorated class. `SOURCE_MODULES` records the module that really defines the
+    class.
     """
 
     def decorate(cls: C) -> C:

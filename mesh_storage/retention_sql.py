@@ -47,9 +47,9 @@ def _expired(model: type[Base]) -> str:
     """
 
 
-# Change log entries are deleted oldest transaction first, up to the first transaction that must be retained, and only
-# for transactions that no snapshot can still see as running. The epoch row is locked first, so that only one process at
-# a time deletes entries.
+# Change log entries are deleted in transaction ID order, oldest first. Deletion stops at the first transaction whose
+# entries must be retained. Entries are deleted only for transactions that are older than every running transaction. The
+# row in `mesh_changes_epoch` is locked first, so that only one process at a time deletes entries.
 OUTDATED = Statement(
     f"""
     WITH states AS ({_expired(StateEntry)}), settings AS ({_expired(ConfigEntry)}),
@@ -78,5 +78,9 @@ OUTDATED = Statement(
         ({DISTRIBUTED})
     """,
 )
-"""Deletes expired entries and old change log entries. Returns both counts and whether the database is distributed."""
+"""Statement that deletes expired state and configuration entries, and old change log entries.
+
+The statement returns the number of expired entries, the number of deleted change log entries, and whether the database
+is distributed.
+"""
 MESSAGES = purge("timestamp < floor(extract(epoch FROM now() - :older_than))::bigint")

@@ -1,7 +1,7 @@
 """Track database changes in each process, to decide whether a cache entry is still valid.
 
-A process trusts only the change information that it has read from the database itself. If Redis is flushed, restarts
-with old data or loses writes, reads may therefore be slower, but they are never wrong.
+Each process reads the list of changes directly from the database, not from Redis. Reads therefore stay correct even if
+Redis is flushed, restarts with old data or loses writes, although they may be slower.
 """
 
 from __future__ import annotations
@@ -18,7 +18,10 @@ _MAX_KEYS = 100_000
 
 
 class CachedRead(NamedTuple):
-    """A cacheable read: either a lookup by key, or a listing, which is invalidated by any change to its table."""
+    """A read whose result can be cached: either a lookup by key or a listing.
+
+    A cached listing is invalidated by any change to its table.
+    """
 
     aggregate: str
     call: str
@@ -31,13 +34,13 @@ class CachedRead(NamedTuple):
 
 
 class _Lookup(NamedTuple):
-    """The time of one query for changes."""
+    """The time at which the database was checked for changes."""
 
     asked: float
     clock: datetime
-    """The database's current time, read at `asked` or slightly later."""
+    """The database's clock, read at the client time `asked` or slightly later."""
     commit: object
-    """The storage's most recent commit before the query."""
+    """Identifies the most recent commit made through this storage before the check for changes."""
 
 
 class ChangeTracker:
@@ -50,31 +53,38 @@ class ChangeTracker:
         self._latest = _Lookup(float("-inf"), datetime.max.replace(tzinfo=UTC), None)
         self._snapshot: str | None = None
         self.moment = SnapshotPosition("", 0)
-        """The snapshot position up to which all changes are known."""
+        """The position of the latest database snapshot whose changes the tracker has seen."""
         self._begin(self.moment)
 
     @property
     def since(self) -> tuple[str, str | None]:
-        """The history identifier and the snapshot from which the next query for changes starts."""
+        """The starting point of the next query for changes, as a history ID and a `pg_snapshot` string."""
         with self._lock:
             return self.moment.history, self._snapshot
 
     def is_current(self, commit: object, within: float) -> bool:
-        """Return whether the last database check was at most `within` seconds ago and after the latest commit."""
+        """Return whether the tracker is up to date.
+
+        The last check for changes must be at most `within` seconds old, and must have run after the storage's latest
+        commit.
+        """
         latest = self._latest
         return latest.commit is commit and now() - latest.asked <= within
 
     def distrust(self) -> None:
-        """Distrust all cache entries until the database is checked again, because a read has bypassed this tracker."""
+        """Treat all cache entries as possibly stale until the next check for changes.
+
+        This method is called when a read has bypassed the tracker.
+        """
         with self._lock:
             self._latest = self._latest._replace(commit=None)
 
     def update(self, changed: ChangedKeys, asked: float, commit: object) -> SnapshotPosition:
         """Apply the result of a query for changes, and return its snapshot position.
 
-        `asked` is the `now()` time of the query, and `commit` is the storage's latest commit at that time. Results may
-        arrive out of order. This is safe because each result covers all changes since a position that the tracker
-        already knew.
+        `asked` is the client time of the query, from `now()`. `commit` identifies the storage's latest commit at that
+        time. Query results may safely arrive out of order, because each result lists all changes since a snapshot that
+        the tracker had already seen.
         """
         moment = changed.moment
         with self._lock:
@@ -95,7 +105,7 @@ class ChangeTracker:
         return moment
 
     def is_still_true(self, read: CachedRead, moment: SnapshotPosition) -> bool:
-        """Return whether a result read at the given snapshot position is still valid at the tracker's position."""
+        """Return whether a result that was read at the snapshot `moment` is unaffected by all known changes."""
         with self._lock:
             if read.key is None:
                 changed = self._tables.get(read.aggregate, 0)
@@ -107,11 +117,12 @@ class ChangeTracker:
     def seconds_until(self, expires_at: datetime) -> float:
         """Return a lower bound on the number of seconds until `expires_at`, according to the database's clock."""
         latest = self._latest
-        # Measure elapsed time from before the query, so that the estimated time is never behind the database's clock.
+        # Measure the elapsed time from the start of the query, so that the estimate of the database's clock is never
+        # too early.
         return (expires_at - latest.clock).total_seconds() - (now() - latest.asked)
 
     def _begin(self, moment: SnapshotPosition) -> None:
-        """Invalidate everything that was read before the given position, because earlier changes are unknown."""
+        """Invalidate all results that were read before the given snapshot, because the earlier changes are unknown."""
         self.moment = moment
         self._floor = self._next_floor = moment.number
         self._next_floor_at = now() + self._kept
@@ -119,7 +130,7 @@ class ChangeTracker:
         self._tables: dict[str, int] = {}
 
     def _forget(self) -> None:
-        """Invalidate old reads, so that old changes no longer need to be remembered."""
+        """Discard old change records, and invalidate the cached results that were read before those changes."""
         if len(self._keys) > _MAX_KEYS:
             self._begin(self.moment)
         elif now() >= self._next_floor_at:

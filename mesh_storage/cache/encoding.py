@@ -21,7 +21,9 @@ from mesh_storage.tables.row_loader import M
 from mesh_storage.tables.sql import TableStatements
 
 LAYOUT = hashlib.md5(repr([kind.names for kind in AGGREGATES.values()]).encode(), usedforsecurity=False).hexdigest()[:8]
-"""A hash of the models' attribute names, so that library versions with different attributes do not share cache entries.
+"""A hash of the models' attribute names.
+
+The hash prevents library versions with different attributes from sharing cache entries.
 """
 
 

@@ -2,11 +2,11 @@
 
 A snapshot's position is the number of transactions that had finished when it was taken. Within one history, a later
 snapshot sees everything that an earlier snapshot sees (PostgreSQL source, access/transam/README, "Interlocking
-Transaction Begin, Transaction End, and Snapshots"). Positions therefore order snapshots, and two snapshots with the
-same position see the same data. Every commit increases the position.
+Transaction Begin, Transaction End, and Snapshots"). Snapshots can therefore be ordered by position, and two snapshots
+with the same position see the same data. Every commit increases the position of later snapshots.
 
-A history is a period in which positions are comparable. A new history starts after a restore, copy, failover, server
-start or crash recovery, because transaction IDs may then be reused.
+In this module, a "history" is a period during which snapshot positions can be compared. A new history starts after a
+restore, copy, failover, server start or crash recovery, because transaction IDs may then be reused.
 """
 
 from __future__ import annotations
@@ -25,13 +25,13 @@ _MAX_CHANGES = 10_000
 """Maximum number of changes to read. If there are more changes, all keys are treated as changed."""
 
 _AGGREGATES = {EXPIRY[table]: WATCHED[table][0] for table in EXPIRY}
-"""Maps the change log's name for an expiry-only change to the name of the affected repository."""
+"""Maps the name under which the change log records expiry time changes to the name of the affected repository."""
 # Application tables are never cached, so their changes are excluded and do not count toward the limit.
 _CACHED = " OR ".join(f"aggregate = '{name}'" for name in (*AGGREGATES, *_AGGREGATES))
 
 
 class SnapshotPosition(NamedTuple):
-    """The position of a snapshot in the history of a database."""
+    """Identifies a database snapshot by its history ID and the number of transactions that had finished."""
 
     history: str
     number: int
@@ -72,11 +72,17 @@ CHANGED_KEYS = Statement(
     SELECT moment.*, log.aggregate, log.key FROM moment LEFT JOIN log ON true
     """,
 )
-"""Query for the changes since `:snapshot`. If `:snapshot` is NULL, the query returns only the current position."""
+"""Query for the keys that have changed since `:snapshot`.
+
+If `:snapshot` is NULL, the query returns information about the current snapshot but no keys.
+"""
 
 
 def read_changes(rows: Sequence[Row], since: str | None) -> ChangedKeys:
-    """Build `ChangedKeys` from the result of `CHANGED_KEYS`. `since` is the earlier snapshot's history, if any."""
+    """Build `ChangedKeys` from the result of the `CHANGED_KEYS` query.
+
+    `since` is the history ID of the earlier snapshot, or None if there is no earlier snapshot.
+    """
     history, number, snapshot, now, kept, *_ = rows[0]
     if history is None:
         raise ConfigurationError(

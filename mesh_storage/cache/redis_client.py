@@ -50,7 +50,7 @@ def connect_async(url: str, node: Address | None = None) -> Any:
 class _Timed:
     """An asyncio Redis client with one timeout per command.
 
-    Up to Python 3.11, redis-py's timeouts create a task per step.
+    On Python 3.11 and earlier, redis-py's own timeouts create an asyncio task for each step of a command.
     """
 
     def __init__(self, client: Any) -> None:
@@ -99,7 +99,8 @@ def _new_client(client_class: Any, retry_class: Any, url: str, node: Address | N
             retry=retry_class(NoBackoff(), 0),  # The default retry policy waits for seconds between attempts.
             socket_timeout=_TIMEOUT_S,
             socket_connect_timeout=_TIMEOUT_S,
-            protocol=2,  # With protocol 3, Redis can announce maintenance, and redis-py then waits for 10 s.
+            # Use RESP2. With RESP3, Redis can send maintenance notifications, after which redis-py waits for 10 s.
+            protocol=2,
         )
         # redis-py checks most parameters only when it connects, so create a connection object now to detect errors
         # early.
@@ -107,7 +108,8 @@ def _new_client(client_class: Any, retry_class: Any, url: str, node: Address | N
         client.connection_pool.connection_class(**arguments)
         _check_timeouts(arguments)
     except (ValueError, TypeError, AttributeError, RedisError) as error:
-        # A query string that contains "@" may be the tail of an unencoded password, so do not quote it.
+        # A query string that contains "@" may be the end of a password that was not percent-encoded, so do not quote it
+        # in the error.
         names = [] if "@" in query else [name for name in names if f"'{name}'" in str(error)]
         problem = f"has an unsupported or invalid parameter: {names[0]}" if names else "is not accepted by redis-py"
     else:

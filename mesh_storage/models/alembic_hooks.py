@@ -1,8 +1,9 @@
-"""Hooks that apply to every Alembic environment, including an application's, once the models are imported.
+"""Alembic hooks that are installed when the models are imported.
 
-Autogenerate ignores database objects that belong to the library or to a PostgreSQL extension. Only one thread at a time
-may be inside an Alembic environment. Alembic's `context` and `op` are global to the process, so one thread could
-otherwise modify another thread's database.
+The hooks apply to every Alembic environment, including the application's own. They make autogenerate ignore database
+objects that belong to the library or to a PostgreSQL extension. Only one thread at a time may be inside an Alembic
+environment. Alembic's `context` and `op` are global to the process, so one thread could otherwise modify another
+thread's database.
 """
 
 from __future__ import annotations
@@ -22,7 +23,10 @@ from mesh_storage.models.inspection import LIBRARY_OBJECTS
 from mesh_storage.models.table_names import GO_TABLES, TABLES
 
 LIBRARY_ENVIRONMENT = "compares_mesh_storage"
-"""The `context.configure` option that the library's Alembic environment sets to include the library tables."""
+"""The name of the `context.configure` option that makes autogenerate compare the library's tables.
+
+The library's own Alembic environment sets this option.
+"""
 _ENVIRONMENT_LOCK = threading.RLock()
 # This query finds the library's relations and functions by name, the triggers that call those functions, and all
 # relations that belong to extensions.
@@ -46,7 +50,10 @@ _IGNORED_OBJECTS = """
 
 
 def follow_alembic() -> None:
-    """Register the hooks now if Alembic is imported, or else at the first connection checkout after it is imported."""
+    """Register the Alembic hooks.
+
+    If Alembic has not been imported yet, the hooks are registered at the first connection checkout after its import.
+    """
     if not _try_to_register():
         event.listen(Pool, "checkout", _try_to_register)
 
@@ -79,15 +86,15 @@ def register() -> None:
 def nested_in(environment: Any) -> Generator[None]:
     """Allow the block to run another Alembic command, and then restore `environment` as the active environment.
 
-    No other thread can enter an environment in the meantime. Such a thread could end up waiting for a migration lock
-    that the current thread holds.
+    No other thread can enter an Alembic environment while the block runs. Another thread could otherwise end up waiting
+    for a migration lock that the current thread holds.
     """
     with _ENVIRONMENT_LOCK:
         try:
             yield
         finally:
             environment.__enter__()
-            _ENVIRONMENT_LOCK.release()  # The call above acquired the lock a second time.
+            _ENVIRONMENT_LOCK.release()  # Release the extra lock acquisition made by `environment.__enter__()`.
 
 
 def _serialize_environments(alembic: Any) -> None:
@@ -103,7 +110,8 @@ def _serialize_environments(alembic: Any) -> None:
         try:
             leave(context, *arguments)
         finally:
-            with suppress(RuntimeError):  # The environment that imported this module was entered without the lock.
+            # The lock is not held if the Alembic environment was entered before this module was imported.
+            with suppress(RuntimeError):
                 lock.release()
 
     environment.__enter__, environment.__exit__ = wait_and_enter, exit_and_unlock
@@ -128,7 +136,8 @@ def _filter(connection: Any) -> Callable[..., bool]:
     def include(item: Any, name: str, kind: str, reflected: bool, compare_to: object) -> bool:  # noqa: FBT001 - Alembic's signature
         table = item if kind == "table" else getattr(item, "table", None)
         if getattr(table, "name", None) in extended and getattr(table, "schema", None) is None:
-            # For an extended library table, compare only the objects that the application's subclasses added.
+            # The application's subclasses have extended this library table, so compare only the objects that the
+            # subclasses added.
             return compare_to is not None if kind == "table" else not reflected and item not in LIBRARY_OBJECTS
         if kind == "table" and not reflected:
             exists = (default, name) in ignored

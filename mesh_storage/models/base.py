@@ -37,11 +37,14 @@ NAMING_CONVENTION = {
 _BASE32 = "0123456789ABCDEFGHJKMNPQRSTVWXYZ"
 
 WRITTEN = "_written"
-"""The slot in which a constructed object records the `UndoLog` that stored it. Loaded objects leave it unset."""
-UNDONE = "_undone"
-"""The slot in which an object records the version assigned by a rolled-back update.
+"""The name of the slot that refers to the `UndoLog` of the transaction that inserted the object.
 
-If the outcome of the commit was unknown, the row may have that version after all.
+The slot is not set on objects that were loaded from the database.
+"""
+UNDONE = "_undone"
+"""The name of the slot that holds the row version assigned by an update that was rolled back.
+
+If the outcome of the commit was unknown, the update may have been committed, and the row may have that version.
 """
 
 
@@ -51,14 +54,17 @@ class _Unwritten:
     in_effect = False
 
     def __reduce__(self) -> str:
-        return "_NEVER"  # Pickles from all releases refer to this object by this name.
+        return "_NEVER"  # Pickles from all releases refer to this singleton as `_NEVER`.
 
 
 UNWRITTEN = _NEVER = _Unwritten()
 
 
 def is_new(entity: Base) -> bool:
-    """Return whether an object was constructed by the application and is not stored, or its insert was rolled back."""
+    """Return whether an object was constructed by the application and is not stored yet.
+
+    An object whose insert was rolled back also counts as new.
+    """
     written = getattr(entity, WRITTEN, None)
     return written is not None and not written.in_effect
 
@@ -179,7 +185,7 @@ def new_ids(prefix: str, count: int) -> list[str]:
     """
     from ulid import ULID
 
-    # The top random bit is zero, to leave room for incrementing.
+    # The highest random bit is zero, so that incrementing the ULID cannot overflow into the timestamp.
     first = ULID().milliseconds + 1 << 80 | secrets.randbits(79)
     endings = [high + low for high in _BASE32 for low in _BASE32]
     blocks = range(first >> 10, (first >> 10) + count // len(endings) + 1)
@@ -192,7 +198,7 @@ def attribute_of(table: str, column: str) -> str | None:
     mappers = [mapper for each in {Base.registry, *REGISTRIES} for mapper in each.mappers]
     for mapper in sorted(mappers, key=lambda each: len(each.class_.__mro__)):  # Check base classes first.
         model: type[Base] = mapper.class_
-        if getattr(mapper.local_table, "name", None) == table:  # A mapped join has no name.
+        if getattr(mapper.local_table, "name", None) == table:  # A model that is mapped to a join has no table name.
             for each, name in zip(columns_of(model), attribute_names(model), strict=True):
                 if each.name == column:
                     return f"{model.__name__}.{name}"

@@ -1,6 +1,7 @@
-"""A fast constructor for library models, which defers SQLAlchemy's instance state unless event listeners exist.
+"""A fast constructor for library models, which creates SQLAlchemy's instance state lazily.
 
-With SQLAlchemy's standard constructor, storing 1,000 new messages uses 3.5 times as much CPU.
+The instance state is created immediately if event listeners are registered. With SQLAlchemy's standard constructor,
+storing 1,000 new messages uses 3.5 times as much CPU.
 """
 
 from __future__ import annotations
@@ -38,7 +39,10 @@ def quick_constructor(model: Any) -> Callable[..., None]:
 
 
 def _check_names(model: type[Entity], values: Mapping[str, Any]) -> None:
-    """Raise `TypeError` for unmapped attribute names. Application backrefs count once the mappers are configured."""
+    """Raise `TypeError` if a constructor argument is not a mapped attribute.
+
+    Backrefs from application models are accepted after the mappers have been configured.
+    """
     unknown = values.keys() - inspect(model).all_orm_descriptors.keys() - set(map(public_name, deferred_names(model)))
     if unknown:
         raise TypeError(f"{model.__name__} has no attribute {', '.join(sorted(unknown))}")

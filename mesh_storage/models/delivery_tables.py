@@ -8,9 +8,9 @@ from mesh_storage.models.base import Base
 from mesh_storage.models.column_types import NOT_REFLECTED, not_empty
 
 _CLAIMABLE = "state IN ('queued', 'leased')"
-# Indexes for queries over many deliveries use this collated expression, so that statements on a few specific deliveries
-# cannot use them. Without good statistics, the planner would consider such an index as cheap as the primary key and
-# scan all leased deliveries.
+# The indexes that serve queries over many deliveries are built on this expression instead of the plain `state` column.
+# The COLLATE clause keeps statements on a few specific deliveries from using those indexes. Without good statistics,
+# the planner would consider such an index as cheap as the primary key, and would scan all leased deliveries.
 STATE_OF_LISTS = 'state COLLATE "C"'
 
 DELIVERIES: Table[Any] = Table(
@@ -19,7 +19,7 @@ DELIVERIES: Table[Any] = Table(
     Column("message_id", Text, primary_key=True),
     Column("receiver", Text, primary_key=True),
     Column("seq", BigInteger, Identity(), nullable=False),
-    # A "waiting" delivery is blocked by an earlier delivery with the same key.
+    # A delivery in the state `waiting` is blocked by an earlier delivery with the same key.
     Column("state", Text, nullable=False, server_default="queued"),
     Column("available_at", DateTime(timezone=True), nullable=False),
     Column("attempts", BigInteger, nullable=False, server_default=text("0")),
@@ -55,7 +55,7 @@ OUTCOMES: Table[Any] = Table(
     Column("message_id", Text, primary_key=True),
     Column("receiver", Text, primary_key=True),
     Column("state", Text, nullable=False),
-    # The claim's token is stored so that a repeated acknowledgment succeeds.
+    # The token of the claim is stored, so that acknowledging the same delivery a second time succeeds.
     Column("token", BigInteger, nullable=False),
     Column("settled_at", DateTime(timezone=True), nullable=False),
     Column("result", LargeBinary),

@@ -16,8 +16,8 @@ def hide_deferred(model: type[Entity]) -> None:
     names = deferred_names(model)
 
     def uncover(_: object, subclass: type[Entity]) -> None:
-        # SQLAlchemy does not inherit an attribute that is shadowed by a descriptor, and would map its column as
-        # non-deferred.
+        # Remove the descriptors before a subclass is mapped. SQLAlchemy does not inherit an attribute that a descriptor
+        # shadows, and would map the attribute's column as non-deferred.
         for name in names:
             type.__setattr__(subclass, name, getattr(model, name))
 
@@ -59,7 +59,10 @@ WITHHELD = "withheld"
 
 
 class StandIn(str):
-    """A placeholder string for a withheld value. When given the placeholder, a repository stores the real value."""
+    """A placeholder string that is shown instead of a hidden value.
+
+    If the placeholder is passed to a repository, the repository stores the hidden value.
+    """
 
     __slots__ = ("hidden_value",)
     hidden_value: object
@@ -71,8 +74,8 @@ class StandIn(str):
 class Withheld(Unlisted):
     """Descriptor that hides a deferred attribute from code that reads all mapped attributes, such as serializers.
 
-    The real value is available under a different attribute name. Writes through this descriptor are ignored. Otherwise,
-    a form would erase the value that it could not display, or a copy would lose the value.
+    The real value is available under a different attribute name. Writes through this descriptor are ignored. If writes
+    were applied, submitting a form would erase the hidden value, and copying an object would lose the value.
     """
 
     def __get__(self, entity: Entity | None, owner: type[Entity]) -> Any:
@@ -88,7 +91,7 @@ class Withheld(Unlisted):
 
 
 def differ_unlisted(stored: Base, entity: Base) -> bool:
-    """Return whether the stored row differs from the object as it was read only in deferred attributes.
+    """Return whether only deferred attributes have changed in the database since the object was read.
 
     Updates do not write deferred attributes.
     """

@@ -15,7 +15,10 @@ if TYPE_CHECKING:
 LIBRARY_OBJECTS: set[Any] = set()
 """The columns, indexes and constraints that the library defines, excluding any added by application subclasses."""
 REGISTRIES = WeakSet[registry]()
-"""The registries of all models that have been used with a repository, for finding attribute names in errors."""
+"""The SQLAlchemy registries of all models that have been used with a repository.
+
+The registries are searched for attribute names when an error message is built.
+"""
 
 
 def table_of(model: type[Base]) -> Table[Any]:
@@ -68,7 +71,10 @@ def deferred_names(model: type[Base]) -> frozenset[str]:
 
 
 def public_name(name: str) -> str:
-    """Return an attribute's public name, without the `withheld_` prefix. Serializers see only the mapped name."""
+    """Return an attribute's public name, which is the mapped name without the `withheld_` prefix.
+
+    Serializers see only the mapped name.
+    """
     return name.removeprefix("withheld_")
 
 

@@ -38,10 +38,10 @@ HARD_STATE: Table[Any] = Table(
     CheckConstraint("snapshot_index BETWEEN 0 AND last_index", name="snapshot_index"),
     CheckConstraint("commit_index = 0 OR snapshot_index <= commit_index", name="compacted"),
 )
-"""The Raft state of each group. The row with the highest version is current, and the group's first row never changes.
+"""The Raft state of each group, which is the group's row with the highest version.
 
-The version is part of the primary key, so the current row is found quickly even while a long transaction prevents old
-rows from being vacuumed.
+The first row of each group never changes. The version is part of the primary key, so the current row is found quickly
+even while a long transaction prevents old rows from being vacuumed.
 """
 ENTRIES: Table[Any] = Table(
     "mesh_consensus_entries",

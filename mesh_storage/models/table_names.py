@@ -24,11 +24,14 @@ SINCE: Mapping[str, str] = {
 LOG = "mesh_changes"
 EPOCH = "mesh_changes_epoch"
 REVISION_TABLE = "mesh_revision"
-"""The library's Alembic version table. It avoids the default name, which the application's migrations may use."""
-VERSION_TABLE = "mesh_alembic_version"
-"""The table that records the head revision of the oldest release that is compatible with the schema.
+"""The library's Alembic version table.
 
-Up to revision 0014, this table was the Alembic version table.
+The table does not use Alembic's default name, because the application's own migrations may use that name.
+"""
+VERSION_TABLE = "mesh_alembic_version"
+"""The table that identifies the oldest library release that is compatible with the current schema.
+
+The release is identified by its head revision. Up to revision 0014, this table was the Alembic version table.
 """
 FORMER_VERSION_TABLE = "alembic_version"
 """The name of the Alembic version table up to revision 0009."""

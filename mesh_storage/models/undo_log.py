@@ -22,7 +22,7 @@ class UndoLog:
         self.in_effect = True
         """Whether the writes are still in effect, meaning that they have not been rolled back."""
         self.states: list[ref[InstanceState[Any]]] = []
-        """The instance states of new objects that these writes have marked as persistent."""
+        """The instance states of the newly inserted objects, which become transient again on rollback."""
         self.inner: list[UndoLog] = []
         self.before: list[Callable[[], None]] = []
         """Callbacks that restore the objects, in the order of the writes."""
@@ -33,7 +33,11 @@ class UndoLog:
 
     @property
     def latest(self) -> UndoLog:
-        """The undo log for new writes: the log of the latest session savepoint that has not been rolled back."""
+        """The undo log in which new writes are recorded.
+
+        Each session savepoint starts a nested undo log. The most recent nested log is used, unless its savepoint has
+        been rolled back.
+        """
         return self if self._since is None or not self._since.in_effect else self._since.latest
 
     def split(self) -> UndoLog:
@@ -75,9 +79,10 @@ class UndoLog:
 def mark_written(
     entity: Any, writes: UndoLog, generated: Iterable[str], before: Mapping[str, Any] | None = None
 ) -> None:
-    """Mark an object as stored, so that a session does not insert it again, unless `writes` is rolled back.
+    """Mark an object as stored, so that a session does not insert it again.
 
-    On rollback, the object also loses its `generated` attributes and gets back the values in `before`.
+    If the undo log `writes` is rolled back, the object becomes new again. The rollback also removes the attributes
+    named in `generated` and restores the values in `before`.
     """
     if generated or before:
         writes.before.append(partial(_forget, ref(entity), generated, before or {}))

@@ -2,8 +2,8 @@
 
 The fast path compiles a statement once and sends it directly, bypassing SQLAlchemy's execution layer and unit of work.
 It supports only the column types in allowlist_types.py and the model features that this module does not exclude.
-tests/orm/test_session_equivalence.py compares the fast path with a Session for every supported type and feature. To
-allow another feature, add a strategy for it to that test.
+tests/orm/test_session_equivalence.py compares the fast path with a Session for every supported type and feature. Before
+you allow another feature on the fast path, add a test strategy that generates the feature to that file.
 """
 
 from __future__ import annotations
@@ -31,11 +31,12 @@ _MAPPER_EVENTS = {
     **dict.fromkeys(("before_delete", "after_delete"), (DELETES,)),
 }
 _INSTANCE_EVENTS = {"load": (READS,), "refresh": (WRITES,), "refresh_flush": (WRITES,), "expire": (WRITES,)}
-"""Reconstructors, composites and `Mutable` types also use these events."""
+"""Instance events whose listeners require a Session. Reconstructors, composites and `Mutable` types also listen for
+these events."""
 
 
 def _model_features(model: Model[Any]) -> Iterator[tuple[str, Sequence[str]]]:
-    """Yield each model feature that the fast path does not support, with the kinds of calls that it affects."""
+    """Yield each model feature that requires a Session, with the affected calls (reads, writes or deletes)."""
     mapper = model.mapper
     if mapper.polymorphic_on is not None or mapper.concrete or not model.has_one_table:
         yield "inheritance or several tables", ALL_CALLS
@@ -48,7 +49,8 @@ def _model_features(model: Model[Any]) -> Iterator[tuple[str, Sequence[str]]]:
     for name, expression in model.computed.items():
         if not _is_row_local(expression, model.table) or not has_fast_type(expression.type):
             yield f"column_property {name}", (READS,)
-    # Library tables are exempt, because columns that other subclasses add must be nullable or have a server default.
+    # Unmapped columns in a library table are allowed. Such columns were added by a subclass, and must be nullable or
+    # have a server default.
     for column in (
         set(model.table.columns).difference(model.columns.values()) if model.ties[0] not in LIBRARY_OBJECTS else ()
     ):
@@ -77,14 +79,17 @@ class Allowlist(Obstacles):
         """Return whether the objects' `__dict__`s are free of SQL expressions and modified relationships."""
         if any(map(is_sql, set(map(type, chain.from_iterable(map(dict[str, Any].values, held)))))):
             return False
-        # This is not cached, because a model defined later may add a backref.
+        # The relationship names are not cached, because a model that is defined later may add a backref.
         relationships = {*self._mapper.relationships.keys()}
         return not relationships or not any(
             changed_relationships(each) for each in held if not relationships.isdisjoint(each)
         )
 
     def allows_update(self, held: dict[str, Any]) -> bool:
-        """Return whether the fast path can update an object: it has no expired columns, or a session can load them."""
+        """Return whether the fast path can update an object.
+
+        The object must either have no expired columns, or belong to a session that can load the expired columns.
+        """
         state = held.get("_sa_instance_state")
         return state is None or state.expired_attributes.isdisjoint(self._columns) or state.session is not None
 
@@ -93,7 +98,10 @@ allowlist_of: Callable[[Model[Any]], Allowlist] = cache(Allowlist)
 
 
 def allows_load(load: Iterable[Any]) -> bool:
-    """Return whether `load=` lists only simple relationships to fast-path models, without loader options."""
+    """Return whether the fast path can load all relationships in the `load` argument.
+
+    Loader options, complex relationships and related models that need a Session are not supported.
+    """
     return all(
         issubclass(each.__class__, RelationshipProperty)
         and _is_plain(each)

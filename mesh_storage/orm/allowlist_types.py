@@ -1,4 +1,7 @@
-"""Column types that the fast path supports. Both the fast path and the Session fallback validate their values."""
+"""The column types that the fast path supports.
+
+Values of these types are validated both on the fast path and when a call falls back to a Session.
+"""
 
 from __future__ import annotations
 

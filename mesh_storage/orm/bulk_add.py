@@ -1,4 +1,7 @@
-"""Add a large batch of new nodes or routes column by column, which is three times as fast as row by row."""
+"""Insert a large batch of new nodes or routes.
+
+Processing the batch column by column is three times as fast as processing it row by row.
+"""
 
 from __future__ import annotations
 
@@ -20,7 +23,10 @@ from mesh_storage.tables.sql import values_of
 
 _ROUTE_ENDS = ("source_node_id", "target_node_id")
 SMALLEST = 1000
-"""Minimum batch size. Storing this many objects takes longer than the 1 ms by which `new_ids` dates its IDs ahead."""
+"""Minimum number of objects in a batch.
+
+`new_ids` generates IDs with a timestamp 1 ms in the future. Storing a batch of this size takes longer than 1 ms.
+"""
 
 
 class UniformBatch:
@@ -58,7 +64,10 @@ class UniformBatch:
         return list(map(dict[str, Any], map(zip, repeat(tuple(columns)), zip(*columns.values(), strict=True))))
 
     def take(self, entities: Sequence[Any], rows: Sequence[Row], writes: UndoLog) -> None:
-        """Copy the remaining column values from the stored rows to the objects. A rollback removes generated values."""
+        """Fill in each object's unset attributes from its inserted row.
+
+        If the transaction is rolled back, the database-generated values are removed from the objects.
+        """
         positions = {name: position for position, name in enumerate(self._model.columns) if name not in self._given}
         values_of_row, generated = itemgetter(*positions.values()), self._columns.generated - {*self._given}
         writes.before.append(partial(_forget, list(map(ref, entities)), generated))

@@ -11,7 +11,9 @@ from sqlalchemy.orm import InstanceState, Mapper, Session
 from sqlalchemy.orm.attributes import set_committed_value
 
 _BATCH_SIZE = 2000
-"""Maximum number of objects per statement. Even with 32 key columns, this stays below the limit of 65,535 parameters.
+"""Maximum number of objects to reload with one statement.
+
+Even with a 32-column primary key, the statement stays below PostgreSQL's limit of 65,535 parameters.
 """
 
 
@@ -43,7 +45,8 @@ def _reload(session: Session, mapper: Mapper[Any], names: tuple[str, ...], entit
     for row in session.connection().execute(query).all():
         values: tuple[Any, ...] = tuple(row)
         entity = by_identity.pop(values[: len(key)], None)
-        if entity is None:  # The column type returned the key in a different representation.
+        # The returned primary key matches no object, because the column type represents the key differently.
+        if entity is None:
             continue
         if has_listeners:
             with session.no_autoflush:

@@ -47,7 +47,10 @@ _CLASSES: dict[type[TypeEngine[Any]], tuple[type, ...]] = {
     sa.Time: (time,),
     pg.INTERVAL: (timedelta,),
 }
-"""The Python classes accepted for each of the other column types. The server's casts alone would be too permissive."""
+"""The Python classes that each column type accepts, for types whose values are sent as text.
+
+The server's casts alone would accept too many kinds of values.
+"""
 _EXACT = Context(prec=MAX_PREC, Emax=MAX_EMAX, Emin=MIN_EMIN)
 _SERVER_WORDS = {
     "varchar": "character",
@@ -60,7 +63,10 @@ _SERVER_WORDS = {
     "bit": "varbit",
     "tsvector": "tsvector_parser",
 }
-"""Maps SQL type names to the words that identify them in server error messages or in the reported source file names."""
+"""Maps an SQL type name to the word that identifies the type in a server error.
+
+The word appears either in the error message or in the name of the PostgreSQL source file that raised the error.
+"""
 NUMBER = internal("number")
 """The name of the row number column in the result of `numbered_rows`."""
 
@@ -73,8 +79,8 @@ class Values:
         self._column, kind = column, column.type
         self.field, self._kind, self._stored = field, kind.dialect_impl(dialect()), stored_type(kind)
         plain = None if isinstance(self._stored, (sa.Enum, pg.CITEXT)) else _of(self._stored, _SENT_UNCHANGED)
-        # Let the server infer an enum's type, as a Session does, because a migration may have created the column as
-        # varchar.
+        # Let the server infer the type of an enum parameter, as a Session does. A migration may have created the column
+        # as varchar.
         self._is_inferred = isinstance(self._stored, sa.Enum) and self._stored.native_enum
         self.sent_as: TypeEngine[Any] = plain or (sa.types.NullType() if self._is_inferred else sa.Text())
         self._cast = None if plain or self._is_inferred else _without_length(kind)
@@ -93,7 +99,7 @@ class Values:
         """Returns the value to send, or raises `InvalidInputError` with the field name if the value is invalid."""
 
     def received(self, sent: sa.ColumnElement[Any]) -> sa.ColumnElement[Any]:
-        """Return the SQL expression that casts a sent value to the column's type, if a cast is needed."""
+        """Return an SQL expression that casts a bound parameter to the column's type, if a cast is needed."""
         return sent if self._cast is None else sa.cast(sent, self._cast)
 
     def array(self, name: str, values: list[Any] | None = None) -> sa.ColumnElement[Any]:
@@ -220,7 +226,8 @@ def reader(kind: TypeEngine[Any]) -> Callable[[Any], Any] | None:
     """Return the function that converts psycopg's result to the attribute value, or None if none is needed."""
     stored = stored_type(kind)
     is_float = isinstance(stored_type(stored.item_type) if isinstance(stored, sa.ARRAY) else stored, sa.Float)  # pyright: ignore[reportUnknownMemberType, reportUnknownArgumentType]
-    oid = psycopg.adapters.types["float8" if is_float else "numeric"].oid  # Only numeric types use this OID.
+    # SQLAlchemy uses the OID only when it builds the result processor for a numeric type.
+    oid = psycopg.adapters.types["float8" if is_float else "numeric"].oid
     return kind.dialect_impl(dialect()).result_processor(dialect(), oid)
 
 
@@ -233,7 +240,10 @@ def stored_type(kind: TypeEngine[Any]) -> TypeEngine[Any]:
 
 
 def _without_length(kind: TypeEngine[Any]) -> TypeEngine[Any]:
-    """Return a cast type without a length limit, because a cast truncates values that the column would reject."""
+    """Return the type to cast a value to, without any length limit.
+
+    A cast to a type with a length limit would silently truncate a value that the column should reject.
+    """
     stored = stored_type(kind)
     if isinstance(stored, sa.ARRAY):
         item: TypeEngine[Any] = stored.item_type  # pyright: ignore[reportUnknownMemberType, reportUnknownVariableType]
@@ -254,7 +264,10 @@ def dialect() -> sa.Dialect:
 
 
 def numbered_rows(columns: Mapping[str, Values], flags: Iterable[str] = ()) -> sa.TableValuedAlias:
-    """Return an `unnest` of one array parameter per column, plus `NUMBER`. The SQL is the same for any row count."""
+    """Return a table expression that unnests one array parameter per column, plus an array of row numbers.
+
+    The SQL text is the same for any number of rows.
+    """
     plain: dict[str, TypeEngine[Any]] = {NUMBER: sa.Integer(), **dict.fromkeys(flags, sa.Boolean())}
     arrays = [sa.bindparam(name, type_=sa.ARRAY(kind)) for name, kind in plain.items()]
     kinds = plain | {name: values.sent_as for name, values in columns.items()}

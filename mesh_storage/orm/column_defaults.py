@@ -18,7 +18,10 @@ Names: TypeAlias = tuple[str, ...]
 
 
 def takes_context(default: Any) -> bool:
-    """Return whether a column default needs the execution context. SQLAlchemy wraps defaults that take no arguments."""
+    """Return whether a column's default function takes SQLAlchemy's execution context as an argument.
+
+    A default function without arguments is recognized by the wrapper that SQLAlchemy puts around it.
+    """
     if default is None or not default.is_callable:
         return False
     return getattr(getattr(default.arg, "__code__", None), "co_filename", None) != inspect.getfile(sa.ColumnDefault)
@@ -79,20 +82,22 @@ class Columns:
         }
         """The attributes that are set automatically on every write, regardless of the object's value."""
         self.kept = {*model.keys, *model.unlisted, *self.ours & {"created"}}
-        """The attributes that are taken from the object only on insert."""
+        """The attributes that are written when a row is inserted, but that `update` and `put` do not overwrite."""
         by_server = named(lambda each: each.server_default is not None or each is model.table.autoincrement_column)
         self.generated = {*fixed, *by_server, *self.defaults.in_sql} - self.defaults.in_python.keys()
         """The attributes that the database generates for a new row if no value is given."""
         self.constant_names = (self.writable & named(_has_constant)) - self.decorated
-        """The attributes with a constant default, which does not need to be sent for each row."""
+        """The attributes whose default is a constant, so that the default does not have to be sent for each row."""
         self._server_defaults = {
             name: sa.cast(_as_sql(each.server_default.arg), each.type)
             for name, each in columns.items()
             if name in self.ours and isinstance(each.server_default, sa.DefaultClause) and each.default is None
         }
         self.counted = self.generated - self._server_defaults.keys() - fixed
-        """The attributes whose defaults only the server knows. A statement must supply each for all of its rows or for
-        none."""
+        """The attributes whose default values are known only to the server.
+
+        A multi-row INSERT must supply such an attribute either for all rows or for no rows.
+        """
         self.null_if_missing = (self.writable - self.ours - self.json_nulls - {*model.keys}) & named(
             lambda each: each.default is None and each.server_default is None
         )
@@ -109,7 +114,10 @@ class Columns:
 
     @cached_property
     def fallbacks(self) -> dict[str, Any]:
-        """The SQL expressions for all known defaults, for statements in which only some rows supply a value."""
+        """The SQL expressions for the default values that the library knows.
+
+        A multi-row INSERT uses these expressions when only some of the rows supply a value for a column.
+        """
         return self.constants | self._server_defaults
 
     def is_deferred(self, names: Names) -> bool:
@@ -163,7 +171,7 @@ def _always(value: object) -> Callable[[None], Any]:
 
 
 def _is_unique(declared: Any) -> bool:
-    """Return whether a constraint or index enforces uniqueness of plain columns across all rows."""
+    """Return whether a constraint or index is unique, is not partial, and covers only plain columns."""
     if isinstance(declared, sa.Index):
         is_plain = all(isinstance(each, sa.Column) for each in declared.expressions)
         return declared.unique and is_plain and declared.dialect_kwargs.get("postgresql_where") is None

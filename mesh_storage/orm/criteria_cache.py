@@ -1,7 +1,8 @@
 """Cache compiled statements that contain caller-supplied criteria.
 
 Statements that differ only in their parameter values have the same SQLAlchemy cache key, so they are compiled once and
-can be prepared on the server. After the first use, a criterion costs only the time to build its expression.
+can be prepared on the server. Once a statement is cached, the only remaining cost of its criteria is building the
+SQLAlchemy expressions.
 """
 
 from __future__ import annotations
@@ -34,14 +35,19 @@ _EXACT = (sa.String, sa.Integer, sa.Uuid, sa.Date, sa.LargeBinary)
 _MAX_CACHED = 1000
 """Maximum number of cached statements per process."""
 _MAX_REUSED_PARAMETERS = 1000
-"""A statement with more parameters is not cached or kept prepared, because long lists rarely have the same length
-twice."""
+"""Maximum number of parameters in a statement that is cached and kept prepared.
+
+A larger statement is unlikely to be reused, because long value lists rarely have the same length twice.
+"""
 _CACHE: dict[Hashable, Any] = {}
 _ARRAY = re.compile(r"%\((\w+)\)s::((?:(?! AS )[^,)%])*?\[\])")
 
 
 class _Compiled(Statement):
-    """A statement on one table, compiled by SQLAlchemy. `of_arrays` is true if its rows are passed as arrays."""
+    """A statement on one table, compiled by SQLAlchemy.
+
+    `of_arrays` is true if the input rows are passed as one array parameter per column.
+    """
 
     def __init__(
         self, sql: str, *, table: str, binary: bool, writes: bool, of_arrays: bool, returned: IdentitiesOf | None
@@ -86,7 +92,10 @@ class Query:
         }
 
     def bound(self, parameters: Parameters, form: Any = None) -> Bound:
-        """Return the statement and its parameters, which combine `parameters` with the values bound in `form`."""
+        """Return the statement and its parameter values.
+
+        The values come from `parameters` and from the bind parameters in `form`, which is a SQLAlchemy cache key.
+        """
         if form is not None or self._expands:
             return self._bound(parameters, form)
         return self.statement, {**self._fixed, **parameters} if self._processors else parameters
@@ -177,9 +186,9 @@ class Expressions:
         return [Grouping(with_arrays(each)) for each in self.criteria]
 
     def for_session(self, entities: sa.Select[Any]) -> list[Any]:
-        """Return the criteria for a Session, after the same validation as on the fast path.
+        """Validate the criteria as the fast path does, and return them as conditions for a Session query.
 
-        Raises like `conditions`.
+        Raises the same errors as `conditions`.
         """
         self.kept(("checked", entities), lambda: bool(self.conditions(entities)))
         criteria, parameters = self.criteria, self.form.bindparams if self.form else ()
@@ -223,7 +232,10 @@ def with_arrays(expression: Any) -> Any:
 
 
 def cache_key(elements: list[Any]) -> Any:
-    """Return SQLAlchemy's cache key, in which `.key` is independent of the values and `.bindparams` holds them."""
+    """Return the SQLAlchemy cache key of the expressions.
+
+    The result's `key` attribute does not depend on the parameter values, which are in its `bindparams` attribute.
+    """
     return ClauseList._construct_raw(operators.comma_op, elements)._generate_cache_key()  # noqa: SLF001 # pyright: ignore[reportPrivateUsage]
 
 
@@ -255,7 +267,8 @@ def _list_as_array(element: Any) -> Any:
         return None
     listed: sa.BindParameter[Any] = right  # pyright: ignore[reportUnknownVariableType]
     kind = listed.type
-    # Casting to any other type may truncate, round or pad a value, which could then match the wrong row.
+    # Use an array only for the types in `_EXACT`. A cast to another type may truncate, round or pad a value, which
+    # could then match the wrong row.
     if not isinstance(kind, _EXACT) or isinstance(kind, (sa.CHAR, sa.NCHAR)) or listed.literal_execute:
         return None
     if (isinstance(kind, sa.Enum) and not kind.native_enum) or not _is_uniform(listed):

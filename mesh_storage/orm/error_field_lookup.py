@@ -23,7 +23,7 @@ def with_field(
 ) -> InvalidInputError | None:
     """Return an error that names the attribute that the server rejected, or None if it cannot be identified."""
     cause = error.__cause__
-    # An error with a context was raised elsewhere, for example in a trigger.
+    # If the server error has a CONTEXT field, the error came from other code, such as a trigger.
     if error.field is not None or not isinstance(cause, psycopg.Error) or cause.diag.context:
         return None
     diag = cause.diag
@@ -43,7 +43,7 @@ def with_field(
     if not ranked or not any(ranked[0][0]):
         return None
     best, name = ranked[0]
-    # Several columns have this type, so the attribute is ambiguous.
+    # Several columns match the type named in the error, so the rejected attribute cannot be identified.
     if not best[0] and len(ranked) > 1 and ranked[1][0] == best:
         return None
     values = columns[name]

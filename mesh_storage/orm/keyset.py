@@ -1,7 +1,8 @@
-"""Keyset pagination for any sort order: queries that continue after a position, and cursors that encode it.
+"""Keyset pagination for any sort order.
 
-A position holds the text form of each sort expression's value. The server parses that text back, so the sort
-expressions can have any comparable type.
+Each page query continues after the sort key of the previous page's last row, and a cursor encodes that sort key. The
+sort key holds the value of each ORDER BY expression as text. The server parses the text again, so the expressions can
+have any comparable type.
 """
 
 from __future__ import annotations
@@ -49,7 +50,10 @@ class _Key(NamedTuple):
         return getattr(self.element, "nullable", True)
 
     def ordered(self, *, has_nulls: bool) -> Any:
-        """Return the ORDER BY term, omitting NULLS FIRST or LAST where possible so that a plain index matches."""
+        """Return the ORDER BY term.
+
+        NULLS FIRST or NULLS LAST is omitted where possible, so that the server can use an ordinary index.
+        """
         ordered = self.element.desc() if self.descending else self.element
         if not has_nulls or not self.nullable or self.nulls_first == self.descending:
             return ordered
@@ -57,8 +61,8 @@ class _Key(NamedTuple):
 
     def compared(self, operator: Any, value: Any) -> Any:
         """Return a plain SQL comparison, bypassing any operator overrides of the SQLAlchemy type."""
-        # Add parentheses, which SQLAlchemy omits for some expressions. `NOT flag > $1` would negate the whole
-        # comparison.
+        # Add parentheses, which SQLAlchemy omits for some expressions. Without parentheses, `NOT flag > $1` would
+        # negate the whole comparison.
         is_term = isinstance(self.element, (sa.Column, sa.Tuple))
         return sa.BinaryExpression(self.element if is_term else Grouping(self.element), value, operator, sa.Boolean())
 
@@ -67,7 +71,10 @@ class _Key(NamedTuple):
         return self.compared(operator, sa.null())
 
     def behind(self, value: Any) -> list[Any]:
-        """Return the conditions for the ranges of rows that sort after `value` (None for NULL), in sort order."""
+        """Return WHERE conditions that together match all rows that sort after `value`.
+
+        The conditions are returned in sort order. A `value` of None means NULL.
+        """
         if value is None:
             return [self.null(operators.is_not)] if self.nulls_first else []
         after = self.compared(operators.lt if self.descending else operators.gt, value)
@@ -123,10 +130,11 @@ class _Untyped(sa.types.UserDefinedType[Any]):
 def _ranges(
     keys: Sequence[_Key], place: KeysetPosition | None, *, bound: bool = False
 ) -> Iterator[tuple[list[Any], int]]:
-    """Split the rows after a position into ranges that can each use an index scan, which a single OR could not.
+    """Split the rows that sort after the sort key `place` into consecutive ranges.
 
-    Each item holds the range's conditions and the number of leading sort keys that are either always or never NULL in
-    that range.
+    Each range can use an index scan, whereas a single condition with OR could not. The function yields the WHERE
+    conditions of each range together with a count. The count is the number of leading ORDER BY terms that need no NULLS
+    FIRST or NULLS LAST in that range.
     """
     first = keys[0]
     if place is None:
@@ -152,7 +160,7 @@ def _ranges(
 
 
 class Listing(Generic[M]):
-    """A query for the objects that match some criteria, with the primary key as the final sort key."""
+    """A query for the objects that match some criteria. The primary key breaks ties in the sort order."""
 
     def __init__(
         self,
@@ -176,12 +184,17 @@ class Listing(Generic[M]):
         self._width, self._order, values, self._pages = expressions.kept(
             (model, self._selected, is_paged), self._describe
         )
-        if values:  # Bound values are part of the sort order: sorting by a different JSON key gives a different order.
+        # Parameter values are part of the sort order. For example, sorting by a different JSON key gives a different
+        # order.
+        if values:
             self._order += repr([each.effective_value for each in expressions.form.bindparams[:values]])
         self._is_by_text = self._width == 1 and not expressions.order and isinstance(model.ties[0].type, sa.Text)
 
     def page(self, place: KeysetPosition | None, limit: int) -> Bound:
-        """Return the query for the rows after a position. Each result row ends with its own position."""
+        """Return the query for the rows that sort after the sort key `place`.
+
+        Each result row ends with its sort key.
+        """
         kind = self._purpose(), place and tuple(value is None for value in place)
         query = self._pages.get(kind) or self._pages.setdefault(
             kind, self.model.query(self._page(place), self._expressions.form)
@@ -204,7 +217,11 @@ class Listing(Generic[M]):
         return self._matching_entities().order_by(*(key.ordered(has_nulls=True) for key in keys))
 
     def entity_ranges(self, place: KeysetPosition | None) -> Iterator[Rows]:
-        """Yield consecutive ORM queries that select the objects after a position, each with its own position."""
+        """Yield ORM queries that together select the objects that sort after the sort key `place`.
+
+        The queries must be run in the order in which they are yielded. Each result row contains an object and its sort
+        key.
+        """
         keys = self._keys(self.model.key_attributes)
         rows = self._matching_entities().add_columns(*_position_columns(keys))
         for within, decided in _ranges(keys, place, bound=True):
@@ -221,7 +238,7 @@ class Listing(Generic[M]):
         return row[-self._width :]
 
     def cursor(self, place: KeysetPosition) -> str:
-        """Encode a position as a cursor. For library models in ID order, the cursor contains only the ID."""
+        """Encode a sort key as a cursor. For a library model that is sorted by ID, the cursor contains only the ID."""
         return pagination.encode(place if self._is_plain() else (self._mark(place), *place))
 
     def after(self, cursor: str) -> KeysetPosition:
@@ -247,9 +264,9 @@ class Listing(Generic[M]):
         return [self._mark(place)]
 
     def _mark(self, place: KeysetPosition, order: str | None = None) -> str:
-        """Return a checksum of the sort order and the position.
+        """Return a checksum of the sort order and the sort key, for validating a cursor.
 
-        The position is omitted if any string is valid for it.
+        The checksum omits the sort key if the key is a single text column, because any string is then a valid key.
         """
         marked = (order or self._order) + ("" if self._is_by_text and place[0] is not None else repr([*place]))
         return blake2s(marked.encode(errors="surrogatepass"), digest_size=6).hexdigest()
@@ -263,7 +280,11 @@ class Listing(Generic[M]):
         return keys + [_Key(column, descending) for column in ties or self.model.ties if column not in named]
 
     def _describe(self) -> tuple[int, str, int, dict[object, Query]]:
-        """Return the sort key count, a description of the order, its bound value count, and an empty query cache."""
+        """Validate the sort order, and return the data that is cached for this listing.
+
+        The result contains the number of ORDER BY terms, a description of the sort order, the number of parameters in
+        the sort order, and an empty query cache.
+        """
         keys, form = self._keys(), self._expressions.form and cache_key(self._expressions.order)
         for key in keys[: len(self._expressions.order)] if self._is_paged else ():
             _check_continuable(key.element)
@@ -281,7 +302,8 @@ class Listing(Generic[M]):
             )
             for within, decided in _ranges(keys, place)
         ]
-        # The ranges are consecutive, and the server stops reading them once it reaches the limit.
+        # The subqueries of the UNION ALL are in sort order, and the server stops running them once it reaches the
+        # limit.
         return parts[0] if len(parts) == 1 else sa.union_all(*parts).limit(LIMIT)
 
     def _part(self, rows: Rows, conditions: list[Any], order: list[Any]) -> Any:

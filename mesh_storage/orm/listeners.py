@@ -9,23 +9,30 @@ READS, WRITES, DELETES = ALL_CALLS = "reads", "writes", "deletes"
 
 
 class Obstacles:
-    """Tracks the features and listeners that rule out the fast path, for each kind of call."""
+    """Tracks the model features and event listeners that force reads, writes or deletes to use a Session."""
 
     def __init__(self) -> None:
         self._features: dict[str, list[str]] = {call: [] for call in ALL_CALLS}
         self._listeners: dict[str, list[tuple[str, Sized]]] = {call: [] for call in ALL_CALLS}
         self.by_call: dict[str, list[Sized]] = {call: [features] for call, features in self._features.items()}
-        """`any(by_call[READS])` is true if reads need a Session. This check is fast and sees listeners added later."""
+        """`any(by_call[READS])` is true if reads need a Session.
+
+        The check is fast, and it also detects event listeners that are registered later.
+        """
 
     def add(self, feature: str, calls: Collection[str]) -> None:
         for call in calls:
             self._features[call].append(feature)
 
     def watch(self, dispatch: Any, events: Mapping[str, Sequence[str]], noun: str) -> None:
-        """Watch the listener collections of `events`, which maps each event to the kinds of calls it affects."""
+        """Track the listeners of SQLAlchemy events.
+
+        `events` maps each event name to the calls (reads, writes or deletes) that need a Session if the event has a
+        listener.
+        """
         for event, calls in events.items():
             collection = getattr(dispatch, event).for_modify(dispatch)
-            # SQLAlchemy modifies these two deques in place. They hold the class-level and the instance-level listeners.
+            # SQLAlchemy keeps class-level and instance-level listeners in two deques, which it modifies in place.
             for listeners in (collection.parent_listeners, collection.listeners):
                 for call in calls:
                     self.by_call[call].append(listeners)

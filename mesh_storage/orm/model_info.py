@@ -70,8 +70,8 @@ class Model(Generic[M]):
         generator = mapper.version_id_generator if mapper.version_id_col is not None else None
         self.counts_versions = getattr(generator, "__module__", "").startswith("sqlalchemy.")
         """Whether the model has a version column that uses SQLAlchemy's default integer counter."""
-        # Application columns are read in text format, because their actual types may differ from the model's and may
-        # have no binary loader in psycopg.
+        # Application columns are read in text format. A column's type in the database may differ from its type in the
+        # model, and psycopg may have no binary loader for that type.
         self.is_binary = not self.documents and LIBRARY_OBJECTS.issuperset(self._read.values())
         self.selected: Rows = sa.select(*self._read.values()).select_from(mapper.persist_selectable)
         """A Core SELECT of all the model's rows."""
@@ -79,7 +79,7 @@ class Model(Generic[M]):
         """An ORM SELECT of all the model's objects, for use with a Session."""
         tables = frozenset(table.name for each in mapper.self_and_descendants for table in each.tables)
         self.read_footprint, self.write_footprint = (_footprint(tables, writes=each) for each in (False, True))
-        """Placeholder statements that record which tables a Session's statements use, and whether they write."""
+        """Placeholder statements that describe a read or a write through a Session, and name the tables involved."""
 
     @cached_property
     def _readers(self) -> list[tuple[int, Callable[[Any], Any]]]:
@@ -124,14 +124,14 @@ class Model(Generic[M]):
     ) -> Query:
         """Compile a statement on the model's table.
 
-        `returned` extracts identities from the rows that a write returns.
+        `returned` is a function that extracts the primary keys from the rows that a write returns.
         """
         return Query(
             element, self.table.name, form, binary=self.is_binary, writes=writes, of_arrays=of_arrays, returned=returned
         )
 
     def identities(self, rows: Sequence[Row]) -> list[Identity]:
-        """Return the identities of rows that start with the model's `columns`."""
+        """Return the primary key of each row. The rows must start with the model's `columns`."""
         positions = [list(self.columns).index(name) for name in self.keys]
         return self._identities_of_keys([tuple(row[position] for position in positions) for row in rows])
 
@@ -149,7 +149,8 @@ class Model(Generic[M]):
             raise InvalidInputError(f"the key of {self.name} is ({', '.join(self.keys)})", field="key")
         if self._has_plain_key:
             return {_FIRST_KEY: self._keys[0].send(key[0]), IDENTITIES: ((key[0],),)}
-        if not self.checked_columns.issuperset(self.keys):  # Only a Session can send this key type.
+        # The fast path cannot bind a primary key of this type, so the call will use a Session.
+        if not self.checked_columns.issuperset(self.keys):
             return {}
         sent = {internal("key", number): each.send(key[number]) for number, each in enumerate(self._keys)}
         identity = tuple(map(_as_in_identity_map, (column.type for column in self.ties), sent.values()))
@@ -160,7 +161,11 @@ class Model(Generic[M]):
         return key if not more and len(self.keys) > 1 and issubclass(key.__class__, tuple) else (key, *more)
 
     def describe_key(self, key: Sequence[Any]) -> str:
-        """Describe a primary key for an error message, hiding application keys that could be secrets such as tokens."""
+        """Describe a primary key for an error message.
+
+        The key of an application model is hidden unless it consists of integers, because the key could be a secret such
+        as a token.
+        """
         if self._may_show(key):
             return repr(key[0] if len(key) == 1 else tuple(key))
         return f"with this {' and '.join(self.keys)}"
@@ -209,7 +214,10 @@ class Model(Generic[M]):
         return self.writing(sa.delete(self.table).where(self.has_key), returns_keys=not self._has_plain_key)
 
     def matching(self, purpose: str, criteria: Sequence[Any]) -> Bound:
-        """Return a statement on the matching rows. `purpose` is `count`, `exists`, `delete` or `delete_returning`."""
+        """Return a statement that counts, tests for or deletes the rows that match the criteria.
+
+        `purpose` is `count`, `exists`, `delete` or `delete_returning`.
+        """
         expressions = Expressions(criteria)
 
         def make() -> Query:
@@ -267,7 +275,7 @@ class Model(Generic[M]):
     def load(self, rows: Sequence[Row]) -> Iterator[M]:
         """Yield an object for each row.
 
-        A row starts with all `selected` expressions, or contains only the `columns`.
+        Each row must either start with all expressions of the `selected` query, or contain only the model's `columns`.
         """
         if not rows:
             return iter(())
@@ -286,7 +294,10 @@ class Model(Generic[M]):
         self._expire_computed(entity)
 
     def note_loaded(self, entity: M) -> Callable[[], Any] | None:
-        """Update change tracking after a Session has loaded or written an object. Return an undo function or None."""
+        """Update change tracking after a Session has loaded or written an object.
+
+        Returns a function that undoes the update, or None if the model has no mutable values to track.
+        """
         self.hide_unlisted(entity)
         return self._note_documents(entity) if self.documents else None
 
@@ -317,7 +328,8 @@ class Model(Generic[M]):
     def _listens(self, event: str) -> bool:
         """Return whether the model has listeners for an event.
 
-        Repositories use a Session for such a model, but watches and mirrors still load its objects through this class.
+        Repositories read a model with load listeners through a Session. Watches and mirrors still load the model's
+        objects directly, so the listeners must be called here.
         """
         return not self.is_binary and bool(getattr(self.mapper.class_manager.dispatch, event))
 
@@ -348,7 +360,10 @@ def _has_canonical_form(kind: sa.types.TypeEngine[Any]) -> bool:
 
 
 def _as_in_identity_map(kind: sa.types.TypeEngine[Any], sent: Any) -> Any:
-    """Return a key value as it appears in a session's identity map, or None if only the server can determine that."""
+    """Convert a primary key value to the form that a session's identity map uses.
+
+    Returns None if only the server can normalize the value.
+    """
     if isinstance(kind, sa.Uuid):
         return UUID(sent) if kind.as_uuid else str(UUID(sent))
     return sent if _has_canonical_form(kind) else None

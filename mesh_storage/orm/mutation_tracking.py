@@ -18,7 +18,7 @@ from mesh_storage.errors import InvalidInputError
 from mesh_storage.postgres.types.value_size import check_nested_size
 
 _STORED: dict[int, tuple[ref[Any], Mapping[str, bytes]]] = {}
-"""The fingerprints of each live object's values when it was last read or written, keyed by the object's `id`."""
+"""Maps the `id()` of each object to the fingerprints of its mutable values, as of the last read or write."""
 
 
 def is_mutable_type(kind: TypeEngine[Any]) -> bool:
@@ -27,7 +27,10 @@ def is_mutable_type(kind: TypeEngine[Any]) -> bool:
 
 
 def record_fingerprints(entity: object, forms: Mapping[str, bytes]) -> Callable[[], object]:
-    """Record the fingerprints of an object's stored values, and return a function that restores the previous ones."""
+    """Record the fingerprints of an object's stored values.
+
+    Return a function that restores the previous fingerprints.
+    """
     key = id(entity)
     reference, before = _STORED.get(key) or (ref(entity, partial(_STORED.pop, key)), {})
     _STORED[key] = reference, forms
@@ -35,7 +38,10 @@ def record_fingerprints(entity: object, forms: Mapping[str, bytes]) -> Callable[
 
 
 def changed(entity: object, names: Sequence[str]) -> list[str]:
-    """Return the attributes that may have been mutated. For an untracked copy, these are all non-None attributes."""
+    """Return the names of the attributes that may have been mutated in place.
+
+    If the object has no recorded fingerprints, as with a copy, every attribute that is not None counts as mutated.
+    """
     values, known = vars(entity), _STORED.get(id(entity))
     stored: Mapping[str, bytes] = known[1] if known else {}
     return [name for name in names if values.get(name) is not None and differs(values[name], stored.get(name))]

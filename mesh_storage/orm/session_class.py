@@ -1,4 +1,7 @@
-"""Support for the application's Session class, which `uow.session` and repositories' private sessions inherit."""
+"""Support for an application's custom Session class.
+
+Both `uow.session` and the sessions that repositories create internally inherit from the custom class.
+"""
 
 from __future__ import annotations
 
@@ -13,7 +16,7 @@ from sqlalchemy.orm import Session, sessionmaker
 from mesh_storage.errors import InvalidInputError
 from mesh_storage.orm.listeners import ALL_CALLS, DELETES, WRITES, Obstacles
 
-if TYPE_CHECKING:  # Importing this module at run time would require greenlet.
+if TYPE_CHECKING:  # Importing `sqlalchemy.ext.asyncio` at run time would require greenlet.
     from sqlalchemy.ext.asyncio import AsyncSession, async_sessionmaker
 
 S = TypeVar("S", bound=Session)
@@ -26,7 +29,10 @@ _WRITE_EVENTS = {
     *("transient_to_pending", "pending_to_transient", "pending_to_persistent", "persistent_to_transient"),
     *("persistent_to_deleted", "deleted_to_persistent", "deleted_to_detached", "detached_to_persistent"),
 }
-"""Session events that reads never trigger. A listener for any other event affects all kinds of calls."""
+"""Session events that a read never triggers.
+
+A listener for any other Session event forces reads, as well as writes and deletes, to use a Session.
+"""
 _SET_BY_UNIT_OF_WORK = {
     *("bind", "binds", "autobegin", "autocommit", "close_resets_only", "expire_on_commit", "future"),
     *("join_transaction_mode", "sync_session_class", "twophase"),
@@ -44,11 +50,14 @@ SESSION_EVENTS: Mapping[str, tuple[str, ...]] = {
     name: (WRITES, DELETES) if name in _WRITE_EVENTS else ALL_CALLS
     for name in _dispatch(Session)._event_names  # noqa: SLF001 - see test_dependencies.py
 }
-"""Maps each Session event to the kinds of calls that a listener for it affects."""
+"""Maps each Session event to the calls (reads, writes or deletes) that need a Session if the event has a listener."""
 
 
 class SessionFactory(Obstacles):
-    """Creates sessions of the application's class, and tracks which of its customizations rule out the fast path."""
+    """Creates instances of the application's Session class.
+
+    The factory also tracks the customizations of that class that disable the fast path.
+    """
 
     def __init__(self, given: SessionClass | None = None) -> None:
         """Create a factory from the `session_class` argument of `open`.

@@ -17,7 +17,10 @@ from mesh_storage.orm.mutation_tracking import differs, fingerprint, record_fing
 from mesh_storage.postgres.statement import IDENTITIES, Identity, Parameters, Row, Statement
 
 _MIN_SWEEP_THRESHOLD = 1000
-"""Minimum number of tracked objects with JSON columns before a sweep releases the unchanged, unreferenced ones."""
+"""The minimum number of objects with JSON columns that are tracked before a cleanup runs.
+
+The cleanup releases objects that are unchanged and no longer referenced by the application.
+"""
 
 
 class SessionTracker:
@@ -26,14 +29,20 @@ class SessionTracker:
     def __init__(self, session: Session) -> None:
         self._session = session
         self._documents = WeakKeyDictionary[InstanceState[Any], dict[str, tuple[Any, bytes]]]()
-        """Each object's JSON values as last stored, keyed by instance state because a dataclass may be unhashable."""
+        """The last stored JSON values of each object.
+
+        The dict is keyed by instance state, because a dataclass object may be unhashable.
+        """
         self._mappers: set[Mapper[Any]] = set()
         self._kept: list[object] = []
-        """Strong references to the tracked objects. SQLAlchemy holds only weak references to seemingly unchanged ones.
+        """Strong references to the tracked objects.
+
+        SQLAlchemy holds only a weak reference to an object that it considers unchanged, even if its JSON was changed in
+        place.
         """
         self._sweep_threshold = _MIN_SWEEP_THRESHOLD
         self._volatile_columns: set[str] = set()
-        """The names of the columns whose values may change when the tracked objects' JSON is flushed."""
+        """The names of the columns that may change when an in-place JSON change is flushed."""
 
     def note(self, entity: object) -> None:
         """Record an object's current JSON values, which must match the stored values."""
@@ -43,7 +52,8 @@ class SessionTracker:
         if documents:
             forms = {name: fingerprint(value) for name, value in documents.items()}
             self._documents[state] = {name: (value, forms[name]) for name, value in documents.items()}
-            record_fingerprints(entity, forms)  # The object may later be passed to a repository.
+            # Record the fingerprints for repositories too, because the object may later be passed to a repository.
+            record_fingerprints(entity, forms)
             self._volatile_columns |= _volatile_columns(state.mapper)
             self._kept.append(entity)
             if len(self._kept) > self._sweep_threshold:
@@ -62,7 +72,8 @@ class SessionTracker:
         for entity in self._with_documents() if entities is None else entities:
             values = vars(entity)
             for name, (value, stored) in self._documents.get(instance_state(entity), {}).items():
-                # SQLAlchemy also misses the change if the attribute was later assigned an equal value.
+                # SQLAlchemy misses an in-place change even if the attribute is later assigned an equal value, so check
+                # assigned attributes too.
                 is_current = values.get(name) is value or name in instance_state(entity).committed_state
                 if is_current and name in values and differs(value, stored):
                     yield entity, name
@@ -82,7 +93,10 @@ class SessionTracker:
         return self.sweep() if self._documents and _may_read(query, self._volatile_columns) else []
 
     def written(self, statement: Statement, parameters: Parameters, rows: Sequence[Row]) -> list[Any]:
-        """Return the objects whose rows a repository statement may have written, given the rows it returned."""
+        """Return the session's objects whose rows a repository statement may have written.
+
+        `rows` is the result of the statement.
+        """
         if not self._session.identity_map:
             return []
         if statement.returned_identities is None:
@@ -106,7 +120,7 @@ class SessionTracker:
         return [each for each in entities if each is not None]
 
     def _identity_classes(self, statement: Statement) -> set[type]:
-        """Return the classes that the identity map uses in its keys for objects of a statement's tables."""
+        """Return the classes under which the session's identity map stores objects from a statement's tables."""
         mappers = (each for each in self._mappers if any(table.name in statement.tables for table in each.tables))
         return {each.identity_key_from_primary_key(())[0] for each in mappers}
 
@@ -176,7 +190,7 @@ def _mentions(element: object, columns: Collection[str]) -> bool:
 
 
 def _identities(parameters: Parameters) -> Sequence[Identity] | None:
-    """Return the identities of the rows that a repository statement affects, or None if they are unknown."""
+    """Return the primary keys of the rows that a repository statement affects, or None if the rows are unknown."""
     if IDENTITIES in parameters:
         identities: Sequence[Identity] | None = parameters[IDENTITIES]
         return identities

@@ -25,7 +25,9 @@ _EXPECTED = internal("expected")
 _INDEXES = sa.table("pg_index", *map(sa.column, ("indrelid", "indimmediate", "indkey")), schema="pg_catalog")
 _ATTRIBUTES = sa.table("pg_attribute", *map(sa.column, ("attrelid", "attname", "attnum")), schema="pg_catalog")
 _MAX_KEY_LOCKS = 256
-"""Maximum number of per-key advisory locks. A larger batch takes one table-wide lock, to avoid filling the lock table.
+"""Maximum number of keys that are locked with individual advisory locks.
+
+A larger batch takes one advisory lock for the whole table, to avoid filling PostgreSQL's lock table.
 """
 _LOCK_TABLE = Statement("SELECT pg_advisory_xact_lock(:table, 0)", table="integer")
 _LOCK_KEYS = Statement(
@@ -42,7 +44,7 @@ class Deferrable(IntEnum):
 
     NONE = 0
     OTHER = -1
-    """Only constraints other than the unique key used by `put` are deferrable."""
+    """The table has deferrable constraints, but the unique key that `put` uses is not deferrable."""
     KEY = -2
 
 
@@ -52,16 +54,17 @@ class Writing:
     def __init__(self, model: Model[Any], columns: Columns) -> None:
         self._model, self._set_by = model, columns
         self._numbers = {name: internal("value", number) for number, name in enumerate(model.columns)}
-        # Use a lightweight table, because with the real table SQLAlchemy would also write defaults for columns added by
-        # subclasses.
+        # Use a lightweight `sa.table()`. With the mapped `Table`, SQLAlchemy would also write defaults for columns that
+        # subclasses added.
         self._columns = {name: sa.column(each.name, each.type) for name, each in model.columns.items()}
         self._table = sa.table(model.table.name, *self._columns.values(), schema=model.table.schema)
 
     def insert(self, rows: Sequence[Sent], *, skip_existing: bool = False, by: Names = ()) -> Bound:
-        """Return an INSERT for the rows, in order.
+        """Return a statement that inserts the rows in the given order.
 
-        An attribute whose default only the server knows must be present in all rows or in none. `skip_existing` skips
-        rows that violate any unique constraint, or only the constraint on `by` if `by` is given.
+        If an attribute's default is known only to the server, either all rows or no rows must supply that attribute.
+        `skip_existing` skips rows that violate a unique constraint. If `by` is given, only conflicts on the attributes
+        in `by` are skipped.
         """
         many = len(rows) > 1
         in_all_rows = set(rows[0]).intersection(*rows)
@@ -74,7 +77,8 @@ class Writing:
                 name: sa.case((source.c[self._flag(name)], values[name]), else_=self._set_by.fallbacks[name])
                 for name in partial_names
             }
-            # Insert an explicit NULL, as a Session does, so that a server default unknown to the model is not applied.
+            # Insert an explicit NULL, as a Session does. Otherwise, the server could apply a default that the model
+            # does not declare.
             nulls = {name: sa.null() for name in self._set_by.null_if_missing if self._model.columns[name].nullable}
             values = nulls | self._set_by.defaults.in_sql | self._set_by.constants | values
             columns = {self._columns[name]: value for name, value in values.items()}
@@ -83,8 +87,8 @@ class Writing:
                 added = added.from_select([*columns], sa.select(*columns.values()).select_from(source))
             else:
                 added = added.values(columns)
-            # Leave columns that must be NULL out of RETURNING, so that nodes can be added before a migration adds their
-            # newest column.
+            # Return a literal NULL for library columns that are known to be NULL. Nodes can then be inserted even if a
+            # migration has not yet added the table's newest column.
             returned = [
                 sa.null().label(None)
                 if each in LIBRARY_OBJECTS and name not in values and each.server_default is None
@@ -100,9 +104,10 @@ class Writing:
         return query.bound(self._parameters(names, rows, many=many) | flags)
 
     def update(self, key: Sequence[Any], values: Sent, expected: object) -> Bound:
-        """Return an UPDATE for the row with a key and, if given, the `expected` version.
+        """Return an UPDATE for the row with the given primary key.
 
-        If there are no values to write, the statement only selects the row.
+        If `expected` is given, the row must also have that version. If there are no values to write, the statement only
+        selects the row.
         """
         model, names, version = self._model, self._in_order(values), None if expected is None else self._set_by.version
 
@@ -134,7 +139,8 @@ class Writing:
             assigned = self._set_by.renewed.in_sql | self._input(names, many=False)[1]
             assigned |= dict(zip(expressions, map(with_arrays, given.order), strict=True))
             columns = {model.columns[name]: value for name, value in assigned.items()}
-            # SQLAlchemy would apply the `onupdate` of the columns that a subclass has added to the table.
+            # Set each column that has an `onupdate` to itself. SQLAlchemy would otherwise apply the `onupdate` of
+            # columns that a subclass added to the table.
             kept_as_is = {each: each for each in model.table.columns if each.onupdate is not None}
             update = sa.update(model.table).where(*conditions).values(kept_as_is | columns)
             return model.writing(update, given.form, returns_keys=returns_keys)
@@ -143,10 +149,11 @@ class Writing:
         return query.bound(self._parameters(names, [values], many=False) | {IDENTITIES: None}, given.form)
 
     def compare(self, rows: Sequence[Sent], by: Names) -> Bound:
-        """Return a query that finds the stored rows by the key `by` and compares them with the input rows.
+        """Return a query that looks up stored rows by the unique key `by` and compares them with the input rows.
 
-        Each result row includes its input row number and whether any other attribute differs. The result also has one
-        row for each deferrable constraint, with a negative `Deferrable` value as its row number.
+        Each result row includes the number of its input row, and a flag that is true if any non-key attribute differs.
+        The result also has one extra row for each deferrable constraint. The row number of an extra row is a negative
+        `Deferrable` value.
         """
         known, names = self._split(rows[0], by)
 
@@ -159,14 +166,21 @@ class Writing:
         return cached((self, "compare", by, known, names), make).bound(self._parameters(known + names, rows, many=True))
 
     def lock_keys(self, keys: Collection[object]) -> Bound:
-        """Return a statement that takes advisory locks on deferrable key values, to serialize concurrent puts."""
+        """Return a statement that takes advisory locks on the given values of a deferrable unique key.
+
+        The locks make concurrent `put` calls for the same key run one at a time.
+        """
         table = {"table": crc32(self._model.table.fullname.encode()) >> 1}
         if len(keys) > _MAX_KEY_LOCKS:
             return _LOCK_TABLE, table
         return _LOCK_KEYS, {**table, "hashes": sorted({crc32(repr(key).encode()) >> 1 or 1 for key in keys})}
 
     def replace(self, rows: Sequence[Sent], by: Names, compared: Sequence[Row]) -> Bound:
-        """Return an UPDATE of the `compared` rows that locks them in key order and returns their input row numbers."""
+        """Return an UPDATE that overwrites the stored rows found by `compare`.
+
+        The statement locks the rows in primary key order. Each updated row is returned with the number of its input
+        row.
+        """
         (known, names), model = self._split(rows[0], by), self._model
 
         def make() -> Query:
@@ -185,7 +199,10 @@ class Writing:
         return cached((self, "replace", by, known, names), make).bound(parameters)
 
     def _with_deferrable_check(self, selected: sa.Select[Any], by: Names) -> Any:
-        """Add the `Deferrable` rows to a query. They come from the catalog, because a model may omit constraints."""
+        """Extend a query to return one extra row for each deferrable constraint of the table.
+
+        The constraints are read from the system catalog, because the model may not declare all of them.
+        """
         table = self._model.table
         if LIBRARY_OBJECTS.issuperset([*table.columns, *table.constraints]):
             return selected
@@ -206,11 +223,14 @@ class Writing:
         return f"{self._numbers[name]}_given"
 
     def _split(self, row: Sent, by: Names) -> tuple[Names, Names]:
-        """Split a row's attribute names into the non-None key attributes and the non-key attributes."""
+        """Return the names of a row's key attributes that are not None, and the names of its non-key attributes."""
         return tuple(name for name in by if row[name] is not None), self._in_order(row.keys() - by)
 
     def _matching(self, by: Names, known: Names, names: Names) -> tuple[sa.Select[Any], dict[str, Any]]:
-        """Return a SELECT of the numbers of the input rows that are already stored, and the input value expressions."""
+        """Return a query that joins the input rows to the stored rows, and an SQL expression for each input attribute.
+
+        The query selects the row number of each input row that has a matching stored row.
+        """
         source, values = self._input(known + names, many=True)
         # A comparison with None is rendered as IS NULL.
         key_matches = [self._model.columns[name] == values.get(name) for name in by]
@@ -224,13 +244,16 @@ class Writing:
         )
 
     def _as_own(self, expression: Any) -> Any:
-        """Rewrite an expression on the model's table to use the lightweight table that write statements target."""
+        """Rewrite an expression to use the columns of the lightweight `sa.table()` instead of the mapped table."""
         columns = {column: self._columns[name] for name, column in self._model.columns.items()}
         traverse: Any = sa.sql.visitors.replacement_traverse
         return traverse(expression, {}, columns.get)
 
     def _input(self, names: Names, *, many: bool, flags: Names = ()) -> tuple[Any, dict[str, Any]]:
-        """Return the input rows as a table expression (used if `many`), and an SQL expression for each attribute."""
+        """Return a table expression for the input rows, and an SQL expression for each attribute.
+
+        If `many` is false, the attribute expressions are bind parameters and do not use the table expression.
+        """
         values = self._model.values
         columns = {self._numbers[name]: values[name] for name in names}
         source = numbered_rows(columns, map(self._flag, flags))
@@ -240,9 +263,10 @@ class Writing:
         return source, {name: values[name].received(sent[self._numbers[name]]) for name in names}
 
     def _parameters(self, names: Names, rows: Sequence[Sent], *, many: bool) -> dict[str, Any]:
-        """Return the parameters for `_input`, with empty identities.
+        """Return the bind parameters that hold the values of the input rows.
 
-        The caller adds the identities of existing rows.
+        The `IDENTITIES` entry, which lists the primary keys of affected rows, is empty. A caller that updates existing
+        rows must replace that entry.
         """
         if not many:
             return {IDENTITIES: (), **{self._numbers[name]: rows[0][name] for name in names}}
@@ -265,5 +289,9 @@ class Writing:
 
 
 def _differs(column: Any, value: Any) -> sa.ColumnElement[bool]:
-    """Compare values as text, because json has no equality operator and citext or numeric equality hides changes."""
+    """Return an SQL condition that is true if a column and a value differ when both are cast to text.
+
+    The json type has no equality operator. Equality on citext ignores case, and equality on numeric ignores trailing
+    zeros.
+    """
     return sa.cast(column, sa.Text).is_distinct_from(sa.cast(value, sa.Text))

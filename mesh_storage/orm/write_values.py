@@ -29,7 +29,9 @@ from mesh_storage.tables.sql import attributes_of, values_of
 T = TypeVar("T")
 _STATE = "_sa_instance_state"
 Originals: TypeAlias = dict[int, dict[str, Any]]
-"""The values passed to `TypeDecorator`s, keyed by the `id` of each object's `__dict__`. The object keeps these values.
+"""The original values of `TypeDecorator` attributes, keyed by the `id()` of each object's `__dict__`.
+
+After a write, the object keeps these original values instead of the values that the server returns.
 """
 
 
@@ -38,7 +40,10 @@ class DefaultNeedsSessionError(Exception):
 
 
 def changed_relationships(held: Mapping[str, Any]) -> list[str]:
-    """Return the relationships that the caller has modified on an object, unless a session will flush them."""
+    """Return the names of the relationships that the caller has modified on an object.
+
+    The list is empty for a persistent object, because the object's session will flush the changes.
+    """
     state = held.get(_STATE)
     if state is None or (state.has_identity and state.session is not None):
         return []
@@ -84,7 +89,8 @@ class Objects(Generic[M]):
         """
         model = self._model
         held = attributes_of(model.model, model.name, entities)
-        if len(set(map(id, entities))) < len(entities):  # The object would be stored twice, under two different IDs.
+        # An object that is listed twice would be stored twice, under two different IDs.
+        if len(set(map(id, entities))) < len(entities):
             raise InvalidInputError(f"entities must not contain the same {model.name} twice", field="entities")
         if len(held) > 1:
             for name in self._unbounded:
@@ -114,11 +120,15 @@ class Objects(Generic[M]):
                     )
 
     def new(self, held: list[dict[str, Any]], originals: Originals, *, as_held: bool = False) -> list[Sent]:
-        """Return the values to insert. Defaults replace missing values, and also None unless `as_held` is true."""
+        """Return the values to insert for each object.
+
+        A missing value is replaced by the column's default. None is also replaced by the default, unless `as_held` is
+        true.
+        """
         columns = self.columns
         nones = columns.json_nulls | self.explicit_nulls if as_held else columns.json_nulls
-        # Start required attributes as None so that their validators report the error. A `TypeDecorator` may also
-        # convert None to a value.
+        # Required attributes start as None, so that validation reports any that are missing. Attributes with a
+        # `TypeDecorator` and no default also start as None, because the decorator may convert None to a value.
         initial, writable = dict.fromkeys(columns.required) | self._decorated_nulls, columns.writable
 
         def send(each: dict[str, Any]) -> Sent:
@@ -132,9 +142,12 @@ class Objects(Generic[M]):
         return self._each(send, held)
 
     def new_with_key(self, held: dict[str, Any], identified: Sent, by: Names, originals: Originals) -> Sent:
-        """Return the values that `put` inserts for a new row, including the key that it used to look for the row."""
+        """Return the values that `put` inserts for a new row.
+
+        The unique key is the key that `put` has just looked up.
+        """
         (row,) = self.new([held], originals, as_held=True)
-        # `new` has just computed the key's default a second time, so discard that value.
+        # The call to `new` has computed the key's default again. Discard the second default and keep the first.
         for name in self.columns.decorated.intersection(by):
             originals.get(id(held), {}).pop(name, None)
         return row | {name: identified[name] for name in by}
@@ -162,7 +175,9 @@ class Objects(Generic[M]):
         return {name: value for name, value in values.items() if value is not None or name in nones}
 
     def identified(self, held: list[dict[str, Any]], keys: Names, *, nulls_count: bool) -> list[Sent]:
-        """Return the values that replace each object's row, or an empty dict for an object without a unique key value.
+        """Return the encoded values that `put` writes to each object's existing row.
+
+        The dict is empty for an object whose unique key contains None, unless `nulls_count` is true.
 
         Raises:
             InvalidInputError: Two objects have the same key.
@@ -214,7 +229,7 @@ class Objects(Generic[M]):
             skipped |= columns.ours - held.keys() - state.committed_state.keys()
         ours = {name: getattr(entity, name) for name in columns.ours - skipped}
         values = self._as_stored(held | ours, [*ours, *(changed - columns.ours) & columns.writable])
-        # These values are validated but not written.
+        # Attributes that are written only on insert are still validated on update.
         self.sent({name: values[name] for name in columns.kept & ours.keys()})
         return {name: value for name, value in values.items() if name not in columns.kept}
 
@@ -227,7 +242,8 @@ class Objects(Generic[M]):
             for number, name in enumerate(self._model.keys)
         ]
         expected = None if version is None or version in unloadable else getattr(entity, version)
-        # The caller manages the version, so expect the value from before the caller's change.
+        # The application sets the version column itself, so compare with the version that the object had before it was
+        # modified.
         if version in self.columns.writable and state.has_identity:
             expected = state.committed_state.get(version, expected)
         return key, expected
@@ -271,7 +287,10 @@ class Objects(Generic[M]):
         return state
 
     def take(self, entity: M, row: Sequence[Any], writes: UndoLog, originals: Originals, *, is_added: bool) -> None:
-        """Copy missing and database-assigned values from the stored row to an object. A rollback reverts this."""
+        """Copy missing and database-assigned values from the stored row to an object.
+
+        A rollback restores the object's previous values.
+        """
         held, model, columns = vars(entity), self._model, self.columns
         from_row = columns.overwritten if is_added else columns.overwritten | columns.kept
         gained, before = dict(zip(model.columns, row, strict=True)), dict[str, Any]()
@@ -336,7 +355,8 @@ class Objects(Generic[M]):
     def _each(self, send: Callable[[dict[str, Any]], T], held: list[dict[str, Any]]) -> list[T]:
         try:
             return list(map(send, held))
-        # Name only library objects in the error, because an application's key may be a secret.
+        # Identify the invalid object in the error only for library models, because the key of an application model may
+        # be a secret.
         except InvalidInputError:
             validation.raise_first(send, held, held if self.columns.ours and len(held) > 1 else ())
             raise

@@ -23,7 +23,10 @@ def has_listeners(engine: Any) -> bool:
 def dispatch_execute_events(
     connection: sqlalchemy.Connection, cursor: Any, sql: bytes, parameters: Parameters | None
 ) -> Generator[tuple[bytes, Parameters | None]]:
-    """Emit SQLAlchemy's execution events around a block, yielding the SQL and parameters as modified by listeners."""
+    """Emit SQLAlchemy's execution events before and after a `with` block.
+
+    The context manager yields the SQL and the parameters, including any changes made by event listeners.
+    """
     engine: Any = connection.engine
     dialect = engine.dialect
     if not has_listeners(engine):

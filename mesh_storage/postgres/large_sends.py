@@ -29,9 +29,12 @@ from mesh_storage.postgres.connect.multihost import in_thread
 T = TypeVar("T")
 
 _PARTIAL_WRITES = 4
-"""The number of waits for buffer space after which a statement counts as large."""
+"""A statement counts as large if sending it has to wait for socket buffer space more than this number of times."""
 _WRITE_TIMEOUT = struct.pack("@ll", 0, 250_000)
-"""A blocked write returns after 250 ms so that libpq can read, because the server may itself be blocked on a write."""
+"""The socket's send timeout, 250 ms.
+
+The timeout lets libpq read pending input during a long write, because the server may itself be blocked on a write.
+"""
 _READ_TIMEOUT = struct.pack("@ll", 0, 1)
 """The shortest possible read timeout, because libpq expects reads not to block."""
 
@@ -89,7 +92,10 @@ def sending_in_thread(pgconn: PGconn) -> Generator[Future[None]]:
 
 
 def _flush_without_gil(pgconn: PGconn) -> Callable[[], int]:
-    """Return a function that calls `PQflush`. psycopg's C implementation would hold the GIL while the call blocks."""
+    """Return a function that calls `PQflush` without holding the GIL.
+
+    psycopg's C implementation would hold the GIL while the call blocks.
+    """
     if pq.__impl__ == "python":
         return pgconn.flush
     return partial(_libpq().PQflush, ctypes.c_void_p(cast("Any", pgconn).pgconn_ptr))

@@ -24,11 +24,11 @@ Statements are not re-prepared before libpq 17, because the old prepared stateme
 _BAD_PLAN_LIFE = 1 / 60
 """The fraction of `PLAN_LIFE_S` after which a statement that has become slow is prepared again.
 
-The server keeps using a plan for a small table until it analyzes the table, which may take a minute. With such a plan,
-a claim from a queue that had filled up took 50 times as long.
+A plan that was chosen for a small table stays in use until the server analyzes the table, which may take a minute. With
+such an outdated plan, claiming deliveries from a queue that had grown took 50 times as long.
 """
 _SLOWER, _MARGIN_S = 3, 0.001
-"""An execution counts as slow if it takes more than 3 times as long as the fastest execution, plus 1 ms."""
+"""An execution counts as slow if its duration exceeds `3 * fastest + 1 ms`, where `fastest` is the best time so far."""
 MAX_PREPARED = 500
 """Maximum number of prepared statements per connection, regardless of how many distinct criteria callers use."""
 _ERROR, _END = ExecStatus.FATAL_ERROR.value, ExecStatus.PIPELINE_SYNC.value
@@ -69,11 +69,15 @@ class Prepared:
         except psycopg.DataError:
             return timestamps.read_again(result, self._context)
         finally:
-            result.clear()  # Otherwise the transformer would keep the result's memory until the next execution.
+            # Free the result now, because the transformer would otherwise keep it in memory until the next execution.
+            result.clear()
 
 
 def pipeline_result(pgconn: PGconn) -> PQGen[tuple[PGresult, bool]]:
-    """Return a pipeline's first error, or else its last result, and whether that result is from the last statement."""
+    """Read all results of a pipeline, and return the first error, or the last result if there is no error.
+
+    The second return value is true if the returned result belongs to the pipeline's last statement.
+    """
     yield from generators.send(pgconn)
     (decisive,) = yield from generators.fetch_many(pgconn)
     is_last = True

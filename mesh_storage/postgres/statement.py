@@ -23,7 +23,8 @@ KeyFilter = Callable[[Parameters, Identity], bool]
 IDENTITIES = "mesh_storage__identities"
 """Key of a pseudo-parameter that is not sent to the server.
 
-Its value lists the identities of the rows that the statement may read or write, or is None if those rows are unknown.
+The pseudo-parameter lists the primary keys of the rows that the statement may read or write. The value is None if the
+affected rows are unknown.
 """
 
 MAX_PARAMETERS = 65_535
@@ -32,7 +33,10 @@ MAX_PARAMETERS = 65_535
 _NAME = re.compile(r"(?<![:\w\\]):(\w+)")
 _PLACEHOLDER = re.compile(rb"%(?:\(([^)]+)\)(s|b)|%)")
 _WRITES = re.compile(r""""[^"]*"|'[^']*'|\b(INSERT INTO|UPDATE|DELETE FROM|FOR SHARE|LOCK TABLE)\b""")
-"""Matches keywords that write or lock, skipping quoted text such as the name of an application table."""
+"""Matches the SQL keywords of statements that write or lock.
+
+Quoted text, such as the name of an application table, is skipped.
+"""
 _WRITTEN = re.compile(r"\b(?:INSERT INTO|UPDATE|DELETE FROM)\s+(\w+)")
 
 
@@ -54,9 +58,12 @@ class Statement:
     is_callers = False
     """Whether the statement may contain SQL expressions supplied by the caller."""
     returned_identities: IdentitiesOf | None = None
-    """A function that maps the rows returned by the statement to the identities of the rows it wrote."""
+    """A function that extracts the primary keys of the written rows from the statement's result."""
     may_write: KeyFilter | None = None
-    """For a statement on a key range, a function that checks whether given parameters may affect a given key."""
+    """A function that checks whether the statement may affect the row with a given primary key.
+
+    The function is set for statements that operate on a range of keys, and also receives the statement's parameters.
+    """
     is_reused = True
     """Whether the statement is likely to be executed again, so that a connection keeps it prepared."""
 
@@ -104,7 +111,7 @@ class Statement:
     @cached_property
     def written(self) -> frozenset[str]:
         """The names of the mapped tables that the statement writes. The delivery tables are not mapped to models."""
-        # A mapped join has no name.
+        # A model that is mapped to a join has no table name.
         mapped = {getattr(mapper.local_table, "name", None) for mapper in Base.registry.mappers}
         return frozenset(filter(mapped.__contains__, _WRITTEN.findall(self._text)))
 
@@ -135,10 +142,11 @@ def check_parameter_count(count: int) -> None:
 def array_parameter(name: str, kind: str, *, is_planned: bool = False) -> str:
     """Return the placeholder for an array parameter. The planner sees the array's length only if `is_planned` is true.
 
-    If the planner saw a short array, it would prefer a custom plan to the generic plan and replan every execution.
-    Planning takes three times as long as acknowledging a delivery.
+    If the planner saw that an array is short, it would prefer a custom plan to the generic plan and replan every
+    execution. Replanning takes three times as long as running the statement that acknowledges a delivery.
     """
-    # In text format, psycopg would escape each element with a regular expression, at four times the cost of binary.
+    # Send the array in binary format. The text format costs four times as much, because psycopg escapes each element
+    # with a regular expression.
     array = f"%({name})b::{kind}"
     return array if is_planned else f"(SELECT {array})::{kind}"
 

@@ -17,11 +17,11 @@ T = TypeVar("T")
 
 
 def reading_buffered_data(gen: PQGen[T], is_readable: Callable[[], object]) -> PQGen[T]:
-    """Run a psycopg generator, and let it read once more before each wait on an empty socket.
+    """Run a psycopg generator, and make it try one extra read before it waits on a socket that has no data.
 
     One extra read is enough, because a TLS record has at most 16 KiB and libpq provides at least 8 KiB of buffer space
-    for each read. If a new record arrives between the check and the read, the check and the read are repeated when the
-    wait next wakes up.
+    for each read. A new TLS record may arrive between the socket check and the extra read. In that case, the check and
+    the read are repeated the next time the wait wakes up.
     """
     try:
         state = next(gen)

@@ -21,7 +21,10 @@ SSL_MODES: tuple[SslMode, ...] = get_args(SslMode)
 
 ENV_PREFIX = "MESH_STORAGE_"
 _URL_IN = {"host": re.compile("://|[^,]@"), "database": re.compile("://")}
-"""Patterns that detect part of a URL in a setting. A leading "@" in a host is allowed for abstract Unix sockets."""
+"""Patterns that detect part of a URL in the `host` or `database` setting.
+
+A host may start with "@", which denotes an abstract Unix socket.
+"""
 _PORT_IN = re.compile(r"(?:^|,)(?:[^/@:,][^:,]*|\[[^],]*\]):[0-9]*(?:,|$)")
 """Matches a host with a port. IPv6 addresses and socket paths, which may also contain colons, do not match."""
 _UNEXPANDED = re.compile(r"\$\([A-Z_][A-Z0-9_]*\)")
@@ -31,8 +34,8 @@ _UNEXPANDED = re.compile(r"\$\([A-Z_][A-Z0-9_]*\)")
 class _Checked(BaseSettings):
     """Base class that reports all validation errors as one `ConfigurationError` naming the invalid settings.
 
-    This is a separate base class so that type checkers still see the constructor generated from the fields of
-    `Settings`.
+    The constructor is overridden in a base class, so that type checkers still derive the arguments of `Settings` from
+    its fields.
     """
 
     def __init__(self, **values: Any) -> None:
@@ -145,7 +148,10 @@ class Settings(_Checked):
     @field_validator("host", "database")
     @classmethod
     def _without_url(cls, value: str | None, info: ValidationInfo) -> str | None:
-        """Reject a host that includes a port, and parts of a URL, which could expose a password."""
+        """Reject a host that includes a port.
+
+        Also reject a value that contains part of a URL, which could expose a password.
+        """
         if value and _URL_IN[info.field_name or ""].search(value):
             raise PydanticCustomError("url", "it contains part of a URL; use the setting url instead")
         if value and info.field_name == "host" and _PORT_IN.search(value):
@@ -161,13 +167,13 @@ class Settings(_Checked):
         dotenv_settings: PydanticBaseSettingsSource,
         file_secret_settings: PydanticBaseSettingsSource,
     ) -> tuple[PydanticBaseSettingsSource, ...]:
-        """Return the remaining settings sources. The constructor has already read the environment and `.env`."""
+        """Return the settings sources other than the environment and `.env`, which the constructor has already read."""
         del settings_cls, env_settings, dotenv_settings
         return init_settings, file_secret_settings
 
 
 def settings_of(url: str | None, settings: Settings | None = None) -> Settings:
-    """Return `settings` if given, or else load settings from the environment, overriding the URL with `url` if given.
+    """Return `settings`, or load the settings from the environment. `url` overrides the environment's URL.
 
     Raises:
         InvalidInputError: `url` is not a str, or `settings` is not a `Settings` instance.

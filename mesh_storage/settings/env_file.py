@@ -1,4 +1,8 @@
-"""Parse `.env` files. Each line with a library setting is read as a shell would read it, or rejected by line number."""
+"""Parse `.env` files.
+
+Each line that contains a library setting is interpreted as a shell would interpret it. If that is not possible, an
+error reports the line number.
+"""
 
 from __future__ import annotations
 
@@ -23,7 +27,7 @@ _SHELL_SYNTAX = re.compile(r"\\\$|\$\([^)]*\)|\$\{[^}:]*:[^}-]|\$([A-Za-z_]\w*)"
 """Matches syntax that only a shell interprets correctly.
 
 This includes escaped dollar signs, command substitution, unsupported forms of `${...}`, and `$NAME` without braces.
-`$NAME` counts as a reference only if the variable exists.
+`$NAME` is treated as shell syntax only if a variable with that name exists.
 """
 _CONTROL = re.compile(r"[\x00-\x1f\x7f]")
 

@@ -27,9 +27,10 @@ See "Discovering services" in the Kubernetes manual.
 
 
 def read(known: Collection[str], prefix: str, files: str | Path | Sequence[str | Path] | None) -> dict[str, str]:
-    """Return the settings from the environment and the files. The environment wins, and empty values are ignored.
+    """Return the settings from the environment variables and the `.env` files.
 
-    Variables that have the prefix but do not match a setting are ignored with a warning.
+    Environment variables take precedence over the files, and empty values are ignored. Variables that have the prefix
+    but do not match a setting are ignored with a warning.
     """
     variables: dict[str, str] = {}
     for file in [files] if isinstance(files, (str, Path)) else files or ():
@@ -51,7 +52,10 @@ def read(known: Collection[str], prefix: str, files: str | Path | Sequence[str |
 
 
 def misnamed_url(known: Collection[str], prefix: str) -> str | None:
-    """Return the name of a prefixed variable that contains a PostgreSQL URL but is not a known setting, or None."""
+    """Find an environment variable that has the prefix and contains a PostgreSQL URL, but is not a known setting.
+
+    Returns the variable's name, or None if there is no such variable.
+    """
     for name, value in sorted(os.environ.items()):
         setting = name.upper().removeprefix(prefix).lower()
         if name.upper().startswith(prefix) and setting not in known and value.strip().startswith("postgres"):

@@ -8,8 +8,8 @@ for a single `get`.
 The loader code is generated for each model. Using `dict(zip(names, row))` instead would make a page take 1.3 times as
 long and a stream 1.4 times as long.
 
-This module can be removed if SQLAlchemy starts creating instance states lazily, or if listings may take twice as long.
-A loop over `mapper.class_manager.new_instance()` would then be enough.
+This module can be removed if SQLAlchemy starts creating instance states lazily, or if it becomes acceptable for
+listings to take twice as long. A loop over `mapper.class_manager.new_instance()` would then be enough.
 """
 
 from __future__ import annotations

@@ -19,8 +19,8 @@ from mesh_storage.postgres.types.value_size import CallTooLargeError
 from mesh_storage.tables import validation
 from mesh_storage.tables.row_loader import Loader, M
 
-# `now()` would return the transaction's start time. The subquery is evaluated only once, and Citus accepts it in an
-# UPDATE.
+# Use `clock_timestamp()`, because `now()` returns the transaction's start time. As a subquery, the call is evaluated
+# only once, and Citus accepts it in an UPDATE.
 CLOCK_TIMESTAMP = "(SELECT clock_timestamp())"
 _VARS = attrgetter("__dict__")
 
@@ -49,7 +49,10 @@ class TableStatements(Generic[M]):
 
     @cached_property
     def load(self) -> Loader[M]:
-        """The model's row loader, created lazily because code generation takes as long as all other setup."""
+        """The model's row loader.
+
+        The loader is created lazily, because generating its code takes as long as the rest of the model's setup.
+        """
         return Loader(self.model)
 
     def attributes(self, field: str, entities: Iterable[M]) -> list[dict[str, Any]]:
@@ -85,7 +88,7 @@ class KeyValueStatements(TableStatements[M]):
         return Statement(sql, key="text[]", value="text[]" if self._check_bytes is None else "bytea[]", ttl="interval")
 
     def check_value(self, value: object) -> tuple[Any, Any]:
-        """Validate a value, and return the statement parameter and an independent copy of the value as stored."""
+        """Validate a value, and return its statement parameter and a copy of the value as it will be stored."""
         if self._check_bytes is None:
             [text], [stored] = jsonb.write([value], self._field)
             return text, stored
@@ -131,7 +134,10 @@ def values_of(name: str, attributes: list[dict[str, Any]]) -> list[Any]:
 
 
 def written(values: list[Any], field: str, owners: Sequence[object]) -> jsonb.Written:
-    """Return JSON values as encoded strings and as decoded copies. An error names the invalid value's owner."""
+    """Encode JSON values, and return the encoded strings together with decoded copies.
+
+    If a value is invalid, the error names the key or object in `owners` that the value belongs to.
+    """
     try:
         return jsonb.write(values, field)
     except CallTooLargeError:

@@ -28,7 +28,7 @@ _INT32_MAX = 2**31 - 1
 _NUMERIC_DIGITS = 131_072
 _NUMERIC_SCALE = 16_383
 _NUMERIC_BITS = 435_412
-"""An int with more bits has more than `_NUMERIC_DIGITS` digits."""
+"""An int with more than this number of bits has more than `_NUMERIC_DIGITS` decimal digits."""
 
 _CONTENT_BYTES = 2**28
 _ID_LENGTH = 255
@@ -48,7 +48,7 @@ def text(field: str, value: object, limit: int | None = None, *, empty: bool = F
     limit = MAX_STATEMENT_BYTES if limit is None else limit
     if len(value) > limit:
         raise InvalidInputError(f"{field} has {len(value)} characters; {limit} is the limit", field=field)
-    if "\0" in value or not value.isascii():  # This test saves a function call for most strings.
+    if "\0" in value or not value.isascii():  # Most strings are ASCII without NUL, and skip the call to `check_text`.
         check_text(value, field)
     # Convert to a plain str, because psycopg would send an enum member's name.
     return value if type(value) is str else str.__str__(value)
@@ -63,7 +63,10 @@ def integer(field: str, value: object, low: int = INT64_MIN, high: int = INT64_M
 
 
 def content(field: str, value: object) -> bytes:
-    """Validate a bytes value of at most 256 MiB. pg_dump writes bytes as hex, and its lines are limited to 1 GB."""
+    """Validate a bytes value of at most 256 MiB.
+
+    The limit exists because pg_dump writes bytes as hex, and cannot write a line longer than 1 GB.
+    """
     if not isinstance(value, bytes):
         raise InvalidInputError(f"{field} must be bytes, not {type(value).__name__}", field=field)
     if len(value) > _CONTENT_BYTES:
@@ -91,7 +94,10 @@ def number(field: str, value: object) -> Decimal:
 
 
 def numeric_size(field: str, value: object) -> None:
-    """Reject an int or `Decimal` that exceeds PostgreSQL's `numeric` limits, because converting it can take minutes."""
+    """Reject an int or `Decimal` that exceeds the limits of PostgreSQL's `numeric` type.
+
+    Converting such a large number can take minutes.
+    """
     if isinstance(value, Decimal) and value.is_finite():
         fits = (
             -_NUMERIC_SCALE <= value.adjusted() < _NUMERIC_DIGITS and -int(value.as_tuple().exponent) <= _NUMERIC_SCALE
@@ -118,7 +124,8 @@ def time(field: str, value: object) -> datetime:
 
 def join_key_hash(field: str, value: object) -> str:
     """Reject a plaintext join key where a hash is expected. A hash copied from another mesh is accepted."""
-    if isinstance(value, StandIn):  # The mesh was copied by reading all of its mapped attributes.
+    # The value is a placeholder, because the caller copied a mesh by reading all of its mapped attributes.
+    if isinstance(value, StandIn):
         value = value.hidden_value
     if not isinstance(value, str) or not HASH.match(value):
         raise InvalidInputError(f"{field} must not be set directly; call set_join_key()", field=field)
@@ -146,9 +153,11 @@ def many(field: str, values: Iterable[T]) -> list[T]:
 
 
 def raise_first(check: Callable[[Any], object], values: Sequence[Any], owners: Sequence[object] = ()) -> None:
-    """Raise the error for the first invalid value, naming the value's owner or, without owners, its position.
+    """Raise the validation error for the first invalid value, and identify the value in the message.
 
-    An owner is either a key or an object's attribute dict, from which a name, ID or other key is taken.
+    `owners` has one item per value: either a key, or the `__dict__` of the object that the value belongs to. The
+    message quotes the key, or the object's name, ID or other key. If `owners` is empty, the message gives the item
+    number of the value instead.
     """
     for number, value in enumerate(values):
         try:
@@ -157,7 +166,7 @@ def raise_first(check: Callable[[Any], object], values: Sequence[Any], owners: S
             if len(values) == 1 and not owners:
                 raise
             owner: Any = owners[number] if owners else None
-            if not isinstance(owner, (str, int, NoneType)):  # The owner is an object's attribute dict.
+            if not isinstance(owner, (str, int, NoneType)):  # The item in `owners` is an object's `__dict__`.
                 owner = next((owner[name] for name in _NAMES if owner.get(name) is not None), None)
             label = f"item {number + 1} of the input" if owner is None else repr(owner)
             raise InvalidInputError(f"{error} ({label})", field=error.field) from None
@@ -188,7 +197,10 @@ class Check:
         self._plain = plain
 
     def column(self, values: list[Any], owners: Sequence[object] = ()) -> list[Any]:
-        """Validate a batch and return the values to send. An error names the invalid value's entry in `owners`."""
+        """Validate a batch of values, and return the values to send to the server.
+
+        If a value is invalid, the error names the key or object in `owners` that the value belongs to.
+        """
         if self._large_field is not None:
             check_total_size(self._large_field, values)
         if self._plain is not None and values and self._plain(values):

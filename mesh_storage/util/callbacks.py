@@ -41,13 +41,16 @@ def check_arguments(handle: Callable[..., object]) -> None:
 
 
 def check_done(field: str, result: object) -> None:
-    """Reject a result whose work has not finished, because it cannot run after the unit of work has ended."""
+    """Reject a callback result that represents unfinished work, such as a future, coroutine or generator.
+
+    The remaining work could not run after the unit of work has ended.
+    """
     kind = type(result).__name__
     if isinstance(result, (asyncio.Future, futures.Future)):
-        result.cancel()  # Otherwise the future could still complete after the unit of work is rolled back.
+        result.cancel()  # Cancel the future, so that it does not complete after the unit of work is rolled back.
         problem = f"{kind}, which may not be done yet or may have failed: wait for its result inside the function"
     elif isinstance(result, Coroutine):
-        result.close()  # Otherwise Python would warn that the coroutine was never awaited.
+        result.close()  # Close the coroutine, so that Python does not warn that it was never awaited.
         problem = (
             "coroutine that was never awaited: await it inside the function, or pass a plain function to MeshStorage "
             "and a coroutine function to AsyncMeshStorage"

@@ -23,7 +23,8 @@ class Process:
     def __init__(self) -> None:
         self.id = os.getpid()
         self.is_inherited = False
-        """Whether the running process is a forked child of this process, and has only inherited its resources."""
+        """True in a forked child if this object represents the parent process, whose resources the child has inherited.
+        """
 
 
 Process.current = Process()
@@ -42,7 +43,10 @@ def keep_for_parent(inherited: object) -> None:
 
 
 def renew_pools() -> None:
-    """Reset all pools in a forked child. A pool calls this itself if the fork skipped Python's hooks, as in uWSGI."""
+    """Reset all connection pools in a forked child.
+
+    A pool calls this function directly if the fork bypassed Python's fork hooks, as happens in uWSGI.
+    """
     Process.current.is_inherited = True
     Process.current = Process()
     for pool in list(_forked):

@@ -27,7 +27,10 @@ def delete(session: Session, model: Model[Any], key: Sequence[Any]) -> bool:
 
 
 def delete_many(session: Session, model: Model[Any], criteria: Sequence[Any], written: IdentityKeys | None) -> int:
-    """Delete the matching rows and return the row count. `written` collects the identity keys of a bulk DELETE."""
+    """Delete the matching rows and return the row count.
+
+    If a single DELETE statement is used, the identity map keys of the deleted rows are added to `written`.
+    """
     conditions = Expressions(criteria).for_session(model.entities)
     if _has_one_table(model):
         return _execute(session, model, sa.delete(model.model).where(*conditions), written)
@@ -43,7 +46,10 @@ def update_many(
     values: Mapping[str, Any],
     written: IdentityKeys | None,
 ) -> int:
-    """Update the matching rows and return the row count. `written` collects the identity keys of a bulk UPDATE."""
+    """Update the matching rows and return the row count.
+
+    If a single UPDATE statement is used, the identity map keys of the updated rows are added to `written`.
+    """
     expressions = {name: value for name, value in values.items() if is_sql(value.__class__)}
     conditions = Expressions(criteria, list(expressions.values()), order_field="values").for_session(model.entities)
     has_generator = model.mapper.version_id_col is not None and model.mapper.version_id_generator
@@ -62,7 +68,10 @@ def update_many(
 
 
 def set_column(session: Session, model: Model[Any], key: Sequence[Any], name: str, value: object) -> bool:
-    """Set one column of the object with the given key, bypassing its descriptor. Return whether the object exists."""
+    """Set one column of the object with the given primary key, and return whether the object exists.
+
+    The value is assigned through SQLAlchemy's attribute, bypassing any descriptor that hides the column.
+    """
     entity = session.get(model.model, tuple(key), options=reading.options(model), with_for_update=model.lock(True))
     if entity is not None:
         getattr(model.model, name).__set__(entity, value)
@@ -90,7 +99,11 @@ def _locked(session: Session, model: Model[Any], conditions: Sequence[Any], *col
 
 
 def _delete_objects(session: Session, entities: Sequence[Any]) -> None:
-    """Delete objects. ORM cascades run only if the model has delete listeners, and foreign keys apply otherwise."""
+    """Delete objects through a session.
+
+    ORM cascades run only if the model has delete listeners. Otherwise, the database's foreign keys decide what happens
+    to related rows.
+    """
     for entity in entities:
         mapper = sa.inspect(entity).mapper
         if not (mapper.dispatch.before_delete or mapper.dispatch.after_delete):

@@ -32,7 +32,8 @@ class LentObjects:
         self._given = set(map(id, given))
         self._attached: list[Any] = []
         self.needs_shared_session = False
-        """Whether any object belongs to the unit of work's session, in which case only that session can flush it."""
+        """Whether any of the objects belongs to `uow.session`, which is then the only session that can flush that
+        object."""
         for entity in _with_related(given):
             owner = inspect(entity).session
             if owner is None:
@@ -47,7 +48,10 @@ class LentObjects:
         self._snapshots = list(map(_Snapshot, self._attached))
 
     def flush(self, session: Session, entities: Collection[Any]) -> None:
-        """Add `entities` to a session and flush it, without flushing column changes of related stored objects."""
+        """Add `entities` to a session and flush the session.
+
+        Column changes on related objects that are already stored are not flushed.
+        """
         with self._only_requested_changes():
             with self._unchanged_relationships_hidden():
                 session.add_all(entities)
@@ -56,7 +60,7 @@ class LentObjects:
     def take_back(self, session: Session) -> None:
         """Expunge the temporarily attached objects from a session that outlives the call."""
         for entity in self._attached:
-            # Hide the relationships from the expunge cascade.
+            # Temporarily remove the object's relationships, so that `expunge` does not cascade to related objects.
             with _hidden([entity], lambda state: state.mapper.relationships.keys()):
                 if entity in session:
                     session.expunge(entity)
@@ -67,9 +71,9 @@ class LentObjects:
             snapshot.restore()
 
     def note_written(self, writes: UndoLog, *, keep_defaults: bool) -> None:
-        """Record the call's changes to the objects in the undo log.
+        """Record the changes that the repository call made to the objects, so that a rollback can undo them.
 
-        Python defaults are kept if `keep_defaults` is true.
+        If `keep_defaults` is true, values that came from Python defaults remain on the objects after a rollback.
         """
         for entity, snapshot in zip(self._attached, self._snapshots, strict=True):
             is_written = id(entity) in self._given or snapshot.was_new
@@ -84,9 +88,11 @@ class LentObjects:
 
     @contextmanager
     def _only_requested_changes(self) -> Generator[None]:
-        """Temporarily hide the modified columns of related objects, and new objects' relationships that are None.
+        """Temporarily hide changes that the caller did not ask to write.
 
-        A Session would clear the foreign key for a relationship that is None, even if None is only a dataclass default.
+        The modified columns of related objects are hidden. On a new object, relationships that are None are also
+        hidden. A Session would otherwise clear the relationship's foreign key, even if None is only a dataclass
+        default.
         """
         hidden_changes: list[tuple[InstanceState[Any], dict[str, Any], list[str]]] = []
         for entity in self._attached:
@@ -185,7 +191,8 @@ def _with_related(given: list[Any]) -> list[Any]:
             for related in state.attrs[name].history.sum():
                 key = None if related is None else inspect(related).key
                 if key is not None and by_row.setdefault(key, related) is not related and state.dict[name] is related:
-                    # Reads return separate copies of a row, but a session can hold only one object per row.
+                    # Separate reads return separate objects for the same row, but a session can hold only one object
+                    # per row.
                     state.dict[name] = by_row[key]
                 elif related is not None and id(related) not in found:
                     found[id(related)] = related

@@ -33,7 +33,10 @@ def listed(session: orm.Session, model: Model[M], statement: Any, load: Sequence
 def page(
     session: orm.Session, listing: Listing[Any], load: Sequence[Any], place: KeysetPosition | None, limit: int
 ) -> list[Any]:
-    """Return up to `limit` rows after a keyset position. Each row contains an object followed by its sort key."""
+    """Return up to `limit` rows that sort after the sort key `place`.
+
+    Each row contains an object, followed by the object's sort key.
+    """
     rows: list[Any] = []
     for statement in listing.entity_ranges(place):
         if len(rows) < limit:
@@ -58,13 +61,14 @@ def options(model: Model[Any], load: Sequence[Any] = ()) -> list[Any]:
     ]
     given = [each for each in load if not issubclass(type(each), orm.RelationshipProperty)]
     mapper, chosen = model.mapper, [*given, *map(_loader, relationships), *_subclass_columns(model)]
-    if given:  # A wildcard or a second strategy for the same relationship would conflict with the caller's options.
+    # Do not add the default loader options, which could conflict with the caller's options for the same attributes.
+    if given:
         return [*chosen, *(orm.undefer(each.class_attribute) for each in mapper.column_attrs if each.deferred)]
     return [*chosen, *_defaults(model, *relationships)]
 
 
 def prepare_for_detaching(session: orm.Session) -> None:
-    """Apply the fast path's post-load step (`note_loaded`) to every object in a session."""
+    """Call `note_loaded` for every object in a session, so that the objects match those loaded by the fast path."""
     entities: list[Any] = list(session.identity_map.values())
     for entity in entities:
         model_of(entity.__class__).note_loaded(entity)
@@ -80,9 +84,10 @@ def _rows(session: orm.Session, statement: Any, load: Sequence[Any]) -> list[Any
 
 
 def _sort_collections(entities: Sequence[Any], load: Sequence[Any]) -> None:
-    """Sort loaded collections that have no `order_by` by primary key, as the fast path does.
+    """Sort each loaded collection by primary key, unless its relationship has an `order_by`.
 
-    With a Session, the order would depend on the query plan, which can change whenever the table is analyzed.
+    The fast path returns collections in primary key order too. Without sorting, a Session's order would depend on the
+    query plan, which can change whenever the table is analyzed.
     """
     relationships: list[Any] = [each for each in load if issubclass(type(each), orm.RelationshipProperty)]
     for relationship in relationships:
@@ -105,8 +110,8 @@ def _matching(model: Model[Any], criteria: Sequence[Any], column: Any) -> Any:
 
 @cache
 def _loader(relationship: orm.RelationshipProperty[Any]) -> Any:
-    # For a scalar relationship, `selectinload` omits the parent table, which the relationship's `order_by` may refer
-    # to.
+    # `selectinload` does not join the parent table for a scalar relationship. Use `immediateload` if the relationship
+    # has an `order_by`, which may refer to the parent table.
     loader = orm.immediateload if relationship.order_by and not relationship.uselist else orm.selectinload
     if relationship.entity.is_aliased_class:
         return loader(relationship.class_attribute).undefer("*")
@@ -124,7 +129,7 @@ def _defaults(model: Model[Any], *requested: orm.RelationshipProperty[Any]) -> l
 
 
 def _subclass_columns(model: Model[Any]) -> list[Any]:
-    """Return the loader option for subclass columns, which a detached object could not load later."""
+    """Return the loader option that eagerly loads subclass columns, because a detached object cannot lazy-load them."""
     mapper = model.mapper
     if mapper.polymorphic_on is None:
         return []

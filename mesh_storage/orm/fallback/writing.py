@@ -39,7 +39,9 @@ class Writer:
     """Performs a single repository write call through a Session."""
 
     session: Session
-    """The session that flushes the objects: the unit of work's session if it holds any of them, or else a private one.
+    """The session that flushes the objects.
+
+    This is `uow.session` if any of the objects belongs to `uow.session`, and a private session otherwise.
     """
     reader: Session
     """The private session, which reads the stored rows."""
@@ -81,7 +83,7 @@ class Writer:
         self._flush([entity], are_new=False)
 
     def put(self, entities: Sequence[Any], by: Names, *, nulls_count: bool) -> None:
-        """Insert the objects whose unique key is not stored yet, and then update the stored rows that differ."""
+        """Insert the objects whose unique key is new, and update each existing row that differs from its object."""
         for rounds_remaining in reversed(range(_PUT_ROUNDS)):
             found = self._find_by_key(entities, by, nulls_count=nulls_count)
             new = [entity for entity, stored in found if stored is None]
@@ -102,7 +104,10 @@ class Writer:
         return True
 
     def _find_by_key(self, entities: Sequence[Any], by: Names, *, nulls_count: bool) -> list[tuple[Any, Any]]:
-        """Pair each object with its stored row or None, sorted by key so that concurrent calls cannot deadlock."""
+        """Pair each object with its stored row, or with None if there is no such row.
+
+        The pairs are sorted by unique key, so that concurrent calls cannot deadlock.
+        """
         keyed: list[tuple[str, Any, Any]] = []
         for entity in entities:
             model, objects = _described(entity)
@@ -148,7 +153,10 @@ class Writer:
         return True
 
     def _replace(self, found: list[tuple[Any, Any]]) -> list[Any]:
-        """Update the stored rows that differ, and return the objects whose rows were concurrently deleted."""
+        """Update each stored row that differs from its object.
+
+        Returns the objects whose rows were deleted by a concurrent transaction.
+        """
         replaced: list[Any] = []
         deleted: list[Any] = []
         for entity, seen in sorted(found, key=lambda each: repr(sa.inspect(each[1]).identity)):
@@ -176,7 +184,8 @@ class Writer:
             del held[name]
         values = {name: value for name, value in held.items() if name in columns.writable and value is not None}
         if columns.required and not (model.mapper.dispatch.before_insert or self.session.dispatch.before_flush):
-            values = dict.fromkeys(columns.required) | values  # There is no listener that could supply a missing value.
+            # No listener can fill in a missing required value later, so validate missing values as None now.
+            values = dict.fromkeys(columns.required) | values
         self._check(entity, values, required=columns.required)
 
     def _check(self, entity: Any, values: dict[str, Any], required: Collection[str] = ()) -> None:
@@ -209,7 +218,8 @@ class Writer:
             if name in objects.columns.overwritten | objects.columns.kept and name != version:
                 held.pop(name, None)
                 state.expired_attributes.add(name)
-            # The attribute has no net change, but a Session still calls the update listeners.
+            # Keep the attribute marked as assigned. A Session calls the update listeners even if the value is
+            # unchanged.
             elif name in objects.columns.writable:
                 state.committed_state[name] = original
         for name, value in values.items():
@@ -222,7 +232,10 @@ class Writer:
             set_committed_value(entity, version, expected)
 
     def _adopt(self, entity: Any, stored: Any, values: Mapping[str, Any]) -> None:
-        """Bind the caller's object to a stored row, with `values` as its changes, so that listeners receive it."""
+        """Give the caller's object the identity of a stored row, and mark `values` as the object's pending changes.
+
+        Event listeners then receive the caller's own object during the flush.
+        """
         model, objects = _described(entity)
         state, row = sa.inspect(entity), instance_dict(stored)
         if type(stored) is not type(entity) and model.mapper.polymorphic_on is not None:
@@ -297,7 +310,7 @@ def _missing_columns(state: InstanceState[Any]) -> set[str]:
 
 
 def _make_none_explicit(entity: Any) -> None:
-    """Make `put` store None as NULL in application columns, where a Session would apply the column default."""
+    """Make `put` store None as NULL in application columns. A Session would otherwise apply the column default."""
     model, objects = _described(entity)
     held = instance_dict(entity)
     for name in objects.explicit_nulls & held.keys():
@@ -307,7 +320,7 @@ def _make_none_explicit(entity: Any) -> None:
 
 
 def _set_loaded(entity: Any, name: str, value: Any) -> None:
-    # A mutable value reports its changes to its parent only after a regular assignment.
+    # A SQLAlchemy `Mutable` value notifies its parent object of changes only if it was assigned with `setattr`.
     if isinstance(value, MutableBase):
         setattr(entity, name, value)
     set_committed_value(entity, name, value)

@@ -48,7 +48,10 @@ def check_open(*, closed: bool) -> None:
 
 
 def exhausted(size: int, pool_timeout: float, timeout: float | None) -> UnavailableError | StorageTimeoutError:
-    """Return the error for a connection wait that exceeded the unit of work's timeout or `pool_timeout`."""
+    """Return the error to raise when no pooled connection became available in time.
+
+    The time limit is `pool_timeout` or the unit of work's timeout, whichever is shorter.
+    """
     if timeout is not None and timeout < pool_timeout:
         return StorageTimeoutError(
             f"timed out waiting for a pooled connection: all {size} were in use for {timeout:g} s, the timeout of the "
@@ -62,7 +65,7 @@ def exhausted(size: int, pool_timeout: float, timeout: float | None) -> Unavaila
 
 
 def unreachable(error: Exception, deadline: float | None) -> tuple[MeshStorageError, Exception | None]:
-    """Return the error for a failed connection attempt, and its cause."""
+    """Return the exception to raise for a failed connection attempt, and the exception to chain as its cause."""
     refused, cause = connection_refused(error)
     if deadline is not None and clock.now() >= deadline:
         return StorageTimeoutError("the deadline passed before the server responded", retryable=True), cause

@@ -23,13 +23,16 @@ _PER_HOST = ("host", "hostaddr", "port")
 _HOST_PARAMETERS = (*_PER_HOST, "target_session_attrs", "load_balance_hosts")
 """Host-specific connection parameters, which a replica does not inherit from the primary's URL."""
 _REPLICA_OVERRIDES = {"hostaddr": "", "target_session_attrs": "any"}
-"""Explicit values that stop libpq from applying the primary's environment variables or service file to a replica."""
+"""Connection parameters that are set explicitly for a replica.
+
+Without these parameters, libpq would apply the primary's values from environment variables or the service file.
+"""
 _LIMITS = {
     "statement_timeout": "statement_timeout",
     "lock_timeout": "lock_timeout",
     "idle_in_transaction_session_timeout": "idle_in_transaction_timeout",
 }
-"""Maps each server timeout parameter to the name of the corresponding setting."""
+"""Maps the name of each PostgreSQL timeout parameter to the corresponding field of `Settings`."""
 # Detect a dead peer within about 30 seconds (PostgreSQL manual, 34.1.2).
 _KEEPALIVES = {"keepalives_idle": 10, "keepalives_interval": 5, "keepalives_count": 3, "tcp_user_timeout": 30_000}
 
@@ -51,8 +54,8 @@ def replica_arguments(settings: Settings) -> tuple[list[dict[str, Any]], bool]:
     """Return the `psycopg.connect` arguments for each replica, and whether to try the replicas in order.
 
     Parameters that `replica_url` omits are inherited from the primary, except the host-specific parameters. The library
-    balances the load across hosts itself, because libpq does not report which hosts it skipped. The addresses of a
-    single host name are not treated as separate replicas.
+    balances the load across hosts itself, because libpq does not report which hosts it skipped. A host name that
+    resolves to several addresses counts as one replica.
 
     Raises:
         ConfigurationError: `replica_url` cannot be parsed or has no host, or `transaction_pooling` is enabled.
@@ -129,7 +132,7 @@ def session_arguments(
 
 
 def local_parameters(settings: Settings) -> str:
-    """Return the SET LOCAL statements that give each transaction the parameters of a dedicated session."""
+    """Return the SET LOCAL statements that set the library's session parameters for a single transaction."""
     parameters = {
         **_limits(settings),
         **session_settings.DEFAULTS,
@@ -175,7 +178,11 @@ def _fill(arguments: dict[str, Any], name: str, setting: object) -> None:
 
 
 def _options(settings: Settings, of_url: str | None, around: str) -> str:
-    """Concatenate the options in order of increasing precedence, because the server uses a parameter's last value."""
+    """Build the libpq `options` string.
+
+    The options are listed from lowest to highest precedence, because the server uses the last value given for a
+    parameter.
+    """
     limits = _limits(settings)
     explicit = {name: value for name, value in limits.items() if _LIMITS[name] in settings.model_fields_set}
     configured = session_settings.as_options({**limits, **session_settings.DEFAULTS, **session_settings.OF_SESSIONS})

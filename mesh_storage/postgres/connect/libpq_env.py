@@ -1,4 +1,7 @@
-"""Control libpq's environment variables, which apply to external servers but not to the bundled server."""
+"""Control which environment variables libpq sees.
+
+libpq's environment variables apply to connections to external servers, but not to the bundled server.
+"""
 
 from __future__ import annotations
 
@@ -19,7 +22,8 @@ _NOT_OVERRIDABLE = (*_SET_BY_LIBRARY, "PGGEQO", "PGSERVICE")
 # These variables identify the user and locate executables, libraries, time zones, certificates and Kerberos tickets.
 _NEEDED = ("PATH", "HOME", "USER", "LOGNAME", "LANG", "LANGUAGE", "TZ", "TZDIR", "TMPDIR", "ICU_DATA", "LOCPATH")
 NEEDED_KINDS = ("LC_", "LD_", "DYLD_", "SSL_CERT_", "OPENSSL_", "KRB5", "NSS_WRAPPER_")
-# For these parameters, libpq either does not treat an empty value as unset, or would read one of the user's files.
+# These parameters need an explicit value. With an empty value, libpq would either not treat the parameter as unset, or
+# read one of the user's files.
 _NEUTRAL = {
     "connect_timeout": "0",
     "gssencmode": "disable",
@@ -33,7 +37,7 @@ _NEUTRAL = {
 
 @functools.cache
 def neutral_parameters() -> Mapping[str, str]:
-    """Return a neutral default for every libpq parameter that can be set by an environment variable.
+    """Return a default value for each libpq parameter, to override the parameter's environment variable.
 
     An explicit parameter overrides the corresponding environment variable. `service` is omitted because it has no value
     that means "no service". `password` is omitted because the bundled server never requests a password.
@@ -46,7 +50,10 @@ def neutral_parameters() -> Mapping[str, str]:
 
 
 def overrides_environment(arguments: Mapping[str, Any], *, besides: Collection[str] = ()) -> bool:
-    """Return whether the connection arguments override all libpq environment variables, as for the bundled server."""
+    """Return whether the connection arguments override all libpq environment variables.
+
+    The connection arguments of the bundled server always override them.
+    """
     return neutral_parameters().keys() <= {*arguments, *besides}
 
 
@@ -61,13 +68,20 @@ def ignored_variables(arguments: Mapping[str, Any]) -> tuple[str, ...]:
 
 
 _mask_lock = threading.RLock()
-# A child process forked while variables are hidden would lose those variables and could never acquire the lock.
+# Take the lock before a fork. A child forked while environment variables are hidden would lose the variables, and could
+# never acquire the lock.
 os.register_at_fork(before=_mask_lock.acquire, after_in_parent=_mask_lock.release, after_in_child=_mask_lock.release)
 _environ = ctypes.c_void_p.in_dll(ctypes.CDLL(None), "environ")
 _filtered_environments: dict[tuple[int, ...], ctypes.Array[ctypes.c_void_p]] = {}
-"""Filtered environments, keyed by their entries' addresses. They are kept because other threads may still read them."""
+"""Filtered copies of the process environment, keyed by the memory addresses of their entries.
+
+The copies are never freed, because other threads may still be reading them.
+"""
 _modified_environments: list[ctypes.Array[ctypes.c_void_p]] = []
-"""Filtered environments that were modified while active. They are kept because other threads may still read them."""
+"""Filtered copies of the process environment that were in use when a variable was set or removed.
+
+The copies are never freed, because other threads may still be reading them.
+"""
 
 
 @contextmanager
@@ -90,7 +104,7 @@ def masked_env_vars(names: Sequence[str] = _NOT_OVERRIDABLE) -> Generator[None]:
         finally:
             if _environ.value == ctypes.addressof(filtered) and (*filtered,) == (*kept, None):
                 _environ.value = original
-            else:  # A variable was set or removed in the meantime, in the filtered environment or in a copy of it.
+            else:  # An environment variable was set or removed while the filtered environment was in use.
                 _modified_environments.append(_filtered_environments.pop(kept, filtered))
                 for name in present:
                     os.putenv(name, os.environ[name])

@@ -1,8 +1,9 @@
-"""Connect to the first of several addresses that responds, in a background thread that can be abandoned.
+"""Try several server addresses in a background thread, and use the first address that responds.
 
 libpq and psycopg try hosts sequentially, with timeouts in whole seconds, so a frozen host would use up the time
-available for the remaining hosts. This module relies on `psycopg.pq`, which wraps libpq's functions (PostgreSQL manual,
-34.1), and on the constructor of psycopg's connection classes. `tests/test_dependencies.py` checks both dependencies.
+available for the remaining hosts. The caller can stop waiting for the thread at any time. This module relies on
+`psycopg.pq`, which wraps libpq's functions (PostgreSQL manual, 34.1), and on the constructor of psycopg's connection
+classes. `tests/test_dependencies.py` checks that these psycopg interfaces still work as expected.
 """
 
 from __future__ import annotations
@@ -31,7 +32,10 @@ from mesh_storage.util import clock
 T = TypeVar("T")
 
 _MIN_WAIT_S = 0.25
-"""Minimum time in seconds to wait for an address before also trying the next address or marking it unresponsive."""
+"""Minimum time in seconds to wait for an address to respond.
+
+Only after this time is the next address tried in parallel, or the address marked as unresponsive.
+"""
 _MAX_WAIT_S = 5.0
 """Maximum time in seconds to wait for an address before also trying the next address."""
 _SILENT_S = 30.0
@@ -84,9 +88,13 @@ def abandon(future: Future[PGconn]) -> None:
 
 
 def in_thread(work: Callable[[], T], name: str = "mesh_storage connect") -> Future[T]:
-    """Run a function in a new thread with the caller's context variables, even if the caller stops waiting."""
+    """Run a function in a new thread with the caller's context variables, and return a future for the result.
+
+    The function keeps running even if the caller stops waiting.
+    """
     future = Future[T]()
-    future.set_running_or_notify_cancel()  # Canceling a waiter must not mark the future as done.
+    # Mark the future as running, so that a canceled waiter cannot cancel the future.
+    future.set_running_or_notify_cancel()
 
     def call() -> None:
         try:
@@ -189,7 +197,10 @@ class _Race:
             self._waiting = _in_order([*targets, *self._waiting])
 
     def _ready(self) -> list[_Attempt]:
-        """Poll the sockets briefly, at most until the next attempt is due, and return the attempts that are ready."""
+        """Wait briefly for socket activity, and return the connection attempts whose sockets are ready.
+
+        The wait ends no later than the time at which the next address must be tried.
+        """
         if not self._asked:
             return []
         seconds = min(_CHECK_INTERVAL_S, max(0.0, self._turn - clock.now())) if self._waiting else _CHECK_INTERVAL_S
@@ -219,7 +230,8 @@ def _targets(parameters: Mapping[str, Any], hidden: tuple[str, ...]) -> list[dic
     values = [host_parameters.get(name, "").split(",") for name in _PER_HOST]
     number = max(map(len, values))
     if any(len(each) not in (1, number) for each in values):
-        return [dict(parameters)]  # Let libpq report the mismatch.
+        # The numbers of hosts, addresses and ports do not match, so let libpq report the error.
+        return [dict(parameters)]
     hosts = zip(*(each * number if len(each) == 1 else each for each in values), strict=True)
     targets = _balanced(
         [{**parameters, **host_parameters, **dict(zip(_PER_HOST, host, strict=True))} for host in hosts]

@@ -20,9 +20,11 @@ from mesh_storage.postgres.transaction.options import Isolation
 
 DEFAULTS = {
     "timezone": "UTC",
-    "client_min_messages": "notice",  # The server sends a warning if a commit has not reached a standby.
+    # Warnings must reach the client, because the server uses a warning to report a commit that has not reached a
+    # standby.
+    "client_min_messages": "notice",
 }
-"""Default session parameters. `PGOPTIONS` may override them, as it may override the default timeouts."""
+"""Default session parameters. `PGOPTIONS` can override these parameters and the default timeouts."""
 REQUIRED = {
     "datestyle": "ISO",
     "intervalstyle": "postgres",
@@ -31,7 +33,10 @@ REQUIRED = {
     "standard_conforming_strings": "on",
     "exit_on_error": "off",
 }
-"""Parameters that psycopg and the library's SQL rely on: value formats, and that errors do not end the session."""
+"""Session parameters that psycopg and the library's SQL rely on.
+
+The parameters fix the format of values, and ensure that an error does not end the session.
+"""
 OF_SESSIONS = {"default_transaction_isolation": "read committed", "default_transaction_deferrable": "off"}
 """Defaults for statements that run without BEGIN. `PGOPTIONS` may override these defaults."""
 OF_TRANSACTIONS = {"client_encoding": "UTF8", "transaction_deferrable": "off"}
@@ -42,10 +47,10 @@ UNSAFE = """
         OR name = 'synchronous_commit' AND setting = 'off' AND current_setting('fsync') = 'on'
     )
 """
-"""Query for parameters with unsafe defaults, which disable foreign keys or let commits return before the WAL is
-flushed.
+"""Query for server parameters whose configured defaults are unsafe.
 
-All values of `synchronous_commit` except `off` wait for the local flush, and differ only in how they wait for standbys.
+A default is unsafe if it disables foreign keys, or lets a commit return before the WAL is flushed. All values of
+`synchronous_commit` except `off` wait for the local flush, and differ only in how they wait for standbys.
 `synchronous_commit` is not reported if `fsync` is off, because such a server has no durable commits anyway.
 """
 OF_MIGRATIONS = """
@@ -53,14 +58,18 @@ OF_MIGRATIONS = """
     FROM pg_settings WHERE name = 'transaction_timeout'
         OR name = 'session_replication_role' AND setting = 'replica' OR name = 'synchronous_commit' AND setting = 'off'
 """
-"""Statement that disables `transaction_timeout` and enables triggers and durable commits for migrations and backups.
+"""Statement that configures a session for a migration, backup or restore.
 
-Restores run this statement too. These parameters are not passed as connection options, because not every server version
-supports `transaction_timeout` and not every role may set `session_replication_role`.
+The statement disables `transaction_timeout`, and enables triggers and durable commits. The parameters cannot be passed
+as connection options, because not every server version supports `transaction_timeout` and not every role may set
+`session_replication_role`.
 """
 
 OPTIONS_ARRIVED = "SELECT source = 'client' FROM pg_settings WHERE name = 'array_nulls'"
-"""Query that checks whether the connection options reached the server. A pooler may be configured to drop them."""
+"""Query that checks whether the connection options reached the server.
+
+A connection pooler may be configured to drop the options.
+"""
 
 _OPTION = re.compile(r"(?:-c\s*|--)([A-Za-z_.-]+)\s*=\s*((?:\\.|\S)*)")
 _WITH_SNAPSHOT: dict[str, Isolation] = {"repeatable read": "repeatable read", "serializable": "serializable"}
@@ -84,11 +93,17 @@ def with_warnings(options: str) -> str:
 
 
 def for_standby(options: str) -> str:
-    """Return the `options` string for a standby, which rejects 'serializable' and gets 'repeatable read' instead."""
+    """Return the `options` string to use for a standby.
+
+    A standby rejects the isolation level 'serializable', so that level is replaced with 'repeatable read'.
+    """
     refused = isolation(options) == "serializable"
     return f"{options} {as_options({'default_transaction_isolation': 'repeatable read'})}" if refused else options
 
 
 def isolation(options: str) -> Isolation | None:
-    """Return the isolation level that an `options` string sets if it is above 'read committed', or else None."""
+    """Return the isolation level that an `options` string sets.
+
+    Returns None unless the level is 'repeatable read' or 'serializable'.
+    """
     return _WITH_SNAPSHOT.get(in_options(options).get("default_transaction_isolation", "").casefold())

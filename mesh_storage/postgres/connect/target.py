@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Any
 
 from mesh_storage.settings import Settings
 
-if TYPE_CHECKING:  # This module is imported lazily at run time.
+if TYPE_CHECKING:  # At run time, the bundled server's module is imported only when it is needed.
     from mesh_storage.embedded.server import EmbeddedServer
 
 
@@ -15,7 +15,7 @@ if TYPE_CHECKING:  # This module is imported lazily at run time.
 class Server:
     """The connection details for a database, and the bundled server that hosts it, if any."""
 
-    connect: dict[str, Any] = field(repr=False)  # The arguments contain the password.
+    connect: dict[str, Any] = field(repr=False)  # This field is excluded from `repr`, because it contains the password.
     """The arguments of `psycopg.connect`."""
     embedded: EmbeddedServer | None = None
     local_parameters: str | None = None

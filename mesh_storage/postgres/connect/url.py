@@ -22,7 +22,10 @@ from mesh_storage.util.redaction import Secret
 _MAX_PORT = 65_535
 WHOLE_NUMBER = re.compile("[0-9]{1,9}")
 _PASSWORD_END = re.compile("[:/].*@|@.*[:/]")
-"""Matches a URL path that must be the tail of an unencoded password. A lone "@" is allowed in a database name."""
+"""Matches a URL path that is really the end of a password that was not percent-encoded.
+
+A path with an "@" but no ":" or "/" does not match, because a database name may contain "@".
+"""
 _QUERY = re.compile(r"\?\w*=")
 _SPACE = re.compile(r"[\s\x00-\x1f\x7f]")
 _NO_HOST = re.compile(r"[\s'\"]")
@@ -41,9 +44,11 @@ _OTHER_DRIVERS = {
 """URL parameters that only other drivers support, each with advice on how to replace it."""
 SECRETS = ("password", "sslpassword")
 SESSION_PARAMETERS = ("application_name", "client_encoding", "connect_timeout", "options")
-"""Parameters that a bundled server's URL omits, so they come from the settings or the environment."""
+"""Connection parameters that the bundled server's URL omits. Their values come from the settings or the environment."""
 _BUNDLED = ("user", "host", "dbname")
-"""Parameters in a bundled server's URL. The library ignores other libpq environment defaults, but other tools may not.
+"""The connection parameters that the bundled server's URL contains.
+
+For such a URL, the library ignores libpq's other environment variables, but other client tools may still apply them.
 """
 
 
@@ -89,7 +94,10 @@ def parse_url(url: str, setting: str = "url") -> dict[str, Any]:
 
 
 def _is_bundled_url(arguments: Mapping[str, Any]) -> bool:
-    """Return whether a URL points to a bundled server, detected by the supervisor's socket in the socket directory."""
+    """Return whether a URL points to a bundled server.
+
+    A bundled server is recognized by its supervisor process's control socket in the socket directory.
+    """
     return (
         arguments.keys() - {*SESSION_PARAMETERS} == {*_BUNDLED}
         and arguments["user"] == "postgres"
@@ -125,7 +133,7 @@ def _advice(rest: str) -> str:
     if not unknown or not _is_plain(rest):
         return _ENCODE
     if "@" in query or not set(names).isdisjoint(SECRETS) or not _PARAMETER_NAME.fullmatch(unknown[0]):
-        # The name may be part of a password.
+        # Do not quote the parameter name, because it may be part of a password.
         return f"libpq does not know one of its parameters; remove that parameter, or {_ENCODE}"
     return f"libpq has no parameter {unknown[0]}; remove it from the URL"
 
@@ -151,7 +159,11 @@ def _is_plain(rest: str) -> bool:
 
 
 def check(arguments: Mapping[str, Any], of: str = "url") -> None:
-    """Reject values that libpq would misinterpret. The error names the setting, or `of` if `of` is not "url"."""
+    """Reject connection parameter values that libpq would misinterpret.
+
+    `of` is the name of the setting that contains the URL. For `url`, the error names the individual parameter, such as
+    `host`. For any other setting, the error names that setting.
+    """
     for name, value in arguments.items():
         if "\0" in str(value) or any("\ud800" <= character <= "\udfff" for character in str(value)):
             raise ConfigurationError(f"invalid setting '{_setting(name, of)}': it contains NUL or is not valid text")
@@ -192,7 +204,10 @@ def _check_ports(arguments: Mapping[str, Any], setting: str) -> None:
 
 
 def _setting(name: str, of: str) -> str:
-    """Return the setting name to report for a libpq parameter, or `of` if the value came from another URL."""
+    """Return the setting name that an error about a libpq parameter should mention.
+
+    If the value came from a setting other than `url`, such as `replica_url`, the name of that setting is returned.
+    """
     if of != "url":
         return of
     return "database" if name == "dbname" else name

@@ -23,20 +23,20 @@ Reason = Literal["unreachable", "busy", "behind", "lagging", "promoted", "foreig
 """The reason why a read was served by the primary instead of a replica. See docs/replicas.md for each value."""
 
 FRESH_S = 1.0
-"""Time in seconds for which a session is assumed to still be connected to a standby of the primary."""
+"""Time in seconds after which a replica connection must be checked again to confirm that its server is a standby."""
 _MAX_LAG_S = 36_525 * DAY_S
 _MAX_POSITIONS = 100
 _BACKOFF_RATIO = 10
-"""A failed replica is skipped for at least this multiple of the time it took to detect the failure."""
+"""The time it took to detect a replica's failure is multiplied by this factor to get the minimum backoff delay."""
 _FAILED_WAIT_TTL_S = 5.0
 
 
 class PrimaryPositions:
     """Timestamped samples of the primary's WAL position, used to estimate replication lag.
 
-    A replica that has replayed a sampled position is at least as recent as that sample. A replica cannot measure its
-    own lag. The time of its last replayed transaction is misleading while the primary is idle, and its received
-    position is misleading while it is disconnected from the primary.
+    If a replica has replayed up to a sampled WAL position, its data is no older than that sample. A replica cannot
+    measure its own lag. The timestamp of a replica's last replayed transaction is misleading while the primary is idle.
+    A replica's received WAL position is misleading while the replica is disconnected from the primary.
     """
 
     def __init__(self) -> None:
@@ -48,7 +48,10 @@ class PrimaryPositions:
         return kept[0] if kept else None
 
     def add(self, state: ServerState) -> None:
-        """Add a sample, and thin out the older samples so that the gaps between them grow with their age."""
+        """Add a sample of the primary's WAL position.
+
+        Some older samples are discarded, so that old samples are spaced further apart than recent samples.
+        """
         kept = [state]
         for each in self._kept:
             if kept[-1].at - each.at >= (state.at - each.at) / 8:
@@ -125,7 +128,7 @@ class ReplicaRequirements:
         return self.after is not None and primary is not None and self.after.system != primary.position.system
 
     def is_met(self, primary: ServerState) -> bool:
-        """Return whether the primary is known to have reached the `after` position."""
+        """Return whether the primary is known to have reached the WAL position given in `after`."""
         return self.after is None or primary.has(self.after)
 
     def can_serve(self, primary: ServerState) -> bool:
@@ -134,8 +137,8 @@ class ReplicaRequirements:
         A result of False means that the server is a standby or an outdated former primary.
 
         Raises:
-            InvalidInputError: The `after` position belongs to a different cluster.
-            ConflictError: The commit at the `after` position has been lost.
+            InvalidInputError: The WAL position in `after` belongs to a different cluster.
+            ConflictError: The commit at the WAL position in `after` has been lost.
         """
         if primary.standby and self.max_age < math.inf:
             return False
@@ -151,7 +154,10 @@ class ReplicaRequirements:
 
 
 class FailedWait:
-    """Records a recent timeout while waiting for a replica, so that equal or shorter waits can be skipped."""
+    """Remembers that a recent wait for a replica timed out.
+
+    For a short time, callers that would wait no longer than the failed wait can skip the replica.
+    """
 
     def __init__(self) -> None:
         self._seconds = 0.0
@@ -172,7 +178,7 @@ class FailedWait:
 class ReplicaBackoff(Backoff):
     """Backoff for a failed replica.
 
-    The delay grows with each failure, and then a single unit of work probes the replica.
+    The delay grows with each failure. After the delay, a single unit of work tests whether the replica has recovered.
     """
 
     def __init__(self) -> None:
@@ -180,9 +186,9 @@ class ReplicaBackoff(Backoff):
         self._until = 0.0
         self._on_trial = False
         self.behind = FailedWait()
-        """The recent timeout, if any, while waiting for the replica to replay WAL."""
+        """Remembers whether a recent wait for the replica to replay WAL timed out."""
         self.silent = FailedWait()
-        """The recent timeout, if any, while a unit of work with a short timeout waited for the replica to respond."""
+        """Remembers whether a unit of work with a short timeout recently got no response from the replica."""
 
     @property
     def is_backing_off(self) -> bool:
@@ -206,7 +212,7 @@ class ReplicaBackoff(Backoff):
         `seconds` is the time it took to detect the failure.
         """
         current_time = now()
-        # Otherwise, another unit of work has already reported this failure.
+        # Do not extend a backoff that is already running, because another unit of work has reported the same failure.
         if current_time >= self._until or self._on_trial:
             self._until = current_time + self.next_pause(seconds * _BACKOFF_RATIO)
         self._on_trial = False

@@ -14,9 +14,9 @@ from mesh_storage.postgres.statement import Row
 
 _TEXT = re.compile(r"(-?[0-9]{1,20})/([0-9]{1,10})/([0-9]{1,20})")
 
-# Use the insert position, because an asynchronous commit is visible before it is flushed. After a full WAL page, the
-# insert position points past the next page's header. A standby does not count that header as replayed, so its size is
-# subtracted (access/xlog.c, XLogBytePosToRecPtr).
+# On a primary, use the WAL insert position, because an asynchronous commit is visible before it is flushed. When a WAL
+# page is exactly full, the insert position points past the header of the next page. A standby does not count that
+# header as replayed, so the query subtracts the header's size (access/xlog.c, XLogBytePosToRecPtr).
 SERVER_STATE = b"""
     SELECT standby, system_identifier, database,
         CASE WHEN standby THEN replayed_timeline ELSE ('x' || substr(pg_walfile_name(lsn), 1, 8))::bit(32)::int END,
@@ -43,9 +43,9 @@ SERVER_STATE = b"""
 """
 """Query for the fields of `ServerState`. The query reads the control file three times.
 
-For a standby, the query returns the latest timeline that the standby is known to be on. Without the privileges of
-`pg_read_all_stats`, the WAL receiver's timeline is hidden, so a new timeline becomes visible only at the next
-restartpoint.
+For a standby, the query returns the latest timeline that the standby is known to be on. A role without the privileges
+of `pg_read_all_stats` cannot see the WAL receiver's timeline. Such a role sees a new timeline only after the standby's
+next restartpoint.
 """
 REPLAYED = b"SELECT pg_is_in_recovery(), (pg_last_wal_replay_lsn() - '0/0')::int8"
 """Query for a standby's recovery status and replay position. The query is as cheap as `SELECT 1`."""
@@ -84,10 +84,10 @@ class ServerState(NamedTuple):
 
     @property
     def committed(self) -> WalPosition:
-        """The WAL position that covers this session's commits: the flush position if commits are synchronous.
+        """A WAL position that includes all of this session's commits.
 
-        The flush position excludes WAL that other transactions have not yet flushed. Unflushed WAL may reach a standby
-        late or be lost in a crash.
+        If commits are synchronous, the WAL flush position is used. The flush position excludes WAL that other
+        transactions have not yet flushed. Unflushed WAL may reach a standby late or be lost in a crash.
         """
         if self.flushed is None or not self.commits_wait:
             return self.position
@@ -114,7 +114,7 @@ def server_state(row: Row, asked: float) -> ServerState:
 
 
 def after_replay(before: ServerState, row: Row) -> ServerState:
-    """Return an earlier server state, updated with a row returned by the `REPLAYED` query."""
+    """Return a copy of `before`, updated with the result of the `REPLAYED` query."""
     standby, lsn = row
     return before._replace(standby=standby, position=before.position._replace(lsn=lsn or 0))
 

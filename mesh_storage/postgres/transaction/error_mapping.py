@@ -27,7 +27,7 @@ _QUERY_CANCELED = "57014"
 # These are the SQLSTATEs undefined_function, datatype_mismatch and cannot_coerce.
 _TYPE_MISMATCH = ("42883", "42804", "42846")
 _TYPE_LOOKUPS = ("getTypeInputInfo", "getTypeBinaryInputInfo")
-"""The server functions that raise an internal error if the type of a parameter has been dropped."""
+"""The PostgreSQL C functions that raise an internal error if a parameter's data type has been dropped."""
 
 
 def classify_error(
@@ -52,7 +52,7 @@ def classify_error(
         was_prepared: Whether the connection had prepared the statement successfully in an earlier call.
     """
     if was_prepared and isinstance(error, psycopg.Error) and _has_outdated_parameter_types(error):
-        # The pool's other connections have prepared the same statement, so all connections are replaced.
+        # The pool's other connections have also prepared the outdated statement, so all connections are replaced.
         message = "a type was replaced after this connection prepared its statements; retry on a new connection"
         return UnavailableError(message, sqlstate=error.sqlstate), True
     translated = translate(error)
@@ -84,7 +84,7 @@ def classify_error(
 
 
 def _criteria_error(error: MeshStorageError, statement: Statement) -> InvalidInputError | None:
-    """Return an error that names the criteria, if the server rejected the caller's expressions or their values."""
+    """Return an `InvalidInputError` for `criteria` if the server rejected the caller's SQL expressions or values."""
     if error.sqlstate in _EXPRESSION_ERRORS:
         problem = "an expression does not match the types of its columns"
     elif (error.sqlstate or "").startswith("22") and not statement.writes:
@@ -97,8 +97,8 @@ def _criteria_error(error: MeshStorageError, statement: Statement) -> InvalidInp
 def _has_outdated_parameter_types(error: psycopg.Error) -> bool:
     """Return whether a prepared statement failed because its originally inferred parameter types are outdated.
 
-    A type mismatch counts only if the error includes a position in the statement. A mismatch without a position
-    occurred during execution.
+    A type mismatch error qualifies only if it points to a location in the SQL text. A type mismatch error without a
+    location was raised during execution.
     """
     if error.sqlstate in _TYPE_MISMATCH:
         return error.diag.statement_position is not None

@@ -33,7 +33,10 @@ class Fence(NamedTuple):
         """ % (Literal(self.name).as_bytes(None), self.token)
 
     def conflict(self, present: StateEntry | None) -> ConflictError | None:
-        """Return the error for a lost lease, given its current unexpired entry, or None if the lease is still held."""
+        """Return the error for a lost lease, or None if the lease is still held.
+
+        `present` is the lease's current row, or None if there is no unexpired row.
+        """
         if present is None:
             return ConflictError(f"the lease {self.name!r} is no longer held, and currently has no holder", actual=0)
         if present.version == self.token:

@@ -26,12 +26,16 @@ class TransactionOptions(NamedTuple):
     position: bool = False
     """Whether to fetch the WAL position after each commit."""
     autocommit: bool = False
-    """Whether statements run in autocommit mode, one round trip each, until an operation needs an explicit transaction.
+    """Whether statements run in autocommit mode until an operation needs an explicit transaction.
+
+    In autocommit mode, each statement takes one round trip.
     """
     fence: Fence | None = None
     """The lease that must be held at each commit."""
     overflow: bool = False
-    """Whether this is unmetered background work, which opens an extra connection instead of waiting for a pooled one.
+    """Whether the transaction is background work that is excluded from metrics.
+
+    Such a transaction opens an extra connection instead of waiting for a pooled connection.
     """
 
     def check(self) -> None:
@@ -60,7 +64,7 @@ class TransactionOptions(NamedTuple):
 
     @property
     def has_snapshot(self) -> bool:
-        """Whether all statements see the snapshot taken by the first one (PostgreSQL manual, 13.2.2)."""
+        """Whether all statements in the transaction use the same snapshot (PostgreSQL manual, 13.2.2)."""
         return self.isolation in ("repeatable read", "serializable")
 
 
@@ -75,6 +79,9 @@ BEGIN: dict[tuple[Isolation | None, bool], tuple[bytes, ...]] = {
 COMMIT: dict[Durability, bytes] = {"strict": b"COMMIT", "relaxed": b"SET LOCAL synchronous_commit = off; COMMIT"}
 """The SQL for a commit, keyed by durability."""
 NOTICES = b"SET LOCAL client_min_messages = notice"
-"""Sent before the COMMIT if a session may have changed `client_min_messages`, so that commit warnings are received."""
+"""Statement that resets `client_min_messages`, so that the client receives any warnings from the COMMIT.
+
+The statement is sent before the COMMIT if a session may have changed `client_min_messages`.
+"""
 RELAX_ONE = b"SELECT set_config('synchronous_commit', 'off', true)"
 """Disables synchronous commit for one autocommit statement. SET LOCAL would emit a warning outside a BEGIN block."""

@@ -20,12 +20,15 @@ logger = logging.getLogger("mesh_storage")
 _MAX_HANDLER_DELAY_S = 30.0
 _LOG_INTERVAL_S = 60.0
 _OUT_OF_MEMORY = "53200"
-"""SQLSTATE out_of_memory. It also occurs when a transaction takes too many locks, which a specific message may cause.
+"""The SQLSTATE out_of_memory.
+
+The server also reports this code when a transaction takes too many locks. One particular message may therefore cause
+the error in its handler.
 """
 
 
 def is_unavailable_or_locked(error: MeshStorageError) -> bool:
-    """Return whether an error may clear without intervention, such as an unavailable server or a lock timeout."""
+    """Return whether an error may go away without intervention, as with an unavailable server or a lock timeout."""
     return error.retryable or error.sqlstate == LOCK_NOT_AVAILABLE
 
 
@@ -41,7 +44,7 @@ def is_transient(error: MeshStorageError) -> bool:
 
 
 class Outage(Backoff):
-    """Tracks outages for one loop that keeps running as long as the storage is open."""
+    """Tracks database outages for a retry loop that runs until the storage is closed."""
 
     def __init__(self, passes: Callable[[MeshStorageError], bool] = is_unavailable_or_locked) -> None:
         super().__init__(first=0.05, longest=1.0)
@@ -99,7 +102,10 @@ class DependencyOutage(ConsumingOutage):
     """Tracks outages of a handler's external dependencies, such as another database."""
 
     def pause(self, error: MeshStorageError) -> float:
-        """Return the delay before a message is retried: about as long as the outage has lasted, up to 30 seconds."""
+        """Return the delay in seconds before a message is retried.
+
+        The delay is roughly the duration of the outage so far, up to 30 seconds.
+        """
         shortest = super().pause(error)
         elapsed = min(_MAX_HANDLER_DELAY_S, clock.now() - self._started_at)
         return max(shortest, with_jitter(elapsed))
@@ -120,7 +126,10 @@ class LogThrottle:
         self._since = 0
 
     def due(self) -> int:
-        """Return the number of calls since the last log record if a new record is due, or 0 otherwise."""
+        """Count one occurrence of the failure.
+
+        If a log record is due, returns the number of occurrences since the previous record. Otherwise, returns 0.
+        """
         self._since += 1
         if clock.now() < self._next:
             return 0

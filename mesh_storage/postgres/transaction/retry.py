@@ -63,13 +63,19 @@ class Retry(Backoff):
         return seconds
 
     def _can_wait_again(self, error: MeshStorageError) -> bool:
-        """Return whether a timed-out attempt, such as a lock wait, may be retried because `within` was given."""
-        # The caller's function may have caught the original error.
+        """Return whether an attempt that timed out may be retried, which is allowed only if `within` was given.
+
+        A lock timeout is one example of such a timeout.
+        """
+        # If the caller's function caught the original timeout, the timeout is the cause of this error.
         cause = error.__cause__ if type(error) is MeshStorageError else error
         return self._end is not None and isinstance(cause, StorageTimeoutError) and cause.committed == "no"
 
     def _can_read_again(self, error: MeshStorageError) -> bool:
-        """Return whether the error is a new version conflict, which a retry that re-reads the row may resolve."""
+        """Return whether the error is a version conflict that no earlier attempt has encountered.
+
+        A retry that reads the row again may resolve such a conflict.
+        """
         if not isinstance(error, ConflictError) or error.compared is None or error.compared in self._compared:
             return False
         self._compared.append(error.compared)

@@ -10,10 +10,11 @@ logger = logging.getLogger("mesh_storage")
 
 
 def log_slow(seconds: float, uow: object, calls: Mapping[str, int] | None, handler: object = None) -> None:
-    """Log a slow unit of work, with the source location that opened it or the location of the consumer's handler.
+    """Log a slow unit of work.
 
-    Repositories are created on first use, so the repositories that exist are exactly those that were used. Nothing
-    therefore needs to be recorded for fast units of work. Call counts are available only when telemetry is enabled.
+    The log record includes the source location that opened the unit of work, or the location of the consumer's handler.
+    The record also lists the repositories that were used. A unit of work creates each repository on first use, so no
+    extra tracking is needed for this list. Call counts are available only when telemetry is enabled.
     """
     location = _definition(handler) or _caller_location()
     used = [name.removeprefix("_") for name in vars(uow) if name not in ("_transaction", "_telemetry")]

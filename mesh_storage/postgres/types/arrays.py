@@ -54,7 +54,8 @@ class ArrayDumper(ListBinaryDumper):
 
 def _joined(head: bytes, elements: list[bytes]) -> bytes:
     """Return the array header followed by the length-prefixed elements."""
-    lengths = list(map(bytes.__len__, elements))  # This rejects a memoryview, whose length may not be in bytes.
+    # `bytes.__len__` rejects a memoryview, whose length may not be measured in bytes.
+    lengths = list(map(bytes.__len__, elements))
     if lengths.count(lengths[0]) == len(lengths):
         return _length(lengths[0]).join([head, *elements])
     parts = [head] * (1 + 2 * len(elements))

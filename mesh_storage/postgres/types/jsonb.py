@@ -79,12 +79,13 @@ def _check_size(values: list[JSON], field: str) -> bool:
 def _write_plain(values: list[JSON], field: str) -> Written | None:
     """Encode values and validate them with a round trip, which is cheaper than inspecting each value.
 
-    Returns None if a full check is needed, because a decoded value differs from the original or jsonb might change it.
-    The values must consist of built-in types, so that no application code runs.
+    Returns None if the values need a full check. A full check is needed if a decoded value differs from the original,
+    or if jsonb might change a value. The values must consist of built-in types, so that no application code runs.
     """
     try:
         texts = list(map(bytes.decode, map(to_json, values)))
-        check_statement_size(field, sum(map(len, texts)))  # Escaping can make a string six times as long.
+        # Check the size again after encoding, because escaping can make a string six times as long.
+        check_statement_size(field, sum(map(len, texts)))
         together = f"[{','.join(texts)}]"
         decoded: list[JSON] = from_json(together, allow_inf_nan=False)
     except InvalidInputError:
@@ -121,7 +122,10 @@ def loads(text: str | bytes) -> JSON:
 
 
 def loads_all(texts: Sequence[str]) -> list[JSON]:
-    """Decode many JSON strings in one call, three times as fast as calling `loads` for each. Raises like `loads`."""
+    """Decode many JSON strings in one call, which is three times as fast as calling `loads` for each string.
+
+    Raises the same errors as `loads`.
+    """
     try:
         values: list[JSON] = from_json(f"[{','.join(texts)}]")
     except ValueError:
@@ -140,9 +144,10 @@ def register(cursor: psycopg.Cursor[Any] | psycopg.AsyncCursor[Any]) -> None:
 
 
 def read_all(received: Iterable[str]) -> Generator[JSON]:
-    """Decode and yield binary jsonb values, each a version byte followed by JSON text. Raises like `loads`.
+    """Decode and yield jsonb values that were received in binary format.
 
-    The values are decoded lazily in batches, so that only one batch is in memory in both encoded and decoded form.
+    Each binary value consists of a version byte followed by JSON text. The values are decoded lazily in batches, so
+    that only one batch is in memory in both encoded and decoded form. Raises the same errors as `loads`.
     """
     texts: list[str] = []
     size = 0
@@ -252,5 +257,5 @@ def _may_be_changed(text: str) -> bool:
 
 
 _EXPONENT = _encode(_EXPONENT_FROM).strip("0123456789.")
-"""The exponent marker that the installed version of pydantic-core writes."""
+"""The characters that the installed version of pydantic-core writes before a float's exponent, such as `e+`."""
 _NEGATIVE_ZERO = re.compile(r"-0\.0[,\]}]")

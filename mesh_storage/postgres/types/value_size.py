@@ -1,4 +1,4 @@
-"""Measure a nested value without expanding it.
+"""Compute the serialized size of a nested value without serializing it.
 
 A list or dict may contain the same object many times, so a value that takes a few hundred bytes of memory can take
 terabytes as JSON or as an array. A serializer would try to produce all of that output before it fails.
@@ -28,7 +28,9 @@ _NUMBER_BYTES = 6
 """The minimum size in bytes of a number in jsonb."""
 _CHUNK = 4096
 _LARGE_NUMBER = 1e16
-"""Numbers of this magnitude or greater are measured by their digit count, because they are written without an exponent.
+"""The magnitude from which a number's size is computed from its digit count.
+
+Such large numbers are written out in full, without an exponent.
 """
 _CONTAINERS = (dict, list, tuple, set, frozenset)
 
@@ -56,7 +58,7 @@ class _Counter:
 
 
 def _is_small_builtin(value: object) -> bool:
-    """Return whether a value consists of built-in types and expands to at most 8 MiB.
+    """Return whether a value consists of built-in types and takes at most 8 MiB when serialized.
 
     This check runs in C, and lets ordinary values skip the much slower `_check_expanded_size`.
     """
@@ -83,7 +85,10 @@ def check_nested_size(values: list[Any], field: str) -> bool:
 
 
 class _Measurer:
-    """Computes expanded sizes, caching each container's size so that a repeated container is traversed only once."""
+    """Computes the serialized size of nested values.
+
+    The size of each container is cached, so that a container that occurs many times is traversed only once.
+    """
 
     def __init__(self, field: str) -> None:
         self._field = field
@@ -137,7 +142,10 @@ def check_statement_size(field: str, size: int) -> None:
 
 
 def _flat_size(members: list[Any]) -> int | None:
-    """Return the total size of a list that has only ASCII strings or only small numbers, or None for any other list."""
+    """Return the total size of a list that contains only ASCII strings or only small numbers.
+
+    Returns None for any other list.
+    """
     types = set(map(type, members))
     if types == {str} and all(map(str.isascii, members)):
         return sum(map(len, members))
