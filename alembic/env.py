@@ -36,8 +36,8 @@ NOT_REFLECTED = {
 MODELLED = table_names.SINCE.keys() & Base.metadata.tables.keys()
 """The library tables that have a model. `Base.metadata` may also contain application models."""
 TIMES, CHECKS, VALIDATED, STALE, INDEXES = "0003", "0004", "0005", "0006", "0007"
-"""The revisions that change the timestamp types, add the checks, validate them, add the stale log table, and add
-indexes."""
+"""The IDs of five revisions. In order, these revisions change the timestamp types, add the check constraints, validate
+the constraints, add the table for stale log entries, and add indexes."""
 
 
 def include_object(item: Any, name: str | None, kind: str, reflected: bool, compare_to: Any) -> bool:  # noqa: FBT001 - Alembic's signature
@@ -95,8 +95,8 @@ def upgrades() -> bool:
 def is_of_newer_release(location: table_lookup.Location) -> bool:
     """Return whether the schema is at a revision newer than this release's head, so there is nothing to upgrade.
 
-    Raises `SchemaMismatchError` if that schema is not compatible with this release, or if the command is not an
-    upgrade.
+    A newer schema raises `SchemaMismatchError` if it is not compatible with this release, or if the Alembic command is
+    not `upgrade`.
     """
     if location.revision in (None, *schema.revisions()):
         return False
@@ -201,7 +201,10 @@ def migrate(connection: sqlalchemy.Connection, check_lock: Callable[[], object])
 
 
 def upgrade_locked(connection: sqlalchemy.Connection, after_revision: Callable[[], object]) -> None:
-    """Upgrade for an application's environment, which holds the migration lock and retries after a lock timeout."""
+    """Upgrade the library's schema on behalf of an application's Alembic environment.
+
+    The application's environment holds the migration lock, and retries the upgrade after a lock timeout.
+    """
     if not connection.in_transaction():
         migrate(connection, after_revision)
         return
@@ -215,7 +218,10 @@ def upgrade_locked(connection: sqlalchemy.Connection, after_revision: Callable[[
 
 
 def run_in(bind: sqlalchemy.Engine | sqlalchemy.Connection) -> None:
-    """Run on a connection supplied by a test or a restore, which must ensure that no other process is migrating."""
+    """Run the migrations on a connection supplied by a test or a restore.
+
+    The caller must ensure that no other process is migrating the database.
+    """
     with connection_of(bind) as connection:
         in_transaction = connection.in_transaction()
         options = OPTIONS | {"connection": connection, "on_version_apply": (keep_releases, lambda **_: grant_new())}

@@ -32,7 +32,7 @@ _AGAINST_PSYCOPG = Target(cpu=0.9, throughput=0.95)
 _AGAINST_SESSION = Target(cpu=1.15)
 _AGAINST_TASKS = Target(throughput=0.7)
 
-# The session uses Core statements, because ORM statements would only make it slower.
+# The AsyncSession baseline uses Core statements, because ORM statements would only make the baseline slower.
 _MESSAGES, _STATE, _LOG = table_of(Message), table_of(StateEntry), table_of(LogEntry)
 _STORE_NAMES = ("id", "from_node", "to_node", "content")
 _APPEND_NAMES = ("term", "index", "entry", "previous", "highest")

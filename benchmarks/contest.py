@@ -42,8 +42,8 @@ class Target(NamedTuple):
 NO_TARGET = Target()
 
 Round = Callable[[int], Sample | None]
-"""A function that runs the workload a given number of times. It returns the cost only if this process cannot measure
-it."""
+"""A function that runs the workload a given number of times. The function returns None, or returns its own cost
+measurement if the benchmark process cannot measure the cost."""
 
 
 @dataclass(frozen=True)
@@ -77,8 +77,9 @@ class Workload:
     items: int = 1
     """Number of items per call."""
     turns: int = 10
-    """The number of times the library and the primary baseline alternate within a round, so that both see the same
-    machine load. Use 1 if each turn has a setup cost, such as starting threads or filling a queue."""
+    """The number of times that the library and the primary baseline alternate within a round. Alternating exposes both
+    implementations to the same machine load. Use 1 if each turn has a setup cost, such as starting threads or filling a
+    queue."""
 
 
 @dataclass(frozen=True)
@@ -89,7 +90,8 @@ class Comparison:
     rival: str
     target: Target
     cpu_ours: float
-    """The median time per item across rounds, in microseconds. The next three fields use the same unit."""
+    """The library's median CPU time per item across rounds, in microseconds. The next three fields are also in
+    microseconds per item."""
     cpu_rival: float
     wall_ours: float
     wall_rival: float
@@ -135,8 +137,8 @@ def _round(contest: Contest, sides: list[Round], calls: int, turns: range) -> li
     """Run one round and return the total cost of each implementation.
 
     The library and the primary baseline alternate, making `calls` calls per turn. The remaining baselines make all of
-    their calls at the end, because collecting an ORM's garbage would otherwise cost the library three times as much as
-    its own work.
+    their calls at the end of the round. Otherwise, garbage collection of their ORM objects would be charged to the
+    library, and would cost three times as much as the library's own work.
     """
     sums = [Sample(0.0, 0.0)] * len(sides)
     order = [(index, calls) for turn in turns for index in (turn % 2, 1 - turn % 2)]

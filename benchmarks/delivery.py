@@ -153,7 +153,10 @@ def _page_ms(database: Database, calls: int) -> float:
 
 
 def growth(what: str, measure: Callable[[Database, int], float], database: Database) -> Fact:
-    """Measure how a call slows down as the queue grows from 10,000 to 1,000,000 (200 to 2,000 in a quick run)."""
+    """Measure how much slower a call gets when the queue grows from 10,000 to 1,000,000 deliveries.
+
+    A quick run uses 200 and 2,000 deliveries instead.
+    """
     times = []
     for number in (10_000, 1_000_000) if database.rows > _QUICK_ROWS else (200, 2_000):
         _queued(database, number)
@@ -197,7 +200,7 @@ def waiting(database: Database) -> Fact:
             stop.set()
         for each in others:
             each.result()
-    # Compare per backend, because the pool replaces old connections.
+    # Compute the CPU time for each server process separately, because the pool replaces old connections.
     spent = sum(after[pid] - before.get(pid, 0) for pid in after)
     return Fact("queue: CPU of the server for a process that waits", 100 * spent / seconds, "%", limit=0.4)
 

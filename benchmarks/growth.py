@@ -23,8 +23,8 @@ class Point:
     workload: str
     rows: int
     ours: float
-    """The library's wall-clock time per item, relative to the smallest size. `plain` is the same ratio for plain
-    psycopg."""
+    """The library's wall-clock time per item, divided by its time at the smallest table size. `plain` holds the same
+    ratio for plain psycopg."""
     plain: float
     ratio: float
     """The library's slowdown relative to the slowdown of plain psycopg, computed from the per-round ratios."""

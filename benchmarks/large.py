@@ -57,7 +57,7 @@ class Point:
 
     messages: int
     part: int
-    """The number of messages in the last chunk that was stored, which equals the smallest table size."""
+    """The number of messages in the most recently stored chunk. The chunk size equals the smallest table size."""
     store: Cost
     """The cost of storing the last chunk of messages."""
     table: int
@@ -271,7 +271,7 @@ def table(points: Sequence[Point]) -> str:
     for words, (form, unit, of) in _ROWS.items():
         values = [of(point) for point in points]
         shown = " | ".join(form.format(value / unit) for value in values)
-        # The first value is 0 if it was shorter than one CPU clock tick.
+        # A CPU time is reported as 0 if it was shorter than one clock tick, so avoid dividing by zero.
         ratio = f"{values[-1] / values[0]:.2f}" if values[0] else ""
         lines.append(f"| {words} | {shown} | {ratio} |")
     return "\n".join(lines)

@@ -36,8 +36,8 @@ class Queue:
     targets: Mapping[int, float] = MappingProxyType({})
     """The library's target throughput relative to this queue, keyed by batch size."""
     part = 1
-    """A slow queue gets the message count divided by this factor, and its measured time is multiplied by the same
-    factor."""
+    """A scale factor that shortens the benchmark of a slow queue. The message count is divided by this factor, and the
+    measured time is multiplied by it."""
 
     def install(self, connection: psycopg.Connection[Any]) -> None:
         """Create the database objects that the queue needs."""
@@ -89,7 +89,10 @@ class Ours(Queue):
 
 
 def _warm_up(storage: MeshStorage) -> None:
-    """Deliver one message to a receiver private to this process, so that all statements are compiled."""
+    """Deliver one message before the measurement, so that all statements are already compiled.
+
+    The message goes to a receiver that only this process uses.
+    """
     receiver = f"warm-up-{os.getpid()}"
     with storage.begin() as uow:
         uow.messages.send(Message(id=receiver, from_node="a", to_node=receiver, content=b""))

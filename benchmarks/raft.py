@@ -135,7 +135,10 @@ def _reads(database: Database, name: str) -> Iterator[float]:
 
 
 def growth(database: Database) -> Fact:
-    """Compare hard state reads on a small log and on a large log whose deleted entries an old snapshot retains."""
+    """Compare the time to read the Raft hard state of a small log and of a large log.
+
+    The large log has deleted entries that cannot be vacuumed, because an old snapshot is still open.
+    """
     small, large = next(_new_groups), next(_new_groups)
     _fill(database, small, min(database.rows, _SMALL))
     _fill(database, large, rows := min(database.rows * 5, _LARGE))

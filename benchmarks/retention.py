@@ -230,7 +230,11 @@ def _line(sample: Sample) -> str:
 
 
 def conclusion(samples: Sequence[Sample], settled: float) -> str:
-    """Compare the final size and the peak size in the second half of the run with the size at `settled` seconds."""
+    """Summarize how much the tables grew after the first `settled` seconds of the run.
+
+    The summary gives the final size and the peak size in the second half of the run, both relative to the size at
+    `settled` seconds.
+    """
     first = next((each for each in samples if each.seconds >= settled), samples[-1])
     largest = max(each.size for each in samples[len(samples) // 2 :])
     return (

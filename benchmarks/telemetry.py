@@ -69,7 +69,10 @@ def unit_of_work(database: Database) -> Fact:
 
 
 def collected_call(database: Database) -> Fact:
-    """Measure the overhead of metrics per call, including its share of the collection that normally runs elsewhere."""
+    """Measure the overhead of metrics per call, including the cost of collecting the metrics.
+
+    In production, the collection normally runs outside the call.
+    """
     added = _measure(database, _calls, collecting=True)
     return Fact("telemetry: metrics of a call, and recording them", added, "µs", 3 * _LIMIT_US)
 

@@ -172,7 +172,11 @@ def send(batch: list[Message], uow: UnitOfWork) -> None:
 
 
 def receive(storage: MeshStorage, city: str, node: Node) -> None:
-    """Claim a city's messages, and acknowledge them in the transaction that applies their effect exactly once."""
+    """Claim and process the messages for a city.
+
+    A message's effect and its acknowledgment are committed in the same transaction, so the effect is applied exactly
+    once.
+    """
     while True:
         with storage.begin() as uow:
             deliveries = uow.messages.claim(city[:64], limit=BATCH)
@@ -203,7 +207,7 @@ def compute_routes(
         for route in routes.values()
         if route.status == "STATUS_DISCONNECTED" and route.source_node_id in cities  # Skip other networks.
     }
-    with storage.begin(lease=lease) as uow:  # This fails if another process has taken over the lease.
+    with storage.begin(lease=lease) as uow:  # The unit of work fails if another process holds the lease.
         uow.routing_table.replace_all(network.routing_table())
 
 

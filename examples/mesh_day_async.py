@@ -136,7 +136,11 @@ async def send(batch: list[Message], uow: AsyncUnitOfWork) -> None:
 
 
 async def receive(storage: AsyncMeshStorage, city: str, node: Node) -> None:
-    """Claim a city's messages, and acknowledge them in the transaction that applies their effect exactly once."""
+    """Claim and process the messages for a city.
+
+    A message's effect and its acknowledgment are committed in the same transaction, so the effect is applied exactly
+    once.
+    """
     while True:
         async with storage.begin() as uow:
             deliveries = await uow.messages.claim(city[:64], limit=BATCH)
@@ -175,7 +179,7 @@ async def compute_routes(
     }
     # Compute in a thread so that the event loop can keep renewing the lease.
     table = await asyncio.to_thread(network.routing_table)
-    async with storage.begin(lease=lease) as uow:  # This fails if another process has taken over the lease.
+    async with storage.begin(lease=lease) as uow:  # The unit of work fails if another process holds the lease.
         await uow.routing_table.replace_all(table)
 
 

@@ -80,7 +80,8 @@ def _network(path: str) -> Network:
 @contextmanager
 def step(what: str) -> Generator[None]:
     """Print a step's description and then its duration, on one line in a terminal and on two lines elsewhere."""
-    one_line = sys.stdout.isatty()  # A reader of a pipe or log sees only complete lines.
+    # Print complete lines to a pipe or log file, whose reader does not see partial lines.
+    one_line = sys.stdout.isatty()
     print(f"{what} ...", end="" if one_line else "\n", flush=True)
     started, outcome = time.perf_counter(), "failed"
     try:
@@ -156,7 +157,7 @@ def counted(number: int, singular: str, plural: str) -> str:
 
 
 def explained(number: int, singular: str, plural: str, expected: int, reason: str) -> str:
-    """Format a count and its explanation. Any excess over `expected` is attributed to earlier runs."""
+    """Format a count with its explanation. If the count exceeds `expected`, attribute the excess to earlier runs."""
     if number == expected:
         return f"{counted(number, singular, plural)}: {reason}"
     return f"{counted(number, singular, plural)}: {expected} of this day ({reason}) and {number - expected} from before"

@@ -153,7 +153,10 @@ def sampled(paths: Sequence[str], number: int, seed: int) -> Iterator[Mutant]:
 
 
 def measure() -> None:
-    """Run all tests once and record per-test coverage. Tests that fail without a mutation never count as killers."""
+    """Run all tests once and record per-test coverage.
+
+    A test that fails without a mutation is never counted as killing a mutant.
+    """
     HOME.mkdir(parents=True, exist_ok=True)
     ignored = [f"--ignore={path}" for path in NOT_RUN]
     run = subprocess.run(
@@ -232,7 +235,11 @@ class Runs:
 
 
 def nearest_tests(path: str) -> list[str]:
-    """Return the test files named after a module, and the test directories for its subpackages and for FEATURES."""
+    """Return the tests that are most closely related to a module.
+
+    These are the test files named after the module, the test directories of its parent packages, and the directories in
+    `FEATURES`.
+    """
     own = Path(path).relative_to("mesh_storage")
     folders = [ROOT / "tests" / name for name in dict.fromkeys((*reversed(own.parts[:-1]), *FEATURES))]
     nearest = [*sorted((ROOT / "tests").rglob(f"test_{own.stem}.py")), *filter(Path.exists, folders)]
@@ -240,7 +247,10 @@ def nearest_tests(path: str) -> list[str]:
 
 
 def runs_on_import(path: str, lines: set[int]) -> bool:
-    """Return whether the lines are all outside functions, so that coverage attributes them to an arbitrary test."""
+    """Return whether all of the lines are outside functions, and therefore run only at import time.
+
+    Coverage attributes such lines to an arbitrary test.
+    """
     functions = (
         range(node.body[0].lineno, (node.end_lineno or 0) + 1)
         for node in ast.walk(ast.parse((ROOT / path).read_text()))
@@ -275,7 +285,10 @@ class Judge:
         """The tests that also fail without a mutation in this run."""
 
     def verdict(self, mutant: Mutant, copy: Path) -> Verdict:
-        """Run a mutant's tests until one fails that passes without the mutation."""
+        """Run the tests for a mutant until a test kills it.
+
+        A failing test is run again without the mutation, and is ignored if it fails then too.
+        """
         while True:
             with faulty(mutant, copy) as lines:
                 tests = [] if runs_on_import(mutant.path, lines[mutant.path]) else self._runs.tests_of(lines)
@@ -299,8 +312,8 @@ class Judge:
         Return None if all tests pass, or if no test fails within the time limit.
         """
         given, output = copy / "tests.txt", copy / "output.txt"
-        # Use a separate temporary root. Each pytest run resets the permissions of the shared root, which locks out
-        # database servers that run under other accounts.
+        # Give the test run its own temporary directory. Each pytest run resets the permissions of pytest's shared
+        # temporary directory, which locks out database servers that run under other OS accounts.
         temporary = Path(tempfile.gettempdir(), f"mesh_storage-mutants-{copy.name}")
         temporary.mkdir(exist_ok=True)
         given.write_text("\n".join([*tests, *(f"--deselect={test}" for test in self._unfit)]))

@@ -38,7 +38,7 @@ INTERNAL = {
 
 
 class Page(NamedTuple):
-    """The classes on one reference page, keyed by their variable names, and the model that their methods handle."""
+    """The contents of one reference page: its classes, keyed by variable name, and the model that they work with."""
 
     classes: dict[str, type]
     model: str = "Model"
@@ -172,7 +172,10 @@ def _examples() -> list[tuple[str, str]]:
 
 
 def example(name: str) -> str | None:
-    """Return the shortest example statement that starts with the call `name`, or else the first that uses it."""
+    """Return an example statement for the call `name`.
+
+    Prefer the shortest statement that starts with the call. Otherwise, return the first statement that uses the call.
+    """
     used = re.compile(rf"(?<![\w.]){re.escape(name)}\b")
     texts = [text for head, text in _examples() if used.search(head)]
     is_main = re.compile(rf"(with |for .* in |[\w, ()]+ = )?{re.escape(name)}\b")

@@ -58,10 +58,10 @@ def account() -> tuple[int, int] | tuple[None, None]:
 def server(programs: Path) -> Generator[str]:
     """Run a temporary server from the binaries in `programs` during the block, and yield its URL."""
     user, group = account()
-    # Drop root's supplementary groups, because a parent directory may give its group fewer permissions than other
-    # users.
+    # Drop root's supplementary groups. A parent directory may deny access to one of those groups while allowing access
+    # to other users.
     extra_groups = None if user is None else list[int]()
-    ram = Path("/dev/shm")  # noqa: S108 - a private directory is created in it
+    ram = Path("/dev/shm")  # noqa: S108 - the server uses a private subdirectory
     home = Path(tempfile.mkdtemp(prefix="mesh_storage-matrix-", dir=ram if os.access(ram, os.W_OK) else None))
     try:
         if user is not None and group is not None:

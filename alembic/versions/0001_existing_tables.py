@@ -133,8 +133,8 @@ LOST_BY_DOWNGRADE = {
 def upgrade() -> None:
     """Create the missing tables and their indexes.
 
-    Indexes that are missing on an existing table are not created, because this revision cannot build them concurrently
-    and a later revision would drop them again.
+    If a table already exists, its missing indexes are not created. This revision cannot build indexes concurrently, and
+    a later revision would drop those indexes anyway.
     """
     ops.set_short_lock_timeout()
     for table, columns in TABLES.items():
@@ -147,9 +147,10 @@ def upgrade() -> None:
 
 
 def downgrade() -> None:
-    """Drop the tables, unless the legacy Go service created them, which its `ulid` domain indicates.
+    """Drop the tables, unless the legacy Go service created them.
 
-    In the Go service's tables, the columns that revision 0023 widened are narrowed again, which rewrites those tables.
+    A database of the Go service is recognized by its `ulid` domain. In such a database, the columns that revision 0023
+    widened are changed back to `varchar(64)`, which rewrites their tables.
     """
     stay, longer = _is_of_the_go_service(), LONGER
     if stay:

@@ -82,9 +82,10 @@ def upgrade() -> None:
 
 
 def downgrade() -> None:
-    """Drop the check constraints. The ID checks are kept if the first revision created them (no `ulid` domain exists).
+    """Drop the check constraints.
 
-    The key constraints keep their new names, because nothing depends on the old names.
+    The check constraints on ID columns are kept if revision 0001 created them, which is the case in a database without
+    the `ulid` domain. Renamed key constraints keep their new names, because nothing depends on the old names.
     """
     for table, checks in CHECKS.items():
         ops.lock(table)

@@ -22,7 +22,7 @@ NAMES = {
 
 
 def upgrade() -> None:
-    """Validate the constraints. The table lock that this takes does not block reads or writes."""
+    """Validate the check constraints. Validation takes a table lock that does not block reads or writes."""
     ops.set_long_lock_timeout()
     for table, names in NAMES.items():
         validations = ", ".join(f"VALIDATE CONSTRAINT {table}_{name}_check" for name in names)

@@ -1,8 +1,8 @@
 """Add a table for stale consensus log entries, which were superseded by a higher term at the same index.
 
 A leader with a higher term overwrites an earlier leader's entry at the same index (Raft paper, section 5.3), but the
-legacy Go service's table kept both entries. The next revision moves the stale entries to this table, so that they are
-not lost.
+legacy Go service's table kept both entries. Revision 0007 moves the stale entries to `mesh_consensus_log_stale`, so
+that they are not lost.
 """
 
 from alembic import op
@@ -43,7 +43,10 @@ def upgrade() -> None:
 
 
 def downgrade() -> None:
-    """Move the stale entries back to the log, keeping only the latest for each term and index, and drop the table."""
+    """Move the stale entries back to the consensus log, and drop `mesh_consensus_log_stale`.
+
+    If several stale entries have the same term and index, only the most recent entry is moved back.
+    """
     ops.lock("mesh_consensus_log_stale")
     op.execute(
         "INSERT INTO mesh_consensus_log (term, index, entry, created_at) "

@@ -21,8 +21,8 @@ INDEXES = {
     "mesh_runtime_config_key_c_idx": ("mesh_runtime_config", 'key COLLATE "C"'),
 }
 
-# Move the stale entries in one statement, so that each entry is always in exactly one table. The entry that is kept is
-# not rewritten.
+# Move the stale entries in one statement, so that each entry is always in exactly one table. At each log index, the
+# entry with the highest term stays in the log and is not rewritten.
 SET_ASIDE = """
     WITH stale AS (
         DELETE FROM mesh_consensus_log AS entry

@@ -1,7 +1,7 @@
-"""Lower the fillfactor of tables whose rows are often all updated together, so that those updates are HOT.
+"""Lower the fillfactor of tables that often get bulk updates, so that PostgreSQL can use HOT updates.
 
-A HOT update needs free space on the row's page (PostgreSQL manual, 66.7). A statement that updates all rows on a page
-needs as much free space as those rows occupy, because old row versions cannot be pruned until it commits.
+A HOT update needs free space on the row's page (PostgreSQL manual, 66.7). Old row versions cannot be pruned until the
+updating transaction commits. Updating all rows on a page therefore needs as much free space as those rows occupy.
 """
 
 from alembic import op

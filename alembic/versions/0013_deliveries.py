@@ -26,7 +26,10 @@ DOWNGRADE_EXCEPTIONS = {
 
 
 def upgrade() -> None:
-    """Create the tables and add `mesh_messages.queued`. Its constant default does not rewrite the table."""
+    """Create the delivery tables and add `mesh_messages.queued`.
+
+    The new column has a constant default, so `mesh_messages` is not rewritten.
+    """
     ops.lock("mesh_messages")
     op.execute("ALTER TABLE mesh_messages ADD COLUMN IF NOT EXISTS queued boolean NOT NULL DEFAULT false")
     op.execute(

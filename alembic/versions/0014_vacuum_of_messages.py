@@ -22,7 +22,7 @@ def upgrade() -> None:
 
 
 def downgrade() -> None:
-    """Reset the storage parameters, unless they have values other than the ones that the upgrade sets."""
+    """Reset the storage parameters that the upgrade sets. A parameter with a custom value is left unchanged."""
     ops.set_long_lock_timeout()
     for name, value in STORAGE.items():
         _alter(f"RESET ({name})", unless=f"split_part(option, '=', 1) = '{name}' AND option <> '{name}={value}'")

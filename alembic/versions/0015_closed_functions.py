@@ -1,4 +1,4 @@
-"""Revoke EXECUTE on the trigger functions from all other roles, because the functions run as the table owner."""
+"""Let only the owner execute the trigger functions, because they run with the table owner's privileges."""
 
 from alembic import op
 
@@ -11,8 +11,8 @@ down_revision = "0014"
 oldest_release = "0014"
 
 
-# If a superuser deployed the schema and then transferred only the tables, the functions and the sequence have a
-# different owner.
+# The trigger functions and the version sequence may have a different owner than the tables. This happens if a superuser
+# deployed the schema and then transferred ownership of only the tables.
 KEPT = """
     SELECT format('ALTER SEQUENCE %s OWNER TO %I', pg_class.oid::regclass, current_user) FROM pg_class
     WHERE relnamespace = quote_ident(current_schema())::regnamespace AND relname = 'mesh_version_seq'

@@ -1,4 +1,4 @@
-"""Make the triggers fire for logical replication too, and advance sequences that have fallen behind the rows."""
+"""Make the triggers also fire for logical replication, and advance any sequence that lags behind the stored values."""
 
 from alembic import op
 
@@ -14,7 +14,10 @@ DOWNGRADE_EXCEPTIONS = {"ban-drop-function": "the triggers that call the functio
 
 
 def upgrade() -> None:
-    """Replace the trigger functions, which locks no table, and then the triggers, which needs no table scan."""
+    """Replace the trigger functions and then the triggers.
+
+    Replacing a function locks no table, and replacing a trigger needs no table scan.
+    """
     ops.run_frozen(revision, "functions")
     for table in tables():
         ops.lock(table)

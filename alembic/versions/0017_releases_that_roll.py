@@ -1,4 +1,4 @@
-"""Prevent the release with head 0014, which can run on later schemas, from downgrading those schemas."""
+"""Prevent the release whose head revision is 0014 from downgrading a newer schema, on which that release can run."""
 
 from alembic import op
 
@@ -18,7 +18,10 @@ DOWNGRADE_EXCEPTIONS = {"ban-drop-constraint": "the downgrade drops what the upg
 
 
 def upgrade() -> None:
-    """Reject revision 0013, which that release writes when it starts a downgrade or restores an older backup."""
+    """Add a check constraint that rejects the value 0013 in the version table.
+
+    The release whose head revision is 0014 writes 0013 when it starts a downgrade or restores an older backup.
+    """
     ops.lock(VERSION_TABLE)
     op.execute(f"ALTER TABLE {VERSION_TABLE} DROP CONSTRAINT IF EXISTS {CONSTRAINT}")
     op.execute(f"ALTER TABLE {VERSION_TABLE} ADD CONSTRAINT {CONSTRAINT} CHECK (version_num <> '0013')")

@@ -87,7 +87,10 @@ def upgrade() -> None:
 
 
 def downgrade() -> None:
-    """Drop the tables and the `data` column. The unnamed group's log is kept, but its binary entries become null."""
+    """Drop the Raft tables and `mesh_consensus_log.data`.
+
+    The entries in `mesh_consensus_log` are kept, but binary entries become null.
+    """
     ops.lock("mesh_consensus_log")
     ops.announce_lost_grants(*TABLES)
     for table in TABLES:

@@ -1,8 +1,8 @@
 """Widen the node name columns of messages and node states to 255 characters, to fit names such as cloud host names.
 
-Widening a varchar column changes only the catalog. PostgreSQL would revalidate the columns' check constraints while
-holding the lock, so they are recreated as NOT VALID, and the next revision validates them. In a distributed database
-the columns are not changed, because Citus cannot change the type of a distribution column.
+Widening a varchar column changes only the catalog. However, PostgreSQL would revalidate the columns' check constraints
+while holding the table lock. The constraints are therefore recreated as NOT VALID, and revision 0024 validates them. In
+a distributed database the columns are not changed, because Citus cannot change the type of a distribution column.
 """
 
 from alembic import context, op
@@ -44,7 +44,8 @@ def upgrade() -> None:
     if not op.get_context().as_sql:
         if ops.is_distributed() or not op.get_bind().exec_driver_sql(SHORTER).scalar():
             return
-        # Skip this check in a restore, which has exclusive access to the tables and can afford a slow change.
+        # A restore skips the check for dependent objects, because it has exclusive access to the tables and can afford
+        # a slow type change.
         if "connection" not in context.config.attributes:
             legacy_preflight.check_dependents(op.get_bind(), COLUMNS)
     for table, columns in COLUMNS.items():

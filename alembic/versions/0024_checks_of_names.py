@@ -12,7 +12,7 @@ NAMES = {"mesh_messages": ("from_node", "to_node"), "mesh_node_state": ("node_id
 
 
 def upgrade() -> None:
-    """Validate the constraints. The table lock that this takes does not block reads or writes."""
+    """Validate the check constraints. Validation takes a table lock that does not block reads or writes."""
     ops.set_long_lock_timeout()
     for table, names in NAMES.items():
         for name in names:

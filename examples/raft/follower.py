@@ -24,8 +24,8 @@ class Answer(TypedDict):
     term: int
     """The latest term that this server has seen."""
     done: bool
-    """Whether the vote was granted or the entries were accepted. False for a snapshot, so the leader continues
-    immediately."""
+    """Whether the vote was granted or the entries were accepted. The response to a snapshot is always False, so that
+    the leader sends the next entries immediately."""
     next_index: int
     """The index of the next entry that the leader should send."""
 

@@ -30,9 +30,11 @@ class Leader:
         self._stored = dict.fromkeys(others, 0)
         """For each follower, the highest index up to which its log matches the leader's log."""
         self._committed = elected.last_index
-        """The index above which the leader may commit. Committing its first entry also commits all earlier entries."""
+        """The leader commits only indexes above this value. Committing the leader's first entry also commits all
+        earlier entries."""
         self._appended = asyncio.Condition()
-        """A condition that is notified after each append. Its lock is held during the append."""
+        """A condition variable that is notified after each append to the log. The condition's lock is held during the
+        append."""
 
     async def lead(self) -> None:
         """Act as the leader until the term ends.

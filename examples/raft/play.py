@@ -67,7 +67,8 @@ class Play:
 
     def _kill(self, kind: str, port: int) -> None:
         """Kill a server process or its database. Both restart automatically."""
-        with suppress(FileNotFoundError, ProcessLookupError):  # The target has not restarted yet.
+        # Ignore a process that has not restarted since it was last killed.
+        with suppress(FileNotFoundError, ProcessLookupError):
             if kind == "processes":
                 self._processes[port].kill()
             else:

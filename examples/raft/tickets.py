@@ -18,7 +18,8 @@ class Tickets:
         self._numbers: dict[str, int] = {}
         self._applied = 0
         self._changed = asyncio.Condition()
-        """A condition that is notified after entries are applied. Its lock is held while they are being applied."""
+        """A condition variable that is notified after log entries are applied. The condition's lock is held while the
+        entries are being applied."""
 
     async def number(self, person: str, index: int) -> int | None:
         """Wait until the entry at `index` is applied, and return the person's number, or None if they have none."""

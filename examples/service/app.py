@@ -96,7 +96,8 @@ def create_app(on_failure: Callable[[], None]) -> FastAPI:
         return JSONResponse({"ready": health.ok}, status.HTTP_200_OK if health.ok else _OUTAGE)
 
     @app.get("/metrics")
-    def metrics() -> Response:  # This handler runs in a thread, because it queries the database for statistics.
+    def metrics() -> Response:
+        # This sync handler runs in a thread, because collecting the metrics queries the database.
         return Response(generate_latest(), media_type=CONTENT_TYPE_LATEST)
 
     @app.exception_handler(MeshStorageError)

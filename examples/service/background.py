@@ -90,7 +90,8 @@ async def compute_routes(storage: AsyncMeshStorage, lease: AsyncLease) -> None:
         while True:
             # Compute in a thread so that the event loop can keep renewing the lease.
             table = await asyncio.to_thread(best_routes, routes.values())
-            async with storage.begin(lease=lease) as uow:  # This fails if another process has become the leader.
+            # The unit of work fails if another process has become the leader.
+            async with storage.begin(lease=lease) as uow:
                 await uow.routing_table.replace_all(table)
             await routes.wait()
 
@@ -110,6 +111,6 @@ async def maintain(storage: AsyncMeshStorage) -> None:
     while True:
         try:
             await storage.maintain(messages_older_than=timedelta(days=7))
-        except MeshStorageError as error:  # The next run will catch up.
+        except MeshStorageError as error:  # The next maintenance run will do the skipped work.
             logger.warning("maintenance failed: %s", error)
         await asyncio.sleep(_MAINTAIN_EVERY_S)

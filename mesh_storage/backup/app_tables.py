@@ -159,16 +159,16 @@ _MISSING_GRANTS = """
     UNION ALL
     SELECT DISTINCT format('ALTER ROLE %%I BYPASSRLS', current_user) FROM needed WHERE row_security_active(oid)
 """
-# Prefer the version table in the application table's schema, and fall back to the version table in the library's
-# schema.
+# Look for the application's Alembic version table in the schema of each application table. If that schema has no
+# version table, look in the library's schema.
 _VERSIONS = f"""
     SELECT DISTINCT ON (schema) '', nspname::text, relname::text, pg_class.oid::bigint
     FROM unnest(%s::text[]) AS schema, pg_class JOIN pg_namespace ON pg_namespace.oid = relnamespace
     WHERE relname = '{_VERSION_TABLE}' AND relkind = 'r' AND nspname IN (schema, %s) AND pg_class.oid <> ALL(%s::oid[])
     ORDER BY schema, nspname = schema DESC
 """
-# Never reuse a sequence value, whether it was allocated before the backup (for a row since deleted) or after the
-# backup.
+# Never reuse a sequence value. The value may have been allocated after the backup, or before the backup for a row that
+# was later deleted.
 _ADVANCE = """
     SELECT setval(%s, last, given) FROM (
         SELECT %s::bigint AS last, %s::boolean AS given UNION ALL SELECT last_value, is_called FROM {}

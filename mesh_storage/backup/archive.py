@@ -163,7 +163,11 @@ class _Script:
         self._execute()
 
     def _should_skip(self, line: bytes) -> bool:
-        """Return whether to skip a line: a psql command, `SET lock_timeout`, or a feature this server is missing."""
+        """Return whether to skip a line of the SQL script.
+
+        The skipped lines are psql meta-commands, `SET lock_timeout`, and lines that use a setting or compression method
+        that the server does not support.
+        """
         if _FOR_PSQL.match(line):
             return True
         if not self._kind and (setting := _SETTING.match(line)):
@@ -189,7 +193,7 @@ class _Script:
             self._note_built()
 
     def add_foreign_keys(self) -> None:
-        """Add the foreign keys of the newly created tables, skipping any whose referenced table does not exist."""
+        """Add the foreign keys of the newly created tables. Skip a foreign key if its referenced table is missing."""
         missing: list[str] = []
         for entry in self._foreign_keys:
             try:
@@ -228,7 +232,7 @@ class _Script:
             self._report(Progress("index", self._built, self._indexes))
 
     def _creates(self, entry: bytes) -> bool:
-        """Return whether an entry belongs to a table or sequence to be created."""
+        """Return whether an archive entry belongs to a table or sequence that the restore must create."""
         if self._to_create is None:
             return True
         if created := _CREATED.search(entry):

@@ -89,7 +89,7 @@ def path_errors(path: Path) -> Generator[None]:
 
 
 def disk_full(path: Path) -> UnavailableError:
-    """Return the error for a full disk. It is not marked as retryable, because a retry would fail the same way."""
+    """Return the error for a full disk. The error is not marked as retryable, because a retry would fail too."""
     return UnavailableError(
         f"the disk is full, or a file size limit was reached, at {str(path)!r}; all files were removed", retryable=False
     )

@@ -24,7 +24,8 @@ Name: TypeAlias = tuple[str, str]
 """A `(schema name, table name)` pair."""
 
 _STALL_MS = 600_000
-"""The TCP timeout in milliseconds. It is long because a server with a busy disk may stop accepting rows for a while."""
+"""The TCP timeout in milliseconds. The timeout is long, because a server with a busy disk may stop accepting rows for a
+while."""
 
 
 @contextmanager
@@ -93,7 +94,8 @@ def describe(connection: Driver, location: Location, names: Mapping[str, Name], 
     revision, library_oids = location.revision, [*location.tables.values()]
     if revision is None or revision not in deploy.revisions():
         deploy.check(revision, location.oldest_release)
-        # Record the head revision, because this release can restore the backup (see `newer_tables`).
+        # The schema is newer than this release but compatible. Record this release's head revision in the manifest,
+        # because this release can restore the backup (see `newer_tables`).
         revision = deploy.head()
     if location.missing:
         raise SchemaMismatchError(
@@ -137,7 +139,7 @@ def copied(connection: Driver, oids: Mapping[str, int], expected: Mapping[str, i
     def ask() -> int:
         connection.execute("SELECT pg_stat_clear_snapshot()")
         copying = {known[oid]: copied for oid, copied in rows(connection, _COPYING, list(known))}
-        # A table that is no longer being copied is complete.
+        # If a table no longer appears in `pg_stat_progress_copy`, all of its rows have been copied.
         done.update({table: expected[table] for table in done if table not in copying})
         done.update(copying)
         return min(sum(done.values()), sum(expected.values()))
@@ -159,7 +161,10 @@ def check_kinds(connection: Driver, oids: list[int]) -> None:
 
 
 def _check_sizes(connection: Driver, oids: list[int]) -> None:
-    """Raise an error if a row exceeds the server's 1 GB limit for text output, where bytea takes twice its size."""
+    """Raise an error if a row exceeds PostgreSQL's 1 GB limit for text output.
+
+    In text output, a bytea value takes twice its binary size.
+    """
     for namespace, table, key_text, bound in rows(connection, _BOUNDS, oids, _MIN_TOAST_BYTES_TO_CHECK):
         name = only([(namespace, table)])
         query = f"SELECT ctid::text, {key_text} FROM {name} WHERE {bound} > {_MAX_LINE_BYTES}"
@@ -178,8 +183,8 @@ def _check_sizes(connection: Driver, oids: list[int]) -> None:
                 ) from error
 
 
-# With `row_security` off, the server raises an error instead of hiding rows. The last two settings fix the output
-# format of definitions.
+# With `row_security` off, the server raises an error instead of hiding rows. `standard_conforming_strings` and
+# `quote_all_identifiers` are set so that object definitions are always formatted the same way.
 _SETTINGS = """
     SET statement_timeout = 0; SET idle_in_transaction_session_timeout = 0; SET idle_session_timeout = 0;
     SET row_security = off; SET standard_conforming_strings = on; SET quote_all_identifiers = off
@@ -227,10 +232,12 @@ _CHILD_TABLES = """
     WHERE inhparent = ANY(%s::oid[]) AND inhrelid <> ALL(%s::oid[]) ORDER BY 1
 """
 _MAX_LINE_BYTES = 1_000_000_000
-"""The row size in text format, in bytes, that the server is certain to be able to output."""
+"""The largest row size, in bytes of text, that the server is guaranteed to be able to output."""
 _MIN_TOAST_BYTES_TO_CHECK = 1 << 20
-"""If a TOAST table is smaller than this, none of its values can exceed the output limit, however well they compress."""
-# For each table with large values, select SQL expressions for its key and for an upper bound on a row's text size.
+"""Rows are checked against the 1 GB output limit only if their table's TOAST data has at least this size. A smaller
+TOAST table cannot hold a value that large, however well the value compresses."""
+# For each table with large values, select two SQL expressions. One expression formats a row's key, and the other gives
+# an upper bound on the row's size as text.
 _BOUNDS = """
     SELECT (SELECT nspname FROM pg_namespace WHERE oid = relnamespace), relname,
         coalesce((SELECT string_agg(format('%%I::text', attname), $$ || ', ' || $$ ORDER BY attnum)

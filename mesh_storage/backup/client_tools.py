@@ -30,7 +30,8 @@ _BUNDLED = ("18", "16")
 _VERSION = re.compile(r"\d+(\.\d+|[a-z]+\d*)?")
 # Minor releases of all major versions are published together: 15.20, 16.16, 17.12, 18.6 and 19.1, for example.
 _RELEASES_BEFORE = {15: 0, 16: 4, 17: 8, 18: 14, 19: 19}
-"""The minor version of PostgreSQL 15 when each major version was first released. Future versions are extrapolated."""
+"""Maps each major version to the minor version that PostgreSQL 15 had reached when that major version was released. The
+values for future major versions are extrapolated."""
 _YEARLY = 4
 _TICK_S = 0.2
 _PIPE = 1 << 20
@@ -75,9 +76,9 @@ def find(at_least: int) -> ClientTools:
 def suitable(at_least: int, *, server: str = "", tls: bool = False) -> list[ClientTools]:
     """Return the client tools of major version `at_least` or newer, best first.
 
-    The system directories, PATH and the bundled server are searched. The major version with the most recent release is
-    preferred and, within that major version, the server's exact version. The bundled tools do not support TLS, so they
-    are skipped if `tls` is True.
+    The system directories, PATH and the bundled server are searched. The major version with the most recent release
+    comes first. Within a major version, tools that match the server's exact version come first. The bundled tools do
+    not support TLS, so they are skipped if `tls` is True.
     """
     installed = list(_found(tls=tls))
     compatible = [tools for tools in installed if tools.major >= at_least]
@@ -144,10 +145,11 @@ def same_server(connection: Driver) -> tuple[dict[str, str], str]:
 
 
 def _parameters(connection: Driver) -> tuple[dict[str, str], list[str], list[str]]:
-    """Split the connection parameters into environment variables, non-secret parameters and unsafe parameter names.
+    """Split the connection parameters into three groups, according to how they can be passed to a client tool.
 
-    This function must not raise, because its local variables hold the plaintext password and could appear in a
-    traceback.
+    The result holds the environment variables, the non-secret parameters for the connection string, and the names of
+    the parameters that cannot be passed safely. This function must not raise, because its local variables hold the
+    plaintext password and could appear in a traceback.
     """
     environment: dict[str, str] = {}
     info = connection.info
@@ -204,8 +206,8 @@ def output(
 def _started(
     arguments: Sequence[str | Path], *, path: Path, environment: dict[str, str], stdout: int
 ) -> Generator[subprocess.Popen[bytes]]:
-    # stderr goes to a file, since an unread pipe could fill up and block the tool. SIGXFSZ stays ignored, as in Python,
-    # so that the tool reports a file size limit instead of being killed.
+    # stderr goes to a file, since an unread pipe could fill up and block the tool. The tool inherits Python's setting
+    # to ignore SIGXFSZ. If the tool exceeds the file size limit, it therefore reports an error instead of being killed.
     name = Path(arguments[0]).name
     with ExitStack() as stack:
         try:

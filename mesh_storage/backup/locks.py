@@ -1,15 +1,17 @@
 """Lock all tables exclusively while concurrent units of work access them in any order.
 
-Holding one lock while waiting for the next can deadlock. This module therefore waits only while it holds no lock that
-blocks other sessions. It waits for the table that it most recently failed to lock, and then takes the remaining locks
-if they become free shortly afterwards.
+Holding one lock while waiting for the next can deadlock. The restore therefore waits for a lock only while it holds no
+lock that blocks other sessions. Each attempt first waits for the table that the previous attempt failed to lock. The
+attempt then locks the remaining tables if they become free shortly afterwards.
 
-Under steady traffic, the tables may never all be free at the same time. The module then opens one "gate" per table: an
-extra session that waits for an exclusive lock, so that new units of work queue behind it. Units of work that have
-already started can still finish. Such a unit of work waits for a gate, the gate waits for the restore, and the restore
-waits for the unit of work. PostgreSQL resolves this cycle by reordering the wait queue, without aborting any
-transaction (see storage/lmgr/README in the PostgreSQL source). The server checks for cycles after a wait has lasted
-`deadlock_timeout`.
+Under steady traffic, the tables may never all be free at the same time. In that case, the restore opens one extra
+session per table, called a gate session. A gate session waits for an exclusive lock on its table, so new units of work
+queue behind the gate session.
+
+Units of work that have already started can still finish, although a wait cycle forms. A running unit of work waits for
+a gate session, the gate session waits for the restore, and the restore waits for the unit of work. PostgreSQL resolves
+this cycle by reordering the lock's wait queue, without aborting any transaction (see storage/lmgr/README in the
+PostgreSQL source). The server checks for cycles after a wait has lasted `deadlock_timeout`.
 """
 
 from __future__ import annotations
@@ -30,16 +32,19 @@ from mesh_storage.sync.postgres import engine
 
 _EXCLUSIVE = "ACCESS EXCLUSIVE"
 _LOCK_TIMEOUT_S = 0.3
-"""The time, in seconds, for which each wait of an attempt may block other sessions. Also the delay between attempts."""
+"""The longest time, in seconds, that one lock wait may block other sessions. The same value is used as the delay
+between attempts to lock the tables."""
 _ATTEMPTS = 3
-"""Gate sessions are opened after this many attempts that locked the first table but not the remaining tables."""
+"""The number of partly successful lock attempts after which the gate sessions are opened. An attempt is partly
+successful if it locked the first table but not all remaining tables."""
 _GATED_S = 8.0
 """The longest time, in seconds, for which the gate sessions block other sessions."""
 _MIN_LOCK_TIMEOUT_MS = 1
-"""The lock timeout, in milliseconds, for a table expected to be free. NOWAIT would fail whenever a gate is queued."""
+"""The lock timeout, in milliseconds, for a table that is expected to be unlocked. NOWAIT is not used, because it would
+fail whenever a gate session is waiting for the same table."""
 _MILLISECONDS = "SELECT setting::int FROM pg_settings WHERE name = %s"
-# A shorter `deadlock_timeout` lets running units of work pass the gates sooner. Setting it requires a superuser or
-# GRANT SET ON PARAMETER.
+# With a shorter `deadlock_timeout`, PostgreSQL moves running units of work ahead of the gate sessions sooner. Changing
+# `deadlock_timeout` requires a superuser or GRANT SET ON PARAMETER.
 _SHORTEN_DEADLOCK_TIMEOUT = """
     SELECT set_config('deadlock_timeout', '20ms', true) WHERE has_parameter_privilege('deadlock_timeout', 'SET')
 """
@@ -57,7 +62,8 @@ def take(connection: Driver, connect: Mapping[str, Any], tables: Sequence[str]) 
     """
     limit: int = value(connection, _MILLISECONDS, "lock_timeout")
     end = time.monotonic() + (limit / 1000 or math.inf)
-    # ACCESS SHARE conflicts only with ACCESS EXCLUSIVE. It blocks no unit of work, but makes the gate sessions wait.
+    # An ACCESS SHARE lock conflicts only with ACCESS EXCLUSIVE, so it makes the gate sessions wait without blocking any
+    # unit of work.
     _lock(connection, ", ".join(tables), "ACCESS SHARE", end)
     order, contended_attempts = [*tables], 0
     while (busy_table := _try(connection, order, end)) is not None:
@@ -80,11 +86,15 @@ def take(connection: Driver, connect: Mapping[str, Any], tables: Sequence[str]) 
 
 
 def _try(connection: Driver, order: Sequence[str], end: float) -> str | None:
-    """Wait for the first table, then briefly for the rest. Return a table that could not be locked, or None."""
+    """Wait for the lock on the first table, then briefly try to lock the remaining tables.
+
+    Return the name of a table that could not be locked, or None on success.
+    """
     first, *remaining = order
     busy_table: str | None = first
     with suppress(*IN_USE), connection.transaction():
-        # This lock mode blocks no unit of work, and the server cancels any autovacuum that holds a conflicting lock.
+        # SHARE UPDATE EXCLUSIVE blocks no unit of work, and makes the server cancel any autovacuum that holds a
+        # conflicting lock.
         _lock(connection, first, "SHARE UPDATE EXCLUSIVE", end)
         _lock(connection, first, _EXCLUSIVE, time.monotonic() + _LOCK_TIMEOUT_S)
         soon = time.monotonic() + _LOCK_TIMEOUT_S
@@ -105,7 +115,10 @@ def _take_free(connection: Driver, tables: Iterable[str]) -> str | None:
 
 
 def _let_through(connection: Driver, tables: Sequence[str], end: float) -> bool:
-    """With the gates open, wait for running transactions and lock all tables. Return False on timeout."""
+    """Wait for the running transactions to end, then lock all tables. Return False on timeout.
+
+    The caller must have opened the gate sessions, which hold back new transactions.
+    """
     value(connection, _SHORTEN_DEADLOCK_TIMEOUT)
     deadlock_timeout: float = value(connection, _MILLISECONDS, "deadlock_timeout") / 1000
     while _take_free(connection, tables) is not None:
@@ -119,7 +132,10 @@ def _let_through(connection: Driver, tables: Sequence[str], end: float) -> bool:
 
 @contextmanager
 def _gates(connect: Mapping[str, Any], tables: Iterable[str]) -> Generator[None]:
-    """Keep one session waiting for each table's lock during the block, or as many as the server accepts."""
+    """For the duration of the block, open one session per table that waits for an exclusive lock on that table.
+
+    If the server rejects a connection, the remaining tables get no gate session.
+    """
     limit = f"SET LOCAL lock_timeout = '{2 * _GATED_S}s'"
     with ExitStack() as stack:
         with suppress(UnavailableError):

@@ -40,11 +40,13 @@ class Dependency(_Strict):
     kind: str
     names: list[str]
     arguments: list[str]
-    """Together with `kind` and `names`, identifies the object for PostgreSQL's `pg_get_object_address`."""
+    """The `object_args` argument of PostgreSQL's `pg_get_object_address`. Together, `kind`, `names` and `arguments`
+    identify the database object."""
     definition: str
 
 
-# Pickled manifests of earlier releases name the class `Need`, and those releases must be able to load new pickles.
+# Earlier releases pickled `Dependency` under the name `Need`. Keep that name, so that old and new releases can load
+# each other's pickled manifests.
 Need = Dependency
 Dependency.__qualname__ = "Need"
 
@@ -63,9 +65,10 @@ class ServicePart(_Strict):
     """The manifest section that describes the application tables."""
 
     tables: dict[str, tuple[str, str]]
-    """Maps each application table's key in `rows` to its schema name and table name."""
+    """The schema name and table name of each application table, under the same keys as in `Manifest.rows`."""
     revisions: dict[str, list[str]]
-    """Maps each application version table's key in `rows` to the Alembic revisions that the table contains."""
+    """The Alembic revisions stored in each of the application's version tables, under the same keys as in
+    `Manifest.rows`."""
     sequences: list[SequenceState]
     needs: list[Dependency]
     """The objects that the application tables depend on, in creation order."""
@@ -101,12 +104,12 @@ class Manifest(_Strict):
 
     @property
     def own_tables(self) -> dict[str, tuple[str, str]]:
-        """Maps each application table's key in `rows` to its schema name and table name."""
+        """The schema name and table name of each application table, under the same keys as in `rows`."""
         return self.own.tables if self.own else {}
 
     @property
     def ours(self) -> dict[str, tuple[str, str]]:
-        """Maps each library table's key in `rows` to its schema name and table name."""
+        """The schema name and table name of each library table, under the same keys as in `rows`."""
         return {table: (self.namespace, table) for table in self.rows if table not in self.own_tables}
 
     @property
@@ -179,7 +182,8 @@ class Manifest(_Strict):
 
 
 def _own_checksum(manifest: Manifest) -> str:
-    # Omitting None fields keeps the checksum compatible with earlier releases if the backup has no application tables.
+    # Omit fields that are None, so that a backup without application tables has the same checksum as in earlier
+    # releases.
     rest = manifest.model_copy(update={"sha256": ""}).model_dump_json(exclude_none=True)
     return hashlib.sha256(rest.encode()).hexdigest()
 

@@ -22,7 +22,11 @@ _BLOCKING_SQLSTATE_CLASSES = ("2B", "0A", "42")
 
 
 def bring_to(session: sqlalchemy.Connection, connection: Driver, location: Location, revision: str) -> Location:
-    """Migrate emptied tables to a backup's revision, or restored tables to the head, and return their location."""
+    """Migrate the existing library tables to `revision`, and return their new location.
+
+    A restore uses this function to migrate the emptied tables to the backup's revision, and later to upgrade the
+    reloaded tables to the head revision.
+    """
     if location.tables.keys() <= {table_names.VERSION_TABLE} or _fit(location, revision):
         return location
     if absent := table_lookup.missing(location.revision or "0001", location.tables):
@@ -35,7 +39,8 @@ def bring_to(session: sqlalchemy.Connection, connection: Driver, location: Locat
     lock_timeout: str = value(connection, "SHOW lock_timeout")
     compatibility.rename_version_table(session, location)
     before = _granted(connection, oids)
-    # Compare attached objects only at the head revision, because upgrading an older schema may drop library objects.
+    # Check for lost dependent objects only if the schema is at the head revision. Upgrading an older schema may
+    # intentionally drop the library's own objects.
     attached = _attached(connection, oids) if location.revision == schema.head() else set[str]()
     try:
         with catalog.searching(connection, quoted(location.namespace)):
@@ -68,14 +73,17 @@ def bring_to(session: sqlalchemy.Connection, connection: Driver, location: Locat
 
 
 def _fit(location: Location, revision: str) -> bool:
-    """Return whether rows from `revision` can be loaded without a migration, because the schema is compatible."""
+    """Return whether the current schema can load rows from a backup at `revision` without being migrated."""
     if location.version_table != table_names.VERSION_TABLE or not location.revision or not location.oldest_release:
         return False
     return location.oldest_release <= revision <= location.revision
 
 
 def _at_head(session: sqlalchemy.Connection, connection: Driver, location: Location) -> tuple[set[str], set[str]]:
-    """Return the grants and objects that the tables would have after an upgrade to head, which is rolled back."""
+    """Return the grants and dependent objects that the tables would have at the head revision.
+
+    To find them, this function upgrades the schema inside a savepoint and then rolls the upgrade back.
+    """
     connection.execute("SAVEPOINT older")
     try:
         with catalog.searching(connection, quoted(location.namespace)):

@@ -25,7 +25,8 @@ _COLUMNS_ADDED_WITH_TABLES: Mapping[tuple[str, str], str] = {
     ("mesh_consensus_log", "data"): "0019",
     ("mesh_deliveries", "expires_at"): "0027",
 }
-"""Columns that identify a revision whose new tables may be missing from a backup taken by an earlier release."""
+"""Maps a `(table, column)` pair to the revision that added the column and also created new tables. If an earlier
+release took the backup, the dump may contain the column but not the new tables."""
 _KNOWN = (*table_names.TABLES, table_names.FORMER_VERSION_TABLE)
 
 
@@ -53,7 +54,10 @@ def existing(connection: Driver, manifest: Manifest) -> dict[Name, int]:
 
 
 def warn_of_mismatch(manifest: Manifest, columns: Mapping[Name, Collection[str]]) -> None:
-    """Warn if a backup is missing tables for the revision that its columns imply, or has unknown library tables."""
+    """Log a warning if a backup is missing library tables, or has library tables that this release does not know.
+
+    The expected tables are determined from the revision in the manifest and from the columns in the dump.
+    """
     shown = (
         revision
         for (table, name), revision in _COLUMNS_ADDED_WITH_TABLES.items()

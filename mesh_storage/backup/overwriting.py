@@ -76,7 +76,10 @@ def check(existing: Existing, *, overwrite: bool) -> None:
 
 
 def empty(existing: Existing) -> _Dropped:
-    """Truncate the tables. Drop the foreign keys from non-library tables first, and return them for recreation."""
+    """Drop the foreign keys from non-library tables, and then truncate the existing tables.
+
+    Return the dropped foreign keys, so that the caller can recreate them.
+    """
     library_tables = [*existing.location.tables.values()]
     foreign_keys = _drop(existing.connection, _FOREIGN_KEYS_OF_OTHERS, oids=existing.oids, ours=library_tables)
     if existing.names:
@@ -131,10 +134,10 @@ def filling(existing: Existing, foreign_keys: _Dropped, report: Report) -> Gener
 
 
 def begin_log(connection: Driver, *, created: bool) -> None:
-    """Reset the change log and advance the version sequence, so that old cursors are invalid and no version is reused.
+    """Reset the change log and advance the version sequence.
 
-    If `created` is True, the restore created tables, and their triggers are installed too. The library's schema must be
-    on the `search_path`.
+    Afterwards, existing watch cursors are invalid, and no row version is reused. Pass `created=True` if the restore
+    created tables, so that their triggers are installed too. The library's schema must be on the `search_path`.
     """
     statements = [*library_triggers.all_triggers()] if created else []
     if not oid_of(connection, table_names.LOG):

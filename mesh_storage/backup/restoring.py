@@ -60,8 +60,8 @@ def restore(
     restored only if that table exists.
 
     Existing tables are truncated and reloaded without firing their triggers, and user-defined objects on them are
-    preserved. A backup with an older schema is upgraded to the head revision. The upgrade runs in the restore
-    transaction if the library tables already existed, and after the commit otherwise.
+    preserved. A backup with an older schema is upgraded to the head revision. If the library tables already existed,
+    the upgrade runs in the restore transaction. Otherwise, the upgrade runs after the restore has been committed.
 
     Args:
         server: The server that hosts the target database.
@@ -133,7 +133,8 @@ def restore_checked(
                 f"{table_lookup.parameter(manifest.namespace)}"
             )
         overwriting.check(existing, overwrite=overwrite)
-        # A downgrade left only the version table. The backup contains its own version table.
+        # After a full downgrade, only the version table remains. Drop that table, because the backup contains its own
+        # copy.
         if [*existing.location.tables] == [table_names.VERSION_TABLE]:
             execute(connection, f"DROP TABLE {quoted(manifest.namespace, table_names.VERSION_TABLE)}")
             existing = replace(existing, location=replace(existing.location, tables={}))

@@ -47,7 +47,8 @@ def find(connection: Driver, ours: Collection[int], app_owned: Collection[int]) 
     user-defined triggers, rules and policies.
     """
     dependencies = rows(connection, _NEEDED, list(ours), list(app_owned))
-    # The backup cannot supply a required relation unless it is a sequence or a composite type.
+    # A table may depend on a sequence or a composite type, which the backup can supply. A dependency on any other
+    # relation outside the backup is an error.
     if others := sorted({f"{by} needs {what}" for *_, kind, what, by in dependencies if kind and kind not in "Sc"}):
         raise InvalidInputError(
             f"the tables depend on relations that are not in the backup: {', '.join(others)}; add those tables to the "
@@ -85,8 +86,9 @@ def create(connection: Driver, manifest: Manifest) -> None:
 
 _ADDRESS = "SELECT type, object_names, object_args FROM pg_identify_object_as_address(%s::oid, %s::oid, 0)"
 _EXISTS = "SELECT pg_get_object_address(%s, %s::text[], %s::text[])"
-# Collect the tables and their own objects, then everything that these depend on, except the targets of foreign keys.
-# The recursion stops at tables outside the backup.
+# Find the objects that the tables depend on. The CTE `part` lists the tables and the objects that belong to them, such
+# as defaults, constraints and indexes. The CTE `needed` recursively adds the dependencies of those objects. The
+# recursion does not follow foreign keys, and it stops at tables outside the backup.
 _NEEDED = """
     WITH RECURSIVE given (ours, own) AS (
         VALUES (%s::oid[], %s::oid[])

@@ -69,7 +69,10 @@ def _with_namespace(server: Server, namespace: str) -> Server:
 
 
 def _temporary() -> Settings:
-    """Return the settings for the temporary server, ignoring the environment, which configures the real server."""
+    """Return the settings for the temporary server.
+
+    Environment variables are ignored, because they configure the real server.
+    """
     return Settings.model_construct(
         url=SecretStr("memory:"),
         connect_timeout=_CONNECT_S,

@@ -38,7 +38,8 @@ from mesh_storage.tables import validation
 logger = logging.getLogger("mesh_storage")
 
 # These are PostgreSQL's standard column options (see ALTER TABLE in the manual). Extensions cannot add column options,
-# but a particular server may set others, which only a pg_dump of the same version omits.
+# but some servers set nonstandard options. Only a pg_dump of the same version as such a server leaves those options out
+# of the dump.
 _STANDARD_COLUMN_OPTIONS = {"n_distinct", "n_distinct_inherited"}
 _QUOTED_OR_COMMENT = re.compile(r"""--[^\n]*|"(?:[^"]|"")*"|'(?:[^']|'')*'""")
 """Matches SQL comments, quoted identifiers and string literals, which can contain arbitrary text."""
@@ -95,7 +96,8 @@ def backup(
     check_flag("verify", verify)
     if os.path.lexists(target):
         raise _already_exists(target)
-    # Choose the name before creating the directory, so that the `finally` block removes it whenever a signal arrives.
+    # Choose the directory's name before creating the directory. The `finally` block can then remove the directory, no
+    # matter when a signal interrupts the backup.
     unfinished = target.with_name(f".{target.name}-{secrets.token_urlsafe(6)}.part")
     try:
         with path_errors(target):
@@ -136,7 +138,8 @@ def _dump(connection: Driver, directory: Path, named: Sequence[str], jobs: int, 
     location, service = _find_tables(connection, named)
     with connection.transaction():
         connection.execute("SET TRANSACTION ISOLATION LEVEL REPEATABLE READ, READ ONLY")
-        # Lock before the next statement takes the snapshot, so that no table is altered between snapshot and dump.
+        # Lock the tables before the next statement takes the snapshot, so that no table can be altered between the
+        # snapshot and the dump.
         listed = ", ".join(quoted(*name) for name in _names(location, service).values())
         execute(connection, f"LOCK TABLE {listed} IN ACCESS SHARE MODE")
         location, service = _find_tables(connection, named)
@@ -188,14 +191,18 @@ def _selecting(connection: Driver, location: Location, service: AppTables) -> li
     """Return the pg_dump options that select the tables and the sequence definitions, without sequence values."""
     sequences = [quoted(*name) for name in service.needed.sequences]
     tables = [quoted(*name) for name in _names(location, service).values()]
-    # Library sequences are advanced from the restored rows, and reading them would need an extra privilege. The
-    # manifest stores the values of the application sequences.
+    # Do not dump the current values of sequences. A restore advances the library's sequences based on the restored
+    # rows, and reading those sequences would need an extra privilege. The values of the application's sequences are
+    # stored in the manifest.
     stateless = [*catalog.sequences(connection, [*location.tables.values()]), *sequences]
     return [f"--table={name}" for name in tables + sequences] + [f"--exclude-table-data={name}" for name in stateless]
 
 
 def _choose(suitable: list[ClientTools], dump_schema: Callable[[ClientTools], bytes], server: str) -> ClientTools:
-    """Return the first client tools whose schema dump contains no column options that other servers would reject."""
+    """Return the first client tools whose pg_dump writes a portable schema dump.
+
+    A dump is portable if it contains no column options that other servers would reject.
+    """
     failure: MeshStorageError | None = None
     refused: dict[str, set[str]] = {}
     for tools in suitable:

@@ -61,7 +61,10 @@ def exit_of(error: MeshStorageError) -> Exit:
 
 
 def _storage(server: Server) -> MeshStorage:
-    """Create a `MeshStorage` that does not deploy the schema (as `open` may do) and does not close the server."""
+    """Create a `MeshStorage` for a server that is already open.
+
+    Unlike `open`, this function never deploys the schema. Closing the storage does not close the server.
+    """
     return MeshStorage(Settings(), replace(server, embedded=None))
 
 

@@ -30,7 +30,7 @@ _VERSIONS = {"18": "pginstall18", "16": "pginstall"}
 _START_TIMEOUT_S = 60.0
 _REACHABLE_TIMEOUT_S = 5.0
 _SOCKET_PATH_LIMIT = 80  # A socket path is limited to 107 bytes, which must include the socket's file name.
-_RAM_DISK = Path("/dev/shm")  # noqa: S108 - a private directory is created in it
+_RAM_DISK = Path("/dev/shm")  # noqa: S108 - the server uses a private subdirectory
 _FREE_BYTES = 512 << 20
 """The preferred free space, in bytes, for a temporary server. An empty cluster takes 40 MB, and the WAL up to 160 MB.
 """
@@ -185,8 +185,8 @@ def _try_to_start(home: Path, version: str, *, temporary: bool) -> None:
             time.sleep(0.02)  # Another process is starting or stopping the server.
             return
         (home / "control").unlink(missing_ok=True)
-        # The supervisor inherits the lock, daemonizes itself, and holds the lock until it exits. Python's isolated mode
-        # (`-I`) prevents the environment and the working directory from affecting it.
+        # The supervisor inherits the file lock, daemonizes itself, and holds the lock until it exits. Python's isolated
+        # mode (`-I`) prevents environment variables and the working directory from affecting the supervisor.
         failed = subprocess.call(
             [
                 sys.executable,
@@ -228,7 +228,11 @@ def _prepare(home: Path, version: str) -> dict[str, object]:
 
 
 def _account(home: Path) -> tuple[int, int]:
-    """Return the uid and gid for the server, which cannot run as root: the data's owner, `postgres` or `nobody`."""
+    """Return the uid and gid to run the server as, because PostgreSQL cannot run as root.
+
+    The account is the owner of the data directory. If that directory is missing or owned by root, the account is
+    `postgres` or else `nobody`.
+    """
     with suppress(FileNotFoundError):
         owner = (home / "data").stat()
         if owner.st_uid != 0:
@@ -269,7 +273,8 @@ def _socket_directory(home: Path) -> Path:
             name.unlink()
             return run_directory
     # Avoid XDG_RUNTIME_DIR, which is deleted when the user logs out.
-    parent = next(path for path in (tempfile.gettempdir(), "/tmp") if _takes_sockets(Path(path, "x" * 21)))  # noqa: S108 - a private directory is created in it
+    # The server uses a private subdirectory of the temporary directory.
+    parent = next(path for path in (tempfile.gettempdir(), "/tmp") if _takes_sockets(Path(path, "x" * 21)))  # noqa: S108
     return Path(tempfile.mkdtemp(prefix="mesh_storage-", dir=parent))
 
 
@@ -282,7 +287,8 @@ def _choose_directory(space: int) -> Path:
     """Return a directory with enough space for a temporary server, in RAM if possible."""
     free_by_directory = {
         Path(path): _free_bytes(Path(path))
-        for path in (_RAM_DISK, tempfile.gettempdir(), "/var/tmp")  # noqa: S108 - a private directory is created in it
+        # the server uses a private subdirectory
+        for path in (_RAM_DISK, tempfile.gettempdir(), "/var/tmp")  # noqa: S108
     }
     enough = [path for path, free in free_by_directory.items() if free >= _FREE_BYTES + space]
     candidate = enough[0] if enough else max(free_by_directory, key=free_by_directory.__getitem__)
@@ -300,7 +306,7 @@ def _free_bytes(directory: Path) -> int:
 
 
 def _allow_traversal(directory: Path) -> None:
-    """Give other users search (but not read) permission on a directory that the server needs and on its parents."""
+    """Make a directory and its parents searchable (`o+x`) for other users, without adding read permission."""
     for parent in (directory, *directory.parents):
         mode = parent.stat().st_mode
         if not mode & stat.S_IXOTH:

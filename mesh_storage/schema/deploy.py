@@ -76,8 +76,8 @@ def fits(revision: str | None, oldest_release: str | None = None) -> bool:
     Args:
         revision: The database's schema revision.
         oldest_release: The head revision of the oldest release that is compatible with the schema, as recorded in the
-            database. If omitted, only this release's head revision is accepted, which is the check that operations that
-            change the schema need.
+            database. If omitted, the schema must be exactly at this release's head revision. Operations that change the
+            schema need this stricter check.
     """
     return revision == head() or (revision not in revisions() and oldest_release in revisions())
 
@@ -117,8 +117,8 @@ def locate_complete(connection: Connection) -> table_lookup.Location:
 def ensure(server: Server) -> Server:
     """Deploy or upgrade the schema on a bundled server. On any other server, only check that the schema is compatible.
 
-    Returns the server, configured so that commits wait for the disk flush even if `synchronous_commit` is off by
-    default.
+    The returned server is configured so that commits wait for the disk flush, even if `synchronous_commit` defaults to
+    off.
 
     Raises:
         ConfigurationError: `session_replication_role` disables foreign key checks for this role, or a connection pooler
@@ -137,7 +137,7 @@ def ensure(server: Server) -> Server:
             location = table_lookup.locate(connection)
     except psycopg.Error as error:
         translated = translate(error)
-        # The query was canceled because the server stalled, or by an administrator.
+        # The query was canceled either because the server stalled or because an administrator canceled it.
         if isinstance(error, psycopg.errors.QueryCanceled):
             translated = UnavailableError(*translated.args, sqlstate=translated.sqlstate)
         raise translated from error

@@ -31,7 +31,7 @@ _EXPECTED = ", ".join(
 )
 _LOCK = "LOCK TABLE {} IN SHARE ROW EXCLUSIVE MODE"
 _STEPS = (
-    # Advance the sequences first, because until then they can return values that are already in use.
+    # Advance the sequences first, because a sequence that has fallen behind can return values that are already in use.
     (
         f"CREATE SEQUENCE IF NOT EXISTS {library_triggers.SEQUENCE} AS bigint",
         library_triggers.advance_sequence_sql(library_triggers.SEQUENCE),
@@ -41,7 +41,8 @@ _STEPS = (
     *((_LOCK.format(table), *library_triggers.triggers(table)) for table in library_triggers.TRIGGERED),
     (_LOCK.format(library_triggers.NODE_STATES), *library_triggers.triggers_of_lost_nodes()),
     (app_triggers.REPAIR,),
-    # Invalidate the watch cursors last. Each table has been locked by now, so all unlogged writes have committed.
+    # Invalidate the watch cursors last. The earlier steps have locked each table, so every write that bypassed the
+    # change log has already committed.
     (f"INSERT INTO {table_names.EPOCH} DEFAULT VALUES ON CONFLICT DO NOTHING", *library_triggers.INVALIDATE_CURSORS),
 )
 """The repair steps, one transaction each. No step locks more than one table that services write to."""

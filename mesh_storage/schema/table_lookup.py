@@ -26,15 +26,17 @@ from mesh_storage.schema.sql_helpers import Connection, column, literals, quoted
 FORMER_REVISIONS = tuple(f"{number:04}" for number in range(1, 10))
 """The revisions whose releases store the schema revision in `FORMER_VERSION_TABLE`."""
 _LAST_SINGLE_TABLE_REVISION = "0014"
-"""The last revision stored only in `VERSION_TABLE`. The release with this head does not read `REVISION_TABLE`."""
+"""The last revision that is recorded only in `VERSION_TABLE`. The release whose head revision is 0014 does not read
+`REVISION_TABLE`."""
 AS_IT_IS = {"no_parameters": True}
 """Execution options that stop psycopg from parsing placeholders, for migration statements that contain identifiers."""
 PREFIX = "mesh_"
-"""The name prefix of all tables added after the first revision. It lets a release recognize tables of later releases.
-"""
+"""The name prefix of all tables added after the first revision. A release uses the prefix to recognize tables that
+later releases created."""
 
 _Path: TypeAlias = Mapping[str, Mapping[str, int]]
-"""Maps each schema on the `search_path` to the names and OIDs of its relations that are named like library tables."""
+"""Maps each schema on the `search_path` to the names and OIDs of its relations. Only relations that have the name of a
+library table are included."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -70,10 +72,10 @@ def missing(revision: str | None, existing: Collection[str]) -> list[str]:
 def locate(connection: Connection) -> Location:
     """Locate the library tables on the `search_path`, the same way PostgreSQL resolves unqualified names.
 
-    The tables are in the schema that contains the version table. If there is no version table, the tables of the first
-    revision determine the schema: they must be in the current schema, or all be in one other schema. If no library
-    table exists, the result is the current schema (the first existing schema on the `search_path`), where the tables
-    will be created.
+    The tables are in the schema that contains the version table. If there is no version table, the function looks for
+    the tables of the first revision. Those tables must be in the current schema, or must all be in one other schema. If
+    no library table exists, the result is the current schema (the first existing schema on the `search_path`), where
+    the tables will be created.
 
     Raises:
         ConfigurationError: The `search_path` contains no existing schema, or resolves library tables to more than one
@@ -236,17 +238,18 @@ def _former(connection: Connection, path: _Path, namespace: str, oids: Mapping[s
             return Location(
                 namespace, tables, FORMER_VERSION_TABLE, library_entries[0], library_entries[0], shared=len(stored) > 1
             )
-    # No revision is recorded: `Base.metadata.create_all` created the tables, or another Alembic environment dropped the
-    # version table. Assume the earliest matching revision, because the revisions after it are safe to run again.
+    # No revision is recorded. Either `Base.metadata.create_all` created the tables, or another Alembic environment
+    # dropped the version table. Assume the earliest revision that matches the tables, because the later revisions are
+    # safe to run again.
     return Location(namespace, oids, None, next(iter(revisions), None), None)
 
 
 def _possible_revisions(connection: Connection, oids: Mapping[str, int]) -> list[str]:
     """Return the revisions up to 0009 that match the current structure of the tables.
 
-    This check is needed because an application revision may have the same ID as a library revision. The legacy Go
-    service's tables look the same before and after revision 0001, which does not change them, so they are treated as
-    not yet migrated.
+    The structure must be checked because an application revision may have the same ID as a library revision. Revision
+    0001 does not change the legacy Go service's tables. Those tables are therefore treated as not yet migrated, even if
+    revision 0001 has run.
     """
     query = f"""
         SELECT EXISTS (SELECT FROM pg_constraint WHERE conrelid = {oids["mesh"]} AND conname = 'mesh_mesh_id_check'),

@@ -30,8 +30,8 @@ _BUCKETS_S = (0.001, 0.005, 0.01, 0.05, 0.1, 0.5, 1, 5, 10)
 """The histogram buckets that the semantic conventions recommend for `db.client.operation.duration`, also used for pool
 metrics."""
 _MAX_QUEUED = 1000
-"""When more measurements than this are queued because collections are rare, each `add` records two queued measurements.
-"""
+"""The soft limit on the number of queued measurements, which is reached if metrics are rarely collected. Above the
+limit, each call to `add` also records the two oldest queued measurements."""
 _STATE = "db.client.connection.state"
 
 Values: TypeAlias = Iterable[tuple[float, Attributes]]
@@ -92,7 +92,10 @@ class MeasurementQueue:
 
 
 class Instruments:
-    """The instruments of one meter provider, or of the global provider, even if that is configured later."""
+    """The OpenTelemetry instruments of one meter provider.
+
+    The provider can be the global meter provider, even if the application configures the global provider later.
+    """
 
     def __init__(self, provider: MeterProvider | None) -> None:
         self._meter = get_meter(SCOPE, __version__, meter_provider=provider)
@@ -188,7 +191,7 @@ class Instruments:
     ) -> Sequence[Callable[[CallbackOptions], Iterable[Observation]]]:
         """Return a callback that observes all pools and combines values that have the same attributes.
 
-        Without combining, the SDK would keep only the last of those values.
+        If several values had the same attributes, the OpenTelemetry SDK would keep only the last value.
         """
 
         def callback(_options: CallbackOptions) -> Iterable[Observation]:

@@ -22,7 +22,10 @@ from mesh_storage.version import __version__
 
 
 class Waiting(deque[None]):
-    """Counts the threads and tasks waiting for a connection. Its length is the number of active `with` blocks."""
+    """A context manager that counts the threads and tasks that are waiting for a connection.
+
+    `len()` returns the number of active `with` blocks.
+    """
 
     def __enter__(self) -> None:
         self.append(None)

@@ -42,7 +42,8 @@ _HOT = ("state", "node_states", "routing_table", "runtime_config")
 _TABLES = f"unnest(ARRAY[{', '.join(repr(COLLECTIONS[name]) for name in _HOT)}]) AS name, to_regclass(name) AS id"
 
 _CLAIMABLE = "SELECT receiver, available_at FROM mesh_deliveries WHERE state IN ('queued', 'leased')"
-# Skip-scan the claim index one receiver at a time. Each receiver's first index entry is its earliest due delivery.
+# Emulate a skip scan that reads one index entry per receiver. The first index entry of a receiver is its delivery with
+# the earliest `available_at`.
 _FIRST_DUE = f"""
     WITH RECURSIVE first (receiver, due, number) AS (
         (SELECT *, 1 FROM ({_CLAIMABLE} ORDER BY receiver, available_at LIMIT 1) AS one)
@@ -107,8 +108,8 @@ GAUGES = (
         "SELECT NULL, coalesce(extract(epoch FROM clock_timestamp() - min(begun)), 0) FROM ("
         "SELECT xact_start AS begun FROM pg_stat_activity"
         " WHERE datname = current_database() AND pid <> pg_backend_pid()"
-        # Ignore VACUUM, which can run for hours but delays nothing, because other sessions' snapshots exclude its
-        # transaction.
+        # Ignore VACUUM. It can run for hours, but it does not hold back cleanup, because other sessions' snapshots
+        # exclude its transaction.
         " AND coalesce(leader_pid, pid) NOT IN (SELECT pid FROM pg_stat_progress_vacuum)"
         " UNION ALL SELECT prepared FROM pg_prepared_xacts WHERE database = current_database()) AS open",
     ),
@@ -125,7 +126,8 @@ GAUGES = (
 )
 """All server gauges. To add a gauge, add an entry here; the entries are combined into one query."""
 
-# These gauges do not work in a distributed database, where rows are stored in shard tables, even on the coordinator.
+# The gauges with these prefixes do not work in a distributed database. Citus stores the rows in shard tables, even on
+# the coordinator.
 _TABLE_GAUGE_PREFIXES = ("mesh_storage.changes.", "mesh_storage.delivery.", "mesh_storage.table.")
 
 
@@ -147,13 +149,14 @@ Values = list[tuple[str | None, float]]
 
 
 class Statistics:
-    """Reads all gauges with one query and returns each result once, so that a metrics collection needs one query.
+    """Reads the values of all server gauges with one query per metrics collection.
 
-    It uses a dedicated sync connection, because a collection can run in any thread, including an event loop's thread.
+    Each gauge's values are cached until `take` returns them. The query uses a dedicated sync connection, because a
+    collection can run in any thread, including an event loop's thread.
     """
 
     def __init__(self, connect: Mapping[str, Any]) -> None:
-        options = connect.get("options")  # There are no startup options behind a connection pooler.
+        options = connect.get("options")  # `options` is not set when the storage connects through a connection pooler.
         # Disable `idle_session_timeout`, because the connection is idle between collections and could exceed the
         # server's limit.
         self._connect = {**connect, "options": f"{options} -c idle_session_timeout=0"} if options else connect
@@ -165,9 +168,9 @@ class Statistics:
         self._closed = False
 
     def take(self, gauge: Gauge) -> Values:
-        """Return a gauge's labels and values, querying again if they were already returned.
+        """Return a gauge's labels and values, and remove them from the cache.
 
-        Empty if the query fails.
+        If the cache has no entry for the gauge, all gauges are queried again. The result is empty if the query fails.
         """
         with self._lock:
             if gauge not in self._read and not self._closed:
@@ -186,7 +189,8 @@ class Statistics:
             try:
                 rows = connection.execute(self._sql).fetchall()
             except psycopg.errors.FeatureNotSupported:
-                # Keep using this query, so that the server does not log an error at every collection.
+                # Switch to the query without table gauges permanently, so that the server does not log an error at
+                # every metrics collection.
                 self._sql = WITHOUT_TABLES
                 rows = connection.execute(self._sql).fetchall()
             for number, label, value in rows:

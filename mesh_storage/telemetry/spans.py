@@ -46,7 +46,7 @@ class Operation:
         self._record = source.instruments.operation_duration.record
 
     def span_attributes(self, args: tuple[Any, ...], kwargs: Mapping[str, Any]) -> Attributes:
-        """Return a call's span attributes. The batch size is included unless it is 1, which is not a batch."""
+        """Return the span attributes of a call. A batch operation also gets its batch size, unless the size is 1."""
         attributes = self.attributes | {"db.query.summary": self.summary}
         if self._is_batch:
             sizes = [len(value) for value in (*args, *kwargs.values()) if isinstance(value, Sized)]
@@ -64,7 +64,8 @@ class Operation:
 class CallSpan:
     """The span of one repository call.
 
-    It is the parent of the call's statement spans, but not of a stream consumer's.
+    The call's span is the parent of the spans for its SQL statements. The call's span is not the parent of spans that
+    the caller starts while consuming a stream.
     """
 
     def __init__(self, tracer: trace.Tracer, operation: Operation, attributes: Attributes, *, current: bool) -> None:
@@ -76,7 +77,10 @@ class CallSpan:
         self._token = context.attach(self._context) if current else None
 
     def end(self, seconds: float, failure: Attributes | None) -> context.Context:
-        """End the span with the measured duration, so that the span and the metric agree. Return its context."""
+        """End the span and return its context.
+
+        The span's duration is set to `seconds`, so that the span agrees with the duration metric.
+        """
         if self._token is not None:
             context.detach(self._token)
         if failure is not None:

@@ -61,7 +61,7 @@ class _Template:
     """Holds the function that prepares the template database.
 
     `mesh_storage_databases` does not depend on `mesh_storage_prepare` directly, because some test suites import only
-    the former.
+    `mesh_storage_databases`.
     """
 
     prepare: Prepare | None = None

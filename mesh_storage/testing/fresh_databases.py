@@ -70,8 +70,8 @@ class Databases:
         self._template = f"{self._prefix}_template"
         self._admin.execute("SET idle_session_timeout = 0")
         self._admin.execute("SELECT pg_advisory_lock(%s)", [mark])
-        # FILE_COPY is faster but forces two checkpoints, so use it only with `fsync` off, where other users of the
-        # server are not affected.
+        # The FILE_COPY strategy is faster than WAL_LOG, but forces two checkpoints. Use FILE_COPY only if `fsync` is
+        # off, because the checkpoints then do not slow down other users of the server.
         self._strategy = "FILE_COPY" if value(self._admin, "SHOW fsync") == "off" else "WAL_LOG"
         try:
             self._drop_stale()
@@ -110,7 +110,8 @@ class Databases:
         with self._admin.transaction():
             self._admin.execute("SELECT pg_advisory_xact_lock(%s)", [_DISTRIBUTE_LOCK])
             distribution.distribute_server(server, apply=True)
-        # Clean up once in the template, so that Citus does not have to clean up in every copy.
+        # Remove Citus's orphaned resources once in the template, so that Citus does not have to remove them in every
+        # copy.
         with engine.connect(server.connect) as connection:
             connection.execute("CALL citus_cleanup_orphaned_resources()")
 
@@ -129,7 +130,10 @@ class Databases:
                     self._execute("DROP DATABASE IF EXISTS {} WITH (FORCE)", name)
 
     def _vacate_template(self) -> None:
-        """Disconnect all sessions, such as monitoring tools, from the template, which cannot be copied while in use."""
+        """Disconnect all sessions, such as monitoring tools, from the template database.
+
+        PostgreSQL cannot copy a template database while a session is connected to it.
+        """
         self._execute("ALTER DATABASE {} WITH ALLOW_CONNECTIONS false", self._template)
         if sessions := self._end_sessions(self._template, timeout=_VACATING_TIMEOUT_S):
             listed = ", ".join(f"{name!r} of {user}" for _, user, name in sessions)

@@ -79,8 +79,9 @@ def distribute(url: str | None = None, *, apply: bool = True) -> Distribution:
 
     Raises:
         ConfigurationError: A server is not configured for distribution, or the database contains objects or rows that
-            cannot be distributed. The message lists every problem. Nothing was changed, except that a new index remains
-            if a message was sent to a receiver other than its `to_node` during the run.
+            cannot be distributed. The message lists every problem. Nothing was changed, with one exception. If a
+            message is sent to a receiver other than its `to_node` during the run, the distribution stops and a newly
+            built index remains.
         ConflictError: Another process is distributing the database.
         SchemaMismatchError: The schema or one of its tables is missing, or the schema is not at this release's head
             revision.
@@ -112,7 +113,10 @@ def distribute_server(server: Server, *, apply: bool) -> Distribution:
 
 
 def check_on_one_server(connection: Driver) -> None:
-    """Raise an error if the database is fully or partly distributed, which rules out backup and restore."""
+    """Raise an error if the database is fully or partly distributed.
+
+    Backup and restore do not support distributed databases.
+    """
     oids = numbers(oid for oid, method in (plan.methods_of(connection) or {}).items() if method == "h")
     query = f"SELECT oid::regclass::text FROM pg_class WHERE oid IN ({oids}) AND relname IN ({literals(*COLUMNS)})"
     if listed := ", ".join(column(connection, f"{query} ORDER BY 1")):
@@ -142,11 +146,9 @@ def _run_step(connection: Driver, step: tuple[str, ...], catalog: Catalog) -> No
         with connection.transaction() if len(step) > 1 else nullcontext():
             for statement in step:
                 execute(connection, statement)
-            if plan.swaps_key(
-                step
-                # Check again under the table lock. Until now, a message could be sent to a receiver other than its
-                # `to_node`, and `purge` would miss that delivery.
-            ):
+            if plan.swaps_key(step):
+                # Check the deliveries again, now that the table is locked. Before this step, a message could still be
+                # sent to a receiver other than its `to_node`, and `purge` would miss that delivery.
                 _raise_if_any(preflight.to_others(catalog))
 
     try:

@@ -16,8 +16,8 @@ LOCAL = tuple(name for name in table_names.TABLES if name not in COLUMNS)
 """The tables that stay on the coordinator. They are added to the Citus metadata so that commits are atomic across all
 tables."""
 
-# In its default mode, Citus rejects a write to a table referenced by a foreign key if the same transaction has already
-# run a multi-shard statement.
+# Use Citus's sequential mode. In the default mode, a transaction that has run a multi-shard statement can no longer
+# write to a table that a foreign key references.
 SEQUENTIAL = "SET citus.multi_shard_modify_mode = 'sequential'"
 _MODE = """
     SELECT datname, current_setting('citus.multi_shard_modify_mode', true) = 'sequential', pg_get_userbyid(datdba),
@@ -110,7 +110,10 @@ def is_non_blocking(step: tuple[str, ...]) -> bool:
 
 
 def _keys(catalog: Catalog) -> Iterable[tuple[str, ...]]:
-    """Yield the steps that add the receiver to the `mesh_messages` primary key. The old key is used until the swap."""
+    """Yield the steps that change the primary key of `mesh_messages` to `(to_node, id)`.
+
+    The old primary key stays in effect until the last of these steps.
+    """
     messages = catalog.name(MESSAGES)
     valid = dict(rows(catalog.connection, _INDEXES.format(catalog.oids[MESSAGES])))
     for name in (_NEW_KEY, _ID_INDEX):
@@ -119,7 +122,8 @@ def _keys(catalog: Catalog) -> Iterable[tuple[str, ...]]:
     old = catalog.old_key
     if old is not None and not valid.get(_NEW_KEY):
         yield (f"CREATE UNIQUE INDEX CONCURRENTLY {_NEW_KEY} ON {messages} (to_node, id)",)
-    # Build this index before the key swap, which looks up messages by id while it blocks other sessions.
+    # Build the index on `id` before replacing the primary key. The step that replaces the key looks up messages by ID
+    # while it blocks other sessions.
     if not valid.get(_ID_INDEX):
         yield (f"CREATE INDEX CONCURRENTLY {_ID_INDEX} ON {messages} (id)",)
     if old is not None:
@@ -134,8 +138,8 @@ def _distribution_steps(catalog: Catalog) -> Iterable[tuple[str, ...]]:
     name = catalog.name
     for table in catalog.retyped:  # This type change does not rewrite the table.
         yield (f"ALTER TABLE {name(table)} ALTER COLUMN receiver TYPE {catalog.receiver_type}",)
-    # Distribute the deliveries first. Citus can update distributed deliveries joined to local messages, but not the
-    # reverse.
+    # Distribute the deliveries before the messages. Citus can run an UPDATE that joins distributed deliveries to local
+    # messages, but not an UPDATE that joins local deliveries to distributed messages.
     colocate_with = "none" if MESSAGES in catalog.left else name(MESSAGES)
     if calls := [
         _create("create_distributed_table", name(table), "receiver", colocated)
@@ -156,7 +160,8 @@ def _create(function: str, table: str, column: str, colocated: str) -> str:
 
 
 def _add_local(table: str) -> str:
-    # The call also adds tables linked by foreign keys, so an earlier call may already have added this table.
+    # `citus_add_local_table_to_metadata` also adds the tables that are linked by foreign keys, so an earlier call may
+    # already have added this table.
     return (
         f"SELECT citus_add_local_table_to_metadata({literals(table)}, cascade_via_foreign_keys => true) "
         f"WHERE NOT EXISTS (SELECT FROM pg_catalog.pg_dist_partition WHERE logicalrelid = {literals(table)}::regclass)"

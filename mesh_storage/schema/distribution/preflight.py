@@ -11,8 +11,8 @@ from mesh_storage.schema.triggers.library_tables import DELIVERIES, OF_NODE_STAT
 
 # `pg_settings` omits parameters that the current role is not allowed to read.
 _PARAMETERS = "SELECT name, setting FROM pg_settings WHERE name IN ('wal_level', 'output_plugin_libraries')"
-# Citus connects to the workers as the session's role and as the extension owner. A role that has only the privileges
-# granted to PUBLIC is not assumed to be a service role.
+# Citus connects to the workers both as the session's role and as the extension's owner. A role does not count as a
+# service role if all of its table privileges come from PUBLIC.
 _ROLES = f"""
     SELECT rolname FROM pg_roles WHERE pg_has_role(session_user, oid, {BECOME}) AND (
         rolname = current_user OR oid = (SELECT extowner FROM pg_extension WHERE extname = 'citus')
@@ -22,15 +22,16 @@ _ROLES = f"""
         )
     ) ORDER BY rolname
 """
-# The `set_config` calls in the argument are evaluated first, so `run_command_on_workers` connects with that role and
-# connection timeout.
+# PostgreSQL evaluates the `set_config` calls in the argument first. `run_command_on_workers` therefore connects as the
+# role being tested, with a 5 s connection timeout.
 _REFUSED = """
     SELECT concat(nodename, ':', nodeport), string_agg(name, ', ' ORDER BY name)
     FROM unnest(ARRAY[{}]) AS role (name) CROSS JOIN LATERAL run_command_on_workers(
         'SELECT ' || length(set_config('role', name, true) || set_config('citus.node_connection_timeout', '5s', true))
     ) WHERE NOT success GROUP BY 1 ORDER BY 1
 """
-# Maps each problem's message template to the query whose rows fill it in. `_listed` supplies the queries' placeholders.
+# Maps each error message template to a query. The query's result rows are formatted into the template. `_listed` fills
+# in the placeholders of the queries.
 _ROLE_CHECKS = {
     "{0} owns {1}: run distribute as {0}": """
         SELECT pg_get_userbyid(relowner), string_agg(oid::regclass::text, ', ' ORDER BY relname) FROM pg_class

@@ -215,7 +215,7 @@ class _Environment:
             return False
         target = self._environment.context_opts.get("destination_rev")
         if isinstance(target, str) and not _RELATIVE_REVISION.search(target):
-            # An unknown target revision fails here, before anything is deployed.
+            # Resolve the target revision now, so that an unknown revision fails before anything is deployed.
             self._context.script.get_revisions(target)
         return library_upgrade.is_needed(connection)
 
@@ -248,7 +248,10 @@ class _Environment:
             self._context.run_migrations()
 
     def _includes_name(self, name: str | None, kind: str, parents: Mapping[str, str | None]) -> bool:
-        """Exclude schemas that have no application models, and partitions that have no model, from autogenerate."""
+        """Return whether autogenerate should inspect a name.
+
+        Schemas without application models are excluded, and so are partitions without a model.
+        """
         if kind == "schema":
             return name in self._schemas
         return kind != "table" or (parents["schema_name"], name) not in self._partitions
@@ -267,7 +270,10 @@ def _written_url(config: Any) -> str | None:
 
 @contextmanager
 def _translated_timeouts() -> Generator[None]:
-    """Translate only timeouts. For any other database error, the revision's author needs to see the statement."""
+    """Translate database timeouts into `StorageTimeoutError`.
+
+    Other database errors propagate unchanged, because the revision's author needs to see the failing statement.
+    """
     try:
         yield
     except sqlalchemy.exc.DBAPIError as error:

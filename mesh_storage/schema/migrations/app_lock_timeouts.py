@@ -1,7 +1,7 @@
 """Choose how long a statement in an application's autocommit block may wait for a lock.
 
 Most statements get a short lock timeout and are retried, because readers and writers queue behind a waiting statement.
-This module recognizes the statements that get one longer attempt instead.
+This module recognizes the statements that are instead run only once, with a longer lock timeout.
 """
 
 from __future__ import annotations
@@ -15,8 +15,9 @@ _COMMITTING_TIMEOUT_MS = 5000
 sessions."""
 _SUMMARY_LENGTH = 100
 _QUOTED_OR_COMMENT = re.compile(r"""(?P<quoted>"(?:[^"]|"")*"|'(?:[^']|'')*')|--[^\n]*|/\*.*?\*/""", re.DOTALL)
-# These statements wait for SHARE UPDATE EXCLUSIVE locks or for other transactions, which blocks no reader or writer.
-# The exception is DETACH, whose last step locks the detached partition; an interrupted DETACH cannot simply be retried.
+# The statements matched here wait only for SHARE UPDATE EXCLUSIVE locks or for other transactions, so they block no
+# reader or writer. DETACH PARTITION is an exception, because its last step locks the detached partition. DETACH
+# PARTITION is matched anyway, because it cannot simply be retried after an interruption.
 _NON_BLOCKING = re.compile(
     r"""
     (CREATE \s (UNIQUE \s)? | DROP \s) INDEX \s CONCURRENTLY \b

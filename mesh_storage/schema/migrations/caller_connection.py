@@ -35,12 +35,12 @@ def connection_of(bind: sqlalchemy.Engine | sqlalchemy.Connection) -> AbstractCo
 
 
 def in_transaction_block(connection: sqlalchemy.Connection) -> bool:
-    """Return whether the caller has begun a transaction that also exists on the server."""
+    """Return whether the connection is in a real database transaction, which is never the case in autocommit mode."""
     return connection.in_transaction() and not is_autocommit(connection)
 
 
 def query_value(connection: sqlalchemy.Connection, query: str) -> Any:
-    """Return the value of a query, without leaving open a transaction that the caller did not begin."""
+    """Run a query and return its single value. If no transaction was open before the query, none is left open."""
     with nullcontext() if connection.in_transaction() else connection.begin():
         return value(connection, query)
 
@@ -79,7 +79,10 @@ def apply_settings(connection: sqlalchemy.Connection, settings: Mapping[str, str
 
 @contextmanager
 def restoring_settings(connection: sqlalchemy.Connection, *names: str) -> Generator[None]:
-    """Restore settings after the block. In a transaction, the block must change them only inside `atomic`."""
+    """Restore the named PostgreSQL settings after the block.
+
+    If the connection is in a transaction, the block must change these settings only inside `atomic`.
+    """
     was_in_transaction, is_local = connection.in_transaction(), in_transaction_block(connection)
     before = dict(
         rows(connection, f"SELECT name, current_setting(name) FROM unnest(ARRAY[{literals(*names)}]) AS name")
@@ -120,8 +123,9 @@ def migration_lock(connection: sqlalchemy.Connection) -> Generator[None]:
 def _acquire(connection: sqlalchemy.Connection, function: str) -> None:
     """Poll for the migration lock, for no longer than the connection's lock and statement timeouts.
 
-    A statement that waited for the lock would hold a snapshot, and the lock holder's concurrent index build would wait
-    for that snapshot. PostgreSQL does not detect this deadlock, because the holder uses two connections.
+    A blocking wait for the lock could deadlock. The waiting statement would hold a snapshot, and a concurrent index
+    build in the migrating process would wait for that snapshot to be released. PostgreSQL cannot detect this deadlock,
+    because the migrating process holds the lock and builds the index on different connections.
     """
     timeout_ms: int | None = query_value(connection, _TIMEOUT_MS)
     timeout = (

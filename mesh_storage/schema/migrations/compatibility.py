@@ -1,9 +1,9 @@
 """Record which releases are compatible with the schema, so that older releases keep running after an upgrade.
 
 A release is identified by its head revision. Each revision declares the oldest release that is compatible with it. The
-release with head 0014 opens a database only if `mesh_alembic_version` contains exactly 0014. That table therefore
-stores the head revision of the oldest compatible release. The actual schema revision is stored in `mesh_revision`,
-which Alembic uses as its version table.
+release whose head revision is 0014 opens a database only if `mesh_alembic_version` contains exactly 0014.
+`mesh_alembic_version` therefore stores the head revision of the oldest compatible release. The actual schema revision
+is stored in `mesh_revision`, which Alembic uses as its version table.
 """
 
 from __future__ import annotations
@@ -125,9 +125,9 @@ def rename_version_table(connection: sqlalchemy.Connection, location: Location) 
 def restore_former_name(connection: sqlalchemy.Connection) -> None:
     """Rename the version table back to `FORMER_VERSION_TABLE` after a downgrade to a release that expects that name.
 
-    The table is not renamed if the application already has a table with that name. It is also not renamed at revision
-    0001, which no release uses: the legacy Go service's tables would then be indistinguishable from tables that were
-    never migrated.
+    The table is not renamed if the application already has a table with that name. The table is also not renamed at
+    revision 0001, which no release uses. After a rename at 0001, the legacy Go service's tables would look as if they
+    had never been migrated.
     """
     location = locate(connection)
     is_former = location.version_table == VERSION_TABLE and location.revision in FORMER_REVISIONS[1:]

@@ -106,8 +106,8 @@ _INDEXES = """
     LEFT JOIN pg_index ON indexrelid = pg_class.oid
     ORDER BY name
 """
-# Event triggers filter by command tag, so there is one trial statement per tag. Each statement depends on the previous
-# statement.
+# Event triggers filter by command tag, so this mapping has one test statement for each tag. The statements must run in
+# order, because each statement depends on the previous statement.
 _TRIALS = {
     "CREATE TABLE": "CREATE TABLE mesh_storage_trial (trial integer)",
     "ALTER TABLE": "ALTER TABLE mesh_storage_trial ALTER COLUMN trial SET DEFAULT 1",
@@ -117,8 +117,8 @@ _TRIALS = {
 _WIDENED_COLUMNS = {
     (name, "character varying(64)", "character varying(255)") for name in ("from_node", "to_node", "node_id")
 }
-"""Columns that a migration widens, with their old and new types. They may still be wide after an interrupted downgrade.
-"""
+"""The columns that a migration widens, with their old and new types. A column may still have the wider type after an
+interrupted downgrade."""
 
 
 class _Column(NamedTuple):
@@ -171,7 +171,8 @@ def check(
         problems += _dependents(connection, with_times)
     problems += _other_indexes(connection, indexes)
     for table in new_tables:
-        # An interrupted downgrade can leave the library's own table behind, which is recognized by this column.
+        # An interrupted downgrade can leave the library's table for stale log entries behind. That table is recognized
+        # by its `set_aside_at` column.
         if (columns := _columns(connection, table)) and "set_aside_at" not in columns:
             problems.append(f"table {table}: it already exists")
     if problems:
@@ -279,7 +280,11 @@ def _shape(
 def _rules(
     table: str, definitions: Mapping[str, str], checks: Mapping[str, str], columns: Mapping[str, _Column]
 ) -> dict[str, str]:
-    """Return the rules that each row must satisfy, except those that PostgreSQL enforces or cannot evaluate."""
+    """Return the SQL conditions that each existing row must satisfy, keyed by a description of the violation.
+
+    A condition is omitted if the column definition already enforces it, or if it uses a column that is missing or has
+    an incompatible type.
+    """
     rules = {f"violates {table}_{name}_check, {rule}": rule for name, rule in checks.items()}
     for name, definition in definitions.items():
         if name not in columns:
@@ -331,8 +336,9 @@ def _dependents(
 ) -> list[str]:
     """Return the objects that prevent changing a column's type: views, rules, policies, triggers and functions.
 
-    Generated columns and expression indexes that use the column are also returned. An expression on a timestamp would
-    come to depend on the session's time zone, and other expressions would be rebuilt while the table is locked.
+    Generated columns and expression indexes that use the column are also returned. After the type change, an expression
+    on a timestamp column would depend on the session's time zone. Any other expression would have to be recomputed
+    while the table is locked.
     """
     names = [*{*chain.from_iterable(columns.values())}]
     dependents = rows(connection, _DEPENDENTS, names=[*columns], columns=names, but_policies=but_policies)

@@ -3,15 +3,17 @@
 LOCK_TIMEOUT_MS = 500
 """The longest time for which a migration that waits for a lock may block other sessions.
 
-This is less than PostgreSQL's default `deadlock_timeout` of 1 s. In a deadlock with a service, the migration therefore
-gives up before the server chooses a victim.
+The timeout is shorter than PostgreSQL's default `deadlock_timeout` of 1 s. In a deadlock with a service, the migration
+therefore gives up before the server chooses a victim.
 """
 FIRST_ATTEMPT_TIMEOUT_MS = 50
-"""The lock timeout for the first attempt to lock a table. It is enough unless a long transaction is using the table."""
+"""The lock timeout for the first attempt to lock a table. This short wait is enough unless a long transaction is using
+the table."""
 NON_BLOCKING_TIMEOUT_S = 5
 """The lock timeout, in seconds, for locks that a revision can wait for without blocking readers or writers.
 
-This is more than `deadlock_timeout`, after which the server cancels an autovacuum that holds a conflicting lock.
+The timeout is longer than `deadlock_timeout`, after which the server cancels an autovacuum that holds a conflicting
+lock.
 """
 RETRY_PERIOD_S = 300.0
 """The time, in seconds, for which a migration keeps retrying after it hits a lock timeout."""

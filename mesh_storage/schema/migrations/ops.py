@@ -93,14 +93,14 @@ def is_distributed() -> bool:
 def lock(table: str, referring: str | None = None) -> None:
     """Lock one table exclusively until the next call to `lock` or the end of the revision.
 
-    Services access the tables in any order. A service transaction that holds the next table and waits for a table that
-    the migration has already locked cannot finish, so on a busy database it is rarely possible to lock two tables
-    together. Each table is therefore changed in a separate transaction. Earlier work is committed and must be safe to
-    repeat, and a table that no longer exists is skipped.
+    Services access the tables in any order. On a busy database, a migration can rarely lock two tables together: a
+    service transaction may hold the second table while it waits for the first. Each table is therefore changed in a
+    separate transaction. This function commits the revision's earlier work, so that work must be safe to repeat. A
+    table that no longer exists is skipped.
 
-    The first attempt uses a very short lock timeout, so other sessions are blocked only briefly. If that attempt fails,
-    a delay lets other transactions finish, so that they are not blocked on one table after another. Each later attempt
-    waits up to `LOCK_TIMEOUT_MS` for the transactions that use the table to end.
+    The first attempt uses a very short lock timeout, so other sessions are blocked only briefly. If the first attempt
+    fails, the migration sleeps so that other transactions can finish instead of being blocked on one table after
+    another. Each later attempt waits up to `LOCK_TIMEOUT_MS` for the transactions that use the table to end.
 
     Only a foreign key change needs the `referring` table to be locked at the same time. If a transaction holds one of
     the two tables and waits for the other, the migration releases its lock and immediately requests both locks again.
@@ -125,7 +125,7 @@ def lock(table: str, referring: str | None = None) -> None:
 
 
 def begin_with(work: Callable[[], None]) -> None:
-    """Commit the work done so far, then start a new transaction with `work`, retrying it until it gets its locks."""
+    """Commit the work done so far, and call `work` in a new transaction. Retry `work` until it acquires its locks."""
     _end_transaction()
 
     def attempt() -> None:
@@ -150,8 +150,8 @@ def _lock(tables: tuple[str, ...], limit_ms: int) -> None:
     table = tables[0]
     try:
         with nullcontext() if offline else op.get_bind().begin_nested():
-            # First take a weaker lock, which conflicts with other migrations and vacuum. This wait may be long, but
-            # blocks no service.
+            # First take a weaker lock, which conflicts with other migrations and vacuum. Waiting for the weaker lock
+            # may take a long time, but does not block reads or writes.
             op.execute(f"LOCK TABLE {', '.join(tables)} IN SHARE UPDATE EXCLUSIVE MODE")
             for table, wait_ms in zip(tables, (limit_ms, limit_ms // 3), strict=False):
                 op.execute(f"SET LOCAL lock_timeout TO '{wait_ms}ms'")
@@ -191,7 +191,10 @@ def _holders(table: str) -> str:
 
 
 def set_short_lock_timeout() -> None:
-    """Set the short migration lock timeout and disable the statement timeout, so that offline SQL has them too."""
+    """Set the short lock timeout for migrations, and disable the statement timeout.
+
+    Both are set with SQL statements, so that scripts generated with `--sql` include them too.
+    """
     op.execute(f"SET LOCAL lock_timeout TO '{lock_timeouts.LOCK_TIMEOUT_MS}ms'")
     op.execute("SET LOCAL statement_timeout TO 0")
 
@@ -259,7 +262,10 @@ def create_index(
 
 
 def announce_lost_grants(*names: str) -> None:
-    """Log the privileges on tables that a downgrade drops. Warn about any that the next upgrade will not restore."""
+    """Log the privileges that are lost when a downgrade drops the named tables.
+
+    Log a warning for the privileges that the next upgrade will not grant again.
+    """
     if op.get_context().as_sql:
         return
     existing = [name for name in names if oid_of(op.get_bind(), name)]

@@ -30,15 +30,16 @@ POLL_INTERVAL_S = 0.2
 OLD_TRANSACTION_S = 5
 # The key of the advisory lock that serializes migrations of a database: "mesh_sto" as an integer.
 ADVISORY_LOCK = int.from_bytes(b"mesh_sto")
-# With these options, the server detects a lost client machine within 30 s, even on an idle connection, and a dead
-# client process within 1 s, even during a statement. The statement and idle timeouts are disabled.
+# TCP keepalives let the server detect an unreachable client machine within 30 s, even on an idle connection.
+# `client_connection_check_interval` detects a dead client process within 1 s, even during a statement. The statement
+# and idle timeouts are disabled.
 _OPTIONS = (
     f"-c lock_timeout={lock_timeouts.LOCK_TIMEOUT_MS} -c statement_timeout=0 -c idle_in_transaction_session_timeout=0 "
     "-c idle_session_timeout=0 -c client_connection_check_interval=1s "
     "-c tcp_keepalives_idle=10 -c tcp_keepalives_interval=5 -c tcp_keepalives_count=3"
 )
-# Create heap tables regardless of the server's default access method, because the library updates its rows. An option
-# in the URL overrides this.
+# Create heap tables regardless of the server's default access method, because the library updates its rows. The
+# database URL can override this option.
 _HEAP_OPTION = "-c default_table_access_method=heap"
 _PREPARED_TRANSACTIONS = """
     SELECT DISTINCT gid, owner::text, prepared
@@ -145,7 +146,11 @@ def retry_while_locked(work: Callable[[], None]) -> None:
 
 
 def reject_prepared_transactions(connection: sqlalchemy.Connection, oids: Iterable[int]) -> None:
-    """Raise an error if an old prepared transaction holds a lock on one of these tables, because waiting is futile."""
+    """Raise an error if an old prepared transaction holds a lock on one of the tables.
+
+    Waiting would not help, because a prepared transaction keeps its locks until it is explicitly committed or rolled
+    back.
+    """
     prepared = rows(connection, _PREPARED_TRANSACTIONS.format(oids=numbers(oids), seconds=OLD_TRANSACTION_S))
     if prepared:
         listed = ", ".join(f"{gid!r} of {owner} since {since:%Y-%m-%d %H:%M:%S %Z}" for gid, owner, since in prepared)

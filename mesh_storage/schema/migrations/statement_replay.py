@@ -1,7 +1,7 @@
 """Lock timeouts and retries for an application revision that commits part of its work with `autocommit_block()`.
 
 Until a revision commits, a lock timeout restarts the whole revision. After a commit, the revision cannot be resumed
-from its middle, so only the current transaction is replayed, statement by statement. In autocommit mode, that
+from its middle, so only the current transaction is replayed, statement by statement. In autocommit mode, the replayed
 transaction is a single statement.
 """
 
@@ -23,7 +23,7 @@ from mesh_storage.schema.sql_helpers import is_autocommit
 
 
 class StatementReplay:
-    """Executes a connection's statements instead of SQLAlchemy after the current revision has committed some work."""
+    """Takes over statement execution from SQLAlchemy once the current revision has committed part of its work."""
 
     def __init__(self, connection: sqlalchemy.Connection) -> None:
         self._connection = connection
@@ -90,7 +90,8 @@ class StatementReplay:
         try:
             yield
         finally:
-            with suppress(psycopg.Error):  # If the connection was lost, the statement's error reports that.
+            # Ignore a lost connection here, because the statement's own error already reports it.
+            with suppress(psycopg.Error):
                 if is_changed:
                     cursor.execute(change.format(milliseconds, lock_timeouts.LOCK_TIMEOUT_MS))
                 cursor.close()
@@ -118,8 +119,8 @@ _replays: dict[sqlalchemy.Connection, StatementReplay] = {}
 @contextmanager
 def replaying(connection: sqlalchemy.Connection) -> Generator[StatementReplay]:
     """Limit the lock waits of a psycopg connection during the block, and replay statements after a lock timeout."""
-    # SQLAlchemy supports these events only per engine. The listeners are never removed, because other threads may be
-    # calling them.
+    # SQLAlchemy accepts listeners for these events only on an engine, not on a connection. The listeners are never
+    # removed, because other threads may be calling them.
     for event, listener in _LISTENERS.items():
         if not sqlalchemy.event.contains(connection.engine, event, listener):
             sqlalchemy.event.listen(connection.engine, event, listener)

@@ -19,8 +19,8 @@ class AppTables:
     tables: Mapping[str, int] = field(default_factory=dict[str, int])
     """The tables and views that have a model or were specified by name."""
     partitions: Mapping[str, int] = field(default_factory=dict[str, int])
-    """The partitions of the tables. Queries through the parent need no privileges on them, but `pg_dump` reads each
-    partition."""
+    """The partitions of the application tables. A query through the parent table needs no privileges on the partitions,
+    but `pg_dump` reads each partition directly."""
     sequences: Mapping[str, int] = field(default_factory=dict[str, int])
     """The sequences that the tables' columns use, and sequences that were specified by name."""
     versions: Mapping[str, int] = field(default_factory=dict[str, int])
@@ -28,7 +28,7 @@ class AppTables:
 
     @classmethod
     def find(cls, connection: Connection, names: Iterable[str]) -> AppTables:
-        """Return the named relations that exist and that the connection's role can grant privileges on."""
+        """Look up the named relations. Skip those that are missing or that the current role cannot grant access to."""
         relations = named(connection, names)
         sequences = {name: oid for _, name, oid, kind in relations if kind == "S"}
         tables = {name: oid for _, name, oid, kind in relations if kind != "S"}
@@ -40,7 +40,10 @@ class AppTables:
         return cls(tables, partitions, sequences | dict(used_sequences), versions)
 
     def since(self, before: AppTables) -> AppTables:
-        """Return the relations that are not in `before`. The version table counts as new with the first table."""
+        """Return the relations that are not in `before`.
+
+        The Alembic version table is included only if `before` has no application tables.
+        """
         return AppTables(
             dict(self.tables.items() - before.tables.items()),
             dict(self.partitions.items() - before.partitions.items()),
@@ -74,7 +77,10 @@ def named(connection: Connection, names: Iterable[str]) -> list[tuple[str, str, 
 
 
 def schemas(connection: Connection, relations: Iterable[str], *, closed_to: str | None = None) -> list[str]:
-    """Return the schemas of the given relations. With `closed_to`, return only schemas that this role cannot use."""
+    """Return the schemas that contain the given relations.
+
+    If `closed_to` names a role, return only the schemas on which that role has no USAGE privilege.
+    """
     return column(connection, _SCHEMAS, [*relations], closed_to)
 
 

@@ -17,7 +17,8 @@ _LIBRARY_TABLES_AND_COLUMNS = f"""
     FROM pg_class LEFT JOIN pg_attribute ON attrelid = pg_class.oid AND NOT attisdropped
     WHERE relnamespace = quote_ident(current_schema())::regnamespace AND relname IN ({literals(*TABLES, *SEQUENCES)})
 """
-# Select the roles that have SELECT on all tables of the first revision, and INSERT on either all or none of them.
+# Select the existing service and reader roles. Both kinds have SELECT on every table of the first revision. A service
+# role also has INSERT on all of those tables, and a reader role has INSERT on none of them.
 _ROLES_ON_LIBRARY_TABLES = f"""
     SELECT rolname, count(*) FILTER (WHERE privilege_type = 'INSERT') > 0
     FROM pg_class, aclexplode(relacl) JOIN pg_roles ON pg_roles.oid = grantee
@@ -63,11 +64,13 @@ def granter_for_library_tables(connection: Connection) -> Callable[[], None]:
 
 
 def granter_for_app_tables(connection: Connection, names: Sequence[str]) -> Callable[[], None]:
-    """Return a callback that, after each revision, gives roles the same access to new tables as to the named tables.
+    """Return a callback that grants privileges on new application tables after each revision.
 
-    For the first application tables, access is copied from the library tables: readers get SELECT, and the service role
-    gets read and write access. If several service roles write to the library tables, it is unknown which service the
-    new tables belong to, so no service role is granted anything.
+    Each role gets the same access to the new tables as it has to the existing tables in `names`.
+
+    If no application table exists yet, access is copied from the library tables: readers get SELECT, and the service
+    role gets read and write access. If several service roles write to the library tables, the library cannot tell which
+    service uses the new tables. In that case, no service role is granted any privileges.
     """
 
     def look() -> tuple[AppTables, dict[str, bool]]:

@@ -28,7 +28,7 @@ class Relations:
         """Look up the library's relations and the named application tables and sequences in the database.
 
         A name in `models` is skipped if the relation does not exist or is owned by another role, such as the service
-        role. For a name in `required`, either case raises `ConfigurationError`.
+        role. If a relation in `required` does not exist or is owned by another role, `ConfigurationError` is raised.
         """
         library_relations = dict(rows(connection, _LIBRARY_RELATIONS, namespace, [*TABLES, *SEQUENCES]))
         existing = {
@@ -87,7 +87,10 @@ class Role:
         yield from (f"GRANT {clause} TO {grantee}" for clause in clauses(needed))
 
     def left_by_default(self) -> Iterator[str]:
-        """Yield a REVOKE for privileges that default privileges granted on tables not known to be the application's."""
+        """Yield a REVOKE statement for privileges that the role received through ALTER DEFAULT PRIVILEGES.
+
+        The statement covers only tables that are not known to be library tables or application tables.
+        """
         known, privileges = [*self._library_tables, *self._relations.app_owned.tables], self._by_default
         if privileges and (
             other_tables := column(
@@ -167,8 +170,9 @@ _GRANTED = """
     SELECT DISTINCT name, privilege_type, is_grantable FROM given JOIN pg_roles ON pg_roles.oid = grantee
     WHERE rolname = %s ORDER BY 1, 2
 """
-# The roles that a role can act as: with SET ROLE, or after it grants itself the membership that SET ROLE needs. The
-# ADMIN option allows that grant. Before PostgreSQL 16, CREATEROLE allows it for every role that is not a superuser.
+# Select the roles that a given role can switch to with SET ROLE. Also select the roles in which it could first grant
+# itself membership. A role can grant itself membership if it has the ADMIN option. Before PostgreSQL 16, a role with
+# CREATEROLE can also join any role that is not a superuser.
 _ASSUMABLE = f"""
     WITH RECURSIVE assumable (oid, creates_roles) AS (
         SELECT oid, rolcreaterole FROM pg_roles WHERE rolname = %(role)s

@@ -14,10 +14,10 @@ Grants: TypeAlias = Mapping[str, tuple[str, ...]]
 BECOME = "CASE WHEN current_setting('server_version_num')::int < 160000 THEN 'MEMBER' ELSE 'SET' END"
 """SQL for the `pg_has_role` privilege that allows SET ROLE. From PostgreSQL 16 on, membership alone is not enough."""
 SEQUENCES = ("mesh_version_seq", "mesh_deliveries_seq_seq")
-"""The library's sequences. Writers need no privileges on them: one is used by triggers, the other by an identity
-column."""
+"""The library's sequences. Writers need no privileges on these sequences, because only triggers and an identity column
+use them."""
 _STALE = "mesh_consensus_log_stale"
-"""This table is written only by migrations and read only by backups."""
+"""The table of stale consensus log entries. Only migrations write to it, and only backups read it."""
 ALL = ("SELECT", "INSERT", "UPDATE", "DELETE")
 """The privileges that a service needs on an application table."""
 _NEVER_UPDATED = ("mesh_messages", "mesh_consensus_log", "mesh_consensus_entries")
@@ -50,7 +50,8 @@ MAINTAINER: Grants = {
     VERSION_TABLE: ("SELECT",),
     REVISION_TABLE: ("SELECT",),
 }
-"""The privileges needed by `maintain`, which also limits how far back in the change log a watcher can resume."""
+"""The privileges that `maintain` needs. A role with these privileges can also limit how far back in the change log a
+watcher can resume."""
 READER: Grants = dict.fromkeys((*TABLES, *SEQUENCES), ("SELECT",))
 """The privileges needed for reads and backups, including `pg_dump`."""
 
@@ -66,7 +67,10 @@ def together(*kinds: Grants) -> Grants:
 
 
 def is_among(privilege: str, others: Sequence[str]) -> bool:
-    """Return whether `privilege` is in `others`, or is a column privilege covered by a table privilege in `others`."""
+    """Return whether the privileges in `others` include `privilege`.
+
+    A table privilege such as `UPDATE` includes the corresponding column privileges, such as `UPDATE (queued)`.
+    """
     return privilege in others or privilege.partition(" ")[0] in others
 
 

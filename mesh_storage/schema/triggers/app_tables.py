@@ -1,14 +1,14 @@
 """The triggers that write changes of application tables to the change log. See `library_tables` for library tables.
 
 Each table gets its own trigger function with the key columns hard-coded, because a generic function would have to
-convert whole rows to JSON. The trigger function is owned by the role that migrates the application tables. It passes
-only the key, as text, to `mesh_log_change`, which is owned by the owner of the change log. As a result, code written by
-one role never runs with the other role's privileges.
+convert whole rows to JSON. The trigger function is owned by the role that migrates the application tables. The trigger
+function passes only the row's key, as text, to `mesh_log_change`. `mesh_log_change` has the same owner as the change
+log. As a result, code written by one role never runs with the other role's privileges.
 
 The change log identifies an application table by its OID, so these entries cannot be mistaken for changes to a library
 table. The OID is followed by a signature of the key columns' names and types, so that a key is never parsed as the
-wrong type. An entry with an OID but no signature means that any row may have changed: the table was truncated, or its
-triggers were replaced or removed.
+wrong type. A change log entry with an OID but no signature means that any row may have changed. Such an entry is
+written when the table is truncated, or when its triggers are replaced or removed.
 """
 
 from __future__ import annotations
@@ -45,10 +45,10 @@ class Operations(Protocol):
 def watch_table(op: Operations, table: str) -> None:
     """Start logging all changes to an application table, so that `watch` and `changes.since` accept the table's name.
 
-    Call this function in an application migration; it also works with `--sql`. It reads no rows, but waits for
-    transactions that are writing to the table, for up to the migration's `lock_timeout` (5 seconds if none is set). A
-    migration that changes the primary key, or the name or type of a key column, must call this function again.
-    Otherwise, writes or watches will fail.
+    Call this function in an application migration; it also works with `--sql`. The function reads no rows, but it waits
+    for transactions that are writing to the table. The wait is limited by the migration's `lock_timeout`, or to 5
+    seconds if no timeout is set. A migration that changes the primary key, or the name or type of a key column, must
+    call this function again. Otherwise, writes or watches will fail.
 
     Args:
         op: Alembic's `op`.
@@ -202,10 +202,11 @@ _ATTACH = f"""
     EXECUTE 'ALTER TABLE ' || relation::regclass
         || ' ENABLE ALWAYS TRIGGER ' || step || ', ENABLE ALWAYS TRIGGER {TRUNCATE}';
 """
-"""PL/pgSQL that creates the triggers on the table `relation`, using the function `routine` and the key's `signature`.
-"""
-# A partition fires its parent's triggers, and the change is logged under the root table, which is the table that
-# watchers use. The result is assigned to the unused variable `number` because PERFORM would be slower.
+"""PL/pgSQL that creates the change log triggers on one table. It reads the PL/pgSQL variables `relation` (the table),
+`routine` (the trigger function) and `signature` (the signature of the key columns)."""
+# A write to a partition fires the parent table's triggers. The change is logged under the root table, because watchers
+# watch the root table. The result of `mesh_log_change` is assigned to the unused variable `number`, because PERFORM
+# would be slower.
 _CREATE = f"""
     SELECT {SIGNATURE}, {key_text("OLD")}, {key_text("NEW")} INTO signature, before, after
     FROM {key("relation")} AS part;

@@ -1,9 +1,10 @@
 """The triggers that assign row versions and write the change log for the library tables, for every writer.
 
 A BEFORE trigger allocates the version. For an update, the row is already locked, so the version of a key only
-increases. For an insert, the version is allocated before the key is checked for uniqueness, so a concurrent transaction
-that inserts and deletes the same key may use a larger version. The change log stores the transaction ID of each change.
-A reader returns the changes that are visible in its current snapshot but were not visible in its cursor's snapshot.
+increases. For an insert, the version is allocated before the key is checked for uniqueness. In the meantime, a
+concurrent transaction may insert and delete the same key with a larger version. The change log stores the transaction
+ID of each change. A reader returns the changes that are visible in its current snapshot but were not visible in its
+cursor's snapshot.
 
 The triggers also fire for rows written by a logical replication subscription. A replicated row gets a new local version
 that is larger than the version it arrived with. The change log and its epoch are local to each database and are never
@@ -29,11 +30,11 @@ SINCE = "0010"
 _EQUALS = "OPERATOR(pg_catalog.=)"
 _TIME = "(extract(epoch FROM clock_timestamp()) * 1000000)::bigint"
 BEGUN = 10**15
-"""A smaller value means that the sequence was reset. The Unix time in microseconds has exceeded this value since 2001.
-"""
+"""A sequence value below this threshold means that the sequence was reset. The Unix time in microseconds has been above
+this threshold since 2001."""
 _MAX_SUPPLIED_VERSION = 2**52
-"""The cap on a version supplied by a writer, which can be any value. As a time in microseconds, the cap is in the year
-2112."""
+"""The upper limit for a row version that a writer supplies, which could otherwise be arbitrarily large. Read as a Unix
+time in microseconds, the limit is in the year 2112."""
 _LOCK = int.from_bytes(b"mesh_seq")
 ALWAYS: Mapping[str, str] = {
     **{f"{table}_{kind}": table for table in WATCHED for kind in ("version", "log", "truncate")},
@@ -65,8 +66,8 @@ def advance_sequence_sql(sequence: str) -> str:
     """Return a statement that advances a sequence past every value used by this database or any copy of it.
 
     This serves the same purpose as etcd's `--bump-revision`: a restored database must not reuse versions that clients
-    have already seen. The sequence is set to at least the Unix time in microseconds, which is larger than all used
-    values because allocating a value takes more than a microsecond.
+    have already seen. The sequence is set to at least the current Unix time in microseconds. That time is larger than
+    every value used so far, because allocating one value takes more than a microsecond.
     """
     return f"SELECT setval('{sequence}', greatest(last_value, {_TIME})) FROM {sequence}"
 
@@ -129,7 +130,8 @@ def triggers(table: str) -> Iterator[str]:
 
 
 def _trigger_of_deliveries() -> str:
-    # Only a waiting delivery needs a sequence number larger than those of the deliveries that it waits for.
+    # Only a delivery in the state `waiting` needs a higher `seq` than the earlier deliveries with the same receiver and
+    # key.
     event, needs_new_seq = f"BEFORE INSERT ON {DELIVERIES}", f"NEW.seq < {BEGUN} OR NEW.state = 'waiting'"
     # A backup of an early revision has no deliveries table, and Citus does not allow triggers on distributed tables.
     return f"""
@@ -145,9 +147,9 @@ def _trigger_of_deliveries() -> str:
 def triggers_of_lost_nodes() -> Iterator[str]:
     """Yield the statements that create or replace the triggers that log when a node is lost or comes back.
 
-    Ordinary heartbeats are not logged, and cost only two NULL checks. A heartbeat from any writer ends the lost state:
-    the trigger clears the stale `lost_at` that the legacy Go service and earlier releases leave in the row. A
-    distributed database has none of these triggers.
+    Ordinary heartbeats are not logged, and cost only two NULL checks. After a heartbeat from any writer, the node no
+    longer counts as lost. The legacy Go service and earlier releases do not clear `lost_at`, so the trigger clears that
+    column. A distributed database has none of these triggers.
     """
     yield _function(
         "mesh_node_lost",
@@ -207,7 +209,10 @@ def functions() -> Iterator[str]:
 
 
 def _functions_of_copies() -> Iterator[str]:
-    """Yield the trigger functions that handle rows copied from another database, possibly without their sequence."""
+    """Yield the statements that create the trigger functions for rows copied from another database.
+
+    Such rows may be copied without the current value of their sequence.
+    """
     yield _function("mesh_changes_keep", "RETURN NULL;")
     yield _function(
         "mesh_changes_begin",
@@ -220,8 +225,8 @@ def _functions_of_copies() -> Iterator[str]:
         SELECT seq FROM {{schema}}.{DELIVERIES} WHERE receiver {_EQUALS} NEW.receiver AND key {_EQUALS} NEW.key
         ORDER BY seq DESC LIMIT 1
     )"""
-    # A copied row keeps its sequence number. It is recognized because `currval` matches only a number that this session
-    # allocated.
+    # A row that was copied from another database keeps its `seq`. The trigger recognizes a copied row by comparing
+    # `seq` with `currval`, which matches only a value that the current session allocated.
     yield _function(
         "mesh_delivery_seq",
         f"""
@@ -234,8 +239,9 @@ def _functions_of_copies() -> Iterator[str]:
             NEW.seq := drawn; RETURN NEW;
         """,
         DELIVERIES_SEQUENCE,
-        # A session plans this query once, possibly while the queue is empty, and may then send 100,000 messages.
-        # Disabling sorts forces the plan to use the index that returns deliveries in the required order.
+        # A session plans the trigger's query only once, possibly while the queue is empty. The session may then send
+        # 100,000 messages with that plan. Disabling sorts forces the plan to use the index that returns deliveries in
+        # the required order.
         "SET enable_sort = off ",
     )
 
@@ -279,7 +285,8 @@ def _log_change() -> str:
 def _log(table: str) -> str:
     """Return the statement that creates or replaces the function that logs the changes of one table.
 
-    An update of only the expiry time is also logged, under the separate name given in `EXPIRY`.
+    An update that changes only `expires_at` is also logged, but under a separate name that `EXPIRY` defines for the
+    table.
     """
     aggregate, key = WATCHED[table]
     draw, insert = _draw_number("OLD.version"), f"INSERT INTO {{schema}}.{LOG} (number, aggregate, key) VALUES"
