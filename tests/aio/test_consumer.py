@@ -144,9 +144,9 @@ def decorated(*given: Any) -> Any:
 HANDLERS: dict[str, tuple[Any, str]] = {
     "an object": (partial(Handler()), ""),
     "a decorated one": (decorated, ""),
-    "one that returns a coroutine": (promise, "a coroutine that nobody awaits"),
+    "one that returns a coroutine": (promise, "a coroutine that was never awaited"),
     "one that returns a task": (begin, "may not be done yet"),
-    "one whose decorator returns nothing": (wraps(put)(lambda *_: None), "nothing to await"),
+    "one whose decorator returns nothing": (wraps(put)(lambda *_: None), "not awaitable"),
 }
 
 

@@ -220,13 +220,13 @@ REFUSED = {
     "sites_id_seq": "there is no table sites_id_seq",
     "pg_class": "there is no table pg_class",
     "pg_catalog.pg_class": r"there is no table pg_catalog\.pg_class",
-    "My devices": r"no table My devices \(one outside of public is SCHEMA.TABLE\)",
+    "My devices": r"no table My devices \(write SCHEMA.TABLE for a table outside public\)",
     "nodes": "nodes belongs to mesh_storage",
     "mesh_changes": "mesh_changes belongs to mesh_storage",
     "a view": r"not a view \(a view\)",
     "parts": r"not parts \(partitioned\)",
     "parts_1": r"not parts_1 \(a partition\)",
-    "heirs": "table heirs needs table parents; name that as well",
+    "heirs": "table heirs needs table parents; add those tables to the backup",
     "reading": "policy other on table reading needs table parents",
 }
 ODD = """
@@ -270,9 +270,7 @@ def test_restore_rejects_mismatched_application_alembic_revision(service: Server
     backup.backup(service, tmp_path / "backup", tables=TABLES)
     run(service, "UPDATE alembic_version SET version_num = 'd4e5f6'")
     before = rows(service)
-    with pytest.raises(
-        ConflictError, match=r"at the revision d4e5f6 .* \(alembic_version\), and at a1b2c3 in the backup"
-    ):
+    with pytest.raises(ConflictError, match=r"at revision d4e5f6 .* \(alembic_version\), but at a1b2c3 in the backup"):
         backup.restore(service, tmp_path / "backup", overwrite=True)
     assert rows(service) == before
     run(service, "DELETE FROM alembic_version")  # Simulate a downgrade of the application schema to `base`.
@@ -370,6 +368,6 @@ def test_restore_error_names_table_when_existing_enum_is_missing_value(
 ) -> None:
     backup.backup(service, tmp_path / "backup", tables=TABLES)
     run(bare, "CREATE TYPE kind AS ENUM ('edge')")
-    with pytest.raises(ConflictError, match=r"do not go into the columns of public\.sites"):
+    with pytest.raises(ConflictError, match=r"do not fit the column types of the existing table public\.sites"):
         backup.restore(bare, tmp_path / "backup")
     assert texts(bare, "SELECT to_regclass('nodes')") == [None]

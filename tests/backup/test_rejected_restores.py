@@ -158,4 +158,4 @@ def test_restore_rejects_backup_whose_manifest_has_wrong_revision(server: Server
 
 def test_restore_rejects_read_only_server(server: Server, saved: Saved) -> None:
     standby = Server({**server.connect, "options": "-c default_transaction_read_only=on"})
-    check_refused(standby, saved.path, errors.UnavailableError, "read-only: a standby")
+    check_refused(standby, saved.path, errors.UnavailableError, "read-only: it is a standby")

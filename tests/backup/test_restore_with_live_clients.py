@@ -227,4 +227,4 @@ def test_restore_waiting_for_lock_does_not_block_other_transactions(
                 uow.state.put("short", b"")
                 uow.node_states.put("short", {})
     assert [type(error) for error in refused] == [StorageTimeoutError]
-    assert "mesh_node_state was in use for longer than lock_timeout (4 s), by server process" in str(refused[0])
+    assert "mesh_node_state was locked for longer than lock_timeout (4 s), by server process" in str(refused[0])

@@ -316,7 +316,7 @@ def test_restore_of_older_backup_lists_user_objects_it_would_drop(
         backup.backup(older, tmp_path / "old")
     run(server, *LOST.values())
     before = definition(server)
-    with pytest.raises(ConflictError, match="would not keep what others have added") as refused:
+    with pytest.raises(ConflictError, match="would lose these user-defined objects") as refused:
         backup.restore(server, tmp_path / "old", overwrite=True)
     assert [what for what in LOST if what not in str(refused.value)] == []
     assert definition(server) == before

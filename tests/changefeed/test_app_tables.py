@@ -139,7 +139,7 @@ def test_changes_since_rejects_app_table_modified_in_same_transaction(storage: M
     with storage.begin() as uow:
         uow.session.execute(text("UPDATE sites SET name = 'x'"))
         assert uow.changes.since(start, ["state"]).changes == []
-        with pytest.raises(InvalidInputError, match="before the changes of its own"):
+        with pytest.raises(InvalidInputError, match="must come before any writes"):
             uow.changes.since(start, ["sites"])
 
 

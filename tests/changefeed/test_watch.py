@@ -213,7 +213,7 @@ def test_cursor_taken_inside_transaction_precedes_all_writes_of_that_transaction
         with storage.begin() as other:  # This commit makes the snapshot newer than the outer transaction.
             other.state.put("other", b"")
         start = uow.changes.cursor()
-        with pytest.raises(InvalidInputError, match="before the changes of its own"), uow.savepoint():
+        with pytest.raises(InvalidInputError, match="must come before any writes"), uow.savepoint():
             uow.changes.since(start, ["state"])
         uow.state.put("after", b"")
     assert keys(since(storage, start)) == [("state", "before"), ("state", "after")]

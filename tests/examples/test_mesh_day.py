@@ -162,12 +162,14 @@ def test_mesh_day_flushes_progress_lines_when_stdout_is_piped(
         with subprocess.Popen(command, stdout=subprocess.PIPE, env=environment, bufsize=0) as process:
             assert process.stdout is not None
             early = b""
-            while b"Living" not in early and process.poll() is None and select.select([process.stdout], [], [], 60)[0]:
+            while (
+                b"Simulating" not in early and process.poll() is None and select.select([process.stdout], [], [], 60)[0]
+            ):
                 early += process.stdout.read(4096)
             connection.rollback()
             late = process.stdout.read()
     assert process.returncode == 0
-    assert early.endswith(b"\nLiving a day of abilene, a network of 11 cities and 14 links ...\n")
+    assert early.endswith(b"\nSimulating a day of abilene, a network of 11 cities and 14 links ...\n")
     assert re.match(rb"  \.\.\. [0-9.]+ s\n", late)
     assert not re.search(rb"[\r\x1b]", early + late)
 

@@ -57,7 +57,7 @@ def test_raft_example_issues_unique_ticket_numbers_while_servers_are_killed() ->
         ([(0, 1, 1), (2, 3, 2), (2, 5, 3), (4, 5, 4)], None),
         ([(0, 1, 1), (2, 3, 2), (2, 3, 2)], "number 3 is missing, or the one before it was given twice"),
         ([(0, 1, 1), (2, 3, 3)], "number 2 is missing, or the one before it was given twice"),
-        ([(0, 1, 2), (2, 3, 1)], "number 2 was given before somebody asked who has a lower one"),
+        ([(0, 1, 2), (2, 3, 1)], "number 2 was issued before a lower number was requested"),
     ],
 )
 def test_raft_example_checker_detects_duplicate_missing_or_misordered_tickets(
@@ -75,7 +75,7 @@ def test_raft_example_discards_truncated_rpc_messages(raft: Any, caplog: pytest.
 
     async def talk() -> None:
         async with await asyncio.start_server(answer_half, "127.0.0.1", port := unused_port()):
-            with pytest.raises(ConnectionError, match="no answer to vote"):
+            with pytest.raises(ConnectionError, match="no response to the vote call"):
                 await raft.calls.call(port, "vote")
         serving = asyncio.create_task(raft.calls.serve(port := unused_port(), {}))
         answer = None

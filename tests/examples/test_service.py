@@ -332,7 +332,7 @@ def test_example_service_exits_when_background_task_fails_permanently(
         connection.execute("ALTER TABLE mesh_deliveries RENAME TO away")
     assert service.process.wait(30) == 1, "so that it is started anew"
     said = capfd.readouterr().err
-    assert "CRITICAL: service: work in the background failed for good\nTraceback" in said
+    assert "CRITICAL: service: a background task failed permanently\nTraceback" in said
     assert "mesh_deliveries" in said
     assert "Application shutdown complete" in said
 
@@ -418,7 +418,7 @@ def test_example_dashboard_is_usable_on_phone_screen(service: Service) -> None:
 def test_example_dashboard_shows_simulated_mesh_in_play_mode(start: Start, capfd: pytest.CaptureFixture[str]) -> None:
     service = start("--play", program=("-c", IMPATIENT))
     assert service.sees(lambda mesh: mesh["backlog"]["dead"], 60), "a city is cut off for a while"
-    said = f"{service.url}/\nThe failed deliveries that are logged here are part of the play"
+    said = f"{service.url}/\nThe failed deliveries that are logged here are part of the simulation"
     assert re.search(f'{re.escape(said)}.* on that page, under "Dead messages"', capfd.readouterr().out)
     assert service.sees(lambda mesh: not mesh["backlog"]["dead"], 60), "and then what did not get there goes on"
     assert service.sees(lambda mesh: len(mesh["routes"]) == 110)

@@ -74,7 +74,7 @@ def by_run(storage: MeshStorage, lease: Any, meanwhile: Callable[[], object]) ->
     try:
         storage.run(once, lease=lease)
     finally:
-        assert len(attempts) == 1, "who has lost a lease need not try again"
+        assert len(attempts) == 1, "run must not retry after the lease is lost"
 
 
 def by_session(storage: MeshStorage, lease: Any, meanwhile: Callable[[], object]) -> None:
@@ -101,7 +101,7 @@ def test_fenced_commit_fails_and_reports_new_holder_after_lease_takeover(
     storage: MeshStorage, raw: Raw, way: Callable[..., None]
 ) -> None:
     with storage.lease("leader", b"a", ttl=HOUR) as lease:
-        with pytest.raises(ConflictError, match="another holds the lease 'leader'") as error:
+        with pytest.raises(ConflictError, match="lease 'leader' is held by another holder") as error:
             way(storage, lease, lambda: put(raw, "leader", b"usurper"))
         assert (error.value.holder, error.value.retryable, error.value.committed) == (b"usurper", False, "no")
         assert (error.value.actual or 0) > lease.token
@@ -115,7 +115,7 @@ def test_fenced_commit_reports_no_holder_when_lease_is_deleted_or_expired(
     storage: MeshStorage, raw: Raw, end: str
 ) -> None:
     with storage.lease("leader", b"a", ttl=HOUR) as lease:
-        with pytest.raises(ConflictError, match="by nobody") as error, storage.begin(lease=lease) as uow:
+        with pytest.raises(ConflictError, match="has no holder") as error, storage.begin(lease=lease) as uow:
             work(uow)
             raw.execute(end.encode())
         assert (error.value.holder, error.value.actual) == (None, 0)
@@ -205,7 +205,7 @@ def test_lease_argument_rejects_wrong_type_foreign_storage_and_read_only(
         storage.begin(lease=wrong)
     with open_storage(mesh_storage_url) as other, other.lease("leader", b"a", ttl=HOUR) as lease:
         for begin in (storage.begin, storage.unit_of_work, lambda lease: storage.run(work, lease=lease)):
-            with refused("lease", match="of another storage"):
+            with refused("lease", match="belongs to another storage"):
                 begin(lease=lease)
         with pytest.raises(InvalidInputError, match="read_only"), other.begin(read_only=True, lease=lease):
             pass

@@ -421,11 +421,11 @@ def test_consume_survives_handler_exception_whose_str_method_raises(storage: Mes
     assert dead(storage).reason == "SpeechlessError: no text"
 
 
-@pytest.mark.parametrize("how", ["its lease was over", "it was acknowledged or deleted"])
+@pytest.mark.parametrize("how", ["its lease expired", "it was acknowledged or deleted"])
 def test_lost_delivery_rolls_back_handler_writes_and_is_logged(
     storage: MeshStorage, raw: Raw, caplog: pytest.LogCaptureFixture, how: str
 ) -> None:
-    effects = ["effect 2"] if how == "its lease was over" else []
+    effects = ["effect 2"] if how == "its lease expired" else []
 
     def handle(uow: UnitOfWork, delivery: Delivery) -> None:
         uow.state.put(f"effect {delivery.attempts}", b"")
@@ -440,7 +440,7 @@ def test_lost_delivery_rolls_back_handler_writes_and_is_logged(
     assert stored(storage) == effects
     (record,) = logged(caplog, "consume")
     assert (record["message_id"], record["attempts"]) == ("m-1", 1)
-    assert f"lost, so its effects were rolled back: {how} before the end" in record["message"]
+    assert f"lost, so its effects were rolled back: {how} before the handler finished" in record["message"]
 
 
 def test_consume_skips_batch_deliveries_claimed_by_another_worker(storage: MeshStorage, raw: Raw) -> None:

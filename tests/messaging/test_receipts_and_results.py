@@ -61,7 +61,7 @@ def test_receipt_is_url_safe_and_rejected_when_truncated_or_altered(claimed: Any
     assert receipts.decode(receipt) == claimed
     place, other = data.draw(st.integers(0, len(receipt) - 1)), data.draw(st.text(max_size=2))
     for wrong in {receipt[:place], receipt[:place] + other + receipt[place + 1 :], receipt + other} - {receipt}:
-        with pytest.raises(InvalidInputError, match="no receipt"):
+        with pytest.raises(InvalidInputError, match="not a delivery receipt"):
             receipts.decode(wrong)
 
 

@@ -235,7 +235,7 @@ def test_message_repository_accepts_criteria_and_order_by(uow: UnitOfWork) -> No
     assert [each.id for each in messages.stream(long, until=-2, newest_first=True)] == ["m3", "m4", "m5"]
     assert messages.page(order_by=Message.id.desc(), limit=1).items[0].id == "m5"
     assert (messages.count(long, since=-3), messages.get(Message.content == b"x").id) == (2, "m1")
-    with pytest.raises(InvalidInputError, match="two orders"):
+    with pytest.raises(InvalidInputError, match="cannot be combined"):
         messages.page(order_by=Message.id, newest_first=True)
     messages.send(messages.get("m5"))
     assert messages.delete_many(long) == 3

@@ -354,7 +354,7 @@ def test_verify_reports_each_broken_raft_invariant_with_its_index(storage: MeshS
     raw.execute("DELETE FROM mesh_consensus_log WHERE index = 5")
     assert broken() == ["gap entry 6 follows index 4"]
     raw.execute("INSERT INTO mesh_consensus_log (term, index, entry) VALUES (0, 5, '0')")
-    assert broken() == ["falling term entry 5 is of term 0, the one before it of 2"]
+    assert broken() == ["falling term entry 5 has term 0, but the preceding entry has term 2"]
     raw.execute("DELETE FROM mesh_consensus_log WHERE index >= 3")
     assert broken() == ["lost entry 3 to 4 are committed, but the log ends at 2"]
     raw.execute("UPDATE mesh_consensus_groups SET snapshot_index = 2")

@@ -169,7 +169,7 @@ def test_commit_positions_are_available_after_commit_and_increase(replicated: Me
     positions = []
     with replicated.unit_of_work(position=True) as uow:
         uow.state.put("k", b"1")
-        with pytest.raises(Exception, match="position=True and a commit"):
+        with pytest.raises(Exception, match="position=True and commit first"):
             _ = uow.position
         for value in (b"2", b"3"):
             uow.state.put("k", value)
@@ -183,7 +183,7 @@ def test_commit_positions_are_available_after_commit_and_increase(replicated: Me
     assert read(replicated, after=positions[-1])[0] == b"3"
     with replicated.begin() as uow:
         uow.state.put("k", b"4")
-    with pytest.raises(Exception, match="position=True and a commit"):
+    with pytest.raises(Exception, match="position=True and commit first"):
         _ = uow.position
 
 

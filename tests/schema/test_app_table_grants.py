@@ -126,7 +126,7 @@ def test_roles_command_warns_when_application_tables_have_no_grants(
 ) -> None:
     monkeypatch.setenv("MESH_STORAGE_URL", log_in(MIGRATOR))
     environment.upgrade(log_in(MIGRATOR), "0001")
-    words = f"{SERVICE} was granted nothing on tables of the service's own"
+    words = f"{SERVICE} was granted no privileges on application tables"
     for named, told in (([], True), (["--table", "sites"], False), ([], False)):
         caplog.clear()
         assert main(["roles", "--service", SERVICE, "--apply", *named]) == Exit.OK

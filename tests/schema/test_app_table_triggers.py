@@ -62,7 +62,7 @@ PARTITIONED = """
         ("", "mesh_changes", "mesh_changes is a table of mesh_storage"),
         ("", "public.nodes", "public.nodes is a table of mesh_storage"),
         ("", "nodes", "nodes is a repository of mesh_storage"),
-        ("CREATE TABLE messages (id int PRIMARY KEY)", "messages", "name its schema too"),
+        ("CREATE TABLE messages (id int PRIMARY KEY)", "messages", "qualify it with its schema"),
         ("", "", "must be the name of a table"),
         ("", None, "must be the name of a table"),
     ],
@@ -352,7 +352,7 @@ def test_health_detects_and_repair_restores_missing_watch_triggers(
 def test_watched_table_stays_writable_after_downgrade_removes_watch_support(mesh_storage_url: str) -> None:
     execute(mesh_storage_url, "CREATE TABLE sites (id int PRIMARY KEY)")
     watch(mesh_storage_url, "sites")
-    with pytest.raises(ConflictError, match=r"cannot hold watched tables of services \(1\); nothing was changed"):
+    with pytest.raises(ConflictError, match=r"cannot store watched application tables \(1\); nothing was changed"):
         schema.downgrade("0016", mesh_storage_url)
     downgrade(mesh_storage_url, "0016")
     execute(mesh_storage_url, "INSERT INTO sites VALUES (1)")

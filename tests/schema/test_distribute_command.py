@@ -30,7 +30,7 @@ from tests.support.repository_calls import message
 from tests.support.schema_helpers import acting_as, execute, new_role, rows
 
 pytestmark = pytest.mark.one_server  # These tests distribute the database themselves.
-LACKING_HERE = "the extension citus is not there"
+LACKING_HERE = "the citus extension is not installed"
 MESSAGES = """'"public"."mesh_messages"'"""
 DELIVERIES = """'"public"."mesh_deliveries"'"""
 
@@ -147,17 +147,17 @@ OBSTACLES = {
     (
         'CREATE COLLATION c FROM "C"; ALTER TABLE mesh_node_state ALTER node_id TYPE varchar(64) COLLATE c; '
         "UPDATE pg_collation SET collisdeterministic = false WHERE collname = 'c'"
-    ): "mesh_node_state.node_id has a nondeterministic collation, by which nothing can be distributed: change it",
+    ): "mesh_node_state.node_id has a nondeterministic collation, which a distribution column cannot have",
     "CREATE VIEW v AS TABLE mesh_deliveries": "rule _RETURN on view v depends on mesh_deliveries.receiver",
     "CREATE RULE r AS ON UPDATE TO mesh_delivery_lanes WHERE old.receiver = 'x' DO ALSO NOTHING": (
-        "rule r on table mesh_delivery_lanes depends on mesh_delivery_lanes.receiver, whose type changes: drop it"
+        "rule r on table mesh_delivery_lanes depends on mesh_delivery_lanes.receiver, whose type will change: drop it"
     ),
     "CREATE POLICY p ON mesh_deliveries USING (receiver = 'x')": "policy p on table mesh_deliveries depends on ",
     "ALTER TABLE mesh_deliveries ADD upper text GENERATED ALWAYS AS (upper(receiver)) STORED": (
         "default value for column upper of table mesh_deliveries depends on mesh_deliveries.receiver, whose type"
     ),
     "CREATE VIEW w AS SELECT id, timestamp FROM mesh_messages GROUP BY id": (
-        "rule _RETURN on view w depends on the primary key of mesh_messages, which changes: drop it"
+        "rule _RETURN on view w depends on the primary key of mesh_messages, which will change: drop it"
     ),
     "CREATE UNIQUE INDEX i ON mesh_messages (id) INCLUDE (to_node)": (
         "mesh_messages has the unique index or exclusion constraint i without to_node: drop it, or add to_node"
@@ -167,7 +167,7 @@ OBSTACLES = {
         "mesh_messages has the unique index or exclusion constraint e without to_node: drop it, or add to_node"
     ),
     "CREATE POLICY p ON mesh_messages USING (from_node IN (SELECT id FROM nodes))": (
-        "mesh_messages has the policy p with a subquery, which Citus does not take: drop it"
+        "mesh_messages has the policy p with a subquery, which Citus does not support: drop it"
     ),
     "CREATE TABLE child () INHERITS (mesh_messages)": "child inherits from mesh_messages, which cannot be distributed",
     "ALTER TABLE mesh_messages REPLICA IDENTITY NOTHING": '"public"."mesh_messages" needs its primary key to be copied',
@@ -220,9 +220,9 @@ def test_distribute_aligns_receiver_column_type_and_collation_with_to_node(mesh_
 def test_distribute_reports_missing_ownership_and_privileges(mesh_storage_url: str) -> None:
     with new_role(mesh_storage_url, "GRANT SELECT ON ALL TABLES IN SCHEMA public TO") as role:
         said = "; ".join(lacking(acting_as(mesh_storage_url, role)))
-    assert re.search(r"\w+ owns .*mesh_messages.*: run it as \w+", said)
+    assert re.search(r"\w+ owns .*mesh_messages.*: run distribute as \w+", said)
     assert "may not create an index: GRANT CREATE ON SCHEMA" in said
-    assert re.search("who owns the database, must run: ALTER DATABASE .* SET citus.multi_shard_modify_mode", said)
+    assert re.search("the database owner, .*, must run: ALTER DATABASE .* SET citus.multi_shard_modify_mode", said)
 
 
 @pytest.mark.usefixtures("citus")
@@ -230,7 +230,7 @@ def test_distribute_reports_row_level_security_that_hides_rows(mesh_storage_url:
     owned = [f"ALTER TABLE {table} OWNER TO" for table in table_names.TABLES]
     with new_role(mesh_storage_url, "GRANT CREATE ON SCHEMA public TO", *owned) as role:
         execute(mesh_storage_url, "ALTER TABLE mesh_deliveries ENABLE ROW LEVEL SECURITY, FORCE ROW LEVEL SECURITY")
-        assert [each for each in lacking(acting_as(mesh_storage_url, role)) if "owns the database" not in each] == [
+        assert [each for each in lacking(acting_as(mesh_storage_url, role)) if "the database owner" not in each] == [
             "row level security hides rows of mesh_deliveries: ALTER TABLE mesh_deliveries NO FORCE ROW LEVEL SECURITY"
         ]
 
@@ -242,7 +242,7 @@ def test_distribute_reports_missing_citus_workers_and_server_settings(mesh_stora
         "Citus does not know the coordinator's address: SELECT citus_set_coordinator_host(...)",
         "there is no worker: SELECT citus_add_node(...)",
         "wal_level must be logical on the coordinator, not replica",
-        "output_plugin_libraries must contain citus on the coordinator, not 'pgoutput' alone",
+        "output_plugin_libraries must contain citus on the coordinator, but is 'pgoutput'",
     ]
     citus.nodes = [(0, False), (1, True)]
     citus.parameters = {"wal_level": "logical", "output_plugin_libraries": "pgoutput, citus"}
@@ -284,7 +284,7 @@ def test_distribute_detects_concurrently_sent_message_with_different_receiver(
             uow.messages.send(message(number, "b"), receivers=["audit"])
 
     citus.before["DROP CONSTRAINT"] = send
-    with pytest.raises(ConfigurationError, match="to others than the to_node of their message: let"):
+    with pytest.raises(ConfigurationError, match="other than the to_node of their message: wait"):
         schema.distribute(mesh_storage_url)
     send(2)  # Sending still works as it did before the attempt.
     with storage.begin() as uow:
@@ -320,7 +320,7 @@ def test_distribute_retries_after_lock_timeout(
     with psycopg.connect(mesh_storage_url) as holder:
         holder.execute("LOCK TABLE mesh_deliveries IN ACCESS SHARE MODE")
         monkeypatch.setattr(lock_timeouts, "RETRY_PERIOD_S", 0.0)
-        with pytest.raises(StorageTimeoutError, match=r"ALTER TABLE .*mesh_deliveries.*which does what is left"):
+        with pytest.raises(StorageTimeoutError, match=r"ALTER TABLE .*mesh_deliveries.*run distribute again to resume"):
             schema.distribute(mesh_storage_url)
         monkeypatch.setattr(lock_timeouts, "RETRY_PERIOD_S", 300.0)
         with monkeypatch.context() as meanwhile, caplog.at_level(logging.INFO, "mesh_storage"):
@@ -338,7 +338,7 @@ def test_distribute_error_names_failed_statement_and_cause(mesh_storage_url: str
     said = str(caught.value)
     assert said.startswith('ALTER TABLE "public"."mesh_deliveries" ALTER COLUMN receiver TYPE character varying: ')
     assert "(rule _RETURN on view v depends on column " in said  # This is the error's DETAIL field.
-    assert said.endswith("Remove the cause, and distribute it again, which does what is left")
+    assert said.endswith("Fix the cause, then run distribute again to resume")
     assert caught.value.sqlstate == "0A000"
     execute(mesh_storage_url, "DROP VIEW v")
     schema.distribute(mesh_storage_url)
@@ -367,7 +367,7 @@ def test_backup_and_restore_reject_fully_or_partly_distributed_database(
     citus.methods = {}
     schema.distribute(mesh_storage_url)
     citus.methods = {}
-    with pytest.raises(ConfigurationError, match=r"mesh_messages: .* run: mesh-storage distribute, which does what is"):
+    with pytest.raises(ConfigurationError, match=r"mesh_messages: .* to finish, run: mesh-storage distribute"):
         storage.backup(tmp_path / "swapped")
     with pytest.raises(ConfigurationError, match=r"mesh_messages: .* run: mesh-storage distribute"):
         storage.restore(tmp_path / "before", overwrite=True)

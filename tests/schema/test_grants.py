@@ -101,7 +101,7 @@ def test_grants_reports_excess_privileges_granted_to_public(
     caplog.set_level("INFO", "mesh_storage")
     grant(log_in)
     for role, record in zip((SERVICE, READER), caplog.records, strict=False):
-        assert record.getMessage().startswith(f"{role} may do more than it needs")
+        assert record.getMessage().startswith(f"{role} has more privileges than it needs")
         assert vars(record)["privileges"] == ["TRUNCATE ON public.routes", "CREATE ON the schema"]
 
 
@@ -155,7 +155,7 @@ def test_grants_warns_about_createrole_before_postgresql_16(
     admin.execute(f"ALTER ROLE {SERVICE} CREATEROLE".encode())
     caplog.clear()
     grant(log_in)
-    assert ("may do more than it needs" in caplog.text) == (admin.info.server_version < 160000)
+    assert ("has more privileges than it needs" in caplog.text) == (admin.info.server_version < 160000)
 
 
 def test_grants_removes_old_default_privileges_and_reports_unrelated_tables(

@@ -62,7 +62,7 @@ def refused_rows() -> Iterator[tuple[str, dict[str, object], str]]:
         row = accepted(table, number) | {column: REFUSED[table][column]}
         quoted = [f"{name}='{str(value).replace(chr(39), chr(39) * 2)}'" for name, value in row.items()]
         key = ", ".join(quoted[: 2 if table == "mesh_consensus_log" else 1])
-        yield table, row, f"table {table}, row {key}: breaks {table}_{column}_check"
+        yield table, row, f"table {table}, row {key}: violates {table}_{column}_check"
 
 
 def reported(url: str) -> list[str]:
@@ -99,7 +99,7 @@ def test_preflight_truncates_long_list_of_invalid_rows(legacy_url: str) -> None:
     execute(legacy_url, f"INSERT INTO mesh_messages {many}")
     said = run_alembic(legacy_url, "upgrade", "head", fails=True)
     assert said.count("- table mesh_messages, row id='bad-") == legacy_preflight.LISTED
-    assert "990 more rows, 1000 in total: breaks mesh_messages_from_node_check" in said
+    assert "990 more rows, 1000 in total: violates mesh_messages_from_node_check" in said
     execute(legacy_url, "UPDATE mesh_messages SET from_node = 'unknown' WHERE from_node = ''")
     schema.upgrade(legacy_url)
 
@@ -278,7 +278,7 @@ def test_upgrade_reports_invalid_row_inserted_after_preflight(legacy_url: str, m
 
     with monkeypatch.context() as meanwhile:
         meanwhile.setattr(legacy_preflight, "check", then_a_row_comes)
-        with pytest.raises(ConflictError, match="table mesh_state, row key='': breaks mesh_state_key_check"):
+        with pytest.raises(ConflictError, match="table mesh_state, row key='': violates mesh_state_key_check"):
             schema.upgrade(legacy_url)
     assert rows(legacy_url, "SELECT version_num FROM mesh_revision") == [("0004",)]
     assert len(reported(legacy_url)) == 1
@@ -295,7 +295,7 @@ def test_preflight_blocks_only_upgrade_and_not_other_alembic_commands(legacy_url
     downgrade(legacy_url, "base")
     run_alembic(legacy_url, "stamp", "0001")
     said = run_alembic(legacy_url, "upgrade", "+1", fails=True)
-    assert "row key='': breaks mesh_state_key_check" in said
+    assert "row key='': violates mesh_state_key_check" in said
 
 
 @pytest.mark.parametrize("tags", [["CREATE TABLE"], ["ALTER TABLE", "CREATE INDEX"], ["DROP INDEX"]], ids=", ".join)

@@ -164,8 +164,8 @@ def test_downgrade_reports_data_loss_before_changing_anything(mesh_storage_url: 
     before = contents(mesh_storage_url)
     schema.downgrade(BEFORE, mesh_storage_url)  # This revision can store all the data.
     for revision, words in (
-        ("0012", r"cannot hold open deliveries \(1\); nothing was changed"),
-        ("0009", r"open deliveries \(1\), times when entries of mesh_state expire \(1\);"),
+        ("0012", r"cannot store open deliveries \(1\); nothing was changed"),
+        ("0009", r"open deliveries \(1\), expiry times of entries in mesh_state \(1\);"),
         ("base", r"rows of nodes \(2\)"),
     ):
         with pytest.raises(ConflictError, match=words):

@@ -281,7 +281,7 @@ def test_run_migrations_offline_mode_needs_no_database(
 @pytest.mark.parametrize("metadata", [Base, [], [Base.metadata, "sites"]])
 def test_run_migrations_rejects_invalid_metadata_argument(mesh_storage_url: str, tmp_path: Path, metadata: Any) -> None:
     made = Environment(tmp_path / "migrations", metadata)
-    with pytest.raises(InvalidInputError, match=r"as in Base\.metadata"):
+    with pytest.raises(InvalidInputError, match=r"such as Base\.metadata"):
         made.upgrade(mesh_storage_url)
 
 
@@ -300,4 +300,4 @@ def test_run_migrations_raises_library_errors_and_prints_short_cli_message(
     env.write_text(env.read_text().replace('**context.config.attributes["given"]', "None"))
     with pytest.raises(SystemExit):
         CommandLine().main(["--config", str(tmp_path / "alembic.ini"), "upgrade", "head"])
-    assert "metadata must be that of the service's models" in "".join(capsys.readouterr())
+    assert "metadata must be the MetaData of the application models" in "".join(capsys.readouterr())

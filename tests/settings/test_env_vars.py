@@ -87,8 +87,8 @@ def test_trailing_newline_is_stripped_from_url_and_password(source: str, monkeyp
     [
         ("url", '"postgresql://db/mesh"', "quotation marks"),
         ("pool_size", "'5'", "quotation marks"),
-        ("url", "postgresql://me:$(DB_PASSWORD)@db/mesh", "has replaced"),
-        ("password", "$(DB_PASSWORD)", "has replaced"),
+        ("url", "postgresql://me:$(DB_PASSWORD)@db/mesh", "unexpanded"),
+        ("password", "$(DB_PASSWORD)", "unexpanded"),
         ("host", "db:5432", "setting port"),
         ("host", "one,[::1]:5432", "setting port"),
         ("password", "“hunter2”", "typographic quotes or invisible characters"),

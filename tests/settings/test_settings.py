@@ -162,7 +162,7 @@ REFUSED: dict[str, list[dict[str, Any]]] = {
             "memory:",
         )
     ],
-    "'replica_url': it needs sessions of its own, which transaction_pooling rules out": [
+    "'replica_url': replicas need dedicated sessions and cannot be used with transaction_pooling": [
         {"url": f"postgresql://{SERVER}", "replica_url": f"postgresql://{SERVER}", "transaction_pooling": True}
     ],
 }

@@ -180,4 +180,4 @@ def test_health_detects_full_disk(worn: PostgresServer) -> None:
     for health in answers(worn.url):
         assert (health.ok, health.connected, health.writable, health.revision) == (False, True, False, schema.head())
         assert isinstance(health.error, UnavailableError)
-        assert "make room" in health.advice[0]
+        assert "free some disk space" in health.advice[0]

@@ -39,7 +39,7 @@ def test_open_rejects_settings_of_wrong_type(side: Any, value: object) -> None:
         ("postgresql://one,two/mesh?password=hush&port=5433", "one:5433,two:5433/mesh"),
         ("postgresql://me:hush@/mesh?host=/run/postgresql", "/run/postgresql/mesh"),
         ("postgresql:///mesh?hostaddr=192.0.2.1", "192.0.2.1/mesh"),
-        ("postgresql://", "libpq's default place"),
+        ("postgresql://", "libpq's default address"),
     ],
 )
 def test_storage_repr_shows_database_address_without_password(url: str, place: str) -> None:

@@ -121,7 +121,7 @@ def test_error_names_session_that_blocks_template_database(
     upgrade = schema.upgrade_server
     monkeypatch.setattr(schema, "upgrade_server", lambda server: upgrade(Server({**server.connect, "options": ""})))
     try:
-        with pytest.raises(UnavailableError, match=r"stays in use by 'monitor' of "):
+        with pytest.raises(UnavailableError, match=r"is still in use by 'monitor' of "):
             Databases({**connect, "options": f"-crole={role}"})
     finally:
         monitor[0].close()

@@ -382,7 +382,7 @@ def test_mirror_resumes_once_temporary_directory_is_usable_again(
         with monkeypatch.context() as without_room:
             without_room.setattr(tempfile, "tempdir", str(tmp_path / "missing"))
             put(storage, "a")
-            assert eventually(lambda: "watch interrupted; it goes on by itself" in caplog.messages, 10)
+            assert eventually(lambda: "watch interrupted; it will resume automatically" in caplog.messages, 10)
         assert mirror.wait(30)
         assert list(mirror) == ["a"]
 
