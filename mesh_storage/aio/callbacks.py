@@ -36,7 +36,7 @@ async def call_work(work: Callable[P, Awaitable[T]], *args: P.args, **kwargs: P.
 
 
 async def call_handler(handle: Callable[P, Awaitable[T]], *args: P.args, **kwargs: P.kwargs) -> T:
-    """Call a delivery handler. If a future that it awaits is cancelled, raise that as an ordinary exception."""
+    """Call a delivery handler. If the handler awaits a cancelled future, report that as an ordinary handler error."""
     task = asyncio.current_task()
     assert task is not None, "a coroutine runs in a task"
     before = task.cancelling()

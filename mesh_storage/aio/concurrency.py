@@ -50,7 +50,10 @@ async def call_blocking(function: Callable[P, T], *args: P.args, **kwargs: P.kwa
 
 
 def start(owner: object, work: Callable[[*Ts], Coroutine[Any, Any, T]], *args: *Ts) -> asyncio.Task[T]:
-    """Start background work that continues even if no caller awaits its result; `join_owned` waits for it."""
+    """Start a background task, which keeps running even if no caller awaits it.
+
+    Use `join_owned` to wait for the task.
+    """
     task = _in_background(work(*args))
     unfinished = _unfinished.setdefault(owner, set())
     unfinished.add(task)
@@ -174,7 +177,7 @@ class AsyncPeriodicTask:
             await asyncio.sleep(delay)
             call = method()
             delay = None if call is None else await call()
-            del call  # Keeping this reference would keep the object alive as long as the task.
+            del call  # Drop the bound method, so that the task does not keep the method's object alive.
 
 
 _background: set[asyncio.Task[Any]] = set()

@@ -67,8 +67,8 @@ def _close(ready: Future[Server]) -> None:
 async def run_with_progress(work: Callable[[Report], T], progress: Report | None) -> T:
     """Run `work` in a thread and forward its progress reports. An exception raised by `progress` stops the work.
 
-    If this task is cancelled, the work is stopped at its next report and awaited, so that nothing keeps running
-    unnoticed.
+    If the calling task is cancelled, `work` is stopped at its next progress report. This function then waits for `work`
+    to end, so that the thread does not keep running unnoticed.
     """
     from mesh_storage.backup import checked_report
 

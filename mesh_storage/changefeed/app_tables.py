@@ -40,10 +40,11 @@ class _CatalogRow(NamedTuple):
     place: str
     """The quoted, schema-qualified table name."""
     key: str | None
-    """SQL for the primary key, as text, of the row aliased `own`. None if the table no longer has a primary key."""
+    """The SQL expression that converts the primary key of the row aliased `own` to text. None if the table no longer
+    has a primary key."""
     key_columns: list[str]
     casts: list[str]
-    """For each primary key column, the SQL suffix that completes a CAST from text to the column's type."""
+    """The end of a CAST expression for each primary key column. The CAST converts text to the column's type."""
     signature: str
     """A hash of the names and types of the primary key columns."""
     is_logged: bool
@@ -83,7 +84,7 @@ LOOK_UP = Statement(
     ) AS listed
     """,
 )
-"""Selects the watched tables among `names`. `service_tables` parses the result."""
+"""Selects the tables in `names` that are set up for watching. `service_tables` parses the result."""
 
 
 @dataclass(frozen=True)
@@ -130,7 +131,8 @@ def service_tables(names: Mapping[str, Any], rows: Sequence[Row]) -> list[Watche
 
 def _app_table(table: _CatalogRow, model: Any) -> AppTable:
     alias, logged = f"own_{table.oid}", f"{table.oid}.{table.signature}"
-    # The keys logged for other tables may not be valid values of this table's key types, so they must not be cast.
+    # Cast only the keys that were logged for this table, because the keys of other tables may not be valid for its key
+    # types.
     key = f"CASE changed.aggregate WHEN '{logged}' THEN changed.key END"
     several = len(table.casts) > 1
     texts = [f"CAST({key} AS jsonb) ->> {n}" if several else key for n in range(len(table.casts))]
@@ -165,7 +167,7 @@ _TIMES = {psycopg.adapters.types[name].oid: name for name in ("timestamptz", "ti
 
 
 def _readable(column: str, kind: int) -> str:
-    """Return SQL that converts a column to a type that psycopg can load and to values that Python can represent."""
+    """Return SQL that converts a column's values, if necessary, so that psycopg can load them into Python."""
     if kind in _TIMES:
         return timestamps.nearest(column, _TIMES[kind])
     if kind == _JSONB.array_oid:

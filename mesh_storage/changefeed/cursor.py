@@ -3,8 +3,9 @@
 A cursor consists of a PostgreSQL snapshot (see "Transaction ID and Snapshot Information", section 9.27 of the
 PostgreSQL manual) and values that identify the database and its timeline.
 
-After a crash, the server reuses transaction ids that it had not written to disk, such as the id of a transaction that
-had just rolled back. A cursor therefore covers only transaction ids up to the latest id that is known to be on disk.
+After a crash, the server reuses transaction ids that it had not yet written to disk. An example is the id of a
+transaction that rolled back just before the crash. A cursor therefore covers only transaction ids up to the latest id
+that is known to be on disk.
 """
 
 from __future__ import annotations
@@ -22,11 +23,12 @@ BEGINNING = "0"
 
 _CURSOR = re.compile(r"([0-9a-f]{8}(?:-[0-9a-f]{4}){3}-[0-9a-f]{12})\.([0-9A-F]{8})\.(\d{1,20}:\d{1,20}:[\d,]*)")
 _MAX_LENGTH = 2**18
-"""The maximum cursor length. Even a cursor with 10,000 running transactions is only about half as long."""
+"""The maximum length of a cursor string. A cursor that lists 10,000 running transactions needs only about half of this
+limit."""
 _FIRST_XID = 3
 _XID_LIMIT = 2**63
 _XIDS = 2**32
-"""The period of 32-bit transaction id wraparound. A multiple of this number is not a valid transaction id."""
+"""The number of distinct 32-bit transaction ids. A multiple of this number is never a valid transaction id."""
 
 
 class Cursor(NamedTuple):
@@ -39,8 +41,8 @@ class Cursor(NamedTuple):
     xmax: int
     running: tuple[int, ...]
     ahead: tuple[int, int] | None = None
-    """A pair (xmax, LSN): `xmax` may advance to that value once the WAL is flushed up to the LSN. The pair is not
-    included in the cursor string."""
+    """A pending `xmax` and the WAL position (LSN) that it depends on. The next cursor may use the pending `xmax` once
+    the WAL has been flushed up to that LSN. This field is not included in the cursor string."""
 
     @property
     def snapshot(self) -> str:
@@ -101,8 +103,8 @@ def cursor_of(row: Row, since: Cursor | None = None) -> Cursor:
         raise CompactedError
     running = set(now.running)
     if answer.own_xid is not None:
-        # A snapshot treats its own transaction as finished, but the transaction's later writes belong after this
-        # cursor.
+        # Record the current transaction as still running, although PostgreSQL omits it from its own snapshot. Otherwise
+        # a watcher that resumes from this cursor would miss the transaction's later writes.
         running.add(answer.own_xid)
     xmax = min(now.xmax, _on_disk(answer, now, since))
     return now._replace(
@@ -114,10 +116,11 @@ def cursor_of(row: Row, since: Cursor | None = None) -> Cursor:
 
 
 def _on_disk(answer: CursorRow, now: Cursor, since: Cursor | None) -> int:
-    """Return a transaction id above all ids that the cursor must cover, and below which no id can be reused.
+    """Return a safe upper bound (`xmax`) for the transaction ids of a new cursor.
 
-    The latest visible change is on disk, because a transaction becomes visible only after its commit is flushed (unless
-    it commits asynchronously).
+    The bound is above every transaction id that the cursor must cover. No id below the bound can be reused after a
+    crash. The latest visible change is known to be on disk, because a transaction becomes visible only after its commit
+    is flushed (unless it commits asynchronously).
     """
     if answer.flushed >= answer.inserted:
         return now.xmax
@@ -149,8 +152,8 @@ def select_cursor(latest: str, asked: Iterable[str] = ()) -> str:
     """Return the SQL that selects a `CursorRow`. `latest` is the SQL for the transaction id of the latest change.
 
     The `written` column reports whether the current transaction has logged a change to a library table or to a table in
-    `asked`. Node states count only if they are in `asked`, because a heartbeat from a lost node is not a change for
-    other watchers.
+    `asked`. Changes to node states count only if `asked` includes them. A heartbeat from a lost node is logged, but is
+    irrelevant to watchers of other tables.
     """
     names = ", ".join(f"'{name}'" for name in sorted({*AGGREGATES} - {"node_states"} | {*asked}))
     return f"""
@@ -182,9 +185,10 @@ DATABASE = """
 def select_unseen(columns: str, snapshot: str, wanted: str, *, order: str = "", limit: str = "") -> str:
     """Return the SQL that selects the change log rows that are visible now but were not visible in `snapshot`.
 
-    These rows belong to transactions that started after the snapshot, which are found by a range scan of the index on
-    `xid`, or to transactions that were running at the snapshot, which are looked up individually in the same index.
-    Transactions that are still running are not looked up, because they may have written many rows.
+    Two kinds of transactions can have written such rows. Transactions that started after the snapshot are found by a
+    range scan of the index on `xid`. Transactions that were running when the snapshot was taken are looked up
+    individually in the same index. Transactions that are still running are not looked up, because they may have written
+    many rows.
     """
     return f"""
         (SELECT {columns} FROM mesh_changes
@@ -205,7 +209,8 @@ def _lsn(kind: str) -> str:
 
 
 _XID_ASSIGNED = f"xid < {as_number('pg_snapshot_xmax(pg_current_snapshot())')}"
-"""A condition that excludes changes copied from another database whose transaction ids are not yet assigned here."""
+"""A SQL condition that excludes change log rows with transaction ids that this server has not assigned yet. Such rows
+were copied from another database."""
 LATEST = f"(SELECT xid FROM mesh_changes WHERE {_XID_ASSIGNED} ORDER BY xid DESC LIMIT 1)"
 # Avoid scanning from the end of the index, which may hold many changes of a transaction that is still running.
 LATEST_READ = f"""greatest(

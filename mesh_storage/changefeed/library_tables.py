@@ -41,11 +41,11 @@ class Watched:
     live: str = "true"
     """The SQL condition that a row is visible to watchers."""
     lost: str = ""
-    """The change log name that signals that every row may have changed. Empty for library tables, where such a change
-    invalidates all cursors."""
+    """The special name that the change log uses to signal that every row of this table may have changed. The name is
+    empty for library tables, because such a change to a library table invalidates all cursors."""
     is_as_known: str = ""
-    """The SQL condition that the table's columns are unchanged since the lookup. Empty for library tables, whose
-    columns are fixed."""
+    """The SQL condition that the table's columns have not changed since they were read from the catalog. The condition
+    is empty for library tables, whose columns are fixed."""
 
     model: Any = None
     """The model class for the table's rows, if the caller specified the table by its model."""
@@ -60,7 +60,10 @@ class Watched:
 
 @cache
 def ours(name: str, model: Any = None) -> Watched:
-    """Describe the library table of the repository `name`. `model` is an optional application subclass of its model."""
+    """Describe the library table behind the repository called `name`.
+
+    If `model` is given, it must be an application subclass of the table's model class.
+    """
     table = AGGREGATES[name].table
     key = f"{name}.{table.primary_key.columns[0].name}"
     stored = AGGREGATES[name].stored if model is None else model_of(model).columns.values()

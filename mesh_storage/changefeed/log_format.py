@@ -16,8 +16,8 @@ WATCHED: Mapping[str, tuple[str, str]] = {
 EXPIRING = ("mesh_state", "mesh_runtime_config")
 """The tables whose rows may expire."""
 EXPIRY = {table: f"{WATCHED[table][0]}.expiry" for table in EXPIRING}
-"""The change log names for updates that change only the expiry time. Watchers ignore these updates, but caches must
-invalidate the entry."""
+"""The names under which the change log records updates that change only a row's expiry time. Watchers ignore these
+updates, but caches must invalidate the row."""
 REPOSITORIES = (*(name for name, _ in WATCHED.values()), "messages", "node_states", "consensus_log")
 """The names of all library repositories, including repositories that cannot be watched."""
 ROWS, TRUNCATE = "mesh_watch_rows", "mesh_watch_truncate"
@@ -60,10 +60,10 @@ SIGNATURE = "substr(md5(string_agg(attname || ' ' || type, ', ' ORDER BY place))
 
 
 def key_text(row: str) -> str:
-    """Return SQL that generates the expression for the primary key, as text, of the row aliased `row`.
+    """Return SQL that builds another SQL expression, which converts the primary key of the row aliased `row` to text.
 
-    The expression uses JSON, which formats a timestamp without a time zone in only one way. A key that is a single
-    number or string is cast directly, which is faster.
+    The conversion goes through JSON, because JSON always formats a timestamp without a time zone the same way. A key
+    that is a single number or string is cast directly, which is faster.
     """
     return f"""CASE
         WHEN count(*) = 1 AND bool_and(plain) THEN string_agg('{row}.' || quote_ident(attname) || '::text', '')

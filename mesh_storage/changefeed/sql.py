@@ -32,8 +32,8 @@ LARGEST_WHOLE = 1000
 PART_SIZE = 250
 """The number of changes in each part of a larger batch.
 
-With parts this small, most objects are freed before Python's garbage collector has examined them twice. Parts of 1,000
-changes use about 50% more CPU.
+Small parts are cheaper, because most of their objects are freed before Python's garbage collector examines them a
+second time. Parts of 1,000 changes use about 50% more CPU.
 """
 
 
@@ -43,7 +43,8 @@ class ChangeQuery:
     def __init__(self, watched: tuple[Watched, ...]) -> None:
         self._watched = watched
         self._columns: list[slice] = []
-        """The slice of each table's columns in a change row. These columns follow the table name, key and version."""
+        """The range of each watched table's columns within a result row. The first three columns of the row are the
+        table name, the key and the version."""
         end = 3
         for each in watched:
             self._columns.append(slice(end, end + len(each.columns)))
@@ -56,16 +57,17 @@ class ChangeQuery:
             True: self._statement(self._with_cursor(self._tables(limited=True), _ALL, LATEST)),
             False: self._statement(self._with_cursor(self._log(limited=True), _LAST, LATEST_READ)),
         }
-        """Statements that read a batch and its cursor, or only the cursor if there are `limit` or more changes. The key
-        is True for the first batch."""
+        """Statements that read a batch and its cursor. If there are `limit` or more changes, they return only the
+        cursor. The dictionary key is True for the initial batch, which contains all existing rows."""
         self.streamed = {
             True: self._statement(self._of_any_size(self._tables(limited=False), _ALL)),
             False: self._statement(self._of_any_size(self._log(limited=False), _LAST)),
         }
-        """Statements that read a batch of any size without its cursor. The key is True for the first batch."""
+        """Statements that read a batch of any size, without its cursor. The dictionary key is True for the initial
+        batch."""
 
     def read(self, rows: Sequence[Row], since: Cursor | None) -> tuple[Cursor, int | None, list[Row]]:
-        """Parse the result of a `whole` statement into the cursor, the change count and the rows for `changes`.
+        """Parse the result of a statement in `self.whole`, and return the cursor, the change count and the change rows.
 
         If an application table's columns have changed since they were looked up, the count is None and the other values
         must be ignored.
@@ -89,14 +91,14 @@ class ChangeQuery:
         return now, number, changed
 
     def check(self, rows: Sequence[Row]) -> None:
-        """Raise `CompactedError` if an application table was truncated or is now logged in a different way."""
+        """Raise `CompactedError` if an application table was truncated or its change logging was reconfigured."""
         if self._lost and not self._lost.isdisjoint(row[0] for row in rows):
             raise CompactedError
 
     def changes(self, rows: Sequence[Row]) -> list[Change]:
         entries: list[Entry | None] = [None] * len(rows)
         for watched, columns in zip(self._watched, self._columns, strict=True):
-            # The first column is NULL if the change has no entry.
+            # A table's first column is NULL if there is no current row for the changed key.
             present = [n for n, row in enumerate(rows) if row[0] == watched.logged and row[columns.start] is not None]
             loaded = watched.load([rows[n][columns] for n in present], binary=self._binary)
             for n, entry in zip(present, loaded, strict=True):
@@ -123,7 +125,10 @@ class ChangeQuery:
         """
 
     def _of_any_size(self, log: str, changed: str) -> str:
-        """Return the SQL for a batch of any size. Only change numbers and keys are sorted, so rows arrive early."""
+        """Return the SQL that selects a batch of any size.
+
+        The server sorts only the change numbers and keys, so it can start sending rows early.
+        """
         return f"""
             WITH clock AS MATERIALIZED (SELECT clock_timestamp() AS now), log AS NOT MATERIALIZED ({log})
             {self._batch(changed)} ORDER BY changed.number
@@ -176,7 +181,8 @@ _GIVEN = """
 # Group by the key first, because keys usually differ and table names rarely do, which makes sorting cheaper.
 _LAST = "SELECT aggregate, key, max(number) AS number FROM log GROUP BY key, aggregate"
 _ALL = "SELECT aggregate, key, number FROM log"
-# SQL for the snapshot, the key range and the limit. Only the unlimited variant shows the values to the planner.
+# SQL fragments for the snapshot, the key range and the limit. The variant with a limit hides the parameter values from
+# the planner, and the variant without a limit does not.
 _LIMITED = (
     "(SELECT snapshot FROM given)",
     "(SELECT start FROM given)",

@@ -57,8 +57,8 @@ class Change(NamedTuple):
     """The id, key or destination of the changed object. For an application table, this is the primary key as a string,
     or a JSON array if the primary key has several columns."""
     version: int
-    """The row version, or a larger number if the row was deleted. For application tables and node states, this is the
-    sequence number of the change, or 1 in the first batch."""
+    """The version of the row. For a deleted row, the value is larger than the row's last version. For application
+    tables and node states, the value is the sequence number of the change, or 1 in the first batch."""
     entry: Entry | None
     """The object as of the batch's snapshot. None if the object was deleted or has expired, or if a lost node has
     recovered."""

@@ -7,7 +7,10 @@ from mesh_storage.util.fork_safety import Process
 
 
 class LeaseTerm:
-    """The client-side timer of a lease. It starts before each request, so it expires before the lease on the server."""
+    """The client-side timer of a lease.
+
+    The timer starts before the request is sent, so it always runs out before the lease expires on the server.
+    """
 
     def __init__(self, token: int, seconds: float, asked: float) -> None:
         self.process = Process.current

@@ -31,8 +31,8 @@ class ExpiringEntries(KeyValueStatements[M]):
         self.select = statement(
             f"SELECT {columns} FROM {table} WHERE key = :key AND (expires_at IS NULL OR expires_at > clock_timestamp())"
         )
-        """Selects one entry. It avoids a subquery for the current time, which the server would initialize on each run.
-        """
+        """Selects one entry. The statement calls `clock_timestamp()` directly, because the server would have to
+        initialize a subquery on each run."""
         self.select_expected = statement(f"SELECT {columns} FROM {table} WHERE {_EXPECTED}")
         self.select_many = Statement(
             f"SELECT {columns} FROM unnest(:key) AS input (wanted) JOIN {table} ON key = wanted WHERE {_LIVE}",

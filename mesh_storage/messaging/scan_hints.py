@@ -16,10 +16,14 @@ from mesh_storage.util import clock
 
 BEGINNING = datetime.min.replace(tzinfo=UTC)
 _FROM_THE_BEGINNING_S = 0.25
-"""Seconds between scans from the beginning of the index, which find rows that committed late with an early due time."""
+"""Seconds between scans that start at the beginning of the index. These scans find rows that were committed late and
+therefore sort before the low-water mark."""
 LONG_S, _PAUSE = 0.005, 50
-"""A scan from the beginning is slow if it takes over `LONG_S` seconds longer than a scan from the low-water mark. The
-next scan from the beginning is then delayed by up to `_PAUSE` times the extra duration."""
+"""The threshold and the backoff factor for slow scans from the beginning of the index.
+
+Such a scan is slow if it exceeds the duration of a scan from the low-water mark by more than `LONG_S` seconds. After a
+slow scan, the next scan from the beginning is delayed by up to `_PAUSE` times the extra duration.
+"""
 _MAX_MARKS = 1_000
 _REMOVING_S = 10.0
 
@@ -43,7 +47,7 @@ class _Mark:
     rescan_at: float = 0.0
     """The time, from `clock.now()`, at which the next scan starts at the beginning of the index."""
     not_before: float = 0.0
-    """The earliest time at which a scan that found too few rows may be repeated from the beginning of the index."""
+    """The earliest time at which a claim that found too few rows may rescan from the beginning of the index."""
     pause: float = 0.0
     """The current backoff, in seconds, after a slow scan from the beginning of the index."""
     last_scan: tuple[int, float] = (0, 0.0)
@@ -51,7 +55,10 @@ class _Mark:
 
 
 def queue_of(receivers: Sequence[str]) -> str | int:
-    """Return the low-water mark key for a list of receivers. Lists whose hashes collide briefly share a mark."""
+    """Return the dictionary key under which the low-water mark of these receivers is stored.
+
+    If two lists of receivers have the same hash, they briefly share a low-water mark.
+    """
     return receivers[0] if len(receivers) == 1 else hash(tuple(receivers))
 
 
@@ -69,9 +76,10 @@ class LowWaterMarks:
     def note(self, queue: str | int, due_at: datetime, begun: datetime, rows: int, seconds: float) -> None:
         """Record a scan's earliest due time, starting point, row count and duration.
 
-        If scans from the beginning of the index are repeatedly slow, they back off until they take 2% of the elapsed
-        time, however many dead entries accumulate. Rows that committed late are not found until the next such scan. A
-        single scan may be slow only because the server stalled, so each backoff is at most twice the previous backoff.
+        If scans from the beginning of the index are repeatedly slow, they are run less often. The backoff grows until
+        these scans take 2% of the elapsed time, regardless of the number of dead index entries. Rows that were
+        committed late are not found until the next scan from the beginning. Each backoff is at most twice the previous
+        backoff, because a single slow scan may be caused by a server stall.
         """
         mark = self._known.get(queue)
         if mark is None:
@@ -100,7 +108,7 @@ class LowWaterMarks:
 
 
 class PurgeProgress:
-    """The position that one connection's purge has reached, so that the next batch can resume there."""
+    """Tracks one connection's progress in deleting old messages, so that the next batch can resume from there."""
 
     def __init__(self) -> None:
         self._last = FIRST
@@ -108,11 +116,14 @@ class PurgeProgress:
 
     @property
     def last(self) -> MessagePosition:
-        """The position of the last scanned message. Periodically resets to `FIRST` to find rows that committed late."""
+        """The sort key of the last scanned message.
+
+        The value is periodically reset to `FIRST`, so that rows that were committed late are found.
+        """
         return self._last if clock.now() < self._until else FIRST
 
     def note(self, last: MessagePosition, begun: MessagePosition) -> None:
-        """Record the position of the last message that a scan found, and the position at which the scan started."""
+        """Record the sort key of the last message that a scan found, and the sort key at which the scan started."""
         self._last = last
         if begun == FIRST:
             self._until = clock.now() + _REMOVING_S

@@ -97,7 +97,7 @@ class NodeListing(Listing[M]):
         self._may_walk_far = not indexed.get(self._named or "", set(filters)).issuperset(filters)
 
     def after(self, cursor: str) -> KeysetPosition:
-        """Decode a cursor into a keyset position. Cursors from earlier releases are also accepted."""
+        """Decode a pagination cursor into a sort key. Cursors from earlier releases are also accepted."""
         position = pagination.decode(cursor)
         kinds, is_marked = (
             [*map(type, position)],
@@ -116,7 +116,10 @@ class NodeListing(Listing[M]):
         return super().after(cursor)
 
     def _accepted_marks(self, place: KeysetPosition) -> list[str]:
-        """Also accept the cursors that `uow.repository` of a node class returned in earlier releases."""
+        """Return the checksums that a valid cursor may have.
+
+        The second checksum matches the cursors that `uow.repository` returned for a node class in earlier releases.
+        """
         return [self._mark(place), self._mark(place, self._unfiltered_order)]
 
     def _entities(self) -> Rows:
@@ -131,8 +134,8 @@ class NodeListing(Listing[M]):
     def _part(self, rows: Rows, conditions: list[Any], order: list[Any]) -> Any:
         """Build the query for one page. If no index covers both the sort order and the filters, use two steps.
 
-        The first step scans the next 10,000 nodes in sort order. If too few of them match, the second step finds all
-        matching nodes and sorts them, using an ORDER BY that no index can satisfy.
+        The first step scans the next 10,000 nodes in sort order. If too few of those nodes match, the second step finds
+        all matching nodes and sorts them. The ORDER BY of the second step is written so that it cannot use an index.
         """
         if not self._may_walk_far:
             return super()._part(rows, conditions, order)

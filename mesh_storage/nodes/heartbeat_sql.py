@@ -58,11 +58,12 @@ def _stale(source: str, condition: str) -> Statement:
     )
 
 
-# Citus cannot join a distributed table to a local table, but it can join a subquery result to either. In a distributed
-# database, the states stored under a node's id and name are therefore evaluated independently.
+# Citus cannot join a distributed table to a local table, but it can join a subquery result to either kind of table. In
+# a distributed database, a state stored under a node's id is therefore checked independently of a state stored under
+# the node's name.
 _STALE_STATES = f"(SELECT * FROM mesh_node_state AS s WHERE {_IS_STALE} OFFSET 0)"
 STALE = _stale("mesh_node_state", "true")
-"""Selects the stale node states after a given position, least recently updated first."""
+"""Selects stale node states, least recently updated first, starting after a given sort key."""
 STALE_EXISTING = {False: _stale("mesh_node_state", _LATEST_OF_NODE), True: _stale(_STALE_STATES, _OF_NODE)}
 """Variants of `STALE` that include only existing nodes. The key is True for a distributed database."""
 
@@ -76,9 +77,9 @@ def behind(after: object) -> dict[str, object]:
     return {"time": validation.time("after", after.updated_at), "key": validation.text("after", after.node_id)}
 
 
-# Marking skips locked rows, because a locked state is either receiving a heartbeat or being marked by another
-# transaction. A table distributed by Citus cannot have triggers, so a heartbeat written by an earlier release does not
-# clear `lost_at` there.
+# Locked rows are skipped, because another transaction is either recording a heartbeat or marking the node as lost. A
+# table distributed by Citus cannot have triggers. In such a table, a heartbeat written by an earlier release therefore
+# does not clear `lost_at`.
 _NOT_LOST = "(s.lost_at IS NULL OR s.lost_at < s.updated_at)"
 
 

@@ -1,13 +1,14 @@
 """SQL statements for the Raft store, which keeps a log and a separate state row for each Raft group.
 
-Every change to a log also updates the group's state row, on the condition that the row still has the version that the
-statement read. If two writers run concurrently, one of them therefore changes nothing, even if it waited for the
-other's lock. After such a wait, PostgreSQL rechecks the updated row but does not reread the log (section 13.2.1 of the
+Every change to a log also updates the group's state row. The update succeeds only if the row still has the version that
+the statement read. If two writers run concurrently, only one succeeds, even if the second writer waited for the first
+writer's lock. After such a wait, PostgreSQL rechecks the updated row but does not reread the log (section 13.2.1 of the
 PostgreSQL manual).
 
-A log has no gaps, so the first and last indexes in the state row are correct as long as an entry exists at each of them
-and no entry exists beyond them. If the legacy Go service or an earlier release has written to the log since, the
-indexes are read from the log instead, and the next writer corrects the state row.
+The state row caches the first and last indexes of the log. Because a log has no gaps, the cached indexes are correct if
+both entries exist and no entry lies outside that range. The legacy Go service and earlier releases write to the log
+without updating the state row. After such a write, the indexes are read from the log instead, and the next writer
+corrects the state row.
 """
 
 from __future__ import annotations
@@ -30,14 +31,16 @@ _LAST = validation.INT64_MAX
 _NAMES = StoredState._fields[1:-1]
 _STATE = ", ".join(_NAMES)
 STEP = 1_000
-"""The maximum number of compacted entries to delete per transaction, because concurrent appends wait for the same disk.
-"""
+"""The maximum number of compacted entries to delete per transaction. A larger deletion would delay concurrent appends,
+which use the same disk."""
 _ENTRY = "log.term, log.index, log.entry, log.created_at, log.data"
-# A log with an unknown commit index has never been compacted, so any entries before its start no longer exist.
+# A log whose commit index is unknown (0) has never been compacted, so the table holds no leftover entries before the
+# start of the log.
 _COMPACTED = "CASE WHEN commit_index > 0 THEN snapshot_index ELSE 0 END"
 _NEWEST = "FROM mesh_consensus_state WHERE group_name = :group ORDER BY version DESC LIMIT 1"
-# Comparing the version with a subquery instead of a joined row makes the comparison an index condition. This matters
-# because a long-running transaction can keep many old row versions in the index.
+# The version is compared with a subquery rather than a joined row, so that PostgreSQL can use the comparison as an
+# index condition. An index condition matters because a long-running transaction can keep many old row versions in the
+# index.
 _UPDATE = "UPDATE mesh_consensus_state AS state SET version = state.version + 1,"
 
 
@@ -50,7 +53,7 @@ def _statement(sql: str) -> Statement:
 
 
 def _may_write(parameters: Parameters, identity: Identity) -> bool:
-    """Return whether a statement with these parameters may write the log entry that has the given identity."""
+    """Return whether a statement with these parameters may write the log entry whose primary key is in `identity`."""
     _, index = identity
     first = parameters.get("start", parameters.get("index", parameters.get("previous_index", -1) + 1))
     return bool(first <= index <= parameters.get("end", index))
@@ -66,9 +69,11 @@ CREATE = _statement(
     INSERT INTO mesh_consensus_state (group_name, version) SELECT group_name, generate_series(0, 1) FROM made
     """
 )
-"""Creates a group with two state rows, the first of which never changes. The planner then expects several rows per
-group and finds the newest through the index, instead of sorting all row versions that a long-running transaction
-retains."""
+"""Creates a Raft group with two state rows, the first of which never changes.
+
+The extra row makes the planner expect several rows per group, so it finds the newest row through the index. Otherwise
+the server would sort all of the old row versions that a long-running transaction retains.
+"""
 ALL_GROUPS = _statement("SELECT '' UNION SELECT group_name FROM mesh_consensus_groups ORDER BY 1")
 SAVE = _statement(
     f"{_UPDATE} {', '.join(f'{name} = :{name}' for name in _NAMES)} WHERE group_name = :group AND version = :version"
@@ -252,9 +257,9 @@ class Log:
     def _follow(self) -> Statement:
         """Return the statement that applies a leader's AppendEntries request on a follower (Raft paper, section 5.3).
 
-        The statement returns whether the state row was as expected, whether the request is allowed, whether the
-        previous entry exists, the first index with a conflicting term, and the group's state. `:previous_index` is
-        compared with the last index first, because a leader usually appends at the end of the log.
+        The result row starts with three flags: the state row was as expected, the request is allowed, and the previous
+        entry exists. The flags are followed by the first index with a conflicting term, and by the group's state.
+        `:previous_index` is compared with the last index first, because a leader usually appends at the end of the log.
         """
         entries = self._entries
         return _statement(
@@ -316,7 +321,10 @@ class Log:
         """
 
     def _append(self, behind: str) -> str:
-        """Return the INSERT for the entries after index `behind`, which takes effect only if the state was updated."""
+        """Return the INSERT for the entries whose index is above `behind`.
+
+        It inserts only if the state row was updated.
+        """
         return f"""
                 INSERT INTO {self._table} ({self._column}term, index, entry, data)
                 SELECT {self._name}given.term, :previous_index + given.number, given.entry::jsonb, given.data

@@ -20,10 +20,11 @@ class HardState:
     snapshot_index: int
     """The index just before the first log entry. Entries up to this index were compacted or deleted."""
     snapshot_term: int
-    """The term of the entry at `snapshot_index`, or 0 if unknown, for example because another application deleted it.
-    """
+    """The term of the entry at `snapshot_index`. The value is 0 if the term is unknown, for example because another
+    application deleted the entry."""
     first_index: int
-    """`snapshot_index + 1`, even if no entry exists at that index, or 0 if the log has never had an entry."""
+    """The index at which the log starts. The value is `snapshot_index + 1` even if the log is currently empty, or 0 if
+    the log has never had an entry."""
     last_index: int
     """The index of the last entry, or `snapshot_index` if the log is empty."""
     last_term: int

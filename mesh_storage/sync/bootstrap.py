@@ -1,4 +1,4 @@
-"""Resolve the settings to a server, starting the bundled server if they select it."""
+"""Determine the database server from the settings, and start the bundled server if the settings select it."""
 
 from __future__ import annotations
 
@@ -67,8 +67,8 @@ def require_session(server: Server) -> None:
 def check_session(connection: psycopg.Connection[Any], server: Server) -> None:
     """Raise if the connection goes through an undeclared pooler in transaction mode.
 
-    An undeclared pooler accepts the connection only if it ignores the startup options. In session mode, the ignored
-    options are its only effect.
+    A pooler that is not declared in the settings accepts the connection only if the pooler ignores the startup options.
+    A pooler in session mode is allowed, because it has no effect other than ignoring those options.
     """
     if not server.connect.get("options") or connection.execute(session_settings.OPTIONS_ARRIVED).fetchone() == (True,):
         return

@@ -138,4 +138,4 @@ class PeriodicTask:
         while delay is not None and not stopped.wait(delay):
             call = method()
             delay = None if call is None else call()
-            del call  # Keeping this reference would keep the object alive as long as the thread.
+            del call  # Drop the bound method, so that the thread does not keep the method's object alive.

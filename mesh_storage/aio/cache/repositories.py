@@ -65,7 +65,8 @@ class AsyncCachedRepository(Generic[M]):
 
     async def _load(self, transaction: AsyncTransaction, read: CachedRead) -> list[M]:
         repository = self._repository(transaction)
-        if read.call == "all":  # Load whole entries, because their expiry times still apply while they are cached.
+        # Load whole entries rather than only their values, because the cache needs their expiry times.
+        if read.call == "all":
             return [entry async for entry in repository.stream(*read.arguments, batch_size=MAX_ROWS)]
         try:
             result: Any = await getattr(repository, read.call)(*read.arguments)

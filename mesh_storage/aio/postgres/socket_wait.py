@@ -23,7 +23,7 @@ T = TypeVar("T")
 MAY_BLOCK_MS = 0
 """The async API never blocks on the socket, because that would stall the event loop."""
 _MAX_RUN_S = 0.005
-"""The longest time that a task may run without yielding to the event loop when its statements never have to wait."""
+"""The maximum time in seconds that a task may keep running statements without yielding to the event loop."""
 
 
 class AsyncSocketWaiter:
@@ -32,7 +32,8 @@ class AsyncSocketWaiter:
     def __init__(self) -> None:
         self._loop: asyncio.AbstractEventLoop | None = None
         self._socket = -1
-        """A duplicate file descriptor, so that its number cannot be reused before it is removed from the event loop."""
+        """A duplicate of the socket's file descriptor. The duplicate keeps the descriptor number from being reused
+        while it is registered with the event loop."""
         self._generator: PQGen[Any] | None = None
         """The psycopg generator being waited for. It is resumed whenever the socket is ready."""
         self._waiter: asyncio.Future[Any] | None = None
@@ -99,7 +100,8 @@ class AsyncSocketWaiter:
     def _resume(self, ready: Ready) -> None:
         """Resume the generator, and complete the waiting future when the generator finishes."""
         if self._waiter is None or self._generator is None:
-            self.close()  # The server sent unsolicited data or disconnected. The next wait will find out which.
+            # The server either sent unsolicited data or disconnected. The next wait on the socket handles both cases.
+            self.close()
         elif not self._waiter.done():
             try:
                 self._follow(self._generator.send(ready))
@@ -137,5 +139,5 @@ class AsyncSocketWaiter:
             self._give_up("the server did not respond in time")
         else:
             self._set_timer(loop)
-            # psycopg's wait functions provide this periodic wake-up too. See postgres/tls_buffer.py.
+            # psycopg's own wait functions also wake up periodically. See postgres/tls_buffer.py.
             self._resume(Ready.NONE)

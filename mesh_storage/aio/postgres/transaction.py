@@ -1,6 +1,6 @@
 """The transaction of a unit of work: statement execution, error translation, commit and rollback.
 
-Only the status of the connection records whether a transaction has begun. BEGIN is pipelined with the first statement,
+The connection's status is the only record of whether BEGIN has been sent. BEGIN is pipelined with the first statement,
 and again with the first statement after a commit.
 """
 
@@ -55,17 +55,18 @@ _NO_OP = nullcontext()
 
 
 class AsyncTransaction:
-    """One unit of work's use of a connection. Leaving a `with` block returns the connection to its pool.
+    """The database transaction of one unit of work. Leaving a `with` block returns the connection to its pool.
 
     After a failed statement, only a rollback is possible, as in PostgreSQL.
     """
 
     is_lost = False
-    """Whether the connection was lost. Connections of the same age or older may have been lost too."""
+    """Whether the connection was lost. If so, the pool's older connections may have been lost too."""
     lent_at = 0.0
     """The time at which the connection was acquired. It is set only when telemetry is enabled."""
     fall_back: Callable[[MeshStorageError], Awaitable[bool]] | None = None
-    """On a replica, a callback that moves the transaction to the primary after an error and returns whether it did."""
+    """A callback that is set only on a replica. After an error, the callback tries to move the transaction to the
+    primary, and returns True on success."""
 
     def __init__(
         self, pool: AsyncPool, connection: AsyncServerConnection, options: TransactionOptions, deadline: float | None
@@ -83,7 +84,8 @@ class AsyncTransaction:
             or not (options.read_only or options.autocommit)
             or (options.isolation is not None and options.has_snapshot)
         )
-        """Whether statements need a BEGIN. Reads at READ COMMITTED do not, since each takes a new snapshot anyway."""
+        """Whether BEGIN must be sent. Reads at READ COMMITTED need no BEGIN, because each statement takes a new
+        snapshot anyway."""
         self._autocommit_prefix = (RELAX_ONE,) if options.autocommit and options.durability == "relaxed" else ()
         """The commands to send before a statement in autocommit mode."""
         self._changes_versions = False
@@ -228,13 +230,15 @@ class AsyncTransaction:
         )
         connection.failed_on_reuse = None
         if failure.sqlstate == IN_FAILED_TRANSACTION and connection.aborted_by is not None:
-            # The caller caught an earlier session error, and only that error shows whether a retry can succeed.
+            # The transaction was aborted by an earlier error that the caller caught. Report that original error,
+            # because it determines whether a retry can succeed.
             failure = failed_before(connection.aborted_by)
         if failure.sqlstate == NOT_SUPPORTED and connection.is_distributed is False:
-            # The database may have been distributed since this connection checked, so check again on the retry.
+            # The tables may have been distributed with Citus since this connection last checked, so check again on the
+            # retry.
             connection.is_distributed, failure.retryable = None, True
         self.failure = failure
-        if is_lost and not self.is_lost:  # A session error passes through here more than once.
+        if is_lost and not self.is_lost:  # This method can be called more than once for the same session error.
             logger.warning("connection lost", extra={"event": "connection_lost", "sqlstate": failure.sqlstate})
             self.is_lost = True
             await connection.discard()
@@ -259,12 +263,11 @@ class AsyncTransaction:
     async def discard(self) -> None:
         """Close the connection.
 
-        If another task or thread is using it, cancel that call and let it close the connection.
-
-        If the connection were closed during that call, another connection could reuse the socket's file descriptor.
+        If another task or thread is running a statement, cancel the statement and let that task or thread close the
+        connection. Closing the socket during a statement would let a new connection reuse its file descriptor.
         """
         self.closed = self._is_abandoned = True
-        if self._busy.acquire(False):  # The lock is never released.
+        if self._busy.acquire(False):  # The lock is deliberately never released.
             await self.connection.discard()
         else:
             await self.connection.cancel_statement()
@@ -286,7 +289,7 @@ class AsyncTransaction:
         return (self.savepoints[-1] if self.savepoints else self._writes).latest
 
     def apart(self, entities: Iterable[object]) -> AbstractContextManager[object]:
-        """Disable autoflush in the block if any of `entities` is in the session, because a repository will write it."""
+        """Disable autoflush in the block if the session contains any of the objects that are about to be written."""
         if self.session is None or not any(each in self.session for each in entities):
             return _NO_OP
         return self.session.no_autoflush
@@ -296,15 +299,18 @@ class AsyncTransaction:
         self.needs_begin = True
 
     def autocommit_next_statement(self) -> None:
-        """Run the next statement in autocommit mode if it is the first.
+        """Run the next statement in autocommit mode if the transaction has not begun yet.
 
-        The caller guarantees that it is also the last.
+        The caller guarantees that no further statement follows in this transaction.
         """
         if self.is_reusable():
             self.needs_begin = self.pool.pooler is not None
 
     def check_sees_present(self) -> None:
-        """Raise `InvalidInputError` if the transaction's snapshot could predate a lock that is about to be taken."""
+        """Raise `InvalidInputError` if the transaction may have taken its snapshot already.
+
+        Call this method before taking a lock, because an older snapshot would miss the previous lock holder's changes.
+        """
         self.options.check_writable()
         if self.options.has_snapshot and self.connection.pgconn.transaction_status != IDLE:
             raise InvalidInputError(
@@ -328,7 +334,7 @@ class AsyncTransaction:
         return connection.sqlalchemy
 
     async def end_reading(self) -> None:
-        """End the transaction that `share` began for a single read. Call this through `perform`."""
+        """End a transaction that the `share` method began for a single read. Call this method through `perform`."""
         self.connection.begin = b""
         await call_sqlalchemy(self.connection.sqlalchemy.commit)
 
@@ -421,7 +427,10 @@ class AsyncTransaction:
         raise not_committed(failure) from failure
 
     def _note_outcome(self, error: BaseException) -> None:
-        """Record the outcome of a failed COMMIT, and raise a more specific error if `error` does not describe it."""
+        """Record the outcome of a failed COMMIT.
+
+        If `error` does not describe that outcome, raise a more specific error.
+        """
         if self.failure is None:  # The COMMIT was never sent.
             return
         connection = self.connection

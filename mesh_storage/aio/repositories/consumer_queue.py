@@ -1,4 +1,4 @@
-"""Queue operations used only by the consumer loop, which counts an attempt when its handler starts."""
+"""Queue operations for the consumer loop, which increments a delivery's attempt count when the handler starts."""
 
 from __future__ import annotations
 
@@ -26,15 +26,19 @@ class AsyncConsumerQueue(AsyncDeliveryQueue):
     """
 
     async def claim_batch(self, options: ConsumeOptions) -> list[Delivery]:
-        """Claim deliveries without counting an attempt.
+        """Claim deliveries without incrementing their stored attempt counts.
 
-        Each delivery's `attempts` is the number of its upcoming attempt.
+        On each returned delivery, `attempts` is the number of the upcoming attempt.
         """
         claimed = await self._claim_for(options.receivers, options.batch, options.lease, options.max_attempts, (0, 0))
         return [replace(each.delivery, attempts=each.delivery.attempts + 1) for each in claimed]
 
     async def claim_many(self, options: ConsumeOptions, limit: int) -> list[Claimed]:
-        """Claim deliveries and count their attempts, except for those with an expired lease, which may have to wait."""
+        """Claim deliveries and increment their attempt counts.
+
+        The stored count is not incremented for a delivery whose previous lease expired, because its handler may not
+        start immediately.
+        """
         claimed = await self._claim_for(options.receivers, limit, options.lease, options.max_attempts, (1, 0))
         return [
             each._replace(delivery=replace(each.delivery, attempts=each.delivery.attempts + each.has_lapsed))
@@ -42,7 +46,7 @@ class AsyncConsumerQueue(AsyncDeliveryQueue):
         ]
 
     async def attempt(self, delivery: Delivery) -> bool:
-        """Count an attempt for a delivery. Return False if its lease was lost."""
+        """Increment the attempt count of a delivery. Return False if its lease was lost."""
         return (
             await self._transaction.execute(
                 settle_sql.ATTEMPT, {**settle_sql.lease(delivery), "attempts": delivery.attempts}
@@ -51,9 +55,9 @@ class AsyncConsumerQueue(AsyncDeliveryQueue):
         )
 
     async def ack_and_attempt(self, delivery: Delivery, following: Delivery) -> bool:
-        """Acknowledge `delivery` and count an attempt for `following`.
+        """Acknowledge `delivery`, and increment the attempt count of the next delivery, `following`.
 
-        Return False if the lease on `following` was lost.
+        Returns False if the lease on `following` was lost.
         """
         several = delivery.receiver != following.receiver
         if delivery.key is not None or (several and not await self._is_single_server()):
@@ -93,8 +97,9 @@ class AsyncConsumerQueue(AsyncDeliveryQueue):
     async def next_due(self, receivers: Sequence[str]) -> tuple[bool, datetime | None]:
         """Return whether a delivery may be due and, if not, the earliest time at which one can become due.
 
-        This query is cheaper than a claim that finds nothing. The time is None if it is unknown. A distributed database
-        always returns `(True, None)`, because its claim starts with the same check.
+        This query is cheaper than a claim that finds nothing. The returned time is None if it is unknown. In a
+        distributed database the result is always `(True, None)`, because a claim there begins by checking for due
+        deliveries anyway.
         """
         if not await self._is_single_server():
             return True, None

@@ -44,8 +44,8 @@ _STORED: dict[State | None, tuple[str, ...]] = {
 
 
 # Each UNION branch either reads in index order or is estimated to return few rows. The planner can use its statistics
-# with statement_timestamp(), but not with clock_timestamp(). A listing for all receivers omits the messages, because a
-# distributed database cannot join a subquery that has a LIMIT to a distributed table.
+# with statement_timestamp(), but not with clock_timestamp(). A listing for all receivers does not join the messages,
+# because Citus cannot join a distributed table to a subquery with a LIMIT.
 def _open(stored: tuple[str, ...], also: str, *, of_one: bool, newest_first: bool) -> Statement:
     receiver, comparison, order = "d.receiver = :receiver AND " if of_one else "", *_ORDER[newest_first]
     parts = " UNION ALL ".join(
@@ -114,8 +114,8 @@ DEAD_OF_ALL = _dead("(d.receiver, d.seq) > (:receiver, :seq) ORDER BY d.receiver
 def _backlog(whose: str) -> Statement:
     condition = f"{whose} AND {HAS_EXPIRED} IS NOT TRUE"
     # The query has one CTE per index. The current time comes from a CTE, because Citus does not push down a subquery in
-    # a query with aggregates. `freed` counts deliveries that wait behind an expired delivery, because a claim would
-    # return them.
+    # a query with aggregates. The CTE `freed` counts deliveries that are blocked only by an expired delivery. They
+    # count as due, because the next claim would return them.
     return statement(
         f"""
         WITH clock AS MATERIALIZED (SELECT clock_timestamp() AS moment),

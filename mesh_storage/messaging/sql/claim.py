@@ -33,7 +33,7 @@ DELIVERY_COLUMNS = ", ".join(f"d.{name}" for name in DELIVERY)
 _CLAIMED_MESSAGE = MESSAGE_COLUMNS.replace(
     "m.content", "CASE WHEN d.state = 'leased' AND d.has_expired IS NOT TRUE THEN m.content END"
 )
-"""The message columns of a claim. The content is NULL unless the claim returns the delivery to its caller."""
+"""The message columns that a claim selects. The content is NULL for deliveries that are not returned to the caller."""
 
 
 def message_exists(delivery: str, *, several: bool) -> str:
@@ -44,7 +44,7 @@ def message_exists(delivery: str, *, several: bool) -> str:
 
 
 def first_of_each(condition: str, order: str, *, several: bool) -> str:
-    """Return the SQL that selects the first deliveries of each receiver, up to `:limit` rows in total."""
+    """Return the SQL that selects each receiver's first deliveries in the given order, up to `:limit` rows in total."""
     first = f"""
         SELECT * FROM mesh_deliveries WHERE receiver = {"name" if several else ":receiver"} AND {condition}
         ORDER BY {order} LIMIT :limit
@@ -63,8 +63,8 @@ def _is_deliverable(*, several: bool) -> str:
 # therefore always increases, even across a restore or a failover. A delivery that has reached `max_attempts` is
 # dead-lettered instead of leased. All timestamps come from the SELECT, because Citus accepts only immutable functions
 # inside CASE and greatest() in an UPDATE. The message is joined on the receiver so that the statement stays within one
-# shard. `MESSAGES_OF` fetches messages whose receiver differs from their `to_node`. An expired delivery keeps its
-# `available_at`, so it gets no lease and any transaction can remove it.
+# shard. If the receiver is not the message's `to_node`, the message is fetched separately by `MESSAGES_OF`. An expired
+# delivery keeps its `available_at`, so it gets no lease and any transaction can remove it.
 def _claim(due: str, *, several: bool) -> Statement:
     """Return the statement that claims the deliveries locked by the CTE `due` and selects their messages."""
     claimed_by, to_node = ("due.receiver", "d.receiver") if several else (":receiver", "CAST(:receiver AS text)")
@@ -104,9 +104,9 @@ _NEW_LEASE = f"""
 
 
 # Deliveries are claimed in order of due time. If another transaction has claimed a delivery since the snapshot,
-# PostgreSQL rechecks the locked row and finds that it is no longer due. The planner sees only the constant inner LIMIT.
-# With a parameter there, it would replan every claim, which took longer than the claim itself. The outer LIMIT stops
-# the scan from locking more rows than requested.
+# PostgreSQL rechecks the locked row and finds that it is no longer due. The inner LIMIT is a constant, because a
+# parameter would make PostgreSQL replan every claim. Replanning took longer than the claim itself. The outer LIMIT
+# stops the scan from locking more rows than requested.
 def _claim_of_one(also: str = "") -> Statement:
     return _claim(
         f"""
@@ -125,17 +125,18 @@ def _claim_of_one(also: str = "") -> Statement:
 
 CLAIM = _claim_of_one()
 AHEAD = 1000
-"""The number of due deliveries beyond the limit that a claim scans, across all receivers, before it falls back to one
-index lookup per receiver."""
+"""The number of extra due deliveries, beyond `limit`, that a claim for several receivers scans. If that scan finds too
+few matches, the claim falls back to one index lookup per receiver."""
 _IS_DUE = "available_at <= (SELECT now FROM clock)"
 _DUE = f"{_CLAIMABLE} AND {_IS_DUE}"
 _DUE_OF_ALL = f"{_CLAIMABLE_OF_ALL} AND {_IS_DUE}"
 
 
-# The first step scans the deliveries that have been due the longest, across all receivers. If too few of them belong to
-# the requested receivers and more deliveries are due, a second step runs. That step uses each receiver's earliest
-# delivery to compute a cutoff time, and treats all deliveries due by the cutoff as candidates. The first step does not
-# look up receivers in an index, and its row comparison prevents the server from reading all due deliveries.
+# A claim for several receivers has two steps. The first step scans the deliveries that have been due the longest,
+# regardless of their receiver. The second step runs only if the first step found too few deliveries for the requested
+# receivers and more deliveries are due. The second step computes a cutoff time from each receiver's earliest delivery,
+# and considers all deliveries that are due by the cutoff. The first step deliberately does not look up receivers in an
+# index. The row comparison on `(available_at, seq)` prevents the server from reading all due deliveries.
 def _claim_of_several(also: str = "") -> Statement:
     return _claim(
         f"""
@@ -219,8 +220,8 @@ def _bury_exhausted(*, several: bool) -> Statement:
 
 
 BURY_EXHAUSTED = {several: _bury_exhausted(several=several) for several in (False, True)}
-"""Dead-letters, in one statement, the deliveries with no attempts left that precede the first `wanted` claimable
-deliveries."""
+"""Dead-letters due deliveries that have no attempts left, in one statement. Only deliveries that are queued ahead of
+the first `wanted` claimable deliveries are affected."""
 NEXT_DUE = statement(
     f"""
     WITH clock AS MATERIALIZED (SELECT clock_timestamp() AS now),
@@ -249,9 +250,10 @@ DUE_BY_RECEIVER = statement(
     """,
     planned_by_length=True,  # Citus queries only the workers that store these receivers.
 )
-"""Counts the longest-due deliveries per receiver, without locking any rows."""
+"""Selects the deliveries that have been due the longest and counts them per receiver, without locking any rows."""
 BEFORE = statement("SELECT clock_timestamp() - make_interval(secs => :seconds)")
-"""Returns the server time `seconds` ago, which is used as the start time of a claim that found no deliveries."""
+"""Returns the server time minus `seconds`. A claim that found no deliveries uses this query to compute when it started.
+"""
 DISTRIBUTED = "SELECT indnkeyatts > 1 FROM pg_index WHERE indrelid = 'mesh_messages'::regclass AND indisprimary"
 """Selects whether message ids are unique only per receiver, which is the case in a distributed database."""
 MESSAGES_OF = statement(
@@ -260,8 +262,9 @@ MESSAGES_OF = statement(
     SELECT key.by_receiver, {MESSAGE_COLUMNS} FROM mesh_messages AS m CROSS JOIN key WHERE m.id = ANY(:id)
     """,
 )
-"""Selects messages by id. A claim or listing row has no message if the receiver is not the message's `to_node`, or if
-the message was stored again after the snapshot. The first column is true if ids are unique only per `to_node`."""
+"""Selects messages by id, for deliveries whose message was not found by a join. The join misses a message if the
+receiver is not the message's `to_node`, or if the message was stored again after the snapshot. The first result column
+is true if message ids are unique only per `to_node`."""
 
 
 class Claimed(NamedTuple):

@@ -28,15 +28,19 @@ def statement(sql: str, *, planned_by_length: bool = False, **types: str) -> Sta
 
 
 def not_by_index(condition: str) -> str:
-    """Wrap a condition so that the planner cannot match it to an index, such as a partial index it would scan fully."""
+    """Wrap a SQL condition so that the planner cannot use an index for it.
+
+    The wrapper prevents, for example, a full scan of a partial index that matches the condition.
+    """
     return f"({condition}) IS TRUE"
 
 
 def unindexed(value: str) -> str:
     """Return a text expression with a collation that prevents the comparison from using an index.
 
-    A column of an adopted database may have the collation "C", but is unlikely to have its alias "POSIX". If a single
-    server used the index on the receiver, it would read all of a receiver's messages for each message lookup.
+    The collation is "POSIX", an alias of "C". Columns of a database that was created by the legacy Go service may use
+    "C", but are unlikely to use "POSIX". Without this collation, a non-distributed database might use the index on the
+    receiver, and read all of a receiver's messages for each message lookup.
     """
     return f'{value} COLLATE "POSIX"'
 
@@ -44,8 +48,8 @@ def unindexed(value: str) -> str:
 def expecting_one(number: str, lowest: int) -> str:
     """Return an always-true condition that makes the planner estimate one row for an unnested array.
 
-    The planner then uses an index lookup for each element. Otherwise it might compare every element with every row of a
-    table that was small until recently.
+    The planner then uses an index lookup for each element. Without the condition, the planner might compare every
+    element with every row if the table was small until recently.
     """
     return f"{number} BETWEEN {lowest} AND {2**63 - 1}"
 

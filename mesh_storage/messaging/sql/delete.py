@@ -8,8 +8,8 @@ from mesh_storage.models.delivery_tables import STATE_OF_LISTS
 from mesh_storage.postgres.statement import Statement
 from mesh_storage.tables.sql import CLOCK_TIMESTAMP
 
-# The upsert locks the rows of `mesh_delivery_lanes` until the commit. If it inserts a row, the corresponding delivery
-# no longer exists, and the row is deleted later along with those of other empty ordering groups.
+# The upsert locks the rows of `mesh_delivery_lanes` until the commit. The upsert inserts a row only if the
+# corresponding delivery no longer exists. Such a row is deleted later, when empty ordering groups are cleaned up.
 _LANES = f"""
     INSERT INTO mesh_delivery_lanes (receiver, key)
     SELECT receiver, key FROM mesh_deliveries WHERE message_id IN {GIVEN_IDS} AND key IS NOT NULL
@@ -36,11 +36,13 @@ _ARE_LOCKED = "(SELECT count(*) FROM locks) >= 0"
 
 
 def _deleting(sql: str, condition: str = "true") -> dict[bool, Statement]:
-    """Return the single-server and distributed variants of the statement whose CTEs and final query are `sql`.
+    """Build a statement that deletes messages, in a single-server variant and a distributed variant.
 
-    Both variants first lock the ordering groups (`mesh_delivery_lanes`) of the given messages. The single-server
-    variant then locks the deliveries that match `condition`, and also deletes the outcomes of the deleted messages. In
-    a distributed database, a statement cannot lock rows in several shards, and `maintain` removes the outcomes.
+    `sql` contains the statement's CTEs and final query. Both variants first lock the ordering groups
+    (`mesh_delivery_lanes`) of the given messages. The single-server variant then locks the deliveries that match
+    `condition`, and also deletes the outcomes of the deleted messages. The distributed variant does not lock the
+    deliveries, because a statement cannot lock rows in several shards. In a distributed database, `maintain` removes
+    the outcomes later.
     """
     deliveries = f"""
         SELECT FROM mesh_deliveries WHERE {LANES_ARE_LOCKED} AND message_id IN {GIVEN_IDS} AND {condition}
@@ -112,9 +114,12 @@ CANCEL = {
     for some in (False, True)
     for held in (False, True)
 }
-"""Deletes a receiver's unacknowledged deliveries. The first element of the key restricts the statement to given
-messages, and the second includes leased deliveries. Returns the count and the deleted deliveries that were first in
-their ordering groups."""
+"""Deletes a receiver's unacknowledged deliveries.
+
+The dictionary key is a pair of flags. The first flag restricts the deletion to given messages, and the second flag also
+deletes leased deliveries. Each statement returns the number of deleted deliveries, and lists the deleted deliveries
+that were first in their ordering groups.
+"""
 _IS_DEAD_OR_EXPIRED = f"state = 'dead' OR {HAS_EXPIRED}"
 # The no-op UPDATE locks each dead-lettered delivery, and skips any delivery that was redriven after the snapshot.
 DELETE_UNDELIVERED = _deleting(
@@ -148,17 +153,18 @@ DELETE_UNDELIVERED = _deleting(
 )
 """Deletes the messages that have no deliveries, and returns their count and two arrays of message ids.
 
-The first array lists the messages whose deliveries are all dead-lettered or expired, and are now locked. The second
-array lists such messages that must be checked again, because a concurrent transaction removed or redrove a delivery.
+The first array lists the messages that have only dead-lettered or expired deliveries, which the statement has locked.
+The second array lists messages that must be checked again, because a concurrent transaction removed or redrove one of
+their dead-lettered or expired deliveries.
 """
 
 
 def purge(condition: str) -> dict[bool, Statement]:
-    """Return the single-server and distributed statements that delete old messages that have no deliveries.
+    """Return the single-server and distributed statements for deleting old messages without deliveries.
 
-    Each statement scans from a given position, and returns the number of messages deleted, the number found, and the
-    position of the last message found. A message that was queued after the snapshot is not deleted, because PostgreSQL
-    rechecks `queued` after it locks the row.
+    Each statement starts its scan after a given `(timestamp, id)`. The result has the number of messages deleted, the
+    number of messages found, and the `(timestamp, id)` of the last message found. A message that was queued after the
+    snapshot is not deleted, because PostgreSQL rechecks `queued` after it locks the row.
     """
     after_position = "(timestamp, id) > (:timestamp, :id)"
     counts = """

@@ -1,7 +1,7 @@
 """SQL statements that remove undeliverable deliveries without waiting for any lock.
 
-A delivery is undeliverable if it has expired, or if it is *orphaned*, which means that another service has deleted its
-message.
+A delivery is undeliverable if it has expired or is orphaned. A delivery is *orphaned* if another service has deleted
+its message.
 
 Other transactions lock an ordering group's row in `mesh_delivery_lanes` before they lock its deliveries. A claim
 already holds delivery locks when it finds an undeliverable delivery, so waiting for the ordering group's lock could
@@ -30,9 +30,9 @@ def _both_forms(build: Callable[..., str]) -> dict[bool, Statement]:
 def _discard(condition: str, *, several: bool) -> str:
     """Return the SQL that deletes the given deliveries if they match `condition` and can be locked without waiting.
 
-    The statement locks the ordering group, the delivery, and the next delivery with the same key, which
-    `settle.ADVANCE` updates afterwards. Comparing `available_at` detects a delivery that was extended or sent again
-    after the snapshot.
+    The statement locks the ordering group, the delivery, and the next delivery with the same ordering key.
+    `settle.ADVANCE` unblocks that next delivery afterwards. Comparing `available_at` detects a delivery that was
+    extended or sent again after the snapshot.
     """
 
     def receiver(alias: str) -> str:
@@ -104,9 +104,11 @@ def _find_orphaned(*, several: bool) -> str:
 DISCARD_EXPIRED = _both_forms(_discard_expired)
 DISCARD_ORPHANED = _both_forms(_discard_orphaned)
 RELEASE = _both_forms(_release)
-"""Requeues orphaned deliveries that a claim leased but could not remove, so that the next claim retries the removal."""
+"""Requeues orphaned deliveries that were claimed but could not be deleted. The next claim tries to delete them again.
+"""
 FIND_ORPHANED = _both_forms(_find_orphaned)
-"""Selects the orphaned deliveries among the first `limit` due or waiting deliveries of the given receivers."""
+"""Finds orphaned deliveries of the given receivers. Only the first `limit` deliveries in the state `due` or `waiting`
+are examined."""
 
 
 def _find_abandoned(condition: str) -> Statement:

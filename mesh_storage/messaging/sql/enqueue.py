@@ -20,9 +20,9 @@ _NEW = f"""
     VALUES (:id, :from_node, :to_node, :content, {_TIMESTAMP.format("CAST(:timestamp AS bigint)")}, true)
     ON CONFLICT DO NOTHING RETURNING id, timestamp, created_at
 """
-# A message with receivers other than its `to_node` needs a globally unique id. Ids are not globally unique in a
-# distributed database, which therefore rejects this conflict target instead of storing deliveries and their message in
-# different shards.
+# A message that is sent to receivers other than its `to_node` needs a globally unique id. A distributed database has no
+# unique constraint on `id` alone, so it rejects `ON CONFLICT (id)`. That rejection prevents a message and its
+# deliveries from being stored in different shards.
 _NEW_TO_OTHER_RECEIVERS = _NEW.replace("ON CONFLICT", "ON CONFLICT (id)")
 # If two transactions queue the same message concurrently, the second waits for the row lock and then finds the message
 # already queued.
@@ -34,7 +34,10 @@ _STORED = f"""
 
 
 def _queue(values: str, source: str, *, expires: bool, more: str = "", due: str = f"{CLOCK_TIMESTAMP} + :delay") -> str:
-    """Return the SQL that inserts deliveries. `values` lists the message id, the receiver and the `more` columns."""
+    """Return the SQL that inserts deliveries.
+
+    `values` contains the SQL expressions for the message id, the receiver, and any extra columns named in `more`.
+    """
     if expires:
         more, values = f"{more} expires_at,", f"{values}, {CLOCK_TIMESTAMP} + :expires"
     # Another service may have deleted an earlier message with the same id and left its delivery behind. That delivery
@@ -50,7 +53,10 @@ def _queue(values: str, source: str, *, expires: bool, more: str = "", due: str 
 
 
 def _queueing(stored: str, values: str, source: str, answer: str) -> dict[bool, Statement]:
-    """Return the statements that queue the messages returned by `stored`, keyed by whether the deliveries expire."""
+    """Return the statements that queue the messages returned by the SQL query `stored`.
+
+    The dictionary key is True if the deliveries have an expiry time.
+    """
     return {
         expires: statement(
             f"""
@@ -69,10 +75,10 @@ def _send(stored: str) -> dict[bool, Statement]:
 
 
 def _send_keyed(stored: str) -> dict[bool, Statement]:
-    # A row in `mesh_delivery_lanes` exists while its ordering key has a delivery. The row stays locked until the
-    # commit, so the deliveries of a key are numbered in commit order. An existing row is updated anyway, so that a
-    # transaction that acknowledges with an older snapshot gets a serialization failure instead of treating the ordering
-    # group as empty. Only a newly inserted row has xmax = 0.
+    # `mesh_delivery_lanes` has one row for each receiver and ordering key that has a delivery. The row stays locked
+    # until the commit, so the deliveries of a key are numbered in commit order. An existing row is updated even though
+    # no value changes. A concurrent acknowledgment with an older snapshot then gets a serialization failure instead of
+    # treating the ordering group as empty. Only a newly inserted row has xmax = 0.
     key = "CAST(:key AS text)"
     values = f"stored.id, lanes.receiver, {key}, CASE WHEN lanes.is_new THEN 'queued' ELSE 'waiting' END"
     return {
@@ -100,8 +106,8 @@ SEND = {
 }
 """Stores and queues a message, and returns no row if the id already exists.
 
-The dictionary key specifies whether the message has an ordering key, and whether it has receivers other than its
-`to_node`.
+The dictionary key is a pair of flags. The first flag is True if the message has an ordering key. The second flag is
+True if the message has receivers other than its `to_node`.
 """
 QUEUE = {False: _send(_STORED), True: _send_keyed(_STORED)}
 """Queues a message that is already stored. Returns no row if the message has been queued before."""

@@ -52,7 +52,8 @@ WRITABLE = statement(
     WHERE NOT EXISTS ({_OF_GIVEN} OFFSET 0) OR EXISTS ({_OF_GIVEN} FOR UPDATE SKIP LOCKED)
     """,
 )
-"""Selects the given deliveries for which `KEEP` will not block, and locks the old outcomes that `KEEP` will replace."""
+"""Locks the existing outcome rows that `KEEP` will replace. Returns the given deliveries whose outcomes can be written
+without waiting for a lock."""
 ANSWERED = statement(
     f"""
     SELECT given.receiver, given.message_id, o.result = :result FROM {_GIVEN} CROSS JOIN LATERAL (
@@ -62,7 +63,8 @@ ANSWERED = statement(
     ) AS o
     """,
 )
-"""Selects the given claims that were acknowledged with a result, and whether that result equals `:result`."""
+"""Selects the given deliveries that were already acknowledged with a result. Each row also reports whether the stored
+result equals `:result`."""
 _AFTER_RECEIVER = (
     'message_id = :message_id AND receiver COLLATE "C" > :after ORDER BY receiver COLLATE "C" LIMIT :limit'
 )
@@ -98,12 +100,13 @@ SOME = statement(
     TABLESAMPLE SYSTEM (least(100, 100 * 2.0 ^ 20 / greatest(pg_relation_size('mesh_outcomes'), 1))::real)
     """,
 )
-"""Selects the message ids in a random sample of about 1 MiB of outcomes, because a full scan on every run is slow."""
+"""Selects message ids from a random sample (about 1 MiB) of the outcomes table. Scanning the whole table on every run
+would be slow."""
 FORGET = statement(
     "DELETE FROM mesh_outcomes WHERE message_id = ANY(:id) AND settled_at < :before", before="timestamptz"
 )
 STORED = statement("SELECT statement_timestamp(), ARRAY(SELECT id FROM mesh_messages WHERE id = ANY(:id))")
-"""Selects the current time, and the given message ids that exist."""
+"""Selects the current time, and an array of the given message ids that exist in `mesh_messages`."""
 
 
 def claims(deliveries: Sequence[Delivery]) -> dict[str, object]:

@@ -2,8 +2,8 @@
 
 Each bulk statement has two variants, because a distributed database accepts only one receiver per statement, while a
 single server can settle the deliveries of many receivers together. A *lane* is an ordering group: the deliveries that
-share a receiver and an ordering key. The *head* of a lane is its first delivery, which is the only delivery in the lane
-that is not waiting.
+share a receiver and an ordering key. The *head* of a lane is its first delivery. All other deliveries in the lane are
+in the state `waiting`.
 """
 
 from __future__ import annotations
@@ -78,7 +78,8 @@ RETRY = _settle(
     """,
     "share",
 )
-"""Requeues deliveries with an exponential backoff that depends on their attempt count and is scaled by `share`."""
+"""Requeues deliveries with an exponential backoff based on their attempt count. The backoff is multiplied by the jitter
+factor `share`."""
 PUT_BACK = _settle(f"{_DELAY}, attempts = lease.attempts FROM later, {{leases}} WHERE {{held}}", "attempts")
 """Requeues deliveries and restores their previous attempt counts."""
 EXTEND = _settle(
@@ -131,23 +132,24 @@ ACK_AND_ATTEMPT = {
     for several in (False, True)
     for next_first in (False, True)
 }
-"""Acknowledges a delivery and counts an attempt for the next delivery. Returns the row count of each operation.
+"""Acknowledges one delivery and increments the attempt count of the next delivery.
 
-The server locks the two rows in the order of the returned counts. With `next_first`, the next delivery is locked first.
+The statement returns the row count of each operation. The server locks the two rows in the order in which their counts
+are selected. If `next_first` is True, the next delivery is locked first.
 """
 IS_OPEN = statement("SELECT state FROM mesh_deliveries WHERE receiver = :receiver AND message_id = :message_id")
 
 
-# When a delivery with an ordering key is removed, the next delivery with that key is promoted. Ordering keys are always
-# read from the rows, never taken from the caller.
+# When a delivery with an ordering key is removed, the next delivery with that key is unblocked. Ordering keys are
+# always read from the stored rows, never taken from the caller.
 
 REMOVED = "d.receiver, d.message_id, CASE WHEN d.state <> 'waiting' THEN d.key END, d.seq, d.token, d.expires_at"
 
 
 def _ack_any(*, several: bool) -> Statement:
     """Return the statement that removes leased deliveries, with or without an ordering key."""
-    # The ordering groups are locked first, so any transaction that was sending to them has committed before the next
-    # statement runs.
+    # Lock the ordering groups first. Any concurrent transaction that adds a delivery to one of these groups has then
+    # committed before the next statement runs.
     leases, condition = lease_rows(several=several), f"{is_of_lease(several=several)} AND {_IS_HELD}"
     lanes = f"""
         SELECT key FROM mesh_delivery_lanes WHERE receiver = :receiver
@@ -177,9 +179,9 @@ ACK_ANY = {several: _ack_any(several=several) for several in (False, True)}
 """Deletes the given leased deliveries, including deliveries that have an ordering key."""
 
 
-# The scan starts after the removed delivery, to skip the dead index entries before it. The next delivery is updated
-# even if it is not waiting. A transaction with an older snapshot then gets a serialization failure instead of leaving
-# an empty ordering group behind.
+# The index scan starts after the removed delivery, to skip the dead index entries before it. The UPDATE touches the
+# next delivery of the ordering group even if that delivery is not in the state `waiting`. A concurrent transaction with
+# an older snapshot then gets a serialization failure instead of leaving an empty ordering group behind.
 def _advance(*, several: bool) -> Statement:
     names = ["receiver", "key", "seq"] if several else ["key", "seq"]
     lane, following = ("lane.receiver", "following.receiver") if several else (":receiver", ":receiver")

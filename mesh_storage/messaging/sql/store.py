@@ -50,8 +50,8 @@ STORE_MANY = Statement(
     content="bytea[]",
     timestamp="bigint[]",
 )
-"""Stores messages and selects the number inserted, because Citus reports the number of selected rows as the row count
-of an INSERT ... SELECT."""
+"""Stores messages and returns the number of inserted rows as its result. The statement's row count cannot be used,
+because Citus reports the number of selected rows for an INSERT ... SELECT."""
 _SELECT = f"SELECT {MESSAGE_COLUMNS} FROM mesh_messages AS m"
 # Comparing against a stored message needs only a digest of the content, which can be as large as 256 MiB.
 _SELECT_DIGEST = _SELECT.replace("m.content", "sha256(m.content)")
@@ -65,11 +65,11 @@ IDS = MAPPED.selected.with_only_columns(_TABLE.c.id)
 """Selects only the ids of messages, for a `Listing`."""
 
 START = ("time", "id", "receiver")
-"""The parameters that give the position after which a listing starts. A NULL receiver skips all messages with that id.
-"""
+"""The names of the parameters that hold the sort key after which a listing starts. If `receiver` is NULL, all messages
+with the given id are skipped."""
 _ORDER = {False: ("timestamp", "id"), True: ("timestamp", "id", "to_node")}
 PLACE = {by_receiver: itemgetter(*map(MESSAGES.names.index, order)) for by_receiver, order in _ORDER.items()}
-"""Functions that return the sort key of a row, keyed by whether the sort key includes the receiver."""
+"""Functions that extract the sort key from a row. The dictionary key is True if the sort key includes the receiver."""
 
 
 class MessageListingStatements:
@@ -82,9 +82,9 @@ class MessageListingStatements:
             for by_receiver, order in _ORDER.items()
             for newest_first, behind in ((False, True), (True, True), (True, False))
         }
-        """The page statements, keyed by three flags: whether the sort key includes the receiver, whether the newest
-        messages come first, and whether there is a start position. An oldest-first listing always has a start position.
-        """
+        """The statements that fetch one page, in a dictionary keyed by three flags. The first flag adds the receiver to
+        the sort key. The second flag lists the newest messages first. The third flag starts the page after a given sort
+        key, and is always set when the oldest messages come first."""
         self.count = self._within("SELECT count(*) FROM mesh_messages", "(timestamp, id) > (:time, :id)")
 
     def _listing(self, order: tuple[str, ...], *, newest_first: bool, behind: bool) -> Statement:
@@ -131,13 +131,19 @@ def in_order(columns: dict[str, list[Any]]) -> dict[str, list[Any]]:
 
 
 def arrays(columns: dict[str, list[Any]]) -> dict[str, list[Any]]:
-    """Return the columns as array parameters. If all timestamps are None, send an empty array, which `unnest` pads."""
+    """Return the columns as array parameters.
+
+    If all timestamps are None, they are sent as an empty array, which `unnest` pads with NULLs.
+    """
     timestamps = columns["timestamp"]
     return columns | {"timestamp": []} if timestamps.count(None) == len(timestamps) else columns
 
 
 def is_same(stored: Message, values: dict[str, Any]) -> bool:
-    """Return whether a message from `SELECT_STORED` or `SELECT_MANY` has these values, ignoring a None timestamp."""
+    """Return whether a stored message has the given values. A timestamp of None in `values` is ignored.
+
+    `stored` must come from `SELECT_STORED` or `SELECT_MANY`.
+    """
     values = values | {"content": sha256(values["content"]).digest()}
     return all(
         getattr(stored, name) == value for name, value in values.items() if value is not None or name != "timestamp"
@@ -158,7 +164,7 @@ def traffic_of(
         "id": "",
         "last": validation.INT64_MAX if until is None else validation.integer("until", until) - 1,
     }
-    if parameters["last"] < validation.INT64_MIN:  # `until` is the smallest bigint, so use an empty range.
+    if parameters["last"] < validation.INT64_MIN:  # No timestamp is below the smallest bigint, so use an empty range.
         parameters |= {"time": validation.INT64_MAX, "last": validation.INT64_MIN}
     for name, node in (("to_node", to_node), ("from_node", from_node)):
         if node is not None:
