@@ -97,7 +97,7 @@ def print_report(network: Network, facts: Facts, failure: LinkFailure | None) ->
     pairs = cities * (cities - 1)
     each_pair = f"one from each city to each other city, {cities} x {cities - 1}"
     joined = f"one for the leader of term {facts.term} and one for each city that joined"
-    print("\nWhat the database holds at the end of the day:")
+    print("\nContents of the database at the end of the day:")
     print(f"  {explained(facts.nodes, 'node', 'nodes', cities, 'one for each city')}")
     print(
         f"  {explained(facts.reporting, 'node state', 'node states', cities, 'what each node reported last')};", end=" "
@@ -112,7 +112,7 @@ def print_report(network: Network, facts: Facts, failure: LinkFailure | None) ->
     reason = each_pair if facts.best_routes == pairs else "one from each city to each other city that it can reach"
     print(f"  {counted(facts.best_routes, 'best route', 'best routes')} in the routing table: {reason}")
 
-    print("\nWhat the database guarantees:")
+    print("\nGuarantees of the database:")
     right, wrong = ("admits" if ok else "refuses" for ok in (facts.right_key_admitted, facts.wrong_key_admitted))
     print(f"  the mesh {facts.mesh.name} {right} a node that shows the join key, and {wrong} one that guesses")
     remaining = facts.backlog.due + facts.backlog.leased + facts.backlog.dead

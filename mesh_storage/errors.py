@@ -136,7 +136,7 @@ class UnavailableError(MeshStorageError):
     """The database cannot be reached, or the connection to it was lost."""
 
     retryable = True
-    """Always True, because the database may be available again on a retry."""
+    """True, because the database may become available again. False if a retry cannot help, as with a full disk."""
 
 
 class SerializationError(MeshStorageError):
@@ -151,7 +151,7 @@ class StorageTimeoutError(MeshStorageError):
 
 
 class CompactedError(MeshStorageError):
-    """The changes after this cursor are no longer kept, or it belongs to another database; restart without a cursor."""
+    """The cursor is too old for the change log, or belongs to another database; restart without a cursor."""
 
 
 class SchemaMismatchError(MeshStorageError):

@@ -117,7 +117,7 @@ def main(seconds: float = 30) -> int:
         asyncio.run(play.run(seconds))
         wrong = wrong_tickets(play.tickets) + wrong_logs(play.databases.values())
     print(f"{len(play.tickets)} people drew a ticket, while servers were killed: {dict(play.killed)}")
-    print("\n".join(wrong) or "Each got a number of their own, in the order in which they asked, and the logs agree.")
+    print("\n".join(wrong) or "Every client got a unique number in request order, and the logs agree.")
     return int(bool(wrong))
 
 

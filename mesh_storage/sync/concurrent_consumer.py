@@ -22,10 +22,15 @@ from mesh_storage.sync.consumer import CLAIMING, Consumer
 from mesh_storage.sync.unit_of_work_context import LazyUnitOfWorkContext
 
 _SUSPECT_FROM = 3
-"""A delivery whose lease expired is a suspect from this attempt on, or on its last attempt. Suspects run one at a time.
+"""The attempt number from which a delivery with an expired lease is suspected of crashing its workers.
+
+A delivery with an expired lease is also suspected on its last attempt. Suspected deliveries are handled one at a time.
 """
 _BUSY_THRESHOLD, _CLAIM_DELAY_S = 20, 0.01
-"""With 20 or more deliveries in flight, wait 10 ms for more to finish, because a larger claim costs little extra."""
+"""With 20 or more deliveries in flight, the worker waits 10 ms before it claims again.
+
+More handlers finish during that delay, and claiming several deliveries costs little more than claiming one.
+"""
 
 
 class ConcurrentConsumer(Consumer):
@@ -93,7 +98,8 @@ class ConcurrentConsumer(Consumer):
         """Release the deliveries that have not started, and wait for the running handlers."""
         try:
             self._leased.difference_update(self._suspects)
-            # Expire the leases immediately, so that the next worker also treats these deliveries as suspects.
+            # Expire these leases immediately, so that the next worker also handles the suspected deliveries one at a
+            # time.
             with suppress(MeshStorageError):
                 if suspects := [*self._suspects]:
                     self._in_own_transaction(CLAIMING, lambda queue: queue.extend_held(suspects, timedelta(0)))

@@ -97,8 +97,8 @@ class Consumer:
                 self._sleep(self._outage.pause(error))
                 continue
             self._leased.update(claimed)
-            # For a batch, the first attempt is counted in a separate statement. If that statement fails, this worker
-            # still holds the claimed deliveries.
+            # When a batch is claimed, a separate statement increments the attempt count of its first delivery. If that
+            # statement fails, this worker still holds the leases of the whole batch.
             self._handle_sequentially(claimed, is_counted=self._options.batch == 1)
 
     def _wait_for_work(self) -> None:
@@ -126,7 +126,10 @@ class Consumer:
             return uow.messages.claim(options.receivers, lease=options.lease, max_attempts=options.max_attempts)
 
     def _handle_sequentially(self, claimed: list[Delivery], *, is_counted: bool) -> None:
-        """Handle deliveries sequentially. `is_counted` is True if the first delivery's attempt is already counted."""
+        """Handle deliveries sequentially.
+
+        `is_counted` is True if the attempt count of the first delivery has already been incremented.
+        """
         remaining, current = deque(claimed), None
         try:
             while remaining and not self._stopping:
@@ -145,7 +148,10 @@ class Consumer:
                     self._in_own_transaction(CLAIMING, lambda queue: queue.release_unstarted(remaining))
 
     def _handle_one(self, delivery: Delivery, following: Delivery | None, *, is_counted: bool) -> bool:
-        """Handle a delivery, and return whether its acknowledgment also counted the next delivery's attempt."""
+        """Handle and acknowledge one delivery.
+
+        Returns True if the acknowledgment also incremented the attempt count of the next delivery, `following`.
+        """
         conflicts: Retry | None = None
         while True:
             context, started, is_next_counted = self._context(_HANDLING, self._handler_context), False, False
@@ -155,7 +161,7 @@ class Consumer:
                 is_counted = True
                 with context as uow:
                     started, transaction = True, context.transaction
-                    # The entry is removed if the handler settles the delivery itself.
+                    # If the handler settles the delivery itself, the delivery is removed from `CURRENT_DELIVERY`.
                     CURRENT_DELIVERY[transaction] = delivery
                     check_done("handle", call_handler(self._handle, uow, delivery))
                     transaction.autocommit_next_statement()
@@ -184,14 +190,15 @@ class Consumer:
     def _fail(self, delivery: Delivery, error: Exception, *, lost: bool) -> None:
         """Requeue or dead-letter a delivery after a failed attempt."""
         if isinstance(error, ConflictError):
-            # The conflict came from the handler's writes or from a lost lease. Without the lease, the delivery cannot
-            # be requeued.
+            # A `ConflictError` means that either the handler's writes conflicted or the lease was lost. If the lease
+            # was lost, this worker cannot requeue the delivery.
             if self._retry_or_bury(delivery, error):
                 self._log(delivery, error)
             else:
                 self._log_lost(delivery, error)
-        # A connection lost without an SQLSTATE counts as an attempt, because the message may have crashed the backend.
-        # If the server reported why it closed the connection, the cause was something else, such as a restart.
+        # If the connection was lost without an SQLSTATE, the message may have crashed the backend, so the attempt
+        # counts toward `max_attempts`. If the server reported why it closed the connection (a restart, for example),
+        # the message was not the cause.
         elif isinstance(error, MeshStorageError) and is_transient(error) and not (lost and error.sqlstate is None):
             logger.debug("delivery failed", exc_info=error)
             self._count(error, "retried")
@@ -212,7 +219,8 @@ class Consumer:
             try:
                 self._settle(delivery, reason, requeue_delay)
             except ConflictError:
-                # An earlier commit with unknown outcome acknowledged the delivery, or another worker has claimed it.
+                # Either another worker has claimed the delivery, or the delivery was acknowledged by an earlier commit
+                # whose outcome was unknown.
                 return False
             except ClosedError:
                 break

@@ -113,7 +113,8 @@ class Lease:
                     last_error = ConflictError(message, actual=present.version, holder=present.value)
                     waiter.mark_valid(present.expires_at or MAX_TIME)
             except MeshStorageError as error:
-                # An unconfirmed commit can be retried too, because `_acquire` has already released that lease.
+                # A commit that the synchronous standby did not confirm is also safe to retry, because `_acquire` has
+                # released the lease again.
                 if not is_unavailable_or_timed_out(error):
                     raise
                 last_error = error
@@ -145,14 +146,16 @@ class Lease:
                 requested_at = now()
                 entry = uow.state.put(self._name, self._holder, if_version=0, ttl=self._ttl)
                 token = entry.version
-                # An INSERT allocates its version before it waits on the key, so an intervening holder may have had a
-                # larger version. An UPDATE allocates the version while the row is locked.
+                # Write the entry a second time to get a valid fencing token. An INSERT allocates its version before it
+                # waits for a conflicting row, so another holder may have received a larger version in the meantime. An
+                # UPDATE allocates the version while the row is locked.
                 entry = uow.state.put(self._name, self._holder, if_version=token, ttl=self._ttl)
                 token = entry.version
             assert token is not None, "the entry was stored"
             self._hold(LeaseTerm(token, self._ttl.total_seconds(), requested_at))
         except BaseException:
-            # Releasing is safe even if the commit outcome is unknown, because no other holder can have this version.
+            # Releasing the lease is safe even if the commit outcome is unknown, because no other holder can have the
+            # same fencing token.
             if token is not None and self._renewal is None:
                 if self._term is not None:
                     self._term.end()
@@ -229,9 +232,10 @@ class Lease:
 
     @property
     def _request_timeout(self) -> float:
-        """The timeout of one request in seconds.
+        """The timeout of one database request for the lease, in seconds.
 
-        It leaves time to retry, and limits how long a stalled request locks the row.
+        The timeout is short enough to allow a retry, and limits how long a stalled request can keep the lease's row
+        locked.
         """
         return min(self._ttl.total_seconds() / 3, _MAX_ATTEMPT_S)
 

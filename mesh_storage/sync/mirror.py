@@ -27,8 +27,8 @@ class Mirror(Mirrored):
 
     A mirror of several tables maps each table's name in `aggregates` to such a mapping.
 
-    Any thread or task may read a mirror. Copy a mirror with `dict(mirror.items())`, which reads one snapshot. Given the
-    mirror itself, `dict()` looks up each key separately and can mix two snapshots.
+    Any thread or task may read a mirror. Copy a mirror with `dict(mirror.items())`, which reads one snapshot.
+    `dict(mirror)` looks up each key separately, so its result can mix two snapshots.
     """
 
     def __init__(self, watch: Watch, aggregates: Iterable[Watchable]) -> None:
@@ -36,18 +36,18 @@ class Mirror(Mirrored):
         self._names = tuple(dict.fromkeys(map(name_of, aggregates)))
         self._kinds = Snapshot({name: MirroredAggregate(self, name) for name in self._names if len(self._names) > 1})
         self._tables = Snapshot()
-        """The snapshot of each mirrored table, by name. It is empty until the initial load ends, and is replaced, never
-        mutated."""
+        """The current snapshot of each mirrored table, by name. The mapping is empty until the initial load ends.
+        Updates replace the mapping instead of mutating it."""
         self._entries: Mapping[Any, Any] = self._kinds
-        """The mapping used for lookups. It is constant for several tables, and replaced on each change for a single
-        table."""
+        """The mapping that lookups use. A mirror of one table replaces this mapping on every change, while a mirror of
+        several tables never replaces it."""
         self._outage = Outage()
         self._process = Process.current
         self._following: PeriodicTask | None = None
         self._has_ended = False
         self._next_change = self._last_awaited = threading.Event()
         self._awaited = WeakKeyDictionary[object, threading.Event]()
-        """For each thread or task that has waited, the event for the first change since that wait."""
+        """Maps each thread or task that has waited for a change to the event that signals the next change."""
 
     def snapshot(self) -> Snapshot:
         """Return an immutable snapshot of the current content, for several lookups that must be consistent."""
@@ -56,7 +56,7 @@ class Mirror(Mirrored):
         return self._tables if self._kinds else self._tables[self._names[0]]
 
     def __getitem__(self, key: Any) -> Any:
-        # Call `snapshot()` only if the mapping is empty, which may mean that it is not loaded yet.
+        # An empty mapping may mean that the mirror is not loaded yet, in which case `snapshot()` raises an error.
         return (self._entries or self.snapshot())[key]
 
     @property

@@ -352,9 +352,9 @@ class MeshStorage:
         transaction does not delay the changes of other transactions.
 
         Without `after`, the first batch contains all current entries. A batch of more than 1,000 changes is split into
-        parts. All parts except the last have `more=True` and carry the previous batch's cursor. If nothing changes, an
-        empty batch delivers a new cursor every 5 minutes. If the server is unavailable, the watch retries until it is
-        back.
+        parts. Every part except the last has `more=True`, and its cursor still points to the start of the batch. If
+        nothing changes, an empty batch delivers a new cursor every 5 minutes. If the server is unavailable, the watch
+        retries until it is back.
 
         Args:
             aggregates: One or more of `meshes`, `nodes`, `routes`, `state`, `runtime_config`, `routing_table` and
@@ -380,10 +380,10 @@ class MeshStorage:
     def mirror(self, *aggregates: Watchable, prefix: str = "", poll: Duration = 0.25) -> Mirror:
         """Return an in-memory copy of the given tables that stays up to date for the duration of a `with` block.
 
-        The mirror maps keys to objects. With several tables, it maps each name to such a mapping. Entering the block
-        loads all rows. A watch then keeps the mirror current, and retries after outages and other errors. Each call and
-        each iteration sees one consistent snapshot. Use `snapshot()` to keep the same snapshot across several calls. Do
-        not modify the mirrored objects.
+        The mirror maps keys to objects. A mirror of several tables maps each table name to that table's mapping.
+        Entering the block loads all rows. A watch then keeps the mirror current, and retries after outages and other
+        errors. Each call and each iteration sees one consistent snapshot. Use `snapshot()` to keep the same snapshot
+        across several calls. Do not modify the mirrored objects.
 
         Args:
             aggregates: One or more names or models that `watch` accepts, such as `routing_table`.
@@ -454,8 +454,8 @@ class MeshStorage:
         consumer gracefully, like `stop`. A second cancellation also cancels `handle`.
 
         Args:
-            receiver: One receiver name, or up to 10,000 names. While nothing is due, many receivers cost little more
-                than one.
+            receiver: One receiver name, or up to 10,000 names. While no delivery is due, polling many receivers costs
+                little more than polling one receiver.
             handle: The function that processes a delivery. If it settles the delivery itself, for example with
                 `uow.messages.bury`, the delivery is not acknowledged automatically.
             batch: The number of deliveries to claim at a time, at most 10,000. They are handled sequentially.
@@ -465,9 +465,9 @@ class MeshStorage:
             stop: An `Event` that stops the consumer after the current delivery. The rest of a claimed batch is
                 requeued.
             concurrency: The number of deliveries to handle concurrently, at most 10,000, each in its own task or
-                thread. Deliveries with the same receiver and key never run concurrently. If this is greater than 1,
-                `batch` is ignored, enough deliveries are claimed to reach this limit, and each unit of work acquires
-                its connection on first use.
+                thread. Deliveries with the same receiver and key never run concurrently. If `concurrency` is greater
+                than 1, `batch` is ignored and the consumer claims enough deliveries to reach the limit. Each unit of
+                work then acquires its connection on first use.
 
         Raises:
             InvalidInputError: An argument is invalid, or `handle` has the wrong signature or is a generator function.

@@ -35,7 +35,10 @@ class Waiter:
 
     @property
     def next_delay(self) -> float:
-        """Seconds until the next poll. Counted from the shared poll, so witers with equal intervals wake together."""
+        """Seconds until the next poll.
+
+        The delay starts at the last shared poll, so witers with equal intervals wake together.
+        """
         return max(0.0, self._result.polled_at + self._interval - clock.now())
 
     def should_query(self) -> bool:
@@ -56,7 +59,10 @@ class Waiter:
         return False
 
     def mark_valid(self, until: datetime | None = MAX_TIME) -> None:
-        """Record that the caller's result is valid until the server time `until` or the next commit (None: unknown)."""
+        """Record that the caller's last result is valid until the next commit, or until the server time `until`.
+
+        Pass None if it is unknown how long the result is valid.
+        """
         self._valid_until = until
 
 

@@ -21,7 +21,8 @@ from mesh_storage.util.durations import Duration, check_seconds
 
 _MAX_POLL_S = 60.0
 _BOOKMARK_S = 300.0
-"""After this many idle seconds, an empty batch delivers a new cursor before the old cursor is compacted."""
+"""Seconds without changes after which the watch yields an empty batch with a new cursor. The new cursor keeps an idle
+watcher from falling behind the retention period of the change log."""
 _CLOSE_CHECK_S = 0.25
 
 _POLLING = TransactionOptions(read_only=True, overflow=True)
@@ -110,7 +111,7 @@ class Watch:
         """Write the changed rows to the spool, and return the query that decodes them and the new cursor."""
         with self._pool.acquire(_POLLING) as transaction:
             query, now, rows = self._reader.read(transaction, self.cursor, LARGEST_WHOLE + 1)
-        # A large batch is also read in full, so that no snapshot stays open while the caller processes it.
+        # A large batch is spooled completely, so that no snapshot stays open while the caller processes the batch.
         if rows is None:
             with self._pool.acquire(_READING) as transaction:
                 return self._reader.read_into(spool, transaction, self.cursor)

@@ -403,7 +403,7 @@ def test_psql_command_connects_to_configured_database(
 
 
 def test_verify_log_command_reports_gap_and_its_raft_group(url: str, admin: Raw, call: Call) -> None:
-    assert call("verify-log") == (0, "sound: 1 log\n", "")
+    assert call("verify-log") == (0, "no problems found in 1 Raft log\n", "")
     with MeshStorage.open(url) as storage, storage.begin() as uow:
         for name in ("", "shard"):
             uow.consensus_log.group(name).append_entries(1, 0, 0, [(1, index, b"") for index in (1, 2, 3)])

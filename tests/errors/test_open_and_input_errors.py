@@ -127,7 +127,7 @@ WHOSE: dict[str, tuple[Any, str]] = {
         lambda uow: uow.consensus_log.append_many([(1, 1, {}), (1, 2, {1}), (1, 3, {})]),
         r"LogEntry.entry .*\(2\)",
     ),
-    "a key": (lambda uow: uow.state.get_many(["a", "", "b"]), "StateEntry.key .*number 2"),
+    "a key": (lambda uow: uow.state.get_many(["a", "", "b"]), "StateEntry.key .*item 2"),
 }
 
 

@@ -46,9 +46,7 @@ def test_raft_example_issues_unique_ticket_numbers_while_servers_are_killed() ->
     drawn, *killed = (int(number) for number in re.findall(r"\d+", ran.stdout))
     assert drawn > 10
     assert sum(killed) > 0
-    assert ran.stdout.endswith(
-        "\nEach got a number of their own, in the order in which they asked, and the logs agree.\n"
-    )
+    assert ran.stdout.endswith("\nEvery client got a unique number in request order, and the logs agree.\n")
 
 
 @pytest.mark.parametrize(

@@ -101,7 +101,7 @@ def test_fenced_commit_fails_and_reports_new_holder_after_lease_takeover(
     storage: MeshStorage, raw: Raw, way: Callable[..., None]
 ) -> None:
     with storage.lease("leader", b"a", ttl=HOUR) as lease:
-        with pytest.raises(ConflictError, match="lease 'leader' is held by another holder") as error:
+        with pytest.raises(ConflictError, match="the lease 'leader' now has another holder") as error:
             way(storage, lease, lambda: put(raw, "leader", b"usurper"))
         assert (error.value.holder, error.value.retryable, error.value.committed) == (b"usurper", False, "no")
         assert (error.value.actual or 0) > lease.token

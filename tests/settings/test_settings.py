@@ -123,7 +123,9 @@ REFUSED: dict[str, list[dict[str, Any]]] = {
     "'url': not a valid PostgreSQL URL; libpq does not know one of its parameters": [
         {"url": f"postgresql://{SERVER}?password=a&{CANARY}=b"}
     ],
-    "'url': not a valid PostgreSQL URL; is password meant": [{"url": f"postgresql://{SERVER}?passwort={CANARY}"}],
+    "'url': not a valid PostgreSQL URL; it has an unknown parameter; did you mean password?": [
+        {"url": f"postgresql://{SERVER}?passwort={CANARY}"}
+    ],
     "'url': not a valid PostgreSQL URL": [{"url": "postgresql:db"}],
     "'url': it must start with": [{"url": f"mysql://me:{CANARY}@db/mesh"}, {"url": "db/mesh"}, {"url": ""}],
     "'url': the path": [{"url": "embedded:/a\0b"}, {"url": "embedded:~no_such_user/mesh"}],

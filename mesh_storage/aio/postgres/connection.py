@@ -116,6 +116,8 @@ class AsyncServerConnection(AsyncDeadlineConnection):
     async def run(self, statement: Statement, parameters: Parameters | None, before: Sequence[bytes]) -> list[Row]:
         """Execute the `before` commands and the statement in one round trip, and return the statement's rows.
 
+        If the engine has event listeners, the `before` commands take a separate round trip.
+
         Raises:
             psycopg.Error: The server rejected the statement, or the connection was lost.
         """

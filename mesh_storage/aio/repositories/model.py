@@ -146,8 +146,9 @@ class AsyncModelRepository(Generic[M]):
         )
 
     async def get_many(self, keys: Iterable[Any], *, load: Load = ()) -> dict[Any, M]:
-        """Return a dict of the objects with these primary keys, in the order of `keys`, using one statement.
+        """Return a dict of the objects with these primary keys, in the order of `keys`.
 
+        The call takes one statement, plus one for each relationship in `load`.
         Pass a composite key as a tuple. Keys that do not exist are omitted.
         """
         model, given = self._model, validation.many("keys", keys)
@@ -184,8 +185,9 @@ class AsyncModelRepository(Generic[M]):
         limit: int | None = None,
         for_update: ForUpdate = False,
     ) -> builtins.list[M]:
-        """Return all objects that match the criteria, using one statement.
+        """Return all objects that match the criteria.
 
+        The call takes one statement, plus one for each relationship in `load`.
         For large results, `stream` uses less memory.
 
         Args:

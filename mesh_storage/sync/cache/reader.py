@@ -38,7 +38,7 @@ _RETRY_DELAY_S = 1.0
 
 # The poll has a short timeout because cached reads wait for it.
 _REFRESHING = TransactionOptions(read_only=True, timeout=1.0, overflow=True)
-# With REPEATABLE READ, the recorded snapshot position and the cached rows come from the same snapshot.
+# REPEATABLE READ makes the cached rows match the database snapshot that is recorded with them.
 _FILLING = TransactionOptions(read_only=True, isolation="repeatable read")
 _READING = TransactionOptions(read_only=True)
 
@@ -103,8 +103,8 @@ class Reader:
         if entry is None:
             return None
         number, text = entry
-        # Another process may have stored the entry from a newer snapshot, so fetch the changes up to that snapshot
-        # first.
+        # Another process may have cached this entry from a newer database snapshot. Fetch the changes up to that
+        # snapshot before validating the entry.
         self._refresh(self._max_age, number)
         if not self._changes.is_still_true(read, SnapshotPosition(history, number)):
             return None
@@ -145,9 +145,11 @@ class Reader:
         return self._poll
 
     def _refresh(self, within: float, number: int = 0) -> None:
-        """Poll for changes, unless the last poll is at most `within` seconds old and reached snapshot `number`.
+        """Poll the database for changes, unless the last poll is recent enough.
 
-        Connection errors and timeouts are not raised here. A read that needs the database gets its own error.
+        A poll is recent enough if it is at most `within` seconds old and has seen the snapshot numbered `number`. This
+        method does not raise connection errors or timeouts. If the cached read then has to query the database, that
+        query reports the error.
         """
         if self._is_fresh(within, number):
             return
@@ -174,7 +176,7 @@ class Reader:
         return self._changes.is_current(self._pool.last_commit, within) and self._changes.moment.number >= number
 
     def _fetch_changes(self, transaction: Transaction) -> SnapshotPosition:
-        """Query the changed keys in `transaction`, and return the position of its snapshot."""
+        """Query which keys have changed, and return an identifier of the transaction's database snapshot."""
         history, snapshot = self._changes.since
         commit, polled_at = self._pool.last_commit, now()
         rows = transaction.fetch_all(CHANGED_KEYS, {"snapshot": snapshot})

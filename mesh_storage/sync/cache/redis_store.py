@@ -29,7 +29,7 @@ end
 
 
 class Entries:
-    """Stores strings in Redis, each with the number of the snapshot that it was read from."""
+    """Stores cache entries in Redis as strings. Each entry records the database snapshot that it was read from."""
 
     def __init__(self, url: str) -> None:
         self._url = url
@@ -81,10 +81,11 @@ class Entries:
 
     def _failed(self, client: Any, error: Exception) -> None:
         node, is_current = moved_to(error), client is self._client
-        # Follow the redirect, or fall back to the node in the URL, which knows the new owner of the slot.
+        # Follow a Redis Cluster redirect. After any other error, reconnect to the node in the URL, which knows where
+        # the hash slot has moved.
         if is_current and node != self._node:
             self._client, self._node = connect(self._url, node), node
-        # Each in-flight call that fails on a replaced client disconnects it, so no connection stays open.
+        # If the Redis client has been replaced, disconnect the old client so that its connections do not leak.
         if client is not self._client:
             with suppress(Exception):
                 client.connection_pool.disconnect()

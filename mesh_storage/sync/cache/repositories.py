@@ -67,7 +67,8 @@ class CachedRepository(Generic[M]):
 
     def _load(self, transaction: Transaction, read: CachedRead) -> list[M]:
         repository = self._repository(transaction)
-        if read.call == "all":  # Load whole entries, because their expiry times still apply while they are cached.
+        # Load whole entries rather than only their values, because the cache needs their expiry times.
+        if read.call == "all":
             return list(repository.stream(*read.arguments, batch_size=MAX_ROWS))
         try:
             result: Any = getattr(repository, read.call)(*read.arguments)

@@ -25,7 +25,8 @@ from mesh_storage.util import clock
 
 logger = logging.getLogger("mesh_storage")
 
-# Includes the server's start time: after a failover or a physical restore, the snapshot could be equal by chance.
+# The poll also reads the server's start time, because the snapshot could be equal by chance after a failover or a
+# physical restore.
 _POLL = Statement("SELECT concat(pg_current_snapshot(), ' ', pg_postmaster_start_time()), clock_timestamp()")
 _POLL_OPTIONS = TransactionOptions(read_only=True, overflow=True, timeout=1.0)
 _LOCK_TIMEOUT_S = 0.1

@@ -40,7 +40,10 @@ _BAD, _ROWS, _DONE = ConnStatus.BAD.value, ExecStatus.TUPLES_OK.value, ExecStatu
 _MAX_LIFETIME_S = 1800
 """Connections are replaced at this age, so that a failover or an address change is eventually noticed."""
 _NAME = f"mesh_storage_{token_hex(4)}".encode()
-"""A random prefix for prepared statement names, so that clients behind an undeclared pooler do not share names."""
+"""A random prefix for prepared statement names.
+
+The prefix avoids name collisions between clients behind a pooler that the settings do not declare.
+"""
 _numbers = count(1)
 
 # These are the steps of DISCARD ALL (see the PostgreSQL manual), except that prepared statements are kept.
@@ -69,7 +72,7 @@ class ServerConnection(DeadlineConnection):
         self.limits: Row | None = None
         """The session's transaction timeouts, or None until a unit of work with a timeout has queried them."""
         self.failed_on_reuse: psycopg.Error | None = None
-        """The latest error of a statement that had been prepared successfully in an earlier call."""
+        """The most recent error that occurred when an existing prepared statement was reused."""
         self._statements: dict[Statement, Prepared] = {}
         self._run_by_cursor = WeakSet[Statement]()
         """The statements that have succeeded on a cursor, which psycopg may have prepared."""
@@ -78,7 +81,8 @@ class ServerConnection(DeadlineConnection):
         self._named = 0
         """The number of named prepared statements on the server."""
         self._conventions: tuple[bytes | None, ...] = ()
-        """The client encoding and time zone for which the adapters of the prepared statements were built."""
+        """The client encoding and time zone that were in effect when the prepared statements' type adapters were built.
+        """
 
     def take_over(self, wrapper: sqlalchemy.Connection, response_timeout: float | None) -> None:
         """Finish setting up a connection created by the engine, after `connect` listeners have added their adapters."""
@@ -96,9 +100,10 @@ class ServerConnection(DeadlineConnection):
         self._follow_conventions()
 
     def is_usable(self, lost_at: float) -> bool:
-        """Return whether the connection is open, not too old and newer than `lost_at`, without a round trip.
+        """Return whether the connection is open, is not too old, and was opened after the time `lost_at`.
 
-        The server sends nothing on an idle connection, so a readable socket means a fatal error or end of file.
+        The check needs no round trip. The server sends nothing on an idle connection, so a readable socket means a
+        fatal error or end of file.
         """
         born = self.born
         return (
@@ -112,6 +117,8 @@ class ServerConnection(DeadlineConnection):
 
     def run(self, statement: Statement, parameters: Parameters | None, before: Sequence[bytes]) -> list[Row]:
         """Execute the `before` commands and the statement in one round trip, and return the statement's rows.
+
+        If the engine has event listeners, the `before` commands take a separate round trip.
 
         Raises:
             psycopg.Error: The server rejected the statement, or the connection was lost.
@@ -227,7 +234,7 @@ class ServerConnection(DeadlineConnection):
         if not self.sqlalchemy.closed:
             call_sqlalchemy(self.sqlalchemy.invalidate)
             if not self.sqlalchemy.in_transaction():
-                # Otherwise SQLAlchemy would reconnect for any code that kept a reference to the connection.
+                # Close the SQLAlchemy connection too, or it would reconnect if other code still uses it.
                 call_sqlalchemy(self.sqlalchemy.close)
 
     def forget_prepared(self) -> None:
@@ -268,7 +275,7 @@ class ServerConnection(DeadlineConnection):
         pgconn.enter_pipeline_mode()
         try:
             if is_new:
-                # This goes first, because the server skips the rest of the pipeline after an error.
+                # Close outdated statements first, because the server skips the rest of the pipeline after an error.
                 self._close_outdated()
             for sql in before:
                 pgconn.send_query_params(sql, None)
@@ -280,7 +287,7 @@ class ServerConnection(DeadlineConnection):
             result, is_last = wait(pipeline_result(pgconn))
         finally:
             if is_new and name:
-                if is_last:  # All pipeline steps before the execution succeeded.
+                if is_last:  # The statement was prepared, because every pipeline step before its execution succeeded.
                     prepared.names[types] = name
                 elif is_last is None:  # After an interrupt, the server may or may not have prepared the statement.
                     self._outdated.append(name)

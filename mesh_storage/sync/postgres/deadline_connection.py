@@ -72,7 +72,8 @@ class DeadlineConnection(psycopg.Connection[Row]):
     session_writes = 0
     """The number of statements executed through cursors that wrote at least one row."""
     _cleaning_up = False
-    """True during cleanup, when an expired deadline closes the connection instead of cancelling the statement."""
+    """True while cleanup is in progress. If the deadline expires during cleanup, the connection is closed instead of
+    the statement being cancelled."""
 
     def __init__(self, *args: Any) -> None:
         super().__init__(*args)
@@ -129,8 +130,8 @@ class DeadlineConnection(psycopg.Connection[Row]):
     def answer(self) -> PGresult:
         """Return the last result of the statement that was sent. Raises the same errors as `wait`.
 
-        Most results arrive quickly, so the sync API first polls the socket directly. psycopg's generators account for a
-        sixth of the cost of a read.
+        Most results arrive quickly, so the sync API first polls the socket directly. Direct polling avoids psycopg's
+        generators, which account for a sixth of the cost of a read.
         """
         pgconn = self.pgconn
         results: list[PGresult] = []
@@ -214,7 +215,10 @@ class DeadlineConnection(psycopg.Connection[Row]):
             self.wait_for_response(self._execute(sql))
 
     def forget_prepared(self) -> None:
-        """Handle deallocated or outdated prepared statements. psycopg manages the statements of its cursors itself."""
+        """A hook that is called when the connection's prepared statements have been deallocated or are outdated.
+
+        The base class does nothing, because psycopg manages the statements that its cursors prepare.
+        """
 
     def _execute(self, sql: bytes) -> PQGen[None]:
         self.pgconn.send_query(sql)
@@ -317,5 +321,8 @@ class SessionCursor(psycopg.Cursor[Row]):
 
 
 def _may_set_search_path(query: str, parameters: Any) -> bool:
-    """Return whether a lowercased statement may set `search_path`. A false positive only disables preparing."""
+    """Return whether a lowercased SQL statement may set `search_path`.
+
+    A false positive is harmless, because it only disables the use of prepared statements.
+    """
     return "search_path" in query or "schema '" in query or ("set_config" in query and "search_path" in str(parameters))

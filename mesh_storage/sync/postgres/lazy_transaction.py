@@ -25,7 +25,7 @@ T = TypeVar("T")
 
 
 class _IdleConnection:
-    """A stub that reports the state of an idle connection to code that inspects it without running a statement."""
+    """A placeholder that looks like an idle connection until a real connection is acquired."""
 
     pgconn = SimpleNamespace(transaction_status=IDLE)
     is_distributed = is_shared = cancelled = aborted_by = silent = is_overdue = None
@@ -53,7 +53,7 @@ class LazyTransaction(Transaction):
             # Fail the transaction, so that the delivery is not acknowledged if the handler catches this error.
             except MeshStorageError as error:
                 raise self.fail(error) from error.__cause__
-            if self.closed:  # The handler has returned while another task or thread was still making this call.
+            if self.closed:  # The handler returned while another task or thread was still acquiring the connection.
                 self.pool.release(lent)
                 raise self._unusable_error()
             self.connection, self.options, self.lent_at = lent.connection, lent.options, lent.lent_at
@@ -80,7 +80,10 @@ class LazyTransaction(Transaction):
         return super().fetch_all(statement, parameters)
 
     def abandon(self) -> None:
-        """Close the transaction if it never acquired a connection, because the pool has nothing to release."""
+        """Close the transaction if it never acquired a connection.
+
+        In that case, there is nothing to return to the pool.
+        """
         if self.connected_at is None:
             self.closed = True
             if self.session is not None:

@@ -56,7 +56,8 @@ class Pool:
         """The telemetry observer that users of the pool report to, or None if telemetry is disabled."""
         self.pooler = None if server.local_parameters is None else Pooler.of(settings, server.local_parameters)
         self.last_commit = object()
-        """A marker for caches that is replaced after each commit to versioned rows. A counter would need a lock."""
+        """An object that is replaced after each commit that changes versioned rows, so that caches can detect the
+        commit. A counter is not used because it would need a lock."""
         self._waiting: AbstractContextManager[object] = nullcontext() if observer is None else observer.waiting
         self._timeout = settings.pool_timeout
         self._response_timeout = response_timeout(settings, server)
@@ -105,8 +106,9 @@ class Pool:
                 check_open(closed=True)
             connection = self._idle_connection() if has_slot else None
             if connection is None:
-                # Connect in the background. If the caller were interrupted, a half-open connection would leak, and a
-                # signal handler could deadlock on the lock that SQLAlchemy holds during an engine's first connection.
+                # Connect in the background, where the connection attempt cannot be interrupted. An interrupted attempt
+                # would leak a half-open connection. A signal handler could also deadlock on the lock that SQLAlchemy
+                # holds during an engine's first connection.
                 connecting = start(self._semaphore, self._connect, until or deadline)
                 connection = shielded_result(connecting)
             transaction = Transaction(self, connection, options, deadline)
@@ -162,7 +164,8 @@ class Pool:
         self._idle = deque[ServerConnection]()
         self._lent = set[ServerConnection]()
         self._semaphore = FairSemaphore(self.size)
-        """The semaphore also owns the pool's background work, so a forked child does not wait for the parent's work."""
+        """The semaphore is also registered as the owner of the pool's background tasks. A forked child creates a new
+        semaphore, so it does not wait for the parent's tasks."""
         self.commit_poller = CommitPoller()
         self._loop: object = None
 
@@ -214,7 +217,8 @@ class Pool:
     def _give_up(self, connection: ServerConnection | None, connecting: Any, has_slot: bool) -> None:  # noqa: FBT001
         """Wait for an abandoned connection attempt to finish, discard the connection, and then free its pool slot."""
         try:
-            with suppress(Exception):  # Any caller that was still waiting has already raised this error.
+            # Ignore the connection error, because any caller that was still waiting has already received it.
+            with suppress(Exception):
                 connection = connection if connecting is None else shielded_result(connecting)
             if connection is not None:
                 connection.discard()

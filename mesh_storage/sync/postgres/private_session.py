@@ -35,9 +35,14 @@ Ts = TypeVarTuple("Ts")
 T = TypeVar("T")
 
 _END_EVENTS = ("before_commit", "after_commit", "after_rollback", "after_soft_rollback")
-"""A private session never commits, so listeners that a call registers for these events are copied to `uow.session`."""
+"""The session events that fire at the end of a transaction.
+
+A private session never commits, so its listeners for these events are copied to `uow.session`.
+"""
 ALL_ROWS: Parameters = {IDENTITIES: None}
-"""The default for `rows`, which selects the objects in `uow.session` whose JSON is compared and flushed before a call.
+"""The default value of the `rows` argument.
+
+Before a repository call, `rows` selects the objects in `uow.session` to check for in-place JSON changes and flush.
 """
 NO_ROWS: Parameters = {IDENTITIES: ()}
 
@@ -48,7 +53,7 @@ class StaleRowError(Exception):
     def __init__(self, *, has_written: bool) -> None:
         super().__init__()
         self.has_written = has_written
-        """Whether the call had already written something else, such as a listener's audit row."""
+        """Whether the repository call had already written another row, such as an audit row added by a listener."""
 
 
 class _NoTransaction:
@@ -103,7 +108,7 @@ def read_in_session(
 ) -> T:
     """Call a function that reads a model's rows with a private session."""
     _flush_shared_session(transaction, model.read_footprint, rows)
-    # Like the fast path, leave no transaction open between the calls of a read-only unit of work.
+    # A read-only unit of work leaves no transaction open between calls, whether or not the calls use a session.
     ends = not transaction.needs_begin and transaction.session is None and transaction.is_idle()
     try:
         result = _run(transaction, model.read_footprint, lambda session: work(session, *args))
@@ -125,15 +130,16 @@ def change_in_session(
     *,
     rows: Parameters | None = ALL_ROWS,
 ) -> T:
-    """Call a function that changes a model's rows with a private session, and update the copies in `uow.session`.
+    """Call a function that changes a model's rows in a private session, then refresh those rows in `uow.session`.
 
-    If the server rejects a value, `sent` is used to find the attribute to name in the error. With `rows=None`,
-    `uow.session` is not flushed first.
+    If the server rejects a value, the offending attribute is looked up in `sent` and named in the error. With
+    `rows=None`, `uow.session` is not flushed first.
     """
     transaction.options.check_writable()
     transaction.require_transaction()
     if any(transaction.pool.sessions.by_call[WRITES]):
-        # The commit of `uow.session` calls the listeners that process the data that a flush stored in `info`.
+        # A flush may store data in `session.info` for commit listeners. Create `uow.session`, so that its commit calls
+        # those listeners.
         session_of(transaction)
     if rows is not None:
         _flush_shared_session(transaction, model.write_footprint, rows)
@@ -164,7 +170,7 @@ def write_in_session(
     rows: Parameters = ALL_ROWS,
     are_added: bool = False,
 ) -> None:
-    """Call a function that writes the caller's objects. A failure or a later rollback restores the objects.
+    """Call a function that writes the caller's objects. Their state is restored after a failure or a rollback.
 
     If `are_added` is true, the objects keep their Python-side defaults after a rollback.
 

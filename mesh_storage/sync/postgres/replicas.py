@@ -34,7 +34,8 @@ logger = logging.getLogger("mesh_storage")
 _INITIAL_DELAY_S = 0.001
 _MAX_DELAY_S = 0.025
 _STATUS_QUERY_S = 0.01
-"""The usual maximum duration of a status query. With less time left, no query is started, as it would be cancelled."""
+"""The time in seconds within which a replica status query normally finishes. If less time remains, the query is
+skipped, because it would be cancelled anyway."""
 
 
 class Replica:
@@ -57,7 +58,10 @@ class Replica:
             return error
 
     def poll(self, transaction: Transaction, needed: int, until: float) -> ServerState:
-        """Query the replica's state. The timeline is included only if the cached timeline is stale or too old."""
+        """Query the replica's state.
+
+        The WAL timeline is queried only if the cached value is outdated or has expired.
+        """
         known = transaction.connection.state
         if known is None or known.position.timeline < needed or now() - known.at >= FRESH_S:
             state = transaction.server_state(until)
@@ -89,7 +93,10 @@ class Replicas:
             each.pool.close()
 
     def candidates(self) -> list[Replica]:
-        """Return the replicas to try, non-busy ones first. Unless their order is fixed, start at a random replica."""
+        """Return the replicas in the order in which to try them, with busy replicas last.
+
+        Unless the replica order is fixed, the list starts at a random replica.
+        """
         replicas = [each for each in self.all if not each.backoff.is_backing_off]
         if len(replicas) > 1:
             if not self._in_order:
@@ -201,7 +208,10 @@ class ReplicaReader:
             pause = min(_MAX_DELAY_S, pause * 1.5)
 
     def _is_of_another_cluster(self, end: float) -> bool:
-        """Return whether `after` comes from a different cluster than the primary, which may have been replaced."""
+        """Return whether the WAL position `after` belongs to a different PostgreSQL cluster than the current primary.
+
+        The primary is checked again before True is returned, because the primary may have been replaced.
+        """
         if not self._wanted.is_of_another_cluster(self._replicas.positions):
             return False
         self._replicas.locate_primary(FRESH_S, _share(end, 2))
@@ -239,9 +249,9 @@ class ReplicaReader:
         return reason or transaction
 
     def _fail(self, replica: Replica, begun: float, end: float) -> None:
-        """Back off from a replica.
+        """Stop using a replica for a while after a failure.
 
-        If it only missed a short timeout, this affects only callers with no longer timeout.
+        If the replica only missed a caller's short timeout, callers with a longer timeout may still use the replica.
         """
         current_time = now()
         if current_time < end or self._limit == self._replicas.timeout:
@@ -250,9 +260,9 @@ class ReplicaReader:
             replica.backoff.silent.note(self._limit)
 
     def _reason_against(self, replica: Replica, transaction: Transaction, end: float) -> Reason | None:
-        """Return why a replica is unsuitable, or None.
+        """Return the reason why a replica cannot serve the read, or None if it can.
 
-        The replica is queried unless its cached state already qualifies.
+        The replica is not queried if its cached state already meets the requirements.
         """
         wanted, positions = self._wanted, self._replicas.positions
         known = transaction.connection.state
@@ -285,7 +295,7 @@ class ReplicaReader:
         if failed.is_lost:
             replica.backoff.fail(0.0)
         self._replicas.fall_back("failed")
-        # After the exchange, leaving this block releases the replica connection.
+        # `exchange` swaps the two connections, so leaving this block releases the replica connection.
         with self._from_primary() as other:
             if failed.fall_back is None:  # The unit of work has ended in the meantime.
                 return False
@@ -295,7 +305,7 @@ class ReplicaReader:
     def _from_primary(self) -> Transaction:
         """Acquire a connection to the primary.
 
-        Reconnect once if the server is a standby or lacks the required position.
+        Reconnect once if the server is a standby or has not reached the required WAL position.
         """
         transaction = self._from_server() or self._from_server()
         if transaction is None:
@@ -313,7 +323,8 @@ class ReplicaReader:
                 connection.state = transaction.server_state()
             is_usable = wanted.can_serve(connection.state)
             if not is_usable:
-                transaction.is_lost = True  # This also discards the other connections that were opened before now.
+                # Marking the connection as lost also discards the pool's other existing connections.
+                transaction.is_lost = True
                 connection.discard()
         finally:
             if not is_usable:

@@ -19,8 +19,8 @@ def savepoint(transaction: Transaction) -> Generator[None, None, None]:
     """Run the block in a savepoint. If the block raises, only its changes are rolled back."""
     transaction.options.check_writable()
     outer = transaction.savepoints
-    # SQLAlchemy delays a session's SAVEPOINT until the session first needs the database. Send the savepoints of outer
-    # blocks now, or they would be nested inside this savepoint and released with it.
+    # SQLAlchemy does not send a session's SAVEPOINT until the session first needs the database. Force it to send the
+    # savepoints of enclosing blocks now. Otherwise they would be created inside the new savepoint and released with it.
     session = session_of(transaction) if outer else transaction.session
     if session is not None:
         transaction.in_session(session.flush)
@@ -37,7 +37,7 @@ def savepoint(transaction: Transaction) -> Generator[None, None, None]:
             transaction.in_session(transaction.session.flush)
             call_sqlalchemy(transaction.session.leave_savepoint, None)
     except BaseException as error:
-        transaction.savepoints[-1].undo()  # This must happen before SQLAlchemy expires the changed attributes.
+        transaction.savepoints[-1].undo()  # Restore the objects before SQLAlchemy expires their changed attributes.
         uninterrupted(transaction, _roll_back, transaction, name, error)
         raise
     transaction.savepoints = outer

@@ -13,9 +13,9 @@ class FairSemaphore:
     """A fair semaphore that grants slots in first-come first-served order.
 
     The standard library's semaphore lets the releasing thread reacquire a slot ahead of waiting threads. With more
-    threads than slots, some threads would starve until they time out. That semaphore also holds a lock, on which a
-    signal handler or finalizer would deadlock with the thread it interrupted. In this class, every step is an atomic
-    deque operation.
+    threads than slots, some threads would starve until they time out. The standard semaphore also uses a lock, so a
+    signal handler or finalizer could deadlock with the thread that it interrupted. In this class, every step is an
+    atomic deque operation.
     """
 
     def __init__(self, number: int) -> None:

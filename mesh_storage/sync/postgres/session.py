@@ -69,7 +69,7 @@ class JoinedSession(Session):
     is_exposed = False
     """Whether the caller has accessed the session, and so may have changed server session settings."""
     next_query: ORMExecuteState | None = None
-    """The statement that is about to be executed, and that the next autoflush precedes."""
+    """The ORM statement that is about to be executed and will trigger the next autoflush."""
     _compares_all_json = True
     _is_prepared = False
 
@@ -80,7 +80,8 @@ class JoinedSession(Session):
         self._followed: dict[int, SessionTransaction] = {}
         """The session's nested transaction for each savepoint of the unit of work, keyed by nesting depth."""
         self._splits: dict[SessionTransaction, tuple[UndoLog, UndoLog]] = {}
-        """For each savepoint that the caller created through the session, the undo logs before and after it."""
+        """Maps each savepoint that the caller opened through the session to two undo logs. The first log records the
+        writes before the savepoint, and the second records the writes after it."""
         self._following_rollback = False
         self._held = SessionTracker(self)
 
@@ -89,7 +90,7 @@ class JoinedSession(Session):
         return {name: vars(self)[name] for name in vars(self).keys() - _own_attributes()}
 
     def fallback_reasons(self, call: str) -> Iterator[str]:
-        """Yield the listeners and options of this session object that a repository's fast path would ignore."""
+        """Yield this session's listeners and options that prevent a repository from bypassing the session."""
         dispatch, connection = self.dispatch, self._joined.connection
         for name, calls in SESSION_EVENTS.items():
             if getattr(dispatch, name).listeners and call in calls:
@@ -109,7 +110,7 @@ class JoinedSession(Session):
         return started
 
     def enter_savepoint(self) -> None:
-        """Begin a nested transaction for a savepoint of the unit of work, so that object state can be restored."""
+        """Begin a nested session transaction for a new savepoint, so that a rollback can restore object state."""
         self._followed[len(self._joined.savepoints)] = super().begin(nested=True).__enter__()
 
     def leave_savepoint(self, error: BaseException | None) -> None:
@@ -134,7 +135,7 @@ class JoinedSession(Session):
 
     @contextmanager
     def _flushing_only(self, changed_json: Iterable[tuple[object, str]]) -> Generator[None]:
-        """Make flushes in this block write the given JSON changes, without scanning all objects for more changes."""
+        """During this block, flush only the given in-place JSON changes instead of checking every object."""
         for entity, name in changed_json:
             flag_modified(entity, name)
         compared_all, self._compares_all_json = self._compares_all_json, False
@@ -158,7 +159,7 @@ class JoinedSession(Session):
     def _read_again(self, written: list[Any]) -> None:
         writes = self._joined.writes
         for each in written:
-            # Undo steps run in reverse order, so this step runs last.
+            # A rollback runs the undo steps in reverse order, so the step that is registered first runs last.
             writes.before.append(partial(self._held.note, each))
             writes.note_change(each)
         self._held.read_again(written)
@@ -172,7 +173,8 @@ class JoinedSession(Session):
         """
         if self._joined.options.read_only and (self.new or self.deleted or any(map(self.is_modified, self.dirty))):
             self._joined.options.check_writable()
-        # A flush records each dirty object's JSON as stored, so dirty objects must always be compared first.
+        # Always check dirty objects for in-place JSON changes first, because the flush marks their JSON values as
+        # saved.
         for entity, name in self._held.sweep() if self._compares_all_json else self._held.changed_in_place(self.dirty):
             flag_modified(entity, name)
         self._written.update(map(inspect, chain(self.new, self.deleted)))
@@ -206,9 +208,10 @@ class JoinedSession(Session):
         call_back(self._joined.rollback())  # type: ignore[func-returns-value, unused-ignore]
 
     def note_rollback(self) -> None:
-        """Block the commit after SQLAlchemy has rolled everything back, as when a `session.begin()` block raises.
+        """Handle a rollback that SQLAlchemy performed, for example because a `session.begin()` block raised.
 
-        If SQLAlchemy rolled back only a savepoint, only the writes made since that savepoint are undone.
+        If the whole transaction was rolled back, the unit of work is marked as failed so that it cannot commit. If only
+        a savepoint was rolled back, only the writes made since that savepoint are undone.
         """
         savepoint, joined = self.get_nested_transaction(), self._joined
         if savepoint is not None and savepoint in self._splits:
@@ -257,7 +260,8 @@ class JoinedSession(Session):
         while (nested := self.get_nested_transaction()) is not None and nested.is_active:
             nested.commit()
         if self.dispatch.before_commit and not self._is_prepared:
-            # SQLAlchemy would call these listeners in `follow_commit`, when it is too late for them to write.
+            # Call the `before_commit` listeners now. SQLAlchemy would otherwise call them after the database commit,
+            # when they can no longer write.
             (self.get_transaction() or super().begin())._prepare_impl()  # noqa: SLF001 # pyright: ignore[reportPrivateUsage]
             self._is_prepared = True
 
@@ -291,7 +295,7 @@ class JoinedSession(Session):
 
 @cache
 def _own_attributes() -> set[str]:
-    """Return the names of the attributes that SQLAlchemy and the library set on a session, except for its options."""
+    """Return the attribute names that SQLAlchemy and the library set on a session, except `execution_options`."""
     session = JoinedSession(cast("Any", None))
     return {*vars(session), *dir(JoinedSession)} - {"execution_options"}
 
@@ -309,7 +313,7 @@ def _note_query(executed: ORMExecuteState) -> None:
 
 @event.listens_for(JoinedSession, "do_orm_execute")
 def _check_versions(executed: ORMExecuteState) -> None:
-    """Raise a clear error for a bulk UPDATE by primary key without versions, where SQLAlchemy would raise KeyError."""
+    """Raise a clear error if a bulk UPDATE by primary key omits the row versions. SQLAlchemy would raise `KeyError`."""
     mapper, statement, rows = executed.bind_mapper, executed.statement, executed.parameters
     if mapper is None or mapper.version_id_col is None or not isinstance(rows, list):
         return

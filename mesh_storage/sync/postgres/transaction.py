@@ -2,7 +2,7 @@
 # mesh_storage/aio/postgres/transaction.py
 """The transaction of a unit of work: statement execution, error translation, commit and rollback.
 
-Only the status of the connection records whether a transaction has begun. BEGIN is pipelined with the first statement,
+The connection's status is the only record of whether BEGIN has been sent. BEGIN is pipelined with the first statement,
 and again with the first statement after a commit.
 """
 
@@ -57,17 +57,18 @@ _NO_OP = nullcontext()
 
 
 class Transaction:
-    """One unit of work's use of a connection. Leaving a `with` block returns the connection to its pool.
+    """The database transaction of one unit of work. Leaving a `with` block returns the connection to its pool.
 
     After a failed statement, only a rollback is possible, as in PostgreSQL.
     """
 
     is_lost = False
-    """Whether the connection was lost. Connections of the same age or older may have been lost too."""
+    """Whether the connection was lost. If so, the pool's older connections may have been lost too."""
     lent_at = 0.0
     """The time at which the connection was acquired. It is set only when telemetry is enabled."""
     fall_back: Callable[[MeshStorageError], bool] | None = None
-    """On a replica, a callback that moves the transaction to the primary after an error and returns whether it did."""
+    """A callback that is set only on a replica. After an error, the callback tries to move the transaction to the
+    primary, and returns True on success."""
 
     def __init__(
         self, pool: Pool, connection: ServerConnection, options: TransactionOptions, deadline: float | None
@@ -85,7 +86,8 @@ class Transaction:
             or not (options.read_only or options.autocommit)
             or (options.isolation is not None and options.has_snapshot)
         )
-        """Whether statements need a BEGIN. Reads at READ COMMITTED do not, since each takes a new snapshot anyway."""
+        """Whether BEGIN must be sent. Reads at READ COMMITTED need no BEGIN, because each statement takes a new
+        snapshot anyway."""
         self._autocommit_prefix = (RELAX_ONE,) if options.autocommit and options.durability == "relaxed" else ()
         """The commands to send before a statement in autocommit mode."""
         self._changes_versions = False
@@ -230,13 +232,15 @@ class Transaction:
         )
         connection.failed_on_reuse = None
         if failure.sqlstate == IN_FAILED_TRANSACTION and connection.aborted_by is not None:
-            # The caller caught an earlier session error, and only that error shows whether a retry can succeed.
+            # The transaction was aborted by an earlier error that the caller caught. Report that original error,
+            # because it determines whether a retry can succeed.
             failure = failed_before(connection.aborted_by)
         if failure.sqlstate == NOT_SUPPORTED and connection.is_distributed is False:
-            # The database may have been distributed since this connection checked, so check again on the retry.
+            # The tables may have been distributed with Citus since this connection last checked, so check again on the
+            # retry.
             connection.is_distributed, failure.retryable = None, True
         self.failure = failure
-        if is_lost and not self.is_lost:  # A session error passes through here more than once.
+        if is_lost and not self.is_lost:  # This method can be called more than once for the same session error.
             logger.warning("connection lost", extra={"event": "connection_lost", "sqlstate": failure.sqlstate})
             self.is_lost = True
             connection.discard()
@@ -261,12 +265,11 @@ class Transaction:
     def discard(self) -> None:
         """Close the connection.
 
-        If another task or thread is using it, cancel that call and let it close the connection.
-
-        If the connection were closed during that call, another connection could reuse the socket's file descriptor.
+        If another task or thread is running a statement, cancel the statement and let that task or thread close the
+        connection. Closing the socket during a statement would let a new connection reuse its file descriptor.
         """
         self.closed = self._is_abandoned = True
-        if self._busy.acquire(False):  # The lock is never released.
+        if self._busy.acquire(False):  # The lock is deliberately never released.
             self.connection.discard()
         else:
             self.connection.cancel_statement()
@@ -288,7 +291,7 @@ class Transaction:
         return (self.savepoints[-1] if self.savepoints else self._writes).latest
 
     def apart(self, entities: Iterable[object]) -> AbstractContextManager[object]:
-        """Disable autoflush in the block if any of `entities` is in the session, because a repository will write it."""
+        """Disable autoflush in the block if the session contains any of the objects that are about to be written."""
         if self.session is None or not any(each in self.session for each in entities):
             return _NO_OP
         return self.session.no_autoflush
@@ -298,15 +301,18 @@ class Transaction:
         self.needs_begin = True
 
     def autocommit_next_statement(self) -> None:
-        """Run the next statement in autocommit mode if it is the first.
+        """Run the next statement in autocommit mode if the transaction has not begun yet.
 
-        The caller guarantees that it is also the last.
+        The caller guarantees that no further statement follows in this transaction.
         """
         if self.is_reusable():
             self.needs_begin = self.pool.pooler is not None
 
     def check_sees_present(self) -> None:
-        """Raise `InvalidInputError` if the transaction's snapshot could predate a lock that is about to be taken."""
+        """Raise `InvalidInputError` if the transaction may have taken its snapshot already.
+
+        Call this method before taking a lock, because an older snapshot would miss the previous lock holder's changes.
+        """
         self.options.check_writable()
         if self.options.has_snapshot and self.connection.pgconn.transaction_status != IDLE:
             raise InvalidInputError(
@@ -330,7 +336,7 @@ class Transaction:
         return connection.sqlalchemy
 
     def end_reading(self) -> None:
-        """End the transaction that `share` began for a single read. Call this through `perform`."""
+        """End a transaction that the `share` method began for a single read. Call this method through `perform`."""
         self.connection.begin = b""
         call_sqlalchemy(self.connection.sqlalchemy.commit)
 
@@ -423,7 +429,10 @@ class Transaction:
         raise not_committed(failure) from failure
 
     def _note_outcome(self, error: BaseException) -> None:
-        """Record the outcome of a failed COMMIT, and raise a more specific error if `error` does not describe it."""
+        """Record the outcome of a failed COMMIT.
+
+        If `error` does not describe that outcome, raise a more specific error.
+        """
         if self.failure is None:  # The COMMIT was never sent.
             return
         connection = self.connection

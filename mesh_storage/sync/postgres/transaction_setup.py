@@ -21,12 +21,14 @@ _LIMITS = b"""
     SELECT extract(epoch FROM current_setting('idle_in_transaction_session_timeout')::interval) * 1000,
         extract(epoch FROM current_setting('transaction_timeout', true)::interval) * 1000
 """
-"""Reads the session's transaction timeouts in milliseconds (0 means none). The second is NULL before PostgreSQL 17."""
+"""Reads the session's two transaction timeout settings in milliseconds, where 0 means no timeout. `transaction_timeout`
+is NULL before PostgreSQL 17."""
 _CALLER_GRACE_MS = 1000
 _MAX_TIMEOUT_MS = 2**31 - 1
-"""About 24 days, because PostgreSQL stores its timeouts as 32-bit milliseconds."""
+"""The largest timeout that PostgreSQL accepts, which is about 24 days (a 32-bit number of milliseconds)."""
 _MIN_WAIT_S = 2.0
-"""Minimum wait for a pooler's server connection. It equals libpq's minimum, since a busy host may respond slowly."""
+"""The minimum time in seconds to wait for a pooler to assign a server connection. The value equals libpq's minimum
+connect timeout, because a busy host may respond slowly."""
 
 
 class Pooler(NamedTuple):
@@ -58,7 +60,7 @@ def local_settings(connection: ServerConnection, pooler: Pooler | None) -> tuple
 
 
 def begin_through(pooler: Pooler, connection: ServerConnection, statements: tuple[bytes, ...]) -> None:
-    """Begin a transaction through a pooler. No server timeout applies yet while the pooler assigns a connection."""
+    """Begin a transaction through a pooler. Server-side timeouts do not cover the wait for a server connection."""
     usual, connection.response_timeout = connection.response_timeout, pooler.wait_s
     started = now()
     try:
@@ -87,7 +89,8 @@ def _limits(deadline: float, idle_ms: int, transaction_ms: int | None) -> tuple[
         return () if 0 < idle_ms <= limit else (b"SET LOCAL idle_in_transaction_session_timeout = %d" % limit,)
     if 0 < transaction_ms <= limit:
         return ()
-    # A `transaction_timeout` timer that started at BEGIN ignores a new value, so stop it first by setting 0.
+    # Changing `transaction_timeout` does not affect a timer that is already running, so stop the timer first by setting
+    # the timeout to 0.
     return (b"SET LOCAL transaction_timeout = 0",) * bool(transaction_ms) + (
         b"SET LOCAL transaction_timeout = %d" % limit,
     )

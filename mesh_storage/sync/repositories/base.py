@@ -32,8 +32,8 @@ class Paginator(Generic[T]):
     ) -> None:
         """Initialize the paginator with functions that fetch rows, load items and extract a row's sort key.
 
-        The sort key defaults to the first column. `shapes` lists the accepted sort key types, including those of older
-        cursors.
+        The sort key defaults to the first column. `shapes` lists the column types that a cursor's sort key may have,
+        including the types in older cursor formats.
         """
         self._fetch = fetch
         self._load = load
@@ -83,9 +83,10 @@ class Repository(Generic[M]):
         return row[0]
 
     def _is_single_server(self) -> bool:
-        """Return whether the database is not distributed, so that one statement may span several receivers or nodes.
+        """Return True unless the database is distributed with Citus.
 
-        A distributed database rejects such statements. The result is cached per connection.
+        A distributed database rejects statements that span several receivers or nodes. The result is cached per
+        connection.
         """
         connection = self._transaction.connection
         if connection.is_distributed is None:

@@ -27,7 +27,10 @@ class ChangeReader:
     def read(
         self, transaction: Transaction, since: Cursor | None, limit: int | None = None
     ) -> tuple[ChangeQuery, Cursor, list[Row] | None]:
-        """Return the query, the new cursor and the rows of a batch. The rows are None if `limit` was reached."""
+        """Read one batch of changes, and return the query that was used, the new cursor and the rows.
+
+        The rows are None if the batch has `limit` or more changes.
+        """
         while True:
             query = self._query or self._look_up(transaction)
             rows = transaction.fetch_all(query.whole[since is None], self._parameters(since, limit))
@@ -103,8 +106,8 @@ class ChangeRepository:
     def cursor(self) -> str:
         """Return a cursor for the current position, from which `since` returns the changes committed later.
 
-        At "repeatable read" or "serializable", the cursor matches the transaction's snapshot. A listing in that
-        transaction plus the changes after the cursor therefore has no gaps.
+        At "repeatable read" or "serializable", the cursor matches the transaction's snapshot. You can therefore list a
+        table in that transaction and then follow the changes from the cursor without missing any.
 
         Raises:
             ConfigurationError: The server is a standby.

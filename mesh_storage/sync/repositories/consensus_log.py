@@ -4,8 +4,9 @@
 
 See Ongaro and Ousterhout, "In Search of an Understandable Consensus Algorithm", section 5.3.
 
-Indexes are unique and have no gaps, and terms never decrease. Every call that changes the log or the hard state locks
-the row of its group first, so concurrent writers run one at a time and each decides on the current state.
+Indexes are unique and have no gaps, and terms never decrease. Every call that changes the log or the hard state first
+locks the state row of its Raft group. Concurrent writers therefore run one at a time, and each writer sees the current
+state.
 """
 
 from __future__ import annotations
@@ -281,7 +282,8 @@ class ConsensusLogRepository(Repository[LogEntry]):
         """Delete the entries from index `start` to index `end`, inclusive, and return how many were deleted.
 
         The range must be a prefix of the log (after a snapshot) or a suffix (after a conflict), and may extend beyond
-        the log. Deleting a prefix blocks appends only from the end of the deletion until the commit.
+        the log. When a prefix is deleted, appends can continue during the deletion, and are blocked only between the
+        deletion and the commit.
 
         Raises:
             ConflictError: The suffix contains committed entries, or the prefix contains uncommitted entries.
@@ -327,7 +329,7 @@ class ConsensusLogRepository(Repository[LogEntry]):
         """Lock the group's row against other writers until the unit of work ends, and return the group's state."""
         if self._fetch_row(raft_sql.LOCK) is None:
             self._execute(raft_sql.CREATE)
-            # The row is still missing, so no concurrent transaction created it either.
+            # The group's state row is missing, although this transaction or a concurrent one should have created it.
             if self._fetch_row(raft_sql.LOCK) is None:
                 raise MeshStorageError(
                     f"the term and vote of group {self._group!r} are lost: replace this Raft server with a new one"
@@ -373,13 +375,16 @@ class ConsensusLogRepository(Repository[LogEntry]):
         return self._execute(self._log.delete, start=start, end=state.last_index)
 
     def _extend(self, new: NewEntries) -> Row | None:
-        """Append entries after the last entry. Return the creation time, or None if they do not directly follow it."""
+        """Append entries to the end of the log, and return their creation time.
+
+        Returns None if the new entries do not directly follow the last stored entry.
+        """
         return self._write(self._log.extend, **new.parameters(), new_first_term=new.terms[0])
 
     def _write(self, statement: Statement, **parameters: object) -> Row | None:
         try:
             return self._fetch_row(statement, **parameters)
-        # The other writer is an earlier release or another service, which does not lock the group.
+        # An earlier release or another service appended concurrently. Those writers do not lock the Raft group.
         except AlreadyExistsError as error:
             raise ConflictError("another service appended to the log concurrently", retryable=True) from error
 

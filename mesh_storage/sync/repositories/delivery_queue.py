@@ -47,7 +47,8 @@ from mesh_storage.util.backoff import with_jitter
 from mesh_storage.util.durations import Duration
 
 _SWEEP_LIMIT = 10_000
-"""The maximum number of deliveries that one sweep for expired, orphaned or exhausted deliveries examines."""
+"""The maximum number of rows examined by one bulk cleanup of deliveries that are expired, orphaned or out of attempts.
+"""
 
 
 class DeliveryQueue(KeyedRepository[Message]):
@@ -68,9 +69,9 @@ class DeliveryQueue(KeyedRepository[Message]):
         After the commit, no other worker can claim these deliveries until their leases expire. A delivery that was
         already claimed `max_attempts` times without being acknowledged is dead-lettered instead.
 
-        `receiver` is one name or up to 10,000 names. Claiming for several receivers still takes one statement, except
-        in a distributed database, where it takes one per receiver with due deliveries. A claim never waits for a row
-        lock: it skips the deliveries and ordering keys that other transactions have locked.
+        `receiver` is one name or up to 10,000 names. Claiming for several receivers takes a single statement. In a
+        distributed database, it takes one statement for each receiver that has due deliveries. A claim never waits for
+        a row lock: it skips the deliveries and ordering keys that other transactions have locked.
 
         Raises:
             InvalidInputError: An argument is invalid. The error names the argument.
@@ -88,7 +89,8 @@ class DeliveryQueue(KeyedRepository[Message]):
         Args:
             deliveries: One or several deliveries, or their receipts.
             receiver: The receiver that the deliveries must belong to. Pass it with receipts, which can be forged.
-            result: A result of up to 256 MiB, which `results` returns. With a result, repeating the same call succeeds.
+            result: A result of up to 256 MiB, which `results` returns. If a result is given, repeating the
+                acknowledgment with the same result does not raise an error.
 
         Raises:
             ConflictError: A lease expired or another worker claimed the delivery, a delivery does not belong to
@@ -239,7 +241,11 @@ class DeliveryQueue(KeyedRepository[Message]):
     def _claim_for(
         self, receivers: list[str], limit: int, lease: Duration, max_attempts: int, counted: tuple[int, int]
     ) -> list[Claimed]:
-        """Claim deliveries. `counted` gives the attempt increments for a queued delivery and for an expired lease."""
+        """Claim deliveries.
+
+        `counted` is a pair of increments for the attempt count. The first increment applies to a queued delivery, and
+        the second to a delivery whose lease has expired.
+        """
         parameters = {
             "lease": check_lease(lease),
             "max_attempts": validation.integer("max_attempts", max_attempts, 1, MAX_ATTEMPTS),
@@ -256,7 +262,7 @@ class DeliveryQueue(KeyedRepository[Message]):
     def _claim_one_by_one(self, receivers: list[str], limit: int, parameters: dict[str, Any]) -> list[Claimed]:
         """Claim for several receivers, with one statement for each receiver that has due deliveries."""
         claimed: list[Claimed] = []
-        # Scan further ahead on each round, because other workers may be claiming the first deliveries.
+        # Examine more deliveries in each round, because other workers may be claiming the earliest deliveries.
         for ahead in (0, claim_sql.AHEAD, 2 * MAX_ROWS):
             scan_limit = limit + ahead
             due = self._transaction.fetch_all(claim_sql.DUE_BY_RECEIVER, {"receiver": receivers, "limit": scan_limit})
@@ -268,10 +274,12 @@ class DeliveryQueue(KeyedRepository[Message]):
         return sorted(claimed, key=attrgetter("due_at"))
 
     def _claim(self, receivers: list[str], limit: int, parameters: dict[str, Any]) -> list[Claimed]:
-        """Claim with one statement for all receivers, starting at the low-water mark of this connection.
+        """Claim deliveries for all of the given receivers with one statement.
 
-        A scan that finds undeliverable deliveries removes them and is repeated. If the next scan finds more, or if
-        another transaction blocks their removal, one sweep removes as many as possible, and later scans skip the rest.
+        The index scan starts at the earliest due time that this connection last saw (the low-water mark). If the
+        statement finds expired or orphaned deliveries, they are removed and the statement is repeated. If more such
+        deliveries turn up, or another transaction blocks their removal, `_sweep` removes them in bulk once. After that
+        bulk removal, the claim skips any expired or orphaned deliveries that remain.
         """
         queue, several = queue_of(receivers), len(receivers) > 1
         statement = claim_sql.CLAIM_OF_SEVERAL if several else claim_sql.CLAIM
@@ -300,7 +308,7 @@ class DeliveryQueue(KeyedRepository[Message]):
                 is_blocked = self._discard_claimed(undeliverable) < len(undeliverable)
                 if (has_discarded or is_blocked) and not has_swept:
                     if self._sweep(receivers, undeliverable) == _SWEEP_LIMIT:
-                        break  # Leave the rest to the next claim, to limit the duration of this call.
+                        break  # Limit the duration of this call by leaving the remaining cleanup to the next claim.
                     several, parameters["receiver"] = self._receiver_parameter(receivers)
                     statement, has_swept = claim_sql.CLAIM_DELIVERABLE[several], True
                 has_discarded = True
@@ -310,7 +318,10 @@ class DeliveryQueue(KeyedRepository[Message]):
         return sorted(claimed.values(), key=attrgetter("due_at"))
 
     def _scan(self, statement: Statement, parameters: dict[str, Any]) -> list[Claimed]:
-        """Run a claim statement, then fetch any messages that it could not join, except for expired deliveries."""
+        """Run a claim statement, then fetch any messages that are missing from its result.
+
+        The messages of expired deliveries are not fetched.
+        """
         rows = self._transaction.fetch_all(statement, parameters)
         if lacking := claim_sql.missing_message_ids(filterfalse(claim_sql.has_expired, rows)):
             rows = self._add_messages(rows, lacking)
@@ -326,9 +337,10 @@ class DeliveryQueue(KeyedRepository[Message]):
         return len(removed) + self._discard_expired(expired)
 
     def _sweep(self, receivers: list[str], met: list[Claimed]) -> int:
-        """Remove undeliverable deliveries of `receivers` in bulk, and return the number of expired deliveries removed.
+        """Delete the expired and orphaned deliveries of `receivers` in bulk.
 
-        No index covers orphaned deliveries, so the sweep searches for them only if the last scan found at least one.
+        The return value counts only the expired deliveries that were deleted. No index covers orphaned deliveries, so
+        this method searches for them only if the last claim found at least one.
         """
         if any(each.outcome == "gone" for each in met):
             several, receiver = self._receiver_parameter(receivers)
@@ -340,13 +352,13 @@ class DeliveryQueue(KeyedRepository[Message]):
         return self._discard_expired(self._transaction.fetch_all(outcomes.EXPIRED_OF[several], parameters))
 
     def _bury_exhausted(self, receivers: list[str], wanted: int, max_attempts: int) -> None:
-        """Dead-letter the deliveries without attempts left that precede the next `wanted` claimable deliveries."""
+        """Dead-letter deliveries that have no attempts left, until `wanted` claimable deliveries are found."""
         several, receiver = self._receiver_parameter(receivers)
         parameters = {"receiver": receiver, "limit": _SWEEP_LIMIT, "wanted": wanted, "max_attempts": max_attempts}
         self._transaction.execute(claim_sql.BURY_EXHAUSTED[several], parameters)
 
     def _receiver_parameter(self, receivers: list[str]) -> tuple[bool, list[str] | str]:
-        """Return whether to use the multi-receiver form of a statement, and the value of its `receiver` parameter.
+        """Return whether to use a statement's multi-receiver variant, and the value for its `receiver` parameter.
 
         In a distributed database, `receivers` must contain exactly one name.
         """
@@ -371,9 +383,10 @@ class DeliveryQueue(KeyedRepository[Message]):
     def _acknowledge(self, group: list[Delivery]) -> list[Row]:
         """Remove the deliveries whose leases are still held, and return their receivers and message ids.
 
-        Deliveries that appear to have no key use a cheaper statement, which skips any delivery that does have a key. A
-        receipt does not include its key, so a group of receipts never uses that statement, which would lock deliveries
-        before their ordering groups.
+        Deliveries without an ordering key are removed by a cheaper statement, which skips any row that turns out to
+        have a key. The cheaper statement is not used for a batch that contains receipts, because a receipt does not
+        reveal its ordering key. For deliveries with a key, that statement would take locks in the wrong order
+        (deliveries before ordering groups).
         """
         held: list[Row] = []
         if len(group) == 1 and group[0].key is None:
@@ -390,7 +403,10 @@ class DeliveryQueue(KeyedRepository[Message]):
         return held
 
     def _record_results(self, held: list[Row], group: list[Delivery], result: bytes) -> list[Row]:
-        """Store the result of the deliveries just acknowledged. Return them and any that already had this result."""
+        """Store `result` for the deliveries that were just acknowledged.
+
+        Returns those deliveries, plus any that had already been acknowledged with the same result.
+        """
         names = {row[:2] for row in held}
         # If a delivery was claimed twice, only the later claim can have held the lease.
         latest = {(each.receiver, each.message.id): each for each in group}
@@ -422,7 +438,8 @@ class DeliveryQueue(KeyedRepository[Message]):
         """Remove expired deliveries like `_discard`, record their outcomes, and return the number removed."""
         if not claims:
             return 0
-        self._transaction.require_transaction()  # Earlier outcomes must stay locked until they are replaced.
+        # Use a transaction, so that existing outcome rows stay locked until they are replaced.
+        self._transaction.require_transaction()
         writable = self._transaction.fetch_all(outcomes.WRITABLE, settle_sql.claim_arrays(claims))
         removed = self._discard(discard_sql.DISCARD_EXPIRED, writable)
         return self._transaction.execute(outcomes.KEEP, outcomes.of_removed(removed)) if removed else 0
@@ -453,7 +470,10 @@ class DeliveryQueue(KeyedRepository[Message]):
         ]
 
     def _advance(self, heads: list[tuple[str, str, int]]) -> None:
-        """Unblock the next delivery in each ordering group whose head was removed. The groups must be locked."""
+        """Unblock the next delivery in each ordering group whose first delivery was removed.
+
+        The caller must have locked the ordering groups.
+        """
         groups = [[*group] for _, group in groupby(sorted(heads), itemgetter(0))]
         if several := len(groups) > 1 and self._is_single_server():
             groups = [sorted(heads)]
@@ -463,7 +483,7 @@ class DeliveryQueue(KeyedRepository[Message]):
             self._transaction.execute(settle_sql.ADVANCE[several], parameters)
 
     def _on_leases(self, forms: settle_sql.ByReceivers, group: list[Delivery], **parameters: object) -> list[Row]:
-        """Run a statement on the leases of `group`, in its single-receiver or multi-receiver form."""
+        """Run the single-receiver or the multi-receiver variant of a statement on the leased deliveries in `group`."""
         return self._transaction.fetch_all(
             forms[settle_sql.of_several(group)], {**settle_sql.leases(group), **parameters}
         )
@@ -472,7 +492,10 @@ class DeliveryQueue(KeyedRepository[Message]):
         self._settled(self._on_leases(forms, group, **parameters), group)
 
     def _settled(self, held: list[Row], group: list[Delivery]) -> None:
-        """Check that all leases were held, and record whether the consumer's current delivery was settled."""
+        """Raise if any lease was lost.
+
+        Also record whether the delivery that the consumer is handling has been settled.
+        """
         self._check_held(held, group)
         current = CURRENT_DELIVERY.get(self._transaction)
         if current is not None and settle_sql.lease(current) in map(settle_sql.lease, group):
@@ -512,14 +535,19 @@ class DeliveryQueue(KeyedRepository[Message]):
                 if len(rows) < remaining:
                     break
                 name, seq = backlog_sql.place(rows[-1])
-                if len(listed) < number:  # Many more messages may have been deleted, so let the server skip them.
+                # The messages of many more deliveries may have been deleted, so filter those deliveries out on the
+                # server.
+                if len(listed) < number:
                     statement = forms[self._is_single_server()]
             return listed
 
         return Paginator(fetch, lambda rows: map(read, rows), backlog_sql.place, (str, int))
 
     def _with_messages(self, statement: Statement, parameters: Parameters) -> list[Row]:
-        """Fetch deliveries with their messages, using a second statement for messages that the first could not join."""
+        """Fetch deliveries with their messages.
+
+        Messages that the join does not find are fetched by a second statement.
+        """
         rows = self._transaction.fetch_all(statement, parameters)
         return self._add_messages(rows, claim_sql.missing_message_ids(rows))
 

@@ -73,7 +73,8 @@ class ExpiringRepository(EntryRepository[M]):
         validation.integer("if_version", if_version, 1)
         expected = {"key": self._aggregate.check_key.one(key), "expected_version": if_version}
         touched = self._fetch_one(self._expiring.touch, **expected, ttl=check_ttl(ttl))
-        # The entry may already have no expiry. It is not updated then, because that would give it a new version.
+        # The UPDATE skips an entry that already has no expiry time, because updating that entry would change its
+        # version.
         if touched is None and ttl is None:
             touched = self._fetch_one(self._expiring.select_expected, **expected)
         if touched is None:
@@ -109,8 +110,8 @@ class ExpiringRepository(EntryRepository[M]):
         wanted = f"version {expected} of {self._aggregate.name} {key!r} was expected"
         if not expected:
             wanted = f"no {self._aggregate.name} {key!r} was expected"
-        # A retry may legitimately expect no entry again after one was created and deleted, so identify this conflict by
-        # the actual version.
+        # If the caller expected no entry, identify the conflict by the entry's actual version. A retry may legitimately
+        # expect no entry again, because the entry may have been created and deleted in between.
         compared = (self._aggregate.name, key, expected or -actual)
         return ConflictError(f"{wanted}, but {stored}", actual=actual, compared=compared)
 

@@ -46,7 +46,8 @@ class Maintenance(DeliveryQueue):
         """
         statement = statements[not self._is_single_server()]
         progress, number = purge_progress(self._transaction.connection), 0
-        self._transaction.writes.before.append(progress.forget)  # A rollback brings the deleted messages back.
+        # Reset the purge progress on rollback, because a rollback restores the deleted messages.
+        self._transaction.writes.before.append(progress.forget)
         after = progress.last
         from_the_beginning = after == FIRST
         while True:

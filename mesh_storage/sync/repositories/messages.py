@@ -77,7 +77,8 @@ class MessageRepository(DeliveryQueue):
         """Return up to `limit` (at most 10,000) messages in time order, starting after the cursor `after`.
 
         `since` (inclusive) and `until` (exclusive) are Unix times in seconds. `criteria`, `order_by` and `load` work as
-        in any model repository. Without those three arguments, a cursor is valid for both values of `newest_first`.
+        in any model repository. If `criteria`, `order_by` and `load` are omitted, the same cursor can be used to page
+        in either direction.
         """
         if criteria or order_by is not None or load:
             matching, order = (
@@ -162,7 +163,7 @@ class MessageRepository(DeliveryQueue):
         """Store a message and queue it for its receivers in the same transaction.
 
         Sending an identical message again has no effect. A message that is already stored is queued only if it has
-        never been queued, regardless of the outcome of its deliveries.
+        never been queued before. The outcome of its earlier deliveries makes no difference.
 
         Args:
             message: The message to store, with the same rules as for `store`.
@@ -260,8 +261,8 @@ class MessageRepository(DeliveryQueue):
         """
         checked = [self._aggregate.check_key.one(key)]
         self._ack_current_delivery(checked)
-        # Try twice. A message that is queued concurrently survives the first statement, which cannot see its new
-        # deliveries.
+        # Try the deletion twice. The first statement skips a message that is being queued concurrently, because the new
+        # deliveries are not visible to that statement.
         if not self._delete(checked) and not self._delete(checked):
             raise NotFoundError(self._aggregate.name, key)
 
@@ -275,8 +276,8 @@ class MessageRepository(DeliveryQueue):
             receiver: The receiver whose deliveries to cancel.
             ids: Cancel only the deliveries of these messages.
             held: Also cancel claimed and expired deliveries. An `ack` of a cancelled delivery raises `ConflictError`.
-                By default, claimed deliveries are kept and become due again unless they are acknowledged. They stay due
-                indefinitely if no worker claims for this receiver anymore.
+                By default, claimed deliveries are kept and become due again unless they are acknowledged. Such
+                deliveries stay in the queue indefinitely if no worker consumes from this receiver anymore.
         """
         parameters: dict[str, object] = {"receiver": check_receiver("receiver", receiver)}
         checked = None
@@ -357,7 +358,10 @@ class MessageRepository(DeliveryQueue):
     def _store_by(
         self, store: Statement, store_again: Statement | None, message: Message, **parameters: object
     ) -> None:
-        """Insert a message with `store`. If an identical message exists but is not queued, run `store_again`."""
+        """Insert a message by running the statement `store`.
+
+        If an identical message already exists but has not been queued, run the statement `store_again`.
+        """
         (attributes,) = MESSAGES.attributes("message", [message])
         values = {name: check.one(attributes.get(name)) for name, check in store_sql.CHECKS.items()}
         key = {"to_node": values["to_node"], "id": values["id"]}
@@ -417,7 +421,10 @@ class MessageRepository(DeliveryQueue):
         return same
 
     def _ack_current_delivery(self, ids: list[str] | None, receiver: str | None = None) -> int:
-        """Acknowledge the consumer's current delivery if it is about to be removed, so that its lease is verified."""
+        """Acknowledge the delivery that the consumer is handling, if the caller is about to delete or cancel it.
+
+        The acknowledgment verifies that the consumer still holds the lease.
+        """
         current = CURRENT_DELIVERY.get(self._transaction)
         if (
             current is None
@@ -447,7 +454,7 @@ class MessageRepository(DeliveryQueue):
         return int(deleted)
 
     def _follow(self, heads: list[Any]) -> None:
-        """Unblock the next delivery in each ordering group whose head was removed."""
+        """Unblock the next delivery in each ordering group whose first delivery was removed."""
         if heads[0] is not None:
             self._advance(list(zip(*heads, strict=True)))
 

@@ -54,7 +54,8 @@ EXPRESSIONS: tuple[type, ...] = (ClauseElement, QueryableAttribute)
 """The types that distinguish a criterion from a primary key value."""
 
 _MAX_PUT_ROUNDS = 5
-"""The maximum number of rounds in `put` when other transactions keep inserting and deleting the same rows."""
+"""The maximum number of attempts that `put` makes while other transactions keep inserting and deleting the same rows.
+"""
 _CHUNK_SIZE = 1_000
 T = TypeVar("T")
 
@@ -87,10 +88,11 @@ class ModelRepository(Generic[M]):
 
     @property
     def fallback_reasons(self) -> tuple[str, ...]:
-        """The reasons why calls currently use a Session instead of the fast path.
+        """The reasons why repository calls currently go through a Session instead of executing SQL directly.
 
-        An example is `writes: before_insert listener`. The tuple is empty if all calls use the fast path. Loader
-        options, SQL expression values and related objects affect only the call that uses them.
+        An example is `writes: before_insert listener`. The tuple is empty if all calls execute SQL directly, which is
+        faster. Loader options, SQL expression values and related objects require a Session only for the call that uses
+        them.
         """
         session, calls_by_reason = self._transaction.session, dict[str, dict[str, None]]()
         for call in ALL_CALLS:
@@ -144,8 +146,9 @@ class ModelRepository(Generic[M]):
         )
 
     def get_many(self, keys: Iterable[Any], *, load: Load = ()) -> dict[Any, M]:
-        """Return a dict of the objects with these primary keys, in the order of `keys`, using one statement.
+        """Return a dict of the objects with these primary keys, in the order of `keys`.
 
+        The call takes one statement, plus one for each relationship in `load`.
         Pass a composite key as a tuple. Keys that do not exist are omitted.
         """
         model, given = self._model, validation.many("keys", keys)
@@ -160,7 +163,8 @@ class ModelRepository(Generic[M]):
         stored = {model.canonical_key([vars(each)[name] for name in model.keys]): each for each in entities}
         wanted = dict(zip(given, map(model.canonical_key, whole), strict=True))
         found = {key: stored[canonical] for key, canonical in wanted.items() if canonical in stored}
-        # These stored keys differ from the requested keys in Python, but the server considers them equal.
+        # The server may match a stored key that is not equal to the requested key in Python. Add such objects under
+        # their stored keys.
         for canonical in stored.keys() - wanted.values():
             key = tuple(vars(stored[canonical])[name] for name in model.keys)
             found[key if is_composite else key[0]] = stored[canonical]
@@ -181,8 +185,9 @@ class ModelRepository(Generic[M]):
         limit: int | None = None,
         for_update: ForUpdate = False,
     ) -> builtins.list[M]:
-        """Return all objects that match the criteria, using one statement.
+        """Return all objects that match the criteria.
 
+        The call takes one statement, plus one for each relationship in `load`.
         For large results, `stream` uses less memory.
 
         Args:
@@ -474,7 +479,7 @@ class ModelRepository(Generic[M]):
     def _batch(
         self, listing: Listing[M], related: Sequence[Any], place: KeysetPosition | None, size: int, wanted: int
     ) -> tuple[Sequence[Row], Iterable[M]]:
-        """Return up to `size` rows after a keyset position, and the objects for the first `wanted` rows."""
+        """Return up to `size` rows after the sort key `place`, and the objects for the first `wanted` of those rows."""
         if self._needs_session(READS, related):
             rows = read_in_session(self._transaction, self._model, fallback.page, listing, related, place, size)
             return rows, [row[0] for row in rows[:wanted]]
@@ -490,14 +495,20 @@ class ModelRepository(Generic[M]):
 
     @property
     def _needs_keys(self) -> bool:
-        """Whether `uow.session` holds objects, in which case a bulk statement must return the keys that it writes."""
+        """Whether a bulk statement must return the keys of the rows that it writes.
+
+        The keys are needed if `uow.session` contains any objects.
+        """
         return self._transaction.session is not None and bool(self._transaction.session.identity_map)
 
     def _written_keys(self, session: PrivateSession) -> set[Any] | None:
         return session.written_keys if self._needs_keys else None
 
     def _prepared(self, entities: Iterable[M]) -> tuple[builtins.list[M], builtins.list[dict[str, Any]], bool]:
-        """Check the objects of a write; return them, their `__dict__`s, and whether the fast path can write them."""
+        """Validate the objects that are about to be written.
+
+        Returns the objects, their `__dict__`s, and whether they can be written without a Session.
+        """
         objects, listed = objects_of(self._model), validation.many("entities", entities)
         held = objects.checked(listed)
         has_plain_values = allowlist_of(self._model).allows_values(held)
@@ -567,7 +578,7 @@ class ModelRepository(Generic[M]):
             batch.take(entities[part], stored[part], self._transaction.writes)
             return entities[part]
 
-        # Run this as part of the statement, so that a cancellation halfway through forces a rollback.
+        # Run this step through `perform`, so that a cancellation halfway through forces a rollback.
         return self._transaction.perform(_in_chunks, len(entities), take)
 
     def _put_directly(
@@ -591,7 +602,10 @@ class ModelRepository(Generic[M]):
             raise self._transaction.fail(named) from error.__cause__
 
     def _insert(self, rows: builtins.list[Sent], *, skip_existing: bool = False, by: Names = ()) -> builtins.list[Row]:
-        """Insert rows, starting a new statement whenever they switch between explicit and auto-generated keys."""
+        """Insert rows.
+
+        Consecutive rows share a statement only if they all have explicit keys or all have generated keys.
+        """
         objects = objects_of(self._model)
         stored: list[Row] = []
         runs = [list(run) for _, run in groupby(rows, objects.columns.counted.intersection)]
@@ -630,18 +644,19 @@ class ModelRepository(Generic[M]):
             # To avoid deadlocks, rows are inserted in a fixed order, and existing rows are locked only after all
             # inserts.
             new = sorted(keys.keys() - {*stored, *differing}, key=lambda number: repr(keys[number]))
-            # ON CONFLICT does not support a deferrable key, so lock the keys instead.
+            # ON CONFLICT does not support a deferrable unique constraint, so lock the key values explicitly instead.
             if new and deferrable is Deferrable.KEY and not is_locked:
                 self._transaction.fetch_all(*objects.sql.lock_keys([keys[number] for number in new]))
                 is_locked = True
                 continue
-            # All defaults are computed before the first write, because a default may turn out to need a Session.
+            # Compute all default values before the first write, because computing a default may turn out to require a
+            # Session.
             for number in keys:
-                # Discard state from an earlier round's insert that lost to a concurrent transaction.
+                # Discard any state left by an earlier attempt whose INSERT conflicted with a concurrent transaction.
                 originals.pop(id(held[number]), None)
             renewed = {number: objects.renewed(held[number], rows[number], originals) for number in differing}
             sent = [objects.new_with_key(held[number], rows[number], by, originals) for number in new]
-            # In the last round, the server reports which constraint is violated.
+            # On the last attempt, do not skip conflicts, so that the server reports which constraint is violated.
             skips = rounds_left > 0 and deferrable is not Deferrable.KEY
             if keyless_rows:
                 stored |= zip(keyless, self._insert(keyless_rows), strict=True)
@@ -700,7 +715,7 @@ class ModelRepository(Generic[M]):
         return entities
 
     def _own_version(self, entity: M, stored: M, key: builtins.list[Any], expected: object) -> Any:
-        """Return the stored version to retry with, if the version mismatch is not a real conflict for this object.
+        """Handle a version mismatch. If it is not a real conflict, return the stored version for retrying the update.
 
         Raises:
             ConflictError: Another transaction has changed the object's data.
@@ -722,6 +737,6 @@ class ModelRepository(Generic[M]):
 
 
 class RuntimeReader(ModelRepository[M]):
-    """Criteria-based reads for a runtime repository. Runtime repositories fire no ORM events."""
+    """Reads messages or node states with the queries of a model repository, but without firing ORM events."""
 
     _ignores_listeners = True

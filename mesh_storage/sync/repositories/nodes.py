@@ -140,8 +140,8 @@ class NodeRepository(ModelRepository[NodeT]):
             name_contains: List only nodes whose name contains this string, ignoring case. `%` and `_` match literally.
             order_by: Attributes such as `Node.created.desc()`, or one of `id`, `name`, `created` (oldest first) and
                 `last_seen`. `last_seen` sorts by the time of the node's last state update, oldest first, with nodes
-                that have no state last. That order reads all nodes and states, and a node that reports during
-                pagination appears again on a later page.
+                that have no state last. Sorting by `last_seen` reads all nodes and states. With that sort order, a node
+                that reports during pagination appears again on a later page.
             load: Relationships to load eagerly, each with one additional statement.
             after: The cursor from a previous page with the same sort order and filters.
             limit: The maximum number of nodes to return.
@@ -229,7 +229,10 @@ class NodeRepository(ModelRepository[NodeT]):
 
 
 class NodeModelRepository(NodeRepository[NodeT]):
-    """The repository that `uow.repository` returns for a node class: `uow.nodes` with the generic model defaults."""
+    """The repository that `uow.repository` returns for a node class.
+
+    The class has the methods of `uow.nodes`, but matches and sorts nodes by primary key, like other model repositories.
+    """
 
     _prefers_id = True
 

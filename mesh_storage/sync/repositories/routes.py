@@ -21,7 +21,10 @@ _ROUTES = model_of(Route)
 
 
 def _directions(a: Any, b: Any) -> list[Any]:
-    """Return the conditions for routes from `a` and for bidirectional routes to `a`. `b` is the optional other end."""
+    """Return two SQL conditions: one for routes from node `a`, and one for bidirectional routes to node `a`.
+
+    If `b` is not None, the other end of the route must be node `b`.
+    """
     source, target, bidirectional = (
         _ROUTES.columns[name] for name in ("source_node_id", "target_node_id", "bidirectional")
     )

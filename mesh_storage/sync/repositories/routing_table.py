@@ -18,7 +18,8 @@ _ALL = Statement("SELECT destination, route FROM mesh_routing_table ORDER BY des
 # This lock serializes concurrent replacements, which would otherwise interleave. It does not block readers.
 _LOCK = Statement("LOCK TABLE mesh_routing_table IN SHARE ROW EXCLUSIVE MODE")
 # NOT IN is avoided because PostgreSQL scans all keys for each row if the hash table does not fit in memory. The
-# parameter is not named `:key`, because a session would treat it as the keys of the written rows.
+# parameter must not be named `:key`, because the ORM session interprets `:key` as the keys of the rows that a statement
+# writes.
 _DELETE_OTHERS = Statement(
     "DELETE FROM mesh_routing_table WHERE NOT EXISTS (SELECT FROM unnest(:kept) AS kept WHERE kept = destination)",
     kept="text[]",

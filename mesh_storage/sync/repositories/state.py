@@ -15,7 +15,8 @@ from mesh_storage.util.durations import Duration
 
 _STATE = ExpiringEntries(StateEntry)
 _IDLE = "idle_in_transaction_session_timeout"
-# The row lock prevents a takeover of the lease, so limit the transaction's idle time to the lease's remaining TTL.
+# While this row lock is held, no other process can take over the lease. The statement therefore limits the
+# transaction's idle time to the lease's remaining TTL.
 _CHECK = Statement(
     f"""
     WITH held AS MATERIALIZED (
