@@ -77,7 +77,7 @@ class NotFoundError(MeshStorageError):
         hint = ""
         if self._is_by_id and isinstance(self.key, str) and not _ID.fullmatch(self.key):
             hint = "; this lookup is by id, so use get_by_name() to look up a name"
-        return self._message or f"there is no {self.entity} under {self.key!r}{hint}"
+        return self._message or f"there is no {self.entity} for {self.key!r}{hint}"
 
 
 class AlreadyExistsError(MeshStorageError):
@@ -230,7 +230,10 @@ _ADVICE = {
     "53100": "A disk of the server is full, so the server refuses writes: free some disk space.",
     "53200": "The server is out of memory or lock slots (max_locks_per_transaction): use smaller units of work.",
     "53400": "A configured server limit, such as temp_file_limit, was exceeded.",
-    "55P03": "A lock was not available within lock_timeout: another transaction holds it, perhaps one of yours.",
+    "55P03": (
+        "A lock was not available within lock_timeout. End the transaction that holds the lock, which may be in your "
+        "own process, or increase the timeout."
+    ),
     "XX001": _CORRUPT,
     "XX002": _CORRUPT,
 }
@@ -309,7 +312,7 @@ def waited_for(error: Exception, tables: Iterable[str] = ()) -> str:
     # In every locale, the error context gives the row's tuple ID, followed by the table name.
     row = re.search(r"\(\d+,\d+\).*?(\w+)\W*$", context or "", re.MULTILINE)
     if row:
-        return f", while it waited for a row of {row[1]} that another transaction has written"
+        return f", while it waited for another transaction to release its lock on a row of {row[1]}"
     return f", in a statement on {', '.join(sorted(tables))} that was slow or waited for a lock" if tables else ""
 
 

@@ -29,6 +29,10 @@ INTERNAL = {
     "Lease.fence",
     "UnitOfWork.maintenance",
     *(f"Manifest.{name}" for name in ("ours", "tool_major", "verify_files", "write")),
+    *(
+        f"{factory.__name__}.store"
+        for factory in (testing.AggregateFactory, *testing.AggregateFactory.__subclasses__())
+    ),
     "backup.check_jobs",
     "backup.checked_report",
     "schema.ensure",
@@ -122,7 +126,7 @@ def prose(thing: object) -> str:
     """Convert a docstring to Markdown, turning its sections into lists."""
     text = inspect.getdoc(thing) or ""
     text = re.sub(r"\n {8}", " ", text)
-    text = re.sub(r"^ {4}([\w, ]+): ", lambda item: f"- `{item[1].replace(', ', '`, `')}`: ", text, flags=re.MULTILINE)
+    text = re.sub(r"^ {4}([\w, .]+): ", lambda item: f"- `{item[1].replace(', ', '`, `')}`: ", text, flags=re.MULTILINE)
     text = text.replace("Args:\n", "Parameters:\n\n").replace("Raises:\n", "Errors:\n\n")
     text = re.sub(r"\bdocs/([\w-]+\.md)", r"[\1](../\1)", text)
     return "\n".join(

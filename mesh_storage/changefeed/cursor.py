@@ -61,7 +61,7 @@ def decode(field: str, cursor: object) -> Cursor | None:
     match = _CURSOR.fullmatch(str(cursor)) if is_text else None
     decoded = _read(*match.groups()) if match else None
     if decoded is None or str(decoded) != cursor or not _is_snapshot(decoded):
-        raise InvalidInputError(f"{field} must be None or the cursor of a batch", field=field)
+        raise InvalidInputError(f"{field} must be None, a Batch.cursor or the result of changes.cursor()", field=field)
     return decoded
 
 
@@ -103,8 +103,8 @@ def cursor_of(row: Row, since: Cursor | None = None) -> Cursor:
         raise CompactedError
     running = set(now.running)
     if answer.own_xid is not None:
-        # Record the current transaction as still running, although PostgreSQL omits it from its own snapshot. Otherwise
-        # a watcher that resumes from this cursor would miss the transaction's later writes.
+        # A PostgreSQL snapshot does not list the current transaction as running, so add that transaction to the list.
+        # Otherwise, a watcher that resumes from this cursor would miss any writes that the transaction makes later.
         running.add(answer.own_xid)
     xmax = min(now.xmax, _on_disk(answer, now, since))
     return now._replace(
@@ -174,7 +174,8 @@ def select_cursor(latest: str, asked: Iterable[str] = ()) -> str:
     """
 
 
-# A copy of the database has the same epoch as the original, but its transaction ids are independent.
+# The epoch alone cannot identify a database, because a copy of the database has the same epoch. The copy assigns its
+# own transaction IDs, so a cursor from the original is not valid there.
 DATABASE = """
     (SELECT system_identifier FROM pg_control_system()), '/',
     (SELECT oid FROM pg_database WHERE datname = current_database())
@@ -212,7 +213,8 @@ _XID_ASSIGNED = f"xid < {as_number('pg_snapshot_xmax(pg_current_snapshot())')}"
 """A SQL condition that excludes change log rows with transaction ids that this server has not assigned yet. Such rows
 were copied from another database."""
 LATEST = f"(SELECT xid FROM mesh_changes WHERE {_XID_ASSIGNED} ORDER BY xid DESC LIMIT 1)"
-# Avoid scanning from the end of the index, which may hold many changes of a transaction that is still running.
+# Search only the changes that are older than every running transaction. A running transaction may have added many
+# invisible entries at the end of the index, and skipping them would be slow.
 LATEST_READ = f"""greatest(
     (SELECT max(xid) FROM log),
     (SELECT xid FROM mesh_changes WHERE xid < {as_number("pg_snapshot_xmin(pg_current_snapshot())")}

@@ -64,7 +64,7 @@ def parser(*, directories: object = None) -> argparse.ArgumentParser:
         action="store_true",
         help="downgrade even if this deletes data that the target revision cannot store",
     )
-    roles = add("roles", "print or apply the GRANT statements for a service role and a read-only role")
+    roles = add("roles", "print or apply the grants and revocations for service, reader and maintainer roles")
     roles.add_argument(
         "--service", metavar="NAME", help="role that the service uses to read and write through the repositories"
     )
@@ -137,7 +137,11 @@ def parser(*, directories: object = None) -> argparse.ArgumentParser:
         if directories is not None:
             vars(path)["complete"] = directories
         command.add_argument(
-            "--jobs", type=_jobs, default=_DEFAULT_JOBS, metavar="N", help="number of parallel processes (%(default)s)"
+            "--jobs",
+            type=_jobs,
+            default=_DEFAULT_JOBS,
+            metavar="N",
+            help="number of parallel processes (default: %(default)s)",
         )
     add("completion", "print a completion script for a shell", on_server=False).add_argument("shell", choices=_SHELLS)
     return top

@@ -156,7 +156,8 @@ def _downgrade(options: argparse.Namespace, server: Server) -> Answer:
 
 
 def _revision_result(before: str | None, current: str) -> Answer:
-    return Exit.OK, {"before": before, "current": current}, f"the schema is at {current} (it was at {before or 'none'})"
+    change = "unchanged" if before == current else f"previously {before}" if before else "newly created"
+    return Exit.OK, {"before": before, "current": current}, f"the schema is at revision {current} ({change})"
 
 
 def _roles(options: argparse.Namespace, server: Server) -> Answer:

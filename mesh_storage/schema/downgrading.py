@@ -29,8 +29,8 @@ def downgrade(revision: str, url: str | None = None, *, discard: bool = False) -
     downgrade uses the same timeouts as an upgrade.
 
     Args:
-        revision: The target revision. `base` reverts all revisions, which drops the tables unless the legacy Go service
-            created them.
+        revision: The target revision. `base` reverts all revisions, which drops the tables unless they were adopted
+            from an existing database.
         url: The database URL.
         discard: If True, downgrade even if this deletes data that the target revision cannot store.
 
@@ -71,7 +71,7 @@ def downgrade_server(revision: str, server: Server, *, discard: bool) -> str:
     if lost:
         raise ConflictError(
             f"the schema of revision {revision} cannot store {', '.join(lost)}; nothing was changed. Delete that data "
-            "first, or let the downgrade delete it: mesh-storage downgrade --discard, or discard=True"
+            f"first, or let the downgrade delete it: mesh-storage downgrade {revision} --discard, or discard=True"
         )
     deploy.run("downgrade", server, revision)
     return current

@@ -79,7 +79,10 @@ def grants_on(
     named = {"service": service, "reader": reader, "maintainer": maintainer}
     names = list(dict.fromkeys(_checked(field, name) for field, name in named.items() if name is not None))
     if not names:
-        raise InvalidInputError("specify at least one role: service, reader or maintainer", field="service")
+        raise InvalidInputError(
+            "specify at least one role: service, reader or maintainer (--service, --reader or --maintainer)",
+            field="service",
+        )
     if service is not None and service == reader:
         raise InvalidInputError("service and reader must be different roles", field="reader")
     kinds = (

@@ -184,7 +184,7 @@ def settings_of(url: str | None, settings: Settings | None = None) -> Settings:
             raise InvalidInputError(f"settings must be Settings, not {type(settings).__name__}", field="settings")
         return Settings() if settings is None else settings
     if settings is not None:
-        raise ConfigurationError("pass either url or settings, not both")
+        raise ConfigurationError("pass either url or settings, not both; put the URL in Settings(url=...)")
     if not isinstance(url, str):
         raise InvalidInputError(f"url must be a str, not {type(url).__name__}", field="url")
     return Settings(url=SecretStr(url))

@@ -31,9 +31,9 @@ def check_seconds(field: str, value: object, longest: float, *, shortest: float 
         and seconds <= longest
     ):
         return seconds
-    least = "more than 0" if shortest is None else f"from {_format_seconds(shortest)}"
+    least = "greater than 0 and at most" if shortest is None else f"from {_format_seconds(shortest)} to"
     raise InvalidInputError(
-        f"{field} must be seconds or a timedelta, {least} to {_format_seconds(longest)}", field=field
+        f"{field} must be seconds or a timedelta, {least} {_format_seconds(longest)}", field=field
     )
 
 

@@ -411,4 +411,4 @@ def test_verify_log_command_reports_gap_and_its_raft_group(url: str, admin: Raw,
     admin.execute("DELETE FROM mesh_consensus_entries WHERE index = 2")
     assert call("verify-log") == (1, "group 'shard': gap: entry 3 follows index 1\n", "")
     assert call("verify-log", "--group", "")[0] == 0
-    assert call("verify-log", "--group", "shrad") == (1, "", "mesh-storage: there is no Raft group under 'shrad'\n")
+    assert call("verify-log", "--group", "shrad") == (1, "", "mesh-storage: there is no Raft group for 'shrad'\n")

@@ -107,7 +107,7 @@ WHOSE: dict[str, tuple[Any, str]] = {
         f"Route.source_node_id 'node_{0:026}'",
     ),
     "the name of a node": (lambda uow: uow.nodes.get("n1"), "'n1'.*get_by_name"),
-    "a name that is not there": (lambda uow: uow.nodes.get_by_name("n1"), "under 'n1'$"),
+    "a name that is not there": (lambda uow: uow.nodes.get_by_name("n1"), "for 'n1'$"),
     "a name like an id": (lambda uow: uow.nodes.get("node_1"), "'node_1'.*get_by_name"),
     "an id": (lambda uow: uow.nodes.add_many(_nodes(id="none")), "Node.id .*'n7'"),
     "a route to itself": (

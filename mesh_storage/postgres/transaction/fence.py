@@ -38,7 +38,7 @@ class Fence(NamedTuple):
         `present` is the lease's current row, or None if there is no unexpired row.
         """
         if present is None:
-            return ConflictError(f"the lease {self.name!r} is no longer held, and currently has no holder", actual=0)
+            return ConflictError(f"the lease {self.name!r} was lost and has no holder; acquire it again", actual=0)
         if present.version == self.token:
             return None
         return ConflictError(
