@@ -78,7 +78,7 @@ def _workloads() -> list[Workload]:
         print(f"skipping asyncio: {error}")
     else:
         found += [*aio.WORKLOADS, *own_models.WORKLOADS]
-    return [*found, *delivery.WORKLOADS]  # These workloads run last, because they truncate the messages.
+    return [*found, *delivery.WORKLOADS]  # The delivery workloads run last, because they truncate the messages table.
 
 
 def _parser() -> argparse.ArgumentParser:

@@ -171,7 +171,7 @@ WORKLOADS = [
     Workload("store 10,000 messages by 1,000", store_messages, calls=10, quick_calls=1, items=MESSAGES_A_CALL),
     Workload("append 10,000 log entries by 100", append_entries, calls=100, quick_calls=2, items=ENTRIES_A_CALL),
     Workload("put 1,000 node states", put_node_states, calls=10, quick_calls=1, items=NODES_A_CALL),
-    # Each call adds 1% of the nodes and routes, so the quick run, which makes one call, stays small.
+    # Each call adds only 1% of the nodes and routes. This keeps the quick run short, because it makes a single call.
     Workload(
         "add 10,000 nodes and 50,000 routes",
         add_topology,

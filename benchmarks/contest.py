@@ -77,9 +77,9 @@ class Workload:
     items: int = 1
     """Number of items per call."""
     turns: int = 10
-    """The number of times that the library and the primary baseline alternate within a round. Alternating exposes both
-    implementations to the same machine load. Use 1 if each turn has a setup cost, such as starting threads or filling a
-    queue."""
+    """The number of times that the library and the primary baseline alternate within a round. Switching back and forth
+    means that a change in machine load affects both implementations equally. Use 1 if each turn has a setup cost, such
+    as starting threads or filling a queue."""
 
 
 @dataclass(frozen=True)
@@ -143,8 +143,9 @@ def _round(contest: Contest, sides: list[Round], calls: int, turns: range) -> li
     sums = [Sample(0.0, 0.0)] * len(sides)
     order = [(index, calls) for turn in turns for index in (turn % 2, 1 - turn % 2)]
     for index, number in order + [(index, calls * len(turns)) for index in range(2, len(sides))]:
-        # Collect the garbage of the other implementations first. The collector stays enabled, so each implementation
-        # pays for its own garbage.
+        # Run the garbage collector first, to free the objects that the other implementations left behind. The collector
+        # stays enabled during the measurement, so each result includes the implementation's own garbage collection
+        # time.
         gc.collect(1 if sums[index].wall else 2)
         cost = _measure(sides[index], number)
         sums[index] = Sample(sums[index].cpu + cost.cpu, sums[index].wall + cost.wall)

@@ -200,7 +200,8 @@ def waiting(database: Database) -> Fact:
             stop.set()
         for each in others:
             each.result()
-    # Compute the CPU time for each server process separately, because the pool replaces old connections.
+    # The pool may replace a connection during the measurement, which starts a new server process. The CPU time is
+    # therefore computed separately for each process.
     spent = sum(after[pid] - before.get(pid, 0) for pid in after)
     return Fact("queue: CPU of the server for a process that waits", 100 * spent / seconds, "%", limit=0.4)
 

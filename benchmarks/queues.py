@@ -75,7 +75,8 @@ class Ours(Queue):
             def drain() -> int:
                 done = 0
                 while True:
-                    # If a crash loses a claim, the delivery is simply claimed again.
+                    # The claim does not need a durable commit. If the server crashes before the claim reaches the disk,
+                    # the delivery is claimed again.
                     with storage.begin(durability="relaxed") as uow:
                         claimed = uow.messages.claim(RECEIVER, limit=batch, lease=_LEASE)
                     if not claimed:

@@ -72,11 +72,13 @@ def run(storage: MeshStorage, network: Network) -> LinkFailure | None:
             storage.run(partial(send, batch))
         for city, node in nodes.items():
             receive(storage, city, node)
-        # Avoid `run` here: a retry would reread the last index and could append the entries twice.
+        # Do not use `storage.run` here, because it retries automatically. A retry would read the log's last index
+        # again, and could append the same entries a second time.
         with storage.begin() as uow:
             grow_log(uow, network)
 
-        # The lease ensures that only one node computes the best routes, which are recomputed after each route change.
+        # Only the node that holds the lease computes the best routes. That node recomputes them whenever a route
+        # changes.
         holder = network.cities[0].encode()
         with storage.lease("routing", holder, ttl=timedelta(seconds=10)) as lease, storage.mirror("routes") as routes:
             compute = partial(compute_routes, storage, network, nodes, lease, routes)

@@ -63,7 +63,8 @@ async def run(storage: AsyncMeshStorage, network: Network) -> LinkFailure | None
             for city, node in nodes.items():
                 group.create_task(receive(storage, city, node))
 
-        # The lease ensures that only one node computes the best routes, which are recomputed after each route change.
+        # Only the node that holds the lease computes the best routes. That node recomputes them whenever a route
+        # changes.
         lease_of_routing = storage.lease("routing", network.cities[0].encode(), ttl=timedelta(seconds=10))
         async with lease_of_routing as lease, storage.mirror("routes") as routes:
             compute = partial(compute_routes, storage, network, nodes, lease, routes)

@@ -80,7 +80,8 @@ def _network(path: str) -> Network:
 @contextmanager
 def step(what: str) -> Generator[None]:
     """Print a step's description and then its duration, on one line in a terminal and on two lines elsewhere."""
-    # Print complete lines to a pipe or log file, whose reader does not see partial lines.
+    # When the output goes to a pipe or a log file, print only complete lines. A partial line would not be shown to the
+    # reader.
     one_line = sys.stdout.isatty()
     print(f"{what} ...", end="" if one_line else "\n", flush=True)
     started, outcome = time.perf_counter(), "failed"

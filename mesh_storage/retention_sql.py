@@ -17,7 +17,8 @@ CHANGES_KEPT = timedelta(hours=1)
 """The default retention period of change log entries."""
 
 
-@pickled_in(f"{FORMER_PACKAGE}.removal")  # The class has no public import path.
+# The class has no public import path, so pickles refer to it by its former module name.
+@pickled_in(f"{FORMER_PACKAGE}.removal")
 @dataclass(frozen=True, slots=True)
 class Maintained:
     """The numbers of rows that `maintain` deleted."""

@@ -59,7 +59,7 @@ def attributes(model: type[Base]) -> str:
     for name, column in zip(attribute_names(model), table_of(model).columns, strict=True):
         (hint,) = typing.get_args(hints[name])
         column_text = f"`{column.name}` {type_of(column)}"
-        # The database assigns the version on every write, so it is None only before the first write.
+        # Document the version's type as `int`. The version is None only until the object is first written.
         kind = "`int`" if column is model.__mapper__.version_id_col else type_name(hint)
         cells = [f"`{public_name(name)}`", kind, column_text, default(column), limits(column), descriptions[name]]
         lines.append(f"| {' | '.join(cells)} |")

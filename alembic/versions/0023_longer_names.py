@@ -44,8 +44,8 @@ def upgrade() -> None:
     if not op.get_context().as_sql:
         if ops.is_distributed() or not op.get_bind().exec_driver_sql(SHORTER).scalar():
             return
-        # A restore skips the check for dependent objects, because it has exclusive access to the tables and can afford
-        # a slow type change.
+        # A restore passes its own connection, and skips the check for dependent objects. A restore has exclusive access
+        # to the tables, so a slow type change is acceptable.
         if "connection" not in context.config.attributes:
             legacy_preflight.check_dependents(op.get_bind(), COLUMNS)
     for table, columns in COLUMNS.items():

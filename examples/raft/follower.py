@@ -47,7 +47,8 @@ class Follower:
                 await log.vote(term, candidate)
             except ConflictError:
                 granted = False
-            state = await log.hard_state()  # The vote locks the log against other writers until the commit.
+            # `log.vote` has locked the log, so no other writer can change this state before the commit.
+            state = await log.hard_state()
             if granted and (state.last_term, state.last_index) <= (last_term, last_index):
                 await uow.commit()
                 self.heard = asyncio.get_running_loop().time()
@@ -70,7 +71,8 @@ class Follower:
         except ConflictError:
             async with self._storage.unit_of_work(read_only=True) as uow:
                 state = await uow.consensus_log.hard_state()
-            # Committed entries are identical on all servers, so the logs can diverge only after the commit index.
+            # Committed entries are identical on all servers. The leader therefore never needs to resend an entry at or
+            # before this server's commit index.
             next_index = max(state.commit_index + 1, min(previous_index, state.last_index + 1))
             answer = Answer(term=state.term, done=False, next_index=next_index)
         if term >= state.term:

@@ -129,7 +129,8 @@ async def wait_for_event(event: asyncio.Event, timeout: float | None) -> bool:
         with suppress(TimeoutError):
             async with asyncio.timeout(timeout):
                 await event.wait()
-        # uvloop timers have millisecond resolution, so the timeout may fire slightly early.
+        # Check the clock, and wait again if time remains. With uvloop, the timeout may fire slightly early, because its
+        # timers have millisecond resolution.
         if event.is_set() or end is None or (timeout := end - clock.now()) <= 0:
             return event.is_set()
 

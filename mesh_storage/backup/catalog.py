@@ -94,8 +94,9 @@ def describe(connection: Driver, location: Location, names: Mapping[str, Name], 
     revision, library_oids = location.revision, [*location.tables.values()]
     if revision is None or revision not in deploy.revisions():
         deploy.check(revision, location.oldest_release)
-        # The schema is newer than this release but compatible. Record this release's head revision in the manifest,
-        # because this release can restore the backup (see `newer_tables`).
+        # A later release has upgraded the schema, but the schema is still compatible with this release. The manifest
+        # records this release's head revision, so that this release can restore the backup. See `newer_tables` for the
+        # tables that the later release added.
         revision = deploy.head()
     if location.missing:
         raise SchemaMismatchError(
@@ -139,7 +140,7 @@ def copied(connection: Driver, oids: Mapping[str, int], expected: Mapping[str, i
     def ask() -> int:
         connection.execute("SELECT pg_stat_clear_snapshot()")
         copying = {known[oid]: copied for oid, copied in rows(connection, _COPYING, list(known))}
-        # If a table no longer appears in `pg_stat_progress_copy`, all of its rows have been copied.
+        # If a table was listed in `pg_stat_progress_copy` earlier and is no longer listed, its COPY has finished.
         done.update({table: expected[table] for table in done if table not in copying})
         done.update(copying)
         return min(sum(done.values()), sum(expected.values()))

@@ -43,8 +43,9 @@ _MIN_LOCK_TIMEOUT_MS = 1
 """The lock timeout, in milliseconds, for a table that is expected to be unlocked. NOWAIT is not used, because it would
 fail whenever a gate session is waiting for the same table."""
 _MILLISECONDS = "SELECT setting::int FROM pg_settings WHERE name = %s"
-# With a shorter `deadlock_timeout`, PostgreSQL moves running units of work ahead of the gate sessions sooner. Changing
-# `deadlock_timeout` requires a superuser or GRANT SET ON PARAMETER.
+# A running unit of work may be stuck in a lock queue behind a gate session (see the module docstring). PostgreSQL
+# reorders the queue after `deadlock_timeout`, so a shorter timeout ends that wait sooner. Changing `deadlock_timeout`
+# requires a superuser or GRANT SET ON PARAMETER.
 _SHORTEN_DEADLOCK_TIMEOUT = """
     SELECT set_config('deadlock_timeout', '20ms', true) WHERE has_parameter_privilege('deadlock_timeout', 'SET')
 """
@@ -62,8 +63,8 @@ def take(connection: Driver, connect: Mapping[str, Any], tables: Sequence[str]) 
     """
     limit: int = value(connection, _MILLISECONDS, "lock_timeout")
     end = time.monotonic() + (limit / 1000 or math.inf)
-    # An ACCESS SHARE lock conflicts only with ACCESS EXCLUSIVE, so it makes the gate sessions wait without blocking any
-    # unit of work.
+    # An ACCESS SHARE lock conflicts only with ACCESS EXCLUSIVE. The gate sessions request ACCESS EXCLUSIVE, so they
+    # have to wait for this lock. Units of work are not blocked by this lock.
     _lock(connection, ", ".join(tables), "ACCESS SHARE", end)
     order, contended_attempts = [*tables], 0
     while (busy_table := _try(connection, order, end)) is not None:

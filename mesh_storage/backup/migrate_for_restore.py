@@ -39,8 +39,8 @@ def bring_to(session: sqlalchemy.Connection, connection: Driver, location: Locat
     lock_timeout: str = value(connection, "SHOW lock_timeout")
     compatibility.rename_version_table(session, location)
     before = _granted(connection, oids)
-    # Check for lost dependent objects only if the schema is at the head revision. Upgrading an older schema may
-    # intentionally drop the library's own objects.
+    # Record the objects that depend on the tables, to detect later whether the migration dropped any of them. Skip this
+    # check for a schema older than the head revision, because an upgrade may drop library objects on purpose.
     attached = _attached(connection, oids) if location.revision == schema.head() else set[str]()
     try:
         with catalog.searching(connection, quoted(location.namespace)):

@@ -246,7 +246,8 @@ _FOREIGN_KEYS_OF_OTHERS = f"""
     {_CONSTRAINTS} AND contype = 'f' AND confrelid = ANY(%(oids)s::oid[]) AND conrelid <> ALL(%(ours)s::oid[])
     ORDER BY 1
 """
-# Also drop NOT VALID constraints, because the rows in the backup may violate them.
+# NOT VALID constraints are dropped along with the foreign keys. PostgreSQL enforces a NOT VALID constraint on inserted
+# rows, and older rows in the backup may violate it.
 _FOREIGN_KEYS_AND_NOT_VALIDATED = f"""
     {_CONSTRAINTS} AND (contype = 'f' OR NOT convalidated) AND conrelid = ANY(%(oids)s::oid[]) ORDER BY 1
 """

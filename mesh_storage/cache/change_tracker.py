@@ -117,8 +117,9 @@ class ChangeTracker:
     def seconds_until(self, expires_at: datetime) -> float:
         """Return a lower bound on the number of seconds until `expires_at`, according to the database's clock."""
         latest = self._latest
-        # Measure the elapsed time from the start of the query, so that the estimate of the database's clock is never
-        # too early.
+        # The database's current time is estimated as its last reported time plus the time elapsed since that query
+        # started. Counting from the start of the query can only overestimate the database's time, so the result is a
+        # lower bound.
         return (expires_at - latest.clock).total_seconds() - (now() - latest.asked)
 
     def _begin(self, moment: SnapshotPosition) -> None:

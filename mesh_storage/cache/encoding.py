@@ -75,7 +75,7 @@ class Encoding(Generic[M]):
             raise ValueError("not a valid entry for this cache") from error
         for attribute in map(unlisted, deferred_names(self._aggregate.model)):
             for entity in entities:
-                delattr(entity, attribute)  # Deferred attributes are not in `vars`, so they were not encoded.
+                delattr(entity, attribute)  # The cache does not store deferred attributes, so leave them unloaded.
         return entities
 
     def _row(self, entity: M) -> str:

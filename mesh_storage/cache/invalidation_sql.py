@@ -26,7 +26,8 @@ _MAX_CHANGES = 10_000
 
 _AGGREGATES = {EXPIRY[table]: WATCHED[table][0] for table in EXPIRY}
 """Maps the name under which the change log records expiry time changes to the name of the affected repository."""
-# Application tables are never cached, so their changes are excluded and do not count toward the limit.
+# Application tables are never cached. This condition excludes their changes, which then do not count toward the query's
+# row limit.
 _CACHED = " OR ".join(f"aggregate = '{name}'" for name in (*AGGREGATES, *_AGGREGATES))
 
 

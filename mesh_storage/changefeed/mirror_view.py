@@ -8,7 +8,8 @@ from mesh_storage.changefeed.types import name_of
 from mesh_storage.pickle_compat import FORMER_PACKAGE, pickled_in
 
 
-@pickled_in(f"{FORMER_PACKAGE}.mirrored")  # The class has no public import path.
+# The class has no public import path, so pickles refer to it by its former module name.
+@pickled_in(f"{FORMER_PACKAGE}.mirrored")
 class Snapshot(dict[str, Any]):
     """A read-only dict of a mirror's contents at one point in time, which can be shared and pickled."""
 
@@ -22,7 +23,8 @@ class Snapshot(dict[str, Any]):
     def __missing__(self, key: object) -> Any:
         if not isinstance(key, type):
             raise KeyError(key)
-        return self[name_of(key)]  # In a mirror of several tables, a model class selects its table.
+        # In a mirror of several tables, `mirror[Model]` returns the entries of that model's table.
+        return self[name_of(key)]
 
     def take(self, key: str, entry: object) -> None:
         """Apply a change in place. Call this method only before the snapshot is shared with readers."""

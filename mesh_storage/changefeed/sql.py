@@ -98,7 +98,7 @@ class ChangeQuery:
     def changes(self, rows: Sequence[Row]) -> list[Change]:
         entries: list[Entry | None] = [None] * len(rows)
         for watched, columns in zip(self._watched, self._columns, strict=True):
-            # A table's first column is NULL if there is no current row for the changed key.
+            # If the changed row no longer exists, the query returns NULL in the first column of that row's table.
             present = [n for n, row in enumerate(rows) if row[0] == watched.logged and row[columns.start] is not None]
             loaded = watched.load([rows[n][columns] for n in present], binary=self._binary)
             for n, entry in zip(present, loaded, strict=True):
@@ -178,11 +178,12 @@ _GIVEN = """
     SELECT CAST(:snapshot AS pg_snapshot) AS snapshot, CAST(:start AS text) AS start, CAST(:stop AS text) AS stop,
         CAST(:limit AS bigint) AS most
 """
-# Group by the key first, because keys usually differ and table names rarely do, which makes sorting cheaper.
+# List `key` first in GROUP BY to make sorting cheaper. Most rows have different keys, so the table names rarely need to
+# be compared.
 _LAST = "SELECT aggregate, key, max(number) AS number FROM log GROUP BY key, aggregate"
 _ALL = "SELECT aggregate, key, number FROM log"
-# SQL fragments for the snapshot, the key range and the limit. The variant with a limit hides the parameter values from
-# the planner, and the variant without a limit does not.
+# These are the SQL fragments for the snapshot, the key range and the limit. A query with a limit wraps each parameter
+# in a subquery, so that the planner cannot see the value. A query without a limit uses the parameters directly.
 _LIMITED = (
     "(SELECT snapshot FROM given)",
     "(SELECT start FROM given)",

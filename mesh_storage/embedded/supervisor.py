@@ -163,8 +163,8 @@ class Supervisor:
         """Stop the server and remove temporary files."""
         self._users.stop_listening()
         if self._server is not None:
-            # SIGINT requests a fast shutdown (PostgreSQL manual, 18.5). A temporary server has nothing to save, so it
-            # gets SIGQUIT.
+            # SIGINT requests a fast shutdown (PostgreSQL manual, 18.5). SIGQUIT requests an immediate shutdown, which
+            # is enough for a temporary server because its data is discarded.
             self._server.send_signal(signal.SIGQUIT if self._temporary else signal.SIGINT)
             try:
                 self._server.wait(_END_TIMEOUT_S)

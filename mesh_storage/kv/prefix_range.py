@@ -18,6 +18,6 @@ def _upper_bound(prefix: str) -> str:
     """Return the smallest string, in code point order, that is greater than every string starting with `prefix`."""
     stem = prefix.rstrip(_LAST_CHARACTER)
     if not stem:
-        return _LAST_CHARACTER * 256  # This bound exceeds every key of up to 255 characters.
+        return _LAST_CHARACTER * 256  # Keys have at most 255 characters, so this string sorts after every key.
     following = ord(stem[-1]) + 1
     return stem[:-1] + chr(_SURROGATES.stop if following in _SURROGATES else following)

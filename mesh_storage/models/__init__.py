@@ -10,7 +10,8 @@ from mesh_storage.models.inspection import LIBRARY_OBJECTS, table_of
 from mesh_storage.models.raft_tables import ENTRIES, GROUPS, HARD_STATE
 from mesh_storage.models.runtime import ConfigEntry, LogEntry, Message, NodeState, RoutingEntry, StateEntry
 
-# Model objects bypass the ORM's constructor and loading code, so the mappers must be configured at import time.
+# SQLAlchemy normally configures the mappers when the first object is constructed or loaded. The library creates objects
+# without that SQLAlchemy code, so it configures the mappers at import time.
 Base.registry.configure()
 for model in (Mesh, Node, Route, Message, StateEntry, NodeState, LogEntry, RoutingEntry, ConfigEntry):
     hide_deferred(model)

@@ -8,9 +8,10 @@ from mesh_storage.models.base import Base
 from mesh_storage.models.column_types import NOT_REFLECTED, not_empty
 
 _CLAIMABLE = "state IN ('queued', 'leased')"
-# The indexes that serve queries over many deliveries are built on this expression instead of the plain `state` column.
-# The COLLATE clause keeps statements on a few specific deliveries from using those indexes. Without good statistics,
-# the planner would consider such an index as cheap as the primary key, and would scan all leased deliveries.
+# Some indexes are meant only for queries over many deliveries. Those indexes are built on this expression instead of
+# the plain `state` column. A statement that targets a few specific deliveries omits the COLLATE clause, so it cannot
+# use those indexes. Otherwise, a planner without good statistics could choose such an index over the primary key, and
+# scan all leased deliveries.
 STATE_OF_LISTS = 'state COLLATE "C"'
 
 DELIVERIES: Table[Any] = Table(
@@ -55,7 +56,7 @@ OUTCOMES: Table[Any] = Table(
     Column("message_id", Text, primary_key=True),
     Column("receiver", Text, primary_key=True),
     Column("state", Text, nullable=False),
-    # The token of the claim is stored, so that acknowledging the same delivery a second time succeeds.
+    # The lease token is stored to recognize a repeated acknowledgment of the same claim, which must not fail.
     Column("token", BigInteger, nullable=False),
     Column("settled_at", DateTime(timezone=True), nullable=False),
     Column("result", LargeBinary),

@@ -16,8 +16,9 @@ def hide_deferred(model: type[Entity]) -> None:
     names = deferred_names(model)
 
     def uncover(_: object, subclass: type[Entity]) -> None:
-        # Remove the descriptors before a subclass is mapped. SQLAlchemy does not inherit an attribute that a descriptor
-        # shadows, and would map the attribute's column as non-deferred.
+        # Restore SQLAlchemy's own attributes before a subclass is mapped. If a custom descriptor hides an attribute,
+        # the subclass does not inherit that attribute's mapping. SQLAlchemy would then map the column again, without
+        # deferred loading.
         for name in names:
             type.__setattr__(subclass, name, getattr(model, name))
 

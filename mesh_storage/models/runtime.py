@@ -47,7 +47,8 @@ class Message(Entity):
     """The message payload, as bytes."""
     timestamp: Mapped[int] = mapped_column(
         BigInteger,
-        # The server default rounds, so it could be one second in the future.
+        # The server default rounds to the nearest second, which can give a time in the future. The library's own
+        # default rounds down instead.
         default=text("floor(extract(epoch FROM now()))::bigint"),
         server_default=text("EXTRACT(epoch FROM now())::bigint"),
     )

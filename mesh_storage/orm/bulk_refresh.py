@@ -37,7 +37,8 @@ def reload_columns(
 
 def _reload(session: Session, mapper: Mapper[Any], names: tuple[str, ...], entities: list[Any]) -> list[Any]:
     key, by_identity = mapper.primary_key, {inspect(each).identity: each for each in entities}
-    # Composites and mutable types wrap their values in a `refresh` listener, which needs an ORM query context.
+    # SQLAlchemy's composite and mutable types use a `refresh` listener to wrap loaded values. That listener needs an
+    # ORM query, so objects with such listeners are reloaded with `session.refresh`.
     has_listeners = bool(mapper.class_manager.dispatch.refresh) and bool(names)
     columns = [] if has_listeners else [mapper.column_attrs[name].columns[0].label(None) for name in names]
     is_wanted = key[0].in_([each[0] for each in by_identity]) if len(key) == 1 else tuple_(*key).in_(by_identity)
@@ -45,7 +46,8 @@ def _reload(session: Session, mapper: Mapper[Any], names: tuple[str, ...], entit
     for row in session.connection().execute(query).all():
         values: tuple[Any, ...] = tuple(row)
         entity = by_identity.pop(values[: len(key)], None)
-        # The returned primary key matches no object, because the column type represents the key differently.
+        # A returned row may match no object if the column type represents the primary key differently than the object
+        # does.
         if entity is None:
             continue
         if has_listeners:

@@ -226,7 +226,7 @@ def reader(kind: TypeEngine[Any]) -> Callable[[Any], Any] | None:
     """Return the function that converts psycopg's result to the attribute value, or None if none is needed."""
     stored = stored_type(kind)
     is_float = isinstance(stored_type(stored.item_type) if isinstance(stored, sa.ARRAY) else stored, sa.Float)  # pyright: ignore[reportUnknownMemberType, reportUnknownArgumentType]
-    # SQLAlchemy uses the OID only when it builds the result processor for a numeric type.
+    # `result_processor` requires a type OID, but only numeric types use it. For all other types, any OID will do.
     oid = psycopg.adapters.types["float8" if is_float else "numeric"].oid
     return kind.dialect_impl(dialect()).result_processor(dialect(), oid)
 

@@ -63,7 +63,8 @@ class Columns:
         self.version = next(iter(named({mapper.version_id_col}.__contains__)), None)
         if self.version is not None and (mapper.version_id_generator or self.version in self.ours):
             fixed.add(self.version)
-            # The server increments the version, so the new version always differs from the stored version.
+            # Increment the version in SQL instead of in Python. The new version then always differs from the version in
+            # the database.
             if model.counts_versions:
                 self.defaults.in_python[self.version] = _always(1)
                 self.renewed.in_sql[self.version] = columns[self.version] + sa.literal_column("1")

@@ -181,8 +181,8 @@ class Expressions:
                     "on a relationship, or use a scalar subquery",
                     field=field,
                 )
-        # Parenthesize each criterion, because SQLAlchemy cannot see an OR in literal SQL and would get the precedence
-        # wrong.
+        # Put each criterion in parentheses. SQLAlchemy does not parse literal SQL, so it would not add parentheses
+        # around a criterion that contains OR.
         return [Grouping(with_arrays(each)) for each in self.criteria]
 
     def for_session(self, entities: sa.Select[Any]) -> list[Any]:

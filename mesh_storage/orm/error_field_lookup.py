@@ -23,7 +23,8 @@ def with_field(
 ) -> InvalidInputError | None:
     """Return an error that names the attribute that the server rejected, or None if it cannot be identified."""
     cause = error.__cause__
-    # If the server error has a CONTEXT field, the error came from other code, such as a trigger.
+    # A server error with a CONTEXT field was raised by other code, such as a trigger. Such an error cannot be traced to
+    # an attribute.
     if error.field is not None or not isinstance(cause, psycopg.Error) or cause.diag.context:
         return None
     diag = cause.diag

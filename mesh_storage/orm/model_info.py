@@ -70,8 +70,8 @@ class Model(Generic[M]):
         generator = mapper.version_id_generator if mapper.version_id_col is not None else None
         self.counts_versions = getattr(generator, "__module__", "").startswith("sqlalchemy.")
         """Whether the model has a version column that uses SQLAlchemy's default integer counter."""
-        # Application columns are read in text format. A column's type in the database may differ from its type in the
-        # model, and psycopg may have no binary loader for that type.
+        # Application columns are read in text format. A column's actual type may differ from the type that the model
+        # declares, and psycopg may be unable to decode the actual type in binary format.
         self.is_binary = not self.documents and LIBRARY_OBJECTS.issuperset(self._read.values())
         self.selected: Rows = sa.select(*self._read.values()).select_from(mapper.persist_selectable)
         """A Core SELECT of all the model's rows."""

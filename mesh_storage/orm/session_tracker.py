@@ -72,8 +72,8 @@ class SessionTracker:
         for entity in self._with_documents() if entities is None else entities:
             values = vars(entity)
             for name, (value, stored) in self._documents.get(instance_state(entity), {}).items():
-                # SQLAlchemy misses an in-place change even if the attribute is later assigned an equal value, so check
-                # assigned attributes too.
+                # Also check attributes that have been reassigned. If a value is modified in place and an equal value is
+                # then assigned, SQLAlchemy sees no change.
                 is_current = values.get(name) is value or name in instance_state(entity).committed_state
                 if is_current and name in values and differs(value, stored):
                     yield entity, name
@@ -194,7 +194,8 @@ def _identities(parameters: Parameters) -> Sequence[Identity] | None:
     if IDENTITIES in parameters:
         identities: Sequence[Identity] | None = parameters[IDENTITIES]
         return identities
-    # If there is an `id` parameter, `key` is a delivery's ordering key and not a primary key.
+    # The primary key is in the `id` parameter if there is one, and otherwise in `key`. When a statement has both
+    # parameters, `key` is a delivery's ordering key.
     keys = parameters.get("id", parameters.get("key"))
     if keys is None or "limit" in parameters:
         return None

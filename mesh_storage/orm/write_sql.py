@@ -87,8 +87,8 @@ class Writing:
                 added = added.from_select([*columns], sa.select(*columns.values()).select_from(source))
             else:
                 added = added.values(columns)
-            # Return a literal NULL for library columns that are known to be NULL. Nodes can then be inserted even if a
-            # migration has not yet added the table's newest column.
+            # If a library column is known to be NULL, put a literal NULL in RETURNING instead of the column's name.
+            # Nodes can then be inserted even if a migration has not yet added the table's newest column.
             returned = [
                 sa.null().label(None)
                 if each in LIBRARY_OBJECTS and name not in values and each.server_default is None

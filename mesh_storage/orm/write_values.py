@@ -147,7 +147,8 @@ class Objects(Generic[M]):
         The unique key is the key that `put` has just looked up.
         """
         (row,) = self.new([held], originals, as_held=True)
-        # The call to `new` has computed the key's default again. Discard the second default and keep the first.
+        # A default for the key was computed once for the lookup, and again by `new`. Keep the value that was used for
+        # the lookup.
         for name in self.columns.decorated.intersection(by):
             originals.get(id(held), {}).pop(name, None)
         return row | {name: identified[name] for name in by}
@@ -242,8 +243,8 @@ class Objects(Generic[M]):
             for number, name in enumerate(self._model.keys)
         ]
         expected = None if version is None or version in unloadable else getattr(entity, version)
-        # The application sets the version column itself, so compare with the version that the object had before it was
-        # modified.
+        # If the application assigns versions itself, the attribute may already hold the new version. The expected
+        # version is the value from before that assignment.
         if version in self.columns.writable and state.has_identity:
             expected = state.committed_state.get(version, expected)
         return key, expected

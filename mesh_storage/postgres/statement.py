@@ -62,7 +62,8 @@ class Statement:
     may_write: KeyFilter | None = None
     """A function that checks whether the statement may affect the row with a given primary key.
 
-    The function is set for statements that operate on a range of keys, and also receives the statement's parameters.
+    The function receives the statement's parameters and the primary key. Only statements that operate on a range of
+    keys define this function.
     """
     is_reused = True
     """Whether the statement is likely to be executed again, so that a connection keeps it prepared."""

@@ -107,7 +107,8 @@ def _columns(entries: list[Any]) -> Iterable[list[Any]]:
 
 def _parts(entry: LogEntry | tuple[int, int, JSON]) -> tuple[Any, Any, JSON]:
     if isinstance(entry, LogEntry):
-        # No attribute needs lazy loading, and instrumented attribute access is five times slower.
+        # Read `__dict__` directly, which is five times as fast as SQLAlchemy's attribute access. This is safe because
+        # no attribute needs lazy loading.
         attributes = vars(entry)
         value = attributes.get("entry")
         return attributes.get("term"), attributes.get("index"), attributes.get("data") if value is None else value

@@ -34,8 +34,9 @@ STEP = 1_000
 """The maximum number of compacted entries to delete per transaction. A larger deletion would delay concurrent appends,
 which use the same disk."""
 _ENTRY = "log.term, log.index, log.entry, log.created_at, log.data"
-# A log whose commit index is unknown (0) has never been compacted, so the table holds no leftover entries before the
-# start of the log.
+# This expression is the index up to which the log has been compacted. Rows up to that index may still be in the table,
+# and reads must skip them. Only committed entries can be compacted, so the expression is 0 while no commit index has
+# been recorded.
 _COMPACTED = "CASE WHEN commit_index > 0 THEN snapshot_index ELSE 0 END"
 _NEWEST = "FROM mesh_consensus_state WHERE group_name = :group ORDER BY version DESC LIMIT 1"
 # The version is compared with a subquery rather than a joined row, so that PostgreSQL can use the comparison as an

@@ -41,8 +41,8 @@ _STEPS = (
     *((_LOCK.format(table), *library_triggers.triggers(table)) for table in library_triggers.TRIGGERED),
     (_LOCK.format(library_triggers.NODE_STATES), *library_triggers.triggers_of_lost_nodes()),
     (app_triggers.REPAIR,),
-    # Invalidate the watch cursors last. The earlier steps have locked each table, so every write that bypassed the
-    # change log has already committed.
+    # Invalidate the watch cursors last, after all writes that bypassed the change log have committed. The earlier steps
+    # waited for those writes when they locked each table.
     (f"INSERT INTO {table_names.EPOCH} DEFAULT VALUES ON CONFLICT DO NOTHING", *library_triggers.INVALIDATE_CURSORS),
 )
 """The repair steps, one transaction each. No step locks more than one table that services write to."""

@@ -138,7 +138,8 @@ class Settings(_Checked):
         # Typographic quotes are in the Unicode categories Pi, Pf and Ps (low quotes). Invisible characters are in Cf.
         if "Cf" in ends or (ends and ends[0] in ("Ps", "Pi", "Pf") and ends[1] in ("Pi", "Pf")):
             raise PydanticCustomError("around", "it is surrounded by typographic quotes or invisible characters")
-        # Unlike a shell, Docker's --env-file does not remove quotes. Passwords may legitimately be enclosed in quotes.
+        # Reject a value in quotes, which can come from Docker's --env-file. Unlike a shell, that option does not remove
+        # quotes. Passwords are exempt, because a real password may begin and end with a quote.
         if info.field_name != "password" and len(text) > 1 and text[0] == text[-1] and text[0] in "'\"":
             raise PydanticCustomError("quoted", "it is surrounded by quotation marks")
         if _UNEXPANDED.search(text):

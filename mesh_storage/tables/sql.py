@@ -19,8 +19,8 @@ from mesh_storage.postgres.types.value_size import CallTooLargeError
 from mesh_storage.tables import validation
 from mesh_storage.tables.row_loader import Loader, M
 
-# Use `clock_timestamp()`, because `now()` returns the transaction's start time. As a subquery, the call is evaluated
-# only once, and Citus accepts it in an UPDATE.
+# Use `clock_timestamp()`, because `now()` returns the transaction's start time. The call is wrapped in a subquery, so
+# that it is evaluated only once per statement. Citus also accepts the subquery form in an UPDATE.
 CLOCK_TIMESTAMP = "(SELECT clock_timestamp())"
 _VARS = attrgetter("__dict__")
 

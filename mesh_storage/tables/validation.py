@@ -50,7 +50,8 @@ def text(field: str, value: object, limit: int | None = None, *, empty: bool = F
         raise InvalidInputError(f"{field} has {len(value)} characters; {limit} is the limit", field=field)
     if "\0" in value or not value.isascii():  # Most strings are ASCII without NUL, and skip the call to `check_text`.
         check_text(value, field)
-    # Convert to a plain str, because psycopg would send an enum member's name.
+    # Convert a `str` subclass to a plain `str`. For a string enum member, psycopg would otherwise send the name instead
+    # of the value.
     return value if type(value) is str else str.__str__(value)
 
 
@@ -124,7 +125,8 @@ def time(field: str, value: object) -> datetime:
 
 def join_key_hash(field: str, value: object) -> str:
     """Reject a plaintext join key where a hash is expected. A hash copied from another mesh is accepted."""
-    # The value is a placeholder, because the caller copied a mesh by reading all of its mapped attributes.
+    # Reading the hash attribute of a stored mesh returns a placeholder that hides the real hash. A caller that copies
+    # all attributes of a mesh passes that placeholder here. Replace the placeholder with the real hash.
     if isinstance(value, StandIn):
         value = value.hidden_value
     if not isinstance(value, str) or not HASH.match(value):

@@ -214,7 +214,8 @@ def _of_global_provider() -> Instruments:
     return Instruments(None)
 
 
-# Weak references are enough, because a provider keeps its instruments alive through their callbacks.
+# Each meter provider holds callbacks that refer to its `Instruments` object. The callbacks keep that object alive, so
+# this cache needs only weak references.
 _of_providers = WeakKeyDictionary[MeterProvider, ref[Instruments]]()
 
 

@@ -31,7 +31,7 @@ class Waiting(deque[None]):
         self.append(None)
 
     def __exit__(self, *_: object) -> None:
-        if self:  # The deque is empty in a child process that was forked inside the block.
+        if self:  # If the process forked inside the `with` block, the deque is already empty in the child.
             self.pop()
 
 

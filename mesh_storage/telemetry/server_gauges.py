@@ -126,8 +126,8 @@ GAUGES = (
 )
 """All server gauges. To add a gauge, add an entry here; the entries are combined into one query."""
 
-# The gauges with these prefixes do not work in a distributed database. Citus stores the rows in shard tables, even on
-# the coordinator.
+# The gauges with these prefixes do not work in a distributed database. There, Citus stores the rows in separate shard
+# tables instead of the original tables, even on the coordinator.
 _TABLE_GAUGE_PREFIXES = ("mesh_storage.changes.", "mesh_storage.delivery.", "mesh_storage.table.")
 
 
@@ -189,8 +189,8 @@ class Statistics:
             try:
                 rows = connection.execute(self._sql).fetchall()
             except psycopg.errors.FeatureNotSupported:
-                # Switch to the query without table gauges permanently, so that the server does not log an error at
-                # every metrics collection.
+                # The database does not support the table gauges, so omit them from now on. Otherwise, the server would
+                # log an error at every metrics collection.
                 self._sql = WITHOUT_TABLES
                 rows = connection.execute(self._sql).fetchall()
             for number, label, value in rows:

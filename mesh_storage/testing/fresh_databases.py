@@ -70,8 +70,8 @@ class Databases:
         self._template = f"{self._prefix}_template"
         self._admin.execute("SET idle_session_timeout = 0")
         self._admin.execute("SELECT pg_advisory_lock(%s)", [mark])
-        # The FILE_COPY strategy is faster than WAL_LOG, but forces two checkpoints. Use FILE_COPY only if `fsync` is
-        # off, because the checkpoints then do not slow down other users of the server.
+        # The FILE_COPY strategy is faster than WAL_LOG, but forces two checkpoints. Checkpoints slow down other users
+        # of the server unless `fsync` is off. FILE_COPY is therefore used only if `fsync` is off.
         self._strategy = "FILE_COPY" if value(self._admin, "SHOW fsync") == "off" else "WAL_LOG"
         try:
             self._drop_stale()
@@ -94,11 +94,14 @@ class Databases:
         template = self._template if with_schema else "template0"
         self._execute(f"CREATE DATABASE {{}} TEMPLATE {{}} STRATEGY {self._strategy}", name, template)
         try:
-            if self._distributes:  # A new database does not inherit its template's `ALTER DATABASE` settings.
+            # Set the Citus mode again, because a new database does not inherit its template's `ALTER DATABASE`
+            # settings.
+            if self._distributes:
                 self._execute(f"ALTER DATABASE {{}} {distribution.SEQUENTIAL}", name)
             yield self._url(name)
         finally:
-            # Terminate the sessions first, because WITH (FORCE) checks only every 100 ms whether they have exited.
+            # Terminate the sessions before dropping the database. DROP DATABASE WITH (FORCE) would also terminate them,
+            # but it is slower because it checks only every 100 ms whether they have exited.
             self._end_sessions(name, timeout=_ENDING_TIMEOUT_S)
             self._execute("DROP DATABASE {} WITH (FORCE)", name)
 

@@ -23,8 +23,11 @@ from mesh_storage.tables.sql import CLOCK_TIMESTAMP
 from mesh_storage.tables.validation import INT64_MAX, INT64_MIN
 
 Listed: TypeAlias = dict[bool, Statement]
-"""Two variants of a listing statement. The True variant skips deliveries whose message was deleted, and is not
-supported in a distributed database."""
+"""A dict with two versions of a SQL statement that lists deliveries.
+
+The statement under the key True omits deliveries whose message was deleted. A distributed database supports only the
+statement under the key False.
+"""
 
 _WITH_MESSAGE = {False: "", True: f"AND {message_exists('d', several=True)}"}
 _JOINED = f"LEFT JOIN mesh_messages AS m ON m.to_node = {unindexed('d.receiver')} AND m.id = d.message_id"
@@ -43,9 +46,10 @@ _STORED: dict[State | None, tuple[str, ...]] = {
 """Maps each public delivery state to the SQL conditions that select deliveries in that state."""
 
 
-# Each UNION branch either reads in index order or is estimated to return few rows. The planner can use its statistics
-# with statement_timestamp(), but not with clock_timestamp(). A listing for all receivers does not join the messages,
-# because Citus cannot join a distributed table to a subquery with a LIMIT.
+# Each branch of the UNION either reads rows in index order or is expected to return few rows. The conditions use
+# statement_timestamp(), because the planner cannot estimate row counts from its statistics with clock_timestamp(). A
+# listing for all receivers does not join the messages, because Citus cannot join a distributed table to a subquery with
+# a LIMIT.
 def _open(stored: tuple[str, ...], also: str, *, of_one: bool, newest_first: bool) -> Statement:
     receiver, comparison, order = "d.receiver = :receiver AND " if of_one else "", *_ORDER[newest_first]
     parts = " UNION ALL ".join(
@@ -113,9 +117,10 @@ DEAD_OF_ALL = _dead("(d.receiver, d.seq) > (:receiver, :seq) ORDER BY d.receiver
 
 def _backlog(whose: str) -> Statement:
     condition = f"{whose} AND {HAS_EXPIRED} IS NOT TRUE"
-    # The query has one CTE per index. The current time comes from a CTE, because Citus does not push down a subquery in
-    # a query with aggregates. The CTE `freed` counts deliveries that are blocked only by an expired delivery. They
-    # count as due, because the next claim would return them.
+    # The query has one CTE for each index that it reads. The current time comes from a CTE instead of a subquery,
+    # because Citus does not push a subquery down to the workers if the query has aggregates. The CTE `freed` counts the
+    # deliveries that are blocked only by an expired delivery. Those deliveries count as due, because the next claim
+    # removes the expired delivery and can then return them.
     return statement(
         f"""
         WITH clock AS MATERIALIZED (SELECT clock_timestamp() AS moment),

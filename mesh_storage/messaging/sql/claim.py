@@ -23,7 +23,7 @@ HAS_EXPIRED = """(
 delivery that never expires."""
 MESSAGE_COLUMNS = ", ".join(f"m.{column.name}" for column in columns_of(Message))
 MESSAGES = TableStatements(Message)
-# In a distributed database, thousands of messages may share an id, and the query may return any of them.
+# In a distributed database, thousands of messages may have the same id. LIMIT 1 returns an arbitrary one of them.
 MESSAGES.select = Statement(f"SELECT {MESSAGES.columns} FROM mesh_messages WHERE id = :key LIMIT 1")
 DELIVERY = ("receiver", "attempts", "token", "available_at", "key", "reason", "dead_at", "state", "message_id", "seq")
 _MESSAGE_ID, _STATE = DELIVERY.index("message_id"), DELIVERY.index("state")
@@ -39,7 +39,8 @@ _CLAIMED_MESSAGE = MESSAGE_COLUMNS.replace(
 def message_exists(delivery: str, *, several: bool) -> str:
     """Return the SQL condition that a delivery's message exists. `several` is False in a distributed database."""
     in_shard = "" if several else "m.to_node = :receiver AND "
-    # OFFSET 0 makes the server look up each message instead of reading all messages.
+    # OFFSET 0 stops the planner from turning the subquery into a join. The server then looks up each message
+    # individually instead of scanning all messages.
     return f"EXISTS (SELECT FROM mesh_messages AS m WHERE {in_shard}m.id = {delivery}.message_id OFFSET 0)"
 
 

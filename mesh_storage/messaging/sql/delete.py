@@ -8,16 +8,18 @@ from mesh_storage.models.delivery_tables import STATE_OF_LISTS
 from mesh_storage.postgres.statement import Statement
 from mesh_storage.tables.sql import CLOCK_TIMESTAMP
 
-# The upsert locks the rows of `mesh_delivery_lanes` until the commit. The upsert inserts a row only if the
-# corresponding delivery no longer exists. Such a row is deleted later, when empty ordering groups are cleaned up.
+# This upsert is used to lock the matching rows of `mesh_delivery_lanes` until the commit. A row is missing only if
+# another transaction has just removed the corresponding delivery. The upsert then inserts the row, which is deleted
+# again when empty ordering groups are cleaned up.
 _LANES = f"""
     INSERT INTO mesh_delivery_lanes (receiver, key)
     SELECT receiver, key FROM mesh_deliveries WHERE message_id IN {GIVEN_IDS} AND key IS NOT NULL
     GROUP BY receiver, key ORDER BY receiver COLLATE "C", key COLLATE "C"
     ON CONFLICT (receiver, key) DO UPDATE SET key = excluded.key RETURNING receiver, key, xmax = 0 AS is_new
 """
-# If a message was queued after the snapshot, its deliveries are not visible. PostgreSQL rechecks `queued` after it
-# locks the row, so such a message is not deleted.
+# Another transaction may queue a message after this statement has taken its snapshot. This statement cannot see the new
+# deliveries, so it must not delete that message. PostgreSQL rechecks the `queued` column after it locks the row, and
+# then skips the message.
 _DELETED = """
     queued AS (
         DELETE FROM mesh_messages WHERE id IN (SELECT id FROM old WHERE queued) AND queued RETURNING id
@@ -121,7 +123,8 @@ deletes leased deliveries. Each statement returns the number of deleted deliveri
 that were first in their ordering groups.
 """
 _IS_DEAD_OR_EXPIRED = f"state = 'dead' OR {HAS_EXPIRED}"
-# The no-op UPDATE locks each dead-lettered delivery, and skips any delivery that was redriven after the snapshot.
+# The UPDATE changes no values, and only locks the dead-lettered or expired deliveries. It skips any delivery that
+# another transaction has redriven since this statement started.
 DELETE_UNDELIVERED = _deleting(
     f"""
     dead AS (
@@ -173,7 +176,8 @@ def purge(condition: str) -> dict[bool, Statement]:
             SELECT timestamp, id FROM old ORDER BY timestamp DESC, id DESC LIMIT 1
         ) AS last ON true
     """
-    # OFFSET 0 makes the server look up the deliveries of each message instead of scanning all deliveries.
+    # OFFSET 0 stops the planner from turning the subquery into a join. The server then looks up the deliveries of each
+    # message instead of scanning all deliveries.
     one_server = f"""
         WITH old AS MATERIALIZED (
             SELECT id, timestamp, queued FROM mesh_messages AS m WHERE {condition} AND {after_position}

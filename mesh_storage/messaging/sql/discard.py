@@ -122,7 +122,8 @@ def _find_abandoned(condition: str) -> Statement:
 
 
 FIND_ABANDONED = {
-    True: _find_abandoned("m.id = d.message_id OFFSET 0"),  # OFFSET 0 prevents a scan of all messages.
+    # OFFSET 0 stops the planner from turning the subquery into a join, which could scan all messages.
+    True: _find_abandoned("m.id = d.message_id OFFSET 0"),
     False: _find_abandoned("m.to_node = d.receiver AND m.id = d.message_id"),
 }
 """Selects orphaned, dead-lettered deliveries that block their ordering key."""

@@ -21,8 +21,8 @@ _NEW = f"""
     ON CONFLICT DO NOTHING RETURNING id, timestamp, created_at
 """
 # A message that is sent to receivers other than its `to_node` needs a globally unique id. A distributed database has no
-# unique constraint on `id` alone, so it rejects `ON CONFLICT (id)`. That rejection prevents a message and its
-# deliveries from being stored in different shards.
+# unique constraint on `id` alone, so it rejects `ON CONFLICT (id)`. This error is intended, because the message and its
+# deliveries could otherwise be stored in different shards.
 _NEW_TO_OTHER_RECEIVERS = _NEW.replace("ON CONFLICT", "ON CONFLICT (id)")
 # If two transactions queue the same message concurrently, the second waits for the row lock and then finds the message
 # already queued.

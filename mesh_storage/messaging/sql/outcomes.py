@@ -35,7 +35,8 @@ class Result:
 
 
 _GIVEN = "unnest(:receiver, :message_id, :token) AS given (receiver, message_id, token)"
-# A conflicting row belongs to an earlier message with the same id that was deleted outside this library.
+# An outcome row may already exist if an earlier message had the same id and was deleted without using this library.
+# That outdated row is overwritten.
 KEEP = statement(
     f"""
     INSERT INTO mesh_outcomes (receiver, message_id, token, state, result, settled_at)
@@ -90,7 +91,8 @@ _EXPIRED = f"""
 EXPIRED = statement(_EXPIRED.format(""))
 EXPIRED_OF = {
     False: statement(_EXPIRED.format("AND receiver = :receiver")),
-    # The server builds a hash table for the subquery. With a plain array, it would compare each row with every element.
+    # The array is wrapped in a subquery, so that the server builds a hash table of the receivers. With a plain array,
+    # the server would compare each row with every array element.
     True: statement(_EXPIRED.format(f"AND {not_by_index('receiver = ANY (SELECT unnest(:receiver))')}")),
 }
 """Selects the expired deliveries of one receiver (False) or of several receivers (True)."""

@@ -22,8 +22,8 @@ ByReceivers: TypeAlias = dict[bool, Statement]
 _MIN_BACKOFF_S, _MAX_BACKOFF_S = 1, 300
 """The initial and the maximum retry backoff, in seconds."""
 _IS_HELD = f"""{not_by_index("d.state = 'leased'")} AND d.available_at > {CLOCK_TIMESTAMP}"""
-# A delayed delivery becomes due no later than its expiry time, so that the next delivery with the same key can proceed.
-# Citus requires the timestamp to come from a SELECT.
+# A delay never extends past the delivery's expiry time. Otherwise, an expired delivery would keep blocking the next
+# delivery with the same key. The new due time is computed in a SELECT, as Citus requires.
 _DELAY = f"""
     WITH later AS MATERIALIZED (SELECT {CLOCK_TIMESTAMP} + :delay AS due_at)
     UPDATE mesh_deliveries AS d SET state = 'queued', available_at = least(d.expires_at, later.due_at)
@@ -148,8 +148,8 @@ REMOVED = "d.receiver, d.message_id, CASE WHEN d.state <> 'waiting' THEN d.key E
 
 def _ack_any(*, several: bool) -> Statement:
     """Return the statement that removes leased deliveries, with or without an ordering key."""
-    # Lock the ordering groups first. Any concurrent transaction that adds a delivery to one of these groups has then
-    # committed before the next statement runs.
+    # Lock the ordering groups first. This waits for any transaction that is adding a delivery to one of these groups.
+    # The next statement can therefore see the added delivery.
     leases, condition = lease_rows(several=several), f"{is_of_lease(several=several)} AND {_IS_HELD}"
     lanes = f"""
         SELECT key FROM mesh_delivery_lanes WHERE receiver = :receiver
@@ -179,14 +179,16 @@ ACK_ANY = {several: _ack_any(several=several) for several in (False, True)}
 """Deletes the given leased deliveries, including deliveries that have an ordering key."""
 
 
-# The index scan starts after the removed delivery, to skip the dead index entries before it. The UPDATE touches the
-# next delivery of the ordering group even if that delivery is not in the state `waiting`. A concurrent transaction with
-# an older snapshot then gets a serialization failure instead of leaving an empty ordering group behind.
+# The index scan starts after the removed delivery, to skip the index entries of deliveries that were deleted earlier.
+# The next delivery of the ordering group is always updated, even if it is not in the state `waiting`. If a concurrent
+# transaction with an older snapshot removes that delivery, the update makes that transaction fail with a serialization
+# error. Without the error, that transaction could leave an empty ordering group behind.
 def _advance(*, several: bool) -> Statement:
     names = ["receiver", "key", "seq"] if several else ["key", "seq"]
     lane, following = ("lane.receiver", "following.receiver") if several else (":receiver", ":receiver")
-    # `following` has a row for every ordering group, with a NULL `message_id` if the group is empty. Joining two CTEs
-    # to find the empty groups would take quadratic time, because the planner expects only a few rows in each.
+    # The CTE `following` has a row for every ordering group, with a NULL `message_id` if the group is empty. The empty
+    # groups could also be found by joining two CTEs. However, the planner expects only a few rows in each CTE, and
+    # would choose a join that takes quadratic time.
     return statement(
         f"""
         WITH following AS MATERIALIZED (

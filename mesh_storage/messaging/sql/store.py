@@ -25,7 +25,9 @@ GENERATED = ("timestamp", "created_at", "queued")
 """The attributes that the database generates. `timestamp` is generated only if the caller omits it."""
 QUEUED = MESSAGES.names.index("queued")
 MAPPED = model_of(Message)
-MAPPED.ties.append(_TABLE.c.to_node)  # In a distributed database, a message id is unique only per receiver.
+# Also use `to_node` to break ties when sorting. In a distributed database, messages for different receivers may have
+# the same id.
+MAPPED.ties.append(_TABLE.c.to_node)
 
 _NOW = "floor(extract(epoch FROM now()))::bigint"
 STORE = Statement(
@@ -164,7 +166,8 @@ def traffic_of(
         "id": "",
         "last": validation.INT64_MAX if until is None else validation.integer("until", until) - 1,
     }
-    if parameters["last"] < validation.INT64_MIN:  # No timestamp is below the smallest bigint, so use an empty range.
+    # If `until` is the smallest bigint, no timestamp can match. Use an empty range whose bounds still fit in a bigint.
+    if parameters["last"] < validation.INT64_MIN:
         parameters |= {"time": validation.INT64_MAX, "last": validation.INT64_MIN}
     for name, node in (("to_node", to_node), ("from_node", from_node)):
         if node is not None:

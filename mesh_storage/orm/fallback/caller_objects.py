@@ -170,7 +170,9 @@ class _Snapshot:
                 held.update({name: self._before[name]} if name in self._before else {})
         if state.session is None:
             self._restore_state(state)
-        else:  # The caller has since added the object to a session, and a session discards all changes on rollback.
+        # The caller has added the object to a session in the meantime. Expire the object, as a session does on
+        # rollback.
+        else:
             state.session.expire(entity)
 
     def _restore_state(self, state: InstanceState[Any]) -> None:

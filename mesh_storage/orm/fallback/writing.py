@@ -70,7 +70,8 @@ class Writer:
         if state.identity == tuple(key) and (expected is not None or version not in state.dict):
             self._mark_changes(entity, values, expected)
             is_modified = state.modified and self.reader.is_modified(entity, include_collections=False)
-            # No UPDATE will be sent, so check for a conflict explicitly.
+            # The object is unchanged, so no UPDATE will run that could detect a version conflict. Check the stored row
+            # explicitly instead.
             if not is_modified and not objects.columns.ours:
                 self._stored(model, key, expected, lock=False)
         else:
@@ -162,7 +163,8 @@ class Writer:
         for entity, seen in sorted(found, key=lambda each: repr(sa.inspect(each[1]).identity)):
             model, objects = _described(entity)
             values, stored = objects.replaced_values(instance_dict(entity)), seen
-            # Lock and reread the row, so that the comparison cannot miss a concurrent change.
+            # The row was read without a lock, and another transaction may have changed it since. Lock and reread the
+            # row before deciding which values to write.
             if _differing(model, values, stored):
                 stored = self._read_by_key(model, sa.inspect(seen).identity, lock=True)
             if stored is not None:
@@ -184,7 +186,8 @@ class Writer:
             del held[name]
         values = {name: value for name, value in held.items() if name in columns.writable and value is not None}
         if columns.required and not (model.mapper.dispatch.before_insert or self.session.dispatch.before_flush):
-            # No listener can fill in a missing required value later, so validate missing values as None now.
+            # No listener is registered that could supply a missing required value during the flush. Treat each missing
+            # value as None, so that validation reports it now.
             values = dict.fromkeys(columns.required) | values
         self._check(entity, values, required=columns.required)
 
@@ -218,8 +221,8 @@ class Writer:
             if name in objects.columns.overwritten | objects.columns.kept and name != version:
                 held.pop(name, None)
                 state.expired_attributes.add(name)
-            # Keep the attribute marked as assigned. A Session calls the update listeners even if the value is
-            # unchanged.
+            # Keep the attribute marked as assigned, even if its value is unchanged. A Session calls the update
+            # listeners in that case too.
             elif name in objects.columns.writable:
                 state.committed_state[name] = original
         for name, value in values.items():
@@ -286,7 +289,9 @@ class Writer:
         for entity in entities:
             state = sa.inspect(entity)
             for name in [name for name, value in state.dict.items() if is_sql(value.__class__)]:
-                del state.dict[name]  # SQLAlchemy does not expire an attribute that is set to a bare bind parameter.
+                # Expire the attribute, so that its stored value is loaded later. SQLAlchemy does this for most SQL
+                # expressions, but not for a plain bind parameter.
+                del state.dict[name]
                 state.expired_attributes.add(name)
             missing = _missing_columns(state)
             for name in missing - state.expired_attributes if are_new else ():

@@ -126,8 +126,8 @@ def session_arguments(
             "possible with transaction_pooling",
             extra={"event": "options"},
         )
-    # Options and prepared statements belong to a session, but a pooler may run each transaction in a different session.
-    # An empty `options` value also overrides PGOPTIONS.
+    # Disable connection options and prepared statements. Both belong to a server session, and a pooler may run each
+    # transaction in a different session. The empty `options` value also overrides PGOPTIONS.
     return arguments | {"options": "", "prepare_threshold": None}
 
 

@@ -22,8 +22,8 @@ _NOT_OVERRIDABLE = (*_SET_BY_LIBRARY, "PGGEQO", "PGSERVICE")
 # These variables identify the user and locate executables, libraries, time zones, certificates and Kerberos tickets.
 _NEEDED = ("PATH", "HOME", "USER", "LOGNAME", "LANG", "LANGUAGE", "TZ", "TZDIR", "TMPDIR", "ICU_DATA", "LOCPATH")
 NEEDED_KINDS = ("LC_", "LD_", "DYLD_", "SSL_CERT_", "OPENSSL_", "KRB5", "NSS_WRAPPER_")
-# These parameters need an explicit value. With an empty value, libpq would either not treat the parameter as unset, or
-# read one of the user's files.
+# These parameters cannot be disabled with an empty string, so they get explicit values. For an empty string, libpq
+# would either use that string as the value or read one of the user's files.
 _NEUTRAL = {
     "connect_timeout": "0",
     "gssencmode": "disable",

@@ -212,7 +212,8 @@ class ReplicaBackoff(Backoff):
         `seconds` is the time it took to detect the failure.
         """
         current_time = now()
-        # Do not extend a backoff that is already running, because another unit of work has reported the same failure.
+        # Several units of work may report the same failure. Only the first report starts a backoff, and later reports
+        # do not extend it.
         if current_time >= self._until or self._on_trial:
             self._until = current_time + self.next_pause(seconds * _BACKOFF_RATIO)
         self._on_trial = False

@@ -14,9 +14,10 @@ from mesh_storage.postgres.statement import Row
 
 _TEXT = re.compile(r"(-?[0-9]{1,20})/([0-9]{1,10})/([0-9]{1,20})")
 
-# On a primary, use the WAL insert position, because an asynchronous commit is visible before it is flushed. When a WAL
-# page is exactly full, the insert position points past the header of the next page. A standby does not count that
-# header as replayed, so the query subtracts the header's size (access/xlog.c, XLogBytePosToRecPtr).
+# On a primary, use the WAL insert position instead of the flush position. An asynchronous commit is visible before it
+# is flushed, so the flush position may not include it. When a WAL page is exactly full, the insert position points past
+# the header of the next page. A standby does not count that header as replayed, so the query subtracts the header's
+# size (access/xlog.c, XLogBytePosToRecPtr).
 SERVER_STATE = b"""
     SELECT standby, system_identifier, database,
         CASE WHEN standby THEN replayed_timeline ELSE ('x' || substr(pg_walfile_name(lsn), 1, 8))::bit(32)::int END,

@@ -80,8 +80,8 @@ class ConsumingOutage(Outage):
     """Tracks outages for a loop that consumes deliveries."""
 
     def __init__(self, receiver: str) -> None:
-        # Retrying is safe after a commit that may not have reached the standby, because the retry finds the work
-        # already done.
+        # The consumer also continues after a commit that the synchronous standby did not confirm. This is safe because
+        # the commit did succeed on the primary, so the retry does not repeat the work.
         super().__init__(is_unavailable_or_timed_out)
         self._receiver = receiver
 

@@ -67,7 +67,8 @@ class Retry(Backoff):
 
         A lock timeout is one example of such a timeout.
         """
-        # If the caller's function caught the original timeout, the timeout is the cause of this error.
+        # If the caller's function caught a timeout and continued, a generic `MeshStorageError` is raised later. The
+        # original timeout is then in `__cause__`.
         cause = error.__cause__ if type(error) is MeshStorageError else error
         return self._end is not None and isinstance(cause, StorageTimeoutError) and cause.committed == "no"
 

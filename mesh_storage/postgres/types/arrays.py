@@ -54,7 +54,8 @@ class ArrayDumper(ListBinaryDumper):
 
 def _joined(head: bytes, elements: list[bytes]) -> bytes:
     """Return the array header followed by the length-prefixed elements."""
-    # `bytes.__len__` rejects a memoryview, whose length may not be measured in bytes.
+    # Use `bytes.__len__` instead of `len`, so that a memoryview raises an error. The length of a memoryview counts
+    # items, which may be larger than one byte.
     lengths = list(map(bytes.__len__, elements))
     if lengths.count(lengths[0]) == len(lengths):
         return _length(lengths[0]).join([head, *elements])

@@ -102,7 +102,8 @@ def same(one: JSON, other: JSON) -> bool:
 
     Unlike `==`, this distinguishes 1, 1.0 and True.
     """
-    # Compare with `==` first, because an integer stored by another service may be too long to encode.
+    # Compare with `==` first, so that unequal values are never encoded. Encoding can fail if another service has stored
+    # an extremely long integer.
     return one == other and _sorted(one) == _sorted(other)
 
 

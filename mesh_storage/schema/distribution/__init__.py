@@ -37,8 +37,8 @@ CHANGES = (
 
 LOCK_TIMEOUT_S = 3
 """The longest time, in seconds, that a step may block other sessions while it waits for a lock."""
-# The advisory lock key is "mesh_dis" as an integer. The lock is requested without waiting, because a session that
-# waited for it would block CREATE INDEX CONCURRENTLY.
+# The advisory lock key is "mesh_dis" as an integer. The lock is requested without waiting. A waiting session would hold
+# a snapshot, which would block the lock holder's CREATE INDEX CONCURRENTLY.
 _LOCK = f"SELECT pg_try_advisory_lock({int.from_bytes(b'mesh_dis')})"
 
 
@@ -147,8 +147,9 @@ def _run_step(connection: Driver, step: tuple[str, ...], catalog: Catalog) -> No
             for statement in step:
                 execute(connection, statement)
             if plan.swaps_key(step):
-                # Check the deliveries again, now that the table is locked. Before this step, a message could still be
-                # sent to a receiver other than its `to_node`, and `purge` would miss that delivery.
+                # Until this step locked the table, a service could still send a message to a receiver other than its
+                # `to_node`. In a distributed database, `purge` would miss such a delivery. Repeat the check for such
+                # deliveries while the table is locked.
                 _raise_if_any(preflight.to_others(catalog))
 
     try:

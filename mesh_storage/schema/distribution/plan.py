@@ -122,8 +122,8 @@ def _keys(catalog: Catalog) -> Iterable[tuple[str, ...]]:
     old = catalog.old_key
     if old is not None and not valid.get(_NEW_KEY):
         yield (f"CREATE UNIQUE INDEX CONCURRENTLY {_NEW_KEY} ON {messages} (to_node, id)",)
-    # Build the index on `id` before replacing the primary key. The step that replaces the key looks up messages by ID
-    # while it blocks other sessions.
+    # Build the index on `id` before replacing the primary key. The replacement step blocks other sessions while it
+    # looks up messages by ID, so those lookups must be fast.
     if not valid.get(_ID_INDEX):
         yield (f"CREATE INDEX CONCURRENTLY {_ID_INDEX} ON {messages} (id)",)
     if old is not None:

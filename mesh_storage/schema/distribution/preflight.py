@@ -114,7 +114,8 @@ def obstacles_of(catalog: Catalog) -> Iterable[str]:
     role_problems = tuple(_listed(catalog, _ROLE_CHECKS))
     yield from role_problems
     yield from _listed(catalog, _USER_OBJECT_CHECKS)
-    # This check is reliable only if the current role can read all rows.
+    # The check for deliveries to other receivers must be able to read all rows. It is skipped if the role checks found
+    # a problem.
     if DELIVERIES in catalog.left and MESSAGES in catalog.left and not role_problems:
         yield from to_others(catalog)
 

@@ -20,7 +20,8 @@ _POLLS_PER_DEADLOCK_CHECK = 10
 _TIMEOUT_MS = """
     SELECT min(setting::int) FROM pg_settings WHERE name IN ('lock_timeout', 'statement_timeout') AND setting <> '0'
 """
-# A concurrent index build waits for the virtual transaction IDs of older transactions.
+# CREATE INDEX CONCURRENTLY waits for older transactions by requesting locks on their virtual transaction IDs. This
+# query checks whether the current session blocks such a request.
 _BLOCKS_INDEX_BUILD = """
     SELECT EXISTS (
         SELECT FROM pg_locks WHERE locktype = 'virtualxid' AND NOT granted
@@ -135,8 +136,8 @@ def _acquire(connection: sqlalchemy.Connection, function: str) -> None:
     )
     deadline = time.monotonic() + timeout
     for poll in itertools.count(1):
-        # A unique SQL comment stops psycopg from preparing the query. A prepared query would hold its snapshot until
-        # the next query.
+        # psycopg prepares a query that is executed repeatedly, and a prepared query would hold its snapshot until the
+        # next query. A different SQL comment on each poll prevents psycopg from preparing the query.
         comment = f"-- poll {poll}"
         if query_value(connection, f"SELECT {function}({runner.ADVISORY_LOCK}) {comment}"):
             return

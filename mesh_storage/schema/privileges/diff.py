@@ -146,8 +146,8 @@ _BY_DEFAULT = """
     aclexplode(defaclacl) JOIN pg_roles ON pg_roles.oid = grantee
     WHERE pg_class.oid = %s::regclass AND rolname = %s
 """
-# Skip `alembic_version` and tables with a foreign key to a known table, because they may be application tables that
-# were not specified.
+# Skip `alembic_version` and any table that has a foreign key to a known table. These tables may belong to the
+# application, even though the caller did not list them.
 _GRANTED_BY_DEFAULT = f"""
     SELECT name FROM pg_roles, pg_class AS ours JOIN pg_class AS theirs USING (relnamespace, relowner)
     JOIN pg_namespace ON pg_namespace.oid = relnamespace, format('%%I.%%I', nspname, theirs.relname) AS name

@@ -130,10 +130,11 @@ def triggers(table: str) -> Iterator[str]:
 
 
 def _trigger_of_deliveries() -> str:
-    # Only a delivery in the state `waiting` needs a higher `seq` than the earlier deliveries with the same receiver and
-    # key.
+    # A delivery in the state `waiting` is blocked by earlier deliveries with the same receiver and key. Its `seq` must
+    # be higher than the `seq` of those deliveries. Deliveries in other states do not need this check.
     event, needs_new_seq = f"BEFORE INSERT ON {DELIVERIES}", f"NEW.seq < {BEGUN} OR NEW.state = 'waiting'"
-    # A backup of an early revision has no deliveries table, and Citus does not allow triggers on distributed tables.
+    # Skip the trigger if the deliveries table does not exist, as in a backup of an early revision. Also skip the
+    # trigger in a distributed database, because Citus does not allow triggers on distributed tables.
     return f"""
         DO $do$ BEGIN
             IF to_regclass('{DELIVERIES}') IS NOT NULL AND NOT {DISTRIBUTED} THEN
@@ -225,8 +226,8 @@ def _functions_of_copies() -> Iterator[str]:
         SELECT seq FROM {{schema}}.{DELIVERIES} WHERE receiver {_EQUALS} NEW.receiver AND key {_EQUALS} NEW.key
         ORDER BY seq DESC LIMIT 1
     )"""
-    # A row that was copied from another database keeps its `seq`. The trigger recognizes a copied row by comparing
-    # `seq` with `currval`, which matches only a value that the current session allocated.
+    # A row that was copied from another database keeps its `seq`. For a new row, `seq` equals `currval`, the value that
+    # the current session has just allocated. The trigger treats a row with any other `seq` as a copy.
     yield _function(
         "mesh_delivery_seq",
         f"""
@@ -239,9 +240,9 @@ def _functions_of_copies() -> Iterator[str]:
             NEW.seq := drawn; RETURN NEW;
         """,
         DELIVERIES_SEQUENCE,
-        # A session plans the trigger's query only once, possibly while the queue is empty. The session may then send
-        # 100,000 messages with that plan. Disabling sorts forces the plan to use the index that returns deliveries in
-        # the required order.
+        # A session plans the trigger's query only once, possibly while the queue is still empty. The same plan must
+        # stay fast if the session then sends 100,000 messages. Disabling sorts forces the planner to use the index that
+        # returns deliveries in the required order.
         "SET enable_sort = off ",
     )
 
