@@ -198,7 +198,7 @@ class UnitOfWork:
         except InvalidInputError as error:
             transaction.rollback()
             conflict = fence.conflict(StateRepository(transaction).find(fence.name))
-            # The lease is still held, so the error has another cause, such as a deferred constraint.
+            # If the lease is still held, the commit failed for another reason, such as a deferred constraint.
             if conflict is None:
                 raise
             raise conflict from error

@@ -218,7 +218,7 @@ class Transaction:
         if not isinstance(error, Exception):  # The call was interrupted by KeyboardInterrupt or task cancellation.
             self.failure = UnavailableError("a statement was interrupted")
             return error
-        if self.closed:  # Another transaction may already be using the connection.
+        if self.closed:  # The connection was released, and another transaction may be using it by now.
             return self._unusable_error()
         connection = self.connection
         failure, is_lost = classify_error(
@@ -236,11 +236,12 @@ class Transaction:
             # because it determines whether a retry can succeed.
             failure = failed_before(connection.aborted_by)
         if failure.sqlstate == NOT_SUPPORTED and connection.is_distributed is False:
-            # The tables may have been distributed with Citus since this connection last checked, so check again on the
-            # retry.
+            # Citus may have rejected the statement, if the tables were distributed after this connection last checked.
+            # Clear the cached flag and allow a retry, which checks again whether the tables are distributed.
             connection.is_distributed, failure.retryable = None, True
         self.failure = failure
-        if is_lost and not self.is_lost:  # This method can be called more than once for the same session error.
+        # Log a lost connection only once, although this method may be called several times for the same error.
+        if is_lost and not self.is_lost:
             logger.warning("connection lost", extra={"event": "connection_lost", "sqlstate": failure.sqlstate})
             self.is_lost = True
             connection.discard()
@@ -412,7 +413,8 @@ class Transaction:
         sql = COMMIT[self.options.durability]
         if connection.is_shared:
             sql = NOTICES + b"; " + sql
-        # Check the fence even in an empty transaction, so that a commit always verifies the lease.
+        # If the unit of work requires a lease, check that the lease is still held. The check runs even if the
+        # transaction has executed no statement.
         if fence is not None:
             sql = b"; ".join((*self.beginning(), fence.check, sql))
         elif connection.pgconn.transaction_status == IDLE:
@@ -476,7 +478,8 @@ class Transaction:
             if self.connection.pgconn.transaction_status == IDLE:
                 self.failure = None
         else:
-            # A session may have changed `synchronous_commit` with SET LOCAL.
+            # With strict durability, the commit normally waits for the WAL flush. That is not certain if a session was
+            # used, because the session may have changed `synchronous_commit` with SET LOCAL.
             waited = self.options.durability == "strict" and self.session is None
             self.position = str(state.committed if waited else state.position)
 
