@@ -143,7 +143,7 @@ def test_backup_rejects_dump_with_nonportable_column_options(
 ) -> None:
     (tmp_path / "unknown").write_text(MARKED)
     only(wrapped(tmp_path / "tools", real, pg_dump=f"&& cat {tmp_path / 'unknown'}"))
-    words = r'by pg_dump 99\.0 would not restore .* with "mark 2", mark_1; install postgresql-client-\d+ of '
+    words = r'by pg_dump 99\.0 would not restore .* options "mark 2", mark_1; install postgresql-client-\d+ in '
     with pytest.raises(ConfigurationError, match=words):
         storage.backup(tmp_path / "backup")
     assert {path.name for path in tmp_path.iterdir()} == {"tools", "unknown"}
