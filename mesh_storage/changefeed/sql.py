@@ -142,7 +142,7 @@ class ChangeQuery:
     def _batch(self, changed: str) -> str:
         """Return the SQL that looks up each change's row by key.
 
-        OFFSET 0 stops the planner from flattening the joins.
+        OFFSET 0 stops the planner from flattening the subqueries into joins.
         """
         versions = [each.version for each in self._watched if each.version]
         version = f"coalesce({', '.join([*versions, 'changed.number'])}) AS version"

@@ -77,9 +77,8 @@ def behind(after: object) -> dict[str, object]:
     return {"time": validation.time("after", after.updated_at), "key": validation.text("after", after.node_id)}
 
 
-# Locked rows are skipped, because another transaction is either recording a heartbeat or marking the node as lost. A
-# table distributed by Citus cannot have triggers. In such a table, a heartbeat written by an earlier release therefore
-# does not clear `lost_at`.
+# A table distributed by Citus cannot have triggers. In such a table, a heartbeat written by an earlier release
+# therefore does not clear `lost_at`.
 _NOT_LOST = "(s.lost_at IS NULL OR s.lost_at < s.updated_at)"
 
 
@@ -96,6 +95,8 @@ def _mark_lost(source: str, condition: str, lock: str = "") -> Statement:
     )
 
 
+# On a single server, `MARK_LOST` skips locked rows. The transaction that holds such a lock is either recording a
+# heartbeat or marking the node as lost.
 MARK_LOST = {
     False: _mark_lost("mesh_node_state", _LATEST_OF_NODE, "FOR UPDATE OF s SKIP LOCKED"),
     True: _mark_lost(_STALE_STATES, _OF_NODE),

@@ -110,7 +110,7 @@ def test_retention_benchmark_reports_samples_and_purges_old_messages(
     *printed, conclusion = capsys.readouterr().out.splitlines()
     samples = json.loads(figures.read_text())
     assert len(printed) == 2 + len(samples) + 1
-    assert conclusion.startswith("After ")
+    assert conclusion.startswith("Size after ")
     last = samples[-1]
     assert last["sent"] > 0
     assert 0 < last["median"] <= last["late"] <= last["slowest"]

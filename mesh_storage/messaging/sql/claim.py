@@ -221,8 +221,8 @@ def _bury_exhausted(*, several: bool) -> Statement:
 
 
 BURY_EXHAUSTED = {several: _bury_exhausted(several=several) for several in (False, True)}
-"""Dead-letters due deliveries that have no attempts left, in one statement. Only deliveries that are queued ahead of
-the first `wanted` claimable deliveries are affected."""
+"""Dead-letters due deliveries that have no attempts left, in one statement. A delivery is affected only if fewer than
+`wanted` claimable deliveries are queued ahead of it."""
 NEXT_DUE = statement(
     f"""
     WITH clock AS MATERIALIZED (SELECT clock_timestamp() AS now),
