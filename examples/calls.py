@@ -111,6 +111,7 @@ def node_states(uow: UnitOfWork) -> None:
     uow.node_states.put(node.id, {"load": 0.3, "version": "1.4"})
     uow.node_states.put_many({each.id: {"load": 0.1} for each in others})
     uow.node_states.merge(node.id, {"load": 0.4})  # Records a heartbeat and keeps the "version" key.
+    uow.node_states.merge_many({each.id: {"load": 0.2} for each in others})
     print(uow.node_states.get(node.id).state)
     assert uow.node_states.find("nobody") is None
     print([state.node_id for state in uow.node_states.mark_lost(older_than=30)])
@@ -363,6 +364,13 @@ def cached(storage: MeshStorage, redis_url: str) -> None:
     assert cache.closed
 
 
+def direct_calls(storage: MeshStorage) -> None:
+    """Demonstrate the repositories of a storage."""
+    print(storage.repository(Node).count())
+    heartbeats = storage.with_options(durability="relaxed", timeout=2)
+    heartbeats.node_states.merge("gw-1", {"load": 0.2})
+
+
 def main(redis_url: str | None = None) -> None:
     """Run all examples on a temporary database. The cache examples run only if `redis_url` is given."""
     storage = MeshStorage.open("memory:")
@@ -371,6 +379,7 @@ def main(redis_url: str | None = None) -> None:
     storage.run(changes)
     storage.run(own_model)
     transactions(storage)
+    direct_calls(storage)
     coordination(storage)
     if redis_url:
         cached(storage, redis_url)

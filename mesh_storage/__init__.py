@@ -40,6 +40,7 @@ if TYPE_CHECKING:
     from mesh_storage.raft.types import HardState, Snapshot
     from mesh_storage.settings import Settings
     from mesh_storage.sync.cache.repositories import Cached
+    from mesh_storage.sync.direct.view import StorageView
     from mesh_storage.sync.lease import Lease
     from mesh_storage.sync.mirror import Mirror
     from mesh_storage.sync.storage import MeshStorage
@@ -87,6 +88,7 @@ __all__ = [
     "Snapshot",
     "StateEntry",
     "StorageTimeoutError",
+    "StorageView",
     "Telemetry",
     "UnavailableError",
     "UnitOfWork",
@@ -107,6 +109,7 @@ if not TYPE_CHECKING:  # A type checker that saw a module-level `__getattr__` wo
         "Page": "tables.pagination",
         "Result": "messaging.sql.outcomes",
         "Snapshot": "raft.types",
+        "StorageView": "sync.direct.view",
         "UnitOfWork": "sync.unit_of_work",
     }
 

@@ -9,6 +9,7 @@ if find_spec("greenlet") is None:
     raise ImportError("mesh_storage.aio needs greenlet: install mesh-storage[async]")
 
 from mesh_storage.aio.cache.repositories import AsyncCached
+from mesh_storage.aio.direct.view import AsyncStorageView
 from mesh_storage.aio.lease import AsyncLease
 from mesh_storage.aio.mirror import AsyncMirror
 from mesh_storage.aio.repositories import (
@@ -43,5 +44,6 @@ __all__ = [
     "AsyncRoutingTableRepository",
     "AsyncRuntimeConfigRepository",
     "AsyncStateRepository",
+    "AsyncStorageView",
     "AsyncUnitOfWork",
 ]

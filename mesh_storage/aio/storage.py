@@ -15,6 +15,8 @@ from mesh_storage.aio.callbacks import call_work, check_handler, check_work
 from mesh_storage.aio.concurrency import call_blocking, run_to_end
 from mesh_storage.aio.concurrent_consumer import AsyncConcurrentConsumer
 from mesh_storage.aio.consumer import AsyncConsumer
+from mesh_storage.aio.direct.executor import AsyncCallExecutor, CallOptions
+from mesh_storage.aio.direct.view import AsyncStorageView
 from mesh_storage.aio.health import check_health
 from mesh_storage.aio.lease import AsyncLease
 from mesh_storage.aio.mirror import AsyncMirror
@@ -54,7 +56,7 @@ logger = logging.getLogger("mesh_storage")
 T = TypeVar("T")
 
 
-class AsyncMeshStorage:
+class AsyncMeshStorage(AsyncStorageView):
     """A connection pool for one database, and the factory for units of work.
 
     Share one instance among all threads of a process or, under asyncio, among all tasks of an event loop. The storage
@@ -78,6 +80,7 @@ class AsyncMeshStorage:
             observer = PoolMetrics(telemetry, server)
         self._pool = AsyncPool(settings, server, observer, sessions or SessionFactory())
         self._replicas = AsyncReplicas(self._pool, settings, server)
+        super().__init__(AsyncCallExecutor(self._pool, self._replicas, CallOptions()))
         self._caches: list[AsyncCached] = []
         self._finalizer = weakref.finalize(self, server.close)
         logger.info("storage opened", extra={"event": "open", "server": server.kind, "pool_size": settings.pool_size})

@@ -31,16 +31,21 @@ from mesh_storage.aio.repositories.nodes import AsyncNodeModelRepository
 from mesh_storage.errors import InvalidInputError, MeshStorageError
 from mesh_storage.models import Mesh, Node, Route
 from mesh_storage.models.type_variables import MeshT, NodeT, RouteT
-from mesh_storage.orm.model_info import M, model_of
+from mesh_storage.orm.model_info import M, Model, model_of
 from mesh_storage.postgres.observer_protocols import UnitOfWorkObserver
 
 T = TypeVar("T")
 
-_REPOSITORIES: dict[type, Any] = {
+_REPOSITORIES: dict[type, type[AsyncModelRepository[Any]]] = {
     Mesh: AsyncMeshRepository,
     Node: AsyncNodeModelRepository,
     Route: AsyncRouteRepository,
 }
+
+
+def repository_class(model: Model[Any]) -> type[AsyncModelRepository[Any]]:
+    """Return the class of the repository that `repository` returns for a model."""
+    return _REPOSITORIES.get(model.mapper.base_mapper.class_, AsyncModelRepository)
 
 
 class _OnFirstUse(Generic[T]):
@@ -116,8 +121,7 @@ class AsyncUnitOfWork:
             InvalidInputError: `model` is not a mapped class.
         """
         known = model_of(model)
-        kind = _REPOSITORIES.get(known.mapper.base_mapper.class_, AsyncModelRepository)
-        repository: Any = kind(self._transaction, known)
+        repository: Any = repository_class(known)(self._transaction, known)
         if self._telemetry is not None:
             repository = AsyncInstrumentedRepository(repository, known.table.name, self._telemetry)
         return repository  # type: ignore[no-any-return]

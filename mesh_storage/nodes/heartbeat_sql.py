@@ -13,14 +13,15 @@ from mesh_storage.tables.sql import CLOCK_TIMESTAMP, KeyValueStatements
 NODE_STATES = KeyValueStatements(NodeState, ", lost_at = NULL")
 _COLUMNS = ", ".join(f"s.{column.name}" for column in NODE_STATES.stored)
 
-MERGE = Statement(
-    f"""
-    INSERT INTO mesh_node_state AS s (node_id, state) VALUES (:key, :patch)
+_MERGING = f"""
     ON CONFLICT (node_id) DO UPDATE
     SET state = s.state || excluded.state, updated_at = excluded.updated_at, lost_at = NULL
     WHERE jsonb_typeof(s.state) = 'object' RETURNING {_COLUMNS}
-    """,
-    patch="jsonb",
+"""
+_INSERT = "INSERT INTO mesh_node_state AS s (node_id, state)"
+MERGE = Statement(f"{_INSERT} VALUES (:key, :patch) {_MERGING}", patch="jsonb")
+MERGE_MANY = NODE_STATES.of_many(
+    f"{_INSERT} SELECT input.key, input.value::jsonb FROM unnest(:key, :value) AS input (key, value) {_MERGING}"
 )
 
 # `updated_at` is deliberately not indexed. Every heartbeat changes it, so an index would prevent HOT updates.

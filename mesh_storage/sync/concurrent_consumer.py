@@ -61,7 +61,8 @@ class ConcurrentConsumer(Consumer):
         self._has_room.clear()
         for ended in [each for each in self._running if each.done()]:
             self._running.remove(ended)
-            ended.result()  # If a handler raised a `BaseException` that is not an `Exception`, this stops the worker.
+            # This re-raises any `BaseException` from a handler that is not an `Exception`, which stops the worker.
+            ended.result()
         try:
             if free_slots := self._options.concurrency - len(self._leased):
                 claimed = self._in_own_transaction(CLAIMING, lambda queue: queue.claim_many(self._options, free_slots))
@@ -98,8 +99,8 @@ class ConcurrentConsumer(Consumer):
         """Release the deliveries that have not started, and wait for the running handlers."""
         try:
             self._leased.difference_update(self._suspects)
-            # Expire these leases immediately, so that the next worker also handles the suspected deliveries one at a
-            # time.
+            # These deliveries are suspected of crashing workers. Let their leases expire now instead of requeuing them.
+            # The next worker then sees the expired leases, and also handles these deliveries one at a time.
             with suppress(MeshStorageError):
                 if suspects := [*self._suspects]:
                     self._in_own_transaction(CLAIMING, lambda queue: queue.extend_held(suspects, timedelta(0)))

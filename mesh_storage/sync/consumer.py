@@ -39,7 +39,8 @@ _MAX_EXTENSION_TIMEOUT_S = 5.0
 _MAX_CONFLICTS = 10
 """The retry limit for conflicts and serialization failures within one delivery attempt."""
 _HANDLING = TransactionOptions()
-# A server crash may lose a claim. The acknowledgment then fails on its token, and the delivery is claimed again.
+# Claims are committed without waiting for the disk, so a server crash may undo a claim. The worker's lease token is
+# then invalid, so its acknowledgment fails and the delivery is claimed again.
 CLAIMING = TransactionOptions(durability="relaxed", autocommit=True)
 _POLLING = TransactionOptions(read_only=True)
 
@@ -97,8 +98,8 @@ class Consumer:
                 self._sleep(self._outage.pause(error))
                 continue
             self._leased.update(claimed)
-            # When a batch is claimed, a separate statement increments the attempt count of its first delivery. If that
-            # statement fails, this worker still holds the leases of the whole batch.
+            # Claiming a batch does not increment the attempt count of the first delivery. A separate statement does
+            # that later. If that statement fails, this worker still holds the leases of the whole batch.
             self._handle_sequentially(claimed, is_counted=self._options.batch == 1)
 
     def _wait_for_work(self) -> None:
@@ -140,11 +141,13 @@ class Consumer:
         finally:
             self._leased.difference_update(claimed)
             with suppress(MeshStorageError):  # If requeuing fails, the leases expire on their own.
-                if current is not None:  # The handler was interrupted, which counts as an attempt.
+                # The handler was interrupted. The delivery is requeued, and the attempt counts toward `max_attempts`.
+                if current is not None:
                     with self._context(CLAIMING) as uow:
                         uow.messages.nack(current, delay=timedelta(0))
             with suppress(MeshStorageError):
-                if remaining:  # Deliveries that were never started do not use up an attempt.
+                # For deliveries whose handler never started, the attempt does not count toward `max_attempts`.
+                if remaining:
                     self._in_own_transaction(CLAIMING, lambda queue: queue.release_unstarted(remaining))
 
     def _handle_one(self, delivery: Delivery, following: Delivery | None, *, is_counted: bool) -> bool:
@@ -196,9 +199,9 @@ class Consumer:
                 self._log(delivery, error)
             else:
                 self._log_lost(delivery, error)
-        # If the connection was lost without an SQLSTATE, the message may have crashed the backend, so the attempt
-        # counts toward `max_attempts`. If the server reported why it closed the connection (a restart, for example),
-        # the message was not the cause.
+        # A connection that is lost without an SQLSTATE may mean that handling the message crashed the server process.
+        # In that case, the attempt counts toward `max_attempts`. If the server reported why it closed the connection (a
+        # restart, for example), the message was not the cause.
         elif isinstance(error, MeshStorageError) and is_transient(error) and not (lost and error.sqlstate is None):
             logger.debug("delivery failed", exc_info=error)
             self._count(error, "retried")
@@ -219,8 +222,9 @@ class Consumer:
             try:
                 self._settle(delivery, reason, requeue_delay)
             except ConflictError:
-                # Either another worker has claimed the delivery, or the delivery was acknowledged by an earlier commit
-                # whose outcome was unknown.
+                # This worker no longer holds the lease. Another worker may have claimed the delivery. It is also
+                # possible that an earlier commit acknowledged the delivery, although this worker never received the
+                # confirmation.
                 return False
             except ClosedError:
                 break

@@ -32,7 +32,8 @@ class InstrumentedRepository:
         method = getattr(self._repository, name)
         if name.startswith("_") or not callable(method):
             return method
-        if name == "group":  # `group` runs no query and returns another repository, which must be wrapped too.
+        # The `group` method runs no query. It returns another repository, which must be instrumented too.
+        if name == "group":
             return self._group
         operation = self._unit.operation(self._name, name)
         instrumented = partial(_stream if name in STREAMS else _call, self._unit, operation, method)

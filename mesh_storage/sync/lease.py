@@ -109,12 +109,12 @@ class Lease:
                     present = self._attempt(end)
                     if present is None:
                         return
-                    message = f"lease {self._name!r} is held by another holder; see `holder`"
+                    message = f"lease {self._name!r} is held by another holder; retry, or increase `wait`"
                     last_error = ConflictError(message, actual=present.version, holder=present.value)
                     waiter.mark_valid(present.expires_at or MAX_TIME)
             except MeshStorageError as error:
-                # A commit that the synchronous standby did not confirm is also safe to retry, because `_acquire` has
-                # released the lease again.
+                # Timeouts and outages are retried. So is a commit that the synchronous standby did not confirm. In that
+                # case `_acquire` has already released the lease, so the retry is safe.
                 if not is_unavailable_or_timed_out(error):
                     raise
                 last_error = error
@@ -146,16 +146,17 @@ class Lease:
                 requested_at = now()
                 entry = uow.state.put(self._name, self._holder, if_version=0, ttl=self._ttl)
                 token = entry.version
-                # Write the entry a second time to get a valid fencing token. An INSERT allocates its version before it
-                # waits for a conflicting row, so another holder may have received a larger version in the meantime. An
-                # UPDATE allocates the version while the row is locked.
+                # Write the entry a second time, so that its version can serve as a fencing token. The version from the
+                # INSERT is not safe to use, because it is allocated before the INSERT waits for a conflicting row.
+                # During that wait, another holder may receive a larger version. An UPDATE allocates its version while
+                # the row is locked.
                 entry = uow.state.put(self._name, self._holder, if_version=token, ttl=self._ttl)
                 token = entry.version
             assert token is not None, "the entry was stored"
             self._hold(LeaseTerm(token, self._ttl.total_seconds(), requested_at))
         except BaseException:
-            # Releasing the lease is safe even if the commit outcome is unknown, because no other holder can have the
-            # same fencing token.
+            # The commit may or may not have succeeded, so try to release the lease. This cannot release another
+            # holder's lease, because every holder has a different fencing token.
             if token is not None and self._renewal is None:
                 if self._term is not None:
                     self._term.end()
@@ -190,7 +191,8 @@ class Lease:
             self._lost(term, "taken")
             return None
         except ClosedError:
-            self._lost(term, "closed")  # No other process can acquire the lease until it expires.
+            # The storage is closed, so the lease cannot be released. Other processes must wait until the lease expires.
+            self._lost(term, "closed")
             return None
         except MeshStorageError as error:
             logger.debug("renewal failed", exc_info=error)

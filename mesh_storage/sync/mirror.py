@@ -56,7 +56,8 @@ class Mirror(Mirrored):
         return self._tables if self._kinds else self._tables[self._names[0]]
 
     def __getitem__(self, key: Any) -> Any:
-        # An empty mapping may mean that the mirror is not loaded yet, in which case `snapshot()` raises an error.
+        # The mapping is also empty before the mirror has been loaded. In that case, `snapshot()` raises an error that
+        # says so.
         return (self._entries or self.snapshot())[key]
 
     @property

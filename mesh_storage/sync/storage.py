@@ -32,6 +32,8 @@ from mesh_storage.sync.callbacks import call_work, check_handler, check_work
 from mesh_storage.sync.concurrency import call_blocking, run_to_end
 from mesh_storage.sync.concurrent_consumer import ConcurrentConsumer
 from mesh_storage.sync.consumer import Consumer
+from mesh_storage.sync.direct.executor import CallExecutor, CallOptions
+from mesh_storage.sync.direct.view import StorageView
 from mesh_storage.sync.health import check_health
 from mesh_storage.sync.lease import Lease
 from mesh_storage.sync.mirror import Mirror
@@ -56,7 +58,7 @@ logger = logging.getLogger("mesh_storage")
 T = TypeVar("T")
 
 
-class MeshStorage:
+class MeshStorage(StorageView):
     """A connection pool for one database, and the factory for units of work.
 
     Share one instance among all threads of a process or, under asyncio, among all tasks of an event loop. The storage
@@ -80,6 +82,7 @@ class MeshStorage:
             observer = PoolMetrics(telemetry, server)
         self._pool = Pool(settings, server, observer, sessions or SessionFactory())
         self._replicas = Replicas(self._pool, settings, server)
+        super().__init__(CallExecutor(self._pool, self._replicas, CallOptions()))
         self._caches: list[Cached] = []
         self._finalizer = weakref.finalize(self, server.close)
         logger.info("storage opened", extra={"event": "open", "server": server.kind, "pool_size": settings.pool_size})

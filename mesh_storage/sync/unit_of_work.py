@@ -13,7 +13,7 @@ from sqlalchemy.orm import Session
 from mesh_storage.errors import InvalidInputError, MeshStorageError
 from mesh_storage.models import Mesh, Node, Route
 from mesh_storage.models.type_variables import MeshT, NodeT, RouteT
-from mesh_storage.orm.model_info import M, model_of
+from mesh_storage.orm.model_info import M, Model, model_of
 from mesh_storage.postgres.observer_protocols import UnitOfWorkObserver
 from mesh_storage.sync.concurrency import for_caller, uninterrupted
 from mesh_storage.sync.instrumented_repository import InstrumentedRepository
@@ -38,11 +38,16 @@ from mesh_storage.sync.repositories.nodes import NodeModelRepository
 
 T = TypeVar("T")
 
-_REPOSITORIES: dict[type, Any] = {
+_REPOSITORIES: dict[type, type[ModelRepository[Any]]] = {
     Mesh: MeshRepository,
     Node: NodeModelRepository,
     Route: RouteRepository,
 }
+
+
+def repository_class(model: Model[Any]) -> type[ModelRepository[Any]]:
+    """Return the class of the repository that `repository` returns for a model."""
+    return _REPOSITORIES.get(model.mapper.base_mapper.class_, ModelRepository)
 
 
 class _OnFirstUse(Generic[T]):
@@ -118,8 +123,7 @@ class UnitOfWork:
             InvalidInputError: `model` is not a mapped class.
         """
         known = model_of(model)
-        kind = _REPOSITORIES.get(known.mapper.base_mapper.class_, ModelRepository)
-        repository: Any = kind(self._transaction, known)
+        repository: Any = repository_class(known)(self._transaction, known)
         if self._telemetry is not None:
             repository = InstrumentedRepository(repository, known.table.name, self._telemetry)
         return repository  # type: ignore[no-any-return]
@@ -198,7 +202,7 @@ class UnitOfWork:
         except InvalidInputError as error:
             transaction.rollback()
             conflict = fence.conflict(StateRepository(transaction).find(fence.name))
-            # The lease is still held, so the error has another cause, such as a deferred constraint.
+            # If the lease is still held, the commit failed for another reason, such as a deferred constraint.
             if conflict is None:
                 raise
             raise conflict from error

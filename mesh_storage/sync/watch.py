@@ -111,7 +111,8 @@ class Watch:
         """Write the changed rows to the spool, and return the query that decodes them and the new cursor."""
         with self._pool.acquire(_POLLING) as transaction:
             query, now, rows = self._reader.read(transaction, self.cursor, LARGEST_WHOLE + 1)
-        # A large batch is spooled completely, so that no snapshot stays open while the caller processes the batch.
+        # Write all rows of a large batch to the spool before returning. The transaction can then end before the caller
+        # starts to process the batch.
         if rows is None:
             with self._pool.acquire(_READING) as transaction:
                 return self._reader.read_into(spool, transaction, self.cursor)

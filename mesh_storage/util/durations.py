@@ -32,9 +32,7 @@ def check_seconds(field: str, value: object, longest: float, *, shortest: float 
     ):
         return seconds
     least = "greater than 0 and at most" if shortest is None else f"from {_format_seconds(shortest)} to"
-    raise InvalidInputError(
-        f"{field} must be seconds or a timedelta, {least} {_format_seconds(longest)}", field=field
-    )
+    raise InvalidInputError(f"{field} must be seconds or a timedelta, {least} {_format_seconds(longest)}", field=field)
 
 
 def check_duration(field: str, value: object, longest: float, *, shortest: float | None = None) -> timedelta:

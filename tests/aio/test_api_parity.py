@@ -35,7 +35,8 @@ def methods(class_: type) -> dict[str, list[tuple[str, Any, Any]]]:
 
 def test_aio_package_exports_async_version_of_every_sync_class() -> None:
     expected = {
-        f"Async{name}" for name in [*repositories.__all__, "Cached", "Lease", "MeshStorage", "Mirror", "UnitOfWork"]
+        f"Async{name}"
+        for name in [*repositories.__all__, "Cached", "Lease", "MeshStorage", "Mirror", "StorageView", "UnitOfWork"]
     }
     assert set(aio.__all__) == expected
 

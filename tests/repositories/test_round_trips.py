@@ -298,3 +298,16 @@ def test_lease_renewal_takes_one_round_trip(wire: Wire, url: str) -> None:
         while (now := wire.cost()).round_trips < before.round_trips + 3:
             time.sleep(0.05)
         assert now.round_trips - before.round_trips == now.statements - before.statements
+
+
+def test_direct_call_with_one_statement_takes_one_round_trip(mesh_storage_url: str, wire: Wire) -> None:
+    with MeshStorage.open(
+        mesh_storage_url,
+    ) as storage:
+        storage.run(fill)
+        (delivery,) = storage.messages.claim("queue")
+        names = ("state.put", "state.get", "messages.store", "node_states.merge", "nodes.add", "consensus_log.append")
+        calls = {name: partial(METHODS[name][0], storage) for name in names}
+        calls["messages.ack"] = partial(storage.messages.ack, delivery)
+        calls["relaxed"] = partial(put, storage.with_options(durability="relaxed"))
+        assert {name: wire.cost_of(call).round_trips for name, call in calls.items()} == dict.fromkeys(calls, 1)

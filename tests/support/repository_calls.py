@@ -229,6 +229,7 @@ METHODS: dict[str, tuple[Work, Cost]] = {
     "state.check": (lambda uow: uow.state.check("a", version=version(uow)), TWO),
     "node_states.mark_lost": (lambda uow: uow.node_states.mark_lost(DAY), TWO),
     "node_states.merge": (lambda uow: uow.node_states.merge("a", {"b": 1}), ONE),
+    "node_states.merge_many": (lambda uow: uow.node_states.merge_many({str(n): {"n": n} for n in range(400)}), ONE),
     "node_states.put": (lambda uow: uow.node_states.put("a", {}), ONE),
     "node_states.put_many": (lambda uow: uow.node_states.put_many({str(n): n for n in range(400)}), ONE),
     "node_states.stale": (lambda uow: uow.node_states.stale(DAY), ONE),

@@ -23,6 +23,7 @@ from mesh_storage.errors import (
     IN_FAILED_TRANSACTION,
     NOT_SUPPORTED,
     ClosedError,
+    Committed,
     InvalidInputError,
     MeshStorageError,
     StorageTimeoutError,
@@ -35,6 +36,7 @@ from mesh_storage.postgres.transaction.error_mapping import (
     classify_error,
     committed_locally,
     failed_before,
+    is_rejected,
     not_committed,
     of_commit,
 )
@@ -67,6 +69,13 @@ class AsyncTransaction:
     fall_back: Callable[[MeshStorageError], Awaitable[bool]] | None = None
     """A callback that is set only on a replica. After an error, the callback tries to move the transaction to the
     primary, and returns True on success."""
+    position: str | None = None
+    """The WAL position of the last commit, if `position=True` was requested."""
+    savepoints: tuple[UndoLog, ...] = ()
+    """The undo log of each open savepoint."""
+    autocommitted: Committed = "no"
+    """The value of `.committed` for an error that is raised now, considering only the writes sent without BEGIN."""
+    _writes: UndoLog | None = None
 
     def __init__(
         self, pool: AsyncPool, connection: AsyncServerConnection, options: TransactionOptions, deadline: float | None
@@ -93,12 +102,6 @@ class AsyncTransaction:
         self._is_abandoned = False
         connection.deadline, connection.unreplicated = deadline, False
 
-    position: str | None = None
-    """The WAL position of the last commit, if `position=True` was requested."""
-    savepoints: tuple[UndoLog, ...] = ()
-    """The undo log of each open savepoint."""
-    _writes: UndoLog | None = None
-
     def exchange(self, other: AsyncTransaction) -> None:
         """Swap connections with another transaction.
 
@@ -114,6 +117,8 @@ class AsyncTransaction:
             if self.options.read_only:
                 self.options.check_writable()
             self._changes_versions |= statement.changes_versions
+            if not self.needs_begin and self.is_reusable():
+                return await self._autocommit(statement, parameters)
         if self.session is not None:
             await self.in_session(self.session.flush_ahead_of, statement, parameters or {})
         try:
@@ -131,6 +136,24 @@ class AsyncTransaction:
             affected = self.connection.affected
             await call_sqlalchemy(self.session.read_again, statement, parameters or {}, rows)
             self.connection.affected = affected
+        return rows
+
+    async def _autocommit(self, statement: Statement, parameters: Parameters | None) -> list[Row]:
+        """Execute a write without BEGIN and COMMIT, and record in `autocommitted` whether it may have taken effect."""
+        connection, before = self.connection, self.autocommitted
+        try:
+            rows = await self.perform(connection.run, statement, parameters, self._autocommit_prefix)
+        except MeshStorageError as error:
+            if connection.unreplicated:
+                self.autocommitted = "locally"
+            elif self.is_lost or not is_rejected(error):
+                self.autocommitted = "unknown"
+            raise
+        finally:
+            if self._changes_versions:  # The call may fail later, and would then not reach `commit`.
+                self.pool.last_commit = object()
+        self.autocommitted = "unknown" if rows or connection.affected else before
+        self.has_results = True
         return rows
 
     async def fetch_one(self, statement: Statement, parameters: Parameters | None = None) -> Row | None:

@@ -325,6 +325,7 @@ class AsyncConsensusLogRepository(AsyncRepository[LogEntry]):
 
     async def _lock(self) -> StoredState:
         """Lock the group's row against other writers until the unit of work ends, and return the group's state."""
+        self._transaction.require_transaction()
         if await self._fetch_row(raft_sql.LOCK) is None:
             await self._execute(raft_sql.CREATE)
             # The group's state row is missing, although this transaction or a concurrent one should have created it.

@@ -50,11 +50,24 @@ class AsyncNodeStateRepository(AsyncEntryRepository[NodeState]):
         key = self._aggregate.check_key.one(node_id)
         merged = await self._fetch_one(sql.MERGE, key=key, patch=jsonb.dumps(dict(patch), "patch"))
         if merged is None:
-            raise ConflictError(
-                f"the state of {node_id!r} is not a JSON object, so nothing can be merged into it: replace it with "
-                "put()"
-            )
+            raise _not_an_object(node_id)
         return merged
+
+    async def merge_many(self, patches: Mapping[str, Mapping[str, JSON]]) -> list[NodeState]:
+        """Merge a patch into the state of each node, like `merge`, using one statement.
+
+        Returns the merged states in the order of `patches`.
+
+        Raises:
+            ConflictError: A stored state is not a JSON object. The unit of work can then only be rolled back.
+        """
+        if not isinstance(patches, Mapping) or not all(isinstance(patch, Mapping) for patch in patches.values()):
+            raise InvalidInputError("patches must map each node id to a mapping", field="patches")
+        arrays, _ = self._arrays({node_id: dict(patch) for node_id, patch in patches.items()})
+        merged = {state.node_id: state for state in await self._fetch_all(sql.MERGE_MANY, **arrays)} if patches else {}
+        if len(merged) < len(patches):
+            raise self._transaction.fail(_not_an_object(next(each for each in patches if each not in merged)))
+        return [merged[node_id] for node_id in patches]
 
     async def stale(
         self, older_than: Duration, limit: int = 1000, *, after: NodeState | None = None, existing: bool = False
@@ -102,3 +115,9 @@ class AsyncNodeStateRepository(AsyncEntryRepository[NodeState]):
             "limit": validation.integer("limit", limit, 1, MAX_ROWS),
         }
         return await self._fetch_all(sql.MARK_LOST[not await self._is_single_server()], **parameters)
+
+
+def _not_an_object(node_id: str) -> ConflictError:
+    return ConflictError(
+        f"the state of {node_id!r} is not a JSON object, so nothing can be merged into it: replace it with put()"
+    )

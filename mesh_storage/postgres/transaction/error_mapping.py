@@ -136,6 +136,13 @@ def of_commit(error: BaseException, *, unreplicated: bool, is_lost: bool) -> Mes
     return error
 
 
+def is_rejected(error: MeshStorageError) -> bool:
+    """Return whether an error proves that the failed statement had no effect, provided that the connection is open."""
+    if error.sqlstate is None:
+        return isinstance(error, InvalidInputError)  # The driver could not encode a parameter.
+    return error.sqlstate not in (INTERNAL_ERROR, _QUERY_CANCELED)
+
+
 def committed_locally(error: MeshStorageError | None) -> MeshStorageError:
     """Return the error for a commit whose wait for the synchronous standby was canceled."""
     kind = StorageTimeoutError if error is None else type(error)

@@ -36,7 +36,7 @@ _POLL_GRACE_S = 0.1
 _RETRY_DELAY_S = 1.0
 """Seconds to wait before polling again after the database was unreachable."""
 
-# The poll has a short timeout because cached reads wait for it.
+# Cached reads have to wait while the database is polled for changes, so the poll has a short timeout.
 _REFRESHING = TransactionOptions(read_only=True, timeout=1.0, overflow=True)
 # REPEATABLE READ makes the cached rows match the database snapshot that is recorded with them.
 _FILLING = TransactionOptions(read_only=True, isolation="repeatable read")

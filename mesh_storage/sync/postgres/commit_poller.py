@@ -25,8 +25,8 @@ from mesh_storage.util import clock
 
 logger = logging.getLogger("mesh_storage")
 
-# The poll also reads the server's start time, because the snapshot could be equal by chance after a failover or a
-# physical restore.
+# The poll also reads the server's start time, to detect a failover or a physical restore. After either event, the new
+# snapshot could equal the old snapshot by chance.
 _POLL = Statement("SELECT concat(pg_current_snapshot(), ' ', pg_postmaster_start_time()), clock_timestamp()")
 _POLL_OPTIONS = TransactionOptions(read_only=True, overflow=True, timeout=1.0)
 _LOCK_TIMEOUT_S = 0.1

@@ -124,12 +124,14 @@ class ServerConnection(DeadlineConnection):
             psycopg.Error: The server rejected the statement, or the connection was lost.
         """
         engine = self._engine
-        # SQLAlchemy sets `_has_events` once any listener is registered. Checking it first avoids a function call.
+        # SQLAlchemy sets `_has_events` once any listener is registered. When the flag is not set, the slower call to
+        # `has_listeners` is skipped.
         if (engine._has_events or engine.dialect._has_events) and engine_event_dispatch.has_listeners(engine):  # noqa: SLF001
             if before:
                 self.command(b"; ".join(before))
             return self._run_with_events(statement, parameters)
-        # The caller may have changed the encoding or time zone, and a pooler may have switched the server session.
+        # The encoding or time zone may have changed since the last statement. The caller may have set them, or a
+        # connection pooler may have switched to a different server session.
         if self.is_shared or self._is_pooled:
             self._follow_conventions()
         prepared, started = self._statements.get(statement), now()
@@ -275,7 +277,8 @@ class ServerConnection(DeadlineConnection):
         pgconn.enter_pipeline_mode()
         try:
             if is_new:
-                # Close outdated statements first, because the server skips the rest of the pipeline after an error.
+                # After an error, the server skips the rest of the pipeline. Close the outdated prepared statements
+                # first, so that this step is never skipped.
                 self._close_outdated()
             for sql in before:
                 pgconn.send_query_params(sql, None)
@@ -287,7 +290,8 @@ class ServerConnection(DeadlineConnection):
             result, is_last = wait(pipeline_result(pgconn))
         finally:
             if is_new and name:
-                if is_last:  # The statement was prepared, because every pipeline step before its execution succeeded.
+                # The pipeline reached its last step, so the earlier step that prepared the statement succeeded.
+                if is_last:
                     prepared.names[types] = name
                 elif is_last is None:  # After an interrupt, the server may or may not have prepared the statement.
                     self._outdated.append(name)

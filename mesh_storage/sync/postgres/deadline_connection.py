@@ -278,7 +278,8 @@ class DeadlineConnection(psycopg.Connection[Row]):
             remaining = max(0.0, end - clock.now())
             result = self._socket_waiter.wait(gen, self.pgconn.socket, interval, remaining)
         except Exception as error:
-            # If the server did not respond, or psycopg was still sending the statement, the connection is unusable.
+            # An error with an SQLSTATE means that the server has responded. After any other error, the connection is
+            # unusable: either the server did not respond, or psycopg was still sending the statement.
             if isinstance(error, psycopg.Error) and error.sqlstate is not None:
                 self.note(error)
                 if interrupt is None:

@@ -129,7 +129,7 @@ class Pool:
         if transaction.process.is_inherited:
             keep_for_parent(transaction)
             return
-        if transaction.closed:  # Another transaction may already be using the connection.
+        if transaction.closed:  # The connection was already released, and another transaction may be using it by now.
             return
         connection, transaction.fall_back = transaction.connection, None
         try:
@@ -192,7 +192,8 @@ class Pool:
         while True:
             try:
                 connection = self._idle.pop()
-            # Checking the length first would be a race, because another thread may take the last connection.
+            # Catch the error instead of checking the length first. Another thread could take the last idle connection
+            # between the check and the `pop`.
             except IndexError:
                 return None
             if connection.is_usable(self._lost_at):
@@ -217,7 +218,8 @@ class Pool:
     def _give_up(self, connection: ServerConnection | None, connecting: Any, has_slot: bool) -> None:  # noqa: FBT001
         """Wait for an abandoned connection attempt to finish, discard the connection, and then free its pool slot."""
         try:
-            # Ignore the connection error, because any caller that was still waiting has already received it.
+            # Ignore any error from the connection attempt. If a caller was still waiting for the connection, the error
+            # has already been raised to that caller.
             with suppress(Exception):
                 connection = connection if connecting is None else shielded_result(connecting)
             if connection is not None:

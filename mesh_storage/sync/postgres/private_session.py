@@ -108,7 +108,8 @@ def read_in_session(
 ) -> T:
     """Call a function that reads a model's rows with a private session."""
     _flush_shared_session(transaction, model.read_footprint, rows)
-    # A read-only unit of work leaves no transaction open between calls, whether or not the calls use a session.
+    # A read-only unit of work must not leave a transaction open between calls. If the private session begins a
+    # transaction in such a unit of work, this call ends that transaction.
     ends = not transaction.needs_begin and transaction.session is None and transaction.is_idle()
     try:
         result = _run(transaction, model.read_footprint, lambda session: work(session, *args))
@@ -138,8 +139,8 @@ def change_in_session(
     transaction.options.check_writable()
     transaction.require_transaction()
     if any(transaction.pool.sessions.by_call[WRITES]):
-        # A flush may store data in `session.info` for commit listeners. Create `uow.session`, so that its commit calls
-        # those listeners.
+        # During a flush, a listener may store data in `session.info` for a commit listener to use. Commit listeners run
+        # when `uow.session` commits, so make sure that `uow.session` exists.
         session_of(transaction)
     if rows is not None:
         _flush_shared_session(transaction, model.write_footprint, rows)
@@ -254,7 +255,8 @@ def _copy_listeners(source: Session, target: Session, events: tuple[str, ...], *
     for name in events:
         if listeners := getattr(source.dispatch, name).listeners:
             existing = getattr(target.dispatch, name).for_modify(target.dispatch).listeners
-            # The constructor of the application's session class has registered its listeners on both sessions.
+            # The constructor of the application's session class may have registered the same listeners on both
+            # sessions. Avoid registering a listener twice.
             if replace:
                 existing.clear()
             existing.extend([each for each in listeners if each not in existing])

@@ -183,7 +183,8 @@ class ReplicaReader:
         while True:
             reason: Reason = "unreachable"
             waiting: list[Replica] = []
-            # Use at most half of the remaining time, so that an unresponsive primary leaves time for the replicas.
+            # Wait for the primary for at most half of the remaining time. If the primary does not respond, there is
+            # still time to try the replicas.
             self._replicas.locate_primary(self._wanted.max_age / 2, _share(end, 2))
             if self._is_of_another_cluster(end):
                 return "foreign"
@@ -191,7 +192,8 @@ class ReplicaReader:
             for number, replica in enumerate(candidates):
                 if replica.backoff.silent.would_time_out(self._limit) or not replica.backoff.may_try():
                     continue
-                # Split the remaining time, so that an unresponsive replica leaves time for the other replicas.
+                # Divide the remaining time among the replicas. If one replica does not respond, there is still time to
+                # try the next.
                 outcome = self._try(replica, _share(end, len(candidates) - number))
                 if isinstance(outcome, Transaction):
                     return outcome
@@ -295,7 +297,8 @@ class ReplicaReader:
         if failed.is_lost:
             replica.backoff.fail(0.0)
         self._replicas.fall_back("failed")
-        # `exchange` swaps the two connections, so leaving this block releases the replica connection.
+        # `exchange` gives the primary's connection to the failed transaction, and the replica's connection to `other`.
+        # Leaving this block therefore releases the replica's connection.
         with self._from_primary() as other:
             if failed.fall_back is None:  # The unit of work has ended in the meantime.
                 return False

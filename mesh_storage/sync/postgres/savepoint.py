@@ -19,8 +19,9 @@ def savepoint(transaction: Transaction) -> Generator[None, None, None]:
     """Run the block in a savepoint. If the block raises, only its changes are rolled back."""
     transaction.options.check_writable()
     outer = transaction.savepoints
-    # SQLAlchemy does not send a session's SAVEPOINT until the session first needs the database. Force it to send the
-    # savepoints of enclosing blocks now. Otherwise they would be created inside the new savepoint and released with it.
+    # SQLAlchemy does not send a session's SAVEPOINT until the session first needs the database. Force SQLAlchemy to
+    # send the savepoints of the enclosing blocks now. If they were sent later, they would be nested inside the new
+    # savepoint, and releasing the new savepoint would release them too.
     session = session_of(transaction) if outer else transaction.session
     if session is not None:
         transaction.in_session(session.flush)

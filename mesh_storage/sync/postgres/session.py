@@ -173,8 +173,8 @@ class JoinedSession(Session):
         """
         if self._joined.options.read_only and (self.new or self.deleted or any(map(self.is_modified, self.dirty))):
             self._joined.options.check_writable()
-        # Always check dirty objects for in-place JSON changes first, because the flush marks their JSON values as
-        # saved.
+        # Before every flush, check the dirty objects for JSON values that were modified in place. The flush marks their
+        # JSON values as saved, so such a change could not be detected afterward.
         for entity, name in self._held.sweep() if self._compares_all_json else self._held.changed_in_place(self.dirty):
             flag_modified(entity, name)
         self._written.update(map(inspect, chain(self.new, self.deleted)))

@@ -21,6 +21,7 @@ from mesh_storage.errors import (
     IN_FAILED_TRANSACTION,
     NOT_SUPPORTED,
     ClosedError,
+    Committed,
     InvalidInputError,
     MeshStorageError,
     StorageTimeoutError,
@@ -33,6 +34,7 @@ from mesh_storage.postgres.transaction.error_mapping import (
     classify_error,
     committed_locally,
     failed_before,
+    is_rejected,
     not_committed,
     of_commit,
 )
@@ -69,6 +71,13 @@ class Transaction:
     fall_back: Callable[[MeshStorageError], bool] | None = None
     """A callback that is set only on a replica. After an error, the callback tries to move the transaction to the
     primary, and returns True on success."""
+    position: str | None = None
+    """The WAL position of the last commit, if `position=True` was requested."""
+    savepoints: tuple[UndoLog, ...] = ()
+    """The undo log of each open savepoint."""
+    autocommitted: Committed = "no"
+    """The value of `.committed` for an error that is raised now, considering only the writes sent without BEGIN."""
+    _writes: UndoLog | None = None
 
     def __init__(
         self, pool: Pool, connection: ServerConnection, options: TransactionOptions, deadline: float | None
@@ -95,12 +104,6 @@ class Transaction:
         self._is_abandoned = False
         connection.deadline, connection.unreplicated = deadline, False
 
-    position: str | None = None
-    """The WAL position of the last commit, if `position=True` was requested."""
-    savepoints: tuple[UndoLog, ...] = ()
-    """The undo log of each open savepoint."""
-    _writes: UndoLog | None = None
-
     def exchange(self, other: Transaction) -> None:
         """Swap connections with another transaction.
 
@@ -116,6 +119,8 @@ class Transaction:
             if self.options.read_only:
                 self.options.check_writable()
             self._changes_versions |= statement.changes_versions
+            if not self.needs_begin and self.is_reusable():
+                return self._autocommit(statement, parameters)
         if self.session is not None:
             self.in_session(self.session.flush_ahead_of, statement, parameters or {})
         try:
@@ -133,6 +138,24 @@ class Transaction:
             affected = self.connection.affected
             call_sqlalchemy(self.session.read_again, statement, parameters or {}, rows)
             self.connection.affected = affected
+        return rows
+
+    def _autocommit(self, statement: Statement, parameters: Parameters | None) -> list[Row]:
+        """Execute a write without BEGIN and COMMIT, and record in `autocommitted` whether it may have taken effect."""
+        connection, before = self.connection, self.autocommitted
+        try:
+            rows = self.perform(connection.run, statement, parameters, self._autocommit_prefix)
+        except MeshStorageError as error:
+            if connection.unreplicated:
+                self.autocommitted = "locally"
+            elif self.is_lost or not is_rejected(error):
+                self.autocommitted = "unknown"
+            raise
+        finally:
+            if self._changes_versions:  # The call may fail later, and would then not reach `commit`.
+                self.pool.last_commit = object()
+        self.autocommitted = "unknown" if rows or connection.affected else before
+        self.has_results = True
         return rows
 
     def fetch_one(self, statement: Statement, parameters: Parameters | None = None) -> Row | None:
@@ -218,7 +241,7 @@ class Transaction:
         if not isinstance(error, Exception):  # The call was interrupted by KeyboardInterrupt or task cancellation.
             self.failure = UnavailableError("a statement was interrupted")
             return error
-        if self.closed:  # Another transaction may already be using the connection.
+        if self.closed:  # The connection was released, and another transaction may be using it by now.
             return self._unusable_error()
         connection = self.connection
         failure, is_lost = classify_error(
@@ -236,11 +259,12 @@ class Transaction:
             # because it determines whether a retry can succeed.
             failure = failed_before(connection.aborted_by)
         if failure.sqlstate == NOT_SUPPORTED and connection.is_distributed is False:
-            # The tables may have been distributed with Citus since this connection last checked, so check again on the
-            # retry.
+            # Citus may have rejected the statement, if the tables were distributed after this connection last checked.
+            # Clear the cached flag and allow a retry, which checks again whether the tables are distributed.
             connection.is_distributed, failure.retryable = None, True
         self.failure = failure
-        if is_lost and not self.is_lost:  # This method can be called more than once for the same session error.
+        # Log a lost connection only once, although this method may be called several times for the same error.
+        if is_lost and not self.is_lost:
             logger.warning("connection lost", extra={"event": "connection_lost", "sqlstate": failure.sqlstate})
             self.is_lost = True
             connection.discard()
@@ -412,7 +436,8 @@ class Transaction:
         sql = COMMIT[self.options.durability]
         if connection.is_shared:
             sql = NOTICES + b"; " + sql
-        # Check the fence even in an empty transaction, so that a commit always verifies the lease.
+        # If the unit of work requires a lease, check that the lease is still held. The check runs even if the
+        # transaction has executed no statement.
         if fence is not None:
             sql = b"; ".join((*self.beginning(), fence.check, sql))
         elif connection.pgconn.transaction_status == IDLE:
@@ -476,7 +501,8 @@ class Transaction:
             if self.connection.pgconn.transaction_status == IDLE:
                 self.failure = None
         else:
-            # A session may have changed `synchronous_commit` with SET LOCAL.
+            # With strict durability, the commit normally waits for the WAL flush. That is not certain if a session was
+            # used, because the session may have changed `synchronous_commit` with SET LOCAL.
             waited = self.options.durability == "strict" and self.session is None
             self.position = str(state.committed if waited else state.position)
 

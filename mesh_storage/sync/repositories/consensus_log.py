@@ -327,6 +327,7 @@ class ConsensusLogRepository(Repository[LogEntry]):
 
     def _lock(self) -> StoredState:
         """Lock the group's row against other writers until the unit of work ends, and return the group's state."""
+        self._transaction.require_transaction()
         if self._fetch_row(raft_sql.LOCK) is None:
             self._execute(raft_sql.CREATE)
             # The group's state row is missing, although this transaction or a concurrent one should have created it.
@@ -369,7 +370,9 @@ class ConsensusLogRepository(Repository[LogEntry]):
     def _delete_end(self, state: StoredState, start: int) -> int:
         """Delete the entries from index `start` to the end of a locked log."""
         remaining = state._replace(last_index=start - 1, last_term=self._term(start - 1, state) or 0)
-        if remaining.is_empty and not state.commit_index:  # An empty log may restart at any index.
+        # The log is now empty and nothing was ever committed. Reset its indexes, so that the next append may start at
+        # any index.
+        if remaining.is_empty and not state.commit_index:
             remaining = remaining._replace(snapshot_index=0, snapshot_term=0, last_index=0, last_term=0)
         self._save(state, remaining)
         return self._execute(self._log.delete, start=start, end=state.last_index)
@@ -384,7 +387,8 @@ class ConsensusLogRepository(Repository[LogEntry]):
     def _write(self, statement: Statement, **parameters: object) -> Row | None:
         try:
             return self._fetch_row(statement, **parameters)
-        # An earlier release or another service appended concurrently. Those writers do not lock the Raft group.
+        # An earlier release or another service appended an entry at the same index concurrently. This is possible
+        # because those writers do not lock the Raft group.
         except AlreadyExistsError as error:
             raise ConflictError("another service appended to the log concurrently", retryable=True) from error
 

@@ -212,7 +212,8 @@ class DeliveryQueue(KeyedRepository[Message]):
             if stored is None:
                 return []
             parameters = {"message_id": message_id, "after": position[0] if position else "", "limit": number}
-            # Query unsettled deliveries first, so that a delivery settled between the two queries is not missed.
+            # Query the unsettled deliveries before the settled deliveries. In the opposite order, both queries would
+            # miss a delivery that is settled between them.
             rows = self._transaction.fetch_all(outcomes.OPEN, parameters)
             rows += self._transaction.fetch_all(outcomes.SETTLED, {**parameters, "stored_at": stored[0]})
             return [row for _, row in sorted({row[0]: row for row in rows}.items())][:number]
@@ -262,7 +263,8 @@ class DeliveryQueue(KeyedRepository[Message]):
     def _claim_one_by_one(self, receivers: list[str], limit: int, parameters: dict[str, Any]) -> list[Claimed]:
         """Claim for several receivers, with one statement for each receiver that has due deliveries."""
         claimed: list[Claimed] = []
-        # Examine more deliveries in each round, because other workers may be claiming the earliest deliveries.
+        # Other workers may be claiming the earliest deliveries. Each round therefore examines more deliveries than the
+        # previous round.
         for ahead in (0, claim_sql.AHEAD, 2 * MAX_ROWS):
             scan_limit = limit + ahead
             due = self._transaction.fetch_all(claim_sql.DUE_BY_RECEIVER, {"receiver": receivers, "limit": scan_limit})
@@ -286,7 +288,8 @@ class DeliveryQueue(KeyedRepository[Message]):
         parameters["receiver"] = receivers if several else receivers[0]
         marks, remaining = scan_hints.low_water_marks(self._transaction.connection), limit
         has_discarded = has_buried = has_swept = False
-        # A delivery whose lease expires during this loop may be claimed twice, so deduplicate.
+        # A lease may expire while this loop runs, and the loop may then claim the same delivery again. The dict keeps
+        # only one claim per delivery.
         claimed: dict[tuple[str, str], Claimed] = {}
         while remaining:
             floor, started, requested = marks.of(queue), clock.now(), remaining
@@ -314,7 +317,8 @@ class DeliveryQueue(KeyedRepository[Message]):
                 has_discarded = True
             elif len(locked) < requested and (floor == BEGINNING or not marks.restart_scan(queue)):
                 break
-        # A repeated scan may have found deliveries that were due earlier.
+        # Sort by due time, because a later scan may have found deliveries that became due before those of the first
+        # scan.
         return sorted(claimed.values(), key=attrgetter("due_at"))
 
     def _scan(self, statement: Statement, parameters: dict[str, Any]) -> list[Claimed]:
@@ -395,7 +399,7 @@ class DeliveryQueue(KeyedRepository[Message]):
         elif all(each.key is None and each.message.to_node for each in group):
             held = self._on_leases(settle_sql.ACK, group)
         if len(held) < len(group):
-            # The ordering groups must stay locked until their next deliveries are unblocked.
+            # Use a transaction, so that each ordering group stays locked until its next delivery has been unblocked.
             self._transaction.require_transaction()
             keyed = self._on_leases(settle_sql.ACK_ANY, group)
             self._advance(settle_sql.heads(keyed))
@@ -408,7 +412,8 @@ class DeliveryQueue(KeyedRepository[Message]):
         Returns those deliveries, plus any that had already been acknowledged with the same result.
         """
         names = {row[:2] for row in held}
-        # If a delivery was claimed twice, only the later claim can have held the lease.
+        # The caller may pass two claims of the same delivery, if the delivery was claimed again after its lease
+        # expired. Only the newer claim can still be valid, so the result is recorded for the newer claim.
         latest = {(each.receiver, each.message.id): each for each in group}
         if kept := [each for name, each in latest.items() if name in names]:
             outcome: dict[str, object] = {**outcomes.claims(kept), "at": [], "state": "done", "result": result}
@@ -428,7 +433,7 @@ class DeliveryQueue(KeyedRepository[Message]):
         """
         if not claims:
             return []
-        # The ordering groups must stay locked until their next deliveries are unblocked.
+        # Use a transaction, so that each ordering group stays locked until its next delivery has been unblocked.
         self._transaction.require_transaction()
         removed = self._for_claims(forms, claims)
         self._advance(settle_sql.heads(removed))
@@ -535,8 +540,9 @@ class DeliveryQueue(KeyedRepository[Message]):
                 if len(rows) < remaining:
                     break
                 name, seq = backlog_sql.place(rows[-1])
-                # The messages of many more deliveries may have been deleted, so filter those deliveries out on the
-                # server.
+                # Some deliveries were dropped from the page because their messages no longer exist. Many more such
+                # deliveries may follow, so let the server filter them out from now on. A distributed database does not
+                # support that filter.
                 if len(listed) < number:
                     statement = forms[self._is_single_server()]
             return listed

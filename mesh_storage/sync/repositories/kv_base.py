@@ -39,7 +39,8 @@ class EntryRepository(KeyedRepository[M]):
         if not entries:
             return []
         keys, *generated = zip(*self._transaction.fetch_all(statement, {**arrays, **parameters}), strict=True)
-        if list(keys) != arrays["key"]:  # A distributed database returns the rows in shard order.
+        # A distributed database may return the rows in a different order than the input, grouped by shard.
+        if list(keys) != arrays["key"]:
             stored = list(map(dict(zip(arrays["key"], stored, strict=True)).__getitem__, keys))
         loaded = self._entries.load.many_of_values(zip(keys, stored, *generated, strict=True))
         return list(map(dict(zip(keys, loaded, strict=True)).__getitem__, entries))

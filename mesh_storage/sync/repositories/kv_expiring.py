@@ -73,8 +73,8 @@ class ExpiringRepository(EntryRepository[M]):
         validation.integer("if_version", if_version, 1)
         expected = {"key": self._aggregate.check_key.one(key), "expected_version": if_version}
         touched = self._fetch_one(self._expiring.touch, **expected, ttl=check_ttl(ttl))
-        # The UPDATE skips an entry that already has no expiry time, because updating that entry would change its
-        # version.
+        # If `ttl` is None and the entry already has no expiry time, the UPDATE skips the entry to keep its version
+        # unchanged. Read the entry instead in that case.
         if touched is None and ttl is None:
             touched = self._fetch_one(self._expiring.select_expected, **expected)
         if touched is None:
@@ -110,8 +110,9 @@ class ExpiringRepository(EntryRepository[M]):
         wanted = f"version {expected} of {self._aggregate.name} {key!r} was expected"
         if not expected:
             wanted = f"no {self._aggregate.name} {key!r} was expected"
-        # If the caller expected no entry, identify the conflict by the entry's actual version. A retry may legitimately
-        # expect no entry again, because the entry may have been created and deleted in between.
+        # A conflict is retried only if no earlier attempt had the same `compared` value. A caller that expects no entry
+        # may hit a new conflict on each attempt, because other writers can create and delete the entry repeatedly. To
+        # tell those conflicts apart, use the entry's actual version instead of the expected version.
         compared = (self._aggregate.name, key, expected or -actual)
         return ConflictError(f"{wanted}, but {stored}", actual=actual, compared=compared)
 
@@ -123,7 +124,8 @@ class ExpiringRepository(EntryRepository[M]):
         whole = key_range(prefix)
 
         def fetch(after: Position | None, limit: int) -> list[Row]:
-            # Strings cannot contain NUL, so appending U+0001 yields the next string in order.
+            # The page starts at the smallest string that sorts after the previous page's last key. That string is the
+            # key followed by U+0001, because PostgreSQL strings cannot contain NUL.
             start = prefix if after is None else max(prefix, f"{after[0]}\x01")
             return self._transaction.fetch_all(self._aggregate.page, {**whole, "start": start, "limit": limit})
 

@@ -21,7 +21,7 @@ class Maintenance(DeliveryQueue):
 
     def step(self, changes_older_than: timedelta, messages_older_than: timedelta | None) -> Maintained:
         """Delete one batch of each kind of row, oldest first, and return the counts."""
-        # Clean the Raft logs first, while each statement still runs in autocommit mode.
+        # Clean up the Raft logs before any step opens a transaction, so that each deletion commits separately.
         for log in (raft_sql.SEED, raft_sql.GROUPS):
             while self._transaction.execute(log.clean, {"limit": raft_sql.STEP}):
                 pass

@@ -83,7 +83,8 @@ def _hash(
 
 
 def _matches(key: str, hashed: str) -> bool:
-    # The value is not a valid hash, which can happen if all mapped attributes were copied from another object.
+    # The stored value may be a placeholder instead of a hash. This can happen if the mesh was built by copying all
+    # mapped attributes of another object.
     if not validation.HASH.match(hashed):
         return False
     _, cost, block_size, lanes, salt, _ = hashed.split("$")

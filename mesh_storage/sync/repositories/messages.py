@@ -227,7 +227,9 @@ class MessageRepository(DeliveryQueue):
         parameters = {"position": [positions[key] for key in columns["id"]], **check_times(delay, expires)}
         send, queue = enqueue_sql.SEND_MANY[expires is not None], enqueue_sql.QUEUE_MANY[expires is not None]
         queued = 0
-        for _ in range(3):  # Retry, because an existing message may be deleted before it is queued.
+        # Another transaction may delete an existing message before this call has queued it. In that case, the next
+        # iteration inserts the message again.
+        for _ in range(3):
             queued += int(self._fetch_value(send, **store_sql.arrays(columns), **parameters))
             if queued == len(columns["id"]):
                 return queued
@@ -261,8 +263,8 @@ class MessageRepository(DeliveryQueue):
         """
         checked = [self._aggregate.check_key.one(key)]
         self._ack_current_delivery(checked)
-        # Try the deletion twice. The first statement skips a message that is being queued concurrently, because the new
-        # deliveries are not visible to that statement.
+        # Try the deletion twice. If another transaction is queuing the message, the first DELETE cannot see the new
+        # deliveries and skips the message. The second DELETE uses a new snapshot.
         if not self._delete(checked) and not self._delete(checked):
             raise NotFoundError(self._aggregate.name, key)
 
@@ -300,7 +302,9 @@ class MessageRepository(DeliveryQueue):
             return self._delete_matching(ids, *criteria)
         checked = sorted(set(self._aggregate.check_key.column(validation.many("ids", cast("Iterable[str]", ids)))))
         statement, deleted = delete_sql.DELETE_UNDELIVERED[not self._is_single_server()], 0
-        for _ in range(3):  # A concurrent transaction may change a delivery before this call has locked it.
+        # Another transaction may change a delivery before this call has locked it. The affected messages are tried
+        # again in the next iteration.
+        for _ in range(3):
             ((undelivered, settled, checked, *heads),) = self._transaction.fetch_all(statement, {"id": checked})
             self._follow(heads)
             deleted += int(undelivered) + (self._delete(settled) if settled else 0)
@@ -366,7 +370,9 @@ class MessageRepository(DeliveryQueue):
         values = {name: check.one(attributes.get(name)) for name, check in store_sql.CHECKS.items()}
         key = {"to_node": values["to_node"], "id": values["id"]}
         queued = store_again is not None
-        for _ in range(3):  # Retry, because the conflicting row may be deleted before it is read.
+        # If the INSERT conflicts with an existing row, that row is read next. Another transaction may delete the row
+        # before it is read, in which case the INSERT is retried.
+        for _ in range(3):
             row = self._transaction.fetch_one(store, {**values, **parameters})
             if row is None:
                 stored_row = self._transaction.fetch_one(store_sql.SELECT_STORED, key)

@@ -163,8 +163,8 @@ class ModelRepository(Generic[M]):
         stored = {model.canonical_key([vars(each)[name] for name in model.keys]): each for each in entities}
         wanted = dict(zip(given, map(model.canonical_key, whole), strict=True))
         found = {key: stored[canonical] for key, canonical in wanted.items() if canonical in stored}
-        # The server may match a stored key that is not equal to the requested key in Python. Add such objects under
-        # their stored keys.
+        # The server may consider two keys equal although they differ in Python. An object found in this way is returned
+        # under its stored key instead of the requested key.
         for canonical in stored.keys() - wanted.values():
             key = tuple(vars(stored[canonical])[name] for name in model.keys)
             found[key if is_composite else key[0]] = stored[canonical]
@@ -578,7 +578,7 @@ class ModelRepository(Generic[M]):
             batch.take(entities[part], stored[part], self._transaction.writes)
             return entities[part]
 
-        # Run this step through `perform`, so that a cancellation halfway through forces a rollback.
+        # `perform` marks the transaction as failed if this step is cancelled halfway, so the caller has to roll back.
         return self._transaction.perform(_in_chunks, len(entities), take)
 
     def _put_directly(
@@ -644,13 +644,14 @@ class ModelRepository(Generic[M]):
             # To avoid deadlocks, rows are inserted in a fixed order, and existing rows are locked only after all
             # inserts.
             new = sorted(keys.keys() - {*stored, *differing}, key=lambda number: repr(keys[number]))
-            # ON CONFLICT does not support a deferrable unique constraint, so lock the key values explicitly instead.
+            # ON CONFLICT does not support deferrable unique constraints. Lock the key values explicitly instead, so
+            # that concurrent calls do not insert the same key.
             if new and deferrable is Deferrable.KEY and not is_locked:
                 self._transaction.fetch_all(*objects.sql.lock_keys([keys[number] for number in new]))
                 is_locked = True
                 continue
-            # Compute all default values before the first write, because computing a default may turn out to require a
-            # Session.
+            # Compute all default values before the first write. Computing a default may reveal that the call needs a
+            # Session, and no row must have been written at that point.
             for number in keys:
                 # Discard any state left by an earlier attempt whose INSERT conflicted with a concurrent transaction.
                 originals.pop(id(held[number]), None)

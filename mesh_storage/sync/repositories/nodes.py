@@ -60,7 +60,8 @@ class NodeRepository(ModelRepository[NodeT]):
         if by_id:
             try:
                 super().put_many(by_id)
-            # The nodes matched by name are already written, so the transaction must not commit.
+            # The first `put_many` call above has already written the nodes that are matched by name. Mark the
+            # transaction as failed, so that the caller cannot commit only a part of the batch.
             except InvalidInputError as error:
                 self._transaction.fail(error)
                 raise

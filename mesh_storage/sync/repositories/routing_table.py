@@ -17,9 +17,9 @@ _ROUTING_TABLE = KeyValueStatements(RoutingEntry)
 _ALL = Statement("SELECT destination, route FROM mesh_routing_table ORDER BY destination")
 # This lock serializes concurrent replacements, which would otherwise interleave. It does not block readers.
 _LOCK = Statement("LOCK TABLE mesh_routing_table IN SHARE ROW EXCLUSIVE MODE")
-# NOT IN is avoided because PostgreSQL scans all keys for each row if the hash table does not fit in memory. The
-# parameter must not be named `:key`, because the ORM session interprets `:key` as the keys of the rows that a statement
-# writes.
+# The statement uses NOT EXISTS instead of NOT IN. With NOT IN, PostgreSQL would scan all keys for each row whenever the
+# keys do not fit in an in-memory hash table. The parameter must not be named `:key`, because the library's session
+# would mistake it for the primary keys of the deleted rows.
 _DELETE_OTHERS = Statement(
     "DELETE FROM mesh_routing_table WHERE NOT EXISTS (SELECT FROM unnest(:kept) AS kept WHERE kept = destination)",
     kept="text[]",

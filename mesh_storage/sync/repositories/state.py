@@ -15,8 +15,9 @@ from mesh_storage.util.durations import Duration
 
 _STATE = ExpiringEntries(StateEntry)
 _IDLE = "idle_in_transaction_session_timeout"
-# While this row lock is held, no other process can take over the lease. The statement therefore limits the
-# transaction's idle time to the lease's remaining TTL.
+# This statement locks the lease's row, which stops other processes from taking over the lease. A stalled transaction
+# must not hold that lock indefinitely. The statement therefore limits the transaction's idle time to the lease's
+# remaining TTL.
 _CHECK = Statement(
     f"""
     WITH held AS MATERIALIZED (

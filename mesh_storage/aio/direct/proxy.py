@@ -1,0 +1,115 @@
+"""Build the repositories of a storage from the repository classes of a unit of work.
+
+A proxy class has the methods, signatures and docstrings of its repository class. Each method opens a unit of work, and
+calls the method of the same name there.
+"""
+
+from __future__ import annotations
+
+import inspect
+from collections.abc import AsyncGenerator, Callable, Iterator
+from contextlib import aclosing
+from functools import cache, wraps
+from typing import Any
+
+from mesh_storage.aio.direct.executor import AsyncCallExecutor
+from mesh_storage.aio.unit_of_work import AsyncUnitOfWork
+from mesh_storage.models import Node
+from mesh_storage.tables import validation
+from mesh_storage.tables.call_modes import CallMode, call_mode
+from mesh_storage.tables.pagination import MAX_ROWS
+
+_DEFAULT_BATCH_SIZE = 1000
+
+
+class AsyncRepositoryProxy:
+    """The base class of all proxies."""
+
+    __slots__ = ("_executor", "_name", "_select", "_storage")
+
+    def __init__(
+        self, storage: object, executor: AsyncCallExecutor, name: str, select: Callable[[AsyncUnitOfWork], Any]
+    ) -> None:
+        """Create a proxy for the repository that `select` returns from a unit of work. `call_mode` takes `name`."""
+        self._storage, self._executor, self._name, self._select = storage, executor, name, select
+
+    async def _call(self, method: str, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
+        # A retry must see the same items as the first attempt.
+        args = tuple(map(_repeatable, args))
+        kwargs = {name: _repeatable(value) for name, value in kwargs.items()}
+        mode, select = call_mode(self._name, method, args, kwargs), self._select
+        return await self._executor.run(self._storage, mode, lambda uow: getattr(select(uow), method)(*args, **kwargs))
+
+    async def _stream(self, args: tuple[Any, ...], kwargs: dict[str, Any], size: int) -> AsyncGenerator[Any, None]:
+        """Yield the items of `stream` by reading one page per call, so that no connection is held between pages."""
+        after = None
+        while True:
+            page = await self._call("page", args, {**kwargs, "after": after, "limit": size})
+            for item in page.items:
+                yield item
+            if (after := page.next) is None:
+                return
+
+    async def _with_state(self, args: tuple[Any, ...], kwargs: dict[str, Any], size: int) -> AsyncGenerator[Any, None]:
+        """Yield the items of `nodes.with_state` by reading one batch per call, in id order."""
+        after: list[Any] = []
+
+        async def read_batch(uow: AsyncUnitOfWork) -> list[Any]:
+            batch: list[Any] = []
+            async with aclosing(self._select(uow).with_state(*args, *after, **kwargs, batch_size=size)) as items:
+                async for item in items:
+                    batch.append(item)
+                    if len(batch) == size:
+                        break
+            return batch
+
+        while True:
+            batch = await self._executor.run(self._storage, CallMode.READ, read_batch)
+            for item in batch:
+                yield item
+            if len(batch) < size:
+                return
+            after = [Node.id > batch[-1][0].id]
+
+    def _group(self, name: str) -> AsyncRepositoryProxy:
+        select = self._select
+        select(self._executor.unconnected()).group(name)  # This call validates the name.
+        return type(self)(self._storage, self._executor, self._name, lambda uow: select(uow).group(name))
+
+    def _attribute(self, name: str) -> Any:
+        return getattr(self._select(self._executor.unconnected()), name)
+
+
+@cache
+def proxy_class(repository: type) -> type[AsyncRepositoryProxy]:
+    """Return the proxy class for a repository class."""
+    members = {name: _forward(name, member) for name, member in inspect.getmembers(repository) if name[0] != "_"}
+    namespace = {**members, "__doc__": repository.__doc__, "__slots__": ()}
+    return type(repository.__name__, (AsyncRepositoryProxy,), namespace)
+
+
+def _forward(name: str, member: Any) -> Any:
+    """Return the proxy's version of one public method or property."""
+    if isinstance(member, property):
+        return property(lambda proxy: proxy._attribute(name), doc=member.__doc__)  # noqa: SLF001 - a proxy's method
+
+    async def call(proxy: Any, /, *args: Any, **kwargs: Any) -> Any:
+        return await proxy._call(name, args, kwargs)  # noqa: SLF001 - a proxy's method
+
+    def iterate(proxy: Any, /, *args: Any, batch_size: int = _DEFAULT_BATCH_SIZE, **kwargs: Any) -> Any:
+        size = validation.integer("batch_size", batch_size, 1, MAX_ROWS)
+        signature.bind(proxy, *args, **kwargs)  # `page` would accept `after` and `limit`, but `stream` must not.
+        return getattr(proxy, f"_{name}")(args, {key: _repeatable(value) for key, value in kwargs.items()}, size)
+
+    def group(proxy: Any, /, name: str) -> Any:
+        return proxy._group(name)  # noqa: SLF001 - a proxy's method
+
+    signature = inspect.signature(member)
+    special: dict[str, Callable[..., Any]] = {"stream": iterate, "with_state": iterate, "group": group}
+    return wraps(member)(special.get(name, call))
+
+
+def _repeatable(value: Any) -> Any:
+    """Return a list in place of an iterator, and any other value unchanged."""
+    is_iterator = issubclass(value.__class__, Iterator)
+    return validation.many("an argument", value) if is_iterator else value

@@ -1,0 +1,1 @@
+"""The sync version of `aio/direct/`, generated from that package."""
