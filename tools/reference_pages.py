@@ -93,6 +93,7 @@ RESULTS = (
     "Snapshot",
     "Health",
     "ReplicaHealth",
+    "StorageView",
 )
 ALIASES = (
     "Duration",
