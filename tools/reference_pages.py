@@ -29,10 +29,7 @@ INTERNAL = {
     "Lease.fence",
     "UnitOfWork.maintenance",
     *(f"Manifest.{name}" for name in ("ours", "tool_major", "verify_files", "write")),
-    *(
-        f"{factory.__name__}.store"
-        for factory in (testing.AggregateFactory, *testing.AggregateFactory.__subclasses__())
-    ),
+    *(f"{name}.store" for name in testing.__all__ if name.endswith("Factory")),
     "backup.check_jobs",
     "backup.checked_report",
     "schema.ensure",

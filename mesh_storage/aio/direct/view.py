@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from operator import attrgetter
 from typing import Any, Generic, TypeVar, overload
 
@@ -21,7 +22,7 @@ from mesh_storage.aio.repositories import (
     AsyncRuntimeConfigRepository,
     AsyncStateRepository,
 )
-from mesh_storage.aio.unit_of_work import repository_class
+from mesh_storage.aio.unit_of_work import AsyncUnitOfWork, repository_class
 from mesh_storage.models import Mesh, Node, Route
 from mesh_storage.models.type_variables import MeshT, NodeT, RouteT
 from mesh_storage.orm.model_info import M, model_of
@@ -132,5 +133,5 @@ class AsyncStorageView:
         options = current.options._replace(**{name: value for name, value in given.items() if value is not _UNCHANGED})
         return AsyncStorageView(AsyncCallExecutor(current.pool, current.replicas, options), self._storage or self)
 
-    def _proxy(self, repository: type, name: str, select: Any) -> object:
+    def _proxy(self, repository: type, name: str, select: Callable[[AsyncUnitOfWork], Any]) -> object:
         return proxy_class(repository)(self._storage or self, self._executor, name, select)
