@@ -83,6 +83,11 @@ class AsyncUnitOfWorkContext(AbstractAsyncContextManager[AsyncUnitOfWork]):
         if telemetry is not None:
             telemetry.end(error)
 
+    def note_commit(self, error: MeshStorageError) -> None:
+        """Report to telemetry that the unit of work failed after it may have committed a write."""
+        if self._telemetry is not None:
+            self._telemetry.note_commit(error)
+
     async def _leave_uncommitted(self, error: BaseException | None) -> None:
         transaction = self.transaction
         if error is None and transaction.session is not None and transaction.session.awaits_commit:

@@ -29,7 +29,8 @@ _READS = frozenset({
     "list", "page", "range", "results", "since", "snapshot", "stale", "stream", "term", "value", "verify", "with_state",
 })  # fmt: skip
 # Each of these methods raises an error only before its write, or after a write that changed no row. On a path that
-# needs several writes, the method calls `require_transaction` before the first write.
+# needs several writes, the method calls `require_transaction` before the first write. The exception is `claim`, which
+# may commit leases and then remove expired deliveries; a failure in that second step reports an unknown outcome.
 _SINGLE_WRITES = frozenset({"append", "append_many", "claim", "enqueue", "mark_lost", "merge", "redrive", "store"})
 _SINGLE_WRITES_BY_REPOSITORY = {
     **dict.fromkeys(

@@ -102,7 +102,8 @@ class UnitOfWorkSpan:
         if retry is not None:
             attempt += retry.failures
             qualified = getattr(retry.work, "__qualname__", type(retry.work).__qualname__)
-            name += f" {qualified.rpartition('<locals>.')[2]}"
+            if retry.work is not None:  # The retry of a direct call has no function of the caller's.
+                name += f" {qualified.rpartition('<locals>.')[2]}"
             if retry.failures:
                 source.instruments.retries.add(1, source.pool_attributes | {"error.type": retry.reason})
         self._started_at = time.perf_counter()

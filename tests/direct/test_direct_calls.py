@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 import inspect
+from collections.abc import Generator
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import suppress
+from contextlib import contextmanager, suppress
 
 import psycopg
 import pytest
@@ -15,8 +16,10 @@ from mesh_storage import (
     ConflictError,
     InvalidInputError,
     MeshStorage,
+    MeshStorageError,
     Node,
     NotFoundError,
+    SerializationError,
     StorageTimeoutError,
     UnavailableError,
 )
@@ -124,19 +127,11 @@ def test_interrupted_autocommit_write_reports_unknown_outcome_and_is_not_retried
 
 
 def test_direct_call_is_retried_after_a_retryable_error_with_the_same_iterator_items(storage: MeshStorage, raw) -> None:
-    raw.execute("""
-        CREATE SEQUENCE attempts;
-        CREATE FUNCTION fail_twice() RETURNS trigger LANGUAGE plpgsql SECURITY DEFINER AS $$ BEGIN
-            IF nextval('attempts') % 3 > 0 THEN RAISE serialization_failure; END IF; RETURN NULL;
-        END $$;
-        CREATE TRIGGER fail_twice BEFORE INSERT ON mesh_messages EXECUTE FUNCTION fail_twice();
-    """)
-    try:
+    body = "IF nextval('calls') % 3 > 0 THEN RAISE serialization_failure; END IF; RETURN NULL;"
+    with trigger(raw, body, "TRIGGER injected BEFORE INSERT ON mesh_messages"):
         storage.messages.store(message(1))
         assert storage.messages.store_many(message(number) for number in (2, 3)) == 2
-        assert raw.execute("SELECT last_value FROM attempts").fetchone() == (6,)
-    finally:
-        raw.execute("DROP FUNCTION fail_twice CASCADE; DROP SEQUENCE attempts")
+        assert raw.execute("SELECT last_value FROM calls").fetchone() == (6,)
 
 
 def test_direct_stream_holds_no_connection_between_batches(open_storage, mesh_storage_url: str) -> None:
@@ -209,3 +204,62 @@ def test_merge_many_merges_each_patch_and_clears_the_lost_mark(storage: MeshStor
         ("b", {"kept": 1, "load": 2}, None),
         ("a", {"load": None}, None),
     ]
+
+
+def test_direct_stream_validates_its_arguments_before_the_first_batch(storage: MeshStorage) -> None:
+    for call in (lambda: storage.nodes.stream(order_by="junk"), lambda: storage.nodes.with_state(mesh_id=3)):
+        with pytest.raises(InvalidInputError):
+            call()
+    with pytest.raises(TypeError, match="after"):
+        storage.repository(Node).stream(after="junk")
+
+
+def test_direct_with_state_continues_after_the_caller_changes_a_node(storage: MeshStorage) -> None:
+    storage.nodes.add_many(map(node, range(1, 4)))
+    names = []
+    for each, _ in storage.nodes.with_state(batch_size=1):
+        names.append(each.name)
+        each.id = None
+    assert names == ["node-1", "node-2", "node-3"]
+
+
+@contextmanager
+def trigger(raw, body: str, definition: str) -> Generator[None]:
+    """Create a trigger for a block. The function can count its calls with the sequence `calls`."""
+    raw.execute(f"""
+        CREATE SEQUENCE calls;
+        CREATE FUNCTION injected() RETURNS trigger LANGUAGE plpgsql SECURITY DEFINER AS $$ BEGIN {body} END $$;
+        CREATE {definition} EXECUTE FUNCTION injected();
+    """)
+    try:
+        yield
+    finally:
+        raw.execute("DROP FUNCTION injected CASCADE; DROP SEQUENCE calls")
+
+
+@pytest.mark.one_server
+@without_pooler
+def test_direct_claim_is_not_retried_when_its_second_step_fails_to_commit(storage: MeshStorage, raw) -> None:
+    storage.messages.send(message(1, "queue"), expires=60)
+    storage.messages.send(message(2, "queue"))
+    raw.execute("UPDATE mesh_deliveries SET expires_at = now() WHERE message_id = 'msg-1'")
+    deferred = "CONSTRAINT TRIGGER injected AFTER DELETE ON mesh_deliveries INITIALLY DEFERRED FOR EACH ROW"
+    with trigger(raw, "RAISE serialization_failure;", deferred), pytest.raises(SerializationError) as raised:
+        storage.messages.claim("queue", limit=5)
+    assert (raised.value.committed, storage.messages.backlog("queue").leased) == ("unknown", 1)
+
+
+@without_pooler
+def test_direct_add_reports_unknown_outcome_when_a_trigger_redirects_the_row(storage: MeshStorage, raw) -> None:
+    body = "INSERT INTO mesh_state (key, value) VALUES (NEW.node_name, ''); RETURN NULL;"
+    with trigger(raw, body, "TRIGGER injected BEFORE INSERT ON nodes FOR EACH ROW"):
+        with pytest.raises(MeshStorageError, match="skipped the insert") as raised:
+            storage.nodes.add(node(1))
+        assert (raised.value.committed, storage.state.count()) == ("unknown", 1)
+
+
+def test_direct_write_is_retried_after_a_read_only_server_rejects_it(storage: MeshStorage, raw) -> None:
+    body = "IF nextval('calls') = 1 THEN RAISE read_only_sql_transaction; END IF; RETURN NULL;"
+    with trigger(raw, body, "TRIGGER injected BEFORE INSERT ON mesh_state"):
+        assert storage.state.put("a", b"1").value == b"1"
+        assert raw.execute("SELECT last_value FROM calls").fetchone() == (2,)

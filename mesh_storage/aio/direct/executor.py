@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Callable
-from typing import NamedTuple, NoReturn, TypeVar
+from typing import NamedTuple, TypeVar
 
 from mesh_storage.aio.lease import AsyncLease
 from mesh_storage.aio.postgres.lazy_transaction import AsyncLazyTransaction
@@ -61,19 +61,12 @@ class AsyncCallExecutor:
         """Call `work` in a new unit of work and commit. Retry after a retryable error that committed nothing."""
         retry: Retry | None = None
         while True:
-            context = self._context(storage, mode, retry)
             try:
-                async with context as uow:
-                    try:
-                        return await work(uow)
-                    except Exception as error:
-                        if context.transaction.autocommitted == "no":
-                            raise
-                        _raise_with_outcome(error, context.transaction.autocommitted)
+                return await _attempt(self._context(storage, mode, retry), work)
             except MeshStorageError as error:
                 if not error.retryable or error.committed != "no":
                     raise
-                retry = retry or Retry(work, _ATTEMPTS, None, None)
+                retry = retry or Retry(None, _ATTEMPTS, None, None)
                 delay = retry.pause(error)
                 if delay is None:
                     raise
@@ -100,12 +93,32 @@ class AsyncCallExecutor:
         return context
 
 
-def _raise_with_outcome(error: Exception, outcome: Committed) -> NoReturn:
-    """Raise the error of a call whose write may have committed, with `.committed` set."""
+async def _attempt(context: AsyncUnitOfWorkContext, work: Callable[[AsyncUnitOfWork], Awaitable[T]]) -> T:
+    """Call `work` and commit. If the call fails after a write in autocommit mode, set the error's `.committed`."""
+    async with context as uow:
+        try:
+            result = await work(uow)
+            if context.transaction.autocommitted != "no" and not context.transaction.is_idle():
+                await uow.commit()  # `claim` can begin a transaction after it has committed its leases.
+        except Exception as error:
+            outcome = context.transaction.autocommitted
+            if outcome == "no":
+                raise
+            failure = _with_outcome(error, outcome)
+            context.note_commit(failure)
+            if failure is error:
+                raise
+            raise failure from error
+        return result
+
+
+def _with_outcome(error: Exception, outcome: Committed) -> MeshStorageError:
+    """Return the error to raise for a call whose write may have committed."""
     if not isinstance(error, MeshStorageError):  # For example, a TypeDecorator failed on a returned value.
         message = f"the call failed with {type(error).__name__} after its write was sent; check whether it was stored"
-        raise MeshStorageError(message, committed=outcome) from error
+        return MeshStorageError(message, committed=outcome)
     if outcome == "locally":
-        raise committed_locally(error) from error
-    error.committed = outcome
-    raise error
+        return committed_locally(error)
+    if error.committed == "no":
+        error.committed = outcome
+    return error

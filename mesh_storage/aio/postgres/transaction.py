@@ -141,12 +141,13 @@ class AsyncTransaction:
     async def _autocommit(self, statement: Statement, parameters: Parameters | None) -> list[Row]:
         """Execute a write without BEGIN and COMMIT, and record in `autocommitted` whether it may have taken effect."""
         connection, before = self.connection, self.autocommitted
+        is_overdue = connection.deadline is not None and connection.is_overdue  # If so, `perform` sends nothing.
         try:
             rows = await self.perform(connection.run, statement, parameters, self._autocommit_prefix)
         except MeshStorageError as error:
             if connection.unreplicated:
                 self.autocommitted = "locally"
-            elif self.is_lost or not is_rejected(error):
+            elif not is_overdue and not is_rejected(error):
                 self.autocommitted = "unknown"
             raise
         finally:

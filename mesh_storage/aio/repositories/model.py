@@ -623,9 +623,10 @@ class AsyncModelRepository(Generic[M]):
         for run in runs:
             stored += await self._write(objects.sql.insert(run, skip_existing=skip_existing, by=by), run)
         if len(stored) < len(rows) and not skip_existing:
-            raise self._transaction.fail(
-                MeshStorageError(f"a trigger or a rule skipped the insert of a {self._model.name}")
-            )
+            message = f"a trigger or a rule skipped the insert of a {self._model.name}"
+            # In autocommit mode, any rows that the trigger wrote instead are already committed.
+            error = MeshStorageError(message, committed="unknown" if self._transaction.is_idle() else "no")
+            raise self._transaction.fail(error)
         return stored
 
     async def _put(

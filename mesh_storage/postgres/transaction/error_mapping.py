@@ -24,6 +24,8 @@ _READ_ONLY_SQL_TRANSACTION = "25006"
 # These are the SQLSTATEs undefined_function, datatype_mismatch and grouping_error.
 _EXPRESSION_ERRORS = ("42883", "42804", "42803")
 _QUERY_CANCELED = "57014"
+_UNKNOWN_OUTCOME = ("08", "25P03", "25P04", "40003", "57", "58", INTERNAL_ERROR)
+"""The SQLSTATE prefixes of cancellations, lost connections and failed Citus workers, which can follow a commit."""
 # These are the SQLSTATEs undefined_function, datatype_mismatch and cannot_coerce.
 _TYPE_MISMATCH = ("42883", "42804", "42846")
 _TYPE_LOOKUPS = ("getTypeInputInfo", "getTypeBinaryInputInfo")
@@ -137,10 +139,11 @@ def of_commit(error: BaseException, *, unreplicated: bool, is_lost: bool) -> Mes
 
 
 def is_rejected(error: MeshStorageError) -> bool:
-    """Return whether an error proves that the failed statement had no effect, provided that the connection is open."""
-    if error.sqlstate is None:
-        return isinstance(error, InvalidInputError)  # The driver could not encode a parameter.
-    return error.sqlstate not in (INTERNAL_ERROR, _QUERY_CANCELED)
+    """Return whether an error proves that the server rolled back the failed statement.
+
+    An error without a SQLSTATE proves nothing, because the driver also raises errors while it decodes a result.
+    """
+    return error.sqlstate is not None and not error.sqlstate.startswith(_UNKNOWN_OUTCOME)
 
 
 def committed_locally(error: MeshStorageError | None) -> MeshStorageError:

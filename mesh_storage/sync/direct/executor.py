@@ -6,7 +6,7 @@ from __future__ import annotations
 
 import time
 from collections.abc import Callable
-from typing import NamedTuple, NoReturn, TypeVar
+from typing import NamedTuple, TypeVar
 
 from mesh_storage.errors import Committed, InvalidInputError, MeshStorageError
 from mesh_storage.postgres.replication.routing import ReplicaRequirements
@@ -63,19 +63,12 @@ class CallExecutor:
         """Call `work` in a new unit of work and commit. Retry after a retryable error that committed nothing."""
         retry: Retry | None = None
         while True:
-            context = self._context(storage, mode, retry)
             try:
-                with context as uow:
-                    try:
-                        return work(uow)
-                    except Exception as error:
-                        if context.transaction.autocommitted == "no":
-                            raise
-                        _raise_with_outcome(error, context.transaction.autocommitted)
+                return _attempt(self._context(storage, mode, retry), work)
             except MeshStorageError as error:
                 if not error.retryable or error.committed != "no":
                     raise
-                retry = retry or Retry(work, _ATTEMPTS, None, None)
+                retry = retry or Retry(None, _ATTEMPTS, None, None)
                 delay = retry.pause(error)
                 if delay is None:
                     raise
@@ -102,12 +95,32 @@ class CallExecutor:
         return context
 
 
-def _raise_with_outcome(error: Exception, outcome: Committed) -> NoReturn:
-    """Raise the error of a call whose write may have committed, with `.committed` set."""
+def _attempt(context: UnitOfWorkContext, work: Callable[[UnitOfWork], T]) -> T:
+    """Call `work` and commit. If the call fails after a write in autocommit mode, set the error's `.committed`."""
+    with context as uow:
+        try:
+            result = work(uow)
+            if context.transaction.autocommitted != "no" and not context.transaction.is_idle():
+                uow.commit()  # `claim` can begin a transaction after it has committed its leases.
+        except Exception as error:
+            outcome = context.transaction.autocommitted
+            if outcome == "no":
+                raise
+            failure = _with_outcome(error, outcome)
+            context.note_commit(failure)
+            if failure is error:
+                raise
+            raise failure from error
+        return result
+
+
+def _with_outcome(error: Exception, outcome: Committed) -> MeshStorageError:
+    """Return the error to raise for a call whose write may have committed."""
     if not isinstance(error, MeshStorageError):  # For example, a TypeDecorator failed on a returned value.
         message = f"the call failed with {type(error).__name__} after its write was sent; check whether it was stored"
-        raise MeshStorageError(message, committed=outcome) from error
+        return MeshStorageError(message, committed=outcome)
     if outcome == "locally":
-        raise committed_locally(error) from error
-    error.committed = outcome
-    raise error
+        return committed_locally(error)
+    if error.committed == "no":
+        error.committed = outcome
+    return error

@@ -19,7 +19,6 @@ from mesh_storage.sync.direct.executor import CallExecutor
 from mesh_storage.sync.unit_of_work import UnitOfWork
 from mesh_storage.tables import validation
 from mesh_storage.tables.call_modes import CallMode, call_mode
-from mesh_storage.tables.pagination import MAX_ROWS
 
 _DEFAULT_BATCH_SIZE = 1000
 
@@ -64,10 +63,10 @@ class RepositoryProxy:
 
         while True:
             batch = self._executor.run(self._storage, CallMode.READ, read_batch)
+            after = [Node.id > node.id for node, _ in batch[-1:]]  # The caller may change the yielded nodes.
             yield from batch
             if len(batch) < size:
                 return
-            after = [Node.id > batch[-1][0].id]
 
     def _group(self, name: str) -> RepositoryProxy:
         select = self._select
@@ -95,14 +94,14 @@ def _forward(name: str, member: Any) -> Any:
         return proxy._call(name, args, kwargs)  # noqa: SLF001 - a proxy's method
 
     def iterate(proxy: Any, /, *args: Any, batch_size: int = _DEFAULT_BATCH_SIZE, **kwargs: Any) -> Any:
-        size = validation.integer("batch_size", batch_size, 1, MAX_ROWS)
-        signature.bind(proxy, *args, **kwargs)  # `page` would accept `after` and `limit`, but `stream` must not.
-        return getattr(proxy, f"_{name}")(args, {key: _repeatable(value) for key, value in kwargs.items()}, size)
+        kwargs = {key: _repeatable(value) for key, value in kwargs.items()}
+        # The repository's method validates its arguments immediately. Its generator is never started.
+        proxy._attribute(name)(*args, **kwargs, batch_size=batch_size)  # noqa: SLF001 - a proxy's method
+        return getattr(proxy, f"_{name}")(args, kwargs, batch_size)
 
     def group(proxy: Any, /, name: str) -> Any:
         return proxy._group(name)  # noqa: SLF001 - a proxy's method
 
-    signature = inspect.signature(member)
     special: dict[str, Callable[..., Any]] = {"stream": iterate, "with_state": iterate, "group": group}
     return wraps(member)(special.get(name, call))
 

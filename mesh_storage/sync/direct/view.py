@@ -4,6 +4,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from operator import attrgetter
 from typing import Any, Generic, TypeVar, overload
 
@@ -27,7 +28,7 @@ from mesh_storage.sync.repositories import (
     RuntimeConfigRepository,
     StateRepository,
 )
-from mesh_storage.sync.unit_of_work import repository_class
+from mesh_storage.sync.unit_of_work import UnitOfWork, repository_class
 from mesh_storage.util.durations import Duration
 
 T = TypeVar("T")
@@ -134,5 +135,5 @@ class StorageView:
         options = current.options._replace(**{name: value for name, value in given.items() if value is not _UNCHANGED})
         return StorageView(CallExecutor(current.pool, current.replicas, options), self._storage or self)
 
-    def _proxy(self, repository: type, name: str, select: Any) -> object:
+    def _proxy(self, repository: type, name: str, select: Callable[[UnitOfWork], Any]) -> object:
         return proxy_class(repository)(self._storage or self, self._executor, name, select)
