@@ -214,7 +214,7 @@ def test_embedded_server_keeps_starting_after_open_times_out(tmp_path: Path, mon
     freezer.start()
     with monkeypatch.context() as patch:
         patch.setattr(server, "_START_TIMEOUT_S", 1)
-        with pytest.raises(UnavailableError, match="try again"):
+        with pytest.raises(UnavailableError, match="retry later"):
             MeshStorage.open(f"embedded:{tmp_path}")
     freezer.join()
     thaw = threading.Timer(0.5, os.kill, (starting[0], signal.SIGCONT))

@@ -89,7 +89,7 @@ def test_upgrade_times_out_on_table_lock_and_names_blocking_session(
     schema.upgrade(legacy_url, "0001")
     before = legacy.structure(legacy_url)
     monkeypatch.setattr(lock_timeouts, "RETRY_PERIOD_S", 1.0)
-    named = r"transactions that use mesh_messages .*: server process \d+ \('holder'\)"
+    named = r"could not lock mesh_messages, .*: server process \d+ \('holder'\)"
     with psycopg.connect(legacy_url, application_name="holder") as holder:
         holder.execute("SELECT FROM mesh_messages LIMIT 1")
         with pytest.raises(StorageTimeoutError, match=named):
