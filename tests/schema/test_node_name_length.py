@@ -75,7 +75,7 @@ def test_downgrade_reports_long_node_names_and_deletes_them_with_discard(url: st
         assert [state and state.state for _, state in uow.nodes.with_state()] == [1]
         assert uow.messages.count(to_node=HOST) == 2
     with pytest.raises(
-        ConflictError, match=r"names of more than 64 characters \(3\), deliveries .* \(3\), states .* \(1\)"
+        ConflictError, match=r"names of more than 64 characters \(3\), deliveries .* \(3\), node states .* \(1\)"
     ):
         schema.downgrade("0022", url)
     schema.downgrade("0022", url, discard=True)
