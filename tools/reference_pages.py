@@ -205,12 +205,12 @@ def attributes(kind: type) -> str:
     module = ast.parse(inspect.getsource(sys.modules[SOURCE_MODULES.get(kind, kind.__module__)]))
     definition = next(each for each in module.body if isinstance(each, ast.ClassDef) and each.name == kind.__name__)
     made = [each.body for each in definition.body if isinstance(each, ast.FunctionDef) and each.name == "__init__"]
-    lines = []
+    lines, has_repositories = [], kind in (mesh_storage.UnitOfWork, mesh_storage.StorageView)
     for assignment, target, text in documented([*definition.body, *(each for body in made for each in body)]):
         name = target.removeprefix("self.")
         hint = f": {ast.unparse(assignment.annotation)}" if isinstance(assignment, ast.AnnAssign) else ""
         if not name.startswith("_") and f"{kind.__name__}.{name}" not in INTERNAL:
-            shown = f"[`{name}`]({name}.md)" if kind is mesh_storage.UnitOfWork else f"`{name}{hint}`"
+            shown = f"[`{name}`]({name}.md)" if has_repositories else f"`{name}{hint}`"
             lines.append(textwrap.fill(f"- {shown}: {text}", 120, subsequent_indent="  "))
     return "\n".join(lines)
 
@@ -229,7 +229,7 @@ def described(name: str, kind: type, model: str = "Model", *, needs_example: boo
     return [
         f"## {kind.__name__}",
         prose(kind),
-        attributes(kind),
+        attributes(mesh_storage.StorageView if kind is mesh_storage.MeshStorage else kind),
         textwrap.fill(contents, 120, break_on_hyphens=False),
         *(call(f"{name}.{each}", thing, model, needs_example=needs_example) for each, thing in calls.items()),
     ]
