@@ -65,11 +65,13 @@ def key_text(row: str) -> str:
     The conversion goes through JSON, because JSON always formats a timestamp without a time zone the same way. A key
     that is a single number or string is cast directly, which is faster.
     """
+    # quote_ident() does not quote the reserved words of PL/pgSQL, such as `execute`, and triggers use this expression.
+    column = f"""'{row}."' || replace(attname::text, '"', '""') || '"'"""
     return f"""CASE
-        WHEN count(*) = 1 AND bool_and(plain) THEN string_agg('{row}.' || quote_ident(attname) || '::text', '')
+        WHEN count(*) = 1 AND bool_and(plain) THEN string_agg({column} || '::text', '')
         ELSE
         '(jsonb_build_array(' || string_agg(
-            '{row}.' || quote_ident(attname) || CASE WHEN zoned THEN ' AT TIME ZONE ''UTC''' ELSE '' END,
+            {column} || CASE WHEN zoned THEN ' AT TIME ZONE ''UTC''' ELSE '' END,
             ', ' ORDER BY place
         ) || CASE count(*) WHEN 1 THEN ') ->> 0)' ELSE ')::text)' END END
     """

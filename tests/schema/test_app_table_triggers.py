@@ -8,7 +8,7 @@ from typing import Any
 
 import psycopg
 import pytest
-from hypothesis import HealthCheck, given, settings
+from hypothesis import HealthCheck, example, given, settings
 from hypothesis import strategies as st
 from psycopg import sql
 
@@ -102,6 +102,8 @@ QUICK = settings(
 
 
 @QUICK
+@example(place=("keyword", "t"), columns=["execute"], value="a")
+@example(place=("keywords", "t"), columns=["begin", "loop", 'a"b'], value="a")
 @given(place=st.tuples(TEXTS, TEXTS), columns=st.lists(TEXTS, min_size=1, max_size=3, unique=True), value=TEXTS)
 def test_watch_table_supports_arbitrary_characters_in_names_and_keys(
     mesh_storage: MeshStorage, mesh_storage_url: str, place: tuple[str, str], columns: list[str], value: str
