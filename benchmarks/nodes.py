@@ -1,4 +1,4 @@
-"""Time the first and the thousandth page of node listings, with small and large node tables.
+"""Time the first and the thousandth (or last) page of node listings, with small and large node tables.
 
 python -m benchmarks.nodes [--sizes 10000 1000000]
 

@@ -20,7 +20,7 @@ from mesh_storage.util.redaction import printable
 
 _ID = re.compile(r"[a-z]+_[0-9A-Z]{26}")
 QUOTED = re.compile(r'["«»„“].*["«»“”]', re.DOTALL)
-"""Matches a quoted value in a server error message, whatever quotation marks the server's language uses."""
+"""Matches a value in straight quotes, curly double quotes or guillemets in a server error message."""
 
 Committed = Literal["no", "unknown", "locally"]
 

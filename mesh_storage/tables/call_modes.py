@@ -49,7 +49,7 @@ def call_mode(repository: str, method: str, args: Sequence[Any], kwargs: Mapping
     """Return the mode of one call. `repository` is an attribute name such as `state`, or `model`.
 
     Raises:
-        InvalidInputError: The call takes a lock, which a direct call would release before it returns.
+        InvalidInputError: The call takes a lock, and a direct call cannot keep a lock after it returns.
     """
     if method == "check" or kwargs.get("for_update", False) is not False:
         field = "check" if method == "check" else "for_update"

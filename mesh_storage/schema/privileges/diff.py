@@ -45,8 +45,7 @@ class Role:
     """A role to grant privileges to. It must exist and must not own the tables, whose triggers run as their owner.
 
     `on_library_tables` lists the privileges that the role needs on the library tables. `writes` is True if the role
-    writes the
-    application tables, False if it only reads them, and None if it does not use them.
+    writes the application tables, False if it only reads them, and None if it does not use them.
     """
 
     def __init__(

@@ -255,7 +255,7 @@ class ConsensusLogRepository(Repository[LogEntry]):
         """Return the existing entries from index `start` to index `end`, inclusive, in index order.
 
         With `max_bytes`, return only the leading entries whose total size fits, but always at least one entry. The size
-        of a JSON entry is the length of PostgreSQL's text output.
+        of a JSON entry is the length in bytes of PostgreSQL's text output.
         """
         between = {"start": validation.integer("start", start), "end": validation.integer("end", end)}
         if max_bytes is None:
