@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 import asyncio
+import math
 from collections.abc import Awaitable, Callable, Coroutine, Sequence
 from concurrent.futures import Future
 from contextlib import suppress
+from contextvars import Context
 from typing import Any, ParamSpec, TypeVar, TypeVarTuple, cast
 from weakref import WeakKeyDictionary, WeakMethod
 
@@ -59,6 +61,16 @@ def start(owner: object, work: Callable[[*Ts], Coroutine[Any, Any, T]], *args: *
     unfinished.add(task)
     task.add_done_callback(unfinished.discard)
     return task
+
+
+def start_detached(work: Callable[[*Ts], Coroutine[Any, Any, None]], *args: *Ts) -> None:
+    """Start a background task that serves many callers, and therefore inherits no context variables."""
+    Context().run(_in_background, work(*args))
+
+
+async def wait_at_most(started: asyncio.Task[Any], seconds: float) -> None:
+    """Wait up to `seconds` for a background task, which keeps running afterward."""
+    await asyncio.wait([started], timeout=seconds)
 
 
 async def shielded_result(started: asyncio.Future[T]) -> T:
@@ -147,13 +159,30 @@ async def together(
 class AsyncTurn:
     """A one-shot signal that one task waits for and another task sends."""
 
-    def __init__(self) -> None:
-        self._given = asyncio.Event()
-        self.give = self._given.set
+    _is_given = False
+    _waiting: asyncio.Future[None] | None = None
 
-    async def wait(self, timeout: float) -> bool:
+    def give(self) -> None:
+        self._is_given = True
+        self._wake()
+
+    async def wait(self, timeout: float | None) -> bool:
         """Wait up to `timeout` seconds for the signal, and return whether it was sent."""
-        return await wait_for_event(self._given, timeout)
+        loop, end = running_loop(), math.inf if timeout is None else clock.now() + timeout
+        # With uvloop, a timer may fire slightly early, because its timers have millisecond resolution.
+        while not self._is_given and (timeout is None or (timeout := end - clock.now()) > 0):
+            self._waiting = loop.create_future()
+            timer = None if timeout is None else loop.call_later(timeout, self._wake)
+            try:
+                await self._waiting
+            finally:
+                if timer is not None:
+                    timer.cancel()
+        return self._is_given
+
+    def _wake(self) -> None:
+        if self._waiting is not None and not self._waiting.done():
+            self._waiting.set_result(None)
 
 
 class AsyncPeriodicTask:

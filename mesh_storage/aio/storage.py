@@ -16,6 +16,7 @@ from mesh_storage.aio.concurrency import call_blocking, run_to_end
 from mesh_storage.aio.concurrent_consumer import AsyncConcurrentConsumer
 from mesh_storage.aio.consumer import AsyncConsumer
 from mesh_storage.aio.direct.executor import AsyncCallExecutor, CallOptions
+from mesh_storage.aio.direct.shared import AsyncSharedState
 from mesh_storage.aio.direct.view import AsyncStorageView
 from mesh_storage.aio.health import check_health
 from mesh_storage.aio.lease import AsyncLease
@@ -80,7 +81,7 @@ class AsyncMeshStorage(AsyncStorageView):
             observer = PoolMetrics(telemetry, server)
         self._pool = AsyncPool(settings, server, observer, sessions or SessionFactory())
         self._replicas = AsyncReplicas(self._pool, settings, server)
-        super().__init__(AsyncCallExecutor(self._pool, self._replicas, CallOptions()))
+        super().__init__(AsyncCallExecutor(AsyncSharedState(self._pool, self._replicas, settings), CallOptions()))
         self._caches: list[AsyncCached] = []
         self._finalizer = weakref.finalize(self, server.close)
         logger.info("storage opened", extra={"event": "open", "server": server.kind, "pool_size": settings.pool_size})
@@ -543,7 +544,8 @@ class AsyncMeshStorage(AsyncStorageView):
     async def close(self) -> None:
         """Close the storage and its connections.
 
-        A connection that is in use is closed when its unit of work ends. A bundled server stops immediately.
+        Running direct calls get up to 10 seconds to finish, and long polls raise `ClosedError`. A connection that is in
+        use by a unit of work is closed when that unit of work ends, but a bundled server stops without waiting for it.
         """
         if not self._pool.closed:
             await run_to_end(self._close)
@@ -560,6 +562,7 @@ class AsyncMeshStorage(AsyncStorageView):
         await self.close()
 
     async def _close(self) -> None:
+        await self._executor.shared.in_flight.close()
         for cache in self._caches:
             await cache.close()
         await self._pool.close()

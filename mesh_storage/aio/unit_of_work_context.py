@@ -32,6 +32,8 @@ class AsyncUnitOfWorkContext(AbstractAsyncContextManager[AsyncUnitOfWork]):
     """The retry state, if this unit of work is an attempt of `run`."""
     handler: object = None
     """The consumer's handler, if this unit of work belongs to `consume`."""
+    is_observed = True
+    """Whether this unit of work starts its own span, if telemetry is enabled."""
 
     # keywords are slower
     def __init__(self, storage: object, pool: AsyncPool, options: TransactionOptions, commits: bool = True) -> None:  # noqa: FBT001, FBT002
@@ -49,7 +51,9 @@ class AsyncUnitOfWorkContext(AbstractAsyncContextManager[AsyncUnitOfWork]):
             )
         self._is_open, self._started_at = True, now()
         observer = self._pool.observer
-        self._telemetry = telemetry = None if observer is None or self._options.overflow else observer.begin(self.retry)
+        self._telemetry = telemetry = (
+            None if observer is None or self._options.overflow or not self.is_observed else observer.begin(self.retry)
+        )
         try:
             self.transaction = await (self.reader or self._lender).acquire(self._options)
         except BaseException as error:

@@ -1,9 +1,10 @@
-"""SQL statements for key-value entries that support expiry and compare-and-set."""
+"""SQL statements for the key-value tables, including expiry and compare-and-set."""
 
 from __future__ import annotations
 
 from datetime import timedelta
 
+from mesh_storage.models import ConfigEntry, RoutingEntry, StateEntry
 from mesh_storage.postgres.statement import Statement
 from mesh_storage.tables.row_loader import M
 from mesh_storage.tables.sql import CLOCK_TIMESTAMP, KeyValueStatements
@@ -60,6 +61,17 @@ class ExpiringEntries(KeyValueStatements[M]):
             FROM unnest(:key, :value) AS input (key, value) {self._replacing} RETURNING key, {self._generated}
             """
         )
+        self.put_each_expiring = Statement(
+            f"""
+            {insert} SELECT input.key, input.value, {CLOCK_TIMESTAMP}, {CLOCK_TIMESTAMP}, {CLOCK_TIMESTAMP} + input.ttl
+            FROM unnest(:key, :value, :ttl) AS input (key, value, ttl)
+            {self._replacing} RETURNING key, {self._generated}
+            """,
+            key="text[]",
+            value=f"{self._kind}[]",
+            ttl="interval[]",
+        )
+        """Stores many entries, each with a separate time to live or with NULL."""
         update = f"UPDATE {table} SET expires_at = {CLOCK_TIMESTAMP} + :ttl"
         self.put_expected = statement(
             f"{update}, value = :value, updated_at = {CLOCK_TIMESTAMP} WHERE {_EXPECTED} {returning}"
@@ -68,6 +80,11 @@ class ExpiringEntries(KeyValueStatements[M]):
             f"{update} WHERE {_EXPECTED} AND (expires_at IS NOT NULL OR :ttl IS NOT NULL) RETURNING {columns}"
         )
         """Updates only the expiry time. `updated_at` is left unchanged so that the entry keeps its version."""
+
+
+STATE = ExpiringEntries(StateEntry)
+RUNTIME_CONFIG = ExpiringEntries(ConfigEntry)
+ROUTING_TABLE = KeyValueStatements(RoutingEntry)
 
 
 def check_ttl(ttl: object) -> timedelta | None:

@@ -11,7 +11,7 @@ from mesh_storage.models import Message
 from mesh_storage.models.column_types import NAME_LENGTH
 from mesh_storage.pickle_compat import pickled_in
 from mesh_storage.tables import validation
-from mesh_storage.util.durations import CENTURY_S, check_duration
+from mesh_storage.util.durations import CENTURY_S, YEAR_S, check_duration, check_seconds
 
 LEASE = timedelta(seconds=30)
 """The default lease duration."""
@@ -124,6 +124,11 @@ def check_reason(reason: object) -> str:
 
 def check_lease(lease: object) -> timedelta:
     return check_duration("lease", lease, CENTURY_S)
+
+
+def check_wait(wait: object) -> float:
+    """Validate the `wait` of a claim, and return it in seconds."""
+    return 0.0 if wait is None else check_seconds("wait", wait, YEAR_S, shortest=0)
 
 
 def check_delay(delay: object) -> timedelta:

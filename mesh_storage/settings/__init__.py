@@ -122,6 +122,8 @@ class Settings(_Checked):
     """Maximum number of connections to each replica."""
     replica_timeout: Annotated[Seconds, Field(gt=0)] = 1.0
     """Seconds to wait for a suitable replica before the read falls back to the primary."""
+    auto_batch: bool = True
+    """Whether concurrent direct calls are combined into one statement. See docs/semantics.md."""
     slow_unit_of_work: Seconds = 1.0
     """Threshold in seconds for logging slow units of work; 0 to disable."""
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 import threading
 from collections.abc import Callable, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor, wait
+from contextvars import Context
 from functools import partial
 from typing import Any, ParamSpec, TypeVar, TypeVarTuple
 from weakref import WeakMethod
@@ -47,6 +48,16 @@ def call_blocking(function: Callable[P, T], *args: P.args, **kwargs: P.kwargs) -
 def start(_owner: object, work: Callable[[*Ts], T], *args: *Ts) -> Future[T]:
     """Start `work` in a background thread, where signals cannot interrupt it. It runs even if no caller waits."""
     return in_thread(partial(work, *args))
+
+
+def start_detached(work: Callable[[*Ts], None], *args: *Ts) -> None:
+    """Start a background thread that serves many callers, and therefore inherits no context variables."""
+    threading.Thread(target=Context().run, args=(work, *args), name="mesh_storage direct calls", daemon=True).start()
+
+
+def wait_at_most(started: Future[Any], seconds: float) -> None:
+    """Wait up to `seconds` for background work, which keeps running afterward."""
+    wait([started], seconds)
 
 
 def shielded_result(started: Future[T]) -> T:
@@ -107,9 +118,9 @@ class Turn:
         self._lock.acquire()
         self.give = self._lock.release
 
-    def wait(self, timeout: float) -> bool:
+    def wait(self, timeout: float | None) -> bool:
         """Wait up to `timeout` seconds for the signal, and return whether it was sent."""
-        return self._lock.acquire(timeout=timeout)
+        return self._lock.acquire(timeout=-1 if timeout is None else timeout)
 
 
 class PeriodicTask:

@@ -33,6 +33,7 @@ from mesh_storage.sync.concurrency import call_blocking, run_to_end
 from mesh_storage.sync.concurrent_consumer import ConcurrentConsumer
 from mesh_storage.sync.consumer import Consumer
 from mesh_storage.sync.direct.executor import CallExecutor, CallOptions
+from mesh_storage.sync.direct.shared import SharedState
 from mesh_storage.sync.direct.view import StorageView
 from mesh_storage.sync.health import check_health
 from mesh_storage.sync.lease import Lease
@@ -82,7 +83,7 @@ class MeshStorage(StorageView):
             observer = PoolMetrics(telemetry, server)
         self._pool = Pool(settings, server, observer, sessions or SessionFactory())
         self._replicas = Replicas(self._pool, settings, server)
-        super().__init__(CallExecutor(self._pool, self._replicas, CallOptions()))
+        super().__init__(CallExecutor(SharedState(self._pool, self._replicas, settings), CallOptions()))
         self._caches: list[Cached] = []
         self._finalizer = weakref.finalize(self, server.close)
         logger.info("storage opened", extra={"event": "open", "server": server.kind, "pool_size": settings.pool_size})
@@ -545,7 +546,8 @@ class MeshStorage(StorageView):
     def close(self) -> None:
         """Close the storage and its connections.
 
-        A connection that is in use is closed when its unit of work ends. A bundled server stops immediately.
+        Running direct calls get up to 10 seconds to finish, and long polls raise `ClosedError`. A connection that is in
+        use by a unit of work is closed when that unit of work ends, but a bundled server stops without waiting for it.
         """
         if not self._pool.closed:
             run_to_end(self._close)
@@ -562,6 +564,7 @@ class MeshStorage(StorageView):
         self.close()
 
     def _close(self) -> None:
+        self._executor.shared.in_flight.close()
         for cache in self._caches:
             cache.close()
         self._pool.close()

@@ -62,6 +62,8 @@ def call_mode(repository: str, method: str, args: Sequence[Any], kwargs: Mapping
         return CallMode.READ
     if method in _SINGLE_WRITES or method in _SINGLE_WRITES_BY_REPOSITORY.get(repository, ()):
         return CallMode.AUTOCOMMIT
+    if method == "send" and kwargs.get("key") is None:
+        return CallMode.AUTOCOMMIT  # With an ordering key, `send` checks the key of the delivery that it has written.
     if method in _SETTLING and _is_single(args[0] if args else kwargs.get("deliveries")):
         return CallMode.AUTOCOMMIT  # With several deliveries, one lost lease must roll back the other deliveries.
     return CallMode.TRANSACTION

@@ -29,6 +29,7 @@ SCOPE = "mesh_storage"
 _BUCKETS_S = (0.001, 0.005, 0.01, 0.05, 0.1, 0.5, 1, 5, 10)
 """The histogram buckets that the semantic conventions recommend for `db.client.operation.duration`, also used for pool
 metrics."""
+_BATCH_BUCKETS = (1, 2, 4, 8, 16, 32, 64, 128)
 _MAX_QUEUED = 1000
 """The soft limit on the number of queued measurements, which is reached if metrics are rarely collected. Above the
 limit, each call to `add` also records the two oldest queued measurements."""
@@ -119,6 +120,12 @@ class Instruments:
             "mesh_storage.unit_of_work.retries",
             "{retry}",
             "Units of work that `run` retried, by the error that caused the retry.",
+        )
+        self.batch_size = self._meter.create_histogram(
+            "mesh_storage.batch.size",
+            "{call}",
+            "Number of direct calls that were combined into one statement.",
+            explicit_bucket_boundaries_advisory=_BATCH_BUCKETS,
         )
         self.cache_lookups = count("mesh_storage.cache.lookups", "{lookup}", "Cache lookups, by result (hit or miss).")
         self.fallbacks = count(

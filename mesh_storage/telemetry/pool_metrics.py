@@ -106,6 +106,11 @@ class PoolMetrics:
         attributes = {"mesh_storage.lease.name": name, "mesh_storage.lease.reason": reason}
         self.instruments.lost_leases.add(1, self.pool_attributes | attributes)
 
+    def count_batch(self, operation: str, size: int) -> None:
+        """Record the number of direct calls that one statement has executed."""
+        attributes = self.pool_attributes | {"db.operation.name": operation}
+        self.instruments.deferred.add(self.instruments.batch_size.record, size, attributes)
+
     def count_cache_lookup(self, operation: str, *, hit: bool) -> None:
         """Count a cache hit or miss for a read operation such as `state.get`."""
         attributes = {"db.operation.name": operation, "mesh_storage.cache.result": "hit" if hit else "miss"}

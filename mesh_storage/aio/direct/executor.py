@@ -3,24 +3,31 @@
 from __future__ import annotations
 
 import asyncio
+import time
 from collections.abc import Awaitable, Callable
+from functools import partial
 from typing import NamedTuple, TypeVar
 
+from mesh_storage.aio.direct.call import AsyncCall
+from mesh_storage.aio.direct.shared import AsyncSharedState
 from mesh_storage.aio.lease import AsyncLease
 from mesh_storage.aio.postgres.lazy_transaction import AsyncLazyTransaction
-from mesh_storage.aio.postgres.pool import AsyncPool
-from mesh_storage.aio.postgres.replicas import AsyncReplicaReader, AsyncReplicas
+from mesh_storage.aio.postgres.replicas import AsyncReplicaReader
 from mesh_storage.aio.unit_of_work import AsyncUnitOfWork
 from mesh_storage.aio.unit_of_work_context import AsyncUnitOfWorkContext
-from mesh_storage.errors import Committed, InvalidInputError, MeshStorageError
+from mesh_storage.errors import InvalidInputError, MeshStorageError, StorageTimeoutError, UnavailableError
+from mesh_storage.postgres.connect.client_timeouts import check_open
+from mesh_storage.postgres.observer_protocols import PoolObserver
 from mesh_storage.postgres.replication.routing import ReplicaRequirements
-from mesh_storage.postgres.transaction.error_mapping import committed_locally
+from mesh_storage.postgres.transaction.error_mapping import with_outcome
 from mesh_storage.postgres.transaction.options import Durability, TransactionOptions
 from mesh_storage.postgres.transaction.retry import Retry
 from mesh_storage.tables.call_modes import CallMode
+from mesh_storage.util.clock import now
 from mesh_storage.util.durations import YEAR_S, Duration, check_seconds
 
 T = TypeVar("T")
+Work = Callable[[AsyncUnitOfWork], Awaitable[T]]
 
 _ATTEMPTS = 5
 
@@ -38,13 +45,15 @@ class CallOptions(NamedTuple):
 class AsyncCallExecutor:
     """Executes the direct calls of one storage with one set of options."""
 
-    def __init__(self, pool: AsyncPool, replicas: AsyncReplicas, options: CallOptions) -> None:
+    def __init__(self, shared: AsyncSharedState, options: CallOptions) -> None:
         """Validate the options.
 
         Raises:
             InvalidInputError: An option is invalid.
         """
-        self.pool, self.replicas, self.options = pool, replicas, options
+        self.shared, self.options = shared, options
+        self.batcher = shared.batcher if options.lease is None and not options.replica else None
+        """The batcher, or None if calls with these options are never batched."""
         seconds = None if options.timeout is None else check_seconds("timeout", options.timeout, YEAR_S)
         base = TransactionOptions(durability=options.durability, timeout=seconds)
         base.check()
@@ -57,24 +66,55 @@ class AsyncCallExecutor:
         }
         ReplicaRequirements(options.replica, None, options.max_lag).check(self._by_mode[CallMode.READ])
 
-    async def run(self, storage: object, mode: CallMode, work: Callable[[AsyncUnitOfWork], Awaitable[T]]) -> T:
-        """Call `work` in a new unit of work and commit. Retry after a retryable error that committed nothing."""
+    async def run(self, storage: object, mode: CallMode, work: Work[T], call: AsyncCall | None = None) -> T:
+        """Call `work` in a new unit of work and commit. Retry after a retryable error that committed nothing.
+
+        If `call` is given, it describes `work` for the batcher, which may execute the call in a batch instead.
+        """
+        in_flight, batcher, token = self.shared.in_flight, self.batcher, object()
         retry: Retry | None = None
-        while True:
-            try:
-                return await _attempt(self._context(storage, mode, retry), work)
-            except MeshStorageError as error:
-                if not error.retryable or error.committed != "no":
-                    raise
-                retry = retry or Retry(None, _ATTEMPTS, None, None)
-                delay = retry.pause(error)
-                if delay is None:
-                    raise
-                await asyncio.sleep(delay)
+        has_failed = False
+        try:
+            if in_flight.add(token):
+                call = None
+            elif in_flight.is_closing:
+                check_open(closed=True)
+            while True:
+                try:
+                    if call is None or batcher is None:
+                        return await _attempt(self._context(storage, mode, retry), work)
+                    attempt = partial(
+                        batcher.attempt, call, self._by_mode[mode], partial(self._separately, storage, mode, work, call)
+                    )
+                    observer = self.shared.pool.observer
+                    result: T = await (attempt() if observer is None else _observed(observer, call, retry, attempt))
+                except MeshStorageError as error:
+                    retry = retry or Retry(None, _ATTEMPTS, None, None)
+                    if not error.retryable or error.committed != "no" or (delay := retry.pause(error)) is None:
+                        has_failed = isinstance(error, (StorageTimeoutError, UnavailableError))
+                        raise
+                    await asyncio.sleep(delay)
+                else:
+                    return result
+        finally:
+            in_flight.remove(token)
+            if call is not None and batcher is not None:
+                batcher.leave(call, has_failed=has_failed)
+
+    async def _separately(self, storage: object, mode: CallMode, work: Work[T], call: AsyncCall) -> T:
+        """Run a batchable call without a batch, in the time that remains of its timeout."""
+        pool, options = self.shared.pool, self._by_mode[mode]
+        if call.deadline is not None:
+            options = options._replace(timeout=max(0.001, round(call.deadline - now(), 3)))
+        context = AsyncUnitOfWorkContext(storage, pool, options)
+        if pool.observer is not None:
+            context.is_observed = False  # `_observed` has already started the call's spans.
+            pool.observer.count_batch(call.operation.name, 1)
+        return await _attempt(context, work)
 
     def unconnected(self) -> AsyncUnitOfWork:
         """Return a unit of work without a connection, for reading repository attributes that need no statement."""
-        return AsyncUnitOfWork(AsyncLazyTransaction(self.pool, self._by_mode[CallMode.READ]), None)
+        return AsyncUnitOfWork(AsyncLazyTransaction(self.shared.pool, self._by_mode[CallMode.READ]), None)
 
     def _context(self, storage: object, mode: CallMode, retry: Retry | None) -> AsyncUnitOfWorkContext:
         options, transaction_options = self.options, self._by_mode[mode]
@@ -85,15 +125,15 @@ class AsyncCallExecutor:
                 )
             if options.lease is not None:
                 transaction_options = transaction_options._replace(fence=options.lease.fence(storage))
-        context = AsyncUnitOfWorkContext(storage, self.pool, transaction_options)
+        context = AsyncUnitOfWorkContext(storage, self.shared.pool, transaction_options)
         context.retry = retry
         if options.replica:
-            context.reader = AsyncReplicaReader(self.replicas, ReplicaRequirements(True, None, options.max_lag))
+            context.reader = AsyncReplicaReader(self.shared.replicas, ReplicaRequirements(True, None, options.max_lag))
             context.reader.failed_before = retry is not None
         return context
 
 
-async def _attempt(context: AsyncUnitOfWorkContext, work: Callable[[AsyncUnitOfWork], Awaitable[T]]) -> T:
+async def _attempt(context: AsyncUnitOfWorkContext, work: Work[T]) -> T:
     """Call `work` and commit. If the call fails after a write in autocommit mode, set the error's `.committed`."""
     async with context as uow:
         try:
@@ -104,7 +144,7 @@ async def _attempt(context: AsyncUnitOfWorkContext, work: Callable[[AsyncUnitOfW
             outcome = context.transaction.autocommitted
             if outcome == "no":
                 raise
-            failure = _with_outcome(error, outcome)
+            failure = with_outcome(error, outcome)
             context.note_commit(failure)
             if failure is error:
                 raise
@@ -112,13 +152,21 @@ async def _attempt(context: AsyncUnitOfWorkContext, work: Callable[[AsyncUnitOfW
         return result
 
 
-def _with_outcome(error: Exception, outcome: Committed) -> MeshStorageError:
-    """Return the error to raise for a call whose write may have committed."""
-    if not isinstance(error, MeshStorageError):  # For example, a TypeDecorator failed on a returned value.
-        message = f"the call failed with {type(error).__name__} after its write was sent; check whether it was stored"
-        return MeshStorageError(message, committed=outcome)
-    if outcome == "locally":
-        return committed_locally(error)
-    if error.committed == "no":
-        error.committed = outcome
-    return error
+async def _observed(
+    observer: PoolObserver, call: AsyncCall, retry: Retry | None, attempt: Callable[[], Awaitable[T]]
+) -> T:
+    """Record the same spans and durations for an attempt as a unit of work with one repository call does."""
+    unit, started = observer.begin(retry), time.perf_counter()
+    operation = unit.operation(*call.method)
+    span, failure = unit.start(operation, (), {}), None
+    try:
+        return await attempt()
+    except BaseException as error:
+        failure = error
+        raise
+    finally:
+        operation.end(started, span, failure)
+        if failure is None or isinstance(failure, MeshStorageError) or call.is_abandoned:
+            unit.note_commit(failure)
+        unit.end(failure)
+        del failure  # The error's traceback refers to this frame.

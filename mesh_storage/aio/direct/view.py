@@ -25,7 +25,7 @@ from mesh_storage.aio.repositories import (
 from mesh_storage.aio.unit_of_work import AsyncUnitOfWork, repository_class
 from mesh_storage.models import Mesh, Node, Route
 from mesh_storage.models.type_variables import MeshT, NodeT, RouteT
-from mesh_storage.orm.model_info import M, model_of
+from mesh_storage.orm.model_info import M, Model, model_of
 from mesh_storage.postgres.transaction.options import Durability
 from mesh_storage.util.durations import Duration
 
@@ -99,7 +99,8 @@ class AsyncStorageView:
         Raises:
             InvalidInputError: `model` is not a mapped class.
         """
-        proxy: Any = self._proxy(repository_class(model_of(model)), "model", lambda uow: uow.repository(model))
+        known = model_of(model)
+        proxy: Any = self._proxy(repository_class(known), known, lambda uow: uow.repository(model))
         return proxy  # type: ignore[no-any-return]
 
     def with_options(
@@ -131,7 +132,7 @@ class AsyncStorageView:
         }  # fmt: skip
         current = self._executor
         options = current.options._replace(**{name: value for name, value in given.items() if value is not _UNCHANGED})
-        return AsyncStorageView(AsyncCallExecutor(current.pool, current.replicas, options), self._storage or self)
+        return AsyncStorageView(AsyncCallExecutor(current.shared, options), self._storage or self)
 
-    def _proxy(self, repository: type, name: str, select: Callable[[AsyncUnitOfWork], Any]) -> object:
+    def _proxy(self, repository: type, name: str | Model[Any], select: Callable[[AsyncUnitOfWork], Any]) -> object:
         return proxy_class(repository)(self._storage or self, self._executor, name, select)

@@ -113,6 +113,11 @@ class AsyncServerConnection(AsyncDeadlineConnection):
             and (CAN_CLOSE or self._named < MAX_PREPARED)
         )
 
+    @property
+    def can_pipeline(self) -> bool:
+        """Whether `run` sends its `before` commands and its statement together."""
+        return not engine_event_dispatch.has_listeners(self._engine)
+
     async def run(self, statement: Statement, parameters: Parameters | None, before: Sequence[bytes]) -> list[Row]:
         """Execute the `before` commands and the statement in one round trip, and return the statement's rows.
 

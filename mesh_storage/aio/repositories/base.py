@@ -18,6 +18,18 @@ from mesh_storage.tables.sql import TableStatements
 T = TypeVar("T")
 
 
+async def is_single_server(transaction: AsyncTransaction) -> bool:
+    """Return True unless the database is distributed with Citus.
+
+    A distributed database rejects statements that span several receivers or nodes. The result is cached per connection.
+    """
+    connection = transaction.connection
+    if connection.is_distributed is None:
+        ((is_distributed,),) = await transaction.fetch_all(IS_DISTRIBUTED)
+        connection.is_distributed = bool(is_distributed)
+    return not connection.is_distributed
+
+
 class AsyncPaginator(Generic[T]):
     """Keyset pagination. Each page or batch is fetched by one statement that starts after the previous sort key."""
 
@@ -82,15 +94,7 @@ class AsyncRepository(Generic[M]):
         return row[0]
 
     async def _is_single_server(self) -> bool:
-        """Return True unless the database is distributed with Citus.
-
-        A distributed database rejects statements that span several receivers or nodes. The result is cached per
-        connection.
-        """
-        connection = self._transaction.connection
-        if connection.is_distributed is None:
-            connection.is_distributed = bool(await self._fetch_value(IS_DISTRIBUTED))
-        return not connection.is_distributed
+        return await is_single_server(self._transaction)
 
 
 class AsyncKeyedRepository(AsyncRepository[M]):

@@ -7,17 +7,15 @@ from typing import Any
 
 from mesh_storage.aio.repositories.kv_expiring import AsyncExpiringRepository
 from mesh_storage.errors import NotFoundError
-from mesh_storage.kv.sql import ExpiringEntries
+from mesh_storage.kv.sql import RUNTIME_CONFIG
 from mesh_storage.models import JSON, ConfigEntry
 from mesh_storage.util.durations import Duration
-
-_RUNTIME_CONFIG = ExpiringEntries(ConfigEntry)
 
 
 class AsyncRuntimeConfigRepository(AsyncExpiringRepository[ConfigEntry]):
     """The repository of the runtime configuration."""
 
-    _aggregate = _entries = _expiring = _RUNTIME_CONFIG
+    _aggregate = _entries = _expiring = RUNTIME_CONFIG
 
     async def put(
         self, key: str, value: JSON, *, if_version: int | None = None, ttl: Duration | None = None

@@ -5,13 +5,12 @@ from __future__ import annotations
 from collections.abc import Mapping
 
 from mesh_storage.aio.repositories.kv_expiring import AsyncExpiringRepository
-from mesh_storage.kv.sql import ExpiringEntries
+from mesh_storage.kv.sql import STATE
 from mesh_storage.models import StateEntry
 from mesh_storage.postgres.statement import Statement
 from mesh_storage.tables import validation
 from mesh_storage.util.durations import Duration
 
-_STATE = ExpiringEntries(StateEntry)
 _IDLE = "idle_in_transaction_session_timeout"
 # This statement locks the lease's row, which stops other processes from taking over the lease. A stalled transaction
 # must not hold that lock indefinitely. The statement therefore limits the transaction's idle time to the lease's
@@ -34,7 +33,7 @@ _CHECK = Statement(
 class AsyncStateRepository(AsyncExpiringRepository[StateEntry]):
     """The repository of the shared state."""
 
-    _aggregate = _entries = _expiring = _STATE
+    _aggregate = _entries = _expiring = STATE
 
     async def put(
         self, key: str, value: bytes, *, if_version: int | None = None, ttl: Duration | None = None

@@ -16,6 +16,8 @@ _ELEMENTS = {
     **dict.fromkeys(("token", "seq", "attempts", "timestamp", "position"), "bigint"),
     "content": "bytea",
     "share": "float",
+    "delay": "interval",
+    "expires": "interval",
     "at": "timestamptz",
 }
 _OF_ARRAYS = re.compile(r"(?:unnest|ANY)\((:[\w:, ]+)\)")

@@ -14,6 +14,7 @@ from mesh_storage.tables.sql import CLOCK_TIMESTAMP
 KEY_LENGTH = 255
 NO_SUCH_KEY = "42P10"
 """The SQLSTATE for an ON CONFLICT target that does not match a unique constraint of the table."""
+_DUE = f"{CLOCK_TIMESTAMP} + :delay"
 _TIMESTAMP = "coalesce({}, floor(extract(epoch FROM now()))::bigint)"
 _NEW = f"""
     INSERT INTO mesh_messages (id, from_node, to_node, content, timestamp, queued)
@@ -33,13 +34,15 @@ _STORED = f"""
 """
 
 
-def _queue(values: str, source: str, *, expires: bool, more: str = "", due: str = f"{CLOCK_TIMESTAMP} + :delay") -> str:
+def _queue(
+    values: str, source: str, *, expires: bool, more: str = "", due: str = _DUE, lifetime: str = ":expires"
+) -> str:
     """Return the SQL that inserts deliveries.
 
     `values` contains the SQL expressions for the message id, the receiver, and any extra columns named in `more`.
     """
     if expires:
-        more, values = f"{more} expires_at,", f"{values}, {CLOCK_TIMESTAMP} + :expires"
+        more, values = f"{more} expires_at,", f"{values}, {CLOCK_TIMESTAMP} + {lifetime}"
     # Another service may have deleted an earlier message with the same id and left its delivery behind. That delivery
     # is then reused for the new message and keeps its position in the queue.
     return f"""
@@ -111,13 +114,14 @@ True if the message has receivers other than its `to_node`.
 """
 QUEUE = {False: _send(_STORED), True: _send_keyed(_STORED)}
 """Queues a message that is already stored. Returns no row if the message has been queued before."""
-SEND_MANY = _queueing(
-    f"""
+_NEW_MANY = f"""
     INSERT INTO mesh_messages (id, from_node, to_node, content, timestamp, queued)
     SELECT id, from_node, to_node, content, {_TIMESTAMP.format("timestamp")}, true
     FROM unnest(:id, :from_node, :to_node, :content, :timestamp) AS input (id, from_node, to_node, content, timestamp)
     ON CONFLICT DO NOTHING RETURNING id, to_node
-    """,
+"""
+SEND_MANY = _queueing(
+    _NEW_MANY,
     values="stored.id, stored.to_node",
     source="stored JOIN unnest(:id, :position) AS input (id, position) ON input.id = stored.id ORDER BY input.position",
     answer="count(*)",
@@ -132,6 +136,50 @@ QUEUE_MANY = _queueing(
     source="stored ORDER BY position",
     answer="count(*)",
 )
+
+
+def _send_each(*, keyed: bool) -> Statement:
+    # `sent` is a FULL JOIN, which PostgreSQL cannot execute as a nested loop. The planner does not know the lengths of
+    # the arrays, and a nested loop would take quadratic time.
+    ctes = f"""
+        stored AS ({_NEW_MANY}, timestamp, created_at),
+        sent AS MATERIALIZED (
+            SELECT stored.id, to_node, delay, expires, key, position FROM stored
+            FULL JOIN unnest(:id, :delay, :expires, :key, :position) AS input (id, delay, expires, key, position)
+            ON input.id = stored.id
+        )
+    """
+    due, new = f"{CLOCK_TIMESTAMP} + coalesce(delay, '0')", "sent WHERE id IS NOT NULL"
+    if not keyed:
+        queued = _queue("id, to_node", f"{new} ORDER BY position", expires=True, due=due, lifetime="expires")
+        return statement(f"WITH {ctes}, queued AS ({queued}) SELECT id, timestamp, created_at FROM stored")
+    queued = _queue(
+        "id, to_node, sent.key, CASE WHEN lanes.is_new THEN 'queued' ELSE 'waiting' END",
+        "sent JOIN lanes ON lanes.receiver = to_node AND lanes.key = sent.key ORDER BY position",
+        expires=True,
+        more="key, state,",
+        due=due,
+        lifetime="expires",
+    )
+    return statement(
+        f"""
+        WITH {ctes}, lanes AS (
+            INSERT INTO mesh_delivery_lanes (receiver, key)
+            SELECT to_node, key FROM {new} ORDER BY to_node COLLATE "C", key COLLATE "C"
+            ON CONFLICT (receiver, key) DO UPDATE SET key = excluded.key RETURNING receiver, key, xmax = 0 AS is_new
+        ),
+        queued AS ({queued} RETURNING d.message_id, d.key)
+        SELECT id, timestamp, created_at, queued.key FROM stored FULL JOIN queued ON queued.message_id = stored.id
+        """
+    )
+
+
+SEND_EACH = {keyed: _send_each(keyed=keyed) for keyed in (False, True)}
+"""Stores and queues messages, each with a separate delay and expiry time, and returns a row for each new message.
+
+The dictionary key is True if the messages have ordering keys. Each ordering group may then occur only once, and each
+row ends with the ordering key of the stored delivery.
+"""
 IS_DISTRIBUTED = statement(DISTRIBUTED)
 """Returns whether message ids are unique only per receiver, which is the case in a distributed database.
 

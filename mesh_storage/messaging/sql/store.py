@@ -9,7 +9,7 @@ from typing import Any
 
 from mesh_storage.errors import AlreadyExistsError, InvalidInputError
 from mesh_storage.messaging.sql.claim import MESSAGE_COLUMNS, MESSAGES
-from mesh_storage.messaging.sql.common import GIVEN_IDS
+from mesh_storage.messaging.sql.common import GIVEN_IDS, statement
 from mesh_storage.models import Message
 from mesh_storage.models.column_types import NAME_LENGTH
 from mesh_storage.orm.model_info import model_of
@@ -37,21 +37,13 @@ STORE = Statement(
     """,
     timestamp="bigint",
 )
-STORE_MANY = Statement(
-    f"""
-    WITH stored AS (
-        INSERT INTO mesh_messages ({_NAMES}) SELECT id, from_node, to_node, content, coalesce(timestamp, {_NOW})
-        FROM unnest(:id, :from_node, :to_node, :content, :timestamp) AS input ({_NAMES})
-        ON CONFLICT DO NOTHING RETURNING id
-    )
-    SELECT count(*) FROM stored
-    """,
-    id="text[]",
-    from_node="text[]",
-    to_node="text[]",
-    content="bytea[]",
-    timestamp="bigint[]",
-)
+_INSERT_MANY = f"""
+    INSERT INTO mesh_messages ({_NAMES}) SELECT id, from_node, to_node, content, coalesce(timestamp, {_NOW})
+    FROM unnest(:id, :from_node, :to_node, :content, :timestamp) AS input ({_NAMES}) ON CONFLICT DO NOTHING
+"""
+STORE_EACH = statement(f"{_INSERT_MANY} RETURNING id, timestamp, created_at")
+"""Stores messages and returns a row for each new message."""
+STORE_MANY = statement(f"WITH stored AS ({_INSERT_MANY} RETURNING id) SELECT count(*) FROM stored")
 """Stores messages and returns the number of inserted rows as its result. The statement's row count cannot be used,
 because Citus reports the number of selected rows for an INSERT ... SELECT."""
 _SELECT = f"SELECT {MESSAGE_COLUMNS} FROM mesh_messages AS m"

@@ -8,6 +8,7 @@ import sqlalchemy.orm.exc
 
 from mesh_storage.errors import (
     INTERNAL_ERROR,
+    Committed,
     InvalidInputError,
     MeshStorageError,
     StorageTimeoutError,
@@ -156,3 +157,15 @@ def committed_locally(error: MeshStorageError | None) -> MeshStorageError:
         retryable=False,
         committed="locally",
     )
+
+
+def with_outcome(error: Exception, outcome: Committed) -> MeshStorageError:
+    """Return the error to raise for a call whose write may have committed."""
+    if not isinstance(error, MeshStorageError):  # For example, a TypeDecorator failed on a returned value.
+        message = f"the call failed with {type(error).__name__} after its write was sent; check whether it was stored"
+        return MeshStorageError(message, committed=outcome)
+    if outcome == "locally":
+        return committed_locally(error)
+    if error.committed == "no":
+        error.committed = outcome
+    return error

@@ -6,23 +6,29 @@ from __future__ import annotations
 
 import time
 from collections.abc import Callable
+from functools import partial
 from typing import NamedTuple, TypeVar
 
-from mesh_storage.errors import Committed, InvalidInputError, MeshStorageError
+from mesh_storage.errors import InvalidInputError, MeshStorageError, StorageTimeoutError, UnavailableError
+from mesh_storage.postgres.connect.client_timeouts import check_open
+from mesh_storage.postgres.observer_protocols import PoolObserver
 from mesh_storage.postgres.replication.routing import ReplicaRequirements
-from mesh_storage.postgres.transaction.error_mapping import committed_locally
+from mesh_storage.postgres.transaction.error_mapping import with_outcome
 from mesh_storage.postgres.transaction.options import Durability, TransactionOptions
 from mesh_storage.postgres.transaction.retry import Retry
+from mesh_storage.sync.direct.call import Call
+from mesh_storage.sync.direct.shared import SharedState
 from mesh_storage.sync.lease import Lease
 from mesh_storage.sync.postgres.lazy_transaction import LazyTransaction
-from mesh_storage.sync.postgres.pool import Pool
-from mesh_storage.sync.postgres.replicas import ReplicaReader, Replicas
+from mesh_storage.sync.postgres.replicas import ReplicaReader
 from mesh_storage.sync.unit_of_work import UnitOfWork
 from mesh_storage.sync.unit_of_work_context import UnitOfWorkContext
 from mesh_storage.tables.call_modes import CallMode
+from mesh_storage.util.clock import now
 from mesh_storage.util.durations import YEAR_S, Duration, check_seconds
 
 T = TypeVar("T")
+Work = Callable[[UnitOfWork], T]
 
 _ATTEMPTS = 5
 
@@ -40,13 +46,15 @@ class CallOptions(NamedTuple):
 class CallExecutor:
     """Executes the direct calls of one storage with one set of options."""
 
-    def __init__(self, pool: Pool, replicas: Replicas, options: CallOptions) -> None:
+    def __init__(self, shared: SharedState, options: CallOptions) -> None:
         """Validate the options.
 
         Raises:
             InvalidInputError: An option is invalid.
         """
-        self.pool, self.replicas, self.options = pool, replicas, options
+        self.shared, self.options = shared, options
+        self.batcher = shared.batcher if options.lease is None and not options.replica else None
+        """The batcher, or None if calls with these options are never batched."""
         seconds = None if options.timeout is None else check_seconds("timeout", options.timeout, YEAR_S)
         base = TransactionOptions(durability=options.durability, timeout=seconds)
         base.check()
@@ -59,24 +67,55 @@ class CallExecutor:
         }
         ReplicaRequirements(options.replica, None, options.max_lag).check(self._by_mode[CallMode.READ])
 
-    def run(self, storage: object, mode: CallMode, work: Callable[[UnitOfWork], T]) -> T:
-        """Call `work` in a new unit of work and commit. Retry after a retryable error that committed nothing."""
+    def run(self, storage: object, mode: CallMode, work: Work[T], call: Call | None = None) -> T:
+        """Call `work` in a new unit of work and commit. Retry after a retryable error that committed nothing.
+
+        If `call` is given, it describes `work` for the batcher, which may execute the call in a batch instead.
+        """
+        in_flight, batcher, token = self.shared.in_flight, self.batcher, object()
         retry: Retry | None = None
-        while True:
-            try:
-                return _attempt(self._context(storage, mode, retry), work)
-            except MeshStorageError as error:
-                if not error.retryable or error.committed != "no":
-                    raise
-                retry = retry or Retry(None, _ATTEMPTS, None, None)
-                delay = retry.pause(error)
-                if delay is None:
-                    raise
-                time.sleep(delay)
+        has_failed = False
+        try:
+            if in_flight.add(token):
+                call = None
+            elif in_flight.is_closing:
+                check_open(closed=True)
+            while True:
+                try:
+                    if call is None or batcher is None:
+                        return _attempt(self._context(storage, mode, retry), work)
+                    attempt = partial(
+                        batcher.attempt, call, self._by_mode[mode], partial(self._separately, storage, mode, work, call)
+                    )
+                    observer = self.shared.pool.observer
+                    result: T = attempt() if observer is None else _observed(observer, call, retry, attempt)
+                except MeshStorageError as error:
+                    retry = retry or Retry(None, _ATTEMPTS, None, None)
+                    if not error.retryable or error.committed != "no" or (delay := retry.pause(error)) is None:
+                        has_failed = isinstance(error, (StorageTimeoutError, UnavailableError))
+                        raise
+                    time.sleep(delay)
+                else:
+                    return result
+        finally:
+            in_flight.remove(token)
+            if call is not None and batcher is not None:
+                batcher.leave(call, has_failed=has_failed)
+
+    def _separately(self, storage: object, mode: CallMode, work: Work[T], call: Call) -> T:
+        """Run a batchable call without a batch, in the time that remains of its timeout."""
+        pool, options = self.shared.pool, self._by_mode[mode]
+        if call.deadline is not None:
+            options = options._replace(timeout=max(0.001, round(call.deadline - now(), 3)))
+        context = UnitOfWorkContext(storage, pool, options)
+        if pool.observer is not None:
+            context.is_observed = False  # `_observed` has already started the call's spans.
+            pool.observer.count_batch(call.operation.name, 1)
+        return _attempt(context, work)
 
     def unconnected(self) -> UnitOfWork:
         """Return a unit of work without a connection, for reading repository attributes that need no statement."""
-        return UnitOfWork(LazyTransaction(self.pool, self._by_mode[CallMode.READ]), None)
+        return UnitOfWork(LazyTransaction(self.shared.pool, self._by_mode[CallMode.READ]), None)
 
     def _context(self, storage: object, mode: CallMode, retry: Retry | None) -> UnitOfWorkContext:
         options, transaction_options = self.options, self._by_mode[mode]
@@ -87,15 +126,15 @@ class CallExecutor:
                 )
             if options.lease is not None:
                 transaction_options = transaction_options._replace(fence=options.lease.fence(storage))
-        context = UnitOfWorkContext(storage, self.pool, transaction_options)
+        context = UnitOfWorkContext(storage, self.shared.pool, transaction_options)
         context.retry = retry
         if options.replica:
-            context.reader = ReplicaReader(self.replicas, ReplicaRequirements(True, None, options.max_lag))
+            context.reader = ReplicaReader(self.shared.replicas, ReplicaRequirements(True, None, options.max_lag))
             context.reader.failed_before = retry is not None
         return context
 
 
-def _attempt(context: UnitOfWorkContext, work: Callable[[UnitOfWork], T]) -> T:
+def _attempt(context: UnitOfWorkContext, work: Work[T]) -> T:
     """Call `work` and commit. If the call fails after a write in autocommit mode, set the error's `.committed`."""
     with context as uow:
         try:
@@ -106,7 +145,7 @@ def _attempt(context: UnitOfWorkContext, work: Callable[[UnitOfWork], T]) -> T:
             outcome = context.transaction.autocommitted
             if outcome == "no":
                 raise
-            failure = _with_outcome(error, outcome)
+            failure = with_outcome(error, outcome)
             context.note_commit(failure)
             if failure is error:
                 raise
@@ -114,13 +153,19 @@ def _attempt(context: UnitOfWorkContext, work: Callable[[UnitOfWork], T]) -> T:
         return result
 
 
-def _with_outcome(error: Exception, outcome: Committed) -> MeshStorageError:
-    """Return the error to raise for a call whose write may have committed."""
-    if not isinstance(error, MeshStorageError):  # For example, a TypeDecorator failed on a returned value.
-        message = f"the call failed with {type(error).__name__} after its write was sent; check whether it was stored"
-        return MeshStorageError(message, committed=outcome)
-    if outcome == "locally":
-        return committed_locally(error)
-    if error.committed == "no":
-        error.committed = outcome
-    return error
+def _observed(observer: PoolObserver, call: Call, retry: Retry | None, attempt: Callable[[], T]) -> T:
+    """Record the same spans and durations for an attempt as a unit of work with one repository call does."""
+    unit, started = observer.begin(retry), time.perf_counter()
+    operation = unit.operation(*call.method)
+    span, failure = unit.start(operation, (), {}), None
+    try:
+        return attempt()
+    except BaseException as error:
+        failure = error
+        raise
+    finally:
+        operation.end(started, span, failure)
+        if failure is None or isinstance(failure, MeshStorageError) or call.is_abandoned:
+            unit.note_commit(failure)
+        unit.end(failure)
+        del failure  # The error's traceback refers to this frame.

@@ -14,11 +14,17 @@ from contextlib import closing
 from functools import cache, wraps
 from typing import Any
 
+from mesh_storage.errors import InvalidInputError
+from mesh_storage.messaging.types import check_wait
 from mesh_storage.models import Node
+from mesh_storage.orm.model_info import Model
+from mesh_storage.sync.direct.call import Call
 from mesh_storage.sync.direct.executor import CallExecutor
+from mesh_storage.sync.direct.long_poll import LongPoll
 from mesh_storage.sync.unit_of_work import UnitOfWork
 from mesh_storage.tables import validation
 from mesh_storage.tables.call_modes import CallMode, call_mode
+from mesh_storage.util.durations import Duration
 
 _DEFAULT_BATCH_SIZE = 1000
 
@@ -28,16 +34,38 @@ class RepositoryProxy:
 
     __slots__ = ("_executor", "_name", "_select", "_storage")
 
-    def __init__(self, storage: object, executor: CallExecutor, name: str, select: Callable[[UnitOfWork], Any]) -> None:
-        """Create a proxy for the repository that `select` returns from a unit of work. `call_mode` takes `name`."""
+    def __init__(
+        self,
+        storage: object,
+        executor: CallExecutor,
+        name: str | Model[Any],
+        select: Callable[[UnitOfWork], Any],
+    ) -> None:
+        """Create a proxy for the repository that `select` returns from a unit of work.
+
+        `name` is the repository's attribute name, or the model for `repository(Model)`.
+        """
         self._storage, self._executor, self._name, self._select = storage, executor, name, select
 
     def _call(self, method: str, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
-        # A retry must see the same items as the first attempt.
-        args = tuple(map(_repeatable, args))
-        kwargs = {name: _repeatable(value) for name, value in kwargs.items()}
-        mode, select = call_mode(self._name, method, args, kwargs), self._select
-        return self._executor.run(self._storage, mode, lambda uow: getattr(select(uow), method)(*args, **kwargs))
+        executor, name, select, call = self._executor, self._name, self._select, None
+        if executor.batcher is not None and (bind := executor.batcher.methods[name].get(method)) is not None:
+            try:
+                binding = bind(*args, **kwargs)
+            except (TypeError, InvalidInputError):  # The repository method accepts more arguments, or rejects these.
+                binding = None
+            if binding is not None:
+                call = Call((name if isinstance(name, str) else name.table.name, method), *binding)
+        if call is None or call.item is None:  # A retry must see the same items as the first attempt.
+            args = tuple(map(_repeatable, args))
+            kwargs = {key: _repeatable(value) for key, value in kwargs.items()}
+        mode = call_mode(name if isinstance(name, str) else "model", method, args, kwargs)
+        return executor.run(self._storage, mode, lambda uow: getattr(select(uow), method)(*args, **kwargs), call)
+
+    def _claim(self, receiver: Any, wait: Duration | None, options: dict[str, Any]) -> Any:
+        if seconds := check_wait(wait):
+            return LongPoll(self._storage, self._executor, receiver, options).run(seconds)
+        return self._call("claim", (receiver,), options)
 
     def _stream(self, args: tuple[Any, ...], kwargs: dict[str, Any], size: int) -> Generator[Any, None, None]:
         """Yield the items of `stream` by reading one page per call, so that no connection is held between pages."""
@@ -99,10 +127,13 @@ def _forward(name: str, member: Any) -> Any:
         proxy._attribute(name)(*args, **kwargs, batch_size=batch_size)  # noqa: SLF001 - a proxy's method
         return getattr(proxy, f"_{name}")(args, kwargs, batch_size)
 
+    def claim(proxy: Any, /, receiver: Any, *, wait: Duration | None = None, **kwargs: Any) -> Any:
+        return proxy._claim(receiver, wait, kwargs)  # noqa: SLF001 - a proxy's method
+
     def group(proxy: Any, /, name: str) -> Any:
         return proxy._group(name)  # noqa: SLF001 - a proxy's method
 
-    special: dict[str, Callable[..., Any]] = {"stream": iterate, "with_state": iterate, "group": group}
+    special: dict[str, Callable[..., Any]] = {"stream": iterate, "with_state": iterate, "claim": claim, "group": group}
     return wraps(member)(special.get(name, call))
 
 

@@ -10,7 +10,7 @@ from typing import Any, Generic, TypeVar, overload
 
 from mesh_storage.models import Mesh, Node, Route
 from mesh_storage.models.type_variables import MeshT, NodeT, RouteT
-from mesh_storage.orm.model_info import M, model_of
+from mesh_storage.orm.model_info import M, Model, model_of
 from mesh_storage.postgres.transaction.options import Durability
 from mesh_storage.sync.direct.executor import CallExecutor
 from mesh_storage.sync.direct.proxy import proxy_class
@@ -101,7 +101,8 @@ class StorageView:
         Raises:
             InvalidInputError: `model` is not a mapped class.
         """
-        proxy: Any = self._proxy(repository_class(model_of(model)), "model", lambda uow: uow.repository(model))
+        known = model_of(model)
+        proxy: Any = self._proxy(repository_class(known), known, lambda uow: uow.repository(model))
         return proxy  # type: ignore[no-any-return]
 
     def with_options(
@@ -133,7 +134,7 @@ class StorageView:
         }  # fmt: skip
         current = self._executor
         options = current.options._replace(**{name: value for name, value in given.items() if value is not _UNCHANGED})
-        return StorageView(CallExecutor(current.pool, current.replicas, options), self._storage or self)
+        return StorageView(CallExecutor(current.shared, options), self._storage or self)
 
-    def _proxy(self, repository: type, name: str, select: Callable[[UnitOfWork], Any]) -> object:
+    def _proxy(self, repository: type, name: str | Model[Any], select: Callable[[UnitOfWork], Any]) -> object:
         return proxy_class(repository)(self._storage or self, self._executor, name, select)

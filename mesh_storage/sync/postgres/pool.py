@@ -79,7 +79,14 @@ class Pool:
         """The number of idle connections in the pool."""
         return len(self._idle)
 
-    def acquire(self, options: TransactionOptions, until: float | None = None) -> Transaction:  # noqa: C901
+    def check_caller(self) -> None:
+        """Reset the process's pools after a fork that bypassed Python's hooks, and reject a foreign event loop."""
+        if os.getpid() != Process.current.id:
+            renew_pools()
+        if running_loop() is not self._loop:
+            self._bind_to_loop()
+
+    def acquire(self, options: TransactionOptions, until: float | None = None) -> Transaction:
         """Acquire a connection and return its transaction.
 
         If `until` is given, stop waiting at that time. End the transaction with `release` or a `with` block.
@@ -90,10 +97,7 @@ class Pool:
             UnavailableError: No connection became available in time, or the server cannot be reached.
             StorageTimeoutError: The timeout of the unit of work expired.
         """
-        if os.getpid() != Process.current.id:
-            renew_pools()
-        if running_loop() is not self._loop:
-            self._bind_to_loop()
+        self.check_caller()
         if self._isolation is not None and options.isolation is None:
             options = options._replace(isolation=self._isolation)
         deadline = None if options.timeout is None else now() + options.timeout

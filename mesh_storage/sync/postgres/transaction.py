@@ -38,7 +38,14 @@ from mesh_storage.postgres.transaction.error_mapping import (
     not_committed,
     of_commit,
 )
-from mesh_storage.postgres.transaction.options import BEGIN, COMMIT, NOTICES, RELAX_ONE, TransactionOptions
+from mesh_storage.postgres.transaction.options import (
+    BEGIN,
+    COMMIT,
+    NOTICES,
+    PROPAGATE_SETTINGS,
+    RELAX_ONE,
+    TransactionOptions,
+)
 from mesh_storage.sync.concurrency import call_sqlalchemy, join_owned
 from mesh_storage.sync.postgres.connection import ServerConnection
 from mesh_storage.sync.postgres.deadline_connection import ABORTED, IDLE, LOST
@@ -78,6 +85,8 @@ class Transaction:
     autocommitted: Committed = "no"
     """The value of `.committed` for an error that is raised now, considering only the writes sent without BEGIN."""
     _writes: UndoLog | None = None
+    _lock_limit: tuple[bytes, ...] = ()
+    """The commands that `limit_lock_waits` adds before each statement in a transaction block."""
 
     def __init__(
         self, pool: Pool, connection: ServerConnection, options: TransactionOptions, deadline: float | None
@@ -97,7 +106,8 @@ class Transaction:
         )
         """Whether BEGIN must be sent. Reads at READ COMMITTED need no BEGIN, because each statement takes a new
         snapshot anyway."""
-        self._autocommit_prefix = (RELAX_ONE,) if options.autocommit and options.durability == "relaxed" else ()
+        is_relaxed = options.autocommit and options.durability == "relaxed"
+        self._autocommit_prefix: tuple[bytes, ...] = (RELAX_ONE,) if is_relaxed else ()
         """The commands to send before a statement in autocommit mode."""
         self._changes_versions = False
         self._busy = threading.Lock()
@@ -191,7 +201,7 @@ class Transaction:
         return server_state(self.fetch_outside(SERVER_STATE, until), queried_at)
 
     def _send(self, statement: Statement, parameters: Parameters | None) -> list[Row]:
-        return self.connection.run(statement, parameters, self.beginning())
+        return self.connection.run(statement, parameters, self.beginning() + self._lock_limit)
 
     def perform(self, action: Callable[[*Ts], T], *args: *Ts) -> T:
         """Run an action with exclusive use of the connection, within the timeout. Any error fails the transaction."""
@@ -324,6 +334,15 @@ class Transaction:
     def require_transaction(self) -> None:
         """Run all further statements in one transaction, even if the unit of work is in autocommit mode."""
         self.needs_begin = True
+
+    def limit_lock_waits(self, milliseconds: int, *, on_workers: bool) -> None:
+        """Set the lock timeout of the next statement. If `on_workers` is true, set it on Citus workers as well."""
+        # In autocommit mode, a local setting applies only to a statement in the same pipeline.
+        if self.needs_begin or on_workers or not self.connection.can_pipeline:
+            self.needs_begin = True
+            self._lock_limit = (PROPAGATE_SETTINGS,) * on_workers + (b"SET LOCAL lock_timeout = %d" % milliseconds,)
+        else:
+            self._autocommit_prefix += (b"SELECT set_config('lock_timeout', '%d', true)" % milliseconds,)
 
     def autocommit_next_statement(self) -> None:
         """Run the next statement in autocommit mode if the transaction has not begun yet.

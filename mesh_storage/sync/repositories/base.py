@@ -20,6 +20,18 @@ from mesh_storage.tables.sql import TableStatements
 T = TypeVar("T")
 
 
+def is_single_server(transaction: Transaction) -> bool:
+    """Return True unless the database is distributed with Citus.
+
+    A distributed database rejects statements that span several receivers or nodes. The result is cached per connection.
+    """
+    connection = transaction.connection
+    if connection.is_distributed is None:
+        ((is_distributed,),) = transaction.fetch_all(IS_DISTRIBUTED)
+        connection.is_distributed = bool(is_distributed)
+    return not connection.is_distributed
+
+
 class Paginator(Generic[T]):
     """Keyset pagination. Each page or batch is fetched by one statement that starts after the previous sort key."""
 
@@ -83,15 +95,7 @@ class Repository(Generic[M]):
         return row[0]
 
     def _is_single_server(self) -> bool:
-        """Return True unless the database is distributed with Citus.
-
-        A distributed database rejects statements that span several receivers or nodes. The result is cached per
-        connection.
-        """
-        connection = self._transaction.connection
-        if connection.is_distributed is None:
-            connection.is_distributed = bool(self._fetch_value(IS_DISTRIBUTED))
-        return not connection.is_distributed
+        return is_single_server(self._transaction)
 
 
 class KeyedRepository(Repository[M]):

@@ -11,7 +11,7 @@ from itertools import chain, filterfalse, groupby, starmap
 from operator import attrgetter, itemgetter
 from typing import Any
 
-from mesh_storage.errors import ConflictError
+from mesh_storage.errors import ConflictError, InvalidInputError
 from mesh_storage.messaging import scan_hints
 from mesh_storage.messaging.current_delivery import CURRENT_DELIVERY
 from mesh_storage.messaging.scan_hints import BEGINNING, queue_of
@@ -36,6 +36,7 @@ from mesh_storage.messaging.types import (
     check_reason,
     check_receiver,
     check_receivers,
+    check_wait,
 )
 from mesh_storage.models import Message
 from mesh_storage.postgres.statement import Parameters, Row, Statement
@@ -63,6 +64,7 @@ class DeliveryQueue(KeyedRepository[Message]):
         limit: int = 1,
         lease: Duration = LEASE,
         max_attempts: int = 10,
+        wait: Duration | None = None,
     ) -> list[Delivery]:
         """Claim up to `limit` (at most 10,000) due deliveries, earliest due time first.
 
@@ -73,9 +75,17 @@ class DeliveryQueue(KeyedRepository[Message]):
         distributed database, it takes one statement for each receiver that has due deliveries. A claim never waits for
         a row lock: it skips the deliveries and ordering keys that other transactions have locked.
 
+        With `wait`, a direct call is a long poll. The call returns as soon as it has claimed a delivery, or returns an
+        empty list after `wait`. A waiting call holds no connection. A unit of work does not accept `wait`.
+
         Raises:
             InvalidInputError: An argument is invalid. The error names the argument.
         """
+        if wait is not None and check_wait(wait):
+            raise InvalidInputError(
+                "a unit of work would hold its connection for the whole wait; call storage.messages.claim() instead",
+                field="wait",
+            )
         claimed = self._claim_for(check_receivers("receiver", receiver), limit, lease, max_attempts, (1, 1))
         return [each.delivery for each in claimed]
 

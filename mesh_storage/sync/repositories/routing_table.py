@@ -6,12 +6,11 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 
+from mesh_storage.kv.sql import ROUTING_TABLE
 from mesh_storage.models import JSON, RoutingEntry
 from mesh_storage.postgres.statement import Statement
 from mesh_storage.sync.repositories.kv_base import EntryRepository
-from mesh_storage.tables.sql import KeyValueStatements, values_by_key
-
-_ROUTING_TABLE = KeyValueStatements(RoutingEntry)
+from mesh_storage.tables.sql import values_by_key
 
 # A single statement sees a consistent snapshot of the table.
 _ALL = Statement("SELECT destination, route FROM mesh_routing_table ORDER BY destination")
@@ -25,15 +24,15 @@ _DELETE_OTHERS = Statement(
     kept="text[]",
 )
 # Routes are compared as text, because 1 and 1.0 are equal in jsonb.
-_PUT_CHANGED = _ROUTING_TABLE.of_many(
-    f"{_ROUTING_TABLE.upsert_many} WHERE entry.route::text IS DISTINCT FROM excluded.route::text"
+_PUT_CHANGED = ROUTING_TABLE.of_many(
+    f"{ROUTING_TABLE.upsert_many} WHERE entry.route::text IS DISTINCT FROM excluded.route::text"
 )
 
 
 class RoutingTableRepository(EntryRepository[RoutingEntry]):
     """The repository of the routing table."""
 
-    _aggregate = _entries = _ROUTING_TABLE
+    _aggregate = _entries = ROUTING_TABLE
 
     def put(self, destination: str, route: JSON) -> RoutingEntry:
         """Store the route to a destination (1 to 255 characters), replacing any existing route."""

@@ -8,18 +8,16 @@ from collections.abc import Mapping
 from typing import Any
 
 from mesh_storage.errors import NotFoundError
-from mesh_storage.kv.sql import ExpiringEntries
+from mesh_storage.kv.sql import RUNTIME_CONFIG
 from mesh_storage.models import JSON, ConfigEntry
 from mesh_storage.sync.repositories.kv_expiring import ExpiringRepository
 from mesh_storage.util.durations import Duration
-
-_RUNTIME_CONFIG = ExpiringEntries(ConfigEntry)
 
 
 class RuntimeConfigRepository(ExpiringRepository[ConfigEntry]):
     """The repository of the runtime configuration."""
 
-    _aggregate = _entries = _expiring = _RUNTIME_CONFIG
+    _aggregate = _entries = _expiring = RUNTIME_CONFIG
 
     def put(self, key: str, value: JSON, *, if_version: int | None = None, ttl: Duration | None = None) -> ConfigEntry:
         """Store a JSON value under a key (1 to 255 characters), replacing any existing value.

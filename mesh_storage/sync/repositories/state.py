@@ -6,14 +6,13 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 
-from mesh_storage.kv.sql import ExpiringEntries
+from mesh_storage.kv.sql import STATE
 from mesh_storage.models import StateEntry
 from mesh_storage.postgres.statement import Statement
 from mesh_storage.sync.repositories.kv_expiring import ExpiringRepository
 from mesh_storage.tables import validation
 from mesh_storage.util.durations import Duration
 
-_STATE = ExpiringEntries(StateEntry)
 _IDLE = "idle_in_transaction_session_timeout"
 # This statement locks the lease's row, which stops other processes from taking over the lease. A stalled transaction
 # must not hold that lock indefinitely. The statement therefore limits the transaction's idle time to the lease's
@@ -36,7 +35,7 @@ _CHECK = Statement(
 class StateRepository(ExpiringRepository[StateEntry]):
     """The repository of the shared state."""
 
-    _aggregate = _entries = _expiring = _STATE
+    _aggregate = _entries = _expiring = STATE
 
     def put(self, key: str, value: bytes, *, if_version: int | None = None, ttl: Duration | None = None) -> StateEntry:
         """Store a value under a key, replacing any existing value.

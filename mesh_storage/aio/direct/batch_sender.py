@@ -1,0 +1,113 @@
+"""Send a batch, and isolate the calls that make it fail.
+
+If the server rejects a batch, each half is sent again. A single call that is still rejected runs separately, so that
+its caller gets the exact error, or waits for a row lock without delaying other callers.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from copy import copy
+
+from mesh_storage.aio.direct.call import AsyncCall, Outcome
+from mesh_storage.aio.postgres.pool import AsyncPool
+from mesh_storage.aio.postgres.transaction import AsyncTransaction
+from mesh_storage.aio.repositories.base import is_single_server
+from mesh_storage.batching.operation import Batch, Operation
+from mesh_storage.errors import LOCK_NOT_AVAILABLE, ClosedError, MeshStorageError, StorageTimeoutError, UnavailableError
+from mesh_storage.postgres.statement import Row
+from mesh_storage.postgres.transaction.error_mapping import with_outcome
+from mesh_storage.postgres.transaction.options import TransactionOptions
+
+_LOCK_TIMEOUT_MS = 100
+"""How long a batch waits for a lock. The limit is long enough for another process's batch to commit. The limit is also
+shorter than the server's default `deadlock_timeout`, so a batch gives way before a unit of work is aborted."""
+_REPEATED_LOCK_TIMEOUT_MS = 1
+"""How long the halves of a batch wait for a lock, after the whole batch has hit the lock timeout."""
+
+
+class AsyncBatchSender:
+    """Sends the batches of one operation, and reports the outcome of each call."""
+
+    def __init__(
+        self,
+        pool: AsyncPool,
+        operation: Operation,
+        options: TransactionOptions,
+        finish: Callable[[list[AsyncCall], Sequence[Outcome]], None],
+    ) -> None:
+        self._pool, self._operation, self._options, self._finish = pool, operation, options, finish
+
+    async def send(self, take: Callable[[], list[AsyncCall]], lock_timeout_ms: int = _LOCK_TIMEOUT_MS) -> None:
+        """Acquire a connection, and then send the calls that `take` returns. Calls may join the batch until then."""
+        try:
+            transaction = await self._pool.acquire(self._options)
+        except MeshStorageError as error:
+            self._fail(take(), error)
+            return
+        calls: list[AsyncCall] = []
+        try:
+            async with transaction:
+                calls = take()
+                outcomes = await self._execute(transaction, calls, lock_timeout_ms)
+        except Exception as error:  # noqa: BLE001 - reported to the callers
+            failure = error
+        else:
+            self._finish(calls, outcomes)
+            return
+        if transaction.autocommitted != "no":
+            self._fail(calls, with_outcome(failure, transaction.autocommitted))
+        elif isinstance(failure, MeshStorageError) and self._affects_all(failure):
+            self._fail(calls, failure)
+        elif isinstance(failure, MeshStorageError) and failure.sqlstate == LOCK_NOT_AVAILABLE:
+            await self._isolate(calls, "locked", _REPEATED_LOCK_TIMEOUT_MS)
+        else:
+            await self._isolate(calls, "separate", lock_timeout_ms)
+
+    async def _execute(self, transaction: AsyncTransaction, calls: list[AsyncCall], wait_ms: int) -> Sequence[Outcome]:
+        batch = self._operation.batch([call.item for call in calls]) if calls else None
+        if batch is None:
+            return ["separate" for _ in calls]
+        if calls[0].deadline is not None:  # Give up on an unresponsive server when the last caller does.
+            transaction.connection.deadline = max(call.deadline or 0.0 for call in calls)
+        rows = await self._fetch(transaction, batch, wait_ms)
+        outcomes: list[Outcome] = ["separate" if row is None else row for row in batch.split(rows)]
+        await transaction.commit()
+        if self._pool.observer is not None and (size := len(outcomes) - outcomes.count("separate")):
+            self._pool.observer.count_batch(self._operation.name, size)
+        return outcomes
+
+    async def _fetch(self, transaction: AsyncTransaction, batch: Batch, wait_ms: int) -> list[Row]:
+        if batch.needs_transaction:
+            transaction.require_transaction()
+        if self._operation.writes:
+            on_workers = self._operation.is_sharded and not await is_single_server(transaction)
+            transaction.limit_lock_waits(wait_ms, on_workers=on_workers)
+        return await transaction.fetch_all(batch.statement, batch.parameters)
+
+    def _affects_all(self, error: MeshStorageError) -> bool:
+        """Return whether sending fewer calls would be pointless, or would repeat a write that may have committed."""
+        if error.sqlstate == LOCK_NOT_AVAILABLE:
+            return not self._operation.writes  # A read waits only for a table lock.
+        return error.committed != "no" or isinstance(error, (ClosedError, StorageTimeoutError, UnavailableError))
+
+    async def _isolate(self, calls: list[AsyncCall], reason: Outcome, lock_timeout_ms: int) -> None:
+        abandoned = {call for call in calls if call.is_abandoned}
+        if len(calls) == 1 or len(abandoned) == len(calls):
+            self._finish(calls, [reason] * len(calls))
+            return
+        self._finish([*abandoned], [reason] * len(abandoned))
+        calls = [call for call in calls if call not in abandoned]
+        middle = len(calls) // 2
+        for half in filter(None, (calls[:middle], calls[middle:])):
+            await self.send(half.copy, lock_timeout_ms)
+
+    def _fail(self, calls: list[AsyncCall], error: MeshStorageError) -> None:
+        self._finish(calls, [copy_error(error) for _ in calls])
+
+
+def copy_error(error: MeshStorageError) -> MeshStorageError:
+    """Return a copy of an error for one caller, because raising an error changes its traceback."""
+    copied = copy(error)
+    copied.__cause__ = error.__cause__
+    return copied

@@ -1,0 +1,20 @@
+"""The state that a storage shares with its views."""
+
+from __future__ import annotations
+
+from mesh_storage.aio.direct.batcher import AsyncBatcher
+from mesh_storage.aio.direct.delivery_poller import AsyncDeliveryPoller
+from mesh_storage.aio.direct.in_flight import AsyncInFlight
+from mesh_storage.aio.postgres.pool import AsyncPool
+from mesh_storage.aio.postgres.replicas import AsyncReplicas
+from mesh_storage.settings import Settings
+
+
+class AsyncSharedState:
+    """The connections, batches and long polls of all direct calls on one storage."""
+
+    def __init__(self, pool: AsyncPool, replicas: AsyncReplicas, settings: Settings) -> None:
+        self.pool, self.replicas = pool, replicas
+        self.in_flight = AsyncInFlight()
+        self.batcher = AsyncBatcher(pool, self.in_flight, settings.lock_timeout) if settings.auto_batch else None
+        self.poller = AsyncDeliveryPoller(pool, self.in_flight)

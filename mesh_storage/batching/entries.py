@@ -1,0 +1,97 @@
+"""Batched writes of key-value entries: `node_states.put`, `node_states.merge` and `state.put`."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from datetime import timedelta
+from typing import Any
+
+from mesh_storage.batching.operation import (
+    MAX_VALUE_SIZE,
+    Batch,
+    Binding,
+    encode_valid,
+    sorted_columns,
+)
+from mesh_storage.kv.sql import STATE, check_ttl
+from mesh_storage.nodes.heartbeat_sql import MERGE_MANY, NODE_STATES
+from mesh_storage.postgres.statement import Row, Statement
+from mesh_storage.tables.sql import KeyValueStatements
+
+Item = tuple[str, Any, timedelta | None]
+"""The key, the value and the validated time to live."""
+
+
+class _Upsert:
+    """An upsert of many entries, whose statement returns the key followed by the database-generated columns."""
+
+    writes = True
+
+    def __init__(self, name: str, entries: KeyValueStatements[Any], statement: Statement) -> None:
+        self.name, self.is_sharded = name, entries is NODE_STATES
+        self._entries, self._statement = entries, statement
+
+    def batch(self, items: list[Item]) -> Batch | None:
+        encoded = [
+            each if each is not None and len(each[1]) <= MAX_VALUE_SIZE else None
+            for each in encode_valid(items, self._encode)
+        ]
+        valid = [each for each in encoded if each is not None]
+        if not valid:
+            return None
+
+        def split(rows: list[Row]) -> list[Row | None]:
+            by_key = {row[0]: row for row in rows}
+            return [
+                None if each is None or (row := by_key.get(each[0])) is None else self._row(each[3], row)
+                for each in encoded
+            ]
+
+        return Batch(self._statement, sorted_columns(("key", "value", "ttl"), valid), split)
+
+    def result(self, item: Item, row: Row) -> Any:
+        return self._entries.load.of_values((item[0], *row))
+
+    def _row(self, value: object, returned: Row) -> Row:
+        return (value, *returned[1:])
+
+    def _encode(self, items: list[Item]) -> list[Row]:
+        """Return the key, the parameter, the time to live and a copy of the value for each item."""
+        keys, values, ttls = zip(*items, strict=True)
+        checked = self._entries.check_key.column([*keys])
+        sent, stored = self._entries.check_values([*values], checked)
+        return [*zip(checked, sent, ttls, stored, strict=True)]
+
+
+class _Merge(_Upsert):
+    """An upsert whose statement returns whole rows, because the server computes the values."""
+
+    def result(self, item: Item, row: Row) -> Any:  # noqa: ARG002 - the signature of `Operation`
+        return self._entries.load.one(row)
+
+    def _row(self, value: object, returned: Row) -> Row:  # noqa: ARG002 - the signature of the base class
+        return returned
+
+
+_PUT_NODE_STATE = _Upsert("node_states.put", NODE_STATES, NODE_STATES.put_many)
+_MERGE_NODE_STATE = _Merge("node_states.merge", NODE_STATES, MERGE_MANY)
+_PUT_STATE = _Upsert("state.put", STATE, STATE.put_each_expiring)
+
+
+def bind_put_node_state(node_id: object, state: object) -> Binding:
+    """Bind a call of `node_states.put`."""
+    return (_PUT_NODE_STATE, ("node_states", node_id), (node_id, state, None)) if isinstance(node_id, str) else None
+
+
+def bind_merge_node_state(node_id: object, patch: Any) -> Binding:
+    """Bind a call of `node_states.merge`."""
+    if not isinstance(node_id, str) or not (type(patch) is dict or isinstance(patch, Mapping)):
+        return None
+    return _MERGE_NODE_STATE, ("node_states", node_id), (node_id, {**patch}, None)
+
+
+def bind_put_state(key: object, value: object, *, if_version: object = None, ttl: object = None) -> Binding:
+    """Bind a call of `state.put`. A conditional put keeps its order, but runs separately."""
+    if not isinstance(key, str):
+        return None
+    return _PUT_STATE, ("state", key), (key, value, check_ttl(ttl)) if if_version is None else None

@@ -1,0 +1,93 @@
+"""Batched writes of messages: `messages.store` and `messages.send`."""
+
+from __future__ import annotations
+
+from datetime import timedelta
+
+from mesh_storage.batching.operation import (
+    MAX_VALUE_SIZE,
+    Batch,
+    Binding,
+    encode_valid,
+    sorted_columns,
+)
+from mesh_storage.errors import ConflictError
+from mesh_storage.messaging.sql import store as store_sql
+from mesh_storage.messaging.sql.enqueue import KEY_LENGTH, SEND_EACH
+from mesh_storage.messaging.types import check_times
+from mesh_storage.models import Message
+from mesh_storage.models.undo_log import UndoLog, mark_written
+from mesh_storage.postgres.statement import Row, Statement
+from mesh_storage.tables import validation
+
+Item = tuple[Message, timedelta | None, timedelta | None, str | None]
+"""The message, and its validated delay, time until expiry and ordering key."""
+
+_PARAMETERS = (*store_sql.CHECKS, "delay", "expires", "key", "position")
+_CONTENT, _KEY = _PARAMETERS.index("content"), _PARAMETERS.index("key")
+
+
+class _Insert:
+    """An insert of many new messages. The statement skips an existing id, and that call then runs separately."""
+
+    writes = is_sharded = True
+
+    def __init__(self, name: str, statement: Statement, *, is_keyed: bool = False) -> None:
+        self.name, self._statement, self._is_keyed = name, statement, is_keyed
+
+    def batch(self, items: list[Item]) -> Batch | None:
+        by_id: dict[str, Row] = {}
+        ids: list[str | None] = []
+        for position, each in enumerate(encode_valid(items, _encode)):
+            # Sends with different ordering keys can have the same id.
+            if each is None or len(each[_CONTENT]) > MAX_VALUE_SIZE or each[0] in by_id:
+                ids.append(None)
+            else:
+                ids.append(each[0])
+                by_id[each[0]] = (*each, position)
+        if not by_id:
+            return None
+
+        def split(rows: list[Row]) -> list[Row | None]:
+            if self._is_keyed and any(row[3] != by_id[row[0]][_KEY] for row in rows):
+                raise ConflictError("a deleted message left a delivery with another key")
+            return [*map({row[0]: row for row in rows}.get, ids)]
+
+        return Batch(self._statement, sorted_columns(_PARAMETERS, [*by_id.values()]), split, self._is_keyed)
+
+    def result(self, item: Item, row: Row) -> Message:
+        message = item[0]
+        vars(message).update(timestamp=row[1], created_at=row[2], queued=self is not _STORE)
+        mark_written(message, UndoLog(), ())  # The write is committed, so the undo log is never used.
+        return message
+
+
+def _encode(items: list[Item]) -> list[Row]:
+    messages, *others = zip(*items, strict=True)
+    return [*zip(*store_sql.columns_of(messages).values(), *others, strict=True)]
+
+
+_STORE = _Insert("messages.store", store_sql.STORE_EACH)
+_SEND = _Insert("messages.send", SEND_EACH[False])
+_SEND_KEYED = _Insert("messages.send", SEND_EACH[True], is_keyed=True)
+
+
+def bind_store(message: object) -> Binding:
+    """Bind a call of `messages.store`."""
+    if not isinstance(message, Message) or not isinstance(message_id := vars(message).get("id"), str):
+        return None
+    return _STORE, ("messages", message_id), (message, None, None, None)
+
+
+def bind_send(
+    message: object, *, delay: object = None, key: object = None, receivers: object = None, expires: object = None
+) -> Binding:
+    """Bind a call of `messages.send`. A send to several receivers keeps its order, but runs separately."""
+    if not isinstance(message, Message) or not isinstance(message_id := vars(message).get("id"), str):
+        return None
+    times = {} if delay is None and expires is None else check_times(delay, expires)
+    checked = None if key is None else validation.text("key", key, KEY_LENGTH)
+    item = (message, times.get("delay"), times.get("expires"), checked) if receivers is None else None
+    if checked is None:
+        return _SEND, ("messages", message_id), item
+    return _SEND_KEYED, ("deliveries", store_sql.CHECKS["to_node"].one(vars(message).get("to_node")), checked), item

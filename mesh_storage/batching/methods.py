@@ -1,0 +1,45 @@
+"""The repository methods whose concurrent direct calls are batched."""
+
+from __future__ import annotations
+
+from typing import Any
+
+from mesh_storage.batching.entries import bind_merge_node_state, bind_put_node_state, bind_put_state
+from mesh_storage.batching.messages import bind_send, bind_store
+from mesh_storage.batching.operation import Bind
+from mesh_storage.batching.reads import entry_reads, model_reads
+from mesh_storage.kv.sql import ROUTING_TABLE, RUNTIME_CONFIG, STATE
+from mesh_storage.messaging.sql.claim import MESSAGES
+from mesh_storage.models import Mesh, Node, Route
+from mesh_storage.nodes.heartbeat_sql import NODE_STATES
+from mesh_storage.orm.model_info import Model, model_of
+from mesh_storage.orm.session_class import SessionFactory
+
+_OF_RUNTIME_TABLES: dict[str, dict[str, Bind]] = {
+    "messages": {"store": bind_store, "send": bind_send, **entry_reads("messages", MESSAGES)},
+    "node_states": {
+        "put": bind_put_node_state,
+        "merge": bind_merge_node_state,
+        **entry_reads("node_states", NODE_STATES),
+    },
+    "state": {"put": bind_put_state, **entry_reads("state", STATE)},
+    "routing_table": entry_reads("routing_table", ROUTING_TABLE),
+    "runtime_config": entry_reads("runtime_config", RUNTIME_CONFIG),
+}
+_MODELS: dict[str, Any] = {"meshes": Mesh, "nodes": Node, "routes": Route}
+
+
+class BatchedMethods(dict[str | Model[Any], dict[str, Bind]]):
+    """Maps a repository's name, or the `Model` of a mapped class, to the repository's batched methods by name."""
+
+    def __init__(self, sessions: SessionFactory) -> None:
+        super().__init__(_OF_RUNTIME_TABLES.items())
+        self._sessions = sessions
+
+    def __missing__(self, repository: str | Model[Any]) -> dict[str, Bind]:
+        methods: dict[str, Bind] = {}
+        if not isinstance(repository, str):
+            methods = model_reads(repository.table.name, repository, self._sessions)
+        elif repository in _MODELS:
+            methods = model_reads(repository, model_of(_MODELS[repository]), self._sessions)
+        return self.setdefault(repository, methods)

@@ -1,0 +1,77 @@
+"""The interface between a batchable repository method and the batching mechanism.
+
+A batch handles only the common case. Any call that a batch cannot complete runs separately, through the repository
+method itself. Errors and rare cases therefore have only one implementation.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Hashable, Sequence
+from typing import Any, NamedTuple, Protocol
+
+from mesh_storage.errors import InvalidInputError
+from mesh_storage.postgres.statement import Parameters, Row, Statement
+
+MAX_VALUE_SIZE = 2**16
+"""The size of the largest value that is written in a batch, in bytes or, for JSON, in characters."""
+
+
+class Batch(NamedTuple):
+    """One statement for several calls."""
+
+    statement: Statement
+    parameters: Parameters
+    split: Callable[[list[Row]], Sequence[Row | None]]
+    """Returns one row per call, given the statement's rows. None means that the call must run separately."""
+    needs_transaction: bool = False
+    """Whether `split` may raise an error that must roll back the statement."""
+
+
+class Operation(Protocol):
+    """A statement that can execute several calls. Each call is described by an *item*, which holds its arguments."""
+
+    name: str
+    """The name for telemetry, such as `state.put`."""
+    writes: bool
+    """Whether the operation writes. The items of a write batch have distinct ordering keys."""
+    is_sharded: bool
+    """Whether the operation writes on the workers of a distributed database."""
+
+    def batch(self, items: list[Any]) -> Batch | None:
+        """Return the statement for the items, or None if every call must run separately."""
+        ...
+
+    def result(self, item: Any, row: Row) -> Any:
+        """Return the result of one call. This method runs in the caller's thread or task."""
+        ...
+
+
+Binding = tuple[Operation, Hashable, Any] | None
+"""The operation, the ordering key and the item of a call, or None if the call bypasses the batching mechanism.
+
+Calls with equal ordering keys run one at a time. The ordering key is None for a read. The item is None if the call must
+keep its order but cannot be batched.
+"""
+Bind = Callable[..., Binding]
+"""A function that takes the arguments of a repository method. If the function raises an error, the call runs
+separately, so that the repository method can reject the arguments."""
+
+
+def encode_valid(items: list[Any], encode: Callable[[list[Any]], list[Row]]) -> list[Row | None]:
+    """Return the encoded form of each item, or None for an invalid item. Valid items are encoded in bulk."""
+    try:
+        return [*encode(items)]
+    except InvalidInputError:
+        return [None] if len(items) == 1 else [encode_valid([item], encode)[0] for item in items]
+
+
+def sorted_columns(names: Sequence[str], rows: list[Row]) -> dict[str, list[Any]]:
+    """Return rows as array parameters, sorted by their first value, so that concurrent batches cannot deadlock.
+
+    A column that contains only None becomes an empty array, which `unnest` pads with NULLs.
+    """
+    columns = zip(*sorted(rows), strict=True)  # The first values are distinct, so no other values are compared.
+    return {
+        name: [] if column[0] is None and column.count(None) == len(column) else [*column]
+        for name, column in zip(names, columns, strict=False)
+    }
