@@ -3,9 +3,8 @@
 from __future__ import annotations
 
 import inspect
-from collections.abc import Generator
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import contextmanager, suppress
+from contextlib import suppress
 
 import psycopg
 import pytest
@@ -25,6 +24,7 @@ from mesh_storage import (
 )
 from tests.support import both_apis, reusable_database
 from tests.support.both_apis import unwrapped, without_pooler
+from tests.support.helpers import trigger
 from tests.support.processes import eventually
 from tests.support.repository_calls import METHODS, REPOSITORIES, fill, message, node
 
@@ -221,20 +221,6 @@ def test_direct_with_state_continues_after_the_caller_changes_a_node(storage: Me
         names.append(each.name)
         each.id = None
     assert names == ["node-1", "node-2", "node-3"]
-
-
-@contextmanager
-def trigger(raw, body: str, definition: str) -> Generator[None]:
-    """Create a trigger for a block. The function can count its calls with the sequence `calls`."""
-    raw.execute(f"""
-        CREATE SEQUENCE calls;
-        CREATE FUNCTION injected() RETURNS trigger LANGUAGE plpgsql SECURITY DEFINER AS $$ BEGIN {body} END $$;
-        CREATE {definition} EXECUTE FUNCTION injected();
-    """)
-    try:
-        yield
-    finally:
-        raw.execute("DROP FUNCTION injected CASCADE; DROP SEQUENCE calls")
 
 
 @pytest.mark.one_server

@@ -106,6 +106,20 @@ def at_commit(raw: Raw, table: str, statement: str) -> None:
     )
 
 
+@contextmanager
+def trigger(raw: Raw, body: str, definition: str) -> Generator[None]:
+    """Create a trigger for a block. The function can count its calls with the sequence `calls`."""
+    raw.execute(f"""
+        CREATE SEQUENCE calls;
+        CREATE FUNCTION injected() RETURNS trigger LANGUAGE plpgsql SECURITY DEFINER AS $$ BEGIN {body} END $$;
+        CREATE {definition} EXECUTE FUNCTION injected();
+    """)
+    try:
+        yield
+    finally:
+        raw.execute("DROP FUNCTION injected CASCADE; DROP SEQUENCE calls")
+
+
 def backend(uow: UnitOfWork) -> int:
     """Return the backend PID of a unit of work."""
     return int(uow.session.execute(text("SELECT pg_backend_pid()")).scalar_one())
