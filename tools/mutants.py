@@ -61,7 +61,18 @@ COPIED_TOO = ("pyproject.toml", "README.md", "CHANGELOG.md", "LICENSE", "Makefil
 # These tests are slow, and they cover tooling and documentation rather than the package's behavior.
 NOT_RUN = ("tests/benchmarks", "tests/docs", "tests/packaging", "tests/tools", "tests/typing")
 # The directories that test the public API of the repositories and of units of work.
-FEATURES = ("repositories", "transactions", "errors", "nodes", "kv", "messaging", "changefeed", "leases", "raft")
+FEATURES = (
+    "repositories",
+    "transactions",
+    "errors",
+    "nodes",
+    "kv",
+    "messaging",
+    "direct",
+    "changefeed",
+    "leases",
+    "raft",
+)
 PYTEST = (sys.executable, "-m", "pytest", "-q", "-p", "no:cacheprovider")
 
 

@@ -35,7 +35,7 @@ class Operation(Protocol):
     writes: bool
     """Whether the operation writes. The items of a write batch have distinct ordering keys."""
     is_sharded: bool
-    """Whether the operation writes on the workers of a distributed database."""
+    """Whether a distributed database executes a single call on one shard."""
 
     def batch(self, items: list[Any]) -> Batch | None:
         """Return the statement for the items, or None if every call must run separately."""

@@ -21,9 +21,10 @@ from mesh_storage.tables.sql import TableStatements
 class _EntryRead:
     """A read from a runtime table. An item is the key, the validated key, and whether the entry must exist."""
 
-    writes = is_sharded = False
+    writes = False
 
     def __init__(self, repository: str, table: TableStatements[Any]) -> None:
+        self.is_sharded = repository == "node_states"  # Even a single read of a message queries every shard.
         self.name, self._table = f"{repository}.get", table
 
     def bind(self, is_required: bool, /, key: object) -> Binding:  # noqa: FBT001 - set by `partial`

@@ -6,8 +6,8 @@ import base64
 import itertools
 import json
 import re
-from collections.abc import Callable, Iterator, Sequence
-from contextlib import suppress
+from collections.abc import Callable, Generator, Iterator, Sequence
+from contextlib import contextmanager, suppress
 from functools import partial
 from typing import Any, TypeAlias, get_args
 
@@ -21,12 +21,14 @@ from mesh_storage.messaging.types import State
 from mesh_storage.postgres.prepared import Prepared
 from mesh_storage.testing import Databases
 from mesh_storage.util import clock
-from tests.support import reusable_database
+from tests.support import batches, reusable_database
+from tests.support.helpers import opened
 from tests.support.processes import eventually
 from tests.support.repository_calls import DAY, METHODS, Work, compact, fill, id_of, message, version
 
 # Shared fixtures
 mesh_storage_url = reusable_database.mesh_storage_url
+always_batched = batches.always_batched
 
 pytestmark = pytest.mark.one_server  # In a distributed database, the relevant query plans are on the shards.
 
@@ -73,14 +75,27 @@ FILL = (
 )
 
 
-@pytest.fixture(scope="module")
-def url(mesh_storage_databases: Databases) -> Iterator[str]:
+@contextmanager
+def filled(databases: Databases) -> Generator[str]:
     """Yield the URL of a database whose tables have about 20,000 rows each."""
-    with mesh_storage_databases.fresh() as made:
+    with databases.fresh() as made:
         with MeshStorage.open(made) as storage, storage.begin() as uow:
             fill(uow)
             for statement in FILL:
                 uow.session.execute(text(statement))
+        yield made
+
+
+@pytest.fixture(scope="module")
+def url(mesh_storage_databases: Databases) -> Iterator[str]:
+    with filled(mesh_storage_databases) as made:
+        yield made
+
+
+@pytest.fixture
+def written_url(mesh_storage_databases: Databases) -> Iterator[str]:
+    """Yield a separate database like `url`, for a test that commits."""
+    with filled(mesh_storage_databases) as made:
         yield made
 
 
@@ -334,6 +349,39 @@ def test_repository_query_uses_index_and_avoids_large_sorts(url: str, executed: 
             if "Sort" in step["Node Type"] and step.get("Presorted Key", [""])[-1].split(".")[-1] != "node_name":
                 # PostgreSQL 15 overestimates a self-joined batch by a factor of five.
                 assert max(inner["Plan Rows"] for inner in step["Plans"]) < ROWS / 2, described
+
+
+NUMBERS = range(17_000, 17_020)
+BATCHED: dict[str, Callable[[MeshStorage, int], object]] = {
+    "state.put": lambda storage, n: storage.state.put(f"key-{n}", b""),
+    "state.find": lambda storage, n: storage.state.find(f"key-{n}"),
+    "node_states.merge": lambda storage, n: storage.node_states.merge(f"new-{n}", {}),
+    "node_states.find": lambda storage, n: storage.node_states.find(id_of("node", n)),
+    "routing_table.find": lambda storage, n: storage.routing_table.find(f"to-{n}"),
+    "nodes.find": lambda storage, n: storage.nodes.find(id_of("node", n)),
+    "messages.find": lambda storage, n: storage.messages.find(f"msg-{n}"),
+    "messages.store": lambda storage, n: storage.messages.store(message(n + 100_000)),
+    "messages.send": lambda storage, n: storage.messages.send(message(n + 200_000)),
+    "messages.send of a key": lambda storage, n: storage.messages.send(message(n + 300_000), key=f"k{n}"),
+}
+
+
+@pytest.mark.usefixtures("always_batched")
+def test_batches_and_long_polls_scan_no_table(written_url: str, executed: Executed) -> None:
+    with opened(written_url, pool_size=1) as storage:
+        for call in BATCHED.values():
+            results = batches.outcomes(storage, [partial(call, storage, n) for n in NUMBERS])
+            assert not any(isinstance(each, Exception) for each in results)
+        assert storage.messages.claim("idle", wait=0.01) == []
+        with batches.started(storage, [partial(storage.messages.claim, "idle", wait=60)]):
+            assert eventually(lambda: any(b"GROUP BY receiver ORDER BY" in sql for sql, _ in executed))
+            storage.run(lambda uow: uow.messages.send(message(1_000_000, "idle")))
+    statements = {sql: values for sql, values in executed if re.search(rb"unnest|ANY|GROUP BY", sql)}
+    assert len(statements) >= len(BATCHED) + 2
+    for (sql, parameters), mode in itertools.product(statements.items(), ("custom", "generic")):
+        with psycopg.connect(written_url) as connection:
+            plan = plan_of(connection, mode, sql, parameters)
+        assert "Seq Scan" not in {step["Node Type"] for step in steps(plan)}, f"{sql}\n{json.dumps(plan, indent=1)}"
 
 
 UNDELIVERABLE = {

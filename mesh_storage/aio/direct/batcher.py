@@ -60,7 +60,7 @@ class AsyncBatcher:
             call, options
         )
         try:
-            if not queue.submit(call):
+            if queue.is_bypassed or not queue.submit(call):
                 return await separately()
             if not await call.turn.wait(None if call.deadline is None else max(0.0, call.deadline - now())):
                 _raise_unless_finished(call, is_withdrawn=queue.withdraw(call))
@@ -72,6 +72,7 @@ class AsyncBatcher:
             return _result(call, outcome)
         if isinstance(outcome, MeshStorageError):
             raise outcome
+        queue.is_bypassed |= outcome == "sharded"
         return await (self._wait_for_row(call, separately) if outcome == "locked" else separately())
 
     def leave(self, call: AsyncCall, *, has_failed: bool) -> None:

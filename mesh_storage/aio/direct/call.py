@@ -10,7 +10,7 @@ from mesh_storage.batching.operation import Operation
 from mesh_storage.errors import MeshStorageError
 from mesh_storage.postgres.statement import Row
 
-Outcome = Row | MeshStorageError | Literal["separate", "locked"]
+Outcome = Row | MeshStorageError | Literal["separate", "locked", "sharded"]
 """What a batch did with a call: the call's row, its error, or the reason why the caller must run the call itself."""
 
 

@@ -85,5 +85,3 @@ The statement is sent before the COMMIT if a session may have changed `client_mi
 """
 RELAX_ONE = b"SELECT set_config('synchronous_commit', 'off', true)"
 """Disables synchronous commit for one autocommit statement. SET LOCAL would emit a warning outside a BEGIN block."""
-PROPAGATE_SETTINGS = b"SET LOCAL citus.propagate_set_commands = 'local'"
-"""Makes Citus repeat the transaction's later SET LOCAL statements on the workers."""

@@ -34,6 +34,9 @@ is faster than a batch of one."""
 class BatchQueue:
     """The waiting calls of one operation with one set of transaction options."""
 
+    is_bypassed = False
+    """Whether all calls run separately, because the operation's table has turned out to be distributed."""
+
     def __init__(  # noqa: PLR0917
         self,
         pool: Pool,

@@ -67,11 +67,16 @@ class BatchSender:
             self._isolate(calls, "separate", lock_timeout_ms)
 
     def _execute(self, transaction: Transaction, calls: list[Call], wait_ms: int) -> Sequence[Outcome]:
-        batch = self._operation.batch([call.item for call in calls]) if calls else None
-        if batch is None:
-            return ["separate" for _ in calls]
+        if not calls:
+            return []
         if calls[0].deadline is not None:  # Give up on an unresponsive server when the last caller does.
             transaction.connection.deadline = max(call.deadline or 0.0 for call in calls)
+        # Citus routes a single-row statement to one shard, but a batch to many shards, which is several times slower.
+        if self._operation.is_sharded and not is_single_server(transaction):
+            return ["sharded" for _ in calls]
+        batch = self._operation.batch([call.item for call in calls])
+        if batch is None:
+            return ["separate" for _ in calls]
         rows = self._fetch(transaction, batch, wait_ms)
         outcomes: list[Outcome] = ["separate" if row is None else row for row in batch.split(rows)]
         transaction.commit()
@@ -83,8 +88,7 @@ class BatchSender:
         if batch.needs_transaction:
             transaction.require_transaction()
         if self._operation.writes:
-            on_workers = self._operation.is_sharded and not is_single_server(transaction)
-            transaction.limit_lock_waits(wait_ms, on_workers=on_workers)
+            transaction.limit_lock_waits(wait_ms)
         return transaction.fetch_all(batch.statement, batch.parameters)
 
     def _affects_all(self, error: MeshStorageError) -> bool:

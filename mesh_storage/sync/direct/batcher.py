@@ -60,7 +60,7 @@ class Batcher:
             call, options
         )
         try:
-            if not queue.submit(call):
+            if queue.is_bypassed or not queue.submit(call):
                 return separately()
             if not call.turn.wait(None if call.deadline is None else max(0.0, call.deadline - now())):
                 _raise_unless_finished(call, is_withdrawn=queue.withdraw(call))
@@ -72,6 +72,7 @@ class Batcher:
             return _result(call, outcome)
         if isinstance(outcome, MeshStorageError):
             raise outcome
+        queue.is_bypassed |= outcome == "sharded"
         return self._wait_for_row(call, separately) if outcome == "locked" else separately()
 
     def leave(self, call: Call, *, has_failed: bool) -> None:

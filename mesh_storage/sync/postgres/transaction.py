@@ -42,7 +42,6 @@ from mesh_storage.postgres.transaction.options import (
     BEGIN,
     COMMIT,
     NOTICES,
-    PROPAGATE_SETTINGS,
     RELAX_ONE,
     TransactionOptions,
 )
@@ -335,12 +334,12 @@ class Transaction:
         """Run all further statements in one transaction, even if the unit of work is in autocommit mode."""
         self.needs_begin = True
 
-    def limit_lock_waits(self, milliseconds: int, *, on_workers: bool) -> None:
-        """Set the lock timeout of the next statement. If `on_workers` is true, set it on Citus workers as well."""
+    def limit_lock_waits(self, milliseconds: int) -> None:
+        """Set the lock timeout of the next statement."""
         # In autocommit mode, a local setting applies only to a statement in the same pipeline.
-        if self.needs_begin or on_workers or not self.connection.can_pipeline:
+        if self.needs_begin or not self.connection.can_pipeline:
             self.needs_begin = True
-            self._lock_limit = (PROPAGATE_SETTINGS,) * on_workers + (b"SET LOCAL lock_timeout = %d" % milliseconds,)
+            self._lock_limit = (b"SET LOCAL lock_timeout = %d" % milliseconds,)
         else:
             self._autocommit_prefix += (b"SELECT set_config('lock_timeout', '%d', true)" % milliseconds,)
 
