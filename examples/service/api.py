@@ -1,19 +1,19 @@
-"""The HTTP API for joining nodes, reporting their state, configuring links and settings, and sending messages."""
+"""The HTTP API for joining nodes, reporting their state, configuring links and settings, and exchanging messages."""
 
 from __future__ import annotations
 
 from decimal import Decimal
 from typing import Annotated, Any
 
-from fastapi import APIRouter, Body, Depends, HTTPException, Request, Response, status
+from fastapi import APIRouter, Body, Depends, HTTPException, Query, Request, Response, status
 from pydantic import BaseModel, Field
 
-from mesh_storage import JSON, AlreadyExistsError, Mesh, Message, Node, Route
+from mesh_storage import JSON, Mesh, Message, Node, Route
 from mesh_storage.aio import AsyncMeshStorage, AsyncMirror
 from service import arrivals
 from service.background import PREFIX
 from service.overview import overview
-from service.routing import DOWN, LONGEST_LATENCY_MS, UP, follow
+from service.routing import DOWN, LONGEST_LATENCY_MS, UP, follow, table_key
 
 router = APIRouter()
 
@@ -35,6 +35,14 @@ def the_routing_table(request: Request) -> AsyncMirror:
 
 Storage = Annotated[AsyncMeshStorage, Depends(the_storage)]
 RoutingTable = Annotated[AsyncMirror, Depends(the_routing_table)]
+
+
+async def known_node_id(node_id: str, storage: Storage) -> str:
+    """Return the node id from the request's path. An unknown id gives a 404 response."""
+    return (await storage.nodes.get(node_id)).id
+
+
+NodeId = Annotated[str, Depends(known_node_id)]
 
 
 class NewMesh(BaseModel):
@@ -75,34 +83,43 @@ async def create_mesh(new: NewMesh, storage: Storage) -> str:
 @router.post("/nodes", status_code=status.HTTP_201_CREATED)
 async def join(joining: Joining, storage: Storage) -> str:
     """Add a node to a mesh and return its id. A node that rejoins under the same name keeps its id."""
-    async with storage.begin() as uow:
-        mesh = await uow.meshes.get_by_name(joining.mesh)
-        if not await uow.meshes.admits(mesh.id, joining.join_key):
-            raise HTTPException(status.HTTP_403_FORBIDDEN, "the mesh does not admit this node")
-        try:
-            async with uow.savepoint():
-                node = await uow.nodes.add(Node(name=joining.name, ip_address=joining.ip_address))
-        except AlreadyExistsError:
-            node = await uow.nodes.get_by_name(joining.name)
-            node.ip_address = joining.ip_address
-            await uow.nodes.update(node)
-        return node.id
+    mesh = await storage.meshes.get_by_name(joining.mesh)
+    if not await storage.meshes.admits(mesh.id, joining.join_key):
+        raise HTTPException(status.HTTP_403_FORBIDDEN, "the mesh does not admit this node")
+    return (await storage.nodes.put(Node(name=joining.name, ip_address=joining.ip_address))).id
 
 
 @router.get("/nodes")
 async def find_nodes(storage: Storage, name: str = "", after: str | None = None) -> dict[str, Any]:
     """Return one page of the nodes whose name contains `name`, and the cursor for the next page."""
-    async with storage.begin(read_only=True) as uow:
-        page = await uow.nodes.page(name_contains=name or None, order_by="name", after=after, limit=_PAGE_SIZE)
+    page = await storage.nodes.page(name_contains=name or None, order_by="name", after=after, limit=_PAGE_SIZE)
     found = [{"id": node.id, "name": node.name, "ip_address": node.ip_address} for node in page.items]
     return {"nodes": found, "next": page.next}
 
 
 @router.put("/nodes/{node_id}/state", status_code=status.HTTP_204_NO_CONTENT)
-async def report_state(node_id: str, state: dict[str, Any], storage: Storage) -> None:
+async def report_state(node_id: NodeId, state: dict[str, Any], storage: Storage) -> None:
     """Store a node's heartbeat. Durability is relaxed, because the next heartbeat replaces one lost in a crash."""
-    async with storage.begin(durability="relaxed") as uow:
-        await uow.node_states.put(node_id, state)
+    await storage.with_options(durability="relaxed").node_states.put(node_id, state)
+
+
+@router.put("/nodes/{node_id}/commands/{command_id}", status_code=status.HTTP_202_ACCEPTED)
+async def send_command(node_id: NodeId, command_id: str, text: Annotated[str, Body()], storage: Storage) -> None:
+    """Queue a command, which the node fetches by long polling."""
+    await storage.messages.send(Message(id=command_id, from_node="service", to_node=node_id, content=text.encode()))
+
+
+@router.post("/nodes/{node_id}/commands/claim")
+async def claim_commands(node_id: NodeId, storage: Storage, wait: Annotated[int, Query(le=30)] = 30) -> dict[str, str]:
+    """Wait up to `wait` seconds for a command, and return it by receipt. It is delivered again unless acknowledged."""
+    deliveries = await storage.messages.claim(node_id, wait=wait)
+    return {delivery.receipt: delivery.message.content.decode(errors="replace") for delivery in deliveries}
+
+
+@router.delete("/nodes/{node_id}/receipts/{receipt}", status_code=status.HTTP_204_NO_CONTENT)
+async def acknowledge_command(node_id: NodeId, receipt: str, storage: Storage) -> None:
+    """Acknowledge a command. The empty result makes it safe to repeat the request."""
+    await storage.messages.ack(receipt, receiver=node_id, result=b"")
 
 
 @router.put("/links", status_code=status.HTTP_204_NO_CONTENT)
@@ -139,15 +156,14 @@ async def path(source: str, target: str, table: RoutingTable) -> list[str]:
 async def send(new: NewMessage, storage: Storage) -> None:
     """Queue a message for its receiver. The message arrives once, even if the client sends it repeatedly."""
     message = Message(id=new.id, from_node=new.from_node, to_node=new.to_node, content=new.text.encode())
-    async with storage.begin() as uow:
-        await arrivals.send(uow, message)
+    # Messages with the same key arrive in the order they were sent.
+    await storage.messages.send(message, key=table_key(new.from_node, new.to_node), receivers=[arrivals.QUEUE])
 
 
 @router.get("/messages")
 async def history(storage: Storage, after: str | None = None) -> dict[str, Any]:
     """Return one page of messages, newest first, and the cursor for the next page."""
-    async with storage.begin(read_only=True) as uow:
-        page = await uow.messages.page(newest_first=True, after=after, limit=_PAGE_SIZE)
+    page = await storage.messages.page(newest_first=True, after=after, limit=_PAGE_SIZE)
     sent = [
         {
             "id": message.id,
@@ -164,23 +180,20 @@ async def history(storage: Storage, after: str | None = None) -> dict[str, Any]:
 @router.get("/messages/dead")
 async def dead(storage: Storage, after: str | None = None) -> dict[str, Any]:
     """Return up to 100 dead-lettered messages, and the cursor for the next page."""
-    async with storage.begin(read_only=True) as uow:
-        page = await uow.messages.dead(arrivals.QUEUE, after=after)
+    page = await storage.messages.dead(arrivals.QUEUE, after=after)
     return {"dead": [arrivals.dead_as_json(delivery) for delivery in page.items], "next": page.next}
 
 
 @router.post("/messages/redrive")
 async def redrive(storage: Storage, ids: Annotated[list[str] | None, Body()] = None) -> int:
     """Redrive the given dead-lettered messages, or all of them, and return the number redriven."""
-    async with storage.begin() as uow:
-        return await uow.messages.redrive(arrivals.QUEUE, ids)
+    return await storage.messages.redrive(arrivals.QUEUE, ids)
 
 
 @router.put("/config/{name}", status_code=status.HTTP_204_NO_CONTENT)
 async def set_config(name: str, value: Annotated[JSON, Body()], storage: Storage) -> None:
     """Change a setting in all running processes."""
-    async with storage.begin() as uow:
-        await uow.runtime_config.put(f"{PREFIX}{name}", value)
+    await storage.runtime_config.put(f"{PREFIX}{name}", value)
 
 
 @router.get("/overview")

@@ -35,12 +35,6 @@ class NoRouteError(Exception):
     """There is currently no route from a message's sender to its receiver."""
 
 
-async def send(uow: AsyncUnitOfWork, message: Message) -> None:
-    """Queue a message. Messages from one node to another arrive in the order they were sent."""
-    key = table_key(message.from_node, message.to_node)
-    await uow.messages.send(message, key=key, receivers=[QUEUE])
-
-
 async def carry(uow: AsyncUnitOfWork, delivery: Delivery) -> None:
     """Record a message's arrival in the same unit of work that acknowledges its delivery."""
     message = delivery.message

@@ -90,9 +90,8 @@ async def compute_routes(storage: AsyncMeshStorage, lease: AsyncLease) -> None:
         while True:
             # Compute in a thread so that the event loop can keep renewing the lease.
             table = await asyncio.to_thread(best_routes, routes.values())
-            # The unit of work fails if another process has become the leader.
-            async with storage.begin(lease=lease) as uow:
-                await uow.routing_table.replace_all(table)
+            # The write fails if another process has become the leader.
+            await storage.with_options(lease=lease).routing_table.replace_all(table)
             await routes.wait()
 
 

@@ -2,10 +2,9 @@
 
 from __future__ import annotations
 
-from contextlib import aclosing
 from typing import Any
 
-from mesh_storage import Node, NodeState
+from mesh_storage import Node
 from mesh_storage.aio import AsyncMeshStorage, AsyncMirror, AsyncUnitOfWork
 from service import arrivals
 from service.alerts import alerts
@@ -21,17 +20,17 @@ _LAST_MESSAGES = 5
 async def overview(storage: AsyncMeshStorage, table: AsyncMirror) -> dict[str, Any]:
     """Return the nodes with their state, the links, the best routes, the leader, the alerts and the messages."""
     async with storage.begin(read_only=True, isolation="repeatable read") as uow:
-        nodes = await _first_nodes(uow)
+        nodes = await uow.nodes.page(load=[Node.state], limit=_MAX_NODES)
         leader = await uow.state.find(LEASE)
         return {
             "nodes": [
                 {
                     "id": node.id,
                     "name": node.name,
-                    "status": "new" if state is None else "silent" if state.lost_at else "up",
-                    "state": state and state.state,
+                    "status": "new" if node.state is None else "silent" if node.state.lost_at else "up",
+                    "state": node.state and node.state.state,
                 }
-                for node, state in nodes
+                for node in nodes.items
             ],
             "links": [
                 {
@@ -77,13 +76,3 @@ async def _delivery(uow: AsyncUnitOfWork) -> dict[str, Any]:
             for arrival in last.items
         ],
     }
-
-
-async def _first_nodes(uow: AsyncUnitOfWork) -> list[tuple[Node, NodeState | None]]:
-    found: list[tuple[Node, NodeState | None]] = []
-    async with aclosing(uow.nodes.with_state(batch_size=_MAX_NODES)) as nodes:
-        async for node in nodes:
-            found.append(node)
-            if len(found) == _MAX_NODES:
-                break
-    return found

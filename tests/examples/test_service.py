@@ -9,8 +9,10 @@ import signal
 import socket
 import subprocess
 import sys
+import threading
 import time
 from collections.abc import Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, contextmanager
 from decimal import Decimal
 from pathlib import Path
@@ -169,6 +171,56 @@ def test_example_service_rejects_invalid_requests_with_correct_http_status(servi
     service.send("POST", "/messages", {"id": "m1", "from_node": a, "to_node": b, "text": "something else"}, 409)
     service.send("PUT", f"/nodes/{a}/state", "no object", 422)
     service.send("PUT", "/links", {"source": a, "target": b, "latency_ms": "1e400"}, 422)
+
+
+def test_example_service_fails_only_the_malformed_heartbeat_among_concurrent_requests(service: Service) -> None:
+    nodes = service.join("north", *(f"n{number}" for number in range(12)))
+    heartbeats: list[tuple[str, dict[str, Any]]] = [(node, {"from": node}) for node in nodes[1:]]
+    # FastAPI accepts the NUL character, but PostgreSQL cannot store it.
+    heartbeats[5:5] = [(nodes[0], {"from": "\0"}), ("unknown", {})]
+    barrier = threading.Barrier(len(heartbeats), timeout=20)
+
+    def report(heartbeat: tuple[str, dict[str, Any]]) -> int:
+        barrier.wait()
+        return service.http.put(f"/nodes/{heartbeat[0]}/state", json=heartbeat[1]).status_code
+
+    with ThreadPoolExecutor(len(heartbeats)) as threads:
+        assert list(threads.map(report, heartbeats)) == [204] * 5 + [422, 404] + [204] * 6
+    stored = {seen["id"]: seen["state"] for seen in service.overview()["nodes"]}
+    assert stored == {nodes[0]: None} | {node: {"from": node} for node in nodes[1:]}
+    # A state without a node would violate the foreign key of its alert, and roll back the alerts of the other nodes.
+    service.send("PUT", "/config/silent_after_s", 0.2)
+    assert service.sees(lambda mesh: {alert["node"] for alert in mesh["alerts"]} == set(nodes[1:]))
+
+
+def test_example_service_delivers_command_to_long_poll_in_another_process(service: Service, start: Start) -> None:
+    other = start(database=service.database)
+    a, b = service.join("north", "a", "b")
+    with ThreadPoolExecutor(1) as threads:
+        poll = threads.submit(other.send, "POST", f"/nodes/{a}/commands/claim", None, 200)
+        assert other.send("POST", f"/nodes/{b}/commands/claim?wait=1", None, 200) == {}
+        assert not poll.done()
+        service.send("PUT", f"/nodes/{a}/commands/c1", "reboot", 202)
+        ((receipt, command),) = poll.result().items()
+    assert command == "reboot"
+    service.send("DELETE", f"/nodes/{b}/receipts/{receipt}", None, 409)
+    for _ in range(2):
+        service.send("DELETE", f"/nodes/{a}/receipts/{receipt}", None)
+    assert rows(service.database, "SELECT FROM mesh_deliveries") == []
+    for wait in (-1, 31):
+        service.send("POST", f"/nodes/{a}/commands/claim?wait={wait}", None, 422)
+    service.send("POST", "/nodes/service.messages/commands/claim", None, 404)  # The workers' queue is not a node.
+
+
+def test_example_service_shuts_down_without_waiting_for_long_poll(start: Start) -> None:
+    service = start()
+    (node,) = service.join("north", "a")
+    with ThreadPoolExecutor(1) as threads:
+        poll = threads.submit(httpx.post, f"{service.url}/nodes/{node}/commands/claim", timeout=40)
+        assert service.send("POST", f"/nodes/{node}/commands/claim?wait=1", None, 200) == {}
+        assert not poll.done()
+        service.process.terminate()
+        assert service.process.wait(15) == -signal.SIGTERM
 
 
 def test_example_service_delivers_messages_once_in_order_across_processes(service: Service, start: Start) -> None:
