@@ -23,6 +23,17 @@ _FOUND = """
     UNION ALL SELECT node_name, 1, ip_address = '10.0.0.1' FROM nodes
     UNION ALL SELECT token, 1, true
     FROM mesh_state, unnest(string_to_array(trim(convert_from(value, 'UTF8')), ' ')) AS token
+    WHERE key NOT LIKE 'overwritten/%'
+    UNION ALL SELECT token, 1, true FROM mesh_node_state, jsonb_object_keys(state) AS token
+"""
+_EFFECTS = "SELECT split_part(key, '/', 2) FROM mesh_state WHERE key LIKE 'effect/%'"
+# Rows with the same xmin were written by one transaction. A direct call writes one such row, so the rows are a batch.
+_TRANSACTIONS = """
+    SELECT array_agg(id) FROM (
+        SELECT xmin::text, id::text FROM mesh_messages
+        UNION ALL SELECT xmin::text, node_id FROM mesh_node_state
+        UNION ALL SELECT xmin::text, key FROM mesh_state
+    ) AS written (transaction, id) GROUP BY transaction HAVING count(*) > 1
 """
 
 
@@ -72,6 +83,17 @@ class Record:
         """The transactions whose stored rows contradict the reported outcome."""
         self.slowest = dict[str, float]()
         """For each kind of call, the most seconds by which a call exceeded its timeout."""
+        self.direct = dict[str, tuple[str, str]]()
+        """The side (thread or task) and the kind of each direct write, by token."""
+        self.succeeded = Counter[tuple[str, str, bool]]()
+        """The number of successful direct calls by side, by kind, and by whether the call had a timeout."""
+        self.batched = Counter[tuple[str, str]]()
+        """The number of direct writes that shared a transaction with another direct write, by side and kind."""
+        self.versions = dict[str, int]()
+        """The version that each direct `state.put` returned. A repeated write would change the stored version."""
+        self.claims: list[tuple[str, int]] = []
+        """The message id and the lease token of each delivery that a long poll returned."""
+        self.started = time.monotonic()
         self.calls = 0
         self.starvation = {"thread": Starvation(), "task": Starvation()}
 
@@ -121,14 +143,36 @@ class Record:
                 wrong["lost"].append(token)
             elif outcome == "no" and found[token]:
                 wrong["refused, but there"].append(token)
+        self._judge_direct_calls(connection, found)
+
+    def _judge_direct_calls(self, connection: psycopg.Connection[Any], found: Counter[str]) -> None:
+        """Check that each direct write and each delivery took effect once, and count the batched writes."""
+        versions = dict(connection.execute("SELECT key, version FROM mesh_state").fetchall())
+        effects = Counter(token for (token,) in connection.execute(_EFFECTS))
+        queued = Counter(token for (token,) in connection.execute("SELECT message_id FROM mesh_deliveries"))
+        sent = [token for token, (_, kind) in self.direct.items() if kind == "send"]
+        self.wrong |= {
+            "rewritten": [token for token, version in self.versions.items() if versions.get(token, version) != version],
+            "claimed twice": [token for (token, _), count in Counter(self.claims).items() if count > 1],
+            "undelivered": [token for token in sent if self.told[token][0] == "acknowledged" and not effects[token]],
+            "delivered twice": [token for token, count in effects.items() if count + queued[token] > 1],
+            "partly sent": [token for token in sent if bool(found[token]) != bool(effects[token] + queued[token])],
+        }
+        for (tokens,) in connection.execute(_TRANSACTIONS):
+            self.batched.update(self.direct[token] for token in tokens if token in self.direct)
 
     def figures(self, seconds: float) -> str:
         outcomes = Counter(outcome for outcome, _ in self.told.values())
         found = {kind: len(tokens) for kind, tokens in self.wrong.items()}
+        succeeded = Counter[str]()
+        for (side, kind, _), count in self.succeeded.items():
+            succeeded[f"{side} {kind}"] += count
         lines = {
             "seconds": f"{seconds:.0f}",
             "calls measured": f"{self.calls}",
             "transactions": _listed(outcomes),
+            "successful direct calls": _listed(succeeded),
+            "batched writes": _listed({" ".join(name): count for name, count in self.batched.items()}),
             "errors": _listed(self.errors),
             "disturbances": _listed(self.disturbances),
             "found": _listed(found),

@@ -10,6 +10,7 @@ import os
 import threading
 import time
 from collections.abc import Awaitable, Callable
+from itertools import product
 from typing import Any
 
 import pytest
@@ -18,6 +19,7 @@ from pydantic import SecretStr
 from mesh_storage import MeshStorage, Settings
 from mesh_storage.aio import AsyncMeshStorage
 from tests.chaos import failures
+from tests.chaos.direct_worker import KINDS, WRITES, DirectWorker, Poller
 from tests.chaos.disturber import APPLICATION, Disturber
 from tests.chaos.failures import SEED
 from tests.chaos.history import TOLERANCE_S, Record, Starvation
@@ -29,8 +31,11 @@ from tests.support.processes import eventually, sockets
 pytestmark = pytest.mark.slow
 
 SECONDS = float(os.environ.get("CHAOS_SECONDS") or 60)
-THREADS, THREADS_POOL = 6, 4
-TASKS, TASKS_POOL = 15, 6
+WORKERS = {
+    "thread": [Worker] * 6 + [DirectWorker] * 12 + [Poller] * 4,
+    "task": [Worker] * 15 + [DirectWorker] * 24 + [Poller] * 8,
+}
+THREADS_POOL, TASKS_POOL = 4, 6
 SESSIONS = THREADS_POOL + TASKS_POOL
 
 _OURS = f"FROM pg_stat_activity WHERE application_name = '{APPLICATION}'"
@@ -56,6 +61,8 @@ class Load:
         self._cluster = cluster
         self._record = record
         self._stopped = threading.Event()
+        self._threads_ended = threading.Event()
+        self._tasks_ended = threading.Event()
         self._checked = threading.Event()
         self.complaints: list[str] = []
         """Unexpected errors reported by an event loop or a thread."""
@@ -66,7 +73,7 @@ class Load:
         """Run the workers while faults are injected, then call `check` before their storages are closed."""
         tasks = threading.Thread(target=self._guarded, args=[lambda: asyncio.run(self._tasks())])
         with MeshStorage.open(settings=settings(self._cluster, THREADS_POOL)) as storage:
-            workers = [self._worker(InThread(storage), "thread", number, sleep_in_thread) for number in range(THREADS)]
+            workers = self._workers(InThread(storage), "thread", sleep_in_thread)
             threads = [threading.Thread(target=self._guarded, args=[self._thread, each]) for each in workers]
             watching = threading.Thread(target=self._guarded, args=[self._watch_threads])
             for thread in (watching, tasks, *threads):
@@ -79,15 +86,22 @@ class Load:
                     with failures.logged("final check"):
                         for thread in threads:
                             thread.join()
+                        self._threads_ended.set()
+                        while tasks.is_alive() and not self._tasks_ended.wait(1):
+                            pass
                         check()
                 finally:
                     self.in_use["threads"] = storage.health().pool_in_use
+                    self._threads_ended.set()
                     self._checked.set()
                     tasks.join()
                     watching.join()
 
-    def _worker(self, storage: Any, side: str, number: int, sleep: Callable[[float], Awaitable[None]]) -> Worker:
-        return Worker(storage, self._record, side, number, seed=SEED, sleep=sleep)
+    def _workers(self, storage: Any, side: str, sleep: Callable[[float], Awaitable[None]]) -> list[Worker]:
+        return [
+            kind(storage, self._record, side, number, seed=SEED, sleep=sleep)
+            for number, kind in enumerate(WORKERS[side])
+        ]
 
     def _guarded(self, work: Callable[..., None], *args: Any) -> None:
         try:
@@ -126,12 +140,22 @@ class Load:
     async def _tasks(self) -> None:
         asyncio.get_running_loop().set_exception_handler(self._on_loop_error)
         async with AsyncMeshStorage.open(settings=settings(self._cluster, TASKS_POOL)) as storage:
-            workers = [self._worker(storage, "task", number, asyncio.sleep) for number in range(TASKS)]
+            workers = self._workers(storage, "task", asyncio.sleep)
             watching = asyncio.create_task(self._watch_loop())
             await asyncio.gather(*map(self._task, workers))
+            await asyncio.to_thread(self._threads_ended.wait)
+            await self._finish_deliveries(storage, [worker for worker in workers if isinstance(worker, Poller)])
             watching.cancel()
+            self._tasks_ended.set()
             await asyncio.to_thread(self._checked.wait)
             self.in_use["tasks"] = (await storage.health()).pool_in_use
+
+    async def _finish_deliveries(self, storage: AsyncMeshStorage, pollers: list[Poller]) -> None:
+        """Empty the queues, and then check the cancellation of long polls without faults."""
+        await storage.run(lambda uow: uow.state.put("recovered", b""), within=60, timeout=2)
+        await pollers[0].drain()
+        for _ in range(10):
+            await asyncio.gather(*(poller.cancel_during_delivery() for poller in pollers))
 
     async def _task(self, worker: Worker) -> None:
         while not self._stopped.is_set():
@@ -182,3 +206,7 @@ def test_acknowledged_commits_survive_server_crashes_and_failovers(cluster: Clus
     assert {"acknowledged", "no"} <= outcomes, figures
     assert (load.complaints, load.in_use, record.faults) == ([], {"threads": 0, "tasks": 0}, []), figures
     assert not any(record.wrong.values()), record.wrong
+    assert [call for call in product(WORKERS, KINDS, (False, True)) if not record.succeeded[call]] == [], figures
+    assert [call for call in product(WORKERS, WRITES) if not record.batched[call]] == [], figures
+    assert record.disturbances["long poll cancelled"], figures
+    assert record.disturbances["long poll cancelled during delivery"], figures

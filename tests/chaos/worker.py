@@ -47,7 +47,7 @@ class Worker:
         self._storage = storage
         self._sleep = sleep
         self._record = record
-        self._name = name
+        self._side, self._name = side, name
         self._limit = partial(record.limit, side)
         self._random = random.Random(f"{seed} {name}")
         self._number = 0
@@ -63,9 +63,12 @@ class Worker:
         """Run one randomly chosen operation."""
         self._number += 1
         token = f"{self._name}-{self._number}"
-        kind = self._random.choice(self._kinds)
+        kind = self._choose()
         self.doing = kind.__name__.strip("_").replace("_", " ")
         await kind(token)
+
+    def _choose(self) -> Callable[[str], Coroutine[Any, Any, None]]:
+        return self._random.choice(self._kinds)
 
     def pause(self) -> float:
         """Return the seconds until the next step."""
