@@ -216,7 +216,7 @@ class Poller(Caller):
         poll = asyncio.create_task(messages.claim(token, lease=600, wait=30))
         async with self._told(token, 1):
             await messages.send(_message(token, token))
-        await asyncio.wait([poll], timeout=self._random.expovariate(20.0))
+        await asyncio.wait([poll], timeout=self._random.uniform(0.0, self._random.choice([0.005, 0.1])))
         poll.cancel()
         await asyncio.wait([poll])
         deliveries = await messages.claim(token, wait=10) if poll.cancelled() else poll.result()
