@@ -177,7 +177,7 @@ def test_example_service_fails_only_the_malformed_heartbeat_among_concurrent_req
     nodes = service.join("north", *(f"n{number}" for number in range(12)))
     heartbeats: list[tuple[str, dict[str, Any]]] = [(node, {"from": node}) for node in nodes[1:]]
     # FastAPI accepts the NUL character, but PostgreSQL cannot store it.
-    heartbeats[5:5] = [(nodes[0], {"from": "\0"}), ("unknown", {})]
+    heartbeats[5:5] = [(nodes[0], {"from": "\0"}), ("n0", {})]
     barrier = threading.Barrier(len(heartbeats), timeout=20)
 
     def report(heartbeat: tuple[str, dict[str, Any]]) -> int:
@@ -188,7 +188,7 @@ def test_example_service_fails_only_the_malformed_heartbeat_among_concurrent_req
         assert list(threads.map(report, heartbeats)) == [204] * 5 + [422, 404] + [204] * 6
     stored = {seen["id"]: seen["state"] for seen in service.overview()["nodes"]}
     assert stored == {nodes[0]: None} | {node: {"from": node} for node in nodes[1:]}
-    # A state without a node would violate the foreign key of its alert, and roll back the alerts of the other nodes.
+    # A state stored under the name "n0" would violate the foreign key of its alert, and roll back all other alerts.
     service.send("PUT", "/config/silent_after_s", 0.2)
     assert service.sees(lambda mesh: {alert["node"] for alert in mesh["alerts"]} == set(nodes[1:]))
 
