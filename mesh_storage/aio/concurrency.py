@@ -24,6 +24,8 @@ T = TypeVar("T")
 Ts = TypeVarTuple("Ts")
 
 running_loop = asyncio.get_running_loop
+current_caller: Callable[[], object] = object
+"""Returns a new identity for each call, because nothing can make a second call in the middle of a task's call."""
 
 
 async def call_sqlalchemy(function: Callable[[*Ts], T], *args: *Ts) -> T:

@@ -19,6 +19,8 @@ S = TypeVar("S")
 T = TypeVar("T")
 Ts = TypeVarTuple("Ts")
 
+current_caller: Callable[[], object] = threading.get_ident
+
 
 def running_loop() -> object:
     """Return None, because a sync storage is not bound to an event loop."""

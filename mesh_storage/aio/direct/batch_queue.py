@@ -114,8 +114,9 @@ class AsyncBatchQueue:
             self._finish(calls, outcomes)
 
         unfinished: set[AsyncCall] = set()
+        caller = self._in_flight.new_caller()
         try:
-            self._in_flight.add(sender)
+            self._in_flight.add(caller)
             while self._continues(sender):
                 await self._make_sender(finish).send(take)
                 await asyncio.sleep(0)  # Let the callers of this batch make their next calls.
@@ -128,7 +129,7 @@ class AsyncBatchQueue:
             self._retire(sender)
             raise
         finally:
-            self._in_flight.remove(sender)
+            self._in_flight.remove(caller)
 
     def _continues(self, sender: object) -> bool:
         """Make a sender the collector and return True, or remove the sender if it is not needed."""

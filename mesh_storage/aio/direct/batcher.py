@@ -23,6 +23,8 @@ from mesh_storage.util.clock import now
 from mesh_storage.util.durations import YEAR_S
 from mesh_storage.util.fork_safety import renew_after_fork
 
+Separately = Callable[[AsyncCall], Awaitable[Any]]
+
 
 class AsyncBatcher:
     """Combines the concurrent direct calls of one storage and of its views."""
@@ -40,9 +42,7 @@ class AsyncBatcher:
         self._lock_waiters = AsyncFairSemaphore(max(1, self._pool.size // 2))
         """Limits the calls that wait for locked rows, so that connections remain available for batches."""
 
-    async def attempt(
-        self, call: AsyncCall, options: TransactionOptions, separately: Callable[[], Awaitable[Any]]
-    ) -> Any:
+    async def attempt(self, call: AsyncCall, options: TransactionOptions, separately: Separately) -> Any:
         """Make one attempt at a call, and return its result. The caller must call `leave` after the last attempt.
 
         `separately` runs the repository method itself.
@@ -55,13 +55,13 @@ class AsyncBatcher:
             if not has_key:
                 await self._wait_for_key(call)
         if call.item is None:
-            return await separately()
+            return await separately(call)
         queue = self._queues.get((call.operation, options.durability, call.deadline is None)) or self._new_queue(
             call, options
         )
         try:
             if queue.is_bypassed or not queue.submit(call):
-                return await separately()
+                return await separately(call)
             if not await call.turn.wait(None if call.deadline is None else max(0.0, call.deadline - now())):
                 _raise_unless_finished(call, is_withdrawn=queue.withdraw(call))
         finally:
@@ -73,7 +73,7 @@ class AsyncBatcher:
         if isinstance(outcome, MeshStorageError):
             raise outcome
         queue.is_bypassed |= outcome == "sharded"
-        return await (self._wait_for_row(call, separately) if outcome == "locked" else separately())
+        return await (self._wait_for_row(call, separately) if outcome == "locked" else separately(call))
 
     def leave(self, call: AsyncCall, *, has_failed: bool) -> None:
         """Let the next call for the same key start. If the call was abandoned in a batch, the batch does that."""
@@ -91,12 +91,12 @@ class AsyncBatcher:
         if call.follows_failure and now() - started >= self._lock_timeout:
             raise self._timed_out("earlier calls for the same key")
 
-    async def _wait_for_row(self, call: AsyncCall, separately: Callable[[], Awaitable[Any]]) -> Any:
+    async def _wait_for_row(self, call: AsyncCall, separately: Separately) -> Any:
         waiters, limit = self._lock_waiters, min(self._lock_timeout, (call.deadline or math.inf) - now())
         if not waiters.try_acquire() and not await waiters.acquire(max(0.0, limit)):
             raise self._timed_out("a locked row")
         try:
-            return await separately()
+            return await separately(call)
         finally:
             waiters.release()
 

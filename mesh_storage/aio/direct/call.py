@@ -2,36 +2,77 @@
 
 from __future__ import annotations
 
-from collections.abc import Hashable
-from typing import Any, Literal
+from collections.abc import Callable, Hashable
+from typing import Any, Literal, NamedTuple
 
 from mesh_storage.aio.concurrency import AsyncTurn
+from mesh_storage.aio.unit_of_work import AsyncUnitOfWork
 from mesh_storage.batching.operation import Operation
 from mesh_storage.errors import MeshStorageError
+from mesh_storage.orm.model_info import Model
 from mesh_storage.postgres.statement import Row
+from mesh_storage.tables.call_modes import CallMode, call_mode
 
 Outcome = Row | MeshStorageError | Literal["separate", "locked", "sharded"]
 """What a batch did with a call: the call's row, its error, or the reason why the caller must run the call itself."""
 
 
+class Target(NamedTuple):
+    """A repository that direct calls can use."""
+
+    name: str
+    """The name in telemetry, which is an attribute name such as `state`, or the table of a model."""
+    model: Model[Any] | None
+    """The model, if the repository comes from `repository(Model)`."""
+    select: Callable[[AsyncUnitOfWork], Any]
+    """Returns the repository of a unit of work."""
+
+    def mode(self, method: str, args: tuple[Any, ...], kwargs: dict[str, Any]) -> CallMode:
+        """Return the kind of transaction that a call of one of the repository's methods needs."""
+        return call_mode(self.name if self.model is None else "model", method, args, kwargs)
+
+
 class AsyncCall:
-    """One call of a batchable method. The batcher's lock protects `is_sent` and `is_abandoned`."""
+    """One call of a batchable method. The batcher's lock protects the attributes that describe the call's progress.
+
+    The class is flat and has slots, because each object of a waiting call adds to the garbage collector's work.
+    """
+
+    __slots__ = (
+        "args", "deadline", "follows_failure", "has_key", "is_abandoned", "is_sent", "item", "key", "kwargs", "method",
+        "operation", "outcome", "repository", "turn",
+    )  # fmt: skip
 
     turn: AsyncTurn
     """The signal that the caller is waiting for."""
-    outcome: Outcome | None = None
-    deadline: float | None = None
-    """The time at which the current attempt times out, from `clock.now()`."""
-    is_sent = False
-    """Whether the call is part of a batch that has left the queue and has not finished."""
-    is_abandoned = False
-    """Whether the caller stopped waiting while `is_sent` was true."""
-    has_key = False
-    """Whether all earlier calls with the same ordering key have finished."""
-    follows_failure = False
-    """Whether the previous call with the same ordering key failed with a timeout or an outage."""
 
-    def __init__(self, method: tuple[str, str], operation: Operation, key: Hashable, item: Any) -> None:
-        self.method = method
-        """The names of the repository and of the method, for telemetry."""
-        self.operation, self.key, self.item = operation, key, item
+    def __init__(
+        self,
+        repository: Target,
+        method: str,
+        args: tuple[Any, ...],
+        kwargs: dict[str, Any],
+        binding: tuple[Operation, Hashable, Any],
+    ) -> None:
+        self.repository, self.method, self.args, self.kwargs = repository, method, args, kwargs
+        self.operation, self.key, self.item = binding
+        self.outcome: Outcome | None = None
+        self.deadline: float | None = None
+        """The time at which the current attempt times out, from `clock.now()`."""
+        self.is_sent = False
+        """Whether the call is part of a batch that has left the queue and has not finished."""
+        self.is_abandoned = False
+        """Whether the caller stopped waiting while `is_sent` was true."""
+        self.has_key = False
+        """Whether all earlier calls with the same ordering key have finished."""
+        self.follows_failure = False
+        """Whether the previous call with the same ordering key failed with a timeout or an outage."""
+
+    @property
+    def mode(self) -> CallMode:
+        """The kind of transaction that the call needs if it runs separately."""
+        return self.repository.mode(self.method, self.args, self.kwargs)
+
+    def __call__(self, uow: AsyncUnitOfWork) -> Any:
+        """Call the repository method in a unit of work."""
+        return getattr(self.repository.select(uow), self.method)(*self.args, **self.kwargs)

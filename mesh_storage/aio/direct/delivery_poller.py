@@ -122,8 +122,9 @@ class AsyncDeliveryPoller:
             del self._idle_since[oldest]
 
     async def _poll_while_needed(self, task: object) -> None:
+        caller = self._in_flight.new_caller()
         try:
-            self._in_flight.add(task)
+            self._in_flight.add(caller)
             while True:
                 await asyncio.sleep(_BACKLOG_INTERVAL_S if clock.now() < self._has_backlog_until else _INTERVAL_S)
                 with self._lock:
@@ -142,7 +143,7 @@ class AsyncDeliveryPoller:
                 self._wake(due)
         finally:
             self._end(task)
-            self._in_flight.remove(task)
+            self._in_flight.remove(caller)
 
     async def _due(self) -> list[Row]:
         """Return receivers that have due deliveries, each with the number of those deliveries."""

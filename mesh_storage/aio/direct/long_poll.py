@@ -38,10 +38,11 @@ class AsyncLongPoll:
         """Return the first deliveries that can be claimed within `seconds`, or an empty list."""
         executor, poller, until = self._executor, self._executor.shared.poller, clock.now() + seconds
         await executor.unconnected().messages.claim([], **self._options)  # This call only validates the options.
-        in_flight, token = executor.shared.in_flight, object()
+        in_flight = executor.shared.in_flight
+        caller = in_flight.new_caller()
         try:
-            if not in_flight.add(token):
-                check_open(closed=in_flight.is_closing)
+            in_flight.add(caller)
+            check_open(closed=in_flight.is_closing)
             # Clients usually poll again as soon as a wait ends. Such a call only continues to wait, because one claim
             # per idle client would cost the server more than the shared poll does.
             may_be_due = seconds < _SHORT_WAIT_S or executor.options.replica or not poller.was_idle(self._receivers)
@@ -52,7 +53,7 @@ class AsyncLongPoll:
                 if not may_be_due:
                     return []
         finally:
-            in_flight.remove(token)
+            in_flight.remove(caller)
 
     async def _claim(self) -> list[Delivery]:
         """Claim in the background, because the outcome of an interrupted statement would be unknown."""
@@ -72,9 +73,10 @@ class AsyncLongPoll:
 
     async def _release(self, claiming: Any) -> None:
         """Requeue the deliveries that `claiming` returns, and restore their attempt counts."""
-        shared, token = self._executor.shared, object()
+        shared = self._executor.shared
+        caller = shared.in_flight.new_caller()
         try:
-            shared.in_flight.add(token)
+            shared.in_flight.add(caller)
             if deliveries := await shielded_result(claiming):
                 async with await shared.pool.acquire(_RELEASE) as transaction:
                     await AsyncConsumerQueue(transaction).release_unstarted(deliveries)
@@ -82,4 +84,4 @@ class AsyncLongPoll:
         except MeshStorageError as error:  # Any leases expire in the normal way.
             logger.debug("could not release the deliveries of a cancelled claim", exc_info=error)
         finally:
-            shared.in_flight.remove(token)
+            shared.in_flight.remove(caller)

@@ -9,19 +9,18 @@ from __future__ import annotations
 import inspect
 from collections.abc import AsyncGenerator, Callable, Iterator
 from contextlib import aclosing
-from functools import cache, wraps
+from functools import cache, partial, wraps
 from typing import Any
 
-from mesh_storage.aio.direct.call import AsyncCall
+from mesh_storage.aio.direct.call import AsyncCall, Target
 from mesh_storage.aio.direct.executor import AsyncCallExecutor
 from mesh_storage.aio.direct.long_poll import AsyncLongPoll
 from mesh_storage.aio.unit_of_work import AsyncUnitOfWork
 from mesh_storage.errors import InvalidInputError
 from mesh_storage.messaging.types import check_wait
 from mesh_storage.models import Node
-from mesh_storage.orm.model_info import Model
 from mesh_storage.tables import validation
-from mesh_storage.tables.call_modes import CallMode, call_mode
+from mesh_storage.tables.call_modes import CallMode
 from mesh_storage.util.durations import Duration
 
 _DEFAULT_BATCH_SIZE = 1000
@@ -30,35 +29,28 @@ _DEFAULT_BATCH_SIZE = 1000
 class AsyncRepositoryProxy:
     """The base class of all proxies."""
 
-    __slots__ = ("_executor", "_name", "_select", "_storage")
+    __slots__ = ("_executor", "_storage", "_target")
 
-    def __init__(
-        self,
-        storage: object,
-        executor: AsyncCallExecutor,
-        name: str | Model[Any],
-        select: Callable[[AsyncUnitOfWork], Any],
-    ) -> None:
-        """Create a proxy for the repository that `select` returns from a unit of work.
+    def __init__(self, storage: object, executor: AsyncCallExecutor, target: Target) -> None:
+        self._storage, self._executor, self._target = storage, executor, target
 
-        `name` is the repository's attribute name, or the model for `repository(Model)`.
-        """
-        self._storage, self._executor, self._name, self._select = storage, executor, name, select
-
-    async def _call(self, method: str, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
-        executor, name, select, call = self._executor, self._name, self._select, None
-        if executor.batcher is not None and (bind := executor.batcher.methods[name].get(method)) is not None:
+    def _call(self, method: str, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
+        """Start a call. In the async API, the caller awaits the result."""
+        executor, target = self._executor, self._target
+        batcher = executor.batcher
+        if batcher is not None and (bind := batcher.methods[target.model or target.name].get(method)) is not None:
             try:
                 binding = bind(*args, **kwargs)
             except (TypeError, InvalidInputError):  # The repository method accepts more arguments, or rejects these.
                 binding = None
             if binding is not None:
-                call = AsyncCall((name if isinstance(name, str) else name.table.name, method), *binding)
-        if call is None or call.item is None:  # A retry must see the same items as the first attempt.
-            args = tuple(map(_repeatable, args))
-            kwargs = {key: _repeatable(value) for key, value in kwargs.items()}
-        mode = call_mode(name if isinstance(name, str) else "model", method, args, kwargs)
-        return await executor.run(self._storage, mode, lambda uow: getattr(select(uow), method)(*args, **kwargs), call)
+                call = AsyncCall(target, method, args, kwargs, binding)
+                if call.item is None:
+                    call.kwargs = _repeatable_values(kwargs)
+                return executor.run(self._storage, None, call)
+        args, kwargs = tuple(map(_repeatable, args)), _repeatable_values(kwargs)
+        work = partial(_call_method, target, method, args, kwargs)
+        return executor.run(self._storage, target.mode(method, args, kwargs), work)
 
     async def _claim(self, receiver: Any, wait: Duration | None, options: dict[str, Any]) -> Any:
         if seconds := check_wait(wait):
@@ -81,7 +73,7 @@ class AsyncRepositoryProxy:
 
         async def read_batch(uow: AsyncUnitOfWork) -> list[Any]:
             batch: list[Any] = []
-            async with aclosing(self._select(uow).with_state(*args, *after, **kwargs, batch_size=size)) as items:
+            async with aclosing(self._target.select(uow).with_state(*args, *after, **kwargs, batch_size=size)) as items:
                 async for item in items:
                     batch.append(item)
                     if len(batch) == size:
@@ -97,12 +89,14 @@ class AsyncRepositoryProxy:
                 return
 
     def _group(self, name: str) -> AsyncRepositoryProxy:
-        select = self._select
+        select = self._target.select
         select(self._executor.unconnected()).group(name)  # This call validates the name.
-        return type(self)(self._storage, self._executor, self._name, lambda uow: select(uow).group(name))
+        return type(self)(
+            self._storage, self._executor, self._target._replace(select=lambda uow: select(uow).group(name))
+        )
 
     def _attribute(self, name: str) -> Any:
-        return getattr(self._select(self._executor.unconnected()), name)
+        return getattr(self._target.select(self._executor.unconnected()), name)
 
 
 @cache
@@ -122,7 +116,7 @@ def _forward(name: str, member: Any) -> Any:
         return await proxy._call(name, args, kwargs)  # noqa: SLF001 - a proxy's method
 
     def iterate(proxy: Any, /, *args: Any, batch_size: int = _DEFAULT_BATCH_SIZE, **kwargs: Any) -> Any:
-        kwargs = {key: _repeatable(value) for key, value in kwargs.items()}
+        kwargs = _repeatable_values(kwargs)
         # The repository's method validates its arguments immediately. Its generator is never started.
         proxy._attribute(name)(*args, **kwargs, batch_size=batch_size)  # noqa: SLF001 - a proxy's method
         return getattr(proxy, f"_{name}")(args, kwargs, batch_size)
@@ -137,7 +131,15 @@ def _forward(name: str, member: Any) -> Any:
     return wraps(member)(special.get(name, call))
 
 
+def _call_method(target: Target, method: str, args: tuple[Any, ...], kwargs: dict[str, Any], uow: Any) -> Any:
+    return getattr(target.select(uow), method)(*args, **kwargs)
+
+
+def _repeatable_values(kwargs: dict[str, Any]) -> dict[str, Any]:
+    return {name: _repeatable(value) for name, value in kwargs.items()}
+
+
 def _repeatable(value: Any) -> Any:
-    """Return a list in place of an iterator, and any other value unchanged."""
+    """Return a list in place of an iterator, so that a retry sees the same items. Other values stay unchanged."""
     is_iterator = issubclass(value.__class__, Iterator)
     return validation.many("an argument", value) if is_iterator else value

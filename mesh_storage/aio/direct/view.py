@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
 from operator import attrgetter
 from typing import Any, Generic, TypeVar, overload
 
+from mesh_storage.aio.direct.call import Target
 from mesh_storage.aio.direct.executor import AsyncCallExecutor
 from mesh_storage.aio.direct.proxy import proxy_class
 from mesh_storage.aio.lease import AsyncLease
@@ -22,10 +22,10 @@ from mesh_storage.aio.repositories import (
     AsyncRuntimeConfigRepository,
     AsyncStateRepository,
 )
-from mesh_storage.aio.unit_of_work import AsyncUnitOfWork, repository_class
+from mesh_storage.aio.unit_of_work import repository_class
 from mesh_storage.models import Mesh, Node, Route
 from mesh_storage.models.type_variables import MeshT, NodeT, RouteT
-from mesh_storage.orm.model_info import M, Model, model_of
+from mesh_storage.orm.model_info import M, model_of
 from mesh_storage.postgres.transaction.options import Durability
 from mesh_storage.util.durations import Duration
 
@@ -41,15 +41,15 @@ class _Repository(Generic[T]):
     """
 
     def __init__(self, repository: type[T]) -> None:
-        self._repository = repository
+        self._proxy_class = proxy_class(repository)
 
     def __set_name__(self, owner: type, name: str) -> None:
-        self._name, self._select = name, attrgetter(name)
+        self._target = Target(name, None, attrgetter(name))
 
     def __get__(self, view: Any, owner: type) -> T:
         if view is None:
             return self  # type: ignore[return-value]
-        proxy: Any = view._proxy(self._repository, self._name, self._select)  # noqa: SLF001 - part of the view
+        proxy: Any = self._proxy_class(view._storage or view, view._executor, self._target)  # noqa: SLF001 - part of the view
         return proxy  # type: ignore[no-any-return]
 
 
@@ -100,7 +100,8 @@ class AsyncStorageView:
             InvalidInputError: `model` is not a mapped class.
         """
         known = model_of(model)
-        proxy: Any = self._proxy(repository_class(known), known, lambda uow: uow.repository(model))
+        target = Target(known.table.name, known, lambda uow: uow.repository(model))
+        proxy: Any = proxy_class(repository_class(known))(self._storage or self, self._executor, target)
         return proxy  # type: ignore[no-any-return]
 
     def with_options(
@@ -133,6 +134,3 @@ class AsyncStorageView:
         current = self._executor
         options = current.options._replace(**{name: value for name, value in given.items() if value is not _UNCHANGED})
         return AsyncStorageView(AsyncCallExecutor(current.shared, options), self._storage or self)
-
-    def _proxy(self, repository: type, name: str | Model[Any], select: Callable[[AsyncUnitOfWork], Any]) -> object:
-        return proxy_class(repository)(self._storage or self, self._executor, name, select)

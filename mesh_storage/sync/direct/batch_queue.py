@@ -115,8 +115,9 @@ class BatchQueue:
             self._finish(calls, outcomes)
 
         unfinished: set[Call] = set()
+        caller = self._in_flight.new_caller()
         try:
-            self._in_flight.add(sender)
+            self._in_flight.add(caller)
             while self._continues(sender):
                 self._make_sender(finish).send(take)
         except (
@@ -128,7 +129,7 @@ class BatchQueue:
             self._retire(sender)
             raise
         finally:
-            self._in_flight.remove(sender)
+            self._in_flight.remove(caller)
 
     def _continues(self, sender: object) -> bool:
         """Make a sender the collector and return True, or remove the sender if it is not needed."""

@@ -25,6 +25,8 @@ from mesh_storage.util.clock import now
 from mesh_storage.util.durations import YEAR_S
 from mesh_storage.util.fork_safety import renew_after_fork
 
+Separately = Callable[[Call], Any]
+
 
 class Batcher:
     """Combines the concurrent direct calls of one storage and of its views."""
@@ -42,7 +44,7 @@ class Batcher:
         self._lock_waiters = FairSemaphore(max(1, self._pool.size // 2))
         """Limits the calls that wait for locked rows, so that connections remain available for batches."""
 
-    def attempt(self, call: Call, options: TransactionOptions, separately: Callable[[], Any]) -> Any:
+    def attempt(self, call: Call, options: TransactionOptions, separately: Separately) -> Any:
         """Make one attempt at a call, and return its result. The caller must call `leave` after the last attempt.
 
         `separately` runs the repository method itself.
@@ -55,13 +57,13 @@ class Batcher:
             if not has_key:
                 self._wait_for_key(call)
         if call.item is None:
-            return separately()
+            return separately(call)
         queue = self._queues.get((call.operation, options.durability, call.deadline is None)) or self._new_queue(
             call, options
         )
         try:
             if queue.is_bypassed or not queue.submit(call):
-                return separately()
+                return separately(call)
             if not call.turn.wait(None if call.deadline is None else max(0.0, call.deadline - now())):
                 _raise_unless_finished(call, is_withdrawn=queue.withdraw(call))
         finally:
@@ -73,7 +75,7 @@ class Batcher:
         if isinstance(outcome, MeshStorageError):
             raise outcome
         queue.is_bypassed |= outcome == "sharded"
-        return self._wait_for_row(call, separately) if outcome == "locked" else separately()
+        return self._wait_for_row(call, separately) if outcome == "locked" else separately(call)
 
     def leave(self, call: Call, *, has_failed: bool) -> None:
         """Let the next call for the same key start. If the call was abandoned in a batch, the batch does that."""
@@ -91,12 +93,12 @@ class Batcher:
         if call.follows_failure and now() - started >= self._lock_timeout:
             raise self._timed_out("earlier calls for the same key")
 
-    def _wait_for_row(self, call: Call, separately: Callable[[], Any]) -> Any:
+    def _wait_for_row(self, call: Call, separately: Separately) -> Any:
         waiters, limit = self._lock_waiters, min(self._lock_timeout, (call.deadline or math.inf) - now())
         if not waiters.try_acquire() and not waiters.acquire(max(0.0, limit)):
             raise self._timed_out("a locked row")
         try:
-            return separately()
+            return separately(call)
         finally:
             waiters.release()
 

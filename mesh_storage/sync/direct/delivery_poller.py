@@ -124,8 +124,9 @@ class DeliveryPoller:
             del self._idle_since[oldest]
 
     def _poll_while_needed(self, task: object) -> None:
+        caller = self._in_flight.new_caller()
         try:
-            self._in_flight.add(task)
+            self._in_flight.add(caller)
             while True:
                 time.sleep(_BACKLOG_INTERVAL_S if clock.now() < self._has_backlog_until else _INTERVAL_S)
                 with self._lock:
@@ -144,7 +145,7 @@ class DeliveryPoller:
                 self._wake(due)
         finally:
             self._end(task)
-            self._in_flight.remove(task)
+            self._in_flight.remove(caller)
 
     def _due(self) -> list[Row]:
         """Return receivers that have due deliveries, each with the number of those deliveries."""

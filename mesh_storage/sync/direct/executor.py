@@ -6,16 +6,15 @@ from __future__ import annotations
 
 import time
 from collections.abc import Callable
-from functools import partial
-from typing import NamedTuple, TypeVar
+from typing import Any, NamedTuple, TypeVar
 
 from mesh_storage.errors import InvalidInputError, MeshStorageError, StorageTimeoutError, UnavailableError
 from mesh_storage.postgres.connect.client_timeouts import check_open
-from mesh_storage.postgres.observer_protocols import PoolObserver
 from mesh_storage.postgres.replication.routing import ReplicaRequirements
 from mesh_storage.postgres.transaction.error_mapping import with_outcome
 from mesh_storage.postgres.transaction.options import Durability, TransactionOptions
 from mesh_storage.postgres.transaction.retry import Retry
+from mesh_storage.sync.direct.batcher import Batcher
 from mesh_storage.sync.direct.call import Call
 from mesh_storage.sync.direct.shared import SharedState
 from mesh_storage.sync.lease import Lease
@@ -56,7 +55,7 @@ class CallExecutor:
         self.batcher = shared.batcher if options.lease is None and not options.replica else None
         """The batcher, or None if calls with these options are never batched."""
         seconds = None if options.timeout is None else check_seconds("timeout", options.timeout, YEAR_S)
-        base = TransactionOptions(durability=options.durability, timeout=seconds)
+        self._options = base = TransactionOptions(durability=options.durability, timeout=seconds)
         base.check()
         if options.lease is not None and not hasattr(options.lease, "fence"):
             raise InvalidInputError(f"lease must be a lease, not {type(options.lease).__name__}", field="lease")
@@ -67,51 +66,66 @@ class CallExecutor:
         }
         ReplicaRequirements(options.replica, None, options.max_lag).check(self._by_mode[CallMode.READ])
 
-    def run(self, storage: object, mode: CallMode, work: Work[T], call: Call | None = None) -> T:
+    def run(self, storage: object, mode: CallMode | None, work: Work[T]) -> T:
         """Call `work` in a new unit of work and commit. Retry after a retryable error that committed nothing.
 
-        If `call` is given, it describes `work` for the batcher, which may execute the call in a batch instead.
+        If `mode` is None, `work` is an `Call`, which the batcher may execute in a batch instead.
         """
-        in_flight, batcher, token = self.shared.in_flight, self.batcher, object()
+        in_flight = self.shared.in_flight
+        caller, has_failed = in_flight.new_caller(), False
+        call: Any = work
+        batcher = self.batcher if mode is None and caller is not None else None
         retry: Retry | None = None
-        has_failed = False
         try:
-            if in_flight.add(token):
-                call = None
-            elif in_flight.is_closing:
+            in_flight.add(caller)
+            if in_flight.is_closing:
                 check_open(closed=True)
             while True:
                 try:
-                    if call is None or batcher is None:
-                        return _attempt(self._context(storage, mode, retry), work)
-                    attempt = partial(
-                        batcher.attempt, call, self._by_mode[mode], partial(self._separately, storage, mode, work, call)
-                    )
-                    observer = self.shared.pool.observer
-                    result: T = attempt() if observer is None else _observed(observer, call, retry, attempt)
+                    if batcher is None:
+                        return _attempt(self._context(storage, mode or call.mode, retry), work)
+                    if self.shared.pool.observer is not None:
+                        return self._observed(batcher, call, retry)  # type: ignore[no-any-return]
+                    return batcher.attempt(call, self._options, self._separately)  # type: ignore[no-any-return]
                 except MeshStorageError as error:
                     retry = retry or Retry(None, _ATTEMPTS, None, None)
                     if not error.retryable or error.committed != "no" or (delay := retry.pause(error)) is None:
                         has_failed = isinstance(error, (StorageTimeoutError, UnavailableError))
                         raise
                     time.sleep(delay)
-                else:
-                    return result
         finally:
-            in_flight.remove(token)
-            if call is not None and batcher is not None:
+            in_flight.remove(caller)
+            if batcher is not None:
                 batcher.leave(call, has_failed=has_failed)
 
-    def _separately(self, storage: object, mode: CallMode, work: Work[T], call: Call) -> T:
+    def _observed(self, batcher: Batcher, call: Call, retry: Retry | None) -> Any:
+        """Make an attempt, with the same spans and durations as a unit of work that has one repository call."""
+        assert self.shared.pool.observer is not None, "telemetry is enabled"
+        unit, started = self.shared.pool.observer.begin(retry), time.perf_counter()
+        operation = unit.operation(call.repository.name, call.method)
+        span, failure = unit.start(operation, (), {}), None
+        try:
+            return batcher.attempt(call, self._options, self._separately)
+        except BaseException as error:
+            failure = error
+            raise
+        finally:
+            operation.end(started, span, failure)
+            if failure is None or isinstance(failure, MeshStorageError) or call.is_abandoned:
+                unit.note_commit(failure)
+            unit.end(failure)
+            del failure  # The error's traceback refers to this frame.
+
+    def _separately(self, call: Call) -> Any:
         """Run a batchable call without a batch, in the time that remains of its timeout."""
-        pool, options = self.shared.pool, self._by_mode[mode]
+        pool, options = self.shared.pool, self._by_mode[call.mode]
         if call.deadline is not None:
             options = options._replace(timeout=max(0.001, round(call.deadline - now(), 3)))
-        context = UnitOfWorkContext(storage, pool, options)
+        context = UnitOfWorkContext(None, pool, options)  # The frame of `run` keeps the storage alive.
         if pool.observer is not None:
             context.is_observed = False  # `_observed` has already started the call's spans.
             pool.observer.count_batch(call.operation.name, 1)
-        return _attempt(context, work)
+        return _attempt(context, call)
 
     def unconnected(self) -> UnitOfWork:
         """Return a unit of work without a connection, for reading repository attributes that need no statement."""
@@ -151,21 +165,3 @@ def _attempt(context: UnitOfWorkContext, work: Work[T]) -> T:
                 raise
             raise failure from error
         return result
-
-
-def _observed(observer: PoolObserver, call: Call, retry: Retry | None, attempt: Callable[[], T]) -> T:
-    """Record the same spans and durations for an attempt as a unit of work with one repository call does."""
-    unit, started = observer.begin(retry), time.perf_counter()
-    operation = unit.operation(*call.method)
-    span, failure = unit.start(operation, (), {}), None
-    try:
-        return attempt()
-    except BaseException as error:
-        failure = error
-        raise
-    finally:
-        operation.end(started, span, failure)
-        if failure is None or isinstance(failure, MeshStorageError) or call.is_abandoned:
-            unit.note_commit(failure)
-        unit.end(failure)
-        del failure  # The error's traceback refers to this frame.

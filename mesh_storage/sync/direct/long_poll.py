@@ -40,10 +40,11 @@ class LongPoll:
         """Return the first deliveries that can be claimed within `seconds`, or an empty list."""
         executor, poller, until = self._executor, self._executor.shared.poller, clock.now() + seconds
         executor.unconnected().messages.claim([], **self._options)  # This call only validates the options.
-        in_flight, token = executor.shared.in_flight, object()
+        in_flight = executor.shared.in_flight
+        caller = in_flight.new_caller()
         try:
-            if not in_flight.add(token):
-                check_open(closed=in_flight.is_closing)
+            in_flight.add(caller)
+            check_open(closed=in_flight.is_closing)
             # Clients usually poll again as soon as a wait ends. Such a call only continues to wait, because one claim
             # per idle client would cost the server more than the shared poll does.
             may_be_due = seconds < _SHORT_WAIT_S or executor.options.replica or not poller.was_idle(self._receivers)
@@ -54,7 +55,7 @@ class LongPoll:
                 if not may_be_due:
                     return []
         finally:
-            in_flight.remove(token)
+            in_flight.remove(caller)
 
     def _claim(self) -> list[Delivery]:
         """Claim in the background, because the outcome of an interrupted statement would be unknown."""
@@ -74,9 +75,10 @@ class LongPoll:
 
     def _release(self, claiming: Any) -> None:
         """Requeue the deliveries that `claiming` returns, and restore their attempt counts."""
-        shared, token = self._executor.shared, object()
+        shared = self._executor.shared
+        caller = shared.in_flight.new_caller()
         try:
-            shared.in_flight.add(token)
+            shared.in_flight.add(caller)
             if deliveries := shielded_result(claiming):
                 with shared.pool.acquire(_RELEASE) as transaction:
                     ConsumerQueue(transaction).release_unstarted(deliveries)
@@ -84,4 +86,4 @@ class LongPoll:
         except MeshStorageError as error:  # Any leases expire in the normal way.
             logger.debug("could not release the deliveries of a cancelled claim", exc_info=error)
         finally:
-            shared.in_flight.remove(token)
+            shared.in_flight.remove(caller)

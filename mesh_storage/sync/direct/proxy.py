@@ -11,19 +11,18 @@ from __future__ import annotations
 import inspect
 from collections.abc import Callable, Generator, Iterator
 from contextlib import closing
-from functools import cache, wraps
+from functools import cache, partial, wraps
 from typing import Any
 
 from mesh_storage.errors import InvalidInputError
 from mesh_storage.messaging.types import check_wait
 from mesh_storage.models import Node
-from mesh_storage.orm.model_info import Model
-from mesh_storage.sync.direct.call import Call
+from mesh_storage.sync.direct.call import Call, Target
 from mesh_storage.sync.direct.executor import CallExecutor
 from mesh_storage.sync.direct.long_poll import LongPoll
 from mesh_storage.sync.unit_of_work import UnitOfWork
 from mesh_storage.tables import validation
-from mesh_storage.tables.call_modes import CallMode, call_mode
+from mesh_storage.tables.call_modes import CallMode
 from mesh_storage.util.durations import Duration
 
 _DEFAULT_BATCH_SIZE = 1000
@@ -32,35 +31,28 @@ _DEFAULT_BATCH_SIZE = 1000
 class RepositoryProxy:
     """The base class of all proxies."""
 
-    __slots__ = ("_executor", "_name", "_select", "_storage")
+    __slots__ = ("_executor", "_storage", "_target")
 
-    def __init__(
-        self,
-        storage: object,
-        executor: CallExecutor,
-        name: str | Model[Any],
-        select: Callable[[UnitOfWork], Any],
-    ) -> None:
-        """Create a proxy for the repository that `select` returns from a unit of work.
-
-        `name` is the repository's attribute name, or the model for `repository(Model)`.
-        """
-        self._storage, self._executor, self._name, self._select = storage, executor, name, select
+    def __init__(self, storage: object, executor: CallExecutor, target: Target) -> None:
+        self._storage, self._executor, self._target = storage, executor, target
 
     def _call(self, method: str, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
-        executor, name, select, call = self._executor, self._name, self._select, None
-        if executor.batcher is not None and (bind := executor.batcher.methods[name].get(method)) is not None:
+        """Start a call. In the async API, the caller awaits the result."""
+        executor, target = self._executor, self._target
+        batcher = executor.batcher
+        if batcher is not None and (bind := batcher.methods[target.model or target.name].get(method)) is not None:
             try:
                 binding = bind(*args, **kwargs)
             except (TypeError, InvalidInputError):  # The repository method accepts more arguments, or rejects these.
                 binding = None
             if binding is not None:
-                call = Call((name if isinstance(name, str) else name.table.name, method), *binding)
-        if call is None or call.item is None:  # A retry must see the same items as the first attempt.
-            args = tuple(map(_repeatable, args))
-            kwargs = {key: _repeatable(value) for key, value in kwargs.items()}
-        mode = call_mode(name if isinstance(name, str) else "model", method, args, kwargs)
-        return executor.run(self._storage, mode, lambda uow: getattr(select(uow), method)(*args, **kwargs), call)
+                call = Call(target, method, args, kwargs, binding)
+                if call.item is None:
+                    call.kwargs = _repeatable_values(kwargs)
+                return executor.run(self._storage, None, call)
+        args, kwargs = tuple(map(_repeatable, args)), _repeatable_values(kwargs)
+        work = partial(_call_method, target, method, args, kwargs)
+        return executor.run(self._storage, target.mode(method, args, kwargs), work)
 
     def _claim(self, receiver: Any, wait: Duration | None, options: dict[str, Any]) -> Any:
         if seconds := check_wait(wait):
@@ -82,7 +74,7 @@ class RepositoryProxy:
 
         def read_batch(uow: UnitOfWork) -> list[Any]:
             batch: list[Any] = []
-            with closing(self._select(uow).with_state(*args, *after, **kwargs, batch_size=size)) as items:
+            with closing(self._target.select(uow).with_state(*args, *after, **kwargs, batch_size=size)) as items:
                 for item in items:
                     batch.append(item)
                     if len(batch) == size:
@@ -97,12 +89,14 @@ class RepositoryProxy:
                 return
 
     def _group(self, name: str) -> RepositoryProxy:
-        select = self._select
+        select = self._target.select
         select(self._executor.unconnected()).group(name)  # This call validates the name.
-        return type(self)(self._storage, self._executor, self._name, lambda uow: select(uow).group(name))
+        return type(self)(
+            self._storage, self._executor, self._target._replace(select=lambda uow: select(uow).group(name))
+        )
 
     def _attribute(self, name: str) -> Any:
-        return getattr(self._select(self._executor.unconnected()), name)
+        return getattr(self._target.select(self._executor.unconnected()), name)
 
 
 @cache
@@ -122,7 +116,7 @@ def _forward(name: str, member: Any) -> Any:
         return proxy._call(name, args, kwargs)  # noqa: SLF001 - a proxy's method
 
     def iterate(proxy: Any, /, *args: Any, batch_size: int = _DEFAULT_BATCH_SIZE, **kwargs: Any) -> Any:
-        kwargs = {key: _repeatable(value) for key, value in kwargs.items()}
+        kwargs = _repeatable_values(kwargs)
         # The repository's method validates its arguments immediately. Its generator is never started.
         proxy._attribute(name)(*args, **kwargs, batch_size=batch_size)  # noqa: SLF001 - a proxy's method
         return getattr(proxy, f"_{name}")(args, kwargs, batch_size)
@@ -137,7 +131,15 @@ def _forward(name: str, member: Any) -> Any:
     return wraps(member)(special.get(name, call))
 
 
+def _call_method(target: Target, method: str, args: tuple[Any, ...], kwargs: dict[str, Any], uow: Any) -> Any:
+    return getattr(target.select(uow), method)(*args, **kwargs)
+
+
+def _repeatable_values(kwargs: dict[str, Any]) -> dict[str, Any]:
+    return {name: _repeatable(value) for name, value in kwargs.items()}
+
+
 def _repeatable(value: Any) -> Any:
-    """Return a list in place of an iterator, and any other value unchanged."""
+    """Return a list in place of an iterator, so that a retry sees the same items. Other values stay unchanged."""
     is_iterator = issubclass(value.__class__, Iterator)
     return validation.many("an argument", value) if is_iterator else value
