@@ -65,9 +65,12 @@ def start(owner: object, work: Callable[[*Ts], Coroutine[Any, Any, T]], *args: *
     return task
 
 
-def start_detached(work: Callable[[*Ts], Coroutine[Any, Any, None]], *args: *Ts) -> None:
-    """Start a background task that serves many callers, and therefore inherits no context variables."""
-    Context().run(_in_background, work(*args))
+def start_detached(work: Callable[[], Coroutine[Any, Any, None]], clean_up: Callable[[], None]) -> None:
+    """Start a background task that serves many callers, and therefore inherits no context variables.
+
+    `clean_up` is called when the task ends, even if the task is cancelled before its first step.
+    """
+    Context().run(_in_background, work()).add_done_callback(lambda _: clean_up())
 
 
 async def wait_at_most(started: asyncio.Task[Any], seconds: float) -> None:

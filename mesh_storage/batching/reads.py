@@ -74,16 +74,17 @@ class _ModelRead:
 
         def split(rows: list[Row]) -> list[Row | None]:
             by_key = {tuple(str(row[position]) for position in self._positions): row for row in rows}
+            keys = [tuple(map(_as_text, item[1])) for item in items]
+            is_exact = by_key.keys() <= {*keys}  # This is false if a column has another type than its model declares.
             seen: set[tuple[str, ...]] = set()
             split_rows: list[Row | None] = []
-            for _, identity, _ in items:
-                key = tuple(map(_as_text, identity))
+            for key, (_, identity, _) in zip(keys, items, strict=True):
                 if key in by_key:  # The driver has already decoded mutable values such as arrays, so copy a reused row.
                     split_rows.append(deepcopy(by_key[key]) if key in seen else by_key[key])
                     seen.add(key)
                 else:  # A text column of an application table may ignore case, even if its model does not say so.
                     is_missing = model.is_binary or not any(isinstance(each, str) for each in identity)
-                    split_rows.append(() if is_missing else None)
+                    split_rows.append(() if is_missing and is_exact else None)
             return split_rows
 
         return Batch(*listing.rows(None, False, is_ordered=False), split)

@@ -52,9 +52,16 @@ def start(_owner: object, work: Callable[[*Ts], T], *args: *Ts) -> Future[T]:
     return in_thread(partial(work, *args))
 
 
-def start_detached(work: Callable[[*Ts], None], *args: *Ts) -> None:
+def start_detached(work: Callable[[], None], clean_up: Callable[[], None]) -> None:
     """Start a background thread that serves many callers, and therefore inherits no context variables."""
-    threading.Thread(target=Context().run, args=(work, *args), name="mesh_storage direct calls", daemon=True).start()
+
+    def run() -> None:
+        try:
+            work()
+        finally:
+            clean_up()
+
+    threading.Thread(target=Context().run, args=(run,), name="mesh_storage direct calls", daemon=True).start()
 
 
 def wait_at_most(started: Future[Any], seconds: float) -> None:

@@ -26,7 +26,7 @@ from mesh_storage.sync.direct.batch_queue import MAX_BATCH_SIZE
 from tests.support import batches, both_apis, reusable_database
 from tests.support.batches import batched, outcomes, started
 from tests.support.both_apis import unwrapped, without_pooler
-from tests.support.helpers import at_once, executed, in_order, message, node, trigger
+from tests.support.helpers import at_once, executed, in_order, message, node, opened, trigger
 from tests.support.processes import eventually
 from tests.telemetry.recorder import Recorder
 
@@ -216,11 +216,13 @@ def test_locked_rows_block_only_their_own_callers(storage: MeshStorage, mesh_sto
     locked = range(0, 30, 5)  # More rows are locked than the pool has connections.
     with psycopg.connect(mesh_storage_url) as blocker:
         for number in locked:
-            blocker.execute(LOCKS[name].format(number))
+            blocker.execute(f"SAVEPOINT last; {LOCKS[name].format(number)}")
         with batched(storage, [partial(WRITES[name], storage, n) for n in range(30)]) as futures:
             assert all(future.result(5) for n, future in enumerate(futures) if n not in locked)
             assert WRITES[name](storage.with_options(timeout=5), 99)
             assert not any(futures[n].done() for n in locked)
+            blocker.execute("ROLLBACK TO last")  # The call for this row is not among those that wait in the server.
+            assert futures[locked[-1]].result(5)
             blocker.rollback()
             assert all(future.result(30) for future in futures)
 
@@ -231,7 +233,7 @@ def test_calls_for_a_locked_row_hit_the_lock_timeout_concurrently(open_storage, 
         blocker.execute(LOCKS["state.put"].format(1))
         errors = outcomes(storage, [partial(WRITES["state.put"], storage, 1)] * 20)
         assert {(type(error), error.committed) for error in errors} == {(StorageTimeoutError, "no")}
-        assert sum("earlier calls" in str(error) for error in errors) >= 18
+        assert sum(error.__cause__ is not None for error in errors) <= 2  # The other calls did not reach the server.
         blocker.rollback()
         assert WRITES["state.put"](storage, 1)
 
@@ -251,10 +253,10 @@ def test_storages_that_batch_the_same_keys_in_opposite_orders_do_not_deadlock(
 
 
 def test_call_that_times_out_in_the_queue_is_not_sent(storage: MeshStorage) -> None:
-    patient, hasty = storage.with_options(timeout=30), storage.with_options(timeout=0.2)
+    patient, hasty = storage.with_options(timeout=30), storage.with_options(timeout=0.02)
     with ThreadPoolExecutor(1) as thread, storage.begin(), storage.begin(), storage.begin(), storage.begin():
         waiting = thread.submit(patient.state.put, "patient", b"")
-        with pytest.raises(StorageTimeoutError) as raised:
+        with pytest.raises(StorageTimeoutError, match="before its batch was sent") as raised:
             hasty.state.put("hasty", b"")
     assert (waiting.result(30).key, raised.value.committed, storage.state.find("hasty")) == ("patient", "no", None)
 
@@ -339,3 +341,31 @@ def test_batch_does_not_change_the_lock_timeout_of_its_connection(open_storage, 
         with pytest.raises(StorageTimeoutError, match="exceeded its timeout"):
             storage.with_options(timeout=0.5).state.delete("a")
         assert time.monotonic() - begun >= 0.5
+
+
+def test_only_written_calls_report_a_commit_that_the_standby_has_not_confirmed(tmp_path) -> None:
+    def set_standby(name: str) -> None:
+        admin.execute(f"ALTER SYSTEM SET synchronous_standby_names = '{name}'")
+        admin.execute("SELECT pg_reload_conf()")
+
+    def is_waiting_for_standby() -> bool:
+        with ThreadPoolExecutor(1) as thread:
+            write = thread.submit(storage.state.put, "probe", b"")
+            assert eventually(lambda: write.done() or admin.execute(cancel).fetchall())
+            return write.exception(30) is not None
+
+    cancel = "SELECT pg_cancel_backend(pid) FROM pg_stat_activity WHERE wait_event = 'SyncRep'"
+    with opened(f"embedded:{tmp_path}", pool_size=1) as storage, psycopg.connect(storage.url, autocommit=True) as admin:
+        storage.messages.store(message("taken", content=b"other"))
+        set_standby("absent")
+        assert eventually(is_waiting_for_standby)
+        messages = [message(1), message("taken"), message(2, content="text")]
+        with batched(storage, [partial(storage.messages.store, each) for each in messages]) as futures:
+            assert eventually(lambda: admin.execute(cancel).fetchall())
+            errors = [future.exception(30) for future in futures]
+        set_standby("")
+    assert [(type(error), error.committed) for error in errors] == [
+        (StorageTimeoutError, "locally"),
+        (AlreadyExistsError, "no"),
+        (InvalidInputError, "no"),
+    ]

@@ -34,7 +34,7 @@ def test_cancelling_a_task_at_any_step_does_not_affect_the_other_callers(mesh_st
             tasks = [asyncio.create_task(storage.state.put(f"k{n // 2}", b"%d" % n)) for n in range(40)]
             for _ in range(steps):
                 await asyncio.sleep(0)
-            for task in tasks[4::2]:  # The first two keys run separately; cancelling them could reorder their writes.
+            for task in tasks[10::2]:  # The first five keys run separately; cancelling them could reorder their writes.
                 task.cancel()
             assert [(await task).value for task in tasks[1::2]] == [b"%d" % n for n in range(1, 40, 2)]
             assert [each.value async for each in storage.state.stream()] == [
@@ -169,3 +169,51 @@ def test_call_from_another_event_loop_is_rejected_before_it_joins_a_batch(mesh_s
                 await asyncio.to_thread(asyncio.run, storage.state.put("a", b""))
 
     asyncio.run(main())
+
+
+@pytest.mark.usefixtures("always_batched")
+def test_storage_recovers_when_its_background_tasks_are_cancelled_before_they_start(mesh_storage_url: str) -> None:
+    async def main() -> None:
+        async with AsyncMeshStorage.open(mesh_storage_url) as storage, asyncio.timeout(30):
+            assert await storage.messages.claim("b", wait=0.01) == []
+            await asyncio.to_thread(eventually, lambda: storage._executor.shared.poller._task is None)
+            calls = [storage.state.put("a", b"lost"), storage.messages.claim("b", wait=600)]
+            tasks = [asyncio.create_task(call) for call in calls]
+            await asyncio.sleep(0)
+            for task in asyncio.all_tasks() - {asyncio.current_task()}:
+                task.cancel()
+            await asyncio.wait(tasks)
+            assert (await storage.state.put("a", b"offline")).value == b"offline"
+            await storage.messages.send(message(1), delay=0.1)
+            assert len(await storage.messages.claim("b", wait=600)) == 1
+
+    asyncio.run(main())
+
+
+def test_key_is_passed_on_even_if_an_interrupt_skips_the_cleanup(mesh_storage: MeshStorage, monkeypatch) -> None:
+    def interrupt(*_: object) -> None:
+        raise KeyboardInterrupt
+
+    with monkeypatch.context() as patch:
+        patch.setattr("mesh_storage.sync.direct.batcher.Batcher.leave", interrupt)
+        for _ in range(7):
+            with pytest.raises(KeyboardInterrupt):
+                mesh_storage.state.put("a", b"1")
+    assert mesh_storage.with_options(timeout=5).state.put("a", b"2").value == b"2"
+
+
+def test_long_poll_releases_its_claim_if_an_error_interrupts_the_start_of_the_thread(
+    mesh_storage: MeshStorage, raw, monkeypatch
+) -> None:
+    def start_and_fail(thread: threading.Thread) -> None:
+        monkeypatch.undo()
+        thread.start()
+        assert eventually(lambda: raw.execute("SELECT FROM mesh_deliveries WHERE state = 'leased'").fetchall())
+        raise TimeoutError
+
+    mesh_storage.messages.send(message(1))
+    monkeypatch.setattr(threading.Thread, "start", start_and_fail)
+    with pytest.raises(TimeoutError):
+        mesh_storage.messages.claim("b", wait=600)
+    mesh_storage.close()
+    assert raw.execute("SELECT state, attempts FROM mesh_deliveries").fetchall() == [("queued", 0)]

@@ -4,11 +4,12 @@ from __future__ import annotations
 
 import time
 from concurrent.futures import as_completed
+from contextlib import ExitStack
 from functools import partial
 
 import pytest
 
-from mesh_storage import ClosedError, InvalidInputError, MeshStorage, MeshStorageError
+from mesh_storage import ClosedError, InvalidInputError, MeshStorage, MeshStorageError, UnavailableError
 from tests.support import both_apis, reusable_database
 from tests.support.batches import started, waiting_calls
 from tests.support.both_apis import without_pooler
@@ -78,7 +79,7 @@ def test_wait_is_not_limited_by_the_timeout_of_a_view(storage: MeshStorage) -> N
 
 
 def test_close_ends_long_polls_with_closed_error(storage: MeshStorage) -> None:
-    with started(storage, [partial(storage.messages.claim, "b", wait=600)] * 2) as futures:
+    with started(storage, [partial(storage.messages.claim, names, wait=600) for names in ("b", [])]) as futures:
         storage.close()
         assert {type(future.exception(30)) for future in futures} == {ClosedError}
 
@@ -90,6 +91,18 @@ def test_long_poll_survives_a_lost_connection(storage: MeshStorage, raw) -> None
             WHERE datname = current_database() AND application_name = 'mesh_storage'""")
         storage.run(lambda uow: uow.messages.send(message(1)))
         assert len(future.result(30)) == 1
+
+
+def test_long_poll_keeps_waiting_after_its_claim_fails_with_a_transient_error(
+    open_storage, mesh_storage_url: str
+) -> None:
+    with open_storage(mesh_storage_url, pool_size=1, pool_timeout=0.05) as storage, ExitStack() as connection:
+        connection.enter_context(storage.begin()).messages.send(message(1))
+        with pytest.raises(UnavailableError, match="pooled connection"):
+            storage.messages.claim("b", wait=0.2)
+        with started(storage, [partial(storage.messages.claim, "b", wait=600)]) as (future,):
+            connection.close()
+            assert len(future.result(30)) == 1
 
 
 @pytest.mark.one_server

@@ -20,7 +20,7 @@ Call = Callable[[], Any]
 def always_batched(monkeypatch: pytest.MonkeyPatch) -> None:
     """Send even the first calls in batches. Normally, they would run separately because the queue is idle."""
     for api in ("aio", "sync"):
-        monkeypatch.setattr(f"mesh_storage.{api}.direct.batch_queue._MAX_SEPARATE", 0)
+        monkeypatch.setattr(f"mesh_storage.{api}.direct.batcher.max_bypassing", lambda _: 0)
 
 
 def waiting_calls(storage: MeshStorage) -> int:
@@ -29,7 +29,7 @@ def waiting_calls(storage: MeshStorage) -> int:
     with shared.batcher._lock, shared.poller._lock:
         queued = sum(len(queue._waiting) for queue in [*shared.batcher._queues.values()])
         behind = sum(len(calls) - 1 for calls in shared.batcher._keys._queues.values())
-        return queued + behind + len({each for waiters in shared.poller._waiters.values() for each in waiters})
+        return queued + behind + len(shared.poller._all)
 
 
 @contextmanager

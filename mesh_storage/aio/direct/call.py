@@ -33,14 +33,14 @@ class Target(NamedTuple):
 
 
 class AsyncCall:
-    """One call of a batchable method. The batcher's lock protects the attributes that describe the call's progress.
+    """One call of a batchable method. The batcher's lock protects `is_sent` and `has_key`.
 
     The class is flat and has slots, because each object of a waiting call adds to the garbage collector's work.
     """
 
     __slots__ = (
-        "args", "deadline", "follows_failure", "has_key", "is_abandoned", "is_sent", "item", "key", "kwargs", "method",
-        "operation", "outcome", "repository", "turn",
+        "args", "deadline", "has_key", "is_done", "is_sent", "item", "key", "kwargs", "method", "operation", "outcome",
+        "previous_failure", "repository", "turn",
     )  # fmt: skip
 
     turn: AsyncTurn
@@ -61,12 +61,16 @@ class AsyncCall:
         """The time at which the current attempt times out, from `clock.now()`."""
         self.is_sent = False
         """Whether the call is part of a batch that has left the queue and has not finished."""
-        self.is_abandoned = False
-        """Whether the caller stopped waiting while `is_sent` was true."""
+        self.is_done = False
+        """Whether the caller has returned or raised.
+
+        KeyboardInterrupt can skip a caller's cleanup, but not this assignment. Every collection of calls therefore
+        drops the calls that are done.
+        """
         self.has_key = False
         """Whether all earlier calls with the same ordering key have finished."""
-        self.follows_failure = False
-        """Whether the previous call with the same ordering key failed with a timeout or an outage."""
+        self.previous_failure: MeshStorageError | None = None
+        """The lock timeout or outage that ended the previous call with the same ordering key."""
 
     @property
     def mode(self) -> CallMode:

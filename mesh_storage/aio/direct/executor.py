@@ -7,7 +7,7 @@ import time
 from collections.abc import Awaitable, Callable
 from typing import Any, NamedTuple, TypeVar
 
-from mesh_storage.aio.direct.batcher import AsyncBatcher
+from mesh_storage.aio.direct.batcher import AsyncBatcher, failure_to_pass_on
 from mesh_storage.aio.direct.call import AsyncCall
 from mesh_storage.aio.direct.shared import AsyncSharedState
 from mesh_storage.aio.lease import AsyncLease
@@ -15,7 +15,7 @@ from mesh_storage.aio.postgres.lazy_transaction import AsyncLazyTransaction
 from mesh_storage.aio.postgres.replicas import AsyncReplicaReader
 from mesh_storage.aio.unit_of_work import AsyncUnitOfWork
 from mesh_storage.aio.unit_of_work_context import AsyncUnitOfWorkContext
-from mesh_storage.errors import InvalidInputError, MeshStorageError, StorageTimeoutError, UnavailableError
+from mesh_storage.errors import InvalidInputError, MeshStorageError
 from mesh_storage.postgres.connect.client_timeouts import check_open
 from mesh_storage.postgres.replication.routing import ReplicaRequirements
 from mesh_storage.postgres.transaction.error_mapping import with_outcome
@@ -65,13 +65,13 @@ class AsyncCallExecutor:
         }
         ReplicaRequirements(options.replica, None, options.max_lag).check(self._by_mode[CallMode.READ])
 
-    async def run(self, storage: object, mode: CallMode | None, work: Work[T]) -> T:
+    async def run(self, storage: object, mode: CallMode | None, work: Work[T], attempts: int = _ATTEMPTS) -> T:
         """Call `work` in a new unit of work and commit. Retry after a retryable error that committed nothing.
 
         If `mode` is None, `work` is an `AsyncCall`, which the batcher may execute in a batch instead.
         """
         in_flight = self.shared.in_flight
-        caller, has_failed = in_flight.new_caller(), False
+        caller, failure = in_flight.new_caller(), None
         call: Any = work
         batcher = self.batcher if mode is None and caller is not None else None
         retry: Retry | None = None
@@ -87,15 +87,19 @@ class AsyncCallExecutor:
                         return await self._observed(batcher, call, retry)  # type: ignore[no-any-return]
                     return await batcher.attempt(call, self._options, self._separately)  # type: ignore[no-any-return]
                 except MeshStorageError as error:
-                    retry = retry or Retry(None, _ATTEMPTS, None, None)
-                    if not error.retryable or error.committed != "no" or (delay := retry.pause(error)) is None:
-                        has_failed = isinstance(error, (StorageTimeoutError, UnavailableError))
+                    retry = retry or Retry(None, attempts, None, None)
+                    # An error that was passed on by the previous call for the key has been retried already.
+                    is_final = error.committed != "no" or (batcher is not None and call.previous_failure is not None)
+                    if is_final or not error.retryable or (delay := retry.pause(error)) is None:
+                        failure = failure_to_pass_on(error)
                         raise
                     await asyncio.sleep(delay)
         finally:
+            if batcher is not None:
+                call.is_done = True
             in_flight.remove(caller)
             if batcher is not None:
-                batcher.leave(call, has_failed=has_failed)
+                batcher.leave(call, failure)
 
     async def _observed(self, batcher: AsyncBatcher, call: AsyncCall, retry: Retry | None) -> Any:
         """Make an attempt, with the same spans and durations as a unit of work that has one repository call."""
@@ -110,12 +114,12 @@ class AsyncCallExecutor:
             raise
         finally:
             operation.end(started, span, failure)
-            if failure is None or isinstance(failure, MeshStorageError) or call.is_abandoned:
+            if failure is None or isinstance(failure, MeshStorageError) or call.is_sent:
                 unit.note_commit(failure)
             unit.end(failure)
             del failure  # The error's traceback refers to this frame.
 
-    async def _separately(self, call: AsyncCall) -> Any:
+    async def _separately(self, call: AsyncCall, lock_timeout_ms: int | None) -> Any:
         """Run a batchable call without a batch, in the time that remains of its timeout."""
         pool, options = self.shared.pool, self._by_mode[call.mode]
         if call.deadline is not None:
@@ -124,7 +128,14 @@ class AsyncCallExecutor:
         if pool.observer is not None:
             context.is_observed = False  # `_observed` has already started the call's spans.
             pool.observer.count_batch(call.operation.name, 1)
-        return await _attempt(context, call)
+        if lock_timeout_ms is None:
+            return await _attempt(context, call)
+
+        def probe(uow: AsyncUnitOfWork) -> Any:
+            context.transaction.limit_lock_waits(lock_timeout_ms)
+            return call(uow)
+
+        return await _attempt(context, probe)
 
     def unconnected(self) -> AsyncUnitOfWork:
         """Return a unit of work without a connection, for reading repository attributes that need no statement."""

@@ -1,12 +1,14 @@
-"""`messages.claim(wait=...)`: claim and wait in turn, and release the deliveries of a cancelled caller."""
+"""`messages.claim(wait=...)`: alternate between claiming and waiting, and clean up after a cancelled caller."""
 
 from __future__ import annotations
 
+import asyncio
 import logging
 from collections.abc import Iterable
 from typing import Any
 
-from mesh_storage.aio.concurrency import shielded_result, start, wait_at_most
+from mesh_storage.aio.concurrency import shielded_result, start, wait_at_most, wait_for_event
+from mesh_storage.aio.direct.delivery_poller import is_transient
 from mesh_storage.aio.direct.executor import AsyncCallExecutor
 from mesh_storage.aio.repositories.consumer_queue import AsyncConsumerQueue
 from mesh_storage.aio.unit_of_work import AsyncUnitOfWork
@@ -32,56 +34,76 @@ class AsyncLongPoll:
     ) -> None:
         self._storage, self._executor, self._options = storage, executor, options
         self._receivers = check_receivers("receiver", receiver)
-        self._is_cancelled = False
+        self._is_cancelled = self._is_claiming = False
+        self._has_claimed = asyncio.Event()
+        self._deliveries: list[Delivery] = []
 
     async def run(self, seconds: float) -> list[Delivery]:
         """Return the first deliveries that can be claimed within `seconds`, or an empty list."""
-        executor, poller, until = self._executor, self._executor.shared.poller, clock.now() + seconds
-        await executor.unconnected().messages.claim([], **self._options)  # This call only validates the options.
-        in_flight = executor.shared.in_flight
+        await self._executor.unconnected().messages.claim([], **self._options)  # This call only validates the options.
+        in_flight = self._executor.shared.in_flight
         caller = in_flight.new_caller()
         try:
-            in_flight.add(caller)
-            check_open(closed=in_flight.is_closing)
-            # Clients usually poll again as soon as a wait ends. Such a call only continues to wait, because one claim
-            # per idle client would cost the server more than the shared poll does.
-            may_be_due = seconds < _SHORT_WAIT_S or executor.options.replica or not poller.was_idle(self._receivers)
-            while True:
-                if may_be_due and (deliveries := await self._claim()):
-                    return deliveries
-                may_be_due = await poller.wait(self._receivers, self._options.get("limit", 1), until)
-                if not may_be_due:
-                    return []
+            try:
+                in_flight.add(caller)
+                return await self._poll(seconds)
+            except BaseException:  # A signal handler may raise any exception.
+                self._is_cancelled = True
+                if self._is_claiming or self._deliveries:
+                    # After the grace period, the release continues in the background.
+                    await wait_at_most(start(self, self._release), GRACE_S)
+                raise
         finally:
             in_flight.remove(caller)
 
-    async def _claim(self) -> list[Delivery]:
-        """Claim in the background, because the outcome of an interrupted statement would be unknown."""
-        claiming = start(self, self._executor.run, self._storage, CallMode.AUTOCOMMIT, self._claim_unless_cancelled)
+    async def _poll(self, seconds: float) -> list[Delivery]:
+        executor, poller, until = self._executor, self._executor.shared.poller, clock.now() + seconds
+        check_open(closed=executor.shared.in_flight.is_closing)
+        # Clients usually poll again as soon as a wait ends. Such a call only continues to wait, because one claim per
+        # idle client would cost the server more than the shared poll does.
+        may_be_due = seconds < _SHORT_WAIT_S or executor.options.replica or not poller.was_idle(self._receivers)
+        while True:
+            has_failed = False
+            try:
+                # Claim in the background, because the outcome of an interrupted statement would be unknown.
+                if may_be_due and await shielded_result(start(self, self._claim)):
+                    return self._deliveries
+            except MeshStorageError as error:
+                if not is_transient(error) or error.committed != "no" or clock.now() >= until:
+                    raise
+                has_failed = True
+            may_be_due = await poller.wait(self._receivers, self._options.get("limit", 1), until) or has_failed
+            if not may_be_due:
+                return []
+
+    async def _claim(self) -> bool:
+        """Make one attempt to claim, and return whether the attempt has claimed a delivery."""
+        self._has_claimed.clear()
+        self._is_claiming = True  # Set this before reading `_is_cancelled`, so that one thread sees the other's flag.
         try:
-            return await shielded_result(claiming)
-        except Exception:
-            raise
-        except BaseException:
-            self._is_cancelled = True
-            # After the grace period, the release continues in the background.
-            await wait_at_most(start(self, self._release, claiming), GRACE_S)
-            raise
+            self._deliveries = await self._executor.run(
+                self._storage, CallMode.AUTOCOMMIT, self._claim_unless_cancelled, attempts=1
+            )
+        finally:
+            self._is_claiming = False
+            self._has_claimed.set()
+        return bool(self._deliveries)
 
     async def _claim_unless_cancelled(self, uow: AsyncUnitOfWork) -> list[Delivery]:
         return [] if self._is_cancelled else await uow.messages.claim(self._receivers, **self._options)
 
-    async def _release(self, claiming: Any) -> None:
-        """Requeue the deliveries that `claiming` returns, and restore their attempt counts."""
+    async def _release(self) -> None:
+        """Wait for the running claim, requeue its deliveries, and restore their attempt counts."""
         shared = self._executor.shared
         caller = shared.in_flight.new_caller()
         try:
             shared.in_flight.add(caller)
-            if deliveries := await shielded_result(claiming):
+            await wait_for_event(self._has_claimed, None)
+            if self._deliveries:
                 async with await shared.pool.acquire(_RELEASE) as transaction:
-                    await AsyncConsumerQueue(transaction).release_unstarted(deliveries)
+                    await AsyncConsumerQueue(transaction).release_unstarted(self._deliveries)
                     await transaction.commit()
-        except MeshStorageError as error:  # Any leases expire in the normal way.
+        except MeshStorageError as error:  # The leases expire in the normal way.
             logger.debug("could not release the deliveries of a cancelled claim", exc_info=error)
         finally:
             shared.in_flight.remove(caller)

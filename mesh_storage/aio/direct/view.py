@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from operator import attrgetter
-from typing import Any, Generic, TypeVar, overload
+from typing import Any, Generic, TypeVar, cast, overload
 
 from mesh_storage.aio.direct.call import Target
 from mesh_storage.aio.direct.executor import AsyncCallExecutor
@@ -41,7 +41,7 @@ class _Repository(Generic[T]):
     """
 
     def __init__(self, repository: type[T]) -> None:
-        self._proxy_class = proxy_class(repository)
+        self._proxy_class = proxy_class(cast("type", repository))
 
     def __set_name__(self, owner: type, name: str) -> None:
         self._target = Target(name, None, attrgetter(name))
@@ -101,7 +101,8 @@ class AsyncStorageView:
         """
         known = model_of(model)
         target = Target(known.table.name, known, lambda uow: uow.repository(model))
-        proxy: Any = proxy_class(repository_class(known))(self._storage or self, self._executor, target)
+        kind: type = repository_class(known)
+        proxy: Any = proxy_class(kind)(self._storage or self, self._executor, target)
         return proxy  # type: ignore[no-any-return]
 
     def with_options(

@@ -11,9 +11,8 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from copy import copy
 
-from mesh_storage.batching.operation import Batch, Operation
+from mesh_storage.batching.operation import Operation
 from mesh_storage.errors import LOCK_NOT_AVAILABLE, ClosedError, MeshStorageError, StorageTimeoutError, UnavailableError
-from mesh_storage.postgres.statement import Row
 from mesh_storage.postgres.transaction.error_mapping import with_outcome
 from mesh_storage.postgres.transaction.options import TransactionOptions
 from mesh_storage.sync.direct.call import Call, Outcome
@@ -22,10 +21,10 @@ from mesh_storage.sync.postgres.transaction import Transaction
 from mesh_storage.sync.repositories.base import is_single_server
 
 _LOCK_TIMEOUT_MS = 100
-"""How long a batch waits for a lock. The limit is long enough for another process's batch to commit. The limit is also
-shorter than the server's default `deadlock_timeout`, so a batch gives way before a unit of work is aborted."""
-_REPEATED_LOCK_TIMEOUT_MS = 1
-"""How long the halves of a batch wait for a lock, after the whole batch has hit the lock timeout."""
+"""How long a batch waits for each lock. The limit is long enough for another process's batch to commit. The limit is
+shorter than the default `deadlock_timeout`, so a batch times out before the server aborts a unit of work."""
+PROBE_LOCK_TIMEOUT_MS = 1
+"""How long a statement waits for a lock when it only checks whether a row is still locked."""
 
 
 class BatchSender:
@@ -48,21 +47,25 @@ class BatchSender:
             self._fail(take(), error)
             return
         calls: list[Call] = []
+        outcomes: Sequence[Outcome] | None = None
         try:
             with transaction:
                 calls = take()
                 outcomes = self._execute(transaction, calls, lock_timeout_ms)
+                transaction.commit()
         except Exception as error:  # noqa: BLE001 - reported to the callers
             failure = error
         else:
             self._finish(calls, outcomes)
+            if self._pool.observer is not None and (size := sum(isinstance(each, tuple) for each in outcomes)):
+                self._pool.observer.count_batch(self._operation.name, size)
             return
         if transaction.autocommitted != "no":
-            self._fail(calls, with_outcome(failure, transaction.autocommitted))
-        elif isinstance(failure, MeshStorageError) and self._affects_all(failure):
-            self._fail(calls, failure)
+            failure = with_outcome(failure, transaction.autocommitted)
+        if isinstance(failure, MeshStorageError) and self._affects_all(failure):
+            self._fail(calls, failure, outcomes)
         elif isinstance(failure, MeshStorageError) and failure.sqlstate == LOCK_NOT_AVAILABLE:
-            self._isolate(calls, "locked", _REPEATED_LOCK_TIMEOUT_MS)
+            self._isolate(calls, "locked", PROBE_LOCK_TIMEOUT_MS)
         else:
             self._isolate(calls, "separate", lock_timeout_ms)
 
@@ -77,38 +80,40 @@ class BatchSender:
         batch = self._operation.batch([call.item for call in calls])
         if batch is None:
             return ["separate" for _ in calls]
-        rows = self._fetch(transaction, batch, wait_ms)
-        outcomes: list[Outcome] = ["separate" if row is None else row for row in batch.split(rows)]
-        transaction.commit()
-        if self._pool.observer is not None and (size := len(outcomes) - outcomes.count("separate")):
-            self._pool.observer.count_batch(self._operation.name, size)
-        return outcomes
-
-    def _fetch(self, transaction: Transaction, batch: Batch, wait_ms: int) -> list[Row]:
         if batch.needs_transaction:
             transaction.require_transaction()
         if self._operation.writes:
             transaction.limit_lock_waits(wait_ms)
-        return transaction.fetch_all(batch.statement, batch.parameters)
+        rows = transaction.fetch_all(batch.statement, batch.parameters)
+        return ["separate" if row is None else row for row in batch.split(rows)]
 
     def _affects_all(self, error: MeshStorageError) -> bool:
         """Return whether sending fewer calls would be pointless, or would repeat a write that may have committed."""
+        if error.committed != "no":
+            return True
         if error.sqlstate == LOCK_NOT_AVAILABLE:
             return not self._operation.writes  # A read waits only for a table lock.
-        return error.committed != "no" or isinstance(error, (ClosedError, StorageTimeoutError, UnavailableError))
+        return isinstance(error, (ClosedError, StorageTimeoutError, UnavailableError))
 
     def _isolate(self, calls: list[Call], reason: Outcome, lock_timeout_ms: int) -> None:
-        abandoned = {call for call in calls if call.is_abandoned}
-        if len(calls) == 1 or len(abandoned) == len(calls):
-            self._finish(calls, [reason] * len(calls))
+        if len(calls) == 1:
+            self._finish(calls, [reason])
             return
+        abandoned = {call for call in calls if call.is_done}
         self._finish([*abandoned], [reason] * len(abandoned))
         calls = [call for call in calls if call not in abandoned]
         middle = len(calls) // 2
         for half in filter(None, (calls[:middle], calls[middle:])):
             self.send(half.copy, lock_timeout_ms)
 
-    def _fail(self, calls: list[Call], error: MeshStorageError) -> None:
+    def _fail(self, calls: list[Call], error: MeshStorageError, outcomes: Sequence[Outcome] | None = None) -> None:
+        """Report an error to the calls that it affects. `outcomes` is given if only the commit has failed."""
+        if outcomes is not None:
+            self._finish(calls, [copy_error(error) if isinstance(each, tuple) else each for each in outcomes])
+            return
+        if error.committed == "locally":  # Without the rows, it is unknown which calls the statement has skipped.
+            error = copy_error(error)
+            error.committed, error.args = "unknown", ("the batch was interrupted while it waited for the standby",)
         self._finish(calls, [copy_error(error) for _ in calls])
 
 

@@ -11,11 +11,12 @@ from typing import Any
 
 from mesh_storage.batching.methods import BatchedMethods
 from mesh_storage.batching.operation import Operation
-from mesh_storage.errors import LOCK_NOT_AVAILABLE, Committed, MeshStorageError, StorageTimeoutError
+from mesh_storage.errors import LOCK_NOT_AVAILABLE, Committed, MeshStorageError, StorageTimeoutError, UnavailableError
 from mesh_storage.postgres.statement import Row
 from mesh_storage.postgres.transaction.error_mapping import with_outcome
 from mesh_storage.postgres.transaction.options import Durability, TransactionOptions
 from mesh_storage.sync.direct.batch_queue import BatchQueue
+from mesh_storage.sync.direct.batch_sender import PROBE_LOCK_TIMEOUT_MS, copy_error
 from mesh_storage.sync.direct.call import Call
 from mesh_storage.sync.direct.in_flight import InFlight
 from mesh_storage.sync.direct.key_order import KeyOrder
@@ -25,7 +26,13 @@ from mesh_storage.util.clock import now
 from mesh_storage.util.durations import YEAR_S
 from mesh_storage.util.fork_safety import renew_after_fork
 
-Separately = Callable[[Call], Any]
+Separately = Callable[[Call, int | None], Any]
+"""Runs the repository method of a call, optionally with a lock timeout in milliseconds."""
+
+_PROBE_INTERVAL_S = 0.25
+"""How often a call checks a locked row while it may not occupy a connection."""
+_KEY_CHECK_INTERVAL_S = 1.0
+"""How often a waiting call checks whether KeyboardInterrupt has prevented the previous call from passing on the key."""
 
 
 class Batcher:
@@ -41,14 +48,16 @@ class Batcher:
         """Start without queued calls. The calls that a forked child inherits are sent by the parent."""
         self._lock, self._keys = threading.Lock(), KeyOrder()
         self._queues: dict[tuple[Operation, Durability, bool], BatchQueue] = {}
-        self._lock_waiters = FairSemaphore(max(1, self._pool.size // 2))
-        """Limits the calls that wait for locked rows, so that connections remain available for batches."""
+        # Both kinds of calls below can wait for a row lock. Together they must leave connections for the batches.
+        self._bypassing: set[Call] = set()
+        """The calls that have bypassed an idle queue. A single-row statement in the caller's own thread or task is
+        faster than a batch of one."""
+        self._max_bypassing = max_bypassing(self._pool.size)
+        self._lock_waiters = FairSemaphore(self._pool.size // 4)
+        """Limits the calls that wait in the server after their batch has found their rows locked."""
 
     def attempt(self, call: Call, options: TransactionOptions, separately: Separately) -> Any:
-        """Make one attempt at a call, and return its result. The caller must call `leave` after the last attempt.
-
-        `separately` runs the repository method itself.
-        """
+        """Make one attempt at a call, and return its result. The caller must call `leave` after the last attempt."""
         self._pool.check_caller()
         call.deadline = None if options.timeout is None else now() + options.timeout
         if call.key is not None and not call.has_key:
@@ -56,71 +65,93 @@ class Batcher:
                 has_key = self._keys.enter(call)
             if not has_key:
                 self._wait_for_key(call)
-        if call.item is None:
-            return separately(call)
-        queue = self._queues.get((call.operation, options.durability, call.deadline is None)) or self._new_queue(
-            call, options
-        )
+        kind = (call.operation, options.durability, call.deadline is None)
+        queue = self._queues.get(kind) or self._queues.setdefault(kind, self._new_queue(call, options.durability))
+        if call.item is None or queue.is_bypassed or (not queue.senders and self._may_bypass(call)):
+            return separately(call, None)
+        queue.submit(call)
+        if not call.turn.wait(None if call.deadline is None else max(0.0, call.deadline - now())):
+            _raise_unless_finished(call, is_withdrawn=queue.withdraw(call))
+        if isinstance(call.outcome, tuple):
+            return _result(call, call.outcome)
         try:
-            if queue.is_bypassed or not queue.submit(call):
-                return separately(call)
-            if not call.turn.wait(None if call.deadline is None else max(0.0, call.deadline - now())):
-                _raise_unless_finished(call, is_withdrawn=queue.withdraw(call))
+            if isinstance(call.outcome, MeshStorageError):
+                raise call.outcome
+            queue.is_bypassed |= call.outcome == "sharded"
+            return self._wait_for_row(call, separately) if call.outcome == "locked" else separately(call, None)
         finally:
-            if call.outcome is None:
-                queue.withdraw(call)
-        outcome, call.outcome = call.outcome, None
-        if isinstance(outcome, tuple):
-            return _result(call, outcome)
-        if isinstance(outcome, MeshStorageError):
-            raise outcome
-        queue.is_bypassed |= outcome == "sharded"
-        return self._wait_for_row(call, separately) if outcome == "locked" else separately(call)
+            call.outcome = None
 
-    def leave(self, call: Call, *, has_failed: bool) -> None:
-        """Let the next call for the same key start. If the call was abandoned in a batch, the batch does that."""
-        if call.key is not None and not call.is_abandoned:
+    def leave(self, call: Call, failure: MeshStorageError | None) -> None:
+        """Let the next call for the same key start, after `call.is_done` was set. `failure` is the call's error."""
+        self._bypassing.discard(call)
+        if call.key is not None:
             with self._lock:
-                self._keys.leave(call, has_failed=has_failed)
+                self._keys.advance(call.key, failure)
+
+    def _may_bypass(self, call: Call) -> bool:
+        with self._lock:
+            if len(self._bypassing) >= self._max_bypassing:
+                self._bypassing.difference_update([each for each in [*self._bypassing] if each.is_done or each is call])
+                if len(self._bypassing) >= self._max_bypassing:
+                    return False
+            self._bypassing.add(call)
+            return True
 
     def _wait_for_key(self, call: Call) -> None:
-        started = now()
-        if not call.turn.wait(None if call.deadline is None else max(0.0, call.deadline - started)):
-            raise StorageTimeoutError(
-                "the call exceeded its timeout while it waited for earlier calls for the same key"
-            )
+        started, end = now(), call.deadline or math.inf
+        while not call.has_key and not call.turn.wait(max(0.0, min(_KEY_CHECK_INTERVAL_S, end - now()))):
+            if now() >= end:
+                raise StorageTimeoutError("the call exceeded its timeout behind earlier calls for the same key")
+            with self._lock:
+                self._keys.advance(call.key)
+        with self._lock:  # Wait until `advance` has given the turn, because `submit` replaces the turn.
+            failure = call.previous_failure
         # Without this check, the calls for a locked row would time out one after another instead of concurrently.
-        if call.follows_failure and now() - started >= self._lock_timeout:
-            raise self._timed_out("earlier calls for the same key")
+        if failure is not None and now() - started >= self._lock_timeout:
+            raise copy_error(failure)
+        call.previous_failure = None
 
     def _wait_for_row(self, call: Call, separately: Separately) -> Any:
-        waiters, limit = self._lock_waiters, min(self._lock_timeout, (call.deadline or math.inf) - now())
-        if not waiters.try_acquire() and not waiters.acquire(max(0.0, limit)):
-            raise self._timed_out("a locked row")
+        """Run a call whose row is locked. While the call may not wait in the server, check the row periodically."""
+        waiters, end = self._lock_waiters, min(now() + self._lock_timeout, call.deadline or math.inf)
+        while not waiters.try_acquire() and not waiters.acquire(max(0.0, min(_PROBE_INTERVAL_S, end - now()))):
+            if call.deadline is not None and now() >= call.deadline:
+                raise StorageTimeoutError("the call exceeded its timeout while it waited for a locked row")
+            try:
+                return separately(call, PROBE_LOCK_TIMEOUT_MS)
+            except StorageTimeoutError as error:
+                if error.sqlstate != LOCK_NOT_AVAILABLE or now() >= end:
+                    raise
         try:
-            return separately(call)
+            return separately(call, None)
         finally:
             waiters.release()
 
-    @staticmethod
-    def _timed_out(cause: str) -> StorageTimeoutError:
-        return StorageTimeoutError(
-            f"timed out waiting for {cause}; end the transaction that holds the lock, or raise lock_timeout",
-            sqlstate=LOCK_NOT_AVAILABLE,
-        )
-
-    def _new_queue(self, call: Call, options: TransactionOptions) -> BatchQueue:
+    def _new_queue(self, call: Call, durability: Durability) -> BatchQueue:
         """Create a queue. Calls with a timeout have a separate queue, whose batches end with their last deadline."""
         writes = call.operation.writes
-        shared = TransactionOptions(read_only=not writes, durability=options.durability, autocommit=writes)
-        queue = BatchQueue(self._pool, call.operation, shared, self._lock, self._keys, self._in_flight)
-        return self._queues.setdefault((call.operation, options.durability, call.deadline is None), queue)
+        options = TransactionOptions(read_only=not writes, durability=durability, autocommit=writes)
+        return BatchQueue(self._pool, call.operation, options, self._lock, self._keys, self._in_flight)
+
+
+def max_bypassing(pool_size: int) -> int:
+    """Return the number of concurrent calls from which batching pays off, limited to half of the pool."""
+    return max(1, min(pool_size // 2, 5))
+
+
+def failure_to_pass_on(error: MeshStorageError) -> MeshStorageError | None:
+    """Return the error for later calls with the same key, if those calls would fail for the same reason."""
+    if error.sqlstate != LOCK_NOT_AVAILABLE and not isinstance(error, UnavailableError):
+        return None
+    return type(error)(*error.args, sqlstate=error.sqlstate, retryable=error.retryable)
 
 
 def _result(call: Call, row: Row) -> Any:
     try:
         return call.operation.result(call.item, row)
     except Exception as error:
+        call.outcome = None
         if not call.operation.writes or (failure := with_outcome(error, "unknown")) is error:
             raise
         raise failure from error
@@ -128,6 +159,8 @@ def _result(call: Call, row: Row) -> Any:
 
 def _raise_unless_finished(call: Call, *, is_withdrawn: bool) -> None:
     """Raise the error for a call whose timeout has expired, unless its batch finished at the last moment."""
-    if call.outcome is None or call.is_abandoned:
-        committed: Committed = "unknown" if call.operation.writes and not is_withdrawn else "no"
-        raise StorageTimeoutError("the call exceeded its timeout while it waited for its batch", committed=committed)
+    if is_withdrawn:  # This is the equivalent of a timeout while a separate call waits for a connection.
+        raise StorageTimeoutError("the call exceeded its timeout before its batch was sent", retryable=True)
+    if call.outcome is None:
+        committed: Committed = "unknown" if call.operation.writes else "no"
+        raise StorageTimeoutError("the call exceeded its timeout while its batch was running", committed=committed)

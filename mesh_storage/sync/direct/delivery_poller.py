@@ -13,6 +13,7 @@ import math
 import threading
 import time
 from collections import defaultdict
+from functools import partial
 
 from mesh_storage.errors import MeshStorageError, StorageTimeoutError
 from mesh_storage.messaging.sql.claim import DUE_BY_RECEIVER, DUE_OF_ALL_RECEIVERS
@@ -30,13 +31,13 @@ from mesh_storage.util.fork_safety import renew_after_fork
 logger = logging.getLogger("mesh_storage")
 
 _INTERVAL_S, _BACKLOG_INTERVAL_S = 0.1, 0.2
-"""The time between two polls, normally and while the poll has to name the waiting receivers."""
+"""The time between two polls, normally and while the poll filters by the waiting receivers."""
 _SCAN_LIMIT = 1000
 """The number of due deliveries that a poll reads regardless of their receivers. The cost of that query does not depend
-on the number of waiting callers. If more deliveries are due, the poll names the waiting receivers instead."""
+on the number of waiting callers. If more deliveries are due, the poll filters by the waiting receivers."""
 _BACKLOG_S = 5.0
-"""How long the poll keeps naming the receivers, before it checks whether the backlog has shrunk."""
-_OPTIONS = TransactionOptions(read_only=True, overflow=True, timeout=2.0)
+"""How long the poll keeps filtering by receiver, before it checks whether the backlog has shrunk."""
+_OPTIONS = TransactionOptions(read_only=True, timeout=2.0)
 
 
 class _Waiter:
@@ -58,6 +59,7 @@ class DeliveryPoller:
         self._lock = threading.Lock()
         self._waiters = defaultdict[str, dict[_Waiter, None]](dict)
         """The waiting callers of each receiver, in arrival order."""
+        self._all: set[_Waiter] = set()
         self._idle_since: dict[str, float] = {}
         """The receivers whose last wait has just ended without a delivery."""
         self._task: object = None
@@ -86,7 +88,7 @@ class DeliveryPoller:
                 self._remove(waiter)
         check_open(closed=self._in_flight.is_closing)
         failure = self._failure
-        if failure is not None and not (is_woken and _is_transient(failure)):
+        if failure is not None and not (is_woken and is_transient(failure)):
             raise copy_error(failure)
         if not is_woken:
             with self._lock:
@@ -97,18 +99,20 @@ class DeliveryPoller:
         task = object()
         try:
             with self._lock:
+                self._all.add(waiter)
                 for name in waiter.receivers:
                     self._waiters[name][waiter] = None
                     self._idle_since.pop(name, None)
                 if self._task is not None:
                     return
                 self._task, self._failure = task, None
-            start_detached(self._poll_while_needed, task)
+            start_detached(partial(self._poll_while_needed, task), partial(self._end, task))
         except BaseException:
             self._end(task)
             raise
 
     def _remove(self, waiter: _Waiter) -> None:
+        self._all.discard(waiter)
         for name in waiter.receivers:
             waiters = self._waiters[name]
             waiters.pop(waiter, None)
@@ -132,7 +136,7 @@ class DeliveryPoller:
                 with self._lock:
                     if self._task is not task or self._in_flight.is_closing:
                         return
-                    if not self._waiters:
+                    if not self._all:
                         self._task = None
                         return
                 try:
@@ -140,11 +144,10 @@ class DeliveryPoller:
                 except MeshStorageError as error:
                     logger.debug("delivery poll failed", exc_info=error)
                     due, self._failure = [], error
-                    if not _is_transient(error):
+                    if not is_transient(error):
                         return
                 self._wake(due)
         finally:
-            self._end(task)
             self._in_flight.remove(caller)
 
     def _due(self) -> list[Row]:
@@ -175,10 +178,11 @@ class DeliveryPoller:
         with self._lock:
             if self._task is task:
                 self._task = None
-                for waiter in {each for waiters in self._waiters.values() for each in waiters if not each.is_woken}:
+                for waiter in [each for each in self._all if not each.is_woken]:
                     waiter.is_woken = True
                     waiter.turn.give()
 
 
-def _is_transient(error: MeshStorageError) -> bool:
+def is_transient(error: MeshStorageError) -> bool:
+    """Return whether a long poll keeps waiting after an error."""
     return error.retryable or isinstance(error, StorageTimeoutError)

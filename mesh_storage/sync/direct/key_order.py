@@ -6,6 +6,7 @@ from __future__ import annotations
 
 from collections.abc import Hashable
 
+from mesh_storage.errors import MeshStorageError
 from mesh_storage.sync.concurrency import Turn
 from mesh_storage.sync.direct.call import Call
 
@@ -26,22 +27,24 @@ class KeyOrder:
         if queue is None:
             self._queues[call.key] = [call]
             call.has_key = True
-        else:
-            call.turn = Turn()
-            queue.append(call)
+            return True
+        call.turn = Turn()
+        queue.append(call)
+        self.advance(call.key)
         return call.has_key
 
-    def leave(self, call: Call, *, has_failed: bool = False) -> None:
-        """Remove a call from its key's queue, if it is there, and start the next call."""
-        queue = self._queues.get(call.key)
+    def advance(self, key: Hashable, failure: MeshStorageError | None = None) -> None:
+        """Remove the finished calls from the front of a key's queue, and start the next call.
+
+        A call whose caller is done keeps the key until its batch has finished, because its write may still commit.
+        """
+        queue = self._queues.get(key)
         if queue is None:
             return
-        if queue == [call]:
-            del self._queues[call.key]
-            return
-        if call in queue:
-            queue.remove(call)
-        first = queue[0]
-        if not first.has_key:
-            first.has_key, first.follows_failure = True, has_failed
+        while queue and queue[0].is_done and not queue[0].is_sent:
+            del queue[0]
+        if not queue:
+            del self._queues[key]
+        elif not (first := queue[0]).has_key:
+            first.previous_failure, first.has_key = failure, True
             first.turn.give()

@@ -335,7 +335,7 @@ class Transaction:
         self.needs_begin = True
 
     def limit_lock_waits(self, milliseconds: int) -> None:
-        """Set the lock timeout of the next statement."""
+        """Set the lock timeout of all further statements."""
         # In autocommit mode, a local setting applies only to a statement in the same pipeline.
         if self.needs_begin or not self.connection.can_pipeline:
             self.needs_begin = True
