@@ -4,13 +4,21 @@ from __future__ import annotations
 
 import argparse
 import sys
+import time
+import traceback
+from collections.abc import Generator
+from contextlib import contextmanager
+from functools import partial
 from pathlib import Path
 
 from benchmarks import (
     bulk,
     caching,
     delivery,
+    direct_calls,
     growth,
+    long_polls,
+    nodes,
     own_tables,
     picture,
     raft,
@@ -31,29 +39,50 @@ QUICK_ROWS = 2_000
 
 
 def main(arguments: list[str] | None = None) -> None:
-    """Run the benchmarks selected by the arguments."""
+    """Run the benchmarks selected by the arguments. Exit with status 1 if any benchmark failed."""
     given = _parser().parse_args(arguments)
     rounds = given.rounds or (1 if given.quick else 7)
     workloads = [one for one in _workloads() if given.only in one.name]
-    parts = {**FACTS, **watching.FACTS, **telemetry.FACTS, **caching.FACTS, **delivery.FACTS}
+    parts = {**FACTS, **long_polls.FACTS, **watching.FACTS, **telemetry.FACTS, **caching.FACTS, **delivery.FACTS}
     parts |= {**own_tables.FACTS, **raft.FACTS}
-    facts = [fact for name, fact in parts.items() if given.only in name]
-    report = Report()
+    facts = {name: fact for name, fact in parts.items() if given.only in name}
+    report = Report(quick=given.quick)
+    step = partial(_step, report, given.json)
     with durable_database() as database:
         if workloads or facts:
             database.fill(QUICK_ROWS if given.quick else ROWS)
             for workload in workloads:
-                _progress(workload.name)
-                report.comparisons += compare(workload, database, rounds, quick=given.quick)
-            report.facts = [fact(database) for fact in facts]
+                with step(workload.name):
+                    report.comparisons += compare(workload, database, rounds, quick=given.quick)
+            for name, fact in facts.items():
+                with step(name):
+                    report.facts[name] = fact(database)
             print(report.comparison_text(), flush=True)
         if given.only in "growth" and _sizes(given):
-            report.growth = growth.measure(database, _sizes(given), rounds, quick=given.quick, progress=_progress)
-            print(f"\n{report.growth_text()}")
-    if given.json is not None:
-        given.json.write_text(report.json())
+            with step("growth"):
+                report.growth = growth.measure(database, _sizes(given), rounds, quick=given.quick, progress=_progress)
+                print(f"\n{report.growth_text()}", flush=True)
+    if given.only in "node listings":
+        with step("node listings"):
+            report.node_listings = nodes.measure_listings([QUICK_ROWS] if given.quick else nodes.SIZES)
+            print(f"\n{nodes.table(report.node_listings)}")
     if given.picture is not None and report.growth:
         given.picture.write_text(picture.draw(report.growth))
+    if report.failures:
+        sys.exit(f"failed benchmarks: {'; '.join(report.failures)}")
+
+
+@contextmanager
+def _step(report: Report, json_file: Path | None, name: str) -> Generator[None]:
+    """Run one benchmark and save all results so far. If the benchmark fails, record the failure and continue."""
+    _progress(name)
+    try:
+        yield
+    except Exception:  # noqa: BLE001 (one failure must not discard the results of a long run)
+        traceback.print_exc()
+        report.failures.append(name)
+    if json_file is not None:
+        json_file.write_text(report.json())
 
 
 def _sizes(given: argparse.Namespace) -> list[int]:
@@ -64,7 +93,10 @@ def _sizes(given: argparse.Namespace) -> list[int]:
 
 
 def _workloads() -> list[Workload]:
+    if not direct_calls.WORKLOADS:
+        print("skipping the throughput of direct calls: psycopg-pool is not installed")
     found = [
+        *direct_calls.WORKLOADS,
         *single.WORKLOADS,
         *bulk.WORKLOADS,
         *raft.WORKLOADS,
@@ -99,13 +131,13 @@ def _parser() -> argparse.ArgumentParser:
     parser.add_argument(
         "--quick", action="store_true", help="run everything in a minute or two; the results are not meaningful"
     )
-    parser.add_argument("--json", type=Path, metavar="FILE", help="write the results as JSON")
+    parser.add_argument("--json", type=Path, metavar="FILE", help="write the results as JSON after each benchmark")
     parser.add_argument("--picture", type=Path, metavar="FILE", help="write a chart of the growth as SVG")
     return parser
 
 
 def _progress(what: str) -> None:
-    print(what, file=sys.stderr, flush=True)
+    print(time.strftime("%H:%M:%S"), what, file=sys.stderr, flush=True)
 
 
 if __name__ == "__main__":

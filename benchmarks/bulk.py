@@ -179,6 +179,7 @@ WORKLOADS = [
         quick_calls=1,
         items=(NODES + ROUTES) // 100,
         turns=1,
+        max_rounds=3,
     ),
     Workload("stream 200,000 messages", stream_messages, calls=STREAMED, quick_calls=1000, turns=1),
     Workload("read 1,000 log entries", read_log, calls=50, quick_calls=2, items=1000),

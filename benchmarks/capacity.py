@@ -1,7 +1,7 @@
 """Estimate the load on one server for three mesh sizes, from measurements that take about half a minute.
 
     python -m benchmarks.capacity [--seconds S] [--heartbeat S] [--messages N] [--json FILE] [--figures FILE]
-        [--picture FILE]
+        [--picture FILE] [--page FILE]
 
 The client and the server share one machine, and a single process does all the work, so the estimate is conservative.
 """
@@ -9,21 +9,28 @@ The client and the server share one machine, and a single process does all the w
 from __future__ import annotations
 
 import argparse
+import asyncio
 import itertools
 import json
+import random
+import re
 import time
 from collections.abc import Callable, Sequence
 from dataclasses import asdict, dataclass
 from datetime import timedelta
 from pathlib import Path
 
+from benchmarks import markdown
 from benchmarks.database import Database, durable_database
 from benchmarks.samples import CONTENT, NODE_STATE, new_number
 from mesh_storage import Message, Node
+from mesh_storage.aio import AsyncMeshStorage
 
 SIZES = (1_000, 100_000, 1_000_000)
 _BATCH = 1_000
 _CLAIMED = 50
+_TASKS = 256
+_MAX_LOAD = 0.7
 _NODES = 50_000
 _RECEIVER = "capacity"
 _DAY_S = 86_400
@@ -37,7 +44,7 @@ class Measured:
     """The measured throughput and storage cost of the server."""
 
     heartbeats: float
-    """Node states written per second, in batches of 1,000."""
+    """Heartbeats per second, when 256 concurrent tasks make one direct call per heartbeat."""
     messages: float
     """Messages delivered per second, when they are sent in batches of 1,000 and claimed and acknowledged in batches of
     50."""
@@ -84,9 +91,6 @@ def measure(database: Database, seconds: float) -> Measured:
     def register(nodes: Sequence[int]) -> None:
         with storage.begin() as uow:
             uow.nodes.add_many(Node(name=f"capacity-{n}", ip_address="10.0.0.1") for n in nodes)
-
-    def beat(nodes: Sequence[int]) -> None:
-        with storage.begin() as uow:
             uow.node_states.put_many({f"capacity-{n}": NODE_STATE for n in nodes})
 
     def deliver(nodes: Sequence[int]) -> None:
@@ -105,14 +109,36 @@ def measure(database: Database, seconds: float) -> Measured:
     parts = [range(start, start + _BATCH) for start in range(0, _NODES, _BATCH)]
     for each in parts:
         register(each)
-        beat(each)
     node_bytes = _size(database, "nodes", "mesh_node_state") / _NODES
-    heartbeats, heartbeat_wal = _repeat(database, beat, parts, seconds)
+    heartbeats, heartbeat_wal = asyncio.run(_heartbeats(database, seconds))
     before = _size(database, "mesh_messages")
     begun = next(new_number)
     messages, message_wal = _repeat(database, deliver, parts, seconds)
     message_bytes = (_size(database, "mesh_messages") - before) / (next(new_number) - begun - 1)
     return Measured(heartbeats, messages, node_bytes, message_bytes, heartbeat_wal, message_wal)
+
+
+async def _heartbeats(database: Database, seconds: float) -> tuple[float, float]:
+    """Make one direct call per heartbeat, and return the heartbeats per second and the WAL bytes per heartbeat."""
+    # Nodes do not report in the order of their rows.
+    names = itertools.cycle([f"capacity-{n}" for n in random.sample(range(_NODES), _NODES)])
+
+    async def caller(deadline: float) -> int:
+        done = 0
+        while time.perf_counter() < deadline:
+            await storage.node_states.put(next(names), NODE_STATE)
+            done += 1
+        return done
+
+    async def run(duration: float) -> int:
+        deadline = time.perf_counter() + duration
+        return sum(await asyncio.gather(*(caller(deadline) for _ in range(_TASKS))))
+
+    async with AsyncMeshStorage.open(database.url) as storage:
+        await run(seconds / 10)  # Open the connections and prepare the statements.
+        wal, begun = _wal(database), time.perf_counter()
+        done = await run(seconds)
+        return done / (time.perf_counter() - begun), (_wal(database) - wal) / done
 
 
 def _repeat(
@@ -165,6 +191,33 @@ def _line(measured: Measured, load: Load) -> str:
     return f"| {' | '.join(columns)} |"
 
 
+def max_nodes(measured: Measured, load: Load) -> int:
+    """Return the number of nodes that use 70% of the server with the traffic of `load`, to two significant digits."""
+    return int(float(f"{load.nodes * _MAX_LOAD / sum(load.shares(measured).values()):.2g}"))
+
+
+def update_page(page: str, measured: Measured, loads: Sequence[Load]) -> str:
+    """Return the text of docs/scaling.md with new tables and a new limit for the number of nodes."""
+    node_bytes, message_bytes = f"{measured.node_bytes:,.0f}", f"{measured.message_bytes:,.0f}"
+    rows = [
+        [
+            f"heartbeats, with one `storage.node_states.put` each, from {_TASKS} tasks",
+            f"{measured.heartbeats:,.0f} per second, with {measured.heartbeat_wal:,.0f} bytes of WAL each",
+        ],
+        [
+            "messages sent, claimed and acknowledged",
+            f"{measured.messages:,.0f} per second, with {measured.message_wal:,.0f} bytes of WAL each",
+        ],
+        [
+            "size including indexes",
+            f"{node_bytes} bytes per node with its state, and {message_bytes} bytes per message",
+        ],
+    ]
+    page = markdown.replace_table(page, "measurements", markdown.table(["Measurement", "Result"], rows, text_columns=2))
+    page = markdown.replace_table(page, "capacity", table(measured, loads))
+    return re.sub(r"(?<=Plan for at most about )[\d,]+", f"{max_nodes(measured, loads[0]):,}", page)
+
+
 def draw(measured: Measured, loads: Sequence[Load]) -> str:
     """Return an SVG bar chart of the server load for each mesh size."""
     max_load = max(1.0, *(sum(load.shares(measured).values()) for load in loads))
@@ -208,6 +261,7 @@ def main(arguments: Sequence[str] | None = None) -> None:
         "--figures", type=Path, metavar="FILE", help="load a file written by --json instead of measuring"
     )
     parser.add_argument("--picture", type=Path, metavar="FILE", help="write the chart as SVG")
+    parser.add_argument("--page", type=Path, metavar="FILE", help="update the results in FILE (docs/scaling.md)")
     given = parser.parse_args(arguments)
     if given.figures is not None:
         measured = Measured(**json.loads(given.figures.read_text()))
@@ -220,6 +274,8 @@ def main(arguments: Sequence[str] | None = None) -> None:
         given.json.write_text(json.dumps(asdict(measured), indent=2) + "\n")
     if given.picture is not None:
         given.picture.write_text(draw(measured, loads))
+    if given.page is not None:
+        given.page.write_text(update_page(given.page.read_text(), measured, loads))
 
 
 if __name__ == "__main__":

@@ -80,6 +80,8 @@ class Workload:
     """The number of times that the library and the primary baseline alternate within a round. Switching back and forth
     means that a change in machine load affects both implementations equally. Use 1 if each turn has a setup cost, such
     as starting threads or filling a queue."""
+    max_rounds: int | None = None
+    """An upper limit for the number of rounds, for workloads whose rounds take a long time."""
 
 
 @dataclass(frozen=True)
@@ -106,11 +108,18 @@ class Comparison:
         return (cpu is None or self.cpu_ratio <= cpu) and (throughput is None or self.throughput_ratio >= throughput)
 
 
-def compare(workload: Workload, database: Database, rounds: int, *, quick: bool = False) -> list[Comparison]:
-    """Run the library and the baselines in alternating order, and compare the library with each baseline."""
+def compare(
+    workload: Workload, database: Database, rounds: int, *, quick: bool = False, primary_only: bool = False
+) -> list[Comparison]:
+    """Run the library and the baselines in alternating order, and compare the library with each baseline.
+
+    With `primary_only`, run only the first baseline.
+    """
     calls, turns = (workload.quick_calls, 1) if quick else (workload.calls // workload.turns, workload.turns)
+    rounds = min(rounds, workload.max_rounds or rounds)
     with workload.open(database) as contest:
-        sides = [contest.ours, *(rival.round for rival in contest.rivals)]
+        rivals = contest.rivals[:1] if primary_only else contest.rivals
+        sides = [contest.ours, *(rival.round for rival in rivals)]
         for side in () if quick else sides:  # Warm up, so that statements are prepared and caches are filled.
             side(min(calls * turns, WARM_UP_CALLS))
             contest.tidy()
@@ -129,7 +138,7 @@ def compare(workload: Workload, database: Database, rounds: int, *, quick: bool 
             cpu_ratio=median(one.cpu / other.cpu for one, other in zip(ours, theirs, strict=True)),
             throughput_ratio=median(other.wall / one.wall for one, other in zip(ours, theirs, strict=True)),
         )
-        for rival, theirs in zip(contest.rivals, others, strict=True)
+        for rival, theirs in zip(rivals, others, strict=True)
     ]
 
 

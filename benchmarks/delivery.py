@@ -14,7 +14,6 @@ from contextlib import contextmanager
 from dataclasses import dataclass
 from functools import partial
 from multiprocessing.synchronize import Barrier
-from pathlib import Path
 from statistics import median
 from threading import Event, Timer
 from typing import Any
@@ -25,13 +24,15 @@ from benchmarks import queues
 from benchmarks.contest import Contest, Rival, Sample, Target, Workload
 from benchmarks.database import Database
 from benchmarks.limits import Fact
+from benchmarks.processes import backend_cpu
 from benchmarks.samples import new_number
 from benchmarks.single import new_message
 from mesh_storage import Delivery, Message
 from mesh_storage.aio import AsyncMeshStorage, AsyncUnitOfWork
 
 WORKERS = 4
-_MESSAGES = 20_000
+_MESSAGES = {50: 20_000, 1: 5_000}
+"""The number of messages to drain, by batch size."""
 _QUICK_MESSAGES = 200
 _QUICK_ROWS = 2_000
 
@@ -96,9 +97,10 @@ WORKLOADS = [
     Workload(
         f"queue: claim and acknowledge by {batch}, {WORKERS} processes",
         partial(_contest, batch, target),
-        _MESSAGES,
+        _MESSAGES[batch],
         _QUICK_MESSAGES,
         turns=1,
+        max_rounds=3,
     )
     for batch, target in ((50, 0.8), (1, 0.75))
 ]
@@ -184,19 +186,15 @@ def waiting(database: Database) -> Fact:
         with storage.lease("leader", b"next", ttl=10):
             pass
 
-    def used() -> dict[int, float]:
-        backends = connection.execute("SELECT pid FROM pg_stat_activity WHERE backend_type = 'client backend'")
-        return {pid: int(Path(f"/proc/{pid}/schedstat").read_text().split()[0]) / 1e9 for (pid,) in backends}
-
     mirror = storage.mirror("meshes", "nodes", "routes", "runtime_config", "routing_table", prefix="none")
     with database.connection(autocommit=True) as connection, ThreadPoolExecutor(4) as threads, mirror:
         with storage.lease("leader", b"first", ttl=10):
             others = [threads.submit(storage.consume, f"nobody-{n}", lambda *_: None, stop=stop) for n in range(3)]
             others.append(threads.submit(wait_for_lease))
             stop.wait(seconds / 10)
-            before = used()
+            before = backend_cpu(connection)
             stop.wait(seconds)
-            after = used()
+            after = backend_cpu(connection)
             stop.set()
         for each in others:
             each.result()

@@ -45,7 +45,7 @@ def measure(
         progress(f"tables of {rows:,} rows")
         database.fill(rows)
         for workload in _on(rows):
-            now = compare(workload, database, rounds, quick=quick)[0]
+            now = compare(workload, database, rounds, quick=quick, primary_only=True)[0]
             first = smallest.setdefault(workload.name, now)
             points.append(
                 Point(

@@ -10,14 +10,19 @@ from __future__ import annotations
 import argparse
 import itertools
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
+from functools import partial
 from hashlib import md5
 from statistics import median
 from typing import Any
 
 from sqlalchemy import text
 
+from benchmarks import markdown
 from mesh_storage import MeshStorage, UnitOfWork
+
+Listings = dict[str, dict[str, list[float]]]
+"""The times in milliseconds, by node count (formatted with thousands separators) and then by listing."""
 
 REGION = f"region_{0:026}"
 LISTS: dict[str, dict[str, Any]] = {
@@ -28,13 +33,14 @@ LISTS: dict[str, dict[str, Any]] = {
     "two statuses": {"status": ["STATUS_B", "STATUS_C"]},
     "a rare status, by creation": {"status": "STATUS_RARE", "order_by": "created"},
     "a region, by name": {"region_id": REGION, "order_by": "name"},
-    "substring of 10% of names, by name": {"name_contains": "ab", "order_by": "name"},
-    "substring of one name, by name": {
+    "a substring of every tenth name, by name": {"name_contains": "ab", "order_by": "name"},
+    "a substring of one name, by name": {
         "name_contains": md5(b"9999", usedforsecurity=False).hexdigest(),
         "order_by": "name",
     },
-    "all, by last contact": {"order_by": "last_seen"},
+    "all, by last heartbeat": {"order_by": "last_seen"},
 }
+SIZES = (10_000, 1_000_000)
 ROUNDS = 7
 PART = 100_000
 _NODES = """
@@ -84,25 +90,32 @@ def measure(uow: UnitOfWork, arguments: dict[str, Any]) -> tuple[float, float]:
     return first, milliseconds(lambda: uow.nodes.page(**arguments, after=after))
 
 
-def main() -> None:
-    parser = argparse.ArgumentParser(description="Time node listings.")
-    parser.add_argument(
-        "--sizes", type=int, nargs="+", default=[10_000, 1_000_000], help="node counts, in ascending order"
-    )
-    sizes: list[int] = parser.parse_args().sizes
-    found: dict[str, list[str]] = {name: [] for name in (*LISTS, "`mark_lost`, with no stale nodes")}
+def measure_listings(sizes: Sequence[int]) -> Listings:
+    """Time every listing and `mark_lost` at each of the ascending node counts."""
+    found: Listings = {}
     with MeshStorage.open("memory:") as storage:
         for before, size in itertools.pairwise([0, *sizes]):
             fill(storage, before + 1, size)
             with storage.begin() as uow:
-                for name, arguments in LISTS.items():
-                    found[name].append(" / ".join(f"{each:.1f}" for each in measure(uow, arguments)))
-                marking = milliseconds(lambda uow=uow: uow.node_states.mark_lost(10**6))  # type: ignore[misc]
-                found["`mark_lost`, with no stale nodes"].append(f"{marking:.1f}")
-    print(f"| ms | {' | '.join(f'{size:,} nodes' for size in sizes)} |")
-    print("| --- |" + " ---: |" * len(sizes))
-    for name, times in found.items():
-        print(f"| {name} | {' | '.join(times)} |")
+                times = {name: list(measure(uow, arguments)) for name, arguments in LISTS.items()}
+                times["`mark_lost`, when no node is lost"] = [milliseconds(partial(uow.node_states.mark_lost, 10**6))]
+            found[f"{size:,}"] = times
+    return found
+
+
+def table(listings: Listings) -> str:
+    """Return the times in milliseconds as a Markdown table."""
+    rows = [
+        [name, *(" / ".join(f"{each:.1f}" for each in times[name]) for times in listings.values())]
+        for name in next(iter(listings.values()))
+    ]
+    return markdown.table(["Filter and sort order", *(f"{size} nodes" for size in listings)], rows)
+
+
+def main() -> None:
+    parser = argparse.ArgumentParser(description="Time node listings.")
+    parser.add_argument("--sizes", type=int, nargs="+", default=SIZES, help="node counts, in ascending order")
+    print(table(measure_listings(parser.parse_args().sizes)))
 
 
 if __name__ == "__main__":

@@ -1,4 +1,4 @@
-"""Draw an SVG chart of cost by table size, with one small plot per workload."""
+"""Draw SVG charts of cost by table size, and of heartbeat throughput by number of callers."""
 
 from __future__ import annotations
 
@@ -7,10 +7,21 @@ from collections import defaultdict
 from collections.abc import Sequence
 from html import escape
 
+from benchmarks.direct_calls import ASYNCPG, CHART_TASKS, HEARTBEAT, PSYCOPG, UNBATCHED, workload_name
 from benchmarks.growth import Point
+from benchmarks.report import Report
 
 WIDTH, HEIGHT, MARGIN, COLUMNS = 280, 180, 36, 3
 _LIBRARY, _PLAIN = "#0b62c4", "#8a8a8a"
+_CALLERS_WIDTH, _CALLERS_HEIGHT = 760, 380
+_PLOT_LEFT, _PLOT_RIGHT, _PLOT_TOP, _PLOT_BOTTOM = 64, 490, 48, 330
+_LABEL_HEIGHT = 15
+_BASELINE_STYLES = {
+    UNBATCHED: (f"mesh_storage, {UNBATCHED}", _LIBRARY, "5 4"),
+    ASYNCPG: (ASYNCPG, "#b45309", "none"),
+    PSYCOPG: (PSYCOPG, "#555555", "none"),
+}
+"""The label, color and dash pattern of each baseline's line."""
 
 
 def draw(points: Sequence[Point]) -> str:
@@ -70,3 +81,53 @@ def _short(rows: int) -> str:
     if rows >= 1_000_000:
         return f"{rows / 1_000_000:g}M"
     return f"{rows / 1000:g}k" if rows >= 1000 else str(rows)
+
+
+def draw_callers(report: Report) -> str:
+    """Return the SVG that plots heartbeats per second by number of tasks, for the library and each baseline."""
+    workloads = [workload_name(HEARTBEAT, tasks, "task") for tasks in CHART_TASKS]
+    lines = {("mesh_storage", _LIBRARY, "none"): [1e6 / report.comparison(name).wall_ours for name in workloads]}
+    for rival in (one.rival for one in report.comparisons if one.workload == workloads[0]):
+        lines[_BASELINE_STYLES[rival]] = [1e6 / report.comparison(name, rival).wall_rival for name in workloads]
+    highest = max(map(max, lines.values()))
+    step = next(step for power in range(9) for digit in (1, 2, 5) if (step := digit * 10**power) * 7 >= highest)
+    top = math.ceil(highest / step) * step
+    columns = [
+        round(_PLOT_LEFT + math.log(tasks, CHART_TASKS[-1]) * (_PLOT_RIGHT - _PLOT_LEFT)) for tasks in CHART_TASKS
+    ]
+
+    def up(value: float) -> int:
+        return round(_PLOT_BOTTOM - value / top * (_PLOT_BOTTOM - _PLOT_TOP))
+
+    parts = [
+        f'<path d="M{_PLOT_LEFT} {up(tick)} H{_PLOT_RIGHT}" stroke="#e2e2e2"/>'
+        f'<text x="{_PLOT_LEFT - 8}" y="{up(tick) + 4}" text-anchor="end">{tick:,}</text>'
+        for tick in range(0, top + 1, step)
+    ]
+    parts += [
+        f'<text x="{x}" y="{_PLOT_BOTTOM + 18}" text-anchor="middle">{tasks}</text>'
+        for x, tasks in zip(columns, CHART_TASKS, strict=True)
+    ]
+    label_y = _PLOT_BOTTOM + _LABEL_HEIGHT
+    for (label, color, dashes), values in sorted(lines.items(), key=lambda line: line[1][-1]):
+        points = [(x, up(value)) for x, value in zip(columns, values, strict=True)]
+        label_y = min(points[-1][1] + 4, label_y - _LABEL_HEIGHT)  # Move a label up if it would overlap the one below.
+        parts += [
+            _polyline(points, color, dashes),
+            *(f'<circle cx="{x}" cy="{y}" r="3" fill="{color}"/>' for x, y in points),
+            f'<text x="{_PLOT_RIGHT + 10}" y="{label_y}" fill="{color}">{escape(label)}: {values[-1]:,.0f}</text>',
+        ]
+    return (
+        f'<svg xmlns="http://www.w3.org/2000/svg" viewBox="0 0 {_CALLERS_WIDTH} {_CALLERS_HEIGHT}"'
+        f' width="{_CALLERS_WIDTH}" height="{_CALLERS_HEIGHT}" font-family="sans-serif" font-size="12">'
+        '<rect width="100%" height="100%" fill="white"/>'
+        '<text x="12" y="22" font-size="14">Committed heartbeats per second, with one call per heartbeat</text>'
+        f'<text x="{(_PLOT_LEFT + _PLOT_RIGHT) // 2}" y="{_PLOT_BOTTOM + 38}" text-anchor="middle">'
+        f"concurrent callers (asyncio tasks)</text>{''.join(parts)}</svg>\n"
+    )
+
+
+def _polyline(points: Sequence[tuple[int, int]], color: str, dashes: str) -> str:
+    coordinates = " ".join(f"{x},{y}" for x, y in points)
+    stroke = f'stroke="{color}" stroke-width="2" stroke-dasharray="{dashes}"'
+    return f'<polyline fill="none" {stroke} points="{coordinates}"/>'

@@ -54,3 +54,22 @@ LOG_RANGE = """
 GET_ROUTE = "SELECT destination, route, created_at, updated_at FROM mesh_routing_table WHERE destination = %s"
 COPY_NODES = "COPY nodes (node_id, node_name, ip_address, port) FROM STDIN"
 COPY_ROUTES = "COPY routes (route_id, source_node_id, target_node_id, route_cost) FROM STDIN"
+HEARTBEAT = """
+    INSERT INTO mesh_node_state (node_id, state) VALUES (%s, %s)
+    ON CONFLICT (node_id) DO UPDATE SET state = excluded.state, updated_at = now(), lost_at = NULL
+    RETURNING created_at, updated_at
+"""
+SEND_MESSAGE = """
+    WITH stored AS (
+        INSERT INTO mesh_messages (id, from_node, to_node, content, queued) VALUES (%s, %s, %s, %s, true)
+        ON CONFLICT DO NOTHING RETURNING id, to_node, timestamp, created_at
+    ), queued AS (
+        INSERT INTO mesh_deliveries (message_id, receiver, available_at)
+        SELECT id, to_node, clock_timestamp() FROM stored
+    )
+    SELECT timestamp, created_at FROM stored
+"""
+GET_UNEXPIRED_STATE = """
+    SELECT key, value, created_at, updated_at, version, expires_at FROM mesh_state
+    WHERE key = %s AND (expires_at IS NULL OR expires_at > now())
+"""

@@ -7,6 +7,9 @@ import subprocess
 import time
 from collections.abc import Sequence
 from pathlib import Path
+from typing import Any
+
+import psycopg
 
 _INTERVAL_S = 0.05
 _TICKS = os.sysconf("SC_CLK_TCK")
@@ -37,6 +40,12 @@ def run(command: Sequence[str | Path]) -> int:
 def cpu(pid: int) -> float:
     """Return the CPU seconds used by a process and its descendants, including descendants that have exited."""
     return sum(_cpu(each) for each in _with_descendants(pid))
+
+
+def backend_cpu(connection: psycopg.Connection[Any]) -> dict[int, float]:
+    """Return the CPU seconds used by each client backend of a local server, by process id."""
+    backends = connection.execute("SELECT pid FROM pg_stat_activity WHERE backend_type = 'client backend'")
+    return {pid: int(Path(f"/proc/{pid}/schedstat").read_text().split()[0]) / 1e9 for (pid,) in backends}
 
 
 def _with_descendants(pid: int) -> list[int]:

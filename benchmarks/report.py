@@ -6,30 +6,69 @@ import json
 import os
 import platform
 from collections.abc import Sequence
+from contextlib import suppress
 from dataclasses import asdict, dataclass, field
-from importlib.metadata import version
+from importlib.metadata import PackageNotFoundError, version
 from typing import Any
+
+from pydantic import TypeAdapter
 
 from benchmarks.contest import Comparison
 from benchmarks.growth import LIMIT, Point
 from benchmarks.limits import Fact
+from benchmarks.nodes import Listings
+
+_PACKAGES = ("mesh-storage", "sqlalchemy", "psycopg")
+_OPTIONAL_PACKAGES = ("psycopg-pool", "asyncpg", "advanced-alchemy", "pgmq", "pgqueuer", "procrastinate")
+
+
+class MissingResultError(LookupError):
+    """The run did not include a benchmark, or the benchmark failed. The message is the benchmark's name."""
+
+
+def _machine() -> dict[str, str]:
+    found = {"CPUs": str(os.cpu_count()), "Python": platform.python_version()}
+    found |= {name: version(name) for name in _PACKAGES}
+    for name in _OPTIONAL_PACKAGES:
+        with suppress(PackageNotFoundError):
+            found[name] = version(name)
+    return found
 
 
 @dataclass
 class Report:
     """The results of one run."""
 
+    quick: bool = False
+    machine: dict[str, str] = field(default_factory=_machine)
     comparisons: list[Comparison] = field(default_factory=list)
-    facts: list[Fact] = field(default_factory=list)
+    facts: dict[str, Fact] = field(default_factory=dict)
+    """The measurements that have absolute limits, by the name that `--only` matches."""
     growth: list[Point] = field(default_factory=list)
+    node_listings: Listings = field(default_factory=dict)
+    failures: list[str] = field(default_factory=list)
+    """The names of the benchmarks that raised an exception."""
+
+    def comparison(self, workload: str, rival: str | None = None) -> Comparison:
+        """Return a workload's comparison with `rival`, or with its primary baseline if `rival` is None."""
+        for one in self.comparisons:
+            if one.workload == workload and rival in (None, one.rival):
+                return one
+        raise MissingResultError(workload)
+
+    def fact(self, name: str) -> Fact:
+        """Return the measurement that has the given name."""
+        if name not in self.facts:
+            raise MissingResultError(name)
+        return self.facts[name]
 
     def comparison_text(self) -> str:
         """Format the comparisons and the measurements that have absolute limits as tables."""
-        parts = [", ".join(f"{name} {value}" for name, value in _machine().items())]
+        parts = [", ".join(f"{name} {value}" for name, value in self.machine.items())]
         if self.comparisons:
             parts.append(_table(_COMPARISON_HEAD, [_comparison_row(one) for one in self.comparisons]))
         if self.facts:
-            parts.append(_table(_FACT_HEAD, [_fact_row(one) for one in self.facts]))
+            parts.append(_table(_FACT_HEAD, [_fact_row(one) for one in self.facts.values()]))
         return "\n\n".join(parts)
 
     def growth_text(self) -> str:
@@ -40,15 +79,23 @@ class Report:
     def json(self) -> str:
         """Return the results as JSON."""
         document: dict[str, Any] = {
-            "machine": _machine(),
+            "quick": self.quick,
+            "machine": self.machine,
             "comparisons": [
                 asdict(one) | {"target": one.target._asdict(), "meets_target": one.meets_target}
                 for one in self.comparisons
             ],
-            "facts": [asdict(one) for one in self.facts],
+            "facts": {name: asdict(one) for name, one in self.facts.items()},
             "growth": [asdict(one) | {"limit": LIMIT} for one in self.growth],
+            "node_listings": self.node_listings,
+            "failures": self.failures,
         }
         return json.dumps(document, indent=2) + "\n"
+
+    @classmethod
+    def from_json(cls, text: str) -> Report:
+        """Load results that `json` returned."""
+        return TypeAdapter(cls).validate_json(text)
 
 
 _COMPARISON_HEAD = (
@@ -108,11 +155,3 @@ def _table(head: Sequence[str], rows: Sequence[Sequence[str]]) -> str:
 
 def _is_number(cell: str) -> bool:
     return cell.replace(",", "").replace(".", "").isdigit()
-
-
-def _machine() -> dict[str, str]:
-    return {
-        "Python": platform.python_version(),
-        "CPUs": str(os.cpu_count()),
-        **{name: version(name) for name in ("sqlalchemy", "psycopg", "mesh-storage")},
-    }

@@ -47,4 +47,4 @@ def _run(code: str, environment: dict[str, str]) -> Sample:
     return Sample(cpu, wall)
 
 
-WORKLOADS = [Workload("import mesh_storage", import_library, calls=3, quick_calls=1, turns=1)]
+WORKLOADS = [Workload("import mesh_storage", import_library, calls=3, quick_calls=1, turns=1, max_rounds=3)]

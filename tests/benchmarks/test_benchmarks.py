@@ -8,8 +8,12 @@ import os
 import pkgutil
 import re
 import shlex
+import shutil
+import socket
 import subprocess
 import sys
+import tempfile
+import time
 from contextlib import nullcontext
 from importlib import import_module
 from pathlib import Path
@@ -19,8 +23,10 @@ import pytest
 
 import benchmarks
 from benchmarks import __main__ as command
-from benchmarks import capacity, distributed, growth, large, retention
+from benchmarks import capacity, direct_calls, distributed, growth, large, limits, page, retention
 from benchmarks.database import durable_database
+from benchmarks.latency_proxy import HOST, latency_proxy
+from benchmarks.report import Report
 from mesh_storage.testing import Databases
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(600)]
@@ -56,7 +62,7 @@ def test_quick_benchmark_run_reports_every_workload_and_measurement(quick_run: Q
         numbers = [value for value in one.values() if isinstance(value, float)]
         assert len(numbers) == 6
         assert all(0 < number < math.inf for number in numbers), one
-    facts = quick_run.figures["facts"]
+    facts = quick_run.figures["facts"].values()
     assert len(facts) == len({name for module in MODULES for name in getattr(module, "FACTS", {})})
     assert all(0 <= fact["value"] < math.inf for fact in facts), facts  # A stream may need no additional memory.
 
@@ -67,6 +73,73 @@ def test_growth_benchmark_reports_results_and_writes_svg_chart(quick_run: QuickR
     assert all(point["ratio"] > 0 for point in quick_run.figures["growth"])
     assert quick_run.picture.startswith("<svg")
     assert all(workload.name in quick_run.picture for workload in growth.WORKLOADS)
+
+
+@pytest.fixture
+def page_copy(tmp_path: Path) -> Path:
+    """Copy the performance page and its charts, and return the path of the copied page."""
+    for path in (ROOT / "docs").glob("performance*"):
+        shutil.copy(path, tmp_path)
+    return tmp_path / "performance.md"
+
+
+@pytest.mark.skipif(not direct_calls.WORKLOADS, reason="psycopg-pool is not installed")
+def test_complete_run_fills_every_generated_table_and_chart(quick_run: QuickRun, page_copy: Path) -> None:
+    page_copy.write_text(re.sub(r"(?m)(^\|.*\n)+", "| stale |\n", page_copy.read_text()))
+    chart = page_copy.with_name("performance-callers.svg")
+    chart.unlink()
+    assert page.update(page_copy, Report.from_json(json.dumps(quick_run.figures))) == []
+    assert "| stale |" not in page_copy.read_text()
+    assert all(name in chart.read_text() for name in (direct_calls.PSYCOPG, direct_calls.UNBATCHED))
+
+
+def test_performance_docs_match_recorded_results(page_copy: Path) -> None:
+    page.update(page_copy, Report.from_json(page.RESULTS.read_text()))
+    for path in page_copy.parent.glob("performance*"):
+        assert path.read_text() == (ROOT / "docs" / path.name).read_text(), "run python -m benchmarks.page"
+
+
+def test_page_command_reports_missing_results_and_rejects_quick_runs(page_copy: Path, tmp_path: Path) -> None:
+    results = tmp_path / "results.json"
+    for report, message in ((Report(), "queues was not updated"), (Report(quick=True), "^2$")):
+        results.write_text(report.json())
+        with pytest.raises(SystemExit, match=message):
+            page.main([str(results), "--page", str(page_copy)])
+
+
+def test_failed_benchmark_does_not_discard_other_results(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
+    results, saved_before_failure = tmp_path / "results.json", []
+
+    def fail(_database: object) -> limits.Fact:
+        saved_before_failure.extend(Report.from_json(results.read_text()).facts)
+        raise RuntimeError
+
+    def succeed(_database: object) -> limits.Fact:
+        return limits.Fact("example", 1.0, "s", limit=2)
+
+    monkeypatch.setattr(command, "FACTS", {"example: before": succeed, "example: bad": fail, "example: after": succeed})
+    with pytest.raises(SystemExit, match=r"failed benchmarks: example: bad$"):
+        command.main(["--only", "example:", "--quick", "--json", str(results)])
+    assert saved_before_failure == ["example: before"]
+    report = Report.from_json(results.read_text())
+    assert (list(report.facts), report.failures) == (["example: before", "example: after"], ["example: bad"])
+
+
+def test_latency_proxy_delays_both_directions_and_preserves_order() -> None:
+    with tempfile.TemporaryDirectory() as directory, socket.socket(socket.AF_UNIX) as listener:
+        listener.bind(f"{directory}/socket")
+        listener.listen()
+        with (
+            latency_proxy(f"{directory}/socket", 0.05) as port,
+            socket.create_connection((HOST, port)) as client,
+            listener.accept()[0] as server,
+        ):
+            for sender, receiver in ((client, server), (server, client)):
+                started = time.monotonic()
+                for number in range(100):
+                    sender.sendall(bytes([number]))
+                assert receiver.recv(100, socket.MSG_WAITALL) == bytes(range(100))
+                assert time.monotonic() - started >= 0.05
 
 
 def test_benchmark_only_option_selects_workloads(
@@ -132,7 +205,9 @@ def test_distributed_benchmark_compares_two_databases(
 
 def test_scaling_docs_match_recorded_capacity_results(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     picture = tmp_path / "it.svg"
-    capacity.main(["--figures", str(ROOT / "benchmarks/capacity.json"), "--picture", str(picture)])
+    text = Path(shutil.copy(ROOT / "docs/scaling.md", tmp_path))
+    capacity.main(["--figures", str(ROOT / "benchmarks/capacity.json"), "--picture", str(picture), "--page", str(text)])
+    assert text.read_text() == (ROOT / "docs/scaling.md").read_text()
     assert capsys.readouterr().out in (ROOT / "docs/scaling.md").read_text()
     assert picture.read_text() == (ROOT / "docs/scaling.svg").read_text()
 

@@ -1,0 +1,250 @@
+"""Write the results of a benchmark run into the tables and charts of docs/performance.md.
+
+    python -m benchmarks.page [RESULTS] [--page FILE]
+
+RESULTS is a file written by `python -m benchmarks --json`. If the run lacks a result that a table or a chart needs,
+that table or chart is left unchanged, and the command reports it and exits with status 1.
+"""
+
+from __future__ import annotations
+
+import argparse
+import sys
+from collections.abc import Callable, Sequence
+from functools import partial
+from pathlib import Path
+from typing import TypeVar
+
+from benchmarks import markdown, nodes, picture
+from benchmarks.contest import Comparison
+from benchmarks.direct_calls import ASYNCPG, PSYCOPG, UNBATCHED
+from benchmarks.report import MissingResultError, Report
+
+_Results = TypeVar("_Results")
+
+RESULTS = Path(__file__).with_name("results.json")
+PAGE = Path(__file__).parents[1] / "docs" / "performance.md"
+_NOT_MEASURED = "n/a"
+_NOT_IN_CALLS_TABLE = ("direct:", "import ", "own model:", "fallback:", "queue:")
+_MODEL_CALLS = {
+    "get": ("get", "get"),
+    "add": ("add", "add"),
+    "get and update": ("get and update", "get and update"),
+    "a page of 50 with three criteria": ("a page of 50 by three criteria", "a page of 50"),
+    "add 1,000, per object": ("add 1,000", "add 1,000"),
+}
+"""Maps a row's label to the names of its "own model:" workload and its "fallback:" workload."""
+_MEASUREMENTS = {
+    "long polls": {
+        "direct: long polls, server CPU": ("server CPU while no messages are sent", "{:.2f}% of a core"),
+        "direct: long polls, latency": ("time from `send` until `claim` returns, slowest of 50 messages", "{:.2f} s"),
+    },
+    "Raft": {
+        "a million log entries": ("appending 1,000,000 entries in batches of 1,000", "{:.1f} s"),
+        "compaction of the log": ("the slowest append while 500,000 of 1,000,000 entries are compacted", "{:.0f} ms"),
+        "growth of the log": (
+            (
+                "`hard_state` and `last_index` with 1,000,000 entries, of which 300,000 are dead rows under an old "
+                "snapshot, relative to 10,000 entries"
+            ),
+            "{:.1f}",
+        ),
+    },
+    "cache": {"cache: hits": ("time to read a setting from the cache, relative to the database", "{:.1f}")},
+    "queue measurements": {
+        "queue: send": ("`send` relative to `store`", "{:.1f}"),
+        "queue: idle server": (
+            "server CPU for an idle process with a mirror of five repositories, two leases and three consumers",
+            "{:.2f}% of a core",
+        ),
+        "queue: fleet": (
+            "two commands with the same key to each of 1,000 devices that respond within 0.3 to 0.7 s (async API)",
+            "{:.1f} s",
+        ),
+        "queue: WAL": ("WAL for claiming and acknowledging one message", "{:,.0f} bytes"),
+        "queue: growth": ("a claim with 1,000,000 queued deliveries, relative to 10,000", "{:.1f}"),
+        "queue: growth for many": ("the same comparison for a claim for 1,000 receivers", "{:.1f}"),
+        "queue: growth of pages": ("the same comparison for a page of open deliveries", "{:.1f}"),
+        "queue: old snapshot": (
+            "claim and acknowledge with 100,000 dead rows under an old snapshot, relative to no dead rows",
+            "{:.1f}",
+        ),
+        "queue: idle": ("an idle consumer for 1,000 receivers", "{:.2f}% of a core"),
+    },
+    "watched tables": {
+        "own tables: update": ("server CPU for a single update, relative to the library table", "{:.1f}"),
+        "own tables: insert": ("server CPU for an `INSERT` of 50,000 rows, relative to the library table", "{:.1f}"),
+    },
+}
+"""For each table of measurements, maps the name of a measurement to its label and the format of its value."""
+
+
+def _optional(report: Report, workload: str, rival: str, cell: Callable[[Comparison], str]) -> str:
+    """Format the comparison with a baseline that is measured only if it is installed."""
+    found = [each for each in report.comparisons if (each.workload, each.rival) == (workload, rival)]
+    return cell(found[0]) if found else _NOT_MEASURED
+
+
+def _throughput(comparison: Comparison) -> str:
+    return f"{comparison.throughput_ratio:.2f}"
+
+
+def _environment(report: Report) -> str:
+    return markdown.table(list(report.machine), [list(report.machine.values())], text_columns=len(report.machine))
+
+
+def _direct_calls(report: Report) -> str:
+    rows = [
+        [
+            each.workload.removeprefix("direct: "),
+            f"{1e6 / each.wall_ours:,.0f}",
+            f"{1e6 / each.wall_rival:,.0f}",
+            _throughput(each),
+            *(_optional(report, each.workload, rival, _throughput) for rival in (ASYNCPG, UNBATCHED)),
+        ]
+        for each in report.comparisons
+        if each.rival == PSYCOPG
+    ]
+    head = ["Workload", "mesh_storage, calls/s", "psycopg pool, calls/s", "Relative to the psycopg pool"]
+    return markdown.table([*head, "Relative to asyncpg", f"Relative to `{UNBATCHED}`"], _required(rows, "direct calls"))
+
+
+def _calls(report: Report) -> str:
+    rows = [
+        [
+            each.workload,
+            each.rival,
+            f"{each.cpu_ours:.1f} / {each.cpu_rival:.1f}",
+            f"{each.cpu_ratio:.2f}",
+            _throughput(each),
+        ]
+        for each in report.comparisons
+        if not each.workload.startswith(_NOT_IN_CALLS_TABLE)
+    ]
+    head = ["Workload", "Baseline", "CPU µs, mesh_storage / baseline", "CPU ratio", "Throughput ratio"]
+    return markdown.table(head, _required(rows, "calls in a unit of work"), text_columns=2)
+
+
+def _startup(report: Report) -> str:
+    rows = [
+        [
+            "CPU of importing `MeshStorage`, relative to SQLAlchemy's ORM with its PostgreSQL dialect",
+            f"{report.comparison('import mesh_storage').cpu_ratio:.2f}",
+        ],
+        ["memory for streaming all messages", f"{report.fact('memory of streaming').value:.2f} MiB"],
+        ["opening `memory:` until the first result", f"{report.fact('open memory:').value:.1f} s"],
+    ]
+    return markdown.table(["Measurement", "Result"], rows, text_columns=2)
+
+
+def _growth(report: Report) -> str:
+    sizes = sorted({point.rows for point in _required(report.growth, "growth")})[1:]
+    cells = {(one.workload, one.rows): f"{one.ours:.2f} / {one.plain:.2f} = {one.ratio:.2f}" for one in report.growth}
+    rows = [
+        [workload, *(cells.get((workload, size), _NOT_MEASURED) for size in sizes)]
+        for workload in dict.fromkeys(point.workload for point in report.growth)
+    ]
+    return markdown.table(["Workload", *(f"{size:,} rows" for size in sizes)], rows)
+
+
+def _application_models(report: Report) -> str:
+    rows = []
+    for label, (name, _) in _MODEL_CALLS.items():
+        first = report.comparison(workload := f"own model: {name}")
+        rows.append(
+            [
+                label,
+                f"{first.cpu_ours:,.0f}",
+                f"{first.cpu_ratio:.2f} × {'`uow.nodes`' if first.rival == 'uow.nodes' else 'plain psycopg'}",  # noqa: RUF001
+                f"{report.comparison(workload, 'SQLAlchemy AsyncSession').cpu_rival:,.0f}",
+                _optional(report, workload, "advanced-alchemy", lambda each: f"{1 / each.cpu_ratio:.1f}"),
+            ]
+        )
+    head = ["Call", "`uow.repository`, µs", "Relative to the baseline", "`AsyncSession`, µs"]
+    return markdown.table([*head, "advanced-alchemy relative to `uow.repository`"], rows)
+
+
+def _session_fallback(report: Report) -> str:
+    names = [name for _, name in _MODEL_CALLS.values()]
+    ratios = [f"{report.comparison(f'fallback: {name}').cpu_ratio:.2f}" for name in names]
+    return markdown.table(["", *names], [["CPU relative to a plain `AsyncSession`", *ratios]])
+
+
+def _node_listings(report: Report) -> str:
+    return nodes.table(_required(report.node_listings, "node listings"))
+
+
+def _queues(report: Report) -> str:
+    peers = ["pgmq", "PGQueuer", "Procrastinate"]
+    rows = []
+    for label, batch in (("in batches of 50", 50), ("one at a time", 1)):
+        plain = report.comparison(workload := f"queue: claim and acknowledge by {batch}, 4 processes")
+        ratios = [_optional(report, workload, rival, _throughput) for rival in (plain.rival, *peers, "its own consume")]
+        rows.append([label, f"{plain.cpu_ours:,.0f}", *ratios])
+    head = ["Claim and acknowledge", "Client CPU per message, µs", "Plain psycopg on the same tables"]
+    return markdown.table([*head, *peers, "`consume`"], rows)
+
+
+def _measurements(name: str, report: Report) -> str:
+    rows = [[label, form.format(report.fact(key).value)] for key, (label, form) in _MEASUREMENTS[name].items()]
+    return markdown.table(["Measurement", "Result"], rows, text_columns=2)
+
+
+def _required(results: _Results, name: str) -> _Results:
+    if not results:
+        raise MissingResultError(name)
+    return results
+
+
+_TABLES: dict[str, Callable[[Report], str]] = {
+    "environment": _environment,
+    "direct calls": _direct_calls,
+    "calls": _calls,
+    "startup": _startup,
+    "growth": _growth,
+    "application models": _application_models,
+    "Session fallback": _session_fallback,
+    "node listings": _node_listings,
+    "queues": _queues,
+    **{name: partial(_measurements, name) for name in _MEASUREMENTS},
+}
+_CHARTS: dict[str, Callable[[Report], str]] = {
+    "performance-callers.svg": picture.draw_callers,
+    "performance.svg": lambda report: picture.draw(_required(report.growth, "growth")),
+}
+
+
+def update(page: Path, report: Report) -> list[str]:
+    """Rewrite the page's generated tables and its charts, and return a message for each one that was skipped."""
+    text, skipped = page.read_text(encoding="utf-8"), []
+    for name, build in (_TABLES | _CHARTS).items():
+        try:
+            content = build(report)
+        except MissingResultError as error:
+            skipped.append(f"{name} was not updated: the run has no result for {error}")
+            continue
+        if name in _CHARTS:
+            page.with_name(name).write_text(content, encoding="utf-8")
+        else:
+            text = markdown.replace_table(text, name, content)
+    page.write_text(text, encoding="utf-8")
+    return skipped
+
+
+def main(arguments: Sequence[str] | None = None) -> None:
+    """Update the page from the results file given in the arguments."""
+    parser = argparse.ArgumentParser(
+        prog="python -m benchmarks.page", description="Write benchmark results into docs/performance.md."
+    )
+    parser.add_argument("results", type=Path, nargs="?", default=RESULTS, help="default: benchmarks/results.json")
+    parser.add_argument("--page", type=Path, default=PAGE, metavar="FILE", help="default: docs/performance.md")
+    given = parser.parse_args(arguments)
+    report = Report.from_json(given.results.read_text(encoding="utf-8"))
+    if report.quick:
+        parser.error(f"{given.results} comes from a run with --quick, so its results are not meaningful")
+    if problems := [*(f"{name} failed during the run" for name in report.failures), *update(given.page, report)]:
+        sys.exit("\n".join(problems))
+
+
+if __name__ == "__main__":
+    main()
