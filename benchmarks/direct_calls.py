@@ -17,6 +17,8 @@ from dataclasses import dataclass
 from functools import partial
 from typing import Any
 
+from pydantic import SecretStr
+
 from benchmarks import plain
 from benchmarks.contest import NO_TARGET, Contest, Rival, Round, Target, Workload
 from benchmarks.database import Database
@@ -134,7 +136,7 @@ class _Address:
     arguments: dict[str, Any]
 
     def settings(self, *, auto_batch: bool) -> Settings:
-        return Settings(url=self.url, pool_size=_CONNECTIONS, auto_batch=auto_batch)
+        return Settings(url=SecretStr(self.url), pool_size=_CONNECTIONS, auto_batch=auto_batch)
 
     def psycopg_pool(self, class_name: str) -> Any:
         """Return an unopened psycopg pool that prepares each statement on first use."""

@@ -17,8 +17,9 @@ from mesh_storage.aio import AsyncMeshStorage
 
 _POLLS = 5_000
 _WAIT_S = 30.0
-_SETTLE_S = 3.0
-"""The time allowed for all polls to start, before the measurement begins."""
+_START_GROUP = 100
+"""The number of polls that start together. The start of the polls is not measured."""
+_SETTLE_S = 1.0
 _IDLE_S = 15.0
 _MESSAGES = 50
 _MAX_GAP_S = 0.3
@@ -39,6 +40,8 @@ async def _polling(database: Database) -> AsyncGenerator[tuple[list[str], Arriva
     """Keep one long poll open for each receiver, and yield the receivers and the messages that arrive."""
     receivers = [f"poller-{number}" for number in range(round(_POLLS * _scale(database)))]
     arrivals = Arrivals()
+    with database.connection(autocommit=True) as connection:
+        connection.execute("TRUNCATE mesh_deliveries, mesh_delivery_lanes")
 
     async def poll(receiver: str) -> None:
         # The first wait is random, so polls expire and restart at a constant rate, as they do in a running service.
@@ -50,7 +53,11 @@ async def _polling(database: Database) -> AsyncGenerator[tuple[list[str], Arriva
             wait = _WAIT_S
 
     async with AsyncMeshStorage.open(database.url) as storage, asyncio.TaskGroup() as group:
-        tasks = [group.create_task(poll(receiver)) for receiver in receivers]
+        tasks: list[asyncio.Task[None]] = []
+        for start in range(0, len(receivers), _START_GROUP):
+            tasks += [group.create_task(poll(receiver)) for receiver in receivers[start : start + _START_GROUP]]
+            await asyncio.sleep(0.01)
+            await storage.messages.claim("nobody")  # Wait for a connection behind the first claims of this group.
         await asyncio.sleep(_SETTLE_S * _scale(database))
         yield receivers, arrivals
         for task in tasks:
@@ -63,7 +70,6 @@ def server_cpu(database: Database) -> Fact:
 
     async def measure() -> float:
         with database.connection(autocommit=True) as connection:
-            connection.execute("VACUUM ANALYZE")  # Otherwise autovacuum could commit during the measurement.
             async with _polling(database):
                 before = backend_cpu(connection)
                 await asyncio.sleep(seconds)

@@ -90,7 +90,7 @@ def draw_callers(report: Report) -> str:
     for rival in (one.rival for one in report.comparisons if one.workload == workloads[0]):
         lines[_BASELINE_STYLES[rival]] = [1e6 / report.comparison(name, rival).wall_rival for name in workloads]
     highest = max(map(max, lines.values()))
-    step = next(step for power in range(9) for digit in (1, 2, 5) if (step := digit * 10**power) * 7 >= highest)
+    step: int = next(step for power in range(9) for digit in (1, 2, 5) if (step := digit * 10**power) * 7 >= highest)
     top = math.ceil(highest / step) * step
     columns = [
         round(_PLOT_LEFT + math.log(tasks, CHART_TASKS[-1]) * (_PLOT_RIGHT - _PLOT_LEFT)) for tasks in CHART_TASKS

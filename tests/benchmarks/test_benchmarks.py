@@ -50,7 +50,8 @@ class QuickRun(NamedTuple):
 def quick_run(tmp_path_factory: pytest.TempPathFactory) -> QuickRun:
     made = tmp_path_factory.mktemp("benchmarks")
     run = [sys.executable, "-m", "benchmarks", "--quick", "--json", "figures.json", "--picture", "it.svg"]
-    environment = {**os.environ, "PYTHONPATH": str(ROOT)}
+    paths = filter(None, [str(ROOT), os.environ.get("PYTHONPATH")])  # Keep the paths of optional baselines.
+    environment = {**os.environ, "PYTHONPATH": os.pathsep.join(paths)}
     subprocess.run(run, cwd=made, env=environment, check=True, stdout=subprocess.DEVNULL)
     return QuickRun(json.loads((made / "figures.json").read_text()), (made / "it.svg").read_text())
 
