@@ -16,6 +16,7 @@ _LIBRARY, _PLAIN = "#0b62c4", "#8a8a8a"
 _CALLERS_WIDTH, _CALLERS_HEIGHT = 760, 380
 _PLOT_LEFT, _PLOT_RIGHT, _PLOT_TOP, _PLOT_BOTTOM = 64, 490, 48, 330
 _LABEL_HEIGHT = 15
+_MAX_GRID_STEPS = 7
 _BASELINE_STYLES = {
     UNBATCHED: (f"mesh_storage, {UNBATCHED}", _LIBRARY, "5 4"),
     ASYNCPG: (ASYNCPG, "#b45309", "none"),
@@ -90,7 +91,8 @@ def draw_callers(report: Report) -> str:
     for rival in (one.rival for one in report.comparisons if one.workload == workloads[0]):
         lines[_BASELINE_STYLES[rival]] = [1e6 / report.comparison(name, rival).wall_rival for name in workloads]
     highest = max(map(max, lines.values()))
-    step: int = next(step for power in range(9) for digit in (1, 2, 5) if (step := digit * 10**power) * 7 >= highest)
+    steps: list[int] = [digit * 10**power for power in range(9) for digit in (1, 2, 5)]
+    step = next(each for each in steps if highest / each <= _MAX_GRID_STEPS)
     top = math.ceil(highest / step) * step
     columns = [
         round(_PLOT_LEFT + math.log(tasks, CHART_TASKS[-1]) * (_PLOT_RIGHT - _PLOT_LEFT)) for tasks in CHART_TASKS
