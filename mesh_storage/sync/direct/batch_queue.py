@@ -34,6 +34,9 @@ is faster than a batch of one."""
 class BatchQueue:
     """The waiting calls of one operation with one set of transaction options."""
 
+    is_bypassed = False
+    """Whether all calls run separately, because the operation's table has turned out to be distributed."""
+
     def __init__(  # noqa: PLR0917
         self,
         pool: Pool,
@@ -112,8 +115,9 @@ class BatchQueue:
             self._finish(calls, outcomes)
 
         unfinished: set[Call] = set()
+        caller = self._in_flight.new_caller()
         try:
-            self._in_flight.add(sender)
+            self._in_flight.add(caller)
             while self._continues(sender):
                 self._make_sender(finish).send(take)
         except (
@@ -125,7 +129,7 @@ class BatchQueue:
             self._retire(sender)
             raise
         finally:
-            self._in_flight.remove(sender)
+            self._in_flight.remove(caller)
 
     def _continues(self, sender: object) -> bool:
         """Make a sender the collector and return True, or remove the sender if it is not needed."""
