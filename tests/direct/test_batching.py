@@ -34,7 +34,7 @@ mesh_storage_url = reusable_database.mesh_storage_url
 open_storage = both_apis.open_storage
 always_batched = batches.always_batched
 
-pytestmark = pytest.mark.usefixtures("always_batched")
+pytestmark = [pytest.mark.usefixtures("always_batched"), pytest.mark.one_server]  # Citus has no batches across shards.
 
 
 @pytest.fixture
@@ -133,7 +133,6 @@ def test_invalid_and_conflicting_calls_fail_alone_with_the_errors_of_separate_ca
         assert repr(errors.get(call, separate.value)) == repr(separate.value)
 
 
-@pytest.mark.one_server
 def test_call_that_the_server_rejects_does_not_fail_its_batch(storage: MeshStorage, raw) -> None:
     body = "IF NEW.key IN ('k2', 'k7') THEN RAISE check_violation; END IF; RETURN NEW;"
     with trigger(raw, body, "TRIGGER injected BEFORE INSERT ON mesh_state FOR EACH ROW"):
@@ -227,7 +226,6 @@ def test_locked_rows_block_only_their_own_callers(storage: MeshStorage, mesh_sto
             assert all(future.result(30) for future in futures)
 
 
-@pytest.mark.one_server
 def test_calls_for_a_locked_row_hit_the_lock_timeout_concurrently(open_storage, mesh_storage_url: str) -> None:
     with open_storage(mesh_storage_url, lock_timeout=0.3) as storage, psycopg.connect(mesh_storage_url) as blocker:
         blocker.execute(LOCKS["state.put"].format(1))
@@ -238,7 +236,6 @@ def test_calls_for_a_locked_row_hit_the_lock_timeout_concurrently(open_storage, 
         assert WRITES["state.put"](storage, 1)
 
 
-@pytest.mark.one_server
 def test_storages_that_batch_the_same_keys_in_opposite_orders_do_not_deadlock(
     storage: MeshStorage, open_storage, mesh_storage_url: str, raw
 ) -> None:
@@ -276,7 +273,6 @@ def gate(raw, mesh_storage_url: str) -> Iterator[psycopg.Connection]:
 SLEEPING = "SELECT pid FROM pg_stat_activity WHERE datname = current_database() AND wait_event = 'PgSleep'"
 
 
-@pytest.mark.one_server
 def test_call_that_times_out_in_flight_has_an_unknown_outcome_and_keeps_its_order(storage: MeshStorage, gate) -> None:
     patient, hasty = storage.with_options(timeout=30), storage.with_options(timeout=1.5)
     with batched(storage, [partial(patient.state.put, "a", b""), partial(hasty.state.put, "b", b"1")]) as (kept, lost):
@@ -286,7 +282,6 @@ def test_call_that_times_out_in_flight_has_an_unknown_outcome_and_keeps_its_orde
             assert (kept.result(30).key, later.result(30).value) == ("a", storage.state.get("b").value)
 
 
-@pytest.mark.one_server
 @without_pooler
 def test_lost_connection_gives_each_caller_a_separate_error_with_an_unknown_outcome(
     storage: MeshStorage, gate, raw
@@ -300,7 +295,6 @@ def test_lost_connection_gives_each_caller_a_separate_error_with_an_unknown_outc
     assert storage.state.put("a", b"").key == "a"
 
 
-@pytest.mark.one_server
 def test_close_finishes_the_calls_in_flight_and_rejects_new_calls(storage: MeshStorage, gate, raw) -> None:
     calls = [partial(storage.state.put, key, b"") for key in "aabc"]
     with batched(storage, calls) as futures, ThreadPoolExecutor(1) as thread:

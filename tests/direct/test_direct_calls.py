@@ -85,6 +85,7 @@ def test_direct_call_that_locks_rows_is_rejected_and_points_to_begin(storage: Me
             call()
 
 
+@pytest.mark.one_server
 def test_direct_call_that_checks_its_write_changes_nothing_when_it_raises(storage: MeshStorage) -> None:
     storage.messages.send_many(message(number, "queue") for number in (1, 2))
     storage.node_states.put("list", [])
@@ -126,6 +127,7 @@ def test_interrupted_autocommit_write_reports_unknown_outcome_and_is_not_retried
     assert storage.state.get("a").value == b"1"
 
 
+@pytest.mark.one_server
 def test_direct_call_is_retried_after_a_retryable_error_with_the_same_iterator_items(storage: MeshStorage, raw) -> None:
     body = "IF nextval('calls') % 3 > 0 THEN RAISE serialization_failure; END IF; RETURN NULL;"
     with trigger(raw, body, "TRIGGER injected BEFORE INSERT ON mesh_messages"):
@@ -236,6 +238,7 @@ def test_direct_claim_is_not_retried_when_its_second_step_fails_to_commit(storag
 
 
 @without_pooler
+@pytest.mark.one_server
 def test_direct_add_reports_unknown_outcome_when_a_trigger_redirects_the_row(storage: MeshStorage, raw) -> None:
     body = "INSERT INTO mesh_state (key, value) VALUES (NEW.node_name, ''); RETURN NULL;"
     with trigger(raw, body, "TRIGGER injected BEFORE INSERT ON nodes FOR EACH ROW"):
@@ -244,6 +247,7 @@ def test_direct_add_reports_unknown_outcome_when_a_trigger_redirects_the_row(sto
         assert (raised.value.committed, storage.state.count()) == ("unknown", 1)
 
 
+@pytest.mark.one_server
 def test_direct_write_is_retried_after_a_read_only_server_rejects_it(storage: MeshStorage, raw) -> None:
     body = "IF nextval('calls') = 1 THEN RAISE read_only_sql_transaction; END IF; RETURN NULL;"
     with trigger(raw, body, "TRIGGER injected BEFORE INSERT ON mesh_state"):

@@ -23,8 +23,6 @@ from mesh_storage.errors import Committed, UnavailableError
 from mesh_storage.postgres.transaction.options import TransactionOptions
 
 MAX_BATCH_SIZE = 128
-_MAX_SENDERS = 2
-"""The number of batches in flight. With two, the client prepares one batch while the server executes the other."""
 
 
 class AsyncBatchQueue:
@@ -44,6 +42,9 @@ class AsyncBatchQueue:
     ) -> None:
         self._make_sender = partial(AsyncBatchSender, pool, operation, options)
         self._writes, self._lock, self._keys, self._in_flight = operation.writes, lock, keys, in_flight
+        self._max_senders = 2 if operation.writes else 1
+        """With two batches in flight, the client prepares one batch while the server commits the other. Reads have no
+        commit to wait for, and gain more from larger batches."""
         self._waiting: dict[AsyncCall, None] = {}
         self.senders: dict[object, set[AsyncCall]] = {}
         """The running background senders, each with the calls that it has taken and not finished."""
@@ -55,7 +56,7 @@ class AsyncBatchQueue:
         call.turn = AsyncTurn()
         with self._lock:
             self._waiting[call] = None
-            if self._collector is not None or len(self.senders) >= _MAX_SENDERS:
+            if self._collector is not None or len(self.senders) >= self._max_senders:
                 return
         self._start_sender()
 
@@ -68,7 +69,7 @@ class AsyncBatchQueue:
         sender = object()
         try:
             with self._lock:
-                if self._collector is not None or len(self.senders) >= _MAX_SENDERS or not self._waiting:
+                if self._collector is not None or len(self.senders) >= self._max_senders or not self._waiting:
                     return
                 self.senders[sender] = set()
                 self._collector = sender
