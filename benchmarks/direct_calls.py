@@ -286,7 +286,7 @@ def _workload(
     )
 
 
-_ALL_WORKLOADS = [
+WORKLOADS = [
     *(
         _workload(operation, 1, kind, 1.0, 60 if delayed else 1200 if operation is READ else 400, delayed=delayed)
         for delayed, kind, operation in itertools.product((False, True), ("thread", "task"), (HEARTBEAT, STORE, READ))
@@ -300,4 +300,3 @@ _ALL_WORKLOADS = [
     _workload(HEARTBEAT, 40, "thread", 3, calls=3_200),
     _workload(READ, 40, "thread", 5, calls=6_000),
 ]
-WORKLOADS = _ALL_WORKLOADS if importlib.util.find_spec("psycopg_pool") else []

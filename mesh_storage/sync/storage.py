@@ -100,8 +100,9 @@ class MeshStorage(StorageView):
         """Open a storage from a URL, from `settings`, or from the environment and `.env`.
 
         For `embedded:` and `memory:` URLs, the schema is created automatically. On any other server, the schema must
-        already exist. Pass `telemetry` to emit OpenTelemetry spans and metrics. Under asyncio, use the result with
-        `await` or `with`.
+        already exist. Pass `telemetry` to emit OpenTelemetry spans and metrics. Under asyncio, the result is
+        awaitable, and is also an asynchronous context manager. Do not pass both `url` and `settings`; to combine a URL
+        with other settings, pass `Settings(url=...)`.
 
         `session_class` is the application's Session subclass or session maker. Its listeners and filters apply to
         `uow.session` and to the model repositories. Its engine and transaction options are ignored.

@@ -59,6 +59,7 @@ def emitted(mesh_storage_databases: Databases) -> Iterator[Emitted]:
         settings = Settings(url=SecretStr(url), pool_size=1, pool_timeout=0.05)
         with MeshStorage.open(settings=settings, telemetry=telemetry) as storage:
             storage.run(work)
+            storage.state.get("k")
             with storage.begin(), pytest.raises(UnavailableError), storage.begin():
                 pass
             with pytest.raises(AlreadyExistsError), storage.begin() as uow:

@@ -107,7 +107,8 @@ class AsyncBatchSender:
     def _fail(self, calls: list[AsyncCall], error: MeshStorageError, outcomes: Sequence[Outcome] | None = None) -> None:
         """Report an error to the calls that it affects. `outcomes` is given if only the commit has failed."""
         if outcomes is not None:
-            self._finish(calls, [copy_error(error) if isinstance(each, tuple) else each for each in outcomes])
+            failed: list[Outcome] = [copy_error(error) if isinstance(each, tuple) else each for each in outcomes]
+            self._finish(calls, failed)
             return
         if error.committed == "locally":  # Without the rows, it is unknown which calls the statement has skipped.
             error = copy_error(error)

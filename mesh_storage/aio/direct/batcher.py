@@ -100,7 +100,9 @@ class AsyncBatcher:
         started, end = now(), call.deadline or math.inf
         while not call.has_key and not await call.turn.wait(max(0.0, min(_KEY_CHECK_INTERVAL_S, end - now()))):
             if now() >= end:
-                raise StorageTimeoutError("the call exceeded its timeout behind earlier calls for the same key")
+                raise StorageTimeoutError(
+                    f"{call.operation.name} exceeded its timeout while it waited for earlier writes to the same key"
+                )
             with self._lock:
                 self._keys.advance(call.key)
         with self._lock:  # Wait until `advance` has given the turn, because `submit` replaces the turn.

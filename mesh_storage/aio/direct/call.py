@@ -14,7 +14,7 @@ from mesh_storage.postgres.statement import Row
 from mesh_storage.tables.call_modes import CallMode, call_mode
 
 Outcome = Row | MeshStorageError | Literal["separate", "locked", "sharded"]
-"""What a batch did with a call: the call's row, its error, or the reason why the caller must run the call itself."""
+"""The outcome of a batched call: its row, its error, or the reason why the caller must run the call itself."""
 
 
 class Target(NamedTuple):

@@ -89,11 +89,11 @@ class AsyncRepositoryProxy:
                 return
 
     def _group(self, name: str) -> AsyncRepositoryProxy:
-        select = self._target.select
-        select(self._executor.unconnected()).group(name)  # This call validates the name.
-        return type(self)(
-            self._storage, self._executor, self._target._replace(select=lambda uow: select(uow).group(name))
-        )
+        def select(uow: AsyncUnitOfWork) -> Any:
+            return self._target.select(uow).group(name)
+
+        select(self._executor.unconnected())  # This call validates the name.
+        return type(self)(self._storage, self._executor, self._target._replace(select=select))
 
     def _attribute(self, name: str) -> Any:
         return getattr(self._target.select(self._executor.unconnected()), name)

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from operator import attrgetter
+from operator import attrgetter, methodcaller
 from typing import Any, Generic, TypeVar, cast, overload
 
 from mesh_storage.aio.direct.call import Target
@@ -100,7 +100,7 @@ class AsyncStorageView:
             InvalidInputError: `model` is not a mapped class.
         """
         known = model_of(model)
-        target = Target(known.table.name, known, lambda uow: uow.repository(model))
+        target = Target(known.table.name, known, methodcaller("repository", model))
         kind: type = repository_class(known)
         proxy: Any = proxy_class(kind)(self._storage or self, self._executor, target)
         return proxy  # type: ignore[no-any-return]

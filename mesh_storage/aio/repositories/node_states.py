@@ -44,6 +44,7 @@ class AsyncNodeStateRepository(AsyncEntryRepository[NodeState]):
 
         Raises:
             ConflictError: The stored state is not a JSON object.
+            InvalidInputError: The id is invalid, or `patch` is not a mapping of JSON values.
         """
         if not isinstance(patch, Mapping):
             raise InvalidInputError("patch must be a mapping", field="patch")

@@ -46,6 +46,7 @@ class NodeStateRepository(EntryRepository[NodeState]):
 
         Raises:
             ConflictError: The stored state is not a JSON object.
+            InvalidInputError: The id is invalid, or `patch` is not a mapping of JSON values.
         """
         if not isinstance(patch, Mapping):
             raise InvalidInputError("patch must be a mapping", field="patch")
