@@ -18,11 +18,12 @@ if TYPE_CHECKING:  # This is a pytest plugin. Importing it early would prevent a
 _TABLES = [table.name for table in reversed(Base.metadata.sorted_tables)]
 _ROWS = [name for name in _TABLES if name.startswith("mesh_") or name in ("mesh", "nodes", "routes")]
 _EMPTY = "; ".join(f"DELETE FROM {name}" for name in [*_ROWS, "mesh_consensus_log_stale", "mesh_changes"])
-# DDL leaves its transaction ID in one of these catalogs. ANALYZE is detected too, because its statistics would affect
-# later query plans.
+# DDL leaves its transaction ID in one of these catalogs. ANALYZE and VACUUM, including autovacuum, are detected too,
+# because their statistics and row estimates would affect later query plans.
 _DEFINED = """
     SELECT max(id), (SELECT epoch FROM mesh_changes_epoch), (SELECT count(*) FROM pg_db_role_setting),
-        (SELECT count(*) FROM pg_stats WHERE schemaname <> 'pg_catalog')
+        (SELECT count(*) FROM pg_stats WHERE schemaname <> 'pg_catalog'),
+        (SELECT (sum(relpages), sum(reltuples))::text FROM pg_class WHERE relnamespace = 'public'::regnamespace)
     FROM (
         SELECT max(xmin::text::bigint) AS id FROM pg_class
         UNION ALL SELECT max(xmin::text::bigint) FROM pg_attribute
