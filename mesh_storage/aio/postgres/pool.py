@@ -95,7 +95,8 @@ class AsyncPool:
             UnavailableError: No connection became available in time, or the server cannot be reached.
             StorageTimeoutError: The timeout of the unit of work expired.
         """
-        self.check_caller()
+        if os.getpid() != Process.current.id or running_loop() is not self._loop:  # This test saves a function call.
+            self.check_caller()
         if self._isolation is not None and options.isolation is None:
             options = options._replace(isolation=self._isolation)
         deadline = None if options.timeout is None else now() + options.timeout
