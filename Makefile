@@ -122,13 +122,13 @@ revision: install ## Create a migration: make revision m="description"
 
 UV_COMPILE := $(LOCK_VENV)/bin/uv pip compile --quiet --universal --python-version 3.11 --generate-hashes --no-emit-index-url
 
-# The demo needs the library, two of its extras and networkx. The constraint keeps both lock files on the same versions.
+# The demo needs the library and three of its extras. The constraint keeps both lock files on the same versions.
 lock: ## Upgrade requirements.lock and requirements-demo.lock to the newest allowed versions
 	$(PYTHON) -m venv $(LOCK_VENV)
 	$(LOCK_VENV)/bin/pip install --quiet uv
 	$(UV_COMPILE) --no-header --all-extras --group dev pyproject.toml --output-file requirements.lock --upgrade
-	echo networkx | $(UV_COMPILE) --custom-compile-command 'make lock' --no-annotate --constraint requirements.lock \
-		--extra binary --extra embedded pyproject.toml - --output-file requirements-demo.lock --upgrade
+	$(UV_COMPILE) --custom-compile-command 'make lock' --no-annotate --constraint requirements.lock \
+		--extra binary --extra embedded --extra graphml pyproject.toml --output-file requirements-demo.lock --upgrade
 	rm -rf $(LOCK_VENV)
 
 clean: ## Remove the virtual environments, build output and caches

@@ -27,6 +27,7 @@ nav:
       - Glossary: glossary.md
   - Operate:
       - Operations: operations.md
+      - Administering a mesh: administration.md
       - Settings: settings.md
       - Schema and migrations: schema.md
       - Table design: tables.md
@@ -63,6 +64,7 @@ nav:
       - types: reference/types.md
       - schema: reference/schema.md
       - backup: reference/backup.md
+      - topology: reference/topology.md
       - testing: reference/testing.md
       - Models: models.md
 validation:  # --strict turns each warning into an error.

@@ -13,7 +13,19 @@ from alembic.migration import MigrationContext
 from alembic.operations import Operations
 from sqlalchemy.orm import Mapped, mapped_column
 
-from mesh_storage import Delivery, Mesh, MeshStorage, MeshStorageError, Message, Node, Route, UnitOfWork, backup, schema
+from mesh_storage import (
+    Delivery,
+    Mesh,
+    MeshStorage,
+    MeshStorageError,
+    Message,
+    Node,
+    Route,
+    UnitOfWork,
+    backup,
+    schema,
+    topology,
+)
 from mesh_storage.models import Base
 
 
@@ -371,6 +383,15 @@ def direct_calls(storage: MeshStorage) -> None:
     heartbeats.node_states.merge("gw-1", {"load": 0.2})
 
 
+def files(storage: MeshStorage) -> None:
+    """Export and import nodes and routes."""
+    topology.export_file(storage, "mesh.graphml")
+    topology.export_text(storage, format="csv", routes=True)
+    topology.import_file(storage, "mesh.graphml", dry_run=True)
+    content = topology.read_file("mesh.graphml")
+    topology.import_topology(storage, content)
+
+
 def main(redis_url: str | None = None) -> None:
     """Run all examples on a temporary database. The cache examples run only if `redis_url` is given."""
     storage = MeshStorage.open("memory:")
@@ -384,6 +405,7 @@ def main(redis_url: str | None = None) -> None:
     if redis_url:
         cached(storage, redis_url)
     with tempfile.TemporaryDirectory() as directory, chdir(directory):
+        files(storage)
         operations(storage)
     url = storage.url
     migrations(storage, url)

@@ -10,6 +10,8 @@ from typing import Any
 
 import networkx as nx
 
+from mesh_storage import topology
+
 KM_PER_MS = 200.0
 """The speed of light in optical fiber."""
 EARTH_RADIUS_KM = 6371.0
@@ -106,30 +108,21 @@ def follow(table: Table, source: str, target: str) -> list[str]:
 
 def read_network(path: Path) -> Network:
     """Read a network in Internet Topology Zoo format, whose nodes have label, Latitude and Longitude attributes."""
-    graph: Any = nx.read_graphml(path)
-    cities: dict[Any, str] = {}
-    positions: dict[str, tuple[float, float]] = {}
-    for node, data in graph.nodes(data=True):
-        name = _unique(str(data.get("label") or f"node {node}"), set(cities.values()))
-        cities[node] = name
-        if "Latitude" in data and "Longitude" in data:
-            positions[name] = (float(data["Latitude"]), float(data["Longitude"]))
-    pairs = sorted({(min(cities[a], cities[b]), max(cities[a], cities[b])) for a, b in graph.edges() if a != b})
+    content = topology.read_file(path)
+    cities = [node.values["name"] for node in content.nodes]
+    positions = {
+        node.values["name"]: (float(node.extra["Latitude"]), float(node.extra["Longitude"]))
+        for node in content.nodes
+        if node.extra and {"Latitude", "Longitude"} <= node.extra.keys()
+    }
+    ends = [(route.values["source"], route.values["target"]) for route in content.routes]
+    pairs = sorted({(min(pair), max(pair)) for pair in ends})
     known = {(a, b): _latency(a, b, positions) for a, b in pairs}
     measured = [latency for latency in known.values() if latency is not None]
     # A link to a city without coordinates gets the average latency of the other links.
     average = sum(measured) / len(measured) if measured else 1.0
     links = [Link(a, b, average if latency is None else latency) for (a, b), latency in known.items()]
-    return Network(path.stem, list(cities.values()), links, positions)
-
-
-def _unique(name: str, taken: set[str]) -> str:
-    number = 2
-    unique = name
-    while unique in taken:
-        unique = f"{name} ({number})"
-        number += 1
-    return unique
+    return Network(path.stem, cities, links, positions)
 
 
 def _latency(a: str, b: str, positions: dict[str, tuple[float, float]]) -> float | None:

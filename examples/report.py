@@ -10,10 +10,8 @@ from collections.abc import Generator, Mapping
 from contextlib import contextmanager
 from dataclasses import dataclass
 from pathlib import Path
-from xml.etree.ElementTree import ParseError
 
 from network import LinkFailure, Network, Table, read_network, table_key
-from networkx import NetworkXException
 
 from mesh_storage import JSON, Backlog, Health, Mesh
 
@@ -70,7 +68,7 @@ def _network(path: str) -> Network:
     """Read the network file given on the command line, or raise a one-line argument error."""
     try:
         network = read_network(Path(path))
-    except (OSError, ValueError, ParseError, NetworkXException) as error:
+    except ValueError as error:
         raise argparse.ArgumentTypeError(f"{path} holds no network: {error}") from None
     if not network.cities:
         raise argparse.ArgumentTypeError(f"{path} holds no network: it has no nodes")

@@ -14,7 +14,7 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 import mesh_storage
-from mesh_storage import backup, schema, testing
+from mesh_storage import backup, schema, testing, topology
 from mesh_storage.backup.manifest import Manifest
 from mesh_storage.pickle_compat import SOURCE_MODULES
 from mesh_storage.retention_sql import Maintained
@@ -271,6 +271,7 @@ def pages() -> dict[str, str]:
         "types": [aliases(), *(part for kind in types for part in described(kind.__name__.lower(), kind))],
         "schema": module(schema),
         "backup": module(backup),
+        "topology": module(topology),
         "testing": module(testing),
     }
     about = (

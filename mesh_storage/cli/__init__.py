@@ -1,7 +1,7 @@
 """The `mesh-storage` command: its entry point, argument parser, commands and output.
 
 Slow imports are deferred until a command runs, so that `--help` and `--version` return quickly. The commands are
-implemented in the `commands` module.
+implemented in the `commands` module and in the `data` package.
 """
 
 from __future__ import annotations
@@ -46,7 +46,8 @@ def _run_command(options: argparse.Namespace) -> int:
         status, fields, text = commands.run(options)
     except MeshStorageError as error:
         return _fail(options, commands.exit_of(error), type(error).__name__, str(error))
-    show(json.dumps(fields) if options.json else text)
+    if (output := json.dumps(fields) if options.json else text) is not None:
+        show(output)
     return status
 
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 import argparse
 from typing import NoReturn
 
+from mesh_storage.cli.data_arguments import add_data_commands
 from mesh_storage.version import __version__
 
 _DEFAULT_JOBS = 4
@@ -22,14 +23,14 @@ class _Parser(argparse.ArgumentParser):
         super().error(printable(message))
 
 
-def parser(*, directories: object = None) -> argparse.ArgumentParser:
-    """Build the argument parser. `directories` is the shtab completer to use for directory arguments."""
+def parser(*, directories: object = None, files: object = None) -> argparse.ArgumentParser:
+    """Build the argument parser. `directories` and `files` are the shtab completers to use for paths."""
     common = _Parser(add_help=False)
     with_url = _Parser(add_help=False)
     top = _Parser(
         prog="mesh-storage",
-        description="Operate a mesh_storage database. Settings come from the environment (MESH_STORAGE_URL, ...) "
-        "and from .env.",
+        description="Administer a mesh, and operate its mesh_storage database. Settings come from the environment "
+        "(MESH_STORAGE_URL, ...) and from .env.",
         epilog="Exit codes: 0 success; 1 error; 2 usage error; 3 unhealthy; 4 schema older, newer or missing; "
         "5 configuration error; 6 database unavailable; 130 interrupted; 143 terminated.",
     )
@@ -49,9 +50,7 @@ def parser(*, directories: object = None) -> argparse.ArgumentParser:
         command.set_defaults(on_server=on_server)
         return command
 
-    def add_table(command: argparse.ArgumentParser, text: str) -> None:
-        command.add_argument("--table", metavar="NAME", action="append", default=[], help=f"{text}; may be repeated")
-
+    add_data_commands(add, [with_url, common], files)
     add("health", "check that the database responds, accepts writes and has a compatible schema")
     add("schema", "show the current, head and pending schema revisions")
     add("upgrade", "upgrade the schema to the head revision")
@@ -72,7 +71,7 @@ def parser(*, directories: object = None) -> argparse.ArgumentParser:
     roles.add_argument(
         "--maintainer", metavar="NAME", help="role that runs the maintain command (default: the service role)"
     )
-    add_table(roles, "application table to grant privileges on")
+    _add_table(roles, "application table to grant privileges on")
     roles.add_argument(
         "--apply", action="store_true", help="run the statements in one transaction; connect as the table owner"
     )
@@ -122,7 +121,7 @@ def parser(*, directories: object = None) -> argparse.ArgumentParser:
         action="store_true",
         help="test-restore the backup into a temporary server before moving it to its final path",
     )
-    add_table(backup, "application table to include in the backup")
+    _add_table(backup, "application table to include in the backup")
     psql = add("psql", "start psql on the database")
     psql.add_argument("arguments", nargs="*", help="arguments to pass to psql; put psql options after --")
     restore = add("restore", "restore a backup in one transaction")
@@ -145,6 +144,10 @@ def parser(*, directories: object = None) -> argparse.ArgumentParser:
         )
     add("completion", "print a completion script for a shell", on_server=False).add_argument("shell", choices=_SHELLS)
     return top
+
+
+def _add_table(command: argparse.ArgumentParser, text: str) -> None:
+    command.add_argument("--table", metavar="NAME", action="append", default=[], help=f"{text}; may be repeated")
 
 
 def _secret(text: str) -> str:

@@ -8,19 +8,19 @@ import os
 import shutil
 import signal
 import subprocess
-import sys
 import time
 from collections.abc import Callable, Generator
 from contextlib import contextmanager
 from dataclasses import asdict, replace
 from datetime import timedelta
-from typing import Any, NoReturn, TypeAlias
+from typing import NoReturn
 
 from mesh_storage import backup, schema
 from mesh_storage.backup import Progress, client_tools
 from mesh_storage.backup.manifest import Manifest
 from mesh_storage.cli.arguments import parser as command_line
-from mesh_storage.cli.output import Exit, show
+from mesh_storage.cli.output import Answer, Exit, show
+from mesh_storage.cli.progress import progress_bar
 from mesh_storage.embedded import server as embedded
 from mesh_storage.errors import (
     ConfigurationError,
@@ -38,16 +38,14 @@ from mesh_storage.sync.bootstrap import opened
 from mesh_storage.sync.postgres import engine
 from mesh_storage.sync.storage import MeshStorage
 
-Answer: TypeAlias = tuple[Exit, dict[str, Any], str]
-"""A command's result: the exit code, the fields for JSON output, and the text for plain output."""
-
-_BAR_WIDTH = 30
-_BAR_REDRAW_INTERVAL_S = 0.1
-
 
 def run(options: argparse.Namespace) -> Answer:
     if not options.on_server:
         return _verify(options) if options.command == "verify" else _completion(options)
+    if options.command not in _ON_SERVER:
+        from mesh_storage.cli.data import dispatch
+
+        return dispatch.run(options)
     with opened(options.url, create=options.command in ("upgrade", "restore")) as server:
         return _ON_SERVER[options.command](options, server)
 
@@ -270,32 +268,9 @@ def _backup_result(done: str, path: str, manifest: Manifest, more: str = "") -> 
 
 
 @contextmanager
-def _progress_bar() -> Generator[Callable[[Progress], None] | None]:
-    """Draw a progress bar on stderr if it is a terminal, and remove it at the end."""
-    if not sys.stderr.isatty():
-        yield None
-        return
-    drawn, step = 0.0, ""
-
-    def draw(progress: Progress) -> None:
-        nonlocal drawn, step
-        if (
-            progress.step == step
-            and progress.done < progress.total
-            and time.monotonic() - drawn < _BAR_REDRAW_INTERVAL_S
-        ):
-            return
-        drawn, step = time.monotonic(), progress.step
-        part = progress.done / progress.total if progress.total else 1.0
-        bar = "#" * int(part * _BAR_WIDTH)
-        sys.stderr.write(f"\r\033[K{step:>5} [{bar:<{_BAR_WIDTH}}] {part:4.0%} {progress.done:,}/{progress.total:,}")
-        sys.stderr.flush()
-
-    try:
-        yield draw
-    finally:
-        sys.stderr.write("\r\033[K")
-        sys.stderr.flush()
+def _progress_bar() -> Generator[Callable[[Progress], None]]:
+    with progress_bar("starting") as report:
+        yield lambda progress: report(progress.step, progress.done, progress.total)
 
 
 def _completion(options: argparse.Namespace) -> Answer:
@@ -305,7 +280,7 @@ def _completion(options: argparse.Namespace) -> Answer:
         raise ConfigurationError(
             "shell completion requires the completion extra: install mesh-storage[completion]"
         ) from error
-    script = shtab.complete(command_line(directories=shtab.DIRECTORY), shell=options.shell)
+    script = shtab.complete(command_line(directories=shtab.DIRECTORY, files=shtab.FILE), shell=options.shell)
     return Exit.OK, {"shell": options.shell, "script": script}, script
 
 

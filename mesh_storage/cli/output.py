@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 import sys
 from enum import IntEnum
+from typing import Any, TextIO, TypeAlias
 
 
 class Exit(IntEnum):
@@ -26,6 +27,10 @@ class Exit(IntEnum):
     TERMINATED = 143
 
 
+Answer: TypeAlias = tuple[Exit, dict[str, Any], str | None]
+"""A command's result: the exit code, the fields for JSON output, and the text for plain output, if any."""
+
+
 def show(text: str, *, error: bool = False) -> None:
     """Print a string, escaping characters that are unprintable or that the terminal's encoding cannot represent."""
     from mesh_storage.util.redaction import printable
@@ -36,4 +41,9 @@ def show(text: str, *, error: bool = False) -> None:
         print(printable(text).encode(encoding, "backslashreplace").decode(encoding), file=stream, flush=True)
     # The reader closed the pipe, as `| head` does. Discard further output instead of failing the command.
     except BrokenPipeError:
-        os.dup2(os.open(os.devnull, os.O_WRONLY), stream.fileno())
+        discard_output(stream)
+
+
+def discard_output(stream: TextIO) -> None:
+    """Redirect a stream that has failed, so that Python does not report the failure again when it exits."""
+    os.dup2(os.open(os.devnull, os.O_WRONLY), stream.fileno())

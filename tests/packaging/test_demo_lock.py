@@ -38,5 +38,4 @@ def test_demo_lock_contains_library_and_demo_dependencies() -> None:
 
 def test_demo_lock_contains_no_development_tools() -> None:
     development = package_names(entry for group in PYPROJECT["dependency-groups"].values() for entry in group)
-    # examples/network.py imports networkx.
-    assert development & package_names(read_pins("requirements-demo.lock")) == {"networkx"}
+    assert development.isdisjoint(package_names(read_pins("requirements-demo.lock")))

@@ -1,0 +1,1 @@
+"""The commands that show and change data. They use only the public API."""

@@ -1,0 +1,57 @@
+"""`mesh-storage config`."""
+
+from __future__ import annotations
+
+import argparse
+import json
+from collections.abc import Callable
+
+from mesh_storage import ConfigEntry, InvalidInputError, MeshStorage, NotFoundError
+from mesh_storage.cli.data.display import Item, as_json, listing
+from mesh_storage.cli.output import Answer, Exit
+
+_COLUMNS: dict[str, str | Callable[[Item], object]] = {
+    "KEY": "key",
+    "VALUE": lambda item: as_json(item["value"]),
+    "CHANGED": "updated_at",
+    "EXPIRES": "expires_at",
+}
+
+
+def _item(entry: ConfigEntry) -> Item:
+    return {name: getattr(entry, name) for name in ("key", "value", "version", "updated_at", "expires_at")}
+
+
+def _existing(storage: MeshStorage, key: str) -> ConfigEntry:
+    entry = storage.runtime_config.find(key)
+    if entry is None:
+        raise NotFoundError("ConfigEntry", key, message=f"there is no setting {key!r}; see `mesh-storage config list`")
+    return entry
+
+
+def _list(options: argparse.Namespace, storage: MeshStorage) -> Answer:
+    return listing(options, "settings", map(_item, storage.runtime_config.stream(options.prefix)), _COLUMNS)
+
+
+def _get(options: argparse.Namespace, storage: MeshStorage) -> Answer:
+    entry = _existing(storage, options.key)
+    return Exit.OK, _item(entry), as_json(entry.value, indent=2)
+
+
+def _set(options: argparse.Namespace, storage: MeshStorage) -> Answer:
+    try:
+        value = json.loads(options.value)
+    except (ValueError, RecursionError) as error:
+        raise InvalidInputError(
+            f"""the value of {options.key!r} is not valid JSON ({error}); write a string with quotes, as in '"text"'""",
+            field="value",
+        ) from None
+    return Exit.OK, _item(storage.runtime_config.put(options.key, value)), f"set {options.key!r} to {as_json(value)}"
+
+
+def _delete(options: argparse.Namespace, storage: MeshStorage) -> Answer:
+    storage.runtime_config.delete(_existing(storage, options.key).key)
+    return Exit.OK, {"deleted": options.key}, f"deleted setting {options.key!r}"
+
+
+ACTIONS = {"list": _list, "get": _get, "set": _set, "delete": _delete}

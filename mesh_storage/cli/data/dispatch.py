@@ -1,0 +1,42 @@
+"""Open the storage for a data command, and run the command."""
+
+from __future__ import annotations
+
+import argparse
+import json
+from collections.abc import Callable, Mapping
+from contextlib import nullcontext
+
+from pydantic import SecretStr
+
+from mesh_storage import MeshStorage, Settings
+from mesh_storage.cli.data import config, files, meshes, nodes, queue, routes
+from mesh_storage.cli.data.display import plain
+from mesh_storage.cli.output import Answer
+from mesh_storage.sync.bootstrap import opened
+
+Action = Callable[[argparse.Namespace, MeshStorage], Answer]
+_COMMANDS: dict[str, Mapping[str, Action]] = {
+    "meshes": meshes.ACTIONS,
+    "nodes": nodes.ACTIONS,
+    "routes": routes.ACTIONS,
+    "config": config.ACTIONS,
+    "queue": queue.ACTIONS,
+    "import": {"": files.import_file},
+    "export": {"": files.export_file},
+}
+
+
+def run(options: argparse.Namespace) -> Answer:
+    """Run a data command. Only a command that adds data creates a missing bundled database."""
+    action = getattr(options, "action", "")
+    adds = action == "add" or options.command == "import" or (options.command, action) == ("config", "set")
+    # A large import is slow by nature, so it must not be logged as a slow unit of work.
+    settings = (
+        Settings(slow_unit_of_work=0)
+        if options.url is None
+        else Settings(url=SecretStr(options.url), slow_unit_of_work=0)
+    )
+    with nullcontext() if adds else opened(options.url, create=False), MeshStorage.open(settings=settings) as storage:
+        status, fields, text = _COMMANDS[options.command][action](options, storage)
+    return status, json.loads(json.dumps(fields, default=plain)) if options.json else {}, text

@@ -1,0 +1,112 @@
+"""Format stored data as aligned tables and as JSON. Stored text is never interpreted as markup or control codes."""
+
+from __future__ import annotations
+
+import argparse
+import io
+import json
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from datetime import UTC, datetime, timedelta
+from decimal import Decimal
+from itertools import islice
+from typing import Any, TypeVar
+
+from mesh_storage import Page
+from mesh_storage.cli.output import Answer, Exit, show
+from mesh_storage.topology.json_format import exact
+from mesh_storage.util.redaction import printable
+
+T = TypeVar("T")
+Item = dict[str, Any]
+
+_DEFAULT_LIMIT = 1000
+_MAX_CELL_LENGTH = 255
+_UNITS = (("d", 86_400), ("h", 3600), ("min", 60))
+
+
+def duration(seconds: float) -> str:
+    """Return a duration such as `12 s` or `3 h`."""
+    unit, length = next(((unit, length) for unit, length in _UNITS if seconds >= 2 * length), ("s", 1))
+    return f"{int(seconds // length)} {unit}"
+
+
+def cell(value: object) -> str:
+    """Return a value as one line of printable text."""
+    if isinstance(value, datetime):
+        age = (datetime.now(UTC) - value).total_seconds()
+        return f"{duration(max(0.0, age))} ago" if age > -1 else f"in {duration(-age)}"
+    if isinstance(value, timedelta):
+        return duration(value.total_seconds())
+    if isinstance(value, bool):
+        return "yes" if value else "no"
+    text = "-" if value is None else str(value)
+    text = text if len(text) <= _MAX_CELL_LENGTH else f"{text[:_MAX_CELL_LENGTH]}..."
+    return printable(text).replace("\n", "\\n").replace("\t", "\\t")
+
+
+def as_json(value: object, indent: int | None = None) -> str:
+    """Return a stored JSON value as text that is safe to print, and is still valid JSON."""
+    text = json.dumps(value, ensure_ascii=False, indent=indent, default=str)
+    return text if printable(text) == text else json.dumps(value, indent=indent, default=str)
+
+
+def plain(value: Any) -> Any:
+    """Convert the values that the `json` module cannot encode."""
+    if isinstance(value, datetime):
+        return value.isoformat()
+    return (
+        value.total_seconds()
+        if isinstance(value, timedelta)
+        else exact(value)
+        if isinstance(value, Decimal)
+        else str(value)
+    )
+
+
+def table(headers: Sequence[str] | None, rows: Iterable[Iterable[object]]) -> str:
+    """Return an aligned table. Its lines are never wrapped, so that they can be searched with grep."""
+    from rich.console import Console
+    from rich.table import Table
+    from rich.text import Text
+
+    grid = Table(*(headers or ()), box=None, pad_edge=False, show_header=headers is not None)
+    for row in rows:
+        grid.add_row(*(Text(cell(value)) for value in row))
+    output = io.StringIO()
+    Console(file=output, width=100_000, height=25, color_system=None, force_terminal=False).print(grid)
+    return "\n".join(line.rstrip() for line in output.getvalue().splitlines())
+
+
+def listing(
+    options: argparse.Namespace, noun: str, items: Iterable[Item], columns: Mapping[str, str | Callable[[Item], object]]
+) -> Answer:
+    """Return the answer of a command that lists items. `columns` maps each header to a key or to a function."""
+    limit = options.limit or (None if options.json else _DEFAULT_LIMIT)
+    remaining = iter(items)
+    listed = [*islice(remaining, limit)]
+    if options.json:
+        return Exit.OK, {"items": listed}, ""
+    if options.limit is None and next(remaining, None) is not None:
+        show(f"mesh-storage: only the first {limit} {noun} are listed; use --limit or --json for more", error=True)
+    return Exit.OK, {}, item_table(listed, columns) if listed else f"no {noun}"
+
+
+def item_table(items: list[Item], columns: Mapping[str, str | Callable[[Item], object]]) -> str:
+    """Return a table of items."""
+    rows = ([item[each] if isinstance(each, str) else each(item) for each in columns.values()] for item in items)
+    return table([*columns], rows)
+
+
+def all_pages(page: Callable[..., Page[T]], *arguments: Any) -> Iterator[T]:
+    """Yield the items of all pages of a listing."""
+    after = None
+    while True:
+        current = page(*arguments, after=after, limit=100)
+        yield from current.items
+        if (after := current.next) is None:
+            return
+
+
+def counted(number: int, noun: str) -> str:
+    """Return a number with a noun that forms its plural with an s."""
+    return f"{number:,} {noun}{'s' * (number != 1)}"

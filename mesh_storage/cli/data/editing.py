@@ -1,0 +1,74 @@
+"""Helpers for the commands that change data: look up objects by name, apply options, and confirm deletions."""
+
+from __future__ import annotations
+
+import argparse
+import sys
+from typing import Any
+
+from mesh_storage import InvalidInputError, Mesh, MeshStorageError, Node, NotFoundError, UnitOfWork
+from mesh_storage.cli.output import show
+from mesh_storage.topology.columns import ATTRIBUTES
+from mesh_storage.topology.records import Kind
+
+
+def mesh_named(uow: UnitOfWork, name: str) -> Mesh:
+    """Return the mesh with this name."""
+    mesh = uow.meshes.find(Mesh.name == name)
+    if mesh is None:
+        message = f"there is no mesh {name!r}; see `mesh-storage meshes list`, or create it with `meshes add`"
+        raise NotFoundError("Mesh", name, message=message)
+    return mesh
+
+
+def node_named(uow: UnitOfWork, name: str, mesh_name: str | None) -> Node:
+    """Return the only node with this name, or else the node with this id."""
+    mesh_id = None if mesh_name is None else mesh_named(uow, mesh_name).id
+    nodes = uow.nodes.list(Node.name == name, mesh_id=mesh_id, load=[Node.mesh])
+    nodes = nodes or uow.nodes.list(Node.id == name, mesh_id=mesh_id, load=[Node.mesh])
+    if len(nodes) > 1:
+        meshes = ", ".join(
+            f"none (use the id {each.id})" if each.mesh is None else repr(each.mesh.name) for each in nodes
+        )
+        raise InvalidInputError(f"several nodes are named {name!r}; choose with --mesh: {meshes}", field="mesh")
+    if not nodes:
+        place = "" if mesh_name is None else f" in mesh {mesh_name!r}"
+        message = f"there is no node {name!r}{place}; see `mesh-storage nodes list --search TEXT`"
+        raise NotFoundError("Node", name, message=message)
+    return nodes[0]
+
+
+def new_values(kind: Kind, options: argparse.Namespace) -> dict[str, Any]:
+    """Return the attribute values that the options set, converted like the cells of an imported file."""
+    values: dict[str, Any] = {}
+    for name, column in ATTRIBUTES[kind].items():
+        if (text := getattr(options, f"new_{name}", None)) is not None:
+            try:
+                values[name] = column.default if text == "" and not column.is_required else column.convert(text)
+            except InvalidInputError as error:
+                raise InvalidInputError(f"--{name.replace('_', '-')}: {error}", field=name) from None
+    return values
+
+
+def apply(entity: object, values: dict[str, Any], options: argparse.Namespace) -> None:
+    """Set the attributes of an object for a `set` command."""
+    if not values:
+        raise InvalidInputError(f"nothing to change; see `mesh-storage {options.command} set --help` for the options")
+    for name, value in values.items():
+        setattr(entity, name, value)
+
+
+def attributes(kind: Kind, entity: object) -> dict[str, Any]:
+    """Return the attributes of an object for output. The hash of a join key is not among them."""
+    return {name: getattr(entity, name) for name in ("id", *ATTRIBUTES[kind], "created", "updated")}
+
+
+def confirm(options: argparse.Namespace, consequence: str) -> None:
+    """Ask whether to go ahead with a deletion, unless `--yes` was given. Call this outside a transaction."""
+    if options.yes:
+        return
+    if sys.stdin is None or not sys.stdin.isatty():
+        raise MeshStorageError(f"{consequence}; nothing was deleted, so add --yes to confirm")
+    show(f"{consequence[0].upper()}{consequence[1:]}. Continue? [y/N]", error=True)
+    if sys.stdin.readline().strip().lower() not in ("y", "yes"):
+        raise MeshStorageError("cancelled; nothing was deleted")

@@ -1,0 +1,67 @@
+"""`mesh-storage import` and `mesh-storage export`."""
+
+from __future__ import annotations
+
+import argparse
+import sys
+from collections.abc import Iterable
+from dataclasses import asdict
+
+from mesh_storage import MeshStorage, MeshStorageError, topology
+from mesh_storage.cli.data.display import counted
+from mesh_storage.cli.data.editing import mesh_named
+from mesh_storage.cli.output import Answer, Exit, discard_output, show
+from mesh_storage.cli.progress import progress_bar
+from mesh_storage.topology.records import KINDS
+
+
+def _warn(options: argparse.Namespace, warnings: Iterable[str]) -> None:
+    for each in () if options.json else warnings:
+        show(f"mesh-storage: warning: {each}", error=True)
+
+
+def import_file(options: argparse.Namespace, storage: MeshStorage) -> Answer:
+    """Run `import`."""
+    with progress_bar("reading") as report:
+        result = topology.import_file(
+            storage, options.file, mesh=options.mesh, dry_run=options.dry_run, progress=report
+        )
+    _warn(options, result.warnings)
+    fields = {"dry_run": options.dry_run} | asdict(result)
+    lines = [
+        "{kind}: {added:,} added, {changed:,} changed, {unchanged:,} unchanged".format(kind=kind, **counts)
+        for kind in KINDS
+        if any((counts := asdict(getattr(result, kind))).values())
+    ] or [f"{options.file} contains no rows"]
+    return Exit.OK, fields, "\n".join(lines + ["dry run: nothing was stored"] * options.dry_run)
+
+
+def export_file(options: argparse.Namespace, storage: MeshStorage) -> Answer:
+    """Run `export`."""
+    if options.mesh is not None:
+        storage.run(lambda uow: mesh_named(uow, options.mesh), read_only=True)
+    to_stdout = options.file in (None, "-")
+    if to_stdout:
+        result = topology.export_text(storage, mesh=options.mesh, format=options.format or "csv", routes=options.routes)
+    else:
+        result = topology.export_file(
+            storage, options.file, mesh=options.mesh, format=options.format, routes=options.routes
+        )
+    _warn(options, result.warnings)
+    fields = {"path": options.file, "nodes": result.nodes, "routes": result.routes, "warnings": result.warnings}
+    if not to_stdout:
+        return (
+            Exit.OK,
+            fields,
+            f"wrote {counted(result.nodes, 'node')} and {counted(result.routes, 'route')} to {options.file}",
+        )
+    if options.json or sys.stdout.isatty():
+        return Exit.OK, fields | {"content": result.text}, result.text.replace("\r\n", "\n").removesuffix("\n")
+    try:  # A pipe or a file gets the exact data, without escaped control characters.
+        sys.stdout.buffer.write(result.text.encode())
+        sys.stdout.buffer.flush()
+    except OSError as error:
+        discard_output(sys.stdout)
+        if not isinstance(error, BrokenPipeError):
+            raise MeshStorageError(f"cannot write the export to stdout: {error.strerror}") from None
+    return Exit.OK, fields, None

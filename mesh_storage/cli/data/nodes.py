@@ -1,0 +1,111 @@
+"""`mesh-storage nodes`."""
+
+from __future__ import annotations
+
+import argparse
+from collections.abc import Callable, Iterator
+from dataclasses import asdict
+from typing import Any
+
+from mesh_storage import InvalidInputError, MeshStorage, Node, NodeState
+from mesh_storage.cli.data import queue, routes
+from mesh_storage.cli.data.display import Item, as_json, cell, counted, item_table, listing, table
+from mesh_storage.cli.data.editing import apply, attributes, confirm, mesh_named, new_values, node_named
+from mesh_storage.cli.output import Answer, Exit
+from mesh_storage.topology.columns import as_status
+
+_COLUMNS: dict[str, str | Callable[[Item], object]] = {
+    "NAME": "name",
+    "MESH": "mesh",
+    "ADDRESS": "ip_address",
+    "PORT": "port",
+    "STATUS": "status",
+    "LAST HEARTBEAT": lambda item: cell(item["last_seen"] or "never") + " (lost)" * item["lost"],
+}
+
+
+def _item(node: Node, mesh: str | None, state: NodeState | None) -> Item:
+    last_seen, lost_at = (None, None) if state is None else (state.updated_at, state.lost_at)
+    return attributes("nodes", node) | {"mesh": mesh, "last_seen": last_seen, "lost": lost_at is not None}
+
+
+def _items(storage: MeshStorage, **filters: Any) -> Iterator[Item]:
+    meshes: dict[str | None, str] = {mesh.id: mesh.name for mesh in storage.meshes.stream()}
+    after = None
+    while True:
+        page = storage.nodes.page(**filters, order_by="name", after=after, limit=1000)
+        listed = Node.id.in_([node.id for node in page.items])
+        states = {node.id: state for node, state in storage.nodes.with_state(listed, batch_size=1001)}
+        yield from (_item(node, meshes.get(node.mesh_id), states.get(node.id)) for node in page.items)
+        if (after := page.next) is None:
+            return
+
+
+def _list(options: argparse.Namespace, storage: MeshStorage) -> Answer:
+    mesh_id = (
+        None if options.mesh is None else storage.run(lambda uow: mesh_named(uow, options.mesh).id, read_only=True)
+    )
+    status = None if options.status is None else [*map(as_status, options.status)]
+    items = _items(storage, mesh_id=mesh_id, status=status, name_contains=options.search)
+    if options.lost:
+        return listing(options, "lost nodes", (item for item in items if item["lost"]), _COLUMNS)
+    return listing(options, "nodes", items, _COLUMNS)
+
+
+def _show(options: argparse.Namespace, storage: MeshStorage) -> Answer:
+    with storage.begin(read_only=True) as uow:
+        node = node_named(uow, options.name, options.mesh)
+        state = next((state for _, state in uow.nodes.with_state(Node.id == node.id)), None)
+        # A message can be addressed to a node's name or to its id.
+        backlogs = [{"receiver": each} | asdict(uow.messages.backlog(each)) for each in (node.name, node.id)]
+    item = _item(node, None if node.mesh is None else node.mesh.name, state)
+    value, links = None if state is None else state.state, [*routes.items(storage, routes.touching(node))]
+    by_name, by_id = backlogs
+    total = {name: by_name[name] + by_id[name] for name in queue.COUNTS}
+    fields = item | {"state": value, "routes": links, "backlog": total}
+    if options.json:
+        return Exit.OK, fields, ""
+    parts = (
+        table(None, item.items()),
+        f"State: {'none' if state is None else as_json(value, indent=2)}",
+        f"Routes:\n{item_table(links, routes.COLUMNS)}" if links else "Routes: none",
+        f"Backlog:\n{item_table([by_name, *[by_id] * any(map(by_id.get, queue.COUNTS))], queue.BACKLOG_COLUMNS)}",
+    )
+    return Exit.OK, fields, "\n\n".join(parts)
+
+
+def _add(options: argparse.Namespace, storage: MeshStorage) -> Answer:
+    if (options.address is None) == (options.new_ip_address is None):
+        raise InvalidInputError("a new node needs exactly one address: `mesh-storage nodes add NAME ADDRESS`")
+    values = {"ip_address": options.address} | new_values("nodes", options)
+    with storage.begin() as uow:
+        mesh_id = None if options.mesh is None else mesh_named(uow, options.mesh).id
+        node = uow.nodes.add(Node(name=options.name, mesh_id=mesh_id, **values))
+    return Exit.OK, attributes("nodes", node) | {"mesh": options.mesh}, f"added node {node.name!r} ({node.id})"
+
+
+def _set(options: argparse.Namespace, storage: MeshStorage) -> Answer:
+    values = new_values("nodes", options)
+    with storage.begin() as uow:
+        named = node_named(uow, options.name, options.mesh)
+        mesh = named.mesh if options.move_to is None else mesh_named(uow, options.move_to)
+        if mesh is not None and options.move_to is not None:
+            values["mesh_id"] = mesh.id
+        node = uow.nodes.get(named.id, for_update=True)
+        apply(node, values, options)
+        uow.nodes.update(node)
+    return Exit.OK, attributes("nodes", node) | {"mesh": mesh and mesh.name}, f"changed node {node.name!r}"
+
+
+def _delete(options: argparse.Namespace, storage: MeshStorage) -> Answer:
+    with storage.begin(read_only=True) as uow:
+        node = node_named(uow, options.name, options.mesh)
+        count = uow.routes.count(routes.touching(node))
+    described = f"node {node.name!r} with {counted(count, 'route')}"
+    if count:
+        confirm(options, f"this deletes {described}")
+    storage.nodes.delete(node.id)
+    return Exit.OK, {"deleted": node.name, "routes": count}, f"deleted {described}"
+
+
+ACTIONS = {"list": _list, "show": _show, "add": _add, "set": _set, "delete": _delete}

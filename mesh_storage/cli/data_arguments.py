@@ -1,0 +1,185 @@
+"""The arguments and help messages of the commands that show and change data."""
+
+from __future__ import annotations
+
+import argparse
+from collections.abc import Callable
+from typing import Any
+
+Parser = argparse.ArgumentParser
+AddCommand = Callable[[str, str], Parser]
+
+_STATUS_HELP = "status, such as STATUS_CONNECTED, or connected for short"
+MESH_OPTIONS = {
+    "description": "free-text description",
+    "status": _STATUS_HELP,
+    "public_key": "public key of the mesh",
+}
+NODE_OPTIONS = {
+    "ip_address": "IP address or host name",
+    "port": "port number (default for a new node: 8443)",
+    "status": _STATUS_HELP,
+    "description": "free-text description",
+    "platform": "operating system and architecture",
+    "version": "version of the node's software",
+    "region_id": "id of the node's region",
+    "public_key": "public key of the node",
+}
+ROUTE_OPTIONS = {
+    "latency_ms": "one-way latency in milliseconds",
+    "bandwidth_mbps": "bandwidth in Mbit/s",
+    "cost": "routing metric; lower is better (default for a new route: 100)",
+    "status": _STATUS_HELP,
+}
+
+
+def add_data_commands(add: AddCommand, parents: list[Parser], files: object) -> None:
+    """Define the data commands. `files` is the shtab completer to use for file arguments."""
+
+    def group(name: str, text: str) -> AddCommand:
+        actions = add(name, text).add_subparsers(dest="action", required=True, metavar="SUBCOMMAND")
+        return lambda action, summary: actions.add_parser(
+            action, parents=parents, help=summary, description=summary[0].upper() + summary[1:]
+        )
+
+    _meshes(group("meshes", "list, add, change and delete meshes"))
+    _nodes(group("nodes", "list, show, add, change and delete nodes, and find lost nodes"))
+    _routes(group("routes", "list, add, change and delete the routes between nodes"))
+    _config(group("config", "list, show, change and delete the runtime settings of the mesh"))
+    _queue(group("queue", "show the message backlog, dead letters and results, and redrive dead letters"))
+    _files(add, files)
+
+
+def _options(command: Parser, options: dict[str, str]) -> None:
+    for name, text in options.items():
+        flags = [f"--{name.replace('_', '-')}", *(["--ip"] if name == "ip_address" else [])]
+        command.add_argument(*flags, dest=f"new_{name}", metavar=name.rpartition("_")[2].upper(), help=text)
+
+
+def _flag(command: Parser, name: str, text: str) -> None:
+    action: Any = argparse.BooleanOptionalAction
+    command.add_argument(f"--{name.replace('_', '-')}", dest=f"new_{name}", action=action, help=text)
+
+
+def _yes(command: Parser) -> None:
+    command.add_argument(
+        "-y", "--yes", action="store_true", help="do not ask before deleting dependent nodes or routes"
+    )
+
+
+def _limit(*commands: Parser) -> None:
+    for command in commands:
+        text = "list at most N items (default: 1000, or all items with --json)"
+        command.add_argument("--limit", type=_positive, metavar="N", help=text)
+
+
+def _positive(text: str) -> int:
+    if not (text.isascii() and text.isdecimal() and len(text) < 19 and int(text)):  # noqa: PLR2004 - fits in 64 bits
+        raise argparse.ArgumentTypeError("must be a whole number, 1 or more")
+    return int(text)
+
+
+def _meshes(add: AddCommand) -> None:
+    _limit(add("list", "list the meshes with their numbers of nodes"))
+    new, change = add("add", "add a mesh"), add("set", "change a mesh")
+    delete = add("delete", "delete a mesh with its nodes and their routes")
+    for command in (new, change, delete):
+        command.add_argument("name", metavar="NAME", help="name of the mesh")
+    _options(change, {"name": "new name"})
+    for command in (new, change):
+        _options(command, MESH_OPTIONS)
+        _flag(command, "allow_join", "whether nodes may join the mesh")
+        command.add_argument(
+            "--join-key-stdin", action="store_true", help="read the key that joining nodes must present from stdin"
+        )
+    _yes(delete)
+
+
+def _nodes(add: AddCommand) -> None:
+    listing = add("list", "list nodes by name, with the time of their last heartbeat")
+    listing.add_argument("--mesh", metavar="NAME", help="list only the nodes of this mesh")
+    listing.add_argument("--status", action="append", help=f"list only nodes with this {_STATUS_HELP}; may be repeated")
+    listing.add_argument("--search", metavar="TEXT", help="list only nodes whose name contains TEXT, ignoring case")
+    listing.add_argument("--lost", action="store_true", help="list only nodes that a service has marked as lost")
+    _limit(listing)
+    show, new = add("show", "show a node with its state, routes and backlog"), add("add", "add a node")
+    change, delete = add("set", "change a node"), add("delete", "delete a node with its routes")
+    for command in (show, new, change, delete):
+        command.add_argument("name", metavar="NAME", help="name of the node")
+        text = "mesh to add the node to" if command is new else "mesh of the node, if its name is ambiguous"
+        command.add_argument("--mesh", metavar="NAME", help=text)
+    new.add_argument("address", nargs="?", metavar="ADDRESS", help="IP address or host name; same as --ip-address")
+    _options(change, {"name": "new name"})
+    change.add_argument("--move-to", metavar="MESH", help="move the node to this mesh")
+    for command in (new, change):
+        _options(command, NODE_OPTIONS)
+    _yes(delete)
+
+
+def _routes(add: AddCommand) -> None:
+    listing = add("list", "list routes")
+    listing.add_argument("--node", metavar="NAME", help="list only the routes that start or end at this node")
+    listing.add_argument("--mesh", metavar="NAME", help="mesh of --node, or list the routes that start in this mesh")
+    _limit(listing)
+    new, change, delete = add("add", "add a route"), add("set", "change a route"), add("delete", "delete a route")
+    for command in (new, change, delete):
+        or_id = "" if command is new else ", or the id of the route"
+        command.add_argument("source", metavar="SOURCE", help=f"name of the node where the route starts{or_id}")
+        command.add_argument(
+            "target", metavar="TARGET", nargs=None if command is new else "?", help="name of the node where it ends"
+        )
+        command.add_argument("--mesh", metavar="NAME", help="mesh of both nodes, if their names are ambiguous")
+    for command in (new, change):
+        _options(command, ROUTE_OPTIONS)
+        _flag(command, "bidirectional", "whether the route also leads back from TARGET to SOURCE")
+    delete.add_argument("-y", "--yes", action="store_true", help=argparse.SUPPRESS)  # Scripts pass it to every delete.
+
+
+def _config(add: AddCommand) -> None:
+    listing = add("list", "list the runtime settings")
+    listing.add_argument(
+        "prefix", nargs="?", default="", metavar="PREFIX", help="list only keys that start with PREFIX"
+    )
+    _limit(listing)
+    get, change = add("get", "print the value of a setting as JSON"), add("set", "create or replace a setting")
+    delete = add("delete", "delete a setting")
+    for command in (get, change, delete):
+        command.add_argument("key", metavar="KEY", help="key of the setting")
+    change.add_argument("value", metavar="JSON", help="""value, such as 30, true, '"text"' or '{"a": 1}'""")
+    delete.add_argument("-y", "--yes", action="store_true", help=argparse.SUPPRESS)
+
+
+def _queue(add: AddCommand) -> None:
+    backlog, dead = add("backlog", "count the unacknowledged deliveries by state"), add("dead", "list dead letters")
+    for command in (backlog, dead):
+        command.add_argument("receiver", nargs="?", metavar="RECEIVER", help="receiver (default: all receivers)")
+    results = add("results", "show the outcome of a message for each receiver")
+    results.add_argument("message_id", metavar="MESSAGE_ID", help="id of the message")
+    _limit(dead, results)
+    redrive = add("redrive", "queue dead letters again, with their attempts reset")
+    which = redrive.add_mutually_exclusive_group(required=True)
+    which.add_argument("receiver", nargs="?", metavar="RECEIVER", help="receiver whose dead letters to redrive")
+    which.add_argument("--all", action="store_true", help="redrive the dead letters of all receivers")
+
+
+def _files(add: AddCommand, files: object) -> None:
+    load = add("import", "add and update meshes, nodes and routes from a CSV, JSON or GraphML file")
+    load.epilog = (
+        "A CSV file has a header, and contains either nodes (name, ip_address, port, status, mesh, ...) or routes "
+        "(source, target, latency_ms, ...). Import the nodes first. An import is one transaction and never deletes. "
+        "The size limit is 256 MiB."
+    )
+    save = add("export", "write meshes, nodes and routes as CSV, JSON or GraphML")
+    paths = (
+        load.add_argument("file", metavar="FILE", help="file that ends in .csv, .json or .graphml"),
+        save.add_argument("file", nargs="?", metavar="FILE", help="file to write (default: stdout)"),
+    )
+    for path in paths if files is not None else ():
+        vars(path)["complete"] = files
+    load.add_argument("--mesh", metavar="NAME", help="put all nodes into this mesh, and create it if necessary")
+    load.add_argument("--dry-run", action="store_true", help="check the file and count the changes, but store nothing")
+    save.add_argument("--mesh", metavar="NAME", help="export only this mesh")
+    save.add_argument(
+        "--format", choices=("csv", "json", "graphml"), help="format (default: by the suffix of FILE; csv for stdout)"
+    )
+    save.add_argument("--routes", action="store_true", help="write routes instead of nodes to a CSV file")

@@ -1,0 +1,21 @@
+"""Import and export meshes, nodes and routes as CSV, JSON or GraphML. See docs/administration.md for the formats."""
+
+from mesh_storage.topology.exporting import Exported, export_file, export_text
+from mesh_storage.topology.files import read_file
+from mesh_storage.topology.importing import Counts, Imported, import_file, import_topology
+from mesh_storage.topology.records import InvalidFileError, Problem, Record, Topology
+
+__all__ = [
+    "Counts",
+    "Exported",
+    "Imported",
+    "InvalidFileError",
+    "Problem",
+    "Record",
+    "Topology",
+    "export_file",
+    "export_text",
+    "import_file",
+    "import_topology",
+    "read_file",
+]

@@ -1,0 +1,167 @@
+"""The columns of topology files: their names, their defaults, and the conversion of their values."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Callable
+from decimal import Decimal
+from difflib import get_close_matches
+from typing import Any, NamedTuple
+
+import sqlalchemy as sa
+
+from mesh_storage.errors import InvalidInputError
+from mesh_storage.models import Mesh, Node, Route
+from mesh_storage.tables import validation
+from mesh_storage.topology.records import Kind
+
+_FLAGS = {
+    **dict.fromkeys(("true", "t", "yes", "y", "1", "1.0", "wahr", "vrai", "verdadero"), True),
+    **dict.fromkeys(("false", "f", "no", "n", "0", "0.0", "falsch", "faux", "falso"), False),
+}
+_NUMBER = re.compile(r"[+-]?(\d+[.,]?\d*|[.,]\d+)([eE][+-]?\d{1,4})?", re.ASCII)
+_GROUPED = re.compile(r"[+-]?[1-9]\d{0,2}([.,' \xa0\u202f])\d{3}(?:\1\d{3})*(?:(?!\1)[.,]\d+)?", re.ASCII)
+_AMBIGUOUS = re.compile(r"[+-]?[1-9]\d{0,2}([.,])\d{3}", re.ASCII)
+"""Matches a number such as 1,250, in which the mark can separate either thousands or decimals."""
+_MAX_NUMBER_LENGTH = 1000
+GENERATED = frozenset({"id", "nodeid", "routeid", "created", "updated", "rowversion", "version"})
+"""The normalized names of the attributes that the database assigns. A node's `version` is an ordinary column."""
+
+
+class Column(NamedTuple):
+    """One column of a file."""
+
+    name: str
+    stored_name: str
+    """The name of the table column, which a header may use as well."""
+    kind: type
+    default: Any
+    is_required: bool
+    is_nullable: bool
+    check: Callable[[Any], Any]
+
+    def convert(self, value: Any, decimal_mark: str = ".") -> Any:
+        """Convert a value from a file to the attribute's type, and validate it.
+
+        Raises:
+            InvalidInputError: The value is invalid.
+        """
+        if value is None and self.is_nullable:
+            return None
+        if value is None:
+            raise InvalidInputError("a value is required")
+        if self.kind is str:
+            if type(value) in (int, float, Decimal):
+                value = str(value)
+            return self.check(as_status(value) if self.name == "status" and isinstance(value, str) else value)
+        if self.kind is bool:
+            if (flag := _FLAGS.get(str(value).strip().lower())) is None:
+                raise InvalidInputError(f"{quoted(value)} is neither true nor false")
+            return flag
+        if not isinstance(value, str):
+            decimal_mark = "."
+        elif self.kind is int:
+            decimal_mark = ""  # A cost of 1.000 is more likely to mean 1000 than 1.
+        number = _number(str(value).strip(), decimal_mark)
+        if self.kind is int and number != number.to_integral_value():
+            raise InvalidInputError(f"{quoted(value)} is not a whole number")
+        return self.check(self.kind(number))
+
+
+def quoted(value: object) -> str:
+    """Return a value for a message, shortened if necessary."""
+    text = str(value)
+    return repr(text if len(text) <= 255 else f"{text[:40]}...")  # noqa: PLR2004 - the length of a name
+
+
+def as_status(text: str) -> str:
+    """Expand a short status such as `connected` to `STATUS_CONNECTED`."""
+    status = text.upper().replace(" ", "_")
+    return status if status.startswith("STATUS_") else f"STATUS_{status}"
+
+
+def decimal_mark_of(text: str) -> str | None:
+    """Return the decimal mark that a number certainly uses, if any."""
+    if len(text) > _MAX_NUMBER_LENGTH or _AMBIGUOUS.fullmatch(text) or not _NUMBER.fullmatch(text):
+        return None
+    return "," if "," in text else "." if "." in text else None
+
+
+def _number(text: str, decimal_mark: str) -> Decimal:
+    plain = text
+    if len(text) <= _MAX_NUMBER_LENGTH and not text.isdecimal():
+        if (ambiguous := _AMBIGUOUS.fullmatch(text)) and ambiguous[1] != decimal_mark:
+            raise InvalidInputError(
+                f"{quoted(text)} is ambiguous, because {ambiguous[1]!r} may separate thousands or decimals; remove a "
+                "thousands separator, or add a fourth decimal digit"
+            )
+        if not ambiguous and (grouped := _GROUPED.fullmatch(text)):
+            plain = text.replace(grouped[1], "")
+    if len(text) > _MAX_NUMBER_LENGTH or not _NUMBER.fullmatch(plain):
+        raise InvalidInputError(f"{quoted(text)} is not a number")
+    return Decimal(plain.replace(",", "."))
+
+
+def _column(name: str, column: sa.Column[Any], stored_name: str | None = None) -> Column:
+    default: Any = getattr(column.default, "arg", None)
+    return Column(
+        name,
+        stored_name or column.name,
+        column.type.python_type,
+        default,
+        not column.nullable and default is None,
+        bool(column.nullable),
+        validation.of_column(name, column).one,
+    )
+
+
+def _attributes(model: Any, *names: str) -> dict[str, Column]:
+    return {name: _column(name, model.__mapper__.columns[name]) for name in names}
+
+
+def _references(model: Any, *names: str) -> dict[str, Column]:
+    """Return columns that contain the name of a mesh, which is optional, or the name of a node."""
+    columns = {name: _column(name, model.__mapper__.columns["name"], f"{name}_name") for name in names}
+    return {name: each._replace(is_required=model is Node, is_nullable=model is Mesh) for name, each in columns.items()}
+
+
+ATTRIBUTES: dict[Kind, dict[str, Column]] = {
+    "meshes": _attributes(Mesh, "name", "description", "allow_join", "status", "public_key"),
+    "nodes": _attributes(
+        Node, "name", "ip_address", "port", "status", "description", "platform", "version", "region_id", "public_key"
+    ),
+    "routes": _attributes(Route, "bidirectional", "latency_ms", "bandwidth_mbps", "cost", "status"),
+}
+"""The columns that are attributes of the models. The hash of a mesh's join key is deliberately missing."""
+COLUMNS: dict[Kind, dict[str, Column]] = {
+    "meshes": ATTRIBUTES["meshes"],
+    "nodes": ATTRIBUTES["nodes"] | _references(Mesh, "mesh"),
+    "routes": _references(Node, "source", "target")
+    | ATTRIBUTES["routes"]
+    | _references(Mesh, "source_mesh", "target_mesh"),
+}
+
+
+def normalized(header: str) -> str:
+    """Reduce a header such as `IP Address` or `Latency (ms)` to lowercase letters and digits."""
+    return "".join(filter(str.isalnum, header.lower()))
+
+
+_BY_HEADER = {
+    kind: {normalized(name): each for each in columns.values() for name in (each.stored_name, each.name)}
+    for kind, columns in COLUMNS.items()
+}
+
+
+def column_of(kind: Kind, header: str) -> Column | None:
+    """Return the column that a header names, if any."""
+    return _BY_HEADER[kind].get(normalized(header))
+
+
+def unknown_column(kind: Kind, header: str) -> str:
+    """Return the warning for a header that names no column."""
+    if normalized(header) in GENERATED:
+        return f"column {quoted(header)} is ignored, because the database assigns its values"
+    by_header, start = _BY_HEADER[kind], normalized(header)[:40]
+    [nearest] = get_close_matches(start, by_header, 1, cutoff=0)
+    return f"unknown column {quoted(header)} is ignored; the nearest known column is {by_header[nearest].name!r}"

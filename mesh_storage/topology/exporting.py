@@ -1,0 +1,141 @@
+"""Export the stored meshes, nodes and routes, from one snapshot."""
+
+from __future__ import annotations
+
+import os
+import secrets
+from collections import Counter
+from dataclasses import dataclass
+from pathlib import Path
+
+from mesh_storage.errors import InvalidInputError
+from mesh_storage.models import Mesh
+from mesh_storage.sync.storage import MeshStorage
+from mesh_storage.sync.unit_of_work import UnitOfWork
+from mesh_storage.topology import csv_format, graphml_format, json_format
+from mesh_storage.topology.columns import ATTRIBUTES, quoted
+from mesh_storage.topology.files import Format, format_of
+from mesh_storage.topology.records import Kind, Record, Topology
+
+_BATCH_SIZE = 10_000
+
+
+@dataclass(frozen=True)
+class Exported:
+    """The result of an export."""
+
+    text: str
+    """The contents of the file."""
+    nodes: int
+    """The number of exported nodes."""
+    routes: int
+    """The number of exported routes."""
+    warnings: tuple[str, ...]
+    """The data that the export has left out."""
+
+
+def export_text(
+    storage: MeshStorage,
+    *,
+    mesh: str | None = None,
+    format: Format = "csv",  # noqa: A002 - the name of the command's option
+    routes: bool = False,
+) -> Exported:
+    """Export meshes, nodes and routes to a string. Join keys are never exported.
+
+    Args:
+        storage: The storage to export from.
+        mesh: The name of the only mesh to export, with its nodes and the routes between them.
+        format: `csv`, `json` or `graphml`.
+        routes: Whether a CSV export contains the routes instead of the nodes. The other formats contain both.
+
+    Raises:
+        NotFoundError: No mesh has this name.
+        InvalidInputError: The format is unknown, or cannot represent a stored value.
+    """
+    kind = format_of(Path(), format)
+    has_nodes, has_routes = kind != "csv" or not routes, kind != "csv" or routes
+    topology = storage.run(
+        lambda uow: _read(uow, mesh, kind, has_routes=has_routes), read_only=True, isolation="repeatable read"
+    )
+    if kind == "csv":
+        text = csv_format.write("routes", topology.routes) if routes else csv_format.write("nodes", topology.nodes)
+    else:
+        text = (json_format if kind == "json" else graphml_format).write(topology)
+    return Exported(text, len(topology.nodes) * has_nodes, len(topology.routes), tuple(topology.warnings))
+
+
+def export_file(
+    storage: MeshStorage,
+    path: str | os.PathLike[str],
+    *,
+    mesh: str | None = None,
+    format: Format | None = None,  # noqa: A002 - the name of the command's option
+    routes: bool = False,
+) -> Exported:
+    """Export like `export_text`, and write the result to a file. By default, the file's suffix determines the format.
+
+    An existing file is replaced only when the export is complete.
+    """
+    file = Path(path)
+    kind = format_of(file, format)
+    if format is None and file.suffix.lower() == ".tsv":
+        raise InvalidInputError(f"cannot write {file}: an export separates cells with commas; use .csv", field="path")
+    exported = export_text(storage, mesh=mesh, format=kind, routes=routes)
+    # Excel reads UTF-8 only if the file has a byte order mark.
+    data = exported.text.encode("utf-8-sig" if kind == "csv" and not exported.text.isascii() else "utf-8")
+    try:
+        _replace(file, data)
+    except OSError as error:
+        raise InvalidInputError(f"cannot write {file}: {error.strerror}", field="path") from None
+    return exported
+
+
+def _replace(file: Path, data: bytes) -> None:
+    if file.exists() and not file.is_file():  # A device or a pipe cannot be replaced.
+        file.write_bytes(data)
+        return
+    file = file.resolve()
+    temporary = file.with_name(f".export-{secrets.token_hex(4)}")
+    try:
+        temporary.touch(file.stat().st_mode if file.exists() else 0o666)
+        temporary.write_bytes(data)
+        temporary.replace(file)
+    finally:
+        temporary.unlink(missing_ok=True)
+
+
+def _record(kind: Kind, location: str, entity: object, **references: str | None) -> Record:
+    return Record(location, {**references, **{name: getattr(entity, name) for name in ATTRIBUTES[kind]}})
+
+
+def _read(uow: UnitOfWork, mesh_name: str | None, kind: Format, *, has_routes: bool) -> Topology:
+    topology = Topology()
+    meshes = uow.meshes.list(order_by=Mesh.name) if mesh_name is None else [uow.meshes.get_by_name(mesh_name)]
+    for mesh in meshes if kind != "csv" else ():
+        topology.meshes.append(record := _record("meshes", f"mesh {quoted(mesh.name)}", mesh))
+        if mesh.join_key_hash is not None:  # A copy that allows joining but has no key would admit every node.
+            del record.values["allow_join"]
+            topology.warnings.append(f"the join key and allow_join of {record.location} are not exported")
+    mesh_names: dict[str | None, str] = {mesh.id: mesh.name for mesh in meshes}
+    ends: dict[str, tuple[str, str | None]] = {}
+    only = None if mesh_name is None else meshes[0].id
+    for node in uow.nodes.stream(mesh_id=only, order_by="name", batch_size=_BATCH_SIZE):
+        ends[node.id] = node.name, mesh_names.get(node.mesh_id)
+        topology.nodes.append(record := _record("nodes", f"node {quoted(node.name)}", node))
+        record.values["mesh"] = ends[node.id][1]
+    names_meshes = kind == "graphml" or max(Counter(name for name, _ in ends.values()).values(), default=0) > 1
+    crossing = 0
+    for route in uow.routes.stream(batch_size=_BATCH_SIZE) if has_routes else ():
+        source, target = ends.get(route.source_node_id), ends.get(route.target_node_id)
+        if source is None or target is None:
+            crossing += source != target
+            continue
+        topology.routes.append(
+            record := _record("routes", f"route {route.id}", route, source=source[0], target=target[0])
+        )
+        if names_meshes:
+            record.values |= {"source_mesh": source[1], "target_mesh": target[1]}
+    if crossing:
+        topology.warnings.append(f"{crossing:,} routes to or from nodes outside the mesh are not exported")
+    return topology

@@ -1,0 +1,128 @@
+"""Files work as people save them, or get a message that names the cause."""
+
+from __future__ import annotations
+
+from decimal import Decimal
+from pathlib import Path
+
+import pytest
+
+from mesh_storage import InvalidInputError, topology
+from mesh_storage.topology.files import MAX_FILE_BYTES
+
+NODES = "name,ip_address,port,description\r\n007,10.0.0.1,8443,Zürich €\r\ngw-2,10.0.0.2,9000,\r\n"
+EXPECTED = [
+    {"name": "007", "ip_address": "10.0.0.1", "port": 8443, "description": "Zürich €"},
+    {"name": "gw-2", "ip_address": "10.0.0.2", "port": 9000, "description": ""},
+]
+SAVED = {
+    **{name: NODES.encode(name) for name in ("utf-8", "utf-8-sig", "utf-16", "utf-16-le", "utf-16-be", "cp1252")},
+    "semicolons": NODES.replace(",", ";").encode(),
+    "tabs": NODES.replace(",", "\t").encode("utf-16"),
+    "sep line": ("sep=;\r\n" + NODES.replace(",", ";")).encode("utf-8-sig"),
+    "title": ("Name\n\nInventory, December 2026,,\n" + NODES).encode(),
+    "empty rows": NODES.replace("\r\n", "\r\n,,,\r\n\r\n").encode(),
+    "carriage returns": NODES.replace("\r\n", "\r").encode(),
+    "headers": NODES.replace("name,ip_address,port", " Node Name ,IP Address,PORT").encode(),
+    "wrapped header": NODES.replace("ip_address", '"IP\nAddress"').encode(),
+    "float ports": NODES.replace("8443", "8443.0").encode(),
+    "empty port": NODES.replace("8443", "").encode(),
+    "spaces and trailing commas": NODES.replace(",", " , ").replace("\r\n", ",,\r\n").encode(),
+}
+GRAPH = """<graphml xmlns="http://graphml.graphdrawing.org/xmlns">
+    <key id="l" for="node" attr.name="label" attr.type="string"><default/></key>
+    <key id="k" for="edge" attr.name="key" attr.type="int"/>
+    <graph edgedefault="undirected">
+    <node id="0"><data key="l">A</data></node><node id="1"><data key="l">A</data></node>
+    <node id="2"><data key="l">A (2)</data></node><node id="3"/>
+    <edge source="1" target="0"><data key="k">0</data></edge><edge source="1" target="0"><data key="k">0</data></edge>
+    <edge source="2" target="2"/><edge source="2" target="3"/>
+    </graph></graphml>"""
+
+
+def read(directory: Path, data: bytes | str, name: str = "file.csv") -> topology.Topology:
+    (directory / name).write_bytes(data.encode() if isinstance(data, str) else data)
+    return topology.read_file(directory / name)
+
+
+@pytest.mark.parametrize("name", SAVED)
+def test_csv_variants_give_the_same_nodes(tmp_path: Path, name: str) -> None:
+    assert [each.values for each in read(tmp_path, SAVED[name]).nodes] == EXPECTED
+
+
+@pytest.mark.parametrize(
+    ("rows", "expected"),
+    [
+        ("source;target;Latency (ms)\na;b;1,5\na;b;1,250\na;b;1.234,5", ["1.5", "1.25", "1234.5"]),
+        ("source;target;latency_ms\na;b;1.5\na;b;1.250", ["1.5", "1.25"]),
+        ('source,target,latency_ms\na,b,"1,5"\na,b,1E+3', ["1.5", "1000"]),
+        ('source,target,latency_ms\na,b,1.250\na,b,"1,234,567"', ["1.25", "1234567"]),
+    ],
+)
+def test_numbers_follow_the_decimal_mark_of_the_file(tmp_path: Path, rows: str, expected: list[str]) -> None:
+    assert [each.values["latency_ms"] for each in read(tmp_path, rows).routes] == [*map(Decimal, expected)]
+
+
+def test_all_invalid_values_are_reported_with_line_and_column(tmp_path: Path) -> None:
+    rows = 'Title\nname,ip_address,port,prot\n"two\nlines",a,1\n,b,70000\n\nc,,8.5\nd,e,"8,443"\nf,g,1,2,3\n'
+    with pytest.raises(topology.InvalidFileError, match="nearest known column is 'port'") as raised:
+        read(tmp_path, rows)
+    assert [(each.location, each.column) for each in raised.value.problems] == [
+        ("line 5", "name"),
+        ("line 5", "port"),
+        ("line 7", "ip_address"),
+        ("line 7", "port"),
+        ("line 8", "port"),
+        ("line 9", "5"),
+    ]
+
+
+@pytest.mark.parametrize(
+    ("name", "data", "cause"),
+    [
+        ("a.csv", b"", "empty"),
+        ("a.csv", b"gw-1,10.0.0.1\n", "no header"),
+        ("a.csv", b"name,ip_address,source,target\n", "both nodes"),
+        ("a.csv", b"name,ip_address,IP Address\n", "two columns for ip_address"),
+        ("a.csv", b'name,ip_address\na,b\n"c,d\ne,f\n', "line 3 .* quotation mark"),
+        ("a.csv", "name\nü\n".encode() + "ü\n".encode("cp1252"), "line 3 .* mixed encoding"),
+        ("a.csv", b"PK\x03\x04", "workbook"),
+        ("a.csv", b"source;target;cost\na;b;1,000\n", "ambiguous"),
+        ("a.csv", b"source\ttarget\tbandwidth_mbps\na\tb\t10.000\n", "ambiguous"),
+        ("a.graphml", GRAPH.replace('id="3"/', 'id="3"><graph><node id="4"/></graph></node').encode(), "nested graph"),
+        ("a.xlsx", b"", r"\.csv, \.json or \.graphml"),
+        ("a.json", b'{"nodes": [}', "not valid JSON"),
+        ("a.json", b"[" * 100_000, "not valid JSON"),
+        ("a.json", b'{"hosts": []}', "lists"),
+        ("a.graphml", GRAPH[:200].encode(), "not well-formed"),
+        ("a.graphml", b"<html/>", "one GraphML graph"),
+        ("a.graphml", b'<!DOCTYPE g [<!ENTITY a "a"><!ENTITY b "&a;&a;">]><graphml>&b;</graphml>', "entities"),
+        ("a.graphml", '<!DOCTYPE g [<!ENTITY a "a">]><graphml/>'.encode("utf-16"), "entities"),
+    ],
+    ids=lambda value: value if isinstance(value, str) else "",
+)
+def test_unreadable_file_gets_a_message_that_names_the_cause(
+    tmp_path: Path, name: str, data: bytes, cause: str
+) -> None:
+    with pytest.raises(InvalidInputError, match=cause):
+        read(tmp_path, data, name)
+
+
+def test_missing_and_oversized_files_are_rejected(tmp_path: Path) -> None:
+    with pytest.raises(InvalidInputError, match="No such file"):
+        topology.read_file(tmp_path / "a.csv")
+    with (tmp_path / "a.csv").open("wb") as sparse:
+        sparse.truncate(MAX_FILE_BYTES + 1)
+    with pytest.raises(InvalidInputError, match="256 MiB"):
+        topology.read_file(tmp_path / "a.csv")
+
+
+def test_graphml_keeps_duplicate_labels_and_parallel_links_and_skips_a_loop(tmp_path: Path) -> None:
+    content = read(tmp_path, GRAPH, "a.graphml")
+    assert [each.values["name"] for each in content.nodes] == ["A", "A (3)", "A (2)", "3"]
+    assert [tuple(map(each.values.get, ("source", "target", "bidirectional"))) for each in content.routes] == [
+        ("A (3)", "A", True),
+        ("A (3)", "A", True),
+        ("A (2)", "3", True),
+    ]
+    assert any("to itself" in each for each in content.warnings)
