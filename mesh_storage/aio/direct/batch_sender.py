@@ -98,7 +98,7 @@ class AsyncBatchSender:
             self._finish(calls, [reason])
             return
         abandoned = {call for call in calls if call.is_done}
-        self._finish([*abandoned], [reason] * len(abandoned))
+        self._finish([*abandoned], [reason for _ in abandoned])
         calls = [call for call in calls if call not in abandoned]
         middle = len(calls) // 2
         for half in filter(None, (calls[:middle], calls[middle:])):
