@@ -108,11 +108,11 @@ def test_mesh_day_handles_missing_coordinates_duplicate_names_and_parallel_links
     assert day.numbers("\n  N messages") == [20]
     assert "one from each city to each other city that it can reach\n" in day.report
     names = {name for (name,) in rows(url, "SELECT node_name FROM nodes")}
-    assert names == {f"odd/{name}" for name in ("A", "A (2)", "Ünlü ' %", "Nowhere", "node 4")}
+    assert names == {f"odd/{name}" for name in ("A", "A (2)", "Ünlü ' %", "Nowhere", "4")}
     degree = math.pi / 180 * 6371 / 200  # The latency of one degree along the equator, in milliseconds.
     known = [10 * degree, 10 * degree, 20 * degree]
     assert sorted(day.links.values()) == pytest.approx(sorted([*known, sum(known) / 3]), abs=0.01)
-    assert not [key for key in day.table if "node 4" in key], "nobody reaches the city without links"
+    assert not [key for key in day.table if "4" in key], "nobody reaches the city without links"
 
 
 def test_mesh_day_handles_network_without_links(url: str, tmp_path: Path) -> None:
