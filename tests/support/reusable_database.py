@@ -32,6 +32,9 @@ _DEFINED = """
         UNION ALL SELECT max(xmin::text::bigint) FROM pg_trigger
     ) AS catalogs
 """
+_SIZE = "SELECT sum(pg_relation_size(oid)) FROM pg_class WHERE relnamespace = 'public'::regnamespace"
+_MAX_SIZE = 2 * 2**20
+"""The size in bytes above which the database is recreated, because dead rows would slow down later tests."""
 
 
 class EmptiedDatabase:
@@ -68,8 +71,13 @@ class EmptiedDatabase:
         self._databases._end_sessions(str(conninfo_to_dict(self._url)["dbname"]), timeout=1)
         try:
             with psycopg.connect(self._url) as admin:
-                admin.execute(_EMPTY)
-                return self._defined == admin.execute(_DEFINED).fetchone()
+                admin.execute(f"{_EMPTY}; SELECT pg_stat_force_next_flush()")
+                admin.commit()
+                # Without the reset, the changes of earlier tests make autovacuum analyze a table during a later test.
+                # If the rows of that test are still uncommitted, the planner then takes the table to be empty.
+                admin.execute("SELECT pg_stat_reset()")
+                ((size,),) = admin.execute(_SIZE).fetchall()
+                return size <= _MAX_SIZE and self._defined == admin.execute(_DEFINED).fetchone()
         except psycopg.Error:
             return False
 
