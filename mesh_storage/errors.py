@@ -401,6 +401,9 @@ def _describe_key(error: psycopg.Error) -> str | None:
     is_about_table = error.sqlstate == _OF_KEYS[1] or (error.sqlstate == _OF_KEYS[0] and is_library_table(table))
     if is_about_table and (key := re.match(r"[^(]*\(([^()]+)\)=\((.*)\)", detail, re.DOTALL)):
         columns = [column.strip('"') for column in key[1].split(", ")]
+        if (table, columns) == ("nodes", ["mesh_id", "node_name"]):
+            mesh_id, _, name = key[2].partition(", ")
+            return f"Node.name {name!r} " + ("without a mesh" if mesh_id == "null" else f"in mesh {mesh_id!r}")
         names = ", ".join(attribute_of(table, column) or column for column in columns)
         return f"{names} {key[2]!r}" if len(columns) == 1 and is_library_table(table, columns[0]) else names
     return None

@@ -1,4 +1,4 @@
-"""Index the nodes by mesh. Node names also remain globally unique, because the previous release relies on that."""
+"""Index the nodes by mesh. Node names also remain unique across all meshes until revision 0030."""
 
 from alembic import op
 

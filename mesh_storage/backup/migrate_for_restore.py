@@ -19,6 +19,8 @@ from mesh_storage.schema.table_lookup import Location
 
 # These SQLSTATE classes mean that another object depends on the migrated object (2B) or prevents the change (0A, 42).
 _BLOCKING_SQLSTATE_CLASSES = ("2B", "0A", "42")
+_OLDEST_LOADABLE = "0014"
+"""The oldest revision whose rows fit the head revision. Later revisions only add columns and relax constraints."""
 
 
 def bring_to(session: sqlalchemy.Connection, connection: Driver, location: Location, revision: str) -> Location:
@@ -76,7 +78,10 @@ def _fit(location: Location, revision: str) -> bool:
     """Return whether the current schema can load rows from a backup at `revision` without being migrated."""
     if location.version_table != table_names.VERSION_TABLE or not location.revision or not location.oldest_release:
         return False
-    return location.oldest_release <= revision <= location.revision
+    oldest = location.oldest_release
+    if location.revision in schema.revisions():
+        oldest = min(oldest, _OLDEST_LOADABLE)
+    return oldest <= revision <= location.revision
 
 
 def _at_head(session: sqlalchemy.Connection, connection: Driver, location: Location) -> tuple[set[str], set[str]]:

@@ -216,6 +216,9 @@ def _complete(session: sqlalchemy.Connection, existing: overwriting.Existing, ma
     with catalog.searching(connection, quoted(manifest.namespace)):
         if location.revision is None:
             execute(connection, *compatibility.write_revision(manifest.revision))
+        elif location.oldest_release is not None:
+            # The existing tables were kept, so the value from the backup does not describe their schema.
+            rows(connection, f"UPDATE {version_table} SET version_num = %s RETURNING 1", location.oldest_release)
         if manifest.revision >= library_triggers.SINCE:
             overwriting.begin_log(connection, created=not manifest.ours.keys() <= location.tables.keys())
         # Upgrade before the commit, so that sessions waiting for the tables find the schema that they expect.

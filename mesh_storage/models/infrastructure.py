@@ -77,15 +77,17 @@ class Node(Versioned):
         status(),
         Index(None, "status", "node_id"),
         Index(None, "region_id", "node_id"),
-        Index(None, "mesh_id", "node_name", unique=True, postgresql_nulls_not_distinct=True),
+        # Applications recognize a duplicate node name by this name in `AlreadyExistsError.constraint`.
+        Index("nodes_node_name_key", "mesh_id", "node_name", unique=True, postgresql_nulls_not_distinct=True),
+        Index(None, "node_name", "node_id"),
         Index(None, "mesh_id", "node_id", postgresql_where=text("mesh_id IS NOT NULL")),
         Index("nodes_created_node_id_idx", text(in_python("created")), "node_id", info=NOT_REFLECTED),
     )
 
     id: Mapped[ULIDKey] = mapped_column("node_id", default=partial(new_id, "node"), info=ULID | {"prefix": "node"})
     """A prefixed ULID, such as `node_01J9ZQ4E8G3Q1M1V7W2T5K6X8Y`."""
-    name: Mapped[str] = mapped_column("node_name", String(255), unique=True, info=NOT_EMPTY)
-    """The node's unique name, chosen by administrators."""
+    name: Mapped[str] = mapped_column("node_name", String(255), info=NOT_EMPTY)
+    """The node's name, chosen by administrators. The name is unique within the mesh, or among nodes without a mesh."""
     description: Mapped[str | None] = mapped_column("node_description", Text, default="", server_default="")
     """A free-text description. The library does not use it."""
     platform: Mapped[str | None] = mapped_column(

@@ -9,6 +9,7 @@ from hashlib import blake2s
 from typing import Any, Literal, TypeAlias
 
 import sqlalchemy as sa
+from sqlalchemy import orm
 
 from mesh_storage.errors import InvalidInputError
 from mesh_storage.models import Node, NodeState
@@ -27,18 +28,33 @@ NodeOrder: TypeAlias = Literal["id", "name", "created", "last_seen"]
 """The named sort orders for nodes: by id, by name, oldest first, or least recently seen first."""
 
 _STATES = [table_of(NodeState).alias(name) for name in ("by_id", "by_name")]
+_NAMESAKE = table_of(Node).alias("namesake")
+_HAS_NAMESAKE = (
+    sa.exists()
+    .where(_NAMESAKE.c.node_name == NODES.columns["name"], _NAMESAKE.c.node_id != NODES.columns["id"])
+    .correlate_except(_NAMESAKE)
+)
 
 
 @cache
 def _joined(rows: Rows) -> Rows:
     by_id = rows.outerjoin(_STATES[0], _STATES[0].c.node_id == NODES.columns["id"])
-    return by_id.outerjoin(_STATES[1], _STATES[1].c.node_id == NODES.columns["name"])
+    return by_id.outerjoin(_STATES[1], (_STATES[1].c.node_id == NODES.columns["name"]) & ~_HAS_NAMESAKE)
 
 
 @cache
 def with_states(model: Model[Any]) -> Rows:
-    """Select each node with the state stored under its id and the state stored under its name."""
+    """Select each node with the state stored under its id and, if no other node has its name, under its name."""
     return _joined(model.selected).add_columns(*_STATES[0].c, *_STATES[1].c)
+
+
+def ambiguous_names(session: orm.Session, names: list[str]) -> set[str]:
+    """Return the given names that several nodes have.
+
+    The query selects from the table instead of the model, so that it also counts nodes that loader criteria hide.
+    """
+    name = NODES.columns["name"]
+    return {*session.scalars(sa.select(name).where(name.in_(names)).group_by(name).having(sa.func.count() > 1))}
 
 
 def _time(sql: str) -> sa.Column[Any]:

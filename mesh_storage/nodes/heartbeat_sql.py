@@ -27,10 +27,14 @@ MERGE_MANY = NODE_STATES.of_many(
 # `updated_at` is deliberately not indexed. Every heartbeat changes it, so an index would prevent HOT updates.
 _IS_STALE = "s.updated_at < now() - :older_than"
 _TIME = in_python("s.updated_at")
-# A node may report under its id or its name. If a state exists under both, the more recent state is used.
-_OF_NODE = """(
+# A node may report under its id or its name. If a state exists under both, the more recent state is used. A state
+# under a name that several nodes have belongs to no node.
+_HAS_UNIQUE_NAME = """NOT EXISTS (
+    SELECT FROM nodes AS namesake WHERE namesake.node_name = n.node_name AND namesake.node_id <> n.node_id
+)"""
+_OF_NODE = f"""(
     EXISTS (SELECT FROM nodes AS n WHERE n.node_id = s.node_id)
-    OR EXISTS (SELECT FROM nodes AS n WHERE n.node_name = s.node_id)
+    OR EXISTS (SELECT FROM nodes AS n WHERE n.node_name = s.node_id AND {_HAS_UNIQUE_NAME})
 )"""
 _LATEST_OF_NODE = " AND ".join(
     (
@@ -38,7 +42,7 @@ _LATEST_OF_NODE = " AND ".join(
         *(
             f"""NOT EXISTS (
                 SELECT FROM nodes AS n JOIN mesh_node_state AS other ON other.node_id = n.{other}
-                WHERE n.{own} = s.node_id AND other.updated_at > s.updated_at
+                WHERE n.{own} = s.node_id AND other.updated_at > s.updated_at AND {_HAS_UNIQUE_NAME}
             )"""
             for own, other in (("node_id", "node_name"), ("node_name", "node_id"))
         ),

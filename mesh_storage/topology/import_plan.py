@@ -17,6 +17,8 @@ from mesh_storage.topology.records import KINDS, Kind, Problem, Record, Topology
 CHUNK_SIZE = 5000
 Values = dict[str, Any]
 _ANY_MESH = object()
+_EXAMPLES = 3
+"""The number of names that a warning lists."""
 
 
 @dataclass
@@ -42,6 +44,7 @@ class ImportPlan:
         self._rejected_nodes = {*rejected_nodes}
         self.changes = {kind: Changes() for kind in KINDS}
         self.problems: list[Problem] = []
+        self.warnings: list[str] = []
         self._uow, self._topology, self._mesh = uow, topology, mesh
         self._mesh_ids: dict[str | None, str | None] = {None: None}
         self._nodes = defaultdict[str, dict[str | None, Values]](dict)
@@ -78,6 +81,7 @@ class ImportPlan:
                 self._nodes[node.name][node.mesh_id] = _values("nodes", node, "mesh_id")
                 self._stored_ids.add(node.id)
         seen: dict[str, Record] = {}
+        repeated: dict[str, None] = {}
         for record in topology.nodes:
             values = dict(record.values)
             name, mesh = values["name"], self._mesh_of(values.pop("mesh", _ANY_MESH))
@@ -90,17 +94,22 @@ class ImportPlan:
                 seen[matches[0]["id"]] = record
                 self._in_file[name].append(matches[0])
                 self._compare("nodes", matches[0], values)
-            elif self._nodes.get(name):
-                self._problem(record, "name", f"{quoted(name)} exists outside this mesh, and names must be unique")
-                self._rejected_nodes.add(name)
             elif "ip_address" not in values and not topology.address_defaults_to_name:
                 self._problem(record, "ip_address", "a value is required for a new node")
                 self._rejected_nodes.add(name)
             else:
+                if self._nodes.get(name):
+                    repeated[name] = None
                 mesh_id = None if mesh is _ANY_MESH else self._mesh_ids[mesh]
                 added = self._add("nodes", "node", {"ip_address": name, **values, "mesh_id": mesh_id})
                 self._nodes[name][mesh_id], seen[added["id"]] = added, record
                 self._in_file[name].append(added)
+        if repeated:
+            names_shown = ", ".join(map(quoted, islice(repeated, _EXAMPLES))) + ", ..." * (len(repeated) > _EXAMPLES)
+            self.warnings.append(
+                f"{len(repeated):,} of the new node names also exist outside their mesh ({names_shown}); nodes that "
+                "share a name must use their ids for heartbeats and messages"
+            )
 
     def _mesh_of(self, in_file: Any) -> Any:
         return in_file if self._mesh is None else self._mesh

@@ -111,7 +111,7 @@ def _import(
     meshes, nodes, routes = (
         Counts(len(each.added), len(each.changed), each.unchanged) for each in plan.changes.values()
     )
-    return Imported(meshes, nodes, routes, tuple(topology.warnings))
+    return Imported(meshes, nodes, routes, (*topology.warnings, *plan.warnings))
 
 
 def _line(problem: Problem) -> int:

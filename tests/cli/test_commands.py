@@ -83,7 +83,7 @@ def test_health_command_reports_healthy_database_as_text_and_json(call: Call) ->
     assert facts.pop("round_trip_ms") > 0
     assert facts == {
         "ok": True, "connected": True, "writable": True, "revision": schema.head(), "head": schema.head(),
-        "oldest_release": "0014",
+        "oldest_release": "0028",
         "missing_privileges": [], "silent_workers": [], "replicas": [], "error": None, "message": None, "broken": [],
         "advice": [], "changed_collations": [],
     }  # fmt: skip

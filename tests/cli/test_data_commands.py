@@ -154,8 +154,7 @@ def test_failed_data_command_names_the_problem_or_the_remedy(call: Call, command
     assert re.search(remedy, error)
 
 
-def test_ambiguous_node_name_needs_a_mesh(call: Call, raw) -> None:
-    raw.execute("ALTER TABLE nodes DROP CONSTRAINT nodes_node_name_key")
+def test_ambiguous_node_name_needs_a_mesh(call: Call) -> None:
     assert call("meshes", "add", "lab")[0] == call("nodes", "add", "a", "10.9.9.9", "--mesh", "lab")[0] == Exit.OK
     assert "--mesh" in call("nodes", "delete", "a", "--yes")[2]
     assert call("nodes", "show", "a", "--mesh", "lab", "--json")[1]["ip_address"] == "10.9.9.9"

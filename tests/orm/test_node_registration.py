@@ -7,7 +7,6 @@ from concurrent.futures import ThreadPoolExecutor
 from typing import Any
 
 import pytest
-from sqlalchemy import text
 
 from mesh_storage import (
     AlreadyExistsError,
@@ -43,15 +42,13 @@ def test_nodes_are_filtered_by_mesh_and_deleted_with_their_mesh(uow: UnitOfWork)
     with pytest.raises(MissingReferenceError, match=r"Node\.mesh_id"), uow.savepoint():
         uow.nodes.add(node("5", mesh_id=new_id("mesh")))
     with pytest.raises(AlreadyExistsError, match=r"Node\.name '3'"), uow.savepoint():
-        uow.nodes.put(node("3", mesh_id=a.id))
+        uow.nodes.add(node("3", mesh_id=b.id))
     assert uow.nodes.update(node("3", id=uow.nodes.get_by_name("3").id)).mesh_id == b.id
     uow.meshes.delete(a.id)
     assert [each.name for each in uow.nodes.stream(order_by="name")] == ["3", "4"]
 
 
-@pytest.mark.one_server
-def test_node_repository_works_when_names_are_unique_only_per_mesh(uow: UnitOfWork) -> None:
-    uow.session.execute(text("ALTER TABLE nodes DROP CONSTRAINT nodes_node_name_key"))
+def test_nodes_of_different_meshes_can_have_the_same_name(uow: UnitOfWork) -> None:
     meshes = [None, *(each.id for each in uow.meshes.add_many([Mesh(name="a"), Mesh(name="b")]))]
     ids = [each.id for each in uow.nodes.put_many(node("same", mesh_id=mesh) for mesh in meshes)]
     assert [each.id for each in uow.nodes.put_many(node("same", mesh_id=mesh, port=1) for mesh in meshes)] == ids

@@ -16,7 +16,7 @@ from mesh_storage.testing import Databases
 from tests.support.processes import ROOT
 from tools.archives import extract
 
-COMMIT, HEAD = "846cb47", "0022"
+COMMIT, HEAD = "8f5c98c", "0028"
 """The commit and head revision of the previous release. Update this line after each release."""
 PROGRAMS = Path(__file__).parent / "programs"
 

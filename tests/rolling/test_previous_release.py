@@ -9,7 +9,7 @@ from pathlib import Path
 import psycopg
 import pytest
 
-from mesh_storage import MeshStorage, backup, schema
+from mesh_storage import Mesh, MeshStorage, backup, schema
 from mesh_storage.schema import table_lookup
 from mesh_storage.testing import Databases
 from tests.docs.conftest import DOCS, run
@@ -36,6 +36,18 @@ def test_previous_release_cli_accepts_upgraded_schema(mesh_storage_url: str, rel
     assert release.run(mesh_storage_url, "-m", "mesh_storage", "upgrade")[0] == 0
     with MeshStorage.open(mesh_storage_url) as storage:
         assert storage.health().revision == schema.head()
+
+
+def test_previous_release_works_with_names_that_are_unique_per_mesh(
+    mesh_storage_url: str, release: Release, url: str, tmp_path: Path
+) -> None:
+    with MeshStorage.open(mesh_storage_url) as storage:
+        storage.meshes.add_many([Mesh(name="east"), Mesh(name="west")])
+    assert release.run(mesh_storage_url, PROGRAMS / "register_nodes.py") == (0, "nodes_node_name_key\nambiguous\n")
+    assert release.run(mesh_storage_url, "-m", "mesh_storage", "backup", tmp_path / "backup")[0] == 0
+    for target in (url, mesh_storage_url):
+        backup.restore(server(target), tmp_path / "backup", overwrite=True)
+        assert rows(target, "SELECT node_name FROM nodes") == [("gw",), ("gw",)]
 
 
 def test_previous_release_refuses_to_downgrade_unknown_revisions(mesh_storage_url: str, release: Release) -> None:
@@ -86,10 +98,11 @@ def test_backup_by_previous_release_includes_newer_columns(
 
 
 def test_restore_warns_when_older_release_omitted_newer_tables_from_backup(
-    mesh_storage_url: str, release: Release, url: str, tmp_path: Path, caplog: pytest.LogCaptureFixture
+    mesh_storage_url: str, url: str, tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
     """The release at revision 0022 omits tables that were added later."""
-    omitting = release if HEAD == "0022" else taken("846cb47", tmp_path / "release")
+    omitting = taken("846cb47", tmp_path / "release")
+    schema.downgrade("0028", mesh_storage_url)
     status, output = omitting.run(mesh_storage_url, "-m", "mesh_storage", "backup", tmp_path / "incomplete")
     assert status == 0, output
     for target in (url, mesh_storage_url):
@@ -97,6 +110,7 @@ def test_restore_warns_when_older_release_omitted_newer_tables_from_backup(
         backup.restore(server(target), tmp_path / "incomplete", overwrite=True)
         (record,) = [record for record in caplog.records if "lacks" in record.getMessage()]
         assert (record.levelname, vars(record)["left_out"]) == ("WARNING", ["mesh_outcomes"])
+        assert rows(target, "SELECT version_num FROM mesh_alembic_version") == [(HEAD,)]
     schema.downgrade("0022", mesh_storage_url)
     assert omitting.run(mesh_storage_url, "-m", "mesh_storage", "backup", tmp_path / "complete")[0] == 0
     caplog.clear()

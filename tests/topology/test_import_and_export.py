@@ -93,11 +93,31 @@ def test_parallel_routes_with_different_columns_are_stable(mesh_storage: MeshSto
     assert counts == [Counts(3, 0, 0), Counts(0, 0, 3)]
 
 
-def test_dry_run_reports_a_name_from_another_mesh_but_not_its_routes(mesh_storage: MeshStorage) -> None:
-    mesh_storage.nodes.add(Node(name="Chicago", ip_address="10.0.0.1"))
-    with pytest.raises(topology.InvalidFileError, match="'Chicago' exists outside this mesh") as raised:
-        topology.import_file(mesh_storage, ABILENE, mesh="abilene", dry_run=True)
-    assert len(raised.value.problems) == 1
+def test_import_into_a_second_mesh_repeats_the_names_with_a_warning(mesh_storage: MeshStorage) -> None:
+    first, second, again = (topology.import_file(mesh_storage, ABILENE, mesh=name) for name in ("a", "b", "b"))
+    assert (second.nodes, second.routes) == (first.nodes, first.routes) == (Counts(11, 0, 0), Counts(14, 0, 0))
+    assert second.warnings[-1].startswith("11 of the new node names also exist outside their mesh ('Seattle', ")
+    assert (again.nodes, again.routes, again.warnings) == (Counts(0, 0, 11), Counts(0, 0, 14), first.warnings)
+
+
+@pytest.mark.parametrize("suffixes", [["json"], ["graphml"], ["csv", "routes.csv"]], ids=["json", "graphml", "csv"])
+def test_export_and_import_keep_nodes_that_share_a_name_apart(
+    mesh_storage: MeshStorage, tmp_path: Path, suffixes
+) -> None:
+    for mesh in (None, "a", "b"):
+        topology.import_file(mesh_storage, ABILENE, mesh=mesh)
+    before, paths = (
+        topology.export_text(mesh_storage, format="json").text,
+        [tmp_path / f"all.{each}" for each in suffixes],
+    )
+    for path in paths:
+        topology.export_file(mesh_storage, path, routes="routes" in path.name)
+    mesh_storage.nodes.delete_many(Node.name != "")
+    for path in paths:
+        topology.import_file(mesh_storage, path)
+    after = topology.export_text(mesh_storage, format="json").text
+    for kind, rows in json.loads(after).items():
+        assert sorted(rows, key=repr) == sorted(json.loads(before)[kind], key=repr)
 
 
 def test_concurrent_imports_of_one_file_add_each_row_once(mesh_storage: MeshStorage) -> None:
@@ -112,8 +132,7 @@ def test_graphml_import_uses_the_name_as_the_address_only_for_a_new_node(mesh_st
     assert [mesh_storage.nodes.get_by_name(name).ip_address for name in ("Chicago", "Denver")] == ["10.0.0.1", "Denver"]
 
 
-def test_names_that_exist_in_several_meshes_need_a_mesh(mesh_storage: MeshStorage, tmp_path: Path, raw) -> None:
-    raw.execute("ALTER TABLE nodes DROP CONSTRAINT nodes_node_name_key")
+def test_names_that_exist_in_several_meshes_need_a_mesh(mesh_storage: MeshStorage, tmp_path: Path) -> None:
     load(mesh_storage, tmp_path, "name,ip_address,mesh\na,1,x\nb,2,x\n")
     mesh_storage.nodes.add(Node(name="a", ip_address="3", mesh_id=mesh_storage.meshes.add(Mesh(name="y")).id))
     with pytest.raises(topology.InvalidFileError, match="--mesh"):

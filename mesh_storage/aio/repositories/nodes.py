@@ -6,17 +6,20 @@ import builtins
 from collections.abc import AsyncGenerator, Iterable, Sequence
 from typing import Any
 
+import sqlalchemy as sa
 from sqlalchemy.orm import QueryableAttribute
 
+from mesh_storage.aio.postgres.private_session import read_in_session
 from mesh_storage.aio.repositories.model import AsyncModelRepository, AsyncRuntimeReader, Load
 from mesh_storage.changefeed.types import AGGREGATES
-from mesh_storage.errors import InvalidInputError
+from mesh_storage.errors import ConflictError, InvalidInputError
 from mesh_storage.models import Node, NodeState
 from mesh_storage.models.type_variables import NodeT
-from mesh_storage.nodes.filters import NODES, NodeListing, NodeOrder, with_states
+from mesh_storage.nodes.filters import NODES, NodeListing, NodeOrder, ambiguous_names, with_states
 from mesh_storage.orm.criteria_cache import Criterion
 from mesh_storage.orm.keyset import Listing, OrderBy
 from mesh_storage.orm.model_info import ForUpdate, Model, model_of
+from mesh_storage.orm.write_values import objects_of
 from mesh_storage.postgres.statement import Row
 from mesh_storage.postgres.types.timestamps import MIN_TIME
 from mesh_storage.tables import validation
@@ -30,15 +33,16 @@ class AsyncNodeRepository(AsyncModelRepository[NodeT]):
     _prefers_id = False
 
     async def get_by_name(self, name: str, mesh_id: str | None = None, *, load: Load = ()) -> NodeT:
-        """Return the node with this name. Node names are unique across all meshes.
+        """Return the node with this name.
 
         Args:
             name: The name of the node.
-            mesh_id: If given, the node must belong to this mesh.
+            mesh_id: The node's mesh. Node names are unique only within a mesh, so pass this argument if you know it.
             load: Relationships to load eagerly, such as `[Node.state]`.
 
         Raises:
             NotFoundError: No node matches.
+            ConflictError: `mesh_id` is omitted, and several nodes have this name.
         """
         return await self._named(
             name, load, **{} if mesh_id is None else {"mesh_id": validation.text("mesh_id", mesh_id)}
@@ -50,12 +54,23 @@ class AsyncNodeRepository(AsyncModelRepository[NodeT]):
         """Insert or update nodes, matching them by mesh and name so that an existing node keeps its id.
 
         The repository returned by `uow.repository` for a node class matches by id instead, if the object has an id.
+        `by=[Node.name]` matches a node in any mesh.
+
+        Raises:
+            ConflictError: `by` is `[Node.name]`, and several stored nodes have one of the names.
         """
         listed = validation.many("entities", entities)
-        by_id = [*filter(_has_id, listed)] if by is None and self._prefers_id else []
-        if len(by_id) == len(listed) or by is not None:
-            return await super().put_many(listed, by=by)
-        by_name = [each for each in listed if not _has_id(each)] if by_id else listed
+        attributes = None if by is None else validation.many("by", [by] if hasattr(by, "__clause_element__") else by)
+        if attributes is None:
+            by_id = [*filter(_has_id, listed)] if self._prefers_id else []
+        elif listed and _is_only_name(self._model, attributes):
+            by_id = await self._assign_stored_ids(listed)
+        else:
+            return await super().put_many(listed, by=attributes)
+        if len(by_id) == len(listed):
+            return await super().put_many(listed)
+        identified = set(map(id, by_id))
+        by_name = [each for each in listed if id(each) not in identified]
         await super().put_many(by_name, by=(Node.mesh_id, Node.name))
         if by_id:
             try:
@@ -66,6 +81,21 @@ class AsyncNodeRepository(AsyncModelRepository[NodeT]):
                 self._transaction.fail(error)
                 raise
         return listed
+
+    async def _assign_stored_ids(self, nodes: builtins.list[NodeT]) -> builtins.list[NodeT]:
+        """Give each node the id of the stored node that has its name, and return the nodes that got an id."""
+        self._prepared(nodes)
+        names = [node.name for node in nodes]
+        if len(set(names)) < len(names):
+            raise objects_of(self._model).duplicate_key(("name",))
+        ids: dict[str, str] = {}
+        for stored in await self.list(Node.name == sa.any_(sa.literal(names, sa.ARRAY(sa.Text)))):
+            if ids.setdefault(stored.name, stored.id) != stored.id:
+                raise ConflictError(f"more than one Node is named {stored.name!r}; omit `by` to match by mesh and name")
+        matched = [node for node in nodes if node.name in ids]
+        for node in matched:
+            node.id = ids[node.name]
+        return matched
 
     async def list(
         self,
@@ -211,7 +241,8 @@ class AsyncNodeRepository(AsyncModelRepository[NodeT]):
     ) -> AsyncGenerator[tuple[NodeT, NodeState | None], None]:
         """Yield each matching node with its runtime state (None if it has none), in id order.
 
-        If states are stored under both the node's id and its name, the more recently updated state is used.
+        If states are stored under both the node's id and its name, the more recently updated state is used. A state
+        that is stored under a name is ignored while several nodes have that name.
         """
         of_mesh = [] if mesh_id is None else [Node.mesh_id == validation.text("mesh_id", mesh_id)]
         listing = Listing(self._model, [*criteria, *of_mesh], None, with_states(self._model))
@@ -223,7 +254,9 @@ class AsyncNodeRepository(AsyncModelRepository[NodeT]):
         async for rows, loaded in self._batches(listing, (), size):
             nodes = [*loaded]
             if rows and rows[0][0] is nodes[0]:  # The nodes were loaded through a Session, without their states.
-                keys = [key for node in nodes for key in (node.id, node.name)]
+                names = [node.name for node in nodes]
+                ambiguous = await read_in_session(self._transaction, self._model, ambiguous_names, names)
+                keys = [*(node.id for node in nodes), *(name for name in names if name not in ambiguous)]
                 states = await AsyncRuntimeReader(self._transaction, model_of(NodeState)).get_many(keys)
             else:
                 states = _joined_states(self._model, rows)
@@ -248,6 +281,12 @@ class AsyncNodeModelRepository(AsyncNodeRepository[NodeT]):
     ) -> AsyncGenerator[NodeT, None]:
         """Yield all nodes that `page` lists."""
         return super().stream(*criteria, order_by=order_by, **options)
+
+
+def _is_only_name(model: Model[Any], by: Sequence[Any]) -> bool:
+    return bool(by) and all(
+        issubclass(model.model, getattr(each, "class_", type)) and each.key == "name" for each in by
+    )
 
 
 def _has_id(node: object) -> bool:

@@ -1,1 +1,1 @@
-"""The commands that show and change data. They use only the public API."""
+"""The commands that show and change data. They reach the database only through the public API."""

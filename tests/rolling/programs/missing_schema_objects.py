@@ -12,13 +12,18 @@ from typing import Any
 import sqlalchemy
 from alembic.autogenerate import compare_metadata
 from alembic.migration import MigrationContext
+from mesh_storage.environments import OURS
 
 from mesh_storage.models import Base
+
+REPLACED = {"nodes_node_name_key", "nodes_mesh_id_node_name_idx"}
+"""The release 8f5c98c declares the first constraint but works without it. The second index now has the first name."""
 
 
 def is_used(item: Any, name: str | None, kind: str, reflected: bool, compared: Any) -> bool:
     """Exclude objects that are not in the models, and indexes that cannot be compared."""
-    del name
+    if name in REPLACED:
+        return False
     if kind == "index" and item.info.get("not_reflected"):
         return False
     return not reflected or compared is not None
@@ -37,7 +42,8 @@ def has_more_room(difference: Any) -> bool:
 
 url = sqlalchemy.make_url(os.environ["MESH_STORAGE_URL"]).set(drivername="postgresql+psycopg")
 with sqlalchemy.create_engine(url).connect() as connection:
-    options = {"include_object": is_used, "compare_type": True}
+    # Without `OURS`, the release treats this as an application's environment, and skips the library's tables.
+    options = {"include_object": is_used, "compare_type": True, OURS: True}
     for difference in compare_metadata(MigrationContext.configure(connection, opts=options), Base.metadata):
         if not has_more_room(difference):
             print(difference)

@@ -13,7 +13,7 @@ import threading
 import time
 from concurrent.futures import ThreadPoolExecutor
 
-from mesh_storage import MeshStorage, Message, UnitOfWork
+from mesh_storage import MeshStorage, Message, Node, UnitOfWork
 
 THREADS = 3
 logging.getLogger("mesh_storage").addHandler(logging.NullHandler())  # An error that `run` retries is not a failure.
@@ -29,6 +29,7 @@ def write(worker: int) -> int:
 
             def work(uow: UnitOfWork, name: str = name) -> None:
                 uow.messages.send(Message(id=name, from_node="node", to_node=name, content=b"content"))
+                uow.nodes.put(Node(name=f"node-{worker}", ip_address=name))
                 uow.state.put(name, b"value")
                 uow.node_states.put(f"node-{worker}", {"number": name})
                 uow.runtime_config.put(f"key-{worker}", name)

@@ -1,0 +1,95 @@
+"""Tests of nodes that have the same name in different meshes."""
+
+from __future__ import annotations
+
+import pytest
+import sqlalchemy as sa
+from sqlalchemy import orm
+
+from mesh_storage import AlreadyExistsError, ConflictError, InvalidInputError, Mesh, MeshStorage, Node
+
+
+@pytest.fixture
+def namesakes(storage):
+    """Store two nodes named `gw` in different meshes, and a node named `solo`."""
+    east, west = storage.meshes.add_many([Mesh(name="east"), Mesh(name="west")])
+    named = [("gw", east.id), ("gw", west.id), ("solo", west.id)]
+    return storage.nodes.add_many([Node(name=name, ip_address="::1", mesh_id=mesh_id) for name, mesh_id in named])
+
+
+def report(raw, key, minutes_ago):
+    raw.execute(
+        "INSERT INTO mesh_node_state (node_id, state, updated_at) VALUES (%s, '1', now() - %s * interval '1 minute')",
+        [key, minutes_ago],
+    )
+
+
+def state_keys(storage):
+    return {node.id: state and state.node_id for node, state in storage.nodes.with_state(batch_size=1)}
+
+
+@pytest.mark.parametrize("has_mesh", [True, False])
+def test_duplicate_name_in_one_mesh_reports_the_documented_constraint(storage, namesakes, has_mesh):
+    storage.nodes.add(Node(name="gw", ip_address="::1"))
+    mesh_id = namesakes[0].mesh_id if has_mesh else None
+    place = f"in mesh '{mesh_id}'" if has_mesh else "without a mesh"
+    with pytest.raises(AlreadyExistsError, match=f"Node.name 'gw' {place}") as raised:
+        storage.nodes.add(Node(name="gw", ip_address="::2", mesh_id=mesh_id))
+    assert raised.value.constraint == "nodes_node_name_key"
+
+
+def test_state_under_a_shared_name_belongs_to_no_node(storage, namesakes, raw):
+    east, west, solo = namesakes
+    report(raw, "gw", 30)
+    report(raw, "solo", 20)
+    report(raw, west.id, 40)
+    assert state_keys(storage) == {east.id: None, west.id: west.id, solo.id: "solo"}
+    assert [node.id for node in storage.nodes.list(order_by="last_seen")] == [west.id, solo.id, east.id]
+    assert [each.node_id for each in storage.node_states.stale(60, existing=True)] == [west.id, "solo"]
+    assert {each.node_id for each in storage.node_states.mark_lost(60)} == {west.id, "solo"}
+
+
+def test_recent_state_under_a_shared_name_does_not_hide_a_lost_node(storage, namesakes, raw):
+    report(raw, namesakes[0].id, 30)
+    storage.node_states.put("gw", 1)
+    assert [each.node_id for each in storage.node_states.mark_lost(60)] == [namesakes[0].id]
+
+
+def test_state_applies_again_once_the_name_is_unique(storage, namesakes):
+    east, west, solo = namesakes
+    storage.nodes.delete(west.id)
+    storage.node_states.put("gw", 1)
+    assert state_keys(storage) == {east.id: "gw", solo.id: None}
+
+
+def test_name_is_ambiguous_even_if_loader_criteria_hide_the_other_node(mesh_storage_url, namesakes, raw):
+    _, west, solo = namesakes
+    report(raw, "gw", 30)
+    report(raw, "solo", 20)
+    maker = orm.sessionmaker()
+
+    @sa.event.listens_for(maker, "do_orm_execute")
+    def only_west(executed):
+        executed.statement = executed.statement.options(orm.with_loader_criteria(Node, Node.mesh_id == west.mesh_id))
+
+    with MeshStorage.open(mesh_storage_url, session_class=maker) as tenant:
+        assert state_keys(tenant) == {west.id: None, solo.id: "solo"}
+        assert [node.id for node in tenant.nodes.list(order_by="last_seen")] == [solo.id, west.id]
+
+
+def test_put_by_name_matches_a_node_in_any_mesh(storage, namesakes):
+    solo = namesakes[2]
+    given = [Node(name="new", ip_address="::3"), Node(name="solo", ip_address="::2")]
+    new, changed = storage.nodes.put_many(given, by=[Node.name])
+    assert (changed.id, changed.mesh_id, changed.ip_address) == (solo.id, solo.mesh_id, "::2")
+    assert storage.nodes.put(Node(name="new", ip_address="::3", mesh_id=solo.mesh_id), by=Node.name).id == new.id
+    assert storage.nodes.get_by_name("new").mesh_id == solo.mesh_id
+
+
+def test_put_by_name_rejects_ambiguous_and_repeated_names(storage, namesakes):
+    with pytest.raises(ConflictError, match="more than one Node is named 'gw'"):
+        storage.nodes.put(Node(name="gw", ip_address="::2"), by=[Node.name])
+    repeated = [Node(name="new", ip_address="::2", mesh_id=each.mesh_id) for each in namesakes[:2]]
+    with pytest.raises(InvalidInputError, match="same name"):
+        storage.nodes.put_many(repeated, by=[Node.name])
+    assert [node.ip_address for node in storage.nodes.list()] == ["::1"] * 3
