@@ -96,7 +96,7 @@ def _meshes(add: AddCommand) -> None:
 
 
 def _nodes(add: AddCommand) -> None:
-    listing = add("list", "list nodes by name, with the time of their last heartbeat")
+    listing = add("list", "list nodes with their last heartbeat; add --lost to find lost nodes")
     listing.add_argument("--mesh", metavar="NAME", help="list only the nodes of this mesh")
     listing.add_argument("--status", action="append", help=f"list only nodes with this {_STATUS_HELP}; may be repeated")
     listing.add_argument("--search", metavar="TEXT", help="list only nodes whose name contains TEXT, ignoring case")
@@ -105,7 +105,7 @@ def _nodes(add: AddCommand) -> None:
     show, new = add("show", "show a node with its state, routes and backlog"), add("add", "add a node")
     change, delete = add("set", "change a node"), add("delete", "delete a node with its routes")
     for command in (show, new, change, delete):
-        command.add_argument("name", metavar="NAME", help="name of the node")
+        command.add_argument("name", metavar="NAME", help=f"name{'' if command is new else ' or id'} of the node")
         text = "mesh to add the node to" if command is new else "mesh of the node, if its name is ambiguous"
         command.add_argument("--mesh", metavar="NAME", help=text)
     new.add_argument("address", nargs="?", metavar="ADDRESS", help="IP address or host name; same as --ip-address")
@@ -124,9 +124,12 @@ def _routes(add: AddCommand) -> None:
     new, change, delete = add("add", "add a route"), add("set", "change a route"), add("delete", "delete a route")
     for command in (new, change, delete):
         or_id = "" if command is new else ", or the id of the route"
-        command.add_argument("source", metavar="SOURCE", help=f"name of the node where the route starts{or_id}")
+        command.add_argument("source", metavar="SOURCE", help=f"name or id of the node where the route starts{or_id}")
         command.add_argument(
-            "target", metavar="TARGET", nargs=None if command is new else "?", help="name of the node where it ends"
+            "target",
+            metavar="TARGET",
+            nargs=None if command is new else "?",
+            help="name or id of the node where the route ends",
         )
         command.add_argument("--mesh", metavar="NAME", help="mesh of both nodes, if their names are ambiguous")
     for command in (new, change):
@@ -151,14 +154,15 @@ def _config(add: AddCommand) -> None:
 
 def _queue(add: AddCommand) -> None:
     backlog, dead = add("backlog", "count the unacknowledged deliveries by state"), add("dead", "list dead letters")
+    receiver = "receiver of the messages, usually a node's name or id"
     for command in (backlog, dead):
-        command.add_argument("receiver", nargs="?", metavar="RECEIVER", help="receiver (default: all receivers)")
+        command.add_argument("receiver", nargs="?", metavar="RECEIVER", help=f"{receiver} (default: all receivers)")
     results = add("results", "show the outcome of a message for each receiver")
     results.add_argument("message_id", metavar="MESSAGE_ID", help="id of the message")
     _limit(dead, results)
     redrive = add("redrive", "queue dead letters again, with their attempts reset")
     which = redrive.add_mutually_exclusive_group(required=True)
-    which.add_argument("receiver", nargs="?", metavar="RECEIVER", help="receiver whose dead letters to redrive")
+    which.add_argument("receiver", nargs="?", metavar="RECEIVER", help=receiver)
     which.add_argument("--all", action="store_true", help="redrive the dead letters of all receivers")
 
 
@@ -176,7 +180,11 @@ def _files(add: AddCommand, files: object) -> None:
     )
     for path in paths if files is not None else ():
         vars(path)["complete"] = files
-    load.add_argument("--mesh", metavar="NAME", help="put all nodes into this mesh, and create it if necessary")
+    load.add_argument(
+        "--mesh",
+        metavar="NAME",
+        help="import into this mesh, and create it if necessary; nodes outside it are not moved",
+    )
     load.add_argument("--dry-run", action="store_true", help="check the file and count the changes, but store nothing")
     save.add_argument("--mesh", metavar="NAME", help="export only this mesh")
     save.add_argument(

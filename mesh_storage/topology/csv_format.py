@@ -92,7 +92,7 @@ def _find_header(source: str, lines: list[str]) -> _Header:
             source,
             "the file is empty"
             if first is None
-            else "no header was found; nodes need the columns name and ip_address, and routes need source and "
+            else "no header has the required columns; nodes need name and ip_address, and routes need source and "
             f"target, but the first line is {quoted(first)}",
         )
     return max(found, key=lambda each: (each.known, -each.line))

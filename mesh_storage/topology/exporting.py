@@ -137,5 +137,5 @@ def _read(uow: UnitOfWork, mesh_name: str | None, kind: Format, *, has_routes: b
         if names_meshes:
             record.values |= {"source_mesh": source[1], "target_mesh": target[1]}
     if crossing:
-        topology.warnings.append(f"{crossing:,} routes to or from nodes outside the mesh are not exported")
+        topology.warnings.append(f"routes to or from nodes outside the mesh are not exported ({crossing:,})")
     return topology

@@ -52,6 +52,7 @@ class ImportPlan:
         self._stored_ids: set[str] = set()
         self._in_file = defaultdict[str, list[Values]](list)
         self._plan_meshes()
+        self._read_nodes()
         self._plan_nodes()
         self._plan_routes()
 
@@ -72,7 +73,7 @@ class ImportPlan:
             else:
                 self._mesh_ids[name] = self._add("meshes", "mesh", values)["id"]
 
-    def _plan_nodes(self) -> None:
+    def _read_nodes(self) -> None:
         topology = self._topology
         names = {each.values["name"] for each in topology.nodes}
         names.update(each.values[end] for each in topology.routes for end in ("source", "target"))
@@ -80,8 +81,10 @@ class ImportPlan:
             for node in self._uow.nodes.list(Node.name.in_(part)):
                 self._nodes[node.name][node.mesh_id] = _values("nodes", node, "mesh_id")
                 self._stored_ids.add(node.id)
-        seen: dict[str, Record] = {}
-        repeated: dict[str, None] = {}
+
+    def _plan_nodes(self) -> None:
+        topology, seen = self._topology, dict[str, Record]()
+        repeated, preferred, in_a_mesh = list[str](), list[str](), list[str]()
         for record in topology.nodes:
             values = dict(record.values)
             name, mesh = values["name"], self._mesh_of(values.pop("mesh", _ANY_MESH))
@@ -94,22 +97,35 @@ class ImportPlan:
                 seen[matches[0]["id"]] = record
                 self._in_file[name].append(matches[0])
                 self._compare("nodes", matches[0], values)
+                if mesh is _ANY_MESH and matches[0]["mesh_id"] is not None:
+                    in_a_mesh.append(name)
+                elif mesh is _ANY_MESH and len(self._nodes[name]) > 1:
+                    preferred.append(name)
             elif "ip_address" not in values and not topology.address_defaults_to_name:
                 self._problem(record, "ip_address", "a value is required for a new node")
                 self._rejected_nodes.add(name)
             else:
                 if self._nodes.get(name):
-                    repeated[name] = None
+                    repeated.append(name)
                 mesh_id = None if mesh is _ANY_MESH else self._mesh_ids[mesh]
                 added = self._add("nodes", "node", {"ip_address": name, **values, "mesh_id": mesh_id})
                 self._nodes[name][mesh_id], seen[added["id"]] = added, record
                 self._in_file[name].append(added)
-        if repeated:
-            names_shown = ", ".join(map(quoted, islice(repeated, _EXAMPLES))) + ", ..." * (len(repeated) > _EXAMPLES)
-            self.warnings.append(
-                f"{len(repeated):,} of the new node names also exist outside their mesh ({names_shown}); nodes that "
-                "share a name must use their ids for heartbeats and messages"
+        self._warn(
+            repeated, "new nodes share a name with nodes of other meshes", "use their ids for heartbeats and messages"
+        )
+        self._warn(
+            preferred, "names match the node without a mesh, but also exist in a mesh", "pass --mesh to choose the mesh"
+        )
+        if any(each["mesh_id"] is None for each in self.changes["nodes"].added):
+            self._warn(
+                in_a_mesh, "names match existing nodes of a mesh", "pass --mesh to import the file as a separate mesh"
             )
+
+    def _warn(self, names: list[str], problem: str, remedy: str) -> None:
+        if names:
+            more = f" and {len(names) - _EXAMPLES:,} more" * (len(names) > _EXAMPLES)
+            self.warnings.append(f"{problem}: {', '.join(map(quoted, names[:_EXAMPLES]))}{more}; {remedy}")
 
     def _mesh_of(self, in_file: Any) -> Any:
         return in_file if self._mesh is None else self._mesh

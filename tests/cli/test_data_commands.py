@@ -70,7 +70,7 @@ def test_nodes_show_includes_state_routes_and_backlog(call: Call, mesh_storage: 
     mesh_storage.messages.send_many([message(1, "b"), message(2, node.id)])
     shown = call("nodes", "show", "b", "--json")[1]
     assert (shown["state"], shown["backlog"]["due"], shown["routes"][0]["latency_ms"]) == ({"load": 0.5}, 2, 1.5)
-    assert re.search(r'(?s)port +9000.*"load": 0.5.*a +b +yes +1.5.*\nb +1 ', call("nodes", "show", "b")[1])
+    assert re.search(r'(?s)port +9000.*"load": 0.5.*a +b +office +yes +1.5.*\nb +1 ', call("nodes", "show", "b")[1])
 
 
 def test_set_commands_change_only_the_given_attributes(call: Call, mesh_storage: MeshStorage, monkeypatch) -> None:
@@ -138,7 +138,7 @@ def test_queue_commands_show_and_redrive_dead_letters(call: Call, mesh_storage: 
         ("nodes show x", "nodes list --search"),
         ("nodes list --mesh x", "meshes list"),
         ("nodes add x", "NAME ADDRESS"),
-        ("nodes add a 10.0.0.9", "exists"),
+        ("nodes add c 10.0.0.9", "exists"),
         ("nodes set a", "nodes set --help"),
         ("nodes set a --port 0", "--port: .* 65535"),
         ("routes delete a c", "routes list"),
@@ -158,6 +158,42 @@ def test_ambiguous_node_name_needs_a_mesh(call: Call) -> None:
     assert call("meshes", "add", "lab")[0] == call("nodes", "add", "a", "10.9.9.9", "--mesh", "lab")[0] == Exit.OK
     assert "--mesh" in call("nodes", "delete", "a", "--yes")[2]
     assert call("nodes", "show", "a", "--mesh", "lab", "--json")[1]["ip_address"] == "10.9.9.9"
+
+
+def test_commands_tell_nodes_that_share_a_name_apart(call: Call, mesh_storage: MeshStorage) -> None:
+    call("meshes", "add", "lab")
+    assert "2 nodes are named 'a'" in call("nodes", "add", "a", "10.9.9.9", "--mesh", "lab")[2]
+    assert "already exists in mesh 'office'" in call("nodes", "set", "a", "--mesh", "lab", "--move-to", "office")[2]
+    node = mesh_storage.nodes.get(Node.ip_address == "10.9.9.9")
+    assert call("routes", "add", node.id, "b")[0] == Exit.OK
+    assert "lab -> office" in call("routes", "list")[1]
+    mesh_storage.messages.send(message(1, to_node="a"))
+    assert call("nodes", "show", node.id, "--json")[1]["backlog"]["due"] == 0
+
+
+@pytest.mark.parametrize("action", ["backlog", "dead", "redrive"])
+def test_queue_commands_point_out_deliveries_to_the_id_of_a_named_node(
+    call: Call, mesh_storage: MeshStorage, action: str
+) -> None:
+    node = mesh_storage.nodes.get_by_name("b")
+    mesh_storage.messages.send(message(1, to_node=node.id))
+    mesh_storage.messages.bury(mesh_storage.messages.claim(node.id), "failed")
+    assert f"`mesh-storage queue {action} {node.id}`" in call("queue", action, "b")[2]
+    assert call("queue", action, node.id)[2] == ""
+
+
+@pytest.mark.parametrize(
+    ("command", "hint"),
+    [
+        ("nodes list --status lost", "use --lost"),
+        ("routes add b a", "already had 1 route"),
+        ("export out.csv", "add --routes"),
+        ("queue redrive x", "queue dead"),
+    ],
+)
+def test_likely_mistake_succeeds_with_a_hint(call: Call, command: str, hint: str) -> None:
+    status, output, error = call(*command.split())
+    assert (status, hint in output + error) == (Exit.OK, True)
 
 
 def test_stored_text_is_never_printed_as_control_codes_or_markup(call: Call, mesh_storage: MeshStorage) -> None:

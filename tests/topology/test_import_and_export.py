@@ -96,7 +96,7 @@ def test_parallel_routes_with_different_columns_are_stable(mesh_storage: MeshSto
 def test_import_into_a_second_mesh_repeats_the_names_with_a_warning(mesh_storage: MeshStorage) -> None:
     first, second, again = (topology.import_file(mesh_storage, ABILENE, mesh=name) for name in ("a", "b", "b"))
     assert (second.nodes, second.routes) == (first.nodes, first.routes) == (Counts(11, 0, 0), Counts(14, 0, 0))
-    assert second.warnings[-1].startswith("11 of the new node names also exist outside their mesh ('Seattle', ")
+    assert second.warnings[-1].startswith("new nodes share a name with nodes of other meshes: 'Seattle', ")
     assert (again.nodes, again.routes, again.warnings) == (Counts(0, 0, 11), Counts(0, 0, 14), first.warnings)
 
 
@@ -118,6 +118,18 @@ def test_export_and_import_keep_nodes_that_share_a_name_apart(
     after = topology.export_text(mesh_storage, format="json").text
     for kind, rows in json.loads(after).items():
         assert sorted(rows, key=repr) == sorted(json.loads(before)[kind], key=repr)
+
+
+def test_import_without_a_mesh_warns_when_it_may_match_the_wrong_nodes(
+    mesh_storage: MeshStorage, tmp_path: Path
+) -> None:
+    load(mesh_storage, tmp_path, "name,ip_address\na,1\nb,2\n", mesh="x")
+    assert load(mesh_storage, tmp_path, "name,port\na,1\n").warnings == ()
+    (warning,) = load(mesh_storage, tmp_path, "name,ip_address\na,1\nc,3\n").warnings
+    assert warning.startswith("names match existing nodes of a mesh: 'a';")
+    without_mesh = mesh_storage.nodes.add(Node(name="b", ip_address="4"))
+    (warning,) = load(mesh_storage, tmp_path, "name,port\nb,99\n").warnings
+    assert ("--mesh" in warning, mesh_storage.nodes.get(Node.port == 99).id) == (True, without_mesh.id)
 
 
 def test_concurrent_imports_of_one_file_add_each_row_once(mesh_storage: MeshStorage) -> None:

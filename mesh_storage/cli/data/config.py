@@ -42,8 +42,9 @@ def _set(options: argparse.Namespace, storage: MeshStorage) -> Answer:
     try:
         value = json.loads(options.value)
     except (ValueError, RecursionError) as error:
+        reason = f" ({error})" if options.value.lstrip().startswith(("{", "[", '"')) else ""
         raise InvalidInputError(
-            f"""the value of {options.key!r} is not valid JSON ({error}); write a string with quotes, as in '"text"'""",
+            f"""the value of {options.key!r} is not valid JSON{reason}; write a string with quotes, as in '"text"'""",
             field="value",
         ) from None
     return Exit.OK, _item(storage.runtime_config.put(options.key, value)), f"set {options.key!r} to {as_json(value)}"

@@ -107,6 +107,12 @@ def all_pages(page: Callable[..., Page[T]], *arguments: Any) -> Iterator[T]:
             return
 
 
+def warn(options: argparse.Namespace, *warnings: str) -> None:
+    """Print warnings to stderr, unless the output is JSON."""
+    for each in () if options.json else warnings:
+        show(f"mesh-storage: warning: {each}", error=True)
+
+
 def counted(number: int, noun: str) -> str:
     """Return a number with a noun that forms its plural with an s."""
     return f"{number:,} {noun}{'s' * (number != 1)}"

@@ -4,9 +4,11 @@ from __future__ import annotations
 
 import argparse
 import sys
+from collections.abc import Generator
+from contextlib import contextmanager
 from typing import Any
 
-from mesh_storage import InvalidInputError, Mesh, MeshStorageError, Node, NotFoundError, UnitOfWork
+from mesh_storage import AlreadyExistsError, InvalidInputError, Mesh, MeshStorageError, Node, NotFoundError, UnitOfWork
 from mesh_storage.cli.output import show
 from mesh_storage.topology.columns import ATTRIBUTES
 from mesh_storage.topology.records import Kind
@@ -36,6 +38,15 @@ def node_named(uow: UnitOfWork, name: str, mesh_name: str | None) -> Node:
         message = f"there is no node {name!r}{place}; see `mesh-storage nodes list --search TEXT`"
         raise NotFoundError("Node", name, message=message)
     return nodes[0]
+
+
+@contextmanager
+def duplicate_reported_as(message: str) -> Generator[None]:
+    """Replace the message of an `AlreadyExistsError`, which is written for programmers."""
+    try:
+        yield
+    except AlreadyExistsError as error:
+        raise AlreadyExistsError(message, sqlstate=error.sqlstate, constraint=error.constraint) from error
 
 
 def new_values(kind: Kind, options: argparse.Namespace) -> dict[str, Any]:

@@ -4,20 +4,14 @@ from __future__ import annotations
 
 import argparse
 import sys
-from collections.abc import Iterable
 from dataclasses import asdict
 
 from mesh_storage import MeshStorage, MeshStorageError, topology
-from mesh_storage.cli.data.display import counted
+from mesh_storage.cli.data.display import counted, warn
 from mesh_storage.cli.data.editing import mesh_named
-from mesh_storage.cli.output import Answer, Exit, discard_output, show
+from mesh_storage.cli.output import Answer, Exit, discard_output
 from mesh_storage.cli.progress import progress_bar
 from mesh_storage.topology.records import KINDS
-
-
-def _warn(options: argparse.Namespace, warnings: Iterable[str]) -> None:
-    for each in () if options.json else warnings:
-        show(f"mesh-storage: warning: {each}", error=True)
 
 
 def import_file(options: argparse.Namespace, storage: MeshStorage) -> Answer:
@@ -26,7 +20,7 @@ def import_file(options: argparse.Namespace, storage: MeshStorage) -> Answer:
         result = topology.import_file(
             storage, options.file, mesh=options.mesh, dry_run=options.dry_run, progress=report
         )
-    _warn(options, result.warnings)
+    warn(options, *result.warnings)
     fields = {"dry_run": options.dry_run} | asdict(result)
     lines = [
         "{kind}: {added:,} added, {changed:,} changed, {unchanged:,} unchanged".format(kind=kind, **counts)
@@ -47,14 +41,13 @@ def export_file(options: argparse.Namespace, storage: MeshStorage) -> Answer:
         result = topology.export_file(
             storage, options.file, mesh=options.mesh, format=options.format, routes=options.routes
         )
-    _warn(options, result.warnings)
+    warn(options, *result.warnings)
     fields = {"path": options.file, "nodes": result.nodes, "routes": result.routes, "warnings": result.warnings}
     if not to_stdout:
-        return (
-            Exit.OK,
-            fields,
-            f"wrote {counted(result.nodes, 'node')} and {counted(result.routes, 'route')} to {options.file}",
-        )
+        text = f"wrote {counted(result.nodes, 'node')} and {counted(result.routes, 'route')} to {options.file}"
+        if not result.routes and not options.routes and options.mesh is None and storage.routes.exists():
+            text += "; to write the routes to a CSV file instead, add --routes"
+        return Exit.OK, fields, text
     if options.json or sys.stdout.isatty():
         return Exit.OK, fields | {"content": result.text}, result.text.replace("\r\n", "\n").removesuffix("\n")
     try:  # A pipe or a file gets the exact data, without escaped control characters.

@@ -11,7 +11,7 @@ from sqlalchemy import or_, select
 
 from mesh_storage import Mesh, MeshStorage, Node, Route
 from mesh_storage.cli.data.display import counted, listing
-from mesh_storage.cli.data.editing import apply, attributes, confirm, mesh_named, new_values
+from mesh_storage.cli.data.editing import apply, attributes, confirm, duplicate_reported_as, mesh_named, new_values
 from mesh_storage.cli.output import Answer, Exit
 
 _COLUMNS = {
@@ -38,7 +38,8 @@ def _save(options: argparse.Namespace, storage: MeshStorage) -> Answer:
         key = ""  # `set_join_key` rejects an empty key.
         with suppress(EOFError):
             key = getpass.getpass("Join key: ") if sys.stdin.isatty() else sys.stdin.readline().rstrip("\r\n")
-    with storage.begin() as uow:
+    duplicate = f"a mesh named {values.get('name', options.name)!r} already exists; choose another name"
+    with duplicate_reported_as(duplicate), storage.begin() as uow:
         if options.action == "add":
             mesh = uow.meshes.add(Mesh(name=options.name, **values))
         else:

@@ -9,8 +9,16 @@ from typing import Any
 
 from mesh_storage import InvalidInputError, MeshStorage, Node, NodeState
 from mesh_storage.cli.data import queue, routes
-from mesh_storage.cli.data.display import Item, as_json, cell, counted, item_table, listing, table
-from mesh_storage.cli.data.editing import apply, attributes, confirm, mesh_named, new_values, node_named
+from mesh_storage.cli.data.display import Item, as_json, cell, counted, item_table, listing, table, warn
+from mesh_storage.cli.data.editing import (
+    apply,
+    attributes,
+    confirm,
+    duplicate_reported_as,
+    mesh_named,
+    new_values,
+    node_named,
+)
 from mesh_storage.cli.output import Answer, Exit
 from mesh_storage.topology.columns import as_status
 
@@ -49,6 +57,8 @@ def _list(options: argparse.Namespace, storage: MeshStorage) -> Answer:
     items = _items(storage, mesh_id=mesh_id, status=status, name_contains=options.search)
     if options.lost:
         return listing(options, "lost nodes", (item for item in items if item["lost"]), _COLUMNS)
+    if "STATUS_LOST" in (status or ()):
+        warn(options, "a node's status does not change when the node is lost; to list lost nodes, use --lost")
     return listing(options, "nodes", items, _COLUMNS)
 
 
@@ -56,12 +66,14 @@ def _show(options: argparse.Namespace, storage: MeshStorage) -> Answer:
     with storage.begin(read_only=True) as uow:
         node = node_named(uow, options.name, options.mesh)
         state = next((state for _, state in uow.nodes.with_state(Node.id == node.id)), None)
-        # A message can be addressed to a node's name or to its id.
-        backlogs = [{"receiver": each} | asdict(uow.messages.backlog(each)) for each in (node.name, node.id)]
+        # A message can be addressed to a node's id, or to its name if that name identifies the node.
+        is_shared = uow.nodes.count(Node.name == node.name) > 1
+        receivers = [node.id] if is_shared else [node.name, node.id]
+        backlogs: list[Item] = [{"receiver": each} | asdict(uow.messages.backlog(each)) for each in receivers]
     item = _item(node, None if node.mesh is None else node.mesh.name, state)
     value, links = None if state is None else state.state, [*routes.items(storage, routes.touching(node))]
-    by_name, by_id = backlogs
-    total = {name: by_name[name] + by_id[name] for name in queue.COUNTS}
+    total = {name: sum(each[name] for each in backlogs) for name in queue.COUNTS}
+    shown = [backlogs[0], *(each for each in backlogs[1:] if any(map(each.get, queue.COUNTS)))]
     fields = item | {"state": value, "routes": links, "backlog": total}
     if options.json:
         return Exit.OK, fields, ""
@@ -69,9 +81,22 @@ def _show(options: argparse.Namespace, storage: MeshStorage) -> Answer:
         table(None, item.items()),
         f"State: {'none' if state is None else as_json(value, indent=2)}",
         f"Routes:\n{item_table(links, routes.COLUMNS)}" if links else "Routes: none",
-        f"Backlog:\n{item_table([by_name, *[by_id] * any(map(by_id.get, queue.COUNTS))], queue.BACKLOG_COLUMNS)}",
+        f"Backlog:\n{item_table(shown, queue.BACKLOG_COLUMNS)}",
     )
     return Exit.OK, fields, "\n\n".join(parts)
+
+
+def _in_mesh(mesh: str | None) -> str:
+    return "without a mesh" if mesh is None else f"in mesh {mesh!r}"
+
+
+def _duplicate(name: str, mesh: str | None) -> str:
+    return f"a node named {name!r} already exists {_in_mesh(mesh)}; change it with `nodes set`, or choose another name"
+
+
+def _warn_if_shared(options: argparse.Namespace, storage: MeshStorage, name: str) -> None:
+    if (count := storage.nodes.count(Node.name == name)) > 1:
+        warn(options, f"{count} nodes are named {name!r}, so they must use their ids for heartbeats and messages")
 
 
 def _add(options: argparse.Namespace, storage: MeshStorage) -> Answer:
@@ -80,7 +105,9 @@ def _add(options: argparse.Namespace, storage: MeshStorage) -> Answer:
     values = {"ip_address": options.address} | new_values("nodes", options)
     with storage.begin() as uow:
         mesh_id = None if options.mesh is None else mesh_named(uow, options.mesh).id
-        node = uow.nodes.add(Node(name=options.name, mesh_id=mesh_id, **values))
+        with duplicate_reported_as(_duplicate(options.name, options.mesh)):
+            node = uow.nodes.add(Node(name=options.name, mesh_id=mesh_id, **values))
+    _warn_if_shared(options, storage, node.name)
     return Exit.OK, attributes("nodes", node) | {"mesh": options.mesh}, f"added node {node.name!r} ({node.id})"
 
 
@@ -93,7 +120,10 @@ def _set(options: argparse.Namespace, storage: MeshStorage) -> Answer:
             values["mesh_id"] = mesh.id
         node = uow.nodes.get(named.id, for_update=True)
         apply(node, values, options)
-        uow.nodes.update(node)
+        with duplicate_reported_as(_duplicate(node.name, None if mesh is None else mesh.name)):
+            uow.nodes.update(node)
+    if "name" in values:
+        _warn_if_shared(options, storage, node.name)
     return Exit.OK, attributes("nodes", node) | {"mesh": mesh and mesh.name}, f"changed node {node.name!r}"
 
 
@@ -101,7 +131,8 @@ def _delete(options: argparse.Namespace, storage: MeshStorage) -> Answer:
     with storage.begin(read_only=True) as uow:
         node = node_named(uow, options.name, options.mesh)
         count = uow.routes.count(routes.touching(node))
-    described = f"node {node.name!r} with {counted(count, 'route')}"
+    place = "" if node.mesh is None else f" {_in_mesh(node.mesh.name)}"
+    described = f"node {node.name!r}{place} with {counted(count, 'route')}"
     if count:
         confirm(options, f"this deletes {described}")
     storage.nodes.delete(node.id)

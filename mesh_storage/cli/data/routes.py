@@ -3,19 +3,20 @@
 from __future__ import annotations
 
 import argparse
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from typing import Any
 
 from sqlalchemy import ColumnElement, or_, select
 
 from mesh_storage import InvalidInputError, MeshStorage, Node, NotFoundError, Route, UnitOfWork
-from mesh_storage.cli.data.display import Item, listing
+from mesh_storage.cli.data.display import Item, cell, counted, listing, warn
 from mesh_storage.cli.data.editing import apply, attributes, mesh_named, new_values, node_named
 from mesh_storage.cli.output import Answer, Exit
 
-COLUMNS = {
+COLUMNS: dict[str, str | Callable[[Item], object]] = {
     "SOURCE": "source",
     "TARGET": "target",
+    "MESH": lambda item: " -> ".join(map(cell, dict.fromkeys([item["source_mesh"], item["target_mesh"]]))),
     "BOTH WAYS": "bidirectional",
     "LATENCY MS": "latency_ms",
     "MBIT/S": "bandwidth_mbps",
@@ -32,8 +33,11 @@ def touching(node: Node) -> ColumnElement[bool]:
 
 
 def items(storage: MeshStorage, *criteria: Any) -> Iterator[Item]:
-    """Yield the routes that match the criteria, with the names of their nodes."""
-    return map(_item, storage.routes.stream(*criteria, load=_ENDS))
+    """Yield the routes that match the criteria, with the names of their nodes and meshes."""
+    meshes: dict[str | None, str] = {mesh.id: mesh.name for mesh in storage.meshes.stream()}
+    for route in storage.routes.stream(*criteria, load=_ENDS):
+        ends = {"source_mesh": meshes.get(route.source.mesh_id), "target_mesh": meshes.get(route.target.mesh_id)}
+        yield _item(route) | ends
 
 
 def _item(route: Route) -> Item:
@@ -58,9 +62,14 @@ def _list(options: argparse.Namespace, storage: MeshStorage) -> Answer:
 def _add(options: argparse.Namespace, storage: MeshStorage) -> Answer:
     with storage.begin() as uow:
         source, target = (node_named(uow, name, options.mesh) for name in (options.source, options.target))
+        if source.id == target.id:
+            raise InvalidInputError(f"a route cannot start and end at the same node ({source.name!r})", field="target")
+        parallel = len(uow.routes.between(source.id, target.id))
         route = uow.routes.add(
             Route(source_node_id=source.id, target_node_id=target.id, **new_values("routes", options))
         )
+    if parallel:
+        warn(options, f"these nodes already had {counted(parallel, 'route')}; `routes set` changes an existing route")
     return _answer("added", {"source": source.name, "target": target.name} | attributes("routes", route))
 
 
