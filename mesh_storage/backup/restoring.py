@@ -139,7 +139,11 @@ def restore_checked(
             execute(connection, f"DROP TABLE {quoted(manifest.namespace, table_names.VERSION_TABLE)}")
             existing = replace(existing, location=replace(existing.location, tables={}))
         foreign_keys = overwriting.empty(existing)
-        location = migrate_for_restore.bring_to(session, connection, existing.location, manifest.revision)
+        # The previous release records its own head revision in a backup of a newer schema, but the rows may fit only
+        # the newer schema.
+        may_be_newer = manifest.revision >= compatibility.oldest_release(schema.head())
+        revision = schema.head() if may_be_newer else manifest.revision
+        location = migrate_for_restore.bring_to(session, connection, existing.location, revision)
         existing = replace(existing, location=location)
         selection = _select(existing, manifest)
         rows(connection, _PARALLEL, jobs=jobs)

@@ -36,16 +36,24 @@ _HAS_NAMESAKE = (
 )
 
 
+def _join_states(rows: Rows, name: sa.ColumnElement[Any]) -> Rows:
+    by_id = rows.outerjoin(_STATES[0], _STATES[0].c.node_id == NODES.columns["id"])
+    return by_id.outerjoin(_STATES[1], _STATES[1].c.node_id == name)
+
+
 @cache
 def _joined(rows: Rows) -> Rows:
-    by_id = rows.outerjoin(_STATES[0], _STATES[0].c.node_id == NODES.columns["id"])
-    return by_id.outerjoin(_STATES[1], (_STATES[1].c.node_id == NODES.columns["name"]) & ~_HAS_NAMESAKE)
+    """Join each node to the state under its id and, if no other node has its name, to the state under its name."""
+    return _join_states(rows, sa.case((~_HAS_NAMESAKE, NODES.columns["name"])))
 
 
 @cache
 def with_states(model: Model[Any]) -> Rows:
-    """Select each node with the state stored under its id and, if no other node has its name, under its name."""
-    return _joined(model.selected).add_columns(*_STATES[0].c, *_STATES[1].c)
+    """Select each node with the states under its id and its name. The second key is NULL if the name is shared."""
+    # In the join condition, the check for namesakes would make the planner join and sort all nodes for each batch.
+    key, *columns = _STATES[1].c
+    own_key = sa.case((key.is_not(None) & ~_HAS_NAMESAKE, key)).label(internal("name_key"))
+    return _join_states(model.selected, NODES.columns["name"]).add_columns(*_STATES[0].c, own_key, *columns)
 
 
 def ambiguous_names(session: orm.Session, names: list[str]) -> set[str]:

@@ -28,9 +28,10 @@ MERGE_MANY = NODE_STATES.of_many(
 _IS_STALE = "s.updated_at < now() - :older_than"
 _TIME = in_python("s.updated_at")
 # A node may report under its id or its name. If a state exists under both, the more recent state is used. A state
-# under a name that several nodes have belongs to no node.
+# under a name that several nodes have belongs to no node. OFFSET 0 prevents an anti-join, for which the planner
+# would expect one row and then choose quadratic joins.
 _HAS_UNIQUE_NAME = """NOT EXISTS (
-    SELECT FROM nodes AS namesake WHERE namesake.node_name = n.node_name AND namesake.node_id <> n.node_id
+    SELECT FROM nodes AS namesake WHERE namesake.node_name = n.node_name AND namesake.node_id <> n.node_id OFFSET 0
 )"""
 _OF_NODE = f"""(
     EXISTS (SELECT FROM nodes AS n WHERE n.node_id = s.node_id)

@@ -130,6 +130,10 @@ class Columns:
             for each in constraints
         )
 
+    def names_of(self, attributes: Iterable[Any]) -> list[str]:
+        """Return the attribute names, with an empty string for each item that is not an attribute of the model."""
+        return [each.key if issubclass(self._model.model, getattr(each, "class_", type)) else "" for each in attributes]
+
     def unique(self, by: Iterable[Any] | None) -> tuple[Names, bool]:
         """Return the attribute names of the unique key `by`, and whether the key is NULLS NOT DISTINCT.
 
@@ -139,8 +143,7 @@ class Columns:
         model = self._model
         if by is None:
             return model.keys, False
-        attributes = validation.many("by", [by] if hasattr(by, "__clause_element__") else by)
-        names = [each.key if issubclass(model.model, getattr(each, "class_", type)) else "" for each in attributes]
+        names = self.names_of(attribute_list(by))
         columns = {model.columns.get(name) for name in names}
         tables: list[Any] = [each for each in model.mapper.tables if isinstance(each, sa.Table)]
         declared = [each for table in tables for each in (*table.constraints, *table.indexes)]
@@ -152,6 +155,11 @@ class Columns:
             )
         nulls_count = any(each.dialect_kwargs.get("postgresql_nulls_not_distinct") for each in keys)
         return tuple(dict.fromkeys(names)), nulls_count
+
+
+def attribute_list(by: Any) -> list[Any]:
+    """Return the `by` argument of `put` as a list. A single attribute is accepted too."""
+    return validation.many("by", [by] if hasattr(by, "__clause_element__") else by)
 
 
 def _as_sql(default: Any) -> Any:

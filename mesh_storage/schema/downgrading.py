@@ -67,21 +67,22 @@ def downgrade_server(revision: str, server: Server, *, discard: bool) -> str:
                 field="revision",
             )
         reverted = known[0 if revision == BASE else known.index(revision) + 1 : known.index(current) + 1]
-        lost = [] if discard else [*_lost(connection, reverted)]
+        lost = {} if discard else dict(_lost(connection, reverted))
     if lost:
+        advice = ". ".join(dict.fromkeys(map(compatibility.downgrade_advice, lost.values())))
         raise ConflictError(
-            f"the schema of revision {revision} cannot store {', '.join(lost)}; nothing was changed. Delete that data "
-            f"first, or let the downgrade delete it: mesh-storage downgrade {revision} --discard, or discard=True"
+            f"the schema of revision {revision} cannot store {', '.join(lost)}; nothing was changed. {advice}. To "
+            f"downgrade anyway, use: mesh-storage downgrade {revision} --discard, or discard=True"
         )
     deploy.run("downgrade", server, revision)
     return current
 
 
-def _lost(connection: Driver, reverted: Sequence[str]) -> Iterator[str]:
-    """Yield each kind of data that reverting these revisions would delete, with its row count."""
+def _lost(connection: Driver, reverted: Sequence[str]) -> Iterator[tuple[str, str]]:
+    """Yield each kind of data that reverting these revisions would delete, with its row count, and its revision."""
     for revision in reversed(reverted):
         for name, query in compatibility.lost_by_downgrade(revision).items():
             # An interrupted downgrade may already have dropped the table or column.
             with suppress(psycopg.errors.UndefinedTable, psycopg.errors.UndefinedColumn):
                 if number := value(connection, query):
-                    yield f"{name} ({number:,})"
+                    yield f"{name} ({number:,})", revision

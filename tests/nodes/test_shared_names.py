@@ -2,11 +2,14 @@
 
 from __future__ import annotations
 
+import itertools
+
 import pytest
 import sqlalchemy as sa
 from sqlalchemy import orm
 
 from mesh_storage import AlreadyExistsError, ConflictError, InvalidInputError, Mesh, MeshStorage, Node
+from tests.support.helpers import at_once
 
 
 @pytest.fixture
@@ -55,6 +58,31 @@ def test_recent_state_under_a_shared_name_does_not_hide_a_lost_node(storage, nam
     assert [each.node_id for each in storage.node_states.mark_lost(60)] == [namesakes[0].id]
 
 
+GIVE_UP_NAME = {
+    "delete": lambda storage, node: storage.nodes.delete(node.id),
+    "rename": lambda storage, node: storage.nodes.update_many(Node.id == node.id, values={"name": "other"}),
+    "delete mesh": lambda storage, node: storage.meshes.delete(node.mesh_id),
+}
+
+
+@pytest.mark.parametrize("action", GIVE_UP_NAME)
+def test_state_under_a_shared_name_does_not_pass_to_the_remaining_node(storage, namesakes, action):
+    east, west, _ = namesakes
+    storage.node_states.put("gw", {"from": "east"})
+    GIVE_UP_NAME[action](storage, east)
+    assert (state_keys(storage)[west.id], storage.node_states.mark_lost(0)) == (None, [])
+
+
+@pytest.mark.parametrize("deleted", ["first", "second"])
+def test_state_from_before_the_name_was_shared_stays_with_the_first_node(storage, namesakes, deleted):
+    east, _, first = namesakes
+    storage.node_states.put("solo", 1)
+    second = storage.nodes.add(Node(name="solo", ip_address="::2", mesh_id=east.mesh_id))
+    storage.nodes.delete({"first": first, "second": second}[deleted].id)
+    states = state_keys(storage)
+    assert (states.get(first.id), states.get(second.id)) == ("solo" if deleted == "second" else None, None)
+
+
 def test_state_applies_again_once_the_name_is_unique(storage, namesakes):
     east, west, solo = namesakes
     storage.nodes.delete(west.id)
@@ -84,6 +112,24 @@ def test_put_by_name_matches_a_node_in_any_mesh(storage, namesakes):
     assert (changed.id, changed.mesh_id, changed.ip_address) == (solo.id, solo.mesh_id, "::2")
     assert storage.nodes.put(Node(name="new", ip_address="::3", mesh_id=solo.mesh_id), by=Node.name).id == new.id
     assert storage.nodes.get_by_name("new").mesh_id == solo.mesh_id
+
+
+def test_put_by_name_accepts_a_session_object_and_restores_ids_after_a_rollback(storage, namesakes):
+    given = Node(name="solo", ip_address="::2")
+    with storage.unit_of_work() as uow:
+        loaded = uow.session.get(Node, namesakes[2].id)
+        loaded.port = 9
+        assert uow.nodes.put(loaded, by=[Node.name]).port == 9
+        assert uow.nodes.put(given, by=[Node.name]).id == loaded.id
+    assert given.id is None
+
+
+def test_concurrent_puts_by_name_into_different_meshes_store_one_node(storage, namesakes):
+    mesh_ids = itertools.cycle([each.mesh_id for each in namesakes[:2]])
+    stored = at_once(
+        4, lambda: storage.nodes.put(Node(name="new", ip_address="::2", mesh_id=next(mesh_ids)), by=[Node.name])
+    )
+    assert {node.id for node in stored} == {storage.nodes.get_by_name("new").id}
 
 
 def test_put_by_name_rejects_ambiguous_and_repeated_names(storage, namesakes):

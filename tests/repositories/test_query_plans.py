@@ -494,6 +494,24 @@ def test_bulk_message_lookups_use_index_despite_stale_statistics(unknown: str, e
         assert "mesh_deliveries_receiver_seq_idx" not in used, "it has all dead ones of the receiver"
 
 
+LIVENESS: dict[str, Work] = {
+    "stale": lambda uow: uow.node_states.stale(0, existing=True),
+    "mark_lost": lambda uow: uow.node_states.mark_lost(0),
+}
+
+
+@pytest.mark.parametrize("name", LIVENESS)
+def test_liveness_query_looks_up_namesakes_by_index_instead_of_a_join(url: str, executed: Executed, name: str) -> None:
+    # The planner expects one row from an anti-join of the nodes with themselves, and then chooses quadratic joins.
+    sql, parameters = execute(url, executed, LIVENESS[name])[-1]
+    with psycopg.connect(url) as connection:
+        plan = plan_of(connection, "custom", sql, parameters)
+    lookups = [step for step in steps(plan) if step.get("Alias", "").startswith("namesake")]
+    assert {(step["Parent Relationship"], step.get("Index Name")) for step in lookups} == {
+        ("SubPlan", "nodes_node_name_node_id_idx")
+    }
+
+
 def plans_made(url: str, work: Work) -> int:
     """Run `work` ten times, and return the highest number of custom plans for any prepared statement."""
     with MeshStorage.open(url) as storage, storage.unit_of_work() as uow:

@@ -45,7 +45,8 @@ def test_previous_release_works_with_names_that_are_unique_per_mesh(
         storage.meshes.add_many([Mesh(name="east"), Mesh(name="west")])
     assert release.run(mesh_storage_url, PROGRAMS / "register_nodes.py") == (0, "nodes_node_name_key\nambiguous\n")
     assert release.run(mesh_storage_url, "-m", "mesh_storage", "backup", tmp_path / "backup")[0] == 0
-    for target in (url, mesh_storage_url):
+    schema.downgrade(HEAD, mesh_storage_url, discard=True)
+    for target in (url, url, mesh_storage_url):  # An empty database, the current schema, and the previous schema.
         backup.restore(server(target), tmp_path / "backup", overwrite=True)
         assert rows(target, "SELECT node_name FROM nodes") == [("gw",), ("gw",)]
 

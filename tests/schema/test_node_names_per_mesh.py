@@ -22,14 +22,14 @@ def add_nodes(url, *names):
 def test_downgrade_renames_nodes_that_share_a_name_only_with_discard(mesh_storage_url):
     long = "n" * 255
     first, second, other = add_nodes(mesh_storage_url, long, long, "other")
-    with pytest.raises(ConflictError, match=r"node names that are repeated in different meshes \(2\)"):
+    with pytest.raises(ConflictError, match=r"share their name with another node \(2\).* Rename the nodes"):
         schema.downgrade("0028", mesh_storage_url)
     assert dict(rows(mesh_storage_url, NAMES)) == {first: long, second: long, other: "other"}
     schema.downgrade("0028", mesh_storage_url, discard=True)
     renamed = {each: f"{long[: 254 - len(each)]}-{each}" for each in (first, second)}
     assert dict(rows(mesh_storage_url, NAMES)) == renamed | {other: "other"}
     with pytest.raises(psycopg.errors.UniqueViolation, match="nodes_node_name_key"):
-        execute(mesh_storage_url, "UPDATE nodes SET node_name = 'same'")
+        execute(mesh_storage_url, "UPDATE nodes SET node_name = 'same', mesh_id = NULL")
 
 
 @pytest.mark.parametrize(
@@ -57,10 +57,11 @@ def test_upgrade_names_the_objects_that_need_the_global_constraint(mesh_storage_
     assert len(add_nodes(mesh_storage_url, "gw", "gw")) == 2
 
 
-def test_upgrade_removes_the_index_of_an_interrupted_downgrade(mesh_storage_url):
+def test_upgrade_removes_the_indexes_of_an_interrupted_downgrade(mesh_storage_url):
     execute(
         mesh_storage_url,
         "CREATE UNIQUE INDEX nodes_node_name_downgrade_idx ON nodes (node_name)",
+        "CREATE UNIQUE INDEX nodes_mesh_id_node_name_idx ON nodes (mesh_id, node_name)",
         "COMMENT ON TABLE mesh_revision IS 'a downgrade has begun'",
     )
     schema.upgrade(mesh_storage_url)

@@ -96,7 +96,7 @@ def test_health_accepts_newer_schema_that_is_compatible(mesh_storage_url: str) -
     with psycopg.connect(mesh_storage_url) as connection:
         connection.execute("UPDATE mesh_revision SET version_num = '9999'")
     for health in answers(mesh_storage_url):
-        assert (health.ok, health.revision, health.oldest_release) == (True, "9999", "0014")
+        assert (health.ok, health.revision, health.oldest_release) == (True, "9999", "0028")
 
 
 def test_health_uses_temporary_connection_when_pool_is_exhausted(mesh_storage_url: str) -> None:

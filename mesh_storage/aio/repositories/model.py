@@ -290,7 +290,7 @@ class AsyncModelRepository(Generic[M]):
     ) -> builtins.list[M]:
         """Insert or update many objects atomically, like `put`, and return them. Their keys must be distinct."""
         listed, held, is_fast = self._prepared(entities)
-        keys, nulls_count = objects_of(self._model).columns.unique(by) if listed else ((), False)
+        keys, nulls_count = await self._put_key(held, by) if listed else ((), False)
         if is_fast and not self._needs_session(READS):
             try:
                 return await self._put_directly(listed, held, keys, nulls_count=nulls_count)
@@ -522,6 +522,10 @@ class AsyncModelRepository(Generic[M]):
         if is_fast and subclasses:  # A subclass may have additional listeners.
             is_fast = not any(any(allowlist_of(model_of(each)).by_call[WRITES]) for each in subclasses)
         return listed, held, is_fast
+
+    async def _put_key(self, held: Sequence[Mapping[str, Any]], by: Iterable[Any] | None) -> tuple[Names, bool]:  # noqa: ARG002 - for subclasses
+        """Return the attributes by which `put` matches these objects, and whether NULL values match each other."""
+        return objects_of(self._model).columns.unique(by)
 
     def _note_default(self, error: DefaultNeedsSessionError) -> None:
         allowlist_of(self._model).add(f"default of {error} needs a conversion", (WRITES,))

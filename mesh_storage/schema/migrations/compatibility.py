@@ -77,6 +77,12 @@ def lost_by_downgrade(revision: str) -> Mapping[str, str]:
     return getattr(module(revision), "LOST_BY_DOWNGRADE", {})
 
 
+def downgrade_advice(revision: str) -> str:
+    """Return a sentence that tells the operator what to do with the data that reverting `revision` would lose."""
+    default = "Delete the unsupported data first; otherwise the downgrade deletes it"
+    return str(getattr(module(revision), "DOWNGRADE_ADVICE", default))
+
+
 def write_revision(revision: str | None) -> Iterator[str]:
     """Yield the statements that create Alembic's version table if needed and store `revision` in it."""
     yield _CREATE.format(table=REVISION_TABLE)

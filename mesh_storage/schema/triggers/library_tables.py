@@ -287,7 +287,7 @@ def _log(table: str) -> str:
     """Return the statement that creates or replaces the function that logs the changes of one table.
 
     An update that changes only `expires_at` is also logged, but under a separate name that `EXPIRY` defines for the
-    table.
+    table. The function for `nodes` also runs `_DELETE_AMBIGUOUS_STATE`.
     """
     aggregate, key = WATCHED[table]
     draw, insert = _draw_number("OLD.version"), f"INSERT INTO {{schema}}.{LOG} (number, aggregate, key) VALUES"
@@ -309,10 +309,28 @@ def _log(table: str) -> str:
             IF TG_OP {_EQUALS} 'INSERT' OR TG_OP {_EQUALS} 'UPDATE' AND NOT OLD.version {_EQUALS} NEW.version THEN
                 {insert} (NEW.version, '{aggregate}', NEW.{key});
             END IF;
-            {touched}
+            {touched}{_DELETE_AMBIGUOUS_STATE if table == "nodes" else ""}
             RETURN NULL;
         """,
     )
+
+
+# When a node gives up a name that another node also has, the state under that name would pass to the other node. The
+# state is kept only if it was stored while the other node existed and this node did not. This code is part of an
+# existing function, because the backups of the previous release support only the triggers that it knows.
+_DELETE_AMBIGUOUS_STATE = f"""
+            IF TG_OP {_EQUALS} 'DELETE' OR TG_OP {_EQUALS} 'UPDATE' AND NOT OLD.node_name {_EQUALS} NEW.node_name THEN
+                DECLARE namesakes bigint; since timestamptz;
+                BEGIN
+                    SELECT count(*), max(created) INTO namesakes, since FROM {{schema}}.nodes
+                    WHERE node_name {_EQUALS} OLD.node_name;
+                    IF namesakes > 0 THEN
+                        DELETE FROM {{schema}}.{NODE_STATES} WHERE node_id {_EQUALS} OLD.node_name
+                        AND (updated_at >= since AND updated_at < OLD.created) IS NOT TRUE;
+                    END IF;
+                END;
+            END IF;
+"""
 
 
 def _function(name: str, body: str, sequence: str = SEQUENCE, settings: str = "", *, takes: str | None = None) -> str:

@@ -97,6 +97,7 @@ class CachedNodes(CachedRepository[Node]):
 
         Raises:
             NotFoundError: No node has this name.
+            ConflictError: `mesh_id` is omitted, and several nodes have this name.
         """
         mesh = [] if mesh_id is None else [validation.text("mesh_id", mesh_id)]
         return self._get_by_name(name, *mesh)

@@ -5,7 +5,8 @@
 from __future__ import annotations
 
 import builtins
-from collections.abc import Generator, Iterable, Sequence
+from collections import Counter
+from collections.abc import Generator, Iterable, Mapping, Sequence
 from typing import Any
 
 import sqlalchemy as sa
@@ -14,8 +15,10 @@ from sqlalchemy.orm import QueryableAttribute
 from mesh_storage.changefeed.types import AGGREGATES
 from mesh_storage.errors import ConflictError, InvalidInputError
 from mesh_storage.models import Node, NodeState
+from mesh_storage.models.column_types import NAME_LENGTH
 from mesh_storage.models.type_variables import NodeT
 from mesh_storage.nodes.filters import NODES, NodeListing, NodeOrder, ambiguous_names, with_states
+from mesh_storage.orm.column_defaults import Names, attribute_list
 from mesh_storage.orm.criteria_cache import Criterion
 from mesh_storage.orm.keyset import Listing, OrderBy
 from mesh_storage.orm.model_info import ForUpdate, Model, model_of
@@ -60,17 +63,10 @@ class NodeRepository(ModelRepository[NodeT]):
             ConflictError: `by` is `[Node.name]`, and several stored nodes have one of the names.
         """
         listed = validation.many("entities", entities)
-        attributes = None if by is None else validation.many("by", [by] if hasattr(by, "__clause_element__") else by)
-        if attributes is None:
-            by_id = [*filter(_has_id, listed)] if self._prefers_id else []
-        elif listed and _is_only_name(self._model, attributes):
-            by_id = self._assign_stored_ids(listed)
-        else:
-            return super().put_many(listed, by=attributes)
-        if len(by_id) == len(listed):
-            return super().put_many(listed)
-        identified = set(map(id, by_id))
-        by_name = [each for each in listed if id(each) not in identified]
+        by_id = [*filter(_has_id, listed)] if by is None and self._prefers_id else []
+        if len(by_id) == len(listed) or by is not None:
+            return super().put_many(listed, by=by)
+        by_name = [each for each in listed if not _has_id(each)] if by_id else listed
         super().put_many(by_name, by=(Node.mesh_id, Node.name))
         if by_id:
             try:
@@ -82,20 +78,21 @@ class NodeRepository(ModelRepository[NodeT]):
                 raise
         return listed
 
-    def _assign_stored_ids(self, nodes: builtins.list[NodeT]) -> builtins.list[NodeT]:
-        """Give each node the id of the stored node that has its name, and return the nodes that got an id."""
-        self._prepared(nodes)
-        names = [node.name for node in nodes]
-        if len(set(names)) < len(names):
-            raise objects_of(self._model).duplicate_key(("name",))
-        ids: dict[str, str] = {}
-        for stored in self.list(Node.name == sa.any_(sa.literal(names, sa.ARRAY(sa.Text)))):
-            if ids.setdefault(stored.name, stored.id) != stored.id:
-                raise ConflictError(f"more than one Node is named {stored.name!r}; omit `by` to match by mesh and name")
-        matched = [node for node in nodes if node.name in ids]
-        for node in matched:
-            node.id = ids[node.name]
-        return matched
+    def _put_key(self, held: Sequence[Mapping[str, Any]], by: Iterable[Any] | None) -> tuple[Names, bool]:
+        """Also accept the name without the mesh as a key, as long as each name matches at most one node."""
+        objects, given = objects_of(self._model), None if by is None else attribute_list(by)
+        keys = tuple(dict.fromkeys(objects.columns.names_of(given or ())))
+        if "name" not in keys or not self._model.columns.keys() - {"id", "mesh_id"} >= {*keys}:
+            return objects.columns.unique(given)
+        names = [validation.text("Node.name", each.get("name"), NAME_LENGTH) for each in held]
+        # No constraint stops concurrent calls from inserting one name into different meshes, so lock the names.
+        self._transaction.require_transaction()
+        self._transaction.fetch_all(*objects.sql.lock_keys(names))
+        stored = self.list(Node.name == sa.any_(sa.literal(names, sa.ARRAY(sa.Text))))
+        for name, count in Counter(node.name for node in stored).most_common(1):
+            if count > 1:
+                raise ConflictError(f"more than one Node is named {name!r}; omit `by` to match by mesh and name")
+        return keys, False
 
     def list(
         self,
@@ -279,12 +276,6 @@ class NodeModelRepository(NodeRepository[NodeT]):
     ) -> Generator[NodeT, None, None]:
         """Yield all nodes that `page` lists."""
         return super().stream(*criteria, order_by=order_by, **options)
-
-
-def _is_only_name(model: Model[Any], by: Sequence[Any]) -> bool:
-    return bool(by) and all(
-        issubclass(model.model, getattr(each, "class_", type)) and each.key == "name" for each in by
-    )
 
 
 def _has_id(node: object) -> bool:

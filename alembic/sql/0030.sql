@@ -1,0 +1,109 @@
+-- The statements of revision 0030, each below the name of its part. Never edit this file after its release.
+
+-- part: upgrade
+DO $do$
+        DECLARE
+            place text := pg_catalog.quote_ident(pg_catalog.current_schema()::text);
+            body text := pg_catalog.format(
+                $body$DECLARE drawn bigint; BEGIN 
+            IF NOT TG_TABLE_SCHEMA OPERATOR(pg_catalog.=) %3$L THEN
+                RAISE insufficient_privilege USING MESSAGE = 'this function is for the tables of mesh_storage only';
+            END IF;
+         
+            IF TG_OP OPERATOR(pg_catalog.=) 'DELETE' OR TG_OP OPERATOR(pg_catalog.=) 'UPDATE' AND NOT OLD.node_id OPERATOR(pg_catalog.=) NEW.node_id THEN
+                
+        drawn := pg_catalog.nextval(%2$L);
+        WHILE drawn <= greatest(1000000000000000, OLD.version) LOOP
+            IF pg_try_advisory_xact_lock(7882833614897112433) THEN
+                PERFORM setval(%2$L, greatest(pg_sequence_last_value(%2$L), (extract(epoch FROM clock_timestamp()) * 1000000)::bigint, greatest(1000000000000000, OLD.version)));
+            ELSE
+                PERFORM pg_sleep(0.001);
+            END IF;
+            drawn := pg_catalog.nextval(%2$L);
+        END LOOP;
+     INSERT INTO %1$s.mesh_changes (number, aggregate, key) VALUES (drawn, 'nodes', OLD.node_id);
+            END IF;
+            IF TG_OP OPERATOR(pg_catalog.=) 'INSERT' OR TG_OP OPERATOR(pg_catalog.=) 'UPDATE' AND NOT OLD.version OPERATOR(pg_catalog.=) NEW.version THEN
+                INSERT INTO %1$s.mesh_changes (number, aggregate, key) VALUES (NEW.version, 'nodes', NEW.node_id);
+            END IF;
+            
+            IF TG_OP OPERATOR(pg_catalog.=) 'DELETE' OR TG_OP OPERATOR(pg_catalog.=) 'UPDATE' AND NOT OLD.node_name OPERATOR(pg_catalog.=) NEW.node_name THEN
+                DECLARE namesakes bigint; since timestamptz;
+                BEGIN
+                    SELECT count(*), max(created) INTO namesakes, since FROM %1$s.nodes
+                    WHERE node_name OPERATOR(pg_catalog.=) OLD.node_name;
+                    IF namesakes > 0 THEN
+                        DELETE FROM %1$s.mesh_node_state WHERE node_id OPERATOR(pg_catalog.=) OLD.node_name
+                        AND (updated_at >= since AND updated_at < OLD.created) IS NOT TRUE;
+                    END IF;
+                END;
+            END IF;
+
+            RETURN NULL;
+         END$body$, place, place || '.mesh_version_seq'::text, pg_catalog.current_schema()
+            );
+            known boolean := pg_catalog.to_regprocedure(place || '.nodes_log()'::text) IS NOT NULL;
+            others text;
+        BEGIN
+            EXECUTE 'CREATE OR REPLACE FUNCTION nodes_log() RETURNS trigger LANGUAGE plpgsql SECURITY DEFINER '
+                'SET search_path = pg_catalog, pg_temp AS '::text || pg_catalog.quote_literal(body);
+            
+            FOR others IN
+                SELECT CASE grantee WHEN 0 THEN 'PUBLIC' ELSE pg_catalog.quote_ident(rolname::text) END
+                FROM pg_catalog.pg_proc
+                CROSS JOIN pg_catalog.aclexplode(coalesce(proacl, pg_catalog.acldefault('f', proowner)))
+                LEFT JOIN pg_catalog.pg_roles ON pg_roles.oid = grantee
+                WHERE pg_proc.oid = 'nodes_log()'::pg_catalog.regprocedure::oid AND grantee <> proowner
+            LOOP
+                EXECUTE 'REVOKE ALL ON FUNCTION nodes_log() FROM '::text || others || ' CASCADE'::text;
+            END LOOP;
+
+        END $do$
+
+-- part: downgrade
+DO $do$
+        DECLARE
+            place text := pg_catalog.quote_ident(pg_catalog.current_schema()::text);
+            body text := pg_catalog.format(
+                $body$DECLARE drawn bigint; BEGIN 
+            IF NOT TG_TABLE_SCHEMA OPERATOR(pg_catalog.=) %3$L THEN
+                RAISE insufficient_privilege USING MESSAGE = 'this function is for the tables of mesh_storage only';
+            END IF;
+         
+            IF TG_OP OPERATOR(pg_catalog.=) 'DELETE' OR TG_OP OPERATOR(pg_catalog.=) 'UPDATE' AND NOT OLD.node_id OPERATOR(pg_catalog.=) NEW.node_id THEN
+                
+        drawn := pg_catalog.nextval(%2$L);
+        WHILE drawn <= greatest(1000000000000000, OLD.version) LOOP
+            IF pg_try_advisory_xact_lock(7882833614897112433) THEN
+                PERFORM setval(%2$L, greatest(pg_sequence_last_value(%2$L), (extract(epoch FROM clock_timestamp()) * 1000000)::bigint, greatest(1000000000000000, OLD.version)));
+            ELSE
+                PERFORM pg_sleep(0.001);
+            END IF;
+            drawn := pg_catalog.nextval(%2$L);
+        END LOOP;
+     INSERT INTO %1$s.mesh_changes (number, aggregate, key) VALUES (drawn, 'nodes', OLD.node_id);
+            END IF;
+            IF TG_OP OPERATOR(pg_catalog.=) 'INSERT' OR TG_OP OPERATOR(pg_catalog.=) 'UPDATE' AND NOT OLD.version OPERATOR(pg_catalog.=) NEW.version THEN
+                INSERT INTO %1$s.mesh_changes (number, aggregate, key) VALUES (NEW.version, 'nodes', NEW.node_id);
+            END IF;
+            
+            RETURN NULL;
+         END$body$, place, place || '.mesh_version_seq'::text, pg_catalog.current_schema()
+            );
+            known boolean := pg_catalog.to_regprocedure(place || '.nodes_log()'::text) IS NOT NULL;
+            others text;
+        BEGIN
+            EXECUTE 'CREATE OR REPLACE FUNCTION nodes_log() RETURNS trigger LANGUAGE plpgsql SECURITY DEFINER '
+                'SET search_path = pg_catalog, pg_temp AS '::text || pg_catalog.quote_literal(body);
+            
+            FOR others IN
+                SELECT CASE grantee WHEN 0 THEN 'PUBLIC' ELSE pg_catalog.quote_ident(rolname::text) END
+                FROM pg_catalog.pg_proc
+                CROSS JOIN pg_catalog.aclexplode(coalesce(proacl, pg_catalog.acldefault('f', proowner)))
+                LEFT JOIN pg_catalog.pg_roles ON pg_roles.oid = grantee
+                WHERE pg_proc.oid = 'nodes_log()'::pg_catalog.regprocedure::oid AND grantee <> proowner
+            LOOP
+                EXECUTE 'REVOKE ALL ON FUNCTION nodes_log() FROM '::text || others || ' CASCADE'::text;
+            END LOOP;
+
+        END $do$
