@@ -5,11 +5,14 @@ from __future__ import annotations
 from collections import defaultdict, deque
 from collections.abc import Iterable, Iterator
 from dataclasses import dataclass, field
+from functools import partial
 from itertools import islice
 from typing import Any
 
+import sqlalchemy as sa
+
 from mesh_storage.models import Mesh, Node, Route
-from mesh_storage.models.base import new_id
+from mesh_storage.models.base import new_id, new_ids
 from mesh_storage.sync.unit_of_work import UnitOfWork
 from mesh_storage.topology.columns import ATTRIBUTES, quoted
 from mesh_storage.topology.records import KINDS, Kind, Problem, Record, Topology
@@ -51,6 +54,11 @@ class ImportPlan:
         """The stored and the new nodes, by name and mesh id."""
         self._stored_ids: set[str] = set()
         self._in_file = defaultdict[str, list[Values]](list)
+        self._new_ids = {
+            "meshes": iter(partial(new_id, "mesh"), None),
+            "nodes": iter(new_ids("node", len(topology.nodes))),
+            "routes": iter(new_ids("route", len(topology.routes))),
+        }
         self._plan_meshes()
         self._read_nodes()
         self._plan_nodes()
@@ -71,14 +79,14 @@ class ImportPlan:
             if name in stored:
                 self._compare("meshes", _values("meshes", stored[name]), values)
             else:
-                self._mesh_ids[name] = self._add("meshes", "mesh", values)["id"]
+                self._mesh_ids[name] = self._add("meshes", values)["id"]
 
     def _read_nodes(self) -> None:
         topology = self._topology
         names = {each.values["name"] for each in topology.nodes}
         names.update(each.values[end] for each in topology.routes for end in ("source", "target"))
         for part in chunks(names):
-            for node in self._uow.nodes.list(Node.name.in_(part)):
+            for node in self._uow.nodes.list(_is_among(Node.name, part)):
                 self._nodes[node.name][node.mesh_id] = _values("nodes", node, "mesh_id")
                 self._stored_ids.add(node.id)
 
@@ -108,7 +116,7 @@ class ImportPlan:
                 if self._nodes.get(name):
                     repeated.append(name)
                 mesh_id = None if mesh is _ANY_MESH else self._mesh_ids[mesh]
-                added = self._add("nodes", "node", {"ip_address": name, **values, "mesh_id": mesh_id})
+                added = self._add("nodes", {"ip_address": name, **values, "mesh_id": mesh_id})
                 self._nodes[name][mesh_id], seen[added["id"]] = added, record
                 self._in_file[name].append(added)
         self._warn(
@@ -159,19 +167,19 @@ class ImportPlan:
                 wanted[source, target].append({k: v for k, v in record.values.items() if k in ATTRIBUTES["routes"]})
         stored = defaultdict[tuple[str, str], list[Values]](list)
         for part in chunks({source for source, _ in wanted} & self._stored_ids):
-            for route in self._uow.routes.list(Route.source_node_id.in_(part), order_by=Route.id):
+            for route in self._uow.routes.list(_is_among(Route.source_node_id, part), order_by=Route.id):
                 ends = route.source_node_id, route.target_node_id
                 if ends in wanted:
                     stored[ends].append(_values("routes", route, "source_node_id", "target_node_id"))
         for (source, target), routes in wanted.items():
             for values, match in _pair(routes, stored.get((source, target), [])):
                 if match is None:
-                    self._add("routes", "route", {**values, "source_node_id": source, "target_node_id": target})
+                    self._add("routes", {**values, "source_node_id": source, "target_node_id": target})
                 else:
                     self._compare("routes", match, values)
 
-    def _add(self, kind: Kind, prefix: str, values: Values) -> Values:
-        self.changes[kind].added.append(row := {**values, "id": new_id(prefix)})
+    def _add(self, kind: Kind, values: Values) -> Values:
+        self.changes[kind].added.append(row := {**values, "id": next(self._new_ids[kind])})
         return row
 
     def _compare(self, kind: Kind, stored: Values, values: Values) -> None:
@@ -182,6 +190,11 @@ class ImportPlan:
 
     def _problem(self, record: Record, column: str, message: str) -> None:
         self.problems.append(Problem(record.location, column, message))
+
+
+def _is_among(attribute: Any, values: list[str]) -> Any:
+    """Return a criterion for a join. With IN and without statistics, the server compares each row with every value."""
+    return attribute.in_(sa.select(sa.func.unnest(sa.literal(values, sa.ARRAY(sa.Text)))))
 
 
 def _values(kind: Kind, entity: object, *more: str) -> Values:

@@ -56,7 +56,9 @@ def import_file(
 ) -> Imported:
     """Add and update the meshes, nodes and routes of a CSV, JSON or GraphML file in one transaction.
 
-    An import never deletes a row, and importing the same file again changes nothing.
+    An import never deletes a row, and importing the same file again changes nothing. For a file with more than
+    about a million rows, raise the storage's `idle_in_transaction_timeout`, because the transaction is idle while the
+    rows are compared.
 
     Args:
         storage: The storage to import into.

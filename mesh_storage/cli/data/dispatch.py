@@ -6,6 +6,7 @@ import argparse
 import json
 from collections.abc import Callable, Mapping
 from contextlib import nullcontext
+from typing import Any
 
 from pydantic import SecretStr
 
@@ -32,11 +33,12 @@ def run(options: argparse.Namespace) -> Answer:
     action = getattr(options, "action", "")
     adds = action == "add" or options.command == "import" or (options.command, action) == ("config", "set")
     # A large import is slow by nature, so it must not be logged as a slow unit of work.
-    settings = (
-        Settings(slow_unit_of_work=0)
-        if options.url is None
-        else Settings(url=SecretStr(options.url), slow_unit_of_work=0)
-    )
+    overrides: dict[str, Any] = {"slow_unit_of_work": 0}
+    if options.command == "import":  # Comparing millions of rows keeps the transaction idle for minutes.
+        overrides["idle_in_transaction_timeout"] = 0
+    if options.url is not None:
+        overrides["url"] = SecretStr(options.url)
+    settings = Settings(**overrides)
     with nullcontext() if adds else opened(options.url, create=False), MeshStorage.open(settings=settings) as storage:
         status, fields, text = _COMMANDS[options.command][action](options, storage)
     return status, json.loads(json.dumps(fields, default=plain)) if options.json else {}, text

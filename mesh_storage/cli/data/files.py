@@ -3,7 +3,10 @@
 from __future__ import annotations
 
 import argparse
+import gc
 import sys
+from collections.abc import Generator
+from contextlib import contextmanager
 from dataclasses import asdict
 
 from mesh_storage import MeshStorage, MeshStorageError, topology
@@ -14,9 +17,20 @@ from mesh_storage.cli.progress import progress_bar
 from mesh_storage.topology.records import KINDS
 
 
+@contextmanager
+def _fewer_garbage_collections() -> Generator[None]:
+    """Collect garbage less often. The rows of a file stay alive, so scanning them repeatedly frees no memory."""
+    thresholds = gc.get_threshold()
+    gc.set_threshold(200_000)
+    try:
+        yield
+    finally:
+        gc.set_threshold(*thresholds)
+
+
 def import_file(options: argparse.Namespace, storage: MeshStorage) -> Answer:
     """Run `import`."""
-    with progress_bar("reading") as report:
+    with _fewer_garbage_collections(), progress_bar("reading") as report:
         result = topology.import_file(
             storage, options.file, mesh=options.mesh, dry_run=options.dry_run, progress=report
         )
