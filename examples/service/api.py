@@ -86,7 +86,7 @@ async def join(joining: Joining, storage: Storage) -> str:
     mesh = await storage.meshes.get_by_name(joining.mesh)
     if not await storage.meshes.admits(mesh.id, joining.join_key):
         raise HTTPException(status.HTTP_403_FORBIDDEN, "the mesh does not admit this node")
-    return (await storage.nodes.put(Node(name=joining.name, ip_address=joining.ip_address, mesh_id=mesh.id))).id
+    return (await storage.nodes.put(Node(name=joining.name, ip_address=joining.ip_address))).id
 
 
 @router.get("/nodes")

@@ -57,7 +57,7 @@ def _list(options: argparse.Namespace, storage: MeshStorage) -> Answer:
     items = _items(storage, mesh_id=mesh_id, status=status, name_contains=options.search)
     if options.lost:
         return listing(options, "lost nodes", (item for item in items if item["lost"]), _COLUMNS)
-    if "STATUS_LOST" in (status or ()):
+    if as_status("lost") in (status or ()):
         warn(options, "a node's status does not change when the node is lost; to list lost nodes, use --lost")
     return listing(options, "nodes", items, _COLUMNS)
 
