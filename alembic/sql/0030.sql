@@ -30,9 +30,11 @@ DO $do$
             IF TG_OP OPERATOR(pg_catalog.=) 'DELETE' OR TG_OP OPERATOR(pg_catalog.=) 'UPDATE' AND NOT OLD.node_name OPERATOR(pg_catalog.=) NEW.node_name THEN
                 DECLARE namesakes bigint; since timestamptz;
                 BEGIN
-                    SELECT count(*), max(created) INTO namesakes, since FROM %1$s.nodes
+                    SELECT count(*), max(greatest(created, updated)) INTO namesakes, since FROM %1$s.nodes
                     WHERE node_name OPERATOR(pg_catalog.=) OLD.node_name;
-                    IF namesakes > 0 THEN
+                    IF namesakes > 0 AND current_setting('session_replication_role') <> 'replica'
+                        AND NOT EXISTS (SELECT FROM %1$s.nodes WHERE node_id OPERATOR(pg_catalog.=) OLD.node_name::text)
+                    THEN
                         DELETE FROM %1$s.mesh_node_state WHERE node_id OPERATOR(pg_catalog.=) OLD.node_name
                         AND (updated_at >= since AND updated_at < OLD.created) IS NOT TRUE;
                     END IF;

@@ -34,7 +34,7 @@ def bring_to(session: sqlalchemy.Connection, connection: Driver, location: Locat
     if absent := table_lookup.missing(location.revision or "0001", location.tables):
         raise ConflictError(
             f"the tables {', '.join(sorted(location.tables))} exist at revision {location.revision or 'none'}, but "
-            f"not {', '.join(absent)}, so they cannot be migrated to {revision}, as in the backup; {UNCHANGED}. "
+            f"not {', '.join(absent)}, so they cannot be migrated to {revision} for the restore; {UNCHANGED}. "
             "Restore a backup of the same revision, or drop or rename the existing tables"
         )
     oids = list(location.tables.values())
@@ -52,7 +52,7 @@ def bring_to(session: sqlalchemy.Connection, connection: Driver, location: Locat
         if not isinstance(refusal, psycopg.Error) or (refusal.sqlstate or "")[:2] not in _BLOCKING_SQLSTATE_CLASSES:
             raise
         raise ConflictError(
-            f"the tables cannot be migrated to revision {revision}, the backup's revision, because of a user-defined "
+            f"the tables cannot be migrated to revision {revision} for the restore, because of a user-defined "
             f"object: {refusal.diag.message_primary}: {refusal.diag.message_detail}; {UNCHANGED}. Drop that object "
             "and recreate it after the restore",
             sqlstate=refusal.sqlstate,
@@ -64,7 +64,7 @@ def bring_to(session: sqlalchemy.Connection, connection: Driver, location: Locat
             lost = set[str]()
         if refused := sorted(lost | (gone - attached_again)):
             raise ConflictError(
-                f"migrating to revision {revision}, the backup's revision, would lose these user-defined objects or "
+                f"migrating to revision {revision} for the restore would lose these user-defined objects or "
                 f"grants: {', '.join(refused)}; {UNCHANGED}. Remove them, and add them again after the restore"
             )
     # Reset the timeouts, because the migrations changed them for the rest of the transaction.

@@ -118,8 +118,9 @@ def filling(existing: Existing, foreign_keys: _Dropped, report: Report) -> Gener
             violations[name] = error
         except (psycopg.errors.UndefinedColumn, psycopg.errors.InvalidForeignKey) as error:
             raise ConflictError(
-                f"{name} refers to a column or key that does not exist at the backup's revision, PostgreSQL reports "
-                f"{error.diag.message_primary!r}; {UNCHANGED}. Drop the constraint and recreate it after the restore",
+                f"{name} refers to a column or key that does not exist while the rows are loaded, PostgreSQL reports "
+                f"{error.diag.message_primary!r}; {UNCHANGED}. Drop the constraint and recreate it after the restore. "
+                "A foreign key to nodes.node_name must use nodes.node_id instead",
                 sqlstate=error.sqlstate,
             ) from error
         report(Progress("index", number, len(indexes) + len(keys)))

@@ -83,6 +83,23 @@ def test_state_from_before_the_name_was_shared_stays_with_the_first_node(storage
     assert (states.get(first.id), states.get(second.id)) == ("solo" if deleted == "second" else None, None)
 
 
+def test_state_does_not_pass_to_a_node_that_took_the_name_later(storage, namesakes):
+    east, _, renamed = namesakes
+    storage.node_states.put("new", 1)
+    deleted = storage.nodes.add(Node(name="new", ip_address="::2", mesh_id=east.mesh_id))
+    storage.nodes.update_many(Node.id == renamed.id, values={"name": "new"})
+    storage.nodes.delete(deleted.id)
+    assert state_keys(storage)[renamed.id] is None
+
+
+def test_state_under_an_id_is_kept_when_other_nodes_use_that_id_as_their_name(storage, namesakes):
+    east, _, solo = namesakes
+    storage.nodes.update_many(Node.name == "gw", values={"name": solo.id})
+    storage.node_states.put(solo.id, 1)
+    storage.nodes.delete(east.id)
+    assert state_keys(storage)[solo.id] == solo.id
+
+
 def test_state_applies_again_once_the_name_is_unique(storage, namesakes):
     east, west, solo = namesakes
     storage.nodes.delete(west.id)

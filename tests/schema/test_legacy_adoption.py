@@ -116,7 +116,7 @@ def test_upgrade_renames_legacy_constraints_to_standard_names(legacy_url: str) -
     }
     for ours, (table, theirs) in renamed.items():
         execute(legacy_url, f'ALTER TABLE {table} RENAME CONSTRAINT {ours} TO "{theirs}"')
-    schema.upgrade(legacy_url)
+    schema.upgrade(legacy_url, "0029")  # The next revision drops the constraint on the node name.
     names = legacy.names(legacy_url, "constraint")
     assert renamed.keys() <= names
     assert names.isdisjoint(theirs for _, theirs in renamed.values())

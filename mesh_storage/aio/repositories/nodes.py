@@ -57,7 +57,8 @@ class AsyncNodeRepository(AsyncModelRepository[NodeT]):
         """Insert or update nodes, matching them by mesh and name so that an existing node keeps its id.
 
         The repository returned by `uow.repository` for a node class matches by id instead, if the object has an id.
-        `by=[Node.name]` matches a node in any mesh.
+        `by=[Node.name]` matches a node in any mesh. At the isolation level `repeatable read`, concurrent calls can then
+        still add one name to different meshes.
 
         Raises:
             ConflictError: `by` is `[Node.name]`, and several stored nodes have one of the names.
@@ -84,7 +85,9 @@ class AsyncNodeRepository(AsyncModelRepository[NodeT]):
         keys = tuple(dict.fromkeys(objects.columns.names_of(given or ())))
         if "name" not in keys or not self._model.columns.keys() - {"id", "mesh_id"} >= {*keys}:
             return objects.columns.unique(given)
-        names = [validation.text("Node.name", each.get("name"), NAME_LENGTH) for each in held]
+        names = [
+            validation.text("Node.name", objects.unique_key(each, ("name",))["name"], NAME_LENGTH) for each in held
+        ]
         # No constraint stops concurrent calls from inserting one name into different meshes, so lock the names.
         self._transaction.require_transaction()
         await self._transaction.fetch_all(*objects.sql.lock_keys(names))

@@ -316,15 +316,18 @@ def _log(table: str) -> str:
 
 
 # When a node gives up a name that another node also has, the state under that name would pass to the other node. The
-# state is kept only if it was stored while the other node existed and this node did not. This code is part of an
-# existing function, because the backups of the previous release support only the triggers that it knows.
+# state is kept only if it was stored after the other node's last change and before this node existed. A subscriber
+# receives the publisher's deletion instead. This code is part of an existing function, because the backups of the
+# previous release support only the triggers that it knows.
 _DELETE_AMBIGUOUS_STATE = f"""
             IF TG_OP {_EQUALS} 'DELETE' OR TG_OP {_EQUALS} 'UPDATE' AND NOT OLD.node_name {_EQUALS} NEW.node_name THEN
                 DECLARE namesakes bigint; since timestamptz;
                 BEGIN
-                    SELECT count(*), max(created) INTO namesakes, since FROM {{schema}}.nodes
+                    SELECT count(*), max(greatest(created, updated)) INTO namesakes, since FROM {{schema}}.nodes
                     WHERE node_name {_EQUALS} OLD.node_name;
-                    IF namesakes > 0 THEN
+                    IF namesakes > 0 AND current_setting('session_replication_role') <> 'replica'
+                        AND NOT EXISTS (SELECT FROM {{schema}}.nodes WHERE node_id {_EQUALS} OLD.node_name::text)
+                    THEN
                         DELETE FROM {{schema}}.{NODE_STATES} WHERE node_id {_EQUALS} OLD.node_name
                         AND (updated_at >= since AND updated_at < OLD.created) IS NOT TRUE;
                     END IF;
