@@ -28,7 +28,7 @@ from mesh_storage.models import table_names
 from mesh_storage.postgres.connect.target import Server
 from mesh_storage.schema import distribution, table_lookup
 from mesh_storage.schema.migrations import compatibility, runner
-from mesh_storage.schema.sql_helpers import Driver, execute, oid_of, quoted, rows, value
+from mesh_storage.schema.sql_helpers import Driver, execute, literals, oid_of, quoted, rows, value
 from mesh_storage.schema.triggers import library_tables as library_triggers
 from mesh_storage.sync.bootstrap import require_session
 
@@ -222,7 +222,7 @@ def _complete(session: sqlalchemy.Connection, existing: overwriting.Existing, ma
             execute(connection, *compatibility.write_revision(manifest.revision))
         elif location.oldest_release is not None:
             # The existing tables were kept, so the value from the backup does not describe their schema.
-            rows(connection, f"UPDATE {version_table} SET version_num = %s RETURNING 1", location.oldest_release)
+            execute(connection, f"UPDATE {version_table} SET version_num = {literals(location.oldest_release)}")
         if manifest.revision >= library_triggers.SINCE:
             overwriting.begin_log(connection, created=not manifest.ours.keys() <= location.tables.keys())
         # Upgrade before the commit, so that sessions waiting for the tables find the schema that they expect.
