@@ -6,7 +6,7 @@ import re
 from typing import Annotated, Any, Literal, get_args
 from unicodedata import category
 
-from pydantic import Field, SecretStr, ValidationError, ValidationInfo, field_validator
+from pydantic import Field, SecretStr, ValidationError, ValidationInfo, ValidatorFunctionWrapHandler, field_validator
 from pydantic_core import PydanticCustomError
 from pydantic_settings import BaseSettings, PydanticBaseSettingsSource, SettingsConfigDict
 
@@ -122,8 +122,10 @@ class Settings(_Checked):
     """Maximum number of connections to each replica."""
     replica_timeout: Annotated[Seconds, Field(gt=0)] = 1.0
     """Seconds to wait for a suitable replica before the read falls back to the primary."""
-    auto_batch: bool = True
-    """Whether concurrent direct calls are combined into one statement. See docs/semantics.md."""
+    auto_batch: bool | Literal["always"] = True
+    """Whether concurrent direct calls are combined into one statement. With True, they are combined unless an
+    engine or pool listener could set per-caller state. With "always", they are combined regardless of listeners. See
+    docs/semantics.md."""
     slow_unit_of_work: Seconds = 1.0
     """Threshold in seconds for logging slow units of work; 0 to disable."""
 
@@ -147,6 +149,15 @@ class Settings(_Checked):
         if _UNEXPANDED.search(text):
             raise PydanticCustomError("left", "it has an unexpanded $(NAME) reference; define that variable first")
         return text
+
+    @field_validator("auto_batch", mode="wrap")
+    @classmethod
+    def _parse_auto_batch(cls, value: object, handler: ValidatorFunctionWrapHandler) -> object:
+        """Ignore case, as pydantic does for booleans, and report one error instead of one per member of the union."""
+        try:
+            return handler(value.lower() if isinstance(value, str) else value)
+        except ValidationError:
+            raise PydanticCustomError("choice", "it must be true, false or always, without quotation marks") from None
 
     @field_validator("host", "database")
     @classmethod

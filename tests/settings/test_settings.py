@@ -327,3 +327,15 @@ def test_unreadable_env_file_raises_configuration_error(url: str | None) -> None
     environment = {"PYTHONPATH": str(ROOT), "PATH": os.environ["PATH"]}
     done = subprocess.run(command, env=environment, capture_output=True, text=True, check=False)
     assert "ConfigurationError: invalid setting '.env': cannot read the file" in done.stderr
+
+
+@pytest.mark.parametrize(("text", "value"), [("always", "always"), ("ALWAYS\n", "always"), ("1", True), ("off", False)])
+def test_auto_batch_is_a_boolean_or_always(monkeypatch: pytest.MonkeyPatch, text: str, value: object) -> None:
+    monkeypatch.setenv("MESH_STORAGE_AUTO_BATCH", text)
+    assert Settings().auto_batch == value
+
+
+def test_auto_batch_error_lists_the_choices(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("MESH_STORAGE_AUTO_BATCH", "never")
+    with pytest.raises(ConfigurationError, match="'auto_batch': it must be true, false or always"):
+        Settings()
