@@ -12,9 +12,8 @@ from pydantic_settings import BaseSettings, PydanticBaseSettingsSource, Settings
 
 from mesh_storage.errors import ConfigurationError, InvalidInputError
 from mesh_storage.settings import env_vars
+from mesh_storage.settings.seconds import Seconds, default_seconds
 
-Seconds = Annotated[float, Field(ge=0, le=86_400, allow_inf_nan=False)]
-"""A timeout in seconds, from 0 to 86,400 (one day)."""
 SslMode = Literal["disable", "allow", "prefer", "require", "verify-ca", "verify-full"]
 """The values of libpq's `sslmode`."""
 SSL_MODES: tuple[SslMode, ...] = get_args(SslMode)
@@ -67,7 +66,7 @@ class Settings(_Checked):
 
     Arguments take precedence over the environment, which takes precedence over `.env`. The URL takes precedence over
     the individual connection settings, which supply any values that the URL omits. If neither a URL nor a host is set,
-    the bundled PostgreSQL is used.
+    the bundled PostgreSQL is used. A duration is given in seconds or as a `timedelta`, and reads back as seconds.
 
     Raises:
         ConfigurationError: A setting is unknown or invalid. The message names the setting but never includes its value.
@@ -101,15 +100,15 @@ class Settings(_Checked):
     """The application name that the connections show in `pg_stat_activity`."""
     pool_size: Annotated[int, Field(ge=1, le=10_000)] = 10
     """Maximum number of pooled connections, which also limits the number of concurrent units of work."""
-    pool_timeout: Seconds = 10.0
+    pool_timeout: Seconds = default_seconds(10.0)
     """Seconds to wait for a pooled connection."""
-    connect_timeout: Seconds = 5.0
+    connect_timeout: Seconds = default_seconds(5.0)
     """Seconds to wait when connecting to a server. The value is rounded up to whole seconds, with a minimum of 2."""
-    statement_timeout: Seconds = 30.0
+    statement_timeout: Seconds = default_seconds(30.0)
     """Maximum duration of a statement in seconds; 0 for no limit."""
-    lock_timeout: Seconds = 10.0
+    lock_timeout: Seconds = default_seconds(10.0)
     """Seconds a statement waits for a lock; 0 for no limit. Migrations use separate lock timeouts."""
-    idle_in_transaction_timeout: Seconds = 60.0
+    idle_in_transaction_timeout: Seconds = default_seconds(60.0)
     """Seconds a session may be idle in a transaction before the server terminates it and releases its locks; 0 for no
     limit."""
     transaction_pooling: bool = False
@@ -120,13 +119,13 @@ class Settings(_Checked):
     are inherited from `url`."""
     replica_pool_size: Annotated[int, Field(ge=1, le=10_000)] = 10
     """Maximum number of connections to each replica."""
-    replica_timeout: Annotated[Seconds, Field(gt=0)] = 1.0
+    replica_timeout: Annotated[Seconds, Field(gt=0)] = default_seconds(1.0)
     """Seconds to wait for a suitable replica before the read falls back to the primary."""
     auto_batch: bool | Literal["always"] = True
     """Whether concurrent direct calls are combined into one statement. With True, they are combined unless an
     engine or pool listener could set per-caller state. With "always", they are combined regardless of listeners. See
     docs/semantics.md."""
-    slow_unit_of_work: Seconds = 1.0
+    slow_unit_of_work: Seconds = default_seconds(1.0)
     """Threshold in seconds for logging slow units of work; 0 to disable."""
 
     @field_validator("*", mode="before")

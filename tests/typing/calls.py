@@ -195,3 +195,9 @@ def of_an_error(error: NotFoundError) -> None:
     assert_type(error.entity, str)
     assert_type(error.retryable, bool)
     assert_type(error.sqlstate, str | None)
+
+
+def duration_settings() -> None:
+    settings = Settings(lock_timeout=timedelta(seconds=3), replica_timeout=timedelta(seconds=1), pool_timeout=2)
+    assert_type(settings.lock_timeout, float)
+    Settings(lock_timeout="3 s")  # wrong

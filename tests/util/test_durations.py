@@ -11,7 +11,7 @@ import pytest
 from hypothesis import example, given, settings
 from hypothesis import strategies as st
 
-from mesh_storage import InvalidInputError, MeshStorage, Message
+from mesh_storage import ConfigurationError, InvalidInputError, MeshStorage, Message, Settings
 from mesh_storage.util.durations import DAY_S, check_duration, check_seconds
 from tests.support.helpers import message, refused
 
@@ -50,11 +50,27 @@ def cache(storage: MeshStorage, **terms: Any) -> None:
     storage.cached("redis://localhost", **terms).close()
 
 
+def wait_for_change(storage: MeshStorage, *, poll: Any = 0.01, timeout: Any = 0.01) -> None:
+    with storage.mirror("state", poll=poll) as mirror:
+        storage.state.put("changed", b"")
+        mirror.wait(timeout=timeout)
+
+
+def long_poll(storage: MeshStorage, wait: Any) -> None:
+    storage.messages.nack(storage.messages.claim("c", wait=wait), delay=0)
+
+
 TAKEN: dict[str, Callable[[MeshStorage, Any], object]] = {
     "begin timeout": lambda storage, value: begin(storage, timeout=value),
     "begin max_lag": lambda storage, value: begin(storage, read_only=True, replica=True, max_lag=value),
     "run timeout": lambda storage, value: storage.run(nothing, timeout=value),
     "run within": lambda storage, value: storage.run(nothing, within=value),
+    "with_options timeout": lambda storage, value: storage.with_options(timeout=value).state.find("k"),
+    "with_options max_lag": lambda storage, value: storage.with_options(replica=True, max_lag=value).state.find("k"),
+    "mirror poll": lambda storage, value: wait_for_change(storage, poll=value),
+    "mirror.wait timeout": lambda storage, value: wait_for_change(storage, timeout=value),
+    "messages.claim wait": long_poll,
+    "messages.send expires": in_work(lambda uow, value: uow.messages.send(message(1), expires=value)),
     "lease ttl": lambda storage, value: hold(storage, ttl=value),
     "lease wait": lambda storage, value: hold(storage, wait=value),
     "watch poll": lambda storage, value: next(storage.watch("state", poll=value)),
@@ -119,3 +135,11 @@ def test_duration_check_preserves_valid_values_and_rejects_out_of_range(value: f
         for check in (check_seconds, check_duration):
             with pytest.raises(InvalidInputError, match="ttl"):
                 check("ttl", value, DAY_S, shortest=shortest)
+
+
+@pytest.mark.parametrize("name", [name for name, field in Settings.model_fields.items() if field.annotation is float])
+def test_duration_settings_accept_timedelta_within_their_range(name: str) -> None:
+    assert getattr(Settings(**{name: timedelta(milliseconds=2500)}), name) == 2.5
+    for wrong in (timedelta(seconds=-1), timedelta(days=1, seconds=1)):
+        with pytest.raises(ConfigurationError, match=name):
+            Settings(**{name: wrong})
