@@ -68,7 +68,7 @@ test-versions: install ## Run the dependency-sensitive tests with the lowest and
 # Tests that depend on the PostgreSQL version. The asyncio, uvloop and PgBouncer variants are excluded because they
 # send the same SQL as the remaining tests.
 SERVER_TESTS := $(addprefix tests/,backup changefeed direct errors kv leases messaging nodes postgres raft replicas \
-	repositories schema transactions cache/test_cached_reads.py orm/test_columns.py storage/test_health.py \
+	repositories schema tenants transactions cache/test_cached_reads.py orm/test_columns.py storage/test_health.py \
 	storage/test_health_under_faults.py telemetry/test_server_gauges.py) \
 	-k 'not asyncio and not uvloop and not pgbouncer'
 

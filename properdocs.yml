@@ -12,6 +12,8 @@ nav:
   - Use:
       - Guide: guide.md
       - Application models: application-models.md
+      - Row-level security and tenants: tenants.md
+      - Engine and pool listeners: listeners.md
       - Semantics: semantics.md
       - Versions and leases: leases.md
       - Watching for changes: watching.md

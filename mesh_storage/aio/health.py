@@ -48,6 +48,8 @@ async def _query_primary(pool: AsyncPool, *, with_position: bool) -> tuple[Healt
                 if with_position:
                     primary = await transaction.server_state()
                 transaction.connection.is_shared = True
+                if transaction.needs_begin:
+                    await transaction.perform(transaction.begin)
                 tables, missing = await transaction.perform(call_sqlalchemy, locate, transaction.connection.sqlalchemy)
                 facts = replace(
                     facts,

@@ -7,7 +7,7 @@ import threading
 from collections.abc import Callable, Generator
 from concurrent.futures import Future
 from contextlib import suppress
-from typing import TYPE_CHECKING, TypeVar
+from typing import TYPE_CHECKING, TypeVar, cast
 
 from mesh_storage.errors import MeshStorageError
 from mesh_storage.postgres.connect.target import Server
@@ -58,6 +58,16 @@ class AsyncOpening:
 
 
 open_storage = AsyncOpening
+
+
+def lazy_class(storage_class: type[T]) -> type[T]:
+    """Return the class of a lazy storage. Awaiting the result of `open` is optional then, but must still work."""
+
+    def __await__(storage: T) -> Generator[object, None, T]:  # noqa: N807 - a method of the new class
+        yield from ()
+        return storage
+
+    return cast("type[T]", type(storage_class.__name__, (storage_class,), {"__await__": __await__}))
 
 
 def _close(ready: Future[Server]) -> None:

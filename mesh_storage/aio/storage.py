@@ -9,7 +9,7 @@ import weakref
 from collections.abc import AsyncGenerator, Awaitable, Callable, Iterable
 from contextlib import AbstractAsyncContextManager
 from functools import partial
-from typing import TYPE_CHECKING, Self, TypeVar
+from typing import TYPE_CHECKING, Literal, Self, TypeVar, overload
 
 from mesh_storage.aio.callbacks import call_work, check_handler, check_work
 from mesh_storage.aio.concurrency import call_blocking, run_to_end
@@ -21,7 +21,7 @@ from mesh_storage.aio.direct.view import AsyncStorageView
 from mesh_storage.aio.health import check_health
 from mesh_storage.aio.lease import AsyncLease
 from mesh_storage.aio.mirror import AsyncMirror
-from mesh_storage.aio.open_and_backup import AsyncOpening, open_storage, run_with_progress
+from mesh_storage.aio.open_and_backup import AsyncOpening, lazy_class, open_storage, run_with_progress
 from mesh_storage.aio.postgres.pool import AsyncPool
 from mesh_storage.aio.postgres.replicas import AsyncReplicaReader, AsyncReplicas
 from mesh_storage.aio.unit_of_work import AsyncUnitOfWork
@@ -42,6 +42,7 @@ from mesh_storage.postgres.transaction.options import USUAL, Durability, Isolati
 from mesh_storage.postgres.transaction.retry import Retry
 from mesh_storage.retention_sql import CHANGES_KEPT, Maintained
 from mesh_storage.settings import Settings, settings_of
+from mesh_storage.sync.lazy_server import LazyServer
 from mesh_storage.telemetry import Telemetry
 from mesh_storage.util.callbacks import check_done
 from mesh_storage.util.durations import CENTURY_S, YEAR_S, Duration, check_duration, check_seconds
@@ -67,25 +68,29 @@ class AsyncMeshStorage(AsyncStorageView):
     def __init__(
         self,
         settings: Settings,
-        server: Server,
+        server: Server | LazyServer,
         telemetry: Telemetry | None = None,
         sessions: SessionFactory | None = None,
     ) -> None:
         """Do not call this constructor directly. Use `open`, which locates the server and checks its schema."""
         self._settings = settings
-        self._server = server
+        self._finalizer = weakref.finalize(self, server.close)
+        self._opening = None
+        if isinstance(server, LazyServer):
+            self._opening = server.opening
+            server = server.expected
         observer = None
         if telemetry is not None:
             from mesh_storage.telemetry.pool_metrics import PoolMetrics
 
             observer = PoolMetrics(telemetry, server)
-        self._pool = AsyncPool(settings, server, observer, sessions or SessionFactory())
+        self._pool = AsyncPool(settings, server, observer, sessions or SessionFactory(), self._opening)
         self._replicas = AsyncReplicas(self._pool, settings, server)
         super().__init__(AsyncCallExecutor(AsyncSharedState(self._pool, self._replicas, settings), CallOptions()))
         self._caches: list[AsyncCached] = []
-        self._finalizer = weakref.finalize(self, server.close)
         logger.info("storage opened", extra={"event": "open", "server": server.kind, "pool_size": settings.pool_size})
 
+    @overload
     @classmethod
     def open(
         cls,
@@ -94,7 +99,40 @@ class AsyncMeshStorage(AsyncStorageView):
         settings: Settings | None = None,
         telemetry: Telemetry | None = None,
         session_class: SessionClass | None = None,
-    ) -> AsyncOpening:
+        lazy: Literal[True],
+    ) -> Self: ...
+    @overload
+    @classmethod
+    def open(
+        cls,
+        url: str | None = None,
+        *,
+        settings: Settings | None = None,
+        telemetry: Telemetry | None = None,
+        session_class: SessionClass | None = None,
+        lazy: Literal[False] = False,
+    ) -> AsyncOpening: ...
+    @overload
+    @classmethod
+    def open(
+        cls,
+        url: str | None = None,
+        *,
+        settings: Settings | None = None,
+        telemetry: Telemetry | None = None,
+        session_class: SessionClass | None = None,
+        lazy: bool,
+    ) -> AsyncOpening | Self: ...
+    @classmethod
+    def open(
+        cls,
+        url: str | None = None,
+        *,
+        settings: Settings | None = None,
+        telemetry: Telemetry | None = None,
+        session_class: SessionClass | None = None,
+        lazy: bool = False,
+    ) -> AsyncOpening | Self:
         """Open a storage from a URL, from `settings`, or from the environment and `.env`.
 
         For `embedded:` and `memory:` URLs, the schema is created automatically. On any other server, the schema must
@@ -105,6 +143,10 @@ class AsyncMeshStorage(AsyncStorageView):
         `session_class` is the application's Session subclass or session maker. Its listeners and filters apply to
         `uow.session` and to the model repositories. Its engine and transaction options are ignored.
 
+        With `lazy=True`, the storage connects and checks the schema on first use, so you can create it at module level
+        like an engine. Under asyncio, the result is then usable without `await`. The first use raises the errors of
+        the database, and the next use tries again.
+
         Raises:
             ConfigurationError: A setting is missing or invalid. The message names the setting.
             SchemaMismatchError: The schema is older or newer than this version of mesh_storage requires.
@@ -114,21 +156,32 @@ class AsyncMeshStorage(AsyncStorageView):
         settings = settings_of(url, settings)
         if telemetry is not None and not isinstance(telemetry, Telemetry):
             raise InvalidInputError(f"telemetry must be Telemetry, not {type(telemetry).__name__}", field="telemetry")
-        return open_storage(
-            settings, partial(cls, settings, telemetry=telemetry, sessions=SessionFactory(session_class))
-        )
+        if not isinstance(lazy, bool):
+            raise InvalidInputError(f"lazy must be True or False, not {type(lazy).__name__}", field="lazy")
+        sessions = SessionFactory(session_class)
+        if lazy:
+            return lazy_class(cls)(settings, LazyServer(settings), telemetry, sessions)
+        return open_storage(settings, partial(cls, settings, telemetry=telemetry, sessions=sessions))
 
     @property
     def url(self) -> str:
         """The database URL, including the password, for use by other programs.
 
-        The URL of a bundled server is valid only while this storage is open.
+        The URL of a bundled server is valid only while this storage is open. If a lazy storage has not started that
+        server yet, this property blocks until it has.
 
         Raises:
             ClosedError: The storage was closed.
         """
         check_open(closed=self._pool.closed)
-        return as_url(self._server.connect if self._server.embedded else login(self._settings))
+        server = self._server
+        if server.is_pending and self._opening is not None:
+            server = self._opening().result()
+        return as_url(server.connect if server.embedded else login(self._settings))
+
+    @property
+    def _server(self) -> Server:
+        return self._pool.server
 
     def unit_of_work(
         self,
@@ -516,7 +569,7 @@ class AsyncMeshStorage(AsyncStorageView):
         check_open(closed=self._pool.closed)
         from mesh_storage import backup
 
-        work = partial(backup.backup, self._server, path, tables=tables, jobs=jobs, verify=verify)
+        work = partial(backup.backup, await self._pool.checked_server(), path, tables=tables, jobs=jobs, verify=verify)
         return await run_with_progress(lambda report: work(progress=report), progress)
 
     async def restore(
@@ -536,7 +589,7 @@ class AsyncMeshStorage(AsyncStorageView):
         check_open(closed=self._pool.closed)
         from mesh_storage import backup
 
-        work = partial(backup.restore, self._server, path, overwrite=overwrite, jobs=jobs)
+        work = partial(backup.restore, await self._pool.checked_server(), path, overwrite=overwrite, jobs=jobs)
         try:
             return await run_with_progress(lambda report: work(progress=report), progress)
         finally:

@@ -98,6 +98,8 @@ class AsyncUnitOfWork:
     maintenance = _OnFirstUse(AsyncMaintenance)
     """The batch deletions that `maintain` runs."""
     _session: AsyncSession | None = None
+    _models: tuple[type, ...] = ()
+    """The arguments of `repository`, for the log of slow units of work."""
 
     def __init__(self, transaction: AsyncTransaction, telemetry: UnitOfWorkObserver | None) -> None:
         self._transaction = transaction
@@ -121,6 +123,8 @@ class AsyncUnitOfWork:
             InvalidInputError: `model` is not a mapped class.
         """
         known = model_of(model)
+        if model not in self._models:
+            self._models += (model,)
         repository: Any = repository_class(known)(self._transaction, known)
         if self._telemetry is not None:
             repository = AsyncInstrumentedRepository(repository, known.table.name, self._telemetry)

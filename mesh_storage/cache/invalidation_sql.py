@@ -48,10 +48,17 @@ class ChangedKeys(NamedTuple):
     """The database's current time."""
     keys: frozenset[tuple[str, str]] | None
     """The changed (repository name, key) pairs, or None if the changes are unknown or too numerous."""
+    secured: list[str]
+    """The repositories whose rows are filtered by row-level security for the current role."""
 
 
 _UNSEEN = select_unseen(
     "aggregate, key", "(SELECT snapshot FROM given)", f"({_CACHED})", limit=f"LIMIT {_MAX_CHANGES + 1}"
+)
+_SECURED = ", ".join(
+    f"CASE WHEN row_security_active(CAST('{aggregate.table.name}' AS regclass)) THEN '{name}' END"
+    for name, aggregate in AGGREGATES.items()
+    if name != "node_states"
 )
 CHANGED_KEYS = Statement(
     f"""
@@ -67,7 +74,8 @@ CHANGED_KEYS = Statement(
             clock_timestamp() AS now,
             coalesce(
                 {as_number("pg_snapshot_xmin((SELECT snapshot FROM given))")} >= coalesce(compacted, 0), false
-            ) AS kept
+            ) AS kept,
+            concat_ws(' ', {_SECURED}) AS secured
         FROM (SELECT) AS always LEFT JOIN mesh_changes_epoch ON true
     )
     SELECT moment.*, log.aggregate, log.key FROM moment LEFT JOIN log ON true
@@ -84,7 +92,7 @@ def read_changes(rows: Sequence[Row], since: str | None) -> ChangedKeys:
 
     `since` is the history ID of the earlier snapshot, or None if there is no earlier snapshot.
     """
-    history, number, snapshot, now, kept, *_ = rows[0]
+    history, number, snapshot, now, kept, secured, *_ = rows[0]
     if history is None:
         raise ConfigurationError(
             "a cache needs the primary, because a standby does not know which transactions are running; add "
@@ -92,6 +100,6 @@ def read_changes(rows: Sequence[Row], since: str | None) -> ChangedKeys:
         )
     changed = None
     if kept and history == since and len(rows) <= _MAX_CHANGES:
-        logged: list[tuple[str, str]] = [row[5:] for row in rows if row[5] is not None]
+        logged: list[tuple[str, str]] = [row[6:] for row in rows if row[6] is not None]
         changed = frozenset((_AGGREGATES.get(aggregate, aggregate), key) for aggregate, key in logged)
-    return ChangedKeys(SnapshotPosition(history, number), snapshot, now, changed)
+    return ChangedKeys(SnapshotPosition(history, number), snapshot, now, changed, secured.split())

@@ -78,7 +78,8 @@ class ChangeQuery:
             InvalidInputError: The current transaction has changed a watchable table, and might still roll back.
         """
         end = len(CursorRow._fields)
-        cursor, number, first = rows[0][:end], rows[0][end], rows[0][end + 1]
+        cursor = rows[0][:end]
+        _, number, first = rows[0][end : end + 3]
         now = cursor_of(cursor, since)
         if CursorRow(*cursor).written:
             raise InvalidInputError(
@@ -86,9 +87,13 @@ class ChangeQuery:
                 "uncommitted changes",
                 field="cursor",
             )
-        changed = [] if first is None else [row[end + 1 :] for row in rows]
+        changed = [] if first is None else [row[end + 2 :] for row in rows]
         self.check(changed)
         return now, number, changed
+
+    def is_secured(self, rows: Sequence[Row]) -> bool:
+        """Return whether row-level security may have hidden rows from a statement in `self.whole`."""
+        return bool(rows[0][len(CursorRow._fields)])
 
     def check(self, rows: Sequence[Row]) -> None:
         """Raise `CompactedError` if an application table was truncated or its change logging was reconfigured."""
@@ -118,7 +123,7 @@ class ChangeQuery:
         return f"""
             WITH clock AS MATERIALIZED (SELECT clock_timestamp() AS now), given AS MATERIALIZED ({_GIVEN}),
             log AS MATERIALIZED ({log}), moment AS MATERIALIZED ({select_cursor(latest, [*self._names, *self._lost])})
-            SELECT moment.*, {self._number()}, batch.* FROM moment LEFT JOIN LATERAL (
+            SELECT moment.*, {self._is_secured()}, {self._number()}, batch.* FROM moment LEFT JOIN LATERAL (
                 {self._batch(changed)}
                 WHERE coalesce((SELECT count(*) FROM log) < (SELECT most FROM given), true) OFFSET 0
             ) AS batch ON true ORDER BY batch.number
@@ -133,6 +138,12 @@ class ChangeQuery:
             WITH clock AS MATERIALIZED (SELECT clock_timestamp() AS now), log AS NOT MATERIALIZED ({log})
             {self._batch(changed)} ORDER BY changed.number
         """
+
+    def _is_secured(self) -> str:
+        """Return SQL for whether a policy applies to a library table. Application tables reject such a reader."""
+        tables = [AGGREGATES[watched.name].table.name for watched in self._watched if not watched.is_as_known]
+        conditions = [f"row_security_active(CAST('{table}' AS regclass))" for table in tables]
+        return f"(SELECT {' OR '.join(conditions) or 'false'})"
 
     def _number(self) -> str:
         """Return SQL for the number of logged changes, which is NULL if the columns of any table have changed."""

@@ -60,7 +60,7 @@ class Prepared:
             self._fastest = seconds
         self._was_slow = is_slow
 
-    def load(self, result: PGresult) -> list[Row]:
+    def load(self, result: PGresult, keep: bool = False) -> list[Row]:  # noqa: FBT001, FBT002
         transformer = self.transformer
         transformer.set_pgresult(result, set_loaders=not self.has_loaders)
         self.has_loaders = True
@@ -70,7 +70,10 @@ class Prepared:
             return timestamps.read_again(result, self._context)
         finally:
             # Free the result now, because the transformer would otherwise keep it in memory until the next execution.
-            result.clear()
+            if keep:
+                transformer.set_pgresult(None, set_loaders=False)
+            else:
+                result.clear()
 
 
 def pipeline_result(pgconn: PGconn) -> PQGen[tuple[PGresult, bool]]:

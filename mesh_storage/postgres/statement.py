@@ -121,6 +121,17 @@ class Statement:
         """Whether the statement may write to a table that has a `version` column."""
         return any("version" in Base.metadata.tables[name].c for name in self.written)
 
+    def with_sql(self, sql: bytes) -> Statement:
+        """Return this statement, or a single-use statement if a listener has changed the SQL."""
+        if sql == self.sql:
+            return self
+        changed = Statement("")
+        changed.sql = sql
+        changed.binary = self.binary
+        changed.is_callers = True
+        changed.is_reused = False
+        return changed
+
     def _placeholder(self, parameter: re.Match[str]) -> str:
         name, kind = parameter[1], self._types.get(parameter[1])
         if kind is None:

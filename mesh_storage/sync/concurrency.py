@@ -5,7 +5,7 @@ from __future__ import annotations
 import threading
 from collections.abc import Callable, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor, wait
-from contextvars import Context
+from contextvars import Context, copy_context
 from functools import partial
 from typing import Any, ParamSpec, TypeVar, TypeVarTuple
 from weakref import WeakMethod
@@ -105,7 +105,7 @@ def together(first: Callable[[], T], others: Sequence[Callable[[], S]]) -> tuple
     if not others:
         return first(), []
     with ThreadPoolExecutor(len(others)) as executor:
-        futures = [executor.submit(call) for call in others]
+        futures = [executor.submit(copy_context().run, call) for call in others]
         return first(), [future.result() for future in futures]
 
 
@@ -133,7 +133,7 @@ class Turn:
 
 
 class PeriodicTask:
-    """Calls a method repeatedly in a background thread.
+    """Calls a method repeatedly in a background thread, with the context variables of the creator.
 
     Each call returns the seconds until the next call. The thread ends when a call returns None or the method's object
     is garbage collected.
@@ -143,7 +143,10 @@ class PeriodicTask:
         self._stopped = threading.Event()
         # A daemon thread does not keep the process alive.
         self._thread = threading.Thread(
-            target=self._repeat, args=(method, pause, self._stopped), name="mesh_storage renewal", daemon=True
+            target=copy_context().run,
+            args=(self._repeat, method, pause, self._stopped),
+            name="mesh_storage renewal",
+            daemon=True,
         )
         self._thread.start()
 

@@ -48,6 +48,8 @@ def _query_primary(pool: Pool, *, with_position: bool) -> tuple[Health, ServerSt
                 if with_position:
                     primary = transaction.server_state()
                 transaction.connection.is_shared = True
+                if transaction.needs_begin:
+                    transaction.perform(transaction.begin)
                 tables, missing = transaction.perform(call_sqlalchemy, locate, transaction.connection.sqlalchemy)
                 facts = replace(
                     facts,

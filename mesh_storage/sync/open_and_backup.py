@@ -27,6 +27,11 @@ def open_storage(settings: Settings, make: Callable[[Server], T]) -> T:
         raise
 
 
+def lazy_class(storage_class: type[T]) -> type[T]:
+    """Return the class unchanged. The async API makes a lazy storage awaitable."""
+    return storage_class
+
+
 def run_with_progress(work: Callable[[Report | None], T], progress: Report | None) -> T:
     """Run `work` with a progress callback. An exception raised by `progress` stops the work."""
     return work(progress)

@@ -11,7 +11,7 @@ import weakref
 from collections.abc import Callable, Generator, Iterable
 from contextlib import AbstractContextManager
 from functools import partial
-from typing import TYPE_CHECKING, Self, TypeVar
+from typing import TYPE_CHECKING, Literal, Self, TypeVar, overload
 
 from mesh_storage.changefeed.types import Batch, Watchable
 from mesh_storage.errors import InvalidInputError, MeshStorageError
@@ -36,9 +36,10 @@ from mesh_storage.sync.direct.executor import CallExecutor, CallOptions
 from mesh_storage.sync.direct.shared import SharedState
 from mesh_storage.sync.direct.view import StorageView
 from mesh_storage.sync.health import check_health
+from mesh_storage.sync.lazy_server import LazyServer
 from mesh_storage.sync.lease import Lease
 from mesh_storage.sync.mirror import Mirror
-from mesh_storage.sync.open_and_backup import open_storage, run_with_progress
+from mesh_storage.sync.open_and_backup import lazy_class, open_storage, run_with_progress
 from mesh_storage.sync.postgres.pool import Pool
 from mesh_storage.sync.postgres.replicas import ReplicaReader, Replicas
 from mesh_storage.sync.unit_of_work import UnitOfWork
@@ -69,25 +70,29 @@ class MeshStorage(StorageView):
     def __init__(
         self,
         settings: Settings,
-        server: Server,
+        server: Server | LazyServer,
         telemetry: Telemetry | None = None,
         sessions: SessionFactory | None = None,
     ) -> None:
         """Do not call this constructor directly. Use `open`, which locates the server and checks its schema."""
         self._settings = settings
-        self._server = server
+        self._finalizer = weakref.finalize(self, server.close)
+        self._opening = None
+        if isinstance(server, LazyServer):
+            self._opening = server.opening
+            server = server.expected
         observer = None
         if telemetry is not None:
             from mesh_storage.telemetry.pool_metrics import PoolMetrics
 
             observer = PoolMetrics(telemetry, server)
-        self._pool = Pool(settings, server, observer, sessions or SessionFactory())
+        self._pool = Pool(settings, server, observer, sessions or SessionFactory(), self._opening)
         self._replicas = Replicas(self._pool, settings, server)
         super().__init__(CallExecutor(SharedState(self._pool, self._replicas, settings), CallOptions()))
         self._caches: list[Cached] = []
-        self._finalizer = weakref.finalize(self, server.close)
         logger.info("storage opened", extra={"event": "open", "server": server.kind, "pool_size": settings.pool_size})
 
+    @overload
     @classmethod
     def open(
         cls,
@@ -96,6 +101,39 @@ class MeshStorage(StorageView):
         settings: Settings | None = None,
         telemetry: Telemetry | None = None,
         session_class: SessionClass | None = None,
+        lazy: Literal[True],
+    ) -> Self: ...
+    @overload
+    @classmethod
+    def open(
+        cls,
+        url: str | None = None,
+        *,
+        settings: Settings | None = None,
+        telemetry: Telemetry | None = None,
+        session_class: SessionClass | None = None,
+        lazy: Literal[False] = False,
+    ) -> Self: ...
+    @overload
+    @classmethod
+    def open(
+        cls,
+        url: str | None = None,
+        *,
+        settings: Settings | None = None,
+        telemetry: Telemetry | None = None,
+        session_class: SessionClass | None = None,
+        lazy: bool,
+    ) -> Self: ...
+    @classmethod
+    def open(
+        cls,
+        url: str | None = None,
+        *,
+        settings: Settings | None = None,
+        telemetry: Telemetry | None = None,
+        session_class: SessionClass | None = None,
+        lazy: bool = False,
     ) -> Self:
         """Open a storage from a URL, from `settings`, or from the environment and `.env`.
 
@@ -107,6 +145,10 @@ class MeshStorage(StorageView):
         `session_class` is the application's Session subclass or session maker. Its listeners and filters apply to
         `uow.session` and to the model repositories. Its engine and transaction options are ignored.
 
+        With `lazy=True`, the storage connects and checks the schema on first use, so you can create it at module level
+        like an engine. Under asyncio, the result is then usable without `await`. The first use raises the errors of
+        the database, and the next use tries again.
+
         Raises:
             ConfigurationError: A setting is missing or invalid. The message names the setting.
             SchemaMismatchError: The schema is older or newer than this version of mesh_storage requires.
@@ -116,21 +158,32 @@ class MeshStorage(StorageView):
         settings = settings_of(url, settings)
         if telemetry is not None and not isinstance(telemetry, Telemetry):
             raise InvalidInputError(f"telemetry must be Telemetry, not {type(telemetry).__name__}", field="telemetry")
-        return open_storage(
-            settings, partial(cls, settings, telemetry=telemetry, sessions=SessionFactory(session_class))
-        )
+        if not isinstance(lazy, bool):
+            raise InvalidInputError(f"lazy must be True or False, not {type(lazy).__name__}", field="lazy")
+        sessions = SessionFactory(session_class)
+        if lazy:
+            return lazy_class(cls)(settings, LazyServer(settings), telemetry, sessions)
+        return open_storage(settings, partial(cls, settings, telemetry=telemetry, sessions=sessions))
 
     @property
     def url(self) -> str:
         """The database URL, including the password, for use by other programs.
 
-        The URL of a bundled server is valid only while this storage is open.
+        The URL of a bundled server is valid only while this storage is open. If a lazy storage has not started that
+        server yet, this property blocks until it has.
 
         Raises:
             ClosedError: The storage was closed.
         """
         check_open(closed=self._pool.closed)
-        return as_url(self._server.connect if self._server.embedded else login(self._settings))
+        server = self._server
+        if server.is_pending and self._opening is not None:
+            server = self._opening().result()
+        return as_url(server.connect if server.embedded else login(self._settings))
+
+    @property
+    def _server(self) -> Server:
+        return self._pool.server
 
     def unit_of_work(
         self,
@@ -518,7 +571,7 @@ class MeshStorage(StorageView):
         check_open(closed=self._pool.closed)
         from mesh_storage import backup
 
-        work = partial(backup.backup, self._server, path, tables=tables, jobs=jobs, verify=verify)
+        work = partial(backup.backup, self._pool.checked_server(), path, tables=tables, jobs=jobs, verify=verify)
         return run_with_progress(lambda report: work(progress=report), progress)
 
     def restore(
@@ -538,7 +591,7 @@ class MeshStorage(StorageView):
         check_open(closed=self._pool.closed)
         from mesh_storage import backup
 
-        work = partial(backup.restore, self._server, path, overwrite=overwrite, jobs=jobs)
+        work = partial(backup.restore, self._pool.checked_server(), path, overwrite=overwrite, jobs=jobs)
         try:
             return run_with_progress(lambda report: work(progress=report), progress)
         finally:

@@ -100,6 +100,8 @@ class UnitOfWork:
     maintenance = _OnFirstUse(Maintenance)
     """The batch deletions that `maintain` runs."""
     _session: Session | None = None
+    _models: tuple[type, ...] = ()
+    """The arguments of `repository`, for the log of slow units of work."""
 
     def __init__(self, transaction: Transaction, telemetry: UnitOfWorkObserver | None) -> None:
         self._transaction = transaction
@@ -123,6 +125,8 @@ class UnitOfWork:
             InvalidInputError: `model` is not a mapped class.
         """
         known = model_of(model)
+        if model not in self._models:
+            self._models += (model,)
         repository: Any = repository_class(known)(self._transaction, known)
         if self._telemetry is not None:
             repository = InstrumentedRepository(repository, known.table.name, self._telemetry)

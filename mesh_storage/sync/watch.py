@@ -103,7 +103,9 @@ class Watch:
         before = BEGINNING if self.cursor is None else str(self.cursor)
         for number, rows in enumerate(spool, start=1):
             more = number < len(spool)
-            yield Batch(query.changes(rows), before if more else str(cursor), more)
+            changes = self._reader.visible.filter(query.changes(rows))
+            if changes or not rows or len(spool) > 1:
+                yield Batch(changes, before if more else str(cursor), more)
         self.cursor, self.seen_at = cursor, started
         self.waiter.mark_valid()
 

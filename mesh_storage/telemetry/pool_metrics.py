@@ -50,14 +50,20 @@ class PoolMetrics:
         """Maps each watch to the names of the repositories or tables that it watches."""
         self.operations: dict[tuple[str, str], Operation] = {}
         self._telemetry = telemetry
-        self._statistics = Statistics(server.connect) if statistics and telemetry.statistics else None
+        self._has_statistics = statistics and telemetry.statistics
+        self._statistics: Statistics | None = None
 
     def of_replica(self, server: Server) -> PoolMetrics:
         """Return a `PoolMetrics` for a replica's pool. Server statistics are read only from the primary."""
         return PoolMetrics(self._telemetry, server, statistics=False)
 
-    def open(self, pool: PoolStatus) -> None:
-        """Register a newly created pool, so that metrics collections include it."""
+    def open(self, pool: PoolStatus, server: Server) -> None:
+        """Register a pool whose server is ready, so that metrics collections include it."""
+        self.attributes = of_database(server)  # A bundled server gets its address when it starts.
+        self.pool_attributes = of_pool(self.attributes)
+        self.operations.clear()
+        if self._has_statistics and self._statistics is None:
+            self._statistics = Statistics(server.connect)
         self.instruments.pools[pool] = self
         renew_after_fork(self)
 

@@ -121,7 +121,7 @@ def test_batch_does_not_run_in_the_context_of_one_of_its_callers(mesh_storage_ur
     def note(*_: object) -> None:
         seen.add(tenant.get())
 
-    with opened(mesh_storage_url, pool_size=1) as storage:
+    with opened(mesh_storage_url, pool_size=1, auto_batch="always") as storage:
         sqlalchemy.event.listen(sqlalchemy.Engine, "before_cursor_execute", note)
         try:
             assert outcomes(storage, [partial(put, key) for key in "ab"]) == [None, None]

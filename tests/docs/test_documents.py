@@ -190,3 +190,10 @@ def test_logging_docs_list_every_event_and_field() -> None:
     assert {cells[0].strip("`") for cells in events} == written
     in_events = {field for cells in events for field in re.findall(r"\w+", cells[3])}
     assert {field for cells in fields for field in re.findall(r"\w+", cells[0])} == in_events
+
+
+def test_listener_docs_list_every_engine_and_pool_event():
+    from sqlalchemy.events import ConnectionEvents, DialectEvents, PoolEvents
+
+    events = {name for kind in (ConnectionEvents, DialectEvents, PoolEvents) for name in kind.dispatch._event_names}
+    assert events <= set(re.findall(r"`(\w+)`", (DOCS / "listeners.md").read_text()))

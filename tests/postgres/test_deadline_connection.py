@@ -123,4 +123,4 @@ def test_connection_subclasses_override_only_intended_psycopg_attributes(mesh_st
     ours = {name for kind in (DeadlineConnection, ServerConnection) for name in vars(kind)}
     for kind in (DeadlineConnection, ServerConnection):
         ours |= set(re.findall(r"self\.(\w+)(?:: [^=\n]+)? = ", inspect.getsource(kind)))
-    assert ours & theirs == {"_deallocate", "_start_query", "close", "cursor_factory", "wait"}
+    assert ours & theirs == {"_deallocate", "_start_query", "close", "commit", "cursor_factory", "rollback", "wait"}

@@ -10,11 +10,11 @@ import psycopg
 import pytest
 from pydantic import SecretStr
 
-from mesh_storage import ClosedError, MeshStorage, Settings, UnavailableError, schema
+from mesh_storage import ClosedError, MeshStorage, Node, Settings, UnavailableError, schema
 from mesh_storage.aio import AsyncMeshStorage
 from mesh_storage.sync.bootstrap import open_server
 from tests.support.both_apis import opener, unwrapped
-from tests.support.helpers import refused
+from tests.support.helpers import logged, opened, refused
 
 
 @pytest.mark.parametrize("value", [3, 2.5, True, b"postgresql://h/d", [], SecretStr("postgresql://h/d")])
@@ -89,3 +89,10 @@ def test_statement_timeout_during_open_raises_retryable_error(mesh_storage_url: 
         with pytest.raises(UnavailableError) as refused:
             MeshStorage.open(settings=settings)
     assert refused.value.retryable
+
+
+def test_slow_log_names_the_model_of_a_repository(mesh_storage_url, caplog):
+    with opened(mesh_storage_url, slow_unit_of_work=1e-9) as storage:
+        storage.repository(Node).count()
+    (record,) = logged(caplog, "slow_unit_of_work")
+    assert record["repositories"] == ["Node"]

@@ -152,11 +152,23 @@ def executed() -> Generator[list[str]]:
     def note(_connection: Any, _cursor: Any, statement: str, *_: Any) -> None:
         statements.append(statement)
 
-    sqlalchemy.event.listen(sqlalchemy.Engine, "before_cursor_execute", note)
-    try:
+    def note_failed(failure: Any) -> None:
+        if failure.statement is not None:
+            statements.append(failure.statement)
+
+    # A `before_cursor_execute` listener would turn off batching and caching.
+    with listening("after_cursor_execute", note), listening("handle_error", note_failed):
         yield statements
+
+
+@contextmanager
+def listening(event, listener, target=sqlalchemy.Engine, **options):
+    """Register a listener during the block, by default for all engines and their pools."""
+    sqlalchemy.event.listen(target, event, listener, **options)
+    try:
+        yield
     finally:
-        sqlalchemy.event.remove(sqlalchemy.Engine, "before_cursor_execute", note)
+        sqlalchemy.event.remove(target, event, listener)
 
 
 # Shared state and the change log

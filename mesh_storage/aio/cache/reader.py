@@ -18,6 +18,7 @@ from mesh_storage.cache.change_tracker import CachedRead, ChangeTracker
 from mesh_storage.cache.encoding import LAYOUT, Encoding
 from mesh_storage.cache.invalidation_sql import CHANGED_KEYS, SnapshotPosition, read_changes
 from mesh_storage.errors import ClosedError, MeshStorageError, StorageTimeoutError
+from mesh_storage.orm.listeners import READS
 from mesh_storage.postgres.transaction.options import TransactionOptions
 from mesh_storage.postgres.transaction.outage import LogThrottle
 from mesh_storage.tables.row_loader import M
@@ -55,6 +56,8 @@ class AsyncReader:
         self._poll = check_seconds("poll", poll, _MAX_POLL_S)
         self._fresh = min(self._poll + _POLL_GRACE_S, self._max_age)
         self.closed = False
+        self._secured: list[str] = []
+        """The repositories that bypass Redis, because row-level security shows different rows to different readers."""
         self._prepare()
 
     def _prepare(self) -> None:
@@ -74,16 +77,22 @@ class AsyncReader:
         if self._process.is_inherited:
             keep_for_parent((self._entries, self._following))
             self._prepare()
-        if self._following is None:
+        may_share = self._may_share(read)
+        if may_share and self._following is None:
             async with self._refreshing:
                 self._following = self._following or AsyncPeriodicTask(WeakMethod(self._follow), self._poll)
         entities = None
-        if self._entries.is_available:
+        if may_share and self._entries.is_available:
             await self._refresh(self._fresh)
-            if self._changes.is_current(self._pool.last_commit, self._max_age):
+            may_share = read.aggregate not in self._secured
+            if may_share and self._changes.is_current(self._pool.last_commit, self._max_age):
                 entities = await self._find(read, encoding)
         if self._pool.observer is not None:
             self._pool.observer.count_cache_lookup(f"{read.aggregate}.{read.call}", hit=entities is not None)
+        if not may_share:
+            async with await self._pool.acquire(_READING) as transaction:
+                entities = await load(transaction, read)
+                await transaction.commit()
         return await self._load(read, encoding, load) if entities is None else entities
 
     async def close(self) -> None:
@@ -93,6 +102,11 @@ class AsyncReader:
         if self._following is not None:
             await self._following.stop()
         await self._entries.close()
+
+    def _may_share(self, read: CachedRead) -> bool:
+        """Return False if an engine listener or a Session filter could give another caller a different result."""
+        is_filtered = read.aggregate in ("meshes", "nodes", "routes") and any(self._pool.sessions.by_call[READS])
+        return not is_filtered and self._pool.listeners.allow_sharing()
 
     async def _find(self, read: CachedRead, encoding: Encoding[M]) -> list[M] | None:
         """Return the objects cached in Redis, or None if there is no valid entry."""
@@ -122,7 +136,7 @@ class AsyncReader:
             self._changes.distrust()
             return entities
         text = encoding.dumps(entities)
-        if text is not None:
+        if text is not None and read.aggregate not in self._secured and self._may_share(read):
             name = _name(position.history, read)
             await self._entries.put(name, position.number, text, min(self._max_age, self._time_to_live(entities)))
         return entities
@@ -135,7 +149,8 @@ class AsyncReader:
     async def _follow(self) -> float | None:
         """Poll the database for changes, and return the seconds until the next poll."""
         try:
-            await self._refresh(0.0)
+            if self._pool.listeners.allow_sharing():
+                await self._refresh(0.0)
         except ClosedError:
             return None
         except MeshStorageError as error:
@@ -178,7 +193,9 @@ class AsyncReader:
         history, snapshot = self._changes.since
         commit, polled_at = self._pool.last_commit, now()
         rows = await transaction.fetch_all(CHANGED_KEYS, {"snapshot": snapshot})
-        return self._changes.update(read_changes(rows, history), polled_at, commit)
+        changes = read_changes(rows, history)
+        self._secured = changes.secured
+        return self._changes.update(changes, polled_at, commit)
 
 
 def _name(history: str, read: CachedRead) -> str:

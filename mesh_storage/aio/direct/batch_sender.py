@@ -39,6 +39,10 @@ class AsyncBatchSender:
 
     async def send(self, take: Callable[[], list[AsyncCall]], lock_timeout_ms: int = _LOCK_TIMEOUT_MS) -> None:
         """Acquire a connection, and then send the calls that `take` returns. Calls may join the batch until then."""
+        if not self._pool.listeners.allow_sharing():  # A listener was registered while the calls were queued.
+            queued = take()
+            self._finish(queued, ["separate" for _ in queued])
+            return
         try:
             transaction = await self._pool.acquire(self._options)
         except MeshStorageError as error:
@@ -76,7 +80,7 @@ class AsyncBatchSender:
         if self._operation.is_sharded and not await is_single_server(transaction):
             return ["sharded" for _ in calls]
         batch = self._operation.batch([call.item for call in calls])
-        if batch is None:
+        if batch is None or not self._pool.listeners.allow_sharing():
             return ["separate" for _ in calls]
         if batch.needs_transaction:
             transaction.require_transaction()

@@ -137,6 +137,8 @@ class AsyncDeliveryPoller:
                     if not self._all:
                         self._task = None
                         return
+                if not self._pool.listeners.allow_sharing():
+                    return  # `_end` wakes the callers, which then poll for themselves.
                 try:
                     due, self._failure = await self._due(), None
                 except MeshStorageError as error:

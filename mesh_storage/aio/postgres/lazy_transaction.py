@@ -54,7 +54,10 @@ class AsyncLazyTransaction(AsyncTransaction):
             if self.closed:  # The handler returned while another task or thread was still acquiring the connection.
                 await self.pool.release(lent)
                 raise self._unusable_error()
-            self.connection, self.options, self.lent_at = lent.connection, lent.options, lent.lent_at
+            needs_begin, failure = self.needs_begin, self.failure
+            self.exchange(lent)
+            self.needs_begin = needs_begin or self._emits_events or self.pool.pooler is not None
+            self.failure = failure
             self.connected_at = now()
         finally:
             self._busy.release()

@@ -6,7 +6,7 @@ psycopg_pool uses 1.04 to 1.35 times as much CPU per call, needs 4 to 9 s to rec
 on Ctrl-C. SQLAlchemy's pools use 1.46 to 1.63 times as much CPU. psycopg_pool could replace this module once it fails
 fast and accepts a timeout per wait.
 
-Connections are opened through a SQLAlchemy engine, so that its event listeners see every connection.
+Connections are opened through a SQLAlchemy engine, whose pool events are emitted for each use of a connection.
 """
 
 from __future__ import annotations
@@ -14,25 +14,39 @@ from __future__ import annotations
 import math
 import os
 from collections import deque
+from collections.abc import Callable
+from concurrent.futures import Future
 from contextlib import AbstractContextManager, nullcontext, suppress
+from copy import copy
 from typing import Any, cast
 
 import psycopg
+import sqlalchemy.event
 import sqlalchemy.exc
 
-from mesh_storage.aio.concurrency import call_sqlalchemy, join_owned, run_to_end, running_loop, shielded_result, start
+from mesh_storage.aio.concurrency import (
+    call_sqlalchemy,
+    join_owned,
+    result_within,
+    run_to_end,
+    running_loop,
+    shielded_result,
+    start,
+)
 from mesh_storage.aio.postgres.commit_poller import AsyncCommitPoller
 from mesh_storage.aio.postgres.connection import AsyncServerConnection
 from mesh_storage.aio.postgres.engine import create_engine
 from mesh_storage.aio.postgres.semaphore import AsyncFairSemaphore
 from mesh_storage.aio.postgres.transaction import AsyncTransaction
 from mesh_storage.aio.postgres.transaction_setup import Pooler
-from mesh_storage.errors import MeshStorageError
+from mesh_storage.errors import MeshStorageError, StorageTimeoutError, UnavailableError
 from mesh_storage.orm.session_class import SessionFactory
 from mesh_storage.postgres.connect import session_settings
 from mesh_storage.postgres.connect.client_timeouts import check_open, exhausted, response_timeout, unreachable
 from mesh_storage.postgres.connect.engine_options import connect_before
 from mesh_storage.postgres.connect.target import Server
+from mesh_storage.postgres.events.listeners import Listeners, ListenerTracker
+from mesh_storage.postgres.events.pool_entry import PoolEntry
 from mesh_storage.postgres.observer_protocols import PoolObserver
 from mesh_storage.postgres.transaction.options import TransactionOptions
 from mesh_storage.settings import Settings
@@ -44,15 +58,21 @@ class AsyncPool:
     """A storage's connection pool for one database, shared by all threads or by all tasks of one event loop."""
 
     def __init__(
-        self, settings: Settings, server: Server, observer: PoolObserver | None, sessions: SessionFactory
+        self,
+        settings: Settings,
+        server: Server,
+        observer: PoolObserver | None,
+        sessions: SessionFactory,
+        opening: Callable[[], Future[Server]] | None = None,
     ) -> None:
+        """Create an empty pool. For a lazy storage, `opening` provides the checked server that replaces `server`."""
         self.sessions = sessions
         self.size = settings.pool_size
         self.slow_s = settings.slow_unit_of_work
         self.closed = False
         self.observer = observer
         """The telemetry observer that users of the pool report to, or None if telemetry is disabled."""
-        self.pooler = None if server.local_parameters is None else Pooler.of(settings, server.local_parameters)
+        self.pooler: Pooler | None = None
         self.last_commit = object()
         """An object that is replaced after each commit that changes versioned rows, so that caches can detect the
         commit. A counter is not used because it would need a lock."""
@@ -60,13 +80,18 @@ class AsyncPool:
         self._timeout = settings.pool_timeout
         self._response_timeout = response_timeout(settings, server)
         self._isolation = session_settings.isolation(server.connect["options"])
-        self._server = server
-        self._engine = create_engine(server.connect, AsyncServerConnection)
+        self.server = server
+        self._settings = settings
+        self._opening = opening
+        self._connect_arguments = dict(server.connect)
+        self._engine = create_engine(self._connect_arguments, AsyncServerConnection)
+        self.listeners = ListenerTracker(self._engine, are_trusted=settings.auto_batch == "always")
+        sqlalchemy.event.listen(self._engine, "soft_invalidate", _retire)
         self._lost_at = -math.inf
         self._start_empty()
         renew_after_fork(self)
-        if observer is not None:
-            observer.open(self)
+        if opening is None:
+            self._use(server)
 
     @property
     def in_use(self) -> int:
@@ -84,7 +109,20 @@ class AsyncPool:
         if running_loop() is not self._loop:
             self._bind_to_loop()
 
-    async def acquire(self, options: TransactionOptions, until: float | None = None) -> AsyncTransaction:
+    async def checked_server(self, deadline: float | None = None) -> Server:
+        """Return the server. On the first use of a lazy storage, wait until it has been started and checked."""
+        if (opening := self._opening) is not None:
+            try:
+                server = await result_within(opening(), None if deadline is None else max(0.0, deadline - now()))
+            except MeshStorageError as error:  # Concurrent callers share the attempt, but must not share an exception.
+                raise copy(error) from error.__cause__
+            except TimeoutError:
+                raise StorageTimeoutError("the deadline passed while the storage was opening", retryable=True) from None
+            check_open(closed=self.closed)
+            self._use(server)
+        return self.server
+
+    async def acquire(self, options: TransactionOptions, until: float | None = None) -> AsyncTransaction:  # noqa: C901, PLR0912 - function calls would slow down this hot path
         """Acquire a connection and return its transaction.
 
         If `until` is given, stop waiting at that time. End the transaction with `release` or a `with` block.
@@ -108,13 +146,22 @@ class AsyncPool:
             if self.closed:
                 check_open(closed=True)
             connection = await self._idle_connection() if has_slot else None
-            if connection is None:
-                # Connect in the background, where the connection attempt cannot be interrupted. An interrupted attempt
-                # would leak a half-open connection. A signal handler could also deadlock on the lock that SQLAlchemy
-                # holds during an engine's first connection.
-                connecting = start(self._semaphore, self._connect, until or deadline)
-                connection = await shielded_result(connecting)
-            transaction = AsyncTransaction(self, connection, options, deadline)
+            is_replacement = False
+            while True:
+                if connection is None:
+                    # Connect in the background, where the attempt cannot be interrupted. An interrupted attempt would
+                    # leak a half-open connection. A signal handler could also deadlock on the lock that SQLAlchemy
+                    # holds during an engine's first connection.
+                    connecting = start(self._semaphore, self._connect, until or deadline)
+                    connection = await shielded_result(connecting)
+                transaction = AsyncTransaction(self, connection, options, deadline)
+                listeners = self.listeners.current()
+                if not (listeners.on_checkout or listeners.on_transaction or connection.events.needs_checkout):
+                    break
+                if await self._check_out(transaction, listeners, until, is_replacement=is_replacement):
+                    break
+                connection = None
+                is_replacement = True
             if self.observer is not None:
                 transaction.lent_at = self.observer.lent(started)
         except BaseException:
@@ -136,7 +183,9 @@ class AsyncPool:
             return
         connection, transaction.fall_back = transaction.connection, None
         try:
-            transaction.closed = transaction.is_reusable() and connection in self._lent
+            transaction.closed = (
+                transaction.is_reusable() and connection in self._lent and not connection.events.needs_checkin
+            )
         finally:  # This must also run after Ctrl-C.
             if transaction.closed:
                 self._lent.remove(connection)
@@ -160,8 +209,17 @@ class AsyncPool:
         """Reset the pool to empty in a forked child, without closing the parent's connections."""
         keep_for_parent((self._idle, self._lent))
         self._start_empty()
-        if self._server.embedded is not None and not self.closed:
-            self._server.embedded.after_fork()
+        if self.server.embedded is not None and not self.closed:
+            self.server.embedded.after_fork()
+
+    def _use(self, server: Server) -> None:
+        self.server = server
+        self._connect_arguments.update(server.connect)
+        if server.local_parameters is not None:
+            self.pooler = Pooler.of(self._settings, server.local_parameters)
+        if self.observer is not None:
+            self.observer.open(self, server)
+        self._opening = None
 
     def _start_empty(self) -> None:
         self._idle = deque[AsyncServerConnection]()
@@ -203,16 +261,33 @@ class AsyncPool:
                 return connection
             await connection.discard()
 
+    async def _check_out(
+        self, transaction: AsyncTransaction, listeners: Listeners, until: float | None, *, is_replacement: bool
+    ) -> bool:
+        """Emit the checkout events, and return False if a listener asks for another connection."""
+        connection = transaction.connection
+        try:
+            await transaction.check_out(listeners, until)
+        except sqlalchemy.exc.DisconnectionError as error:
+            if error.invalidate_pool:
+                self._lost_at = now()
+            if is_replacement:
+                raise UnavailableError("a checkout listener rejected two connections; see the cause") from error
+            await connection.discard()
+            return False
+        return True
+
     async def _connect(self, deadline: float | None) -> AsyncServerConnection:
+        await self.checked_server(deadline)
         started = now()
         try:
             with self._waiting, connect_before(deadline):
-                wrapper = await call_sqlalchemy(self._engine.connect)
+                entry = await call_sqlalchemy(PoolEntry, self._engine)
         except (sqlalchemy.exc.SQLAlchemyError, psycopg.Error) as error:
             failure, cause = unreachable(error, deadline)
         else:
-            connection = cast("AsyncServerConnection", wrapper.connection.driver_connection)
-            connection.take_over(wrapper, self._response_timeout)
+            connection = cast("AsyncServerConnection", entry.driver_connection)
+            connection.take_over(self._engine, entry, self.listeners, self._response_timeout)
             if self.observer is not None:
                 self.observer.connected(now() - started)
             return connection
@@ -227,6 +302,7 @@ class AsyncPool:
                 connection = connection if connecting is None else await shielded_result(connecting)
             if connection is not None:
                 await connection.discard()
+                await _check_in_discarded(connection)
         finally:
             if has_slot:
                 self._semaphore.release()
@@ -242,6 +318,7 @@ class AsyncPool:
             try:
                 if not is_reusable:
                     await transaction.discard()
+                    await _check_in_discarded(connection)
             finally:
                 if connection in self._lent:
                     self._lent.remove(connection)
@@ -255,3 +332,13 @@ class AsyncPool:
         with suppress(IndexError):
             while True:
                 await self._idle.pop().discard()
+
+
+def _retire(_dbapi_connection: object, record: Any, _error: object) -> None:
+    """Make the pool replace a connection after its current use."""
+    record.driver_connection.born = -math.inf
+
+
+async def _check_in_discarded(connection: AsyncServerConnection) -> None:
+    if connection.events.needs_checkin:
+        await call_sqlalchemy(connection.events.check_in, False)

@@ -165,6 +165,7 @@ class AsyncReplicaReader:
         self._options, self._deadline = options, None if options.timeout is None else now() + options.timeout
         if not self._replicas.all:
             return await self._from_primary()
+        await self._replicas.primary.checked_server(self._deadline)
         outcome: AsyncTransaction | Reason = "failed" if self.failed_before else await self._from_replica()
         if isinstance(outcome, AsyncTransaction):
             return outcome

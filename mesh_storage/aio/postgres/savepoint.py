@@ -40,11 +40,22 @@ async def savepoint(transaction: AsyncTransaction) -> AsyncGenerator[None, None]
         await uninterrupted(transaction, _roll_back, transaction, name, error)
         raise
     transaction.savepoints = outer
-    await transaction.perform(transaction.connection.command, b"RELEASE " + name)
+    await transaction.perform(_end, transaction, "release_savepoint", name, b"RELEASE " + name)
 
 
 async def _create(transaction: AsyncTransaction, name: bytes) -> None:
+    emit = transaction.connection.sqlalchemy.dispatch.savepoint
+    if emit:
+        await transaction.begin()
+        await call_sqlalchemy(emit, transaction.connection.sqlalchemy, name.decode())
     await transaction.connection.command(b"; ".join((*await transaction.beginning(), b"SAVEPOINT " + name)))
+
+
+async def _end(transaction: AsyncTransaction, event: str, name: bytes, sql: bytes) -> None:
+    connection = transaction.connection
+    if emit := getattr(connection.sqlalchemy.dispatch, event):
+        await call_sqlalchemy(emit, connection.sqlalchemy, name.decode(), None)
+    await connection.command(sql)
 
 
 async def _roll_back(transaction: AsyncTransaction, name: bytes, error: BaseException) -> None:
@@ -60,4 +71,5 @@ async def _roll_back(transaction: AsyncTransaction, name: bytes, error: BaseExce
         if not transaction.closed and connection.pgconn.transaction_status != LOST:
             transaction.failure = None
             with connection.grace():
-                await transaction.perform(connection.command, b"ROLLBACK TO %b; RELEASE %b" % (name, name))
+                sql = b"ROLLBACK TO %b; RELEASE %b" % (name, name)
+                await transaction.perform(_end, transaction, "rollback_savepoint", name, sql)

@@ -10,6 +10,7 @@ import logging
 import threading
 from collections.abc import Awaitable, Callable, Iterable
 from contextlib import AbstractContextManager, nullcontext
+from functools import partial
 from typing import TYPE_CHECKING, NoReturn, Self, TypeVar, TypeVarTuple
 
 import psycopg
@@ -28,11 +29,14 @@ from mesh_storage.errors import (
     MeshStorageError,
     StorageTimeoutError,
     UnavailableError,
+    translate,
 )
 from mesh_storage.models.undo_log import UndoLog
+from mesh_storage.postgres.events.listeners import Listeners
 from mesh_storage.postgres.replication.wal import SERVER_STATE, ServerState, server_state
 from mesh_storage.postgres.statement import Parameters, Row, Statement
 from mesh_storage.postgres.transaction.error_mapping import (
+    DRIVER_ERRORS,
     classify_error,
     committed_locally,
     failed_before,
@@ -60,6 +64,11 @@ Ts = TypeVarTuple("Ts")
 T = TypeVar("T")
 
 _NO_OP = nullcontext()
+_OF_CONNECTION = (
+    *("pool", "connection", "options", "needs_begin", "failure", "is_lost", "lent_at", "fall_back"),
+    *("_emits_events", "_repeats_checkout"),
+)
+"""The attributes that move with a connection from one transaction to another."""
 
 
 class AsyncTransaction:
@@ -81,6 +90,10 @@ class AsyncTransaction:
     """The undo log of each open savepoint."""
     autocommitted: Committed = "no"
     """The value of `.committed` for an error that is raised now, considering only the writes sent without BEGIN."""
+    _emits_events = False
+    """Whether each transaction begins and ends through SQLAlchemy, for the sake of listeners."""
+    _repeats_checkout = False
+    """Whether a `checkout` listener has left its SQL uncommitted, so that its effect may end with the transaction."""
     _writes: UndoLog | None = None
     _lock_limit: tuple[bytes, ...] = ()
     """The commands that `limit_lock_waits` adds before each statement in a transaction block."""
@@ -111,12 +124,29 @@ class AsyncTransaction:
         self._is_abandoned = False
         connection.deadline, connection.unreplicated = deadline, False
 
+    async def check_out(self, listeners: Listeners, until: float | None) -> None:
+        """Prepare the transaction for listeners, and emit the checkout events in the caller's thread or task."""
+        connection, events = self.connection, self.connection.events
+        if listeners.on_checkout or events.needs_checkout:
+            deadline = connection.deadline
+            try:
+                begin = await self._begin_sql() if listeners.on_checkout else b""
+                connection.deadline = until or deadline
+                await call_sqlalchemy(partial(events.check_out, begin, needs_checkin=listeners.on_checkout))
+            except DRIVER_ERRORS as error:
+                raise translate(error) from error
+            connection.deadline = deadline
+            self._repeats_checkout = connection.pgconn.transaction_status != IDLE
+        if listeners.on_transaction or self._repeats_checkout or listeners.by_event["engine_connect"]:
+            self._emits_events = self.needs_begin = True
+            events.needs_checkout = True  # A listener may attach options or other listeners to the `Connection`.
+
     def exchange(self, other: AsyncTransaction) -> None:
         """Swap connections with another transaction.
 
         Neither transaction may have a session or have written anything.
         """
-        for name in ("pool", "connection", "options", "needs_begin", "failure", "is_lost", "lent_at", "fall_back"):
+        for name in _OF_CONNECTION:
             value = getattr(self, name)
             setattr(self, name, getattr(other, name))
             setattr(other, name, value)
@@ -151,18 +181,19 @@ class AsyncTransaction:
         """Execute a write without BEGIN and COMMIT, and record in `autocommitted` whether it may have taken effect."""
         connection, before = self.connection, self.autocommitted
         is_overdue = connection.deadline is not None and connection.is_overdue  # If so, `perform` sends nothing.
+        connection.is_withheld = False
         try:
             rows = await self.perform(connection.run, statement, parameters, self._autocommit_prefix)
         except MeshStorageError as error:
             if connection.unreplicated:
                 self.autocommitted = "locally"
-            elif not is_overdue and not is_rejected(error):
+            elif not is_overdue and not connection.is_withheld and not is_rejected(error):
                 self.autocommitted = "unknown"
             raise
         finally:
             if self._changes_versions:  # The call may fail later, and would then not reach `commit`.
                 self.pool.last_commit = object()
-        self.autocommitted = "unknown" if rows or connection.affected else before
+        self.autocommitted = "unknown" if (rows or connection.affected) and not connection.is_withheld else before
         self.has_results = True
         return rows
 
@@ -182,15 +213,18 @@ class AsyncTransaction:
         await self.perform(self.begin)
         await self.perform(self.connection.stream, statement, parameters, take, size)
 
-    async def fetch_outside(self, sql: bytes, until: float | None = None) -> Row:
+    async def fetch_outside(self, query: Statement, until: float | None = None) -> Row:
         """Run a query outside a transaction and return its row. If `until` is given, time out at that time."""
         connection = self.connection
-        begin, deadline = connection.begin, connection.deadline
-        connection.begin, connection.deadline = b"", min(filter(None, (deadline, until)), default=None)
+        deadline = connection.deadline
+        connection.deadline = min(filter(None, (deadline, until)), default=None)
         try:
-            return (await self.perform(connection.run_by_cursor, sql))[0]
+            if self._repeats_checkout and connection.pgconn.transaction_status != IDLE:
+                # The listener's transaction may have a snapshot, which would be older than the state that is queried.
+                await self.rollback()
+            return (await self.perform(connection.run_outside, query))[0]
         finally:
-            connection.begin, connection.deadline = begin, deadline
+            connection.deadline = deadline
 
     async def server_state(self, until: float | None = None) -> ServerState:
         """Query the server's WAL position and role, outside a transaction."""
@@ -229,6 +263,8 @@ class AsyncTransaction:
     async def beginning(self) -> tuple[bytes, ...]:
         """Return the commands to send before the next statement to begin the transaction, if any."""
         connection, pooler = self.connection, self.pool.pooler
+        if self._emits_events:
+            await self._begin_with_events()
         if connection.pgconn.transaction_status != IDLE:
             return ()
         statements = BEGIN[self.options.isolation, self.options.read_only]
@@ -238,6 +274,20 @@ class AsyncTransaction:
             return statements
         await begin_through(pooler, connection, statements)
         return ()
+
+    async def _begin_with_events(self) -> None:
+        connection, pooler = self.connection, self.pool.pooler
+        if self._repeats_checkout and connection.pgconn.transaction_status == IDLE:
+            await call_sqlalchemy(connection.events.check_out_again, await self._begin_sql())
+        if connection.pgconn.transaction_status == IDLE:
+            begin = await self._begin_sql()
+            await (connection.command(begin) if pooler is None else begin_through(pooler, connection, (begin,)))
+        if not connection.sqlalchemy.in_transaction():
+            await call_sqlalchemy(connection.events.begin)
+
+    async def _begin_sql(self) -> bytes:
+        begin = BEGIN[self.options.isolation, self.options.read_only]
+        return b"; ".join(begin + await local_settings(self.connection, self.pool.pooler))
 
     def fail(self, error: MeshStorageError) -> MeshStorageError:
         """Mark the transaction as failed, because a call was only partly carried out, and return the error to raise."""
@@ -335,8 +385,7 @@ class AsyncTransaction:
     def limit_lock_waits(self, milliseconds: int) -> None:
         """Set the lock timeout of all further statements."""
         # In autocommit mode, a local setting applies only to a statement in the same pipeline.
-        if self.needs_begin or not self.connection.can_pipeline:
-            self.needs_begin = True
+        if self.needs_begin:
             self._lock_limit = (b"SET LOCAL lock_timeout = %d" % milliseconds,)
         else:
             self._autocommit_prefix += (b"SELECT set_config('lock_timeout', '%d', true)" % milliseconds,)
@@ -347,7 +396,7 @@ class AsyncTransaction:
         The caller guarantees that no further statement follows in this transaction.
         """
         if self.is_reusable():
-            self.needs_begin = self.pool.pooler is not None
+            self.needs_begin = self.pool.pooler is not None or self._emits_events
 
     def check_sees_present(self) -> None:
         """Raise `InvalidInputError` if the transaction may have taken its snapshot already.
@@ -369,12 +418,15 @@ class AsyncTransaction:
         if connection.closed:  # SQLAlchemy would silently reconnect.
             raise UnavailableError
         connection.is_shared = self._changes_versions = True
-        if not connection.sqlalchemy.in_transaction():
+        wrapper = connection.sqlalchemy
+        if not connection.begin or not wrapper.in_transaction():
+            if self.options.read_only and not self.needs_begin and connection.pgconn.transaction_status != IDLE:
+                await connection.command(b"SET TRANSACTION READ ONLY")  # A listener's SQL has begun the transaction.
             await self.begin()
-            begin = BEGIN[self.options.isolation, self.options.read_only]
-            connection.begin = b"; ".join(begin + await local_settings(connection, self.pool.pooler))
-            await call_sqlalchemy(connection.sqlalchemy.begin)
-        return connection.sqlalchemy
+            connection.begin = await self._begin_sql()
+            if not wrapper.in_transaction():
+                await call_sqlalchemy(connection.events.begin)
+        return wrapper
 
     async def end_reading(self) -> None:
         """End a transaction that the `share` method began for a single read. Call this method through `perform`."""
@@ -459,9 +511,18 @@ class AsyncTransaction:
             sql = b"; ".join((*await self.beginning(), fence.check, sql))
         elif connection.pgconn.transaction_status == IDLE:
             return
+        wrapper = connection.events.sqlalchemy
+        if self._emits_events and wrapper.in_transaction():
+            # Let SQLAlchemy send the COMMIT, so that a `commit` listener can still write, or prevent the commit.
+            connection.commit_sql = sql
+            try:
+                await call_sqlalchemy(wrapper.commit)
+            finally:
+                connection.commit_sql = b"COMMIT"
+            return
         await connection.command(sql)
-        if connection.is_shared and connection.sqlalchemy.in_transaction():
-            await call_sqlalchemy(connection.sqlalchemy.commit)  # This only updates SQLAlchemy's transaction state.
+        if wrapper.in_transaction():
+            await call_sqlalchemy(wrapper.commit)  # This only updates SQLAlchemy's transaction state.
 
     async def _reject_commit(self) -> NoReturn:
         failure = self.failure or self.connection.aborted_by or MeshStorageError("a statement of the session failed")
@@ -492,9 +553,9 @@ class AsyncTransaction:
             try:
                 if self.session is not None:
                     await call_sqlalchemy(self.session.follow_rollback)
-                if connection.sqlalchemy.in_transaction():
+                if connection.sqlalchemy.get_transaction() is not None:
                     await call_sqlalchemy(connection.sqlalchemy.rollback)
-                elif connection.pgconn.transaction_status not in (IDLE, LOST):
+                if connection.pgconn.transaction_status not in (IDLE, LOST):
                     await connection.rollback()
             except (sqlalchemy.exc.SQLAlchemyError, psycopg.Error) as error:
                 # The server rolls back the transaction of a lost connection, so only the client side needs closing.
@@ -561,4 +622,6 @@ class AsyncTransaction:
                 await connection.unshare(
                     is_changed=connection.has_session_state or (session is not None and session.is_exposed)
                 )
+            if is_exclusive and self.is_idle() and connection.events.needs_checkin:
+                await call_sqlalchemy(connection.events.check_in, True)
         return is_exclusive and self.is_idle()

@@ -25,11 +25,13 @@ class Server:
     """The replicas listed in `replica_url`, one per host."""
     replicas_in_order: bool = False
     """Whether the replicas are tried in the listed order instead of in random order."""
+    is_pending: bool = False
+    """Whether this stands for a bundled server that has not been started yet."""
 
     @property
     def kind(self) -> str:
         """The kind of server: `server` for an external server, or `embedded` for the bundled server."""
-        return "server" if self.embedded is None else "embedded"
+        return "server" if self.embedded is None and not self.is_pending else "embedded"
 
     @property
     def address(self) -> str:

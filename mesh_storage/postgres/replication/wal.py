@@ -10,7 +10,7 @@ import re
 from typing import NamedTuple
 
 from mesh_storage.errors import InvalidInputError
-from mesh_storage.postgres.statement import Row
+from mesh_storage.postgres.statement import Row, Statement
 
 _TEXT = re.compile(r"(-?[0-9]{1,20})/([0-9]{1,10})/([0-9]{1,20})")
 
@@ -18,7 +18,7 @@ _TEXT = re.compile(r"(-?[0-9]{1,20})/([0-9]{1,10})/([0-9]{1,20})")
 # is flushed, so the flush position may not include it. When a WAL page is exactly full, the insert position points past
 # the header of the next page. A standby does not count that header as replayed, so the query subtracts the header's
 # size (access/xlog.c, XLogBytePosToRecPtr).
-SERVER_STATE = b"""
+SERVER_STATE = Statement("""
     SELECT standby, system_identifier, database,
         CASE WHEN standby THEN replayed_timeline ELSE ('x' || substr(pg_walfile_name(lsn), 1, 8))::bit(32)::int END,
         (lsn - '0/0')::int8 - CASE
@@ -41,14 +41,14 @@ SERVER_STATE = b"""
             pg_control_system(), pg_control_checkpoint() AS checkpoint, pg_control_recovery()
         OFFSET 0
     ) AS server
-"""
+""")
 """Query for the fields of `ServerState`. The query reads the control file three times.
 
 For a standby, the query returns the latest timeline that the standby is known to be on. A role without the privileges
 of `pg_read_all_stats` cannot see the WAL receiver's timeline. Such a role sees a new timeline only after the standby's
 next restartpoint.
 """
-REPLAYED = b"SELECT pg_is_in_recovery(), (pg_last_wal_replay_lsn() - '0/0')::int8"
+REPLAYED = Statement("SELECT pg_is_in_recovery(), (pg_last_wal_replay_lsn() - '0/0')::int8")
 """Query for a standby's recovery status and replay position. The query is as cheap as `SELECT 1`."""
 
 

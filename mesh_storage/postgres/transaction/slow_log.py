@@ -17,7 +17,8 @@ def log_slow(seconds: float, uow: object, calls: Mapping[str, int] | None, handl
     extra tracking is needed for this list. Call counts are available only when telemetry is enabled.
     """
     location = _definition(handler) or _caller_location()
-    used = [name.removeprefix("_") for name in vars(uow) if name not in ("_transaction", "_telemetry")]
+    used = [name.removeprefix("_") for name in vars(uow) if name not in ("_transaction", "_telemetry", "_models")]
+    used += [model.__name__ for model in vars(uow).get("_models", ())]
     summary = used if calls is None else [*_counted(calls), *(name for name in used if name == "session")]
     logger.warning(
         "slow unit of work: %.3f s, opened at %s, used %s",

@@ -16,6 +16,7 @@ from mesh_storage.cache.change_tracker import CachedRead, ChangeTracker
 from mesh_storage.cache.encoding import LAYOUT, Encoding
 from mesh_storage.cache.invalidation_sql import CHANGED_KEYS, SnapshotPosition, read_changes
 from mesh_storage.errors import ClosedError, MeshStorageError, StorageTimeoutError
+from mesh_storage.orm.listeners import READS
 from mesh_storage.postgres.transaction.options import TransactionOptions
 from mesh_storage.postgres.transaction.outage import LogThrottle
 from mesh_storage.sync.cache.redis_store import Entries
@@ -57,6 +58,8 @@ class Reader:
         self._poll = check_seconds("poll", poll, _MAX_POLL_S)
         self._fresh = min(self._poll + _POLL_GRACE_S, self._max_age)
         self.closed = False
+        self._secured: list[str] = []
+        """The repositories that bypass Redis, because row-level security shows different rows to different readers."""
         self._prepare()
 
     def _prepare(self) -> None:
@@ -76,16 +79,22 @@ class Reader:
         if self._process.is_inherited:
             keep_for_parent((self._entries, self._following))
             self._prepare()
-        if self._following is None:
+        may_share = self._may_share(read)
+        if may_share and self._following is None:
             with self._refreshing:
                 self._following = self._following or PeriodicTask(WeakMethod(self._follow), self._poll)
         entities = None
-        if self._entries.is_available:
+        if may_share and self._entries.is_available:
             self._refresh(self._fresh)
-            if self._changes.is_current(self._pool.last_commit, self._max_age):
+            may_share = read.aggregate not in self._secured
+            if may_share and self._changes.is_current(self._pool.last_commit, self._max_age):
                 entities = self._find(read, encoding)
         if self._pool.observer is not None:
             self._pool.observer.count_cache_lookup(f"{read.aggregate}.{read.call}", hit=entities is not None)
+        if not may_share:
+            with self._pool.acquire(_READING) as transaction:
+                entities = load(transaction, read)
+                transaction.commit()
         return self._load(read, encoding, load) if entities is None else entities
 
     def close(self) -> None:
@@ -95,6 +104,11 @@ class Reader:
         if self._following is not None:
             self._following.stop()
         self._entries.close()
+
+    def _may_share(self, read: CachedRead) -> bool:
+        """Return False if an engine listener or a Session filter could give another caller a different result."""
+        is_filtered = read.aggregate in ("meshes", "nodes", "routes") and any(self._pool.sessions.by_call[READS])
+        return not is_filtered and self._pool.listeners.allow_sharing()
 
     def _find(self, read: CachedRead, encoding: Encoding[M]) -> list[M] | None:
         """Return the objects cached in Redis, or None if there is no valid entry."""
@@ -124,7 +138,7 @@ class Reader:
             self._changes.distrust()
             return entities
         text = encoding.dumps(entities)
-        if text is not None:
+        if text is not None and read.aggregate not in self._secured and self._may_share(read):
             name = _name(position.history, read)
             self._entries.put(name, position.number, text, min(self._max_age, self._time_to_live(entities)))
         return entities
@@ -137,7 +151,8 @@ class Reader:
     def _follow(self) -> float | None:
         """Poll the database for changes, and return the seconds until the next poll."""
         try:
-            self._refresh(0.0)
+            if self._pool.listeners.allow_sharing():
+                self._refresh(0.0)
         except ClosedError:
             return None
         except MeshStorageError as error:
@@ -180,7 +195,9 @@ class Reader:
         history, snapshot = self._changes.since
         commit, polled_at = self._pool.last_commit, now()
         rows = transaction.fetch_all(CHANGED_KEYS, {"snapshot": snapshot})
-        return self._changes.update(read_changes(rows, history), polled_at, commit)
+        changes = read_changes(rows, history)
+        self._secured = changes.secured
+        return self._changes.update(changes, polled_at, commit)
 
 
 def _name(history: str, read: CachedRead) -> str:

@@ -41,6 +41,10 @@ class BatchSender:
 
     def send(self, take: Callable[[], list[Call]], lock_timeout_ms: int = _LOCK_TIMEOUT_MS) -> None:
         """Acquire a connection, and then send the calls that `take` returns. Calls may join the batch until then."""
+        if not self._pool.listeners.allow_sharing():  # A listener was registered while the calls were queued.
+            queued = take()
+            self._finish(queued, ["separate" for _ in queued])
+            return
         try:
             transaction = self._pool.acquire(self._options)
         except MeshStorageError as error:
@@ -78,7 +82,7 @@ class BatchSender:
         if self._operation.is_sharded and not is_single_server(transaction):
             return ["sharded" for _ in calls]
         batch = self._operation.batch([call.item for call in calls])
-        if batch is None:
+        if batch is None or not self._pool.listeners.allow_sharing():
             return ["separate" for _ in calls]
         if batch.needs_transaction:
             transaction.require_transaction()

@@ -65,6 +65,8 @@ class Batcher:
                 has_key = self._keys.enter(call)
             if not has_key:
                 self._wait_for_key(call)
+        if not self._pool.listeners.allow_sharing():
+            return separately(call, None)
         kind = (call.operation, options.durability, call.deadline is None)
         queue = self._queues.get(kind) or self._queues.setdefault(kind, self._new_queue(call, options.durability))
         if call.item is None or queue.is_bypassed or (not queue.senders and self._may_bypass(call)):

@@ -6,6 +6,7 @@ from __future__ import annotations
 
 import logging
 import threading
+import time
 from collections.abc import Iterable
 from typing import Any
 
@@ -13,11 +14,12 @@ from mesh_storage.errors import MeshStorageError
 from mesh_storage.messaging.types import Delivery, check_receivers
 from mesh_storage.postgres.connect.client_timeouts import GRACE_S, check_open
 from mesh_storage.postgres.transaction.options import TransactionOptions
-from mesh_storage.sync.concurrency import shielded_result, start, wait_at_most, wait_for_event
+from mesh_storage.sync.concurrency import run_to_end, shielded_result, start, wait_at_most, wait_for_event
 from mesh_storage.sync.direct.delivery_poller import is_transient
 from mesh_storage.sync.direct.executor import CallExecutor
 from mesh_storage.sync.repositories.consumer_queue import ConsumerQueue
 from mesh_storage.sync.unit_of_work import UnitOfWork
+from mesh_storage.sync.waiter import Waiter
 from mesh_storage.tables.call_modes import CallMode
 from mesh_storage.util import clock
 
@@ -25,6 +27,9 @@ logger = logging.getLogger("mesh_storage")
 
 _SHORT_WAIT_S = 1.0
 """A shorter wait always begins with a claim, because the wait might end before the next poll."""
+_OWN_POLL_S = 0.25
+"""The polling interval of a call that may not use the shared query."""
+_POLLING = TransactionOptions(read_only=True)
 _RELEASE = TransactionOptions(overflow=True, timeout=10.0)
 
 
@@ -63,36 +68,70 @@ class LongPoll:
         check_open(closed=executor.shared.in_flight.is_closing)
         # Clients usually poll again as soon as a wait ends. Such a call only continues to wait, because one claim per
         # idle client would cost the server more than the shared poll does.
+        listeners = executor.shared.pool.listeners
         may_be_due = seconds < _SHORT_WAIT_S or executor.options.replica or not poller.was_idle(self._receivers)
         while True:
             has_failed = False
+            is_shared = listeners.allow_sharing()
             try:
-                # Claim in the background, because the outcome of an interrupted statement would be unknown.
-                if may_be_due and shielded_result(start(self, self._claim)):
+                if is_shared:
+                    # Claim in the background, because the outcome of an interrupted statement would be unknown.
+                    if may_be_due and shielded_result(start(self, self._claim, CallMode.AUTOCOMMIT)):
+                        return self._deliveries
+                # A listener may read thread-local data, so stay in the caller's thread. Because of the transaction,
+                # an interrupted claim is either rolled back or known.
+                elif run_to_end(self._claim, CallMode.TRANSACTION) or not self._wait_alone(until):
                     return self._deliveries
             except MeshStorageError as error:
                 if not is_transient(error) or error.committed != "no" or clock.now() >= until:
                     raise
                 has_failed = True
-            may_be_due = poller.wait(self._receivers, self._options.get("limit", 1), until) or has_failed
-            if not may_be_due:
-                return []
+            if is_shared:
+                may_be_due = poller.wait(self._receivers, self._options.get("limit", 1), until) or has_failed
+                if not may_be_due:
+                    return []
+            elif has_failed:
+                self._sleep(_OWN_POLL_S, until)
 
-    def _claim(self) -> bool:
+    def _wait_alone(self, until: float) -> bool:
+        """Poll in the caller's context. Return True when a delivery may be due, or False at the time `until`."""
+        pool = self._executor.shared.pool
+        waiter = Waiter(pool, _OWN_POLL_S)
+        pause = _OWN_POLL_S
+        while clock.now() < until:
+            self._sleep(pause, until)
+            if waiter.should_query():
+                with pool.acquire(_POLLING) as transaction:
+                    is_due, valid_until = ConsumerQueue(transaction).next_due(self._receivers)
+                    transaction.commit()
+                if is_due:
+                    return True
+                waiter.mark_valid(valid_until)
+            pause = waiter.next_delay
+        return False
+
+    def _sleep(self, seconds: float, until: float) -> None:
+        time.sleep(max(0.0, min(seconds, until - clock.now())))
+        check_open(closed=self._executor.shared.in_flight.is_closing)
+
+    def _claim(self, mode: CallMode) -> bool:
         """Make one attempt to claim, and return whether the attempt has claimed a delivery."""
         self._has_claimed.clear()
-        self._is_claiming = True  # Set this before reading `_is_cancelled`, so that one thread sees the other's flag.
         try:
-            self._deliveries = self._executor.run(
-                self._storage, CallMode.AUTOCOMMIT, self._claim_unless_cancelled, attempts=1
-            )
+            # Set this before reading `_is_cancelled`, so that one thread sees the other's flag.
+            self._is_claiming = True
+            self._executor.run(self._storage, mode, self._claim_unless_cancelled, attempts=1)
+        except MeshStorageError:
+            self._deliveries = []
+            raise
         finally:
             self._is_claiming = False
             self._has_claimed.set()
         return bool(self._deliveries)
 
-    def _claim_unless_cancelled(self, uow: UnitOfWork) -> list[Delivery]:
-        return [] if self._is_cancelled else uow.messages.claim(self._receivers, **self._options)
+    def _claim_unless_cancelled(self, uow: UnitOfWork) -> None:
+        if not self._is_cancelled:
+            self._deliveries = uow.messages.claim(self._receivers, **self._options)
 
     def _release(self) -> None:
         """Wait for the running claim, requeue its deliveries, and restore their attempt counts."""

@@ -2,7 +2,7 @@
 # mesh_storage/aio/postgres/connection.py
 """A pooled connection, which sends statements directly through libpq and lives as long as its socket.
 
-Statements are prepared on the server and normally run without a cursor. A psycopg cursor rebuilds its adapters whenever
+Statements are prepared on the server and run without a cursor. A psycopg cursor rebuilds its adapters whenever
 the statement changes, and executing through SQLAlchemy costs several times the CPU of a read (docs/performance.md).
 tests/test_dependencies.py lists the undocumented psycopg and SQLAlchemy features that this module uses.
 """
@@ -13,25 +13,29 @@ import logging
 import os
 from collections.abc import Callable, Generator, Sequence
 from contextlib import closing
+from functools import partial
 from itertools import count
 from secrets import token_hex
 from typing import Any, cast
-from weakref import WeakSet
 
 import psycopg
-import sqlalchemy
 from psycopg import capabilities, errors
 from psycopg.abc import Buffer
 from psycopg.pq import ConnStatus, ExecStatus
 from psycopg.pq.abc import PGresult
+from sqlalchemy import Connection, Engine
 
-from mesh_storage.postgres import engine_event_dispatch
+from mesh_storage.postgres import sql_log
+from mesh_storage.postgres.events.listeners import ListenerTracker
+from mesh_storage.postgres.events.pool_entry import PoolEntry
 from mesh_storage.postgres.prepared import CAN_CLOSE, MAX_PREPARED, Prepared, pipeline_result
 from mesh_storage.postgres.replication.wal import ServerState
 from mesh_storage.postgres.statement import Parameters, Row, Statement
+from mesh_storage.postgres.transaction.options import BEGIN
 from mesh_storage.postgres.types import arrays, jsonb, timestamps
-from mesh_storage.sync.concurrency import call_sqlalchemy
-from mesh_storage.sync.postgres.deadline_connection import ACTIVE, DeadlineConnection
+from mesh_storage.sync.concurrency import call_back, call_sqlalchemy
+from mesh_storage.sync.postgres.deadline_connection import ACTIVE, IDLE, DeadlineConnection
+from mesh_storage.sync.postgres.listener_events import ListenerEvents
 from mesh_storage.util.clock import now
 
 logger = logging.getLogger("mesh_storage")
@@ -59,6 +63,7 @@ class ServerConnection(DeadlineConnection):
     def __init__(self, *args: Any) -> None:
         super().__init__(*args)
         self.born = now()
+        self.begin = b""  # Units of work send BEGIN themselves.
         self.is_shared = False
         """Whether the connection is shared with SQLAlchemy, so that the caller may execute SQL on it at any time."""
         self.unreplicated = False
@@ -74,8 +79,13 @@ class ServerConnection(DeadlineConnection):
         self.failed_on_reuse: psycopg.Error | None = None
         """The most recent error that occurred when an existing prepared statement was reused."""
         self._statements: dict[Statement, Prepared] = {}
-        self._run_by_cursor = WeakSet[Statement]()
-        """The statements that have succeeded on a cursor, which psycopg may have prepared."""
+        self.is_withheld = False
+        """Whether a listener kept the last statement from autocommitting, by raising or by beginning a transaction."""
+        self.commit_sql = b"COMMIT"
+        """The SQL that `commit` sends."""
+        self.recorded_settings = self._initial_settings = list[tuple[Any, Any]]()
+        """The statements with which `connect` listeners have changed settings. They are repeated after a reset."""
+        self._result: PGresult | None = None
         self._outdated: list[bytes] = []
         """The names of prepared statements that still have to be closed on the server."""
         self._named = 0
@@ -84,13 +94,19 @@ class ServerConnection(DeadlineConnection):
         """The client encoding and time zone that were in effect when the prepared statements' type adapters were built.
         """
 
-    def take_over(self, wrapper: sqlalchemy.Connection, response_timeout: float | None) -> None:
-        """Finish setting up a connection created by the engine, after `connect` listeners have added their adapters."""
-        self.sqlalchemy = wrapper
-        """The SQLAlchemy `Connection` that wraps this connection, as seen by sessions and event listeners."""
-        self._engine: Any = wrapper.engine
+    def __del__(self, *_: object) -> None:
+        """Do not warn about an open connection, because a storage may be dropped without being closed."""
+
+    def take_over(
+        self, engine: Engine, entry: PoolEntry, listeners: ListenerTracker, response_timeout: float | None
+    ) -> None:
+        """Finish setting up a new connection, after `connect` listeners have added their adapters and settings."""
+        self.events = ListenerEvents(self, engine, entry)
+        self._engine: Any = engine
+        self._listeners = listeners
+        self.recorded_settings = None
+        self.has_session_state = self.search_path_changed = False
         self.response_timeout = response_timeout
-        self.begin = b""  # Units of work send BEGIN themselves.
         self._is_pooled = self.prepare_threshold is None
         self._cursor = self.cursor(binary=True)
         timestamps.register(self._cursor)
@@ -98,6 +114,11 @@ class ServerConnection(DeadlineConnection):
         arrays.register(self._cursor)
         self.add_notice_handler(self._note_notice)
         self._follow_conventions()
+
+    @property
+    def sqlalchemy(self) -> Connection:
+        """The SQLAlchemy `Connection` that wraps this connection, as seen by sessions and event listeners."""
+        return self.events.sqlalchemy
 
     def is_usable(self, lost_at: float) -> bool:
         """Return whether the connection is open, is not too old, and was opened after the time `lost_at`.
@@ -115,29 +136,38 @@ class ServerConnection(DeadlineConnection):
             and (CAN_CLOSE or self._named < MAX_PREPARED)
         )
 
-    @property
-    def can_pipeline(self) -> bool:
-        """Whether `run` sends its `before` commands and its statement together."""
-        return not engine_event_dispatch.has_listeners(self._engine)
-
-    def run(self, statement: Statement, parameters: Parameters | None, before: Sequence[bytes]) -> list[Row]:
+    def run(  # noqa: C901 - function calls would slow down this hot path
+        self,
+        statement: Statement,
+        parameters: Parameters | None,
+        before: Sequence[bytes],
+        is_announced: bool = False,  # noqa: FBT001, FBT002 - positional arguments are faster on this hot path
+    ) -> list[Row]:
         """Execute the `before` commands and the statement in one round trip, and return the statement's rows.
 
-        If the engine has event listeners, the `before` commands take a separate round trip.
+        `is_announced` means that the statement's events are being emitted already.
 
         Raises:
             psycopg.Error: The server rejected the statement, or the connection was lost.
         """
         engine = self._engine
-        # SQLAlchemy sets `_has_events` once any listener is registered. When the flag is not set, the slower call to
-        # `has_listeners` is skipped.
-        if (engine._has_events or engine.dialect._has_events) and engine_event_dispatch.has_listeners(engine):  # noqa: SLF001
-            if before:
-                self.command(b"; ".join(before))
-            return self._run_with_events(statement, parameters)
-        # The encoding or time zone may have changed since the last statement. The caller may have set them, or a
-        # connection pooler may have switched to a different server session.
-        if self.is_shared or self._is_pooled:
+        # SQLAlchemy sets `_has_events` once any listener is registered. These flags save a function call.
+        has_own_listeners = self.events.sqlalchemy._has_events  # noqa: SLF001 # pyright: ignore[reportPrivateUsage]
+        if (engine._has_events or engine.dialect._has_events or has_own_listeners) and not is_announced:  # noqa: SLF001
+            listeners = self._listeners.current()
+            if listeners.on_statement or has_own_listeners:
+                # A listener's SQL must share a transaction with the statement, or SET LOCAL would have no effect.
+                begin = b"; ".join(before if _begins(before) else BEGIN[None, False])
+                send = partial(self._run_announced, before)
+                self.is_withheld = True
+                return call_sqlalchemy(self.events.execute, begin, listeners, statement, parameters, send)
+        if sql_log.is_enabled():
+            for sql in before:
+                sql_log.log_statement(sql)
+            sql_log.log_statement(statement.sql, may_contain_values=statement.is_callers)
+        # The encoding or time zone may have changed since the last statement. The caller or a listener may have set
+        # them, or a connection pooler may have switched to a different server session.
+        if self.is_shared or self._is_pooled or self.events.has_set_state or is_announced:
             self._follow_conventions()
         prepared, started = self._statements.get(statement), now()
         if prepared is None or started >= prepared.outdated_at or self.search_path_changed:
@@ -155,8 +185,10 @@ class ServerConnection(DeadlineConnection):
             result = self.answer()
         prepared.took(now() - started)
         self.affected = 0
+        if is_announced:
+            self._result = result
         if result.status == _ROWS:
-            return prepared.load(result)
+            return prepared.load(result, is_announced)
         if result.status == _DONE:
             self.affected = result.command_tuples or 0
             return []
@@ -171,78 +203,85 @@ class ServerConnection(DeadlineConnection):
                 self._forget(statement)
         return error
 
-    def _run_with_events(self, statement: Statement, parameters: Parameters | None) -> list[Row]:
+    def _run_announced(
+        self, before: Sequence[bytes], statement: Statement, parameters: Parameters
+    ) -> tuple[list[Row], PGresult | None]:
+        self.is_withheld = self.pgconn.transaction_status != IDLE
+        if self.is_withheld and _begins(before):  # A listener's SQL has begun the transaction.
+            before = before[1:]
+        self.begin = b""  # After a statement in autocommit mode, a listener's SQL must not leave a transaction open.
         try:
-            rows = self.run_by_cursor(statement.sql, parameters, binary=statement.binary)
-        except psycopg.Error as error:
-            if statement in self._run_by_cursor and not self._is_pooled:
-                self.failed_on_reuse = error
-            raise
-        self._run_by_cursor.add(statement)
-        return rows
+            return call_back(self.run(statement, parameters, before, True)), self._result
+        finally:
+            self._result = None
 
-    def run_by_cursor(self, sql: bytes, parameters: Parameters | None = None, *, binary: bool = True) -> list[Row]:
-        """Execute a statement like `run`, but through a cursor, which SQLAlchemy's engine events require."""
-        cursor = self._cursor
-        with engine_event_dispatch.dispatch_execute_events(self.sqlalchemy, cursor, sql, parameters) as (
-            statement,
-            values,
-        ):
-            cursor.execute(statement, values, binary=binary)
-        self.affected = cursor.rowcount
-        if cursor.pgresult is None or cursor.pgresult.status != _ROWS:
-            return []
-        try:
-            return cursor.fetchall()
-        except psycopg.DataError:
-            return timestamps.read_again(cursor.pgresult, cursor)
+    def run_outside(self, query: Statement) -> list[Row]:
+        """Execute a query without parameters, and do not let a listener's SQL begin a transaction."""
+        send = partial(self._run_announced, ())
+        return call_sqlalchemy(self.events.execute, b"", self._listeners.current(), query, None, send)
 
     def stream(self, query: Statement, parameters: Parameters, take: Callable[[list[Row]], None], size: int) -> None:
         """Execute a query and pass its rows to `take` in chunks of `size`, while the server keeps sending rows."""
+
+        def send(query: Statement, parameters: Parameters) -> tuple[list[Row], None]:
+            call_back(self._stream(query, parameters, take, size))  # type: ignore[func-returns-value, unused-ignore]
+            return [], None
+
+        call_sqlalchemy(self.events.execute, b"", self._listeners.current(), query, parameters, send)
+
+    def _stream(self, query: Statement, parameters: Parameters, take: Callable[[list[Row]], None], size: int) -> None:
         # Before libpq 17, only single-row mode is available.
         chunk_size = size if capabilities.has_stream_chunked() else 1
         part: list[Row] = []
-        with engine_event_dispatch.dispatch_execute_events(self.sqlalchemy, self._cursor, query.sql, parameters) as (
-            statement,
-            values,
-        ):
-            stream = self._cursor.stream(statement, values, binary=query.binary, size=chunk_size)
-            with closing(cast(Generator[Row, None, None], stream)) as rows:
-                try:
-                    for row in rows:
-                        part.append(row)
-                        if len(part) == size:
-                            take(part)
-                            part = []
-                # Cancel the query, because otherwise all remaining rows would have to be received.
-                except BaseException:
-                    if self.pgconn.transaction_status == ACTIVE:
-                        self.cancel_statement()
-                    raise
+        sql_log.log_statement(query.sql, may_contain_values=query.is_callers)
+        stream = self._cursor.stream(query.sql, parameters, binary=query.binary, size=chunk_size)
+        with closing(cast(Generator[Row, None, None], stream)) as rows:
+            try:
+                for row in rows:
+                    part.append(row)
+                    if len(part) == size:
+                        take(part)
+                        part = []
+            # Cancel the query, because otherwise all remaining rows would have to be received.
+            except BaseException:
+                if self.pgconn.transaction_status == ACTIVE:
+                    self.cancel_statement()
+                raise
         if part:
             take(part)
 
+    def commit(self) -> None:
+        """Commit on behalf of SQLAlchemy or a listener."""
+        if self.pgconn.transaction_status != IDLE:
+            self.command(self.commit_sql)
+
+    def rollback(self) -> None:
+        if self.pgconn.transaction_status != IDLE:
+            sql_log.log_statement("ROLLBACK")
+        super().rollback()
+
     def unshare(self, *, is_changed: bool) -> None:
         """Stop sharing the connection with SQLAlchemy and reset its session state. Discard it if the reset fails."""
-        self.begin, self.is_shared, self.search_path_changed, self.has_session_state = b"", False, False, False
+        self.begin = b""
         if is_changed and not self._is_pooled:
+            self.events.note_reset()
             try:
                 self.command(_RESET)
+                for query, parameters in self._initial_settings:
+                    self.execute(query, parameters)
             except psycopg.Error as error:
                 logger.debug("reset failed", exc_info=error)
                 self.discard()
-        if self.closed or self.sqlalchemy.get_execution_options() != self._engine.get_execution_options():
+        self.search_path_changed &= self.events.has_set_state
+        self.is_shared = self.has_session_state = False
+        if self.closed or not self.events.forget_caller():
             self.discard()
         else:
             self._follow_conventions()
 
     def discard(self) -> None:
         """Close the connection permanently. An ORM session can still roll back its transaction on the client."""
-        if not self.sqlalchemy.closed:
-            call_sqlalchemy(self.sqlalchemy.invalidate)
-            if not self.sqlalchemy.in_transaction():
-                # Close the SQLAlchemy connection too, or it would reconnect if other code still uses it.
-                call_sqlalchemy(self.sqlalchemy.close)
+        call_sqlalchemy(self.events.close)
 
     def forget_prepared(self) -> None:
         """Invalidate all prepared statements, so that each is prepared again on its next execution."""
@@ -328,3 +367,7 @@ class ServerConnection(DeadlineConnection):
         # This warning has no specific SQLSTATE, so it is recognized by its source function (see PostgreSQL's
         # syncrep.c).
         self.unreplicated = self.unreplicated or diagnostic.source_function == "SyncRepWaitForLSN"
+
+
+def _begins(commands: Sequence[bytes]) -> bool:
+    return bool(commands) and commands[0].startswith(b"BEGIN")

@@ -25,6 +25,7 @@ from psycopg.rows import tuple_row
 from psycopg.types.json import set_json_dumps, set_json_loads
 
 from mesh_storage.errors import IN_FAILED_TRANSACTION, MeshStorageError, translate
+from mesh_storage.postgres import sql_log
 from mesh_storage.postgres.connect import multihost
 from mesh_storage.postgres.connect.client_timeouts import GRACE_S, POLL_S
 from mesh_storage.postgres.connect.engine_options import time_to_connect
@@ -71,6 +72,8 @@ class DeadlineConnection(psycopg.Connection[Row]):
     """Whether a cursor may have created state that outlives the transaction, such as a setting."""
     session_writes = 0
     """The number of statements executed through cursors that wrote at least one row."""
+    recorded_settings: list[tuple[Any, Params | None]] | None = None
+    """While this is a list, cursors append the statements that change a setting."""
     _cleaning_up = False
     """True while cleanup is in progress. If the deadline expires during cleanup, the connection is closed instead of
     the statement being cancelled."""
@@ -115,6 +118,11 @@ class DeadlineConnection(psycopg.Connection[Row]):
     def is_overdue(self) -> bool:
         """Whether a deadline is set and has passed."""
         return self.deadline is not None and clock.now() >= self.deadline
+
+    @property
+    def owes_begin(self) -> bool:
+        """Whether a cursor has to send `begin` before its next statement."""
+        return bool(self.begin) and self.pgconn.transaction_status == IDLE and not self.autocommit
 
     @contextmanager
     def grace(self) -> Generator[None]:
@@ -221,6 +229,7 @@ class DeadlineConnection(psycopg.Connection[Row]):
         """
 
     def _execute(self, sql: bytes) -> PQGen[None]:
+        sql_log.log_statement(sql)
         self.pgconn.send_query(sql)
         for result in (yield from generators.execute(self.pgconn)):
             if result.status == _ERROR:
@@ -229,7 +238,7 @@ class DeadlineConnection(psycopg.Connection[Row]):
     def _start_query(self) -> PQGen[None]:
         if self.begin is None:
             yield from super()._start_query()
-        elif self.begin and self.pgconn.transaction_status == IDLE:
+        elif self.owes_begin:
             yield from self._execute(self.begin)
 
     def _deallocate(self, name: bytes | None) -> PQGen[None]:
@@ -307,8 +316,12 @@ class SessionCursor(psycopg.Cursor[Row]):
         connection: Any = self.connection
         check_parameter_count(len(params or ()))
         prepare = False if connection.search_path_changed else prepare
+        self._log(query)
         super().execute(query, params, prepare=prepare, binary=binary)
-        status, lowered = self.statusmessage or "", query.lower() if isinstance(query, str) else ""
+        status = self.statusmessage or ""
+        lowered = str(query).lower()
+        if connection.recorded_settings is not None and (status == "SET" or "set_config" in lowered):
+            connection.recorded_settings.append((query, params))
         if status.startswith(_OUTDATING):
             connection.forget_prepared()
         connection.search_path_changed |= _may_set_search_path(lowered, params)
@@ -317,8 +330,16 @@ class SessionCursor(psycopg.Cursor[Row]):
         return self
 
     def executemany(self, query: Any, params_seq: Iterable[Params], *, returning: bool = False) -> None:
+        self._log(query)
         super().executemany(query, params_seq, returning=returning)
         cast("Any", self.connection).session_writes += self.rowcount > 0
+
+    def _log(self, query: object) -> None:
+        if sql_log.is_enabled():
+            connection: Any = self.connection
+            if connection.owes_begin:  # Send BEGIN first, so that the log has the same order as the server sees.
+                connection.command(connection.begin)
+            sql_log.log_statement(query)
 
 
 def _may_set_search_path(query: str, parameters: Any) -> bool:

@@ -167,6 +167,7 @@ class ReplicaReader:
         self._options, self._deadline = options, None if options.timeout is None else now() + options.timeout
         if not self._replicas.all:
             return self._from_primary()
+        self._replicas.primary.checked_server(self._deadline)
         outcome: Transaction | Reason = "failed" if self.failed_before else self._from_replica()
         if isinstance(outcome, Transaction):
             return outcome

@@ -42,11 +42,22 @@ def savepoint(transaction: Transaction) -> Generator[None, None, None]:
         uninterrupted(transaction, _roll_back, transaction, name, error)
         raise
     transaction.savepoints = outer
-    transaction.perform(transaction.connection.command, b"RELEASE " + name)
+    transaction.perform(_end, transaction, "release_savepoint", name, b"RELEASE " + name)
 
 
 def _create(transaction: Transaction, name: bytes) -> None:
+    emit = transaction.connection.sqlalchemy.dispatch.savepoint
+    if emit:
+        transaction.begin()
+        call_sqlalchemy(emit, transaction.connection.sqlalchemy, name.decode())
     transaction.connection.command(b"; ".join((*transaction.beginning(), b"SAVEPOINT " + name)))
+
+
+def _end(transaction: Transaction, event: str, name: bytes, sql: bytes) -> None:
+    connection = transaction.connection
+    if emit := getattr(connection.sqlalchemy.dispatch, event):
+        call_sqlalchemy(emit, connection.sqlalchemy, name.decode(), None)
+    connection.command(sql)
 
 
 def _roll_back(transaction: Transaction, name: bytes, error: BaseException) -> None:
@@ -62,4 +73,5 @@ def _roll_back(transaction: Transaction, name: bytes, error: BaseException) -> N
         if not transaction.closed and connection.pgconn.transaction_status != LOST:
             transaction.failure = None
             with connection.grace():
-                transaction.perform(connection.command, b"ROLLBACK TO %b; RELEASE %b" % (name, name))
+                sql = b"ROLLBACK TO %b; RELEASE %b" % (name, name)
+                transaction.perform(_end, transaction, "rollback_savepoint", name, sql)

@@ -10,6 +10,7 @@ from mesh_storage.changefeed.app_tables import LOOK_UP, service_tables
 from mesh_storage.changefeed.cursor import CURSOR, Cursor, cursor_of, decode
 from mesh_storage.changefeed.sql import PART_SIZE, ChangeQuery, query_of, split_names
 from mesh_storage.changefeed.types import Batch, Watchable
+from mesh_storage.changefeed.visible_keys import VisibleKeys
 from mesh_storage.kv.prefix_range import key_range
 from mesh_storage.postgres.spool import Spool
 from mesh_storage.postgres.statement import Row
@@ -22,6 +23,7 @@ class ChangeReader:
     def __init__(self, aggregates: Iterable[Watchable], prefix: str) -> None:
         self._library_tables, self._app_tables = split_names(aggregates)
         self._keys = key_range(prefix)
+        self.visible = VisibleKeys()
         self._query = None if self._app_tables else query_of(*self._library_tables)
 
     def read(
@@ -36,6 +38,8 @@ class ChangeReader:
             rows = transaction.fetch_all(query.whole[since is None], self._parameters(since, limit))
             now, number, changed = query.read(rows, since)
             if number is not None:
+                self.visible.begin_batch(is_secured=query.is_secured(rows), is_first=since is None)
+                self.visible.check(query, changed)
                 return query, now, changed if limit is None or number < limit else None
             self._query = None
 
@@ -45,6 +49,7 @@ class ChangeReader:
 
         def take(rows: list[Row]) -> None:
             query.check(rows)
+            self.visible.check(query, rows)
             spool.append(rows)
 
         (row,) = transaction.fetch_all(CURSOR)

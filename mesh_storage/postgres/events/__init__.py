@@ -1,0 +1,1 @@
+"""SQLAlchemy engine and pool events, which the library emits itself because it has its own pool and execution path."""

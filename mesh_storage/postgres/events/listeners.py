@@ -1,0 +1,136 @@
+"""Track the listeners of an engine and its pool, and decide whether callers may share a statement."""
+
+from __future__ import annotations
+
+import inspect
+import logging
+from collections import deque
+from collections.abc import Callable, Iterator
+from dataclasses import dataclass
+from typing import Any
+
+from sqlalchemy import Connection
+
+logger = logging.getLogger("mesh_storage")
+
+Listener = Callable[..., Any]
+
+_SHAREABLE_EVENTS = {
+    *("after_cursor_execute", "handle_error"),
+    # These events concern the life of a connection or an engine, which serves many callers with or without batching.
+    *("do_connect", "first_connect", "connect", "close", "invalidate", "soft_invalidate", "detach", "close_detached"),
+    *("engine_disposed", "set_engine_execution_options"),
+}
+"""The allowlist of events. A listener for any other event could set per-caller state, such as a tenant."""
+_OBSERVERS = ("sentry_sdk.", "opentelemetry.")
+"""The allowlist of packages, whose listeners only observe."""
+
+_CHECKOUT_EVENTS = ("checkout", "engine_connect", "reset", "checkin")
+_TRANSACTION_EVENTS = ("begin", "commit", "rollback")
+_STATEMENT_EVENTS = (
+    *("before_execute", "before_cursor_execute", "do_execute"),
+    *("after_cursor_execute", "after_execute", "handle_error"),
+)
+
+
+@dataclass(frozen=True, slots=True)
+class Listeners:
+    """The listeners of an engine at one moment, without the library's own."""
+
+    by_event: dict[str, list[Listener]]
+    on_checkout: bool
+    on_transaction: bool
+    on_statement: bool
+    per_caller: str | None
+    """A description of the first listener that could set per-caller state."""
+
+
+class ListenerTracker:
+    """Tracks the listeners that apply to one engine, including those that are registered later."""
+
+    def __init__(self, engine: Any, *, are_trusted: bool) -> None:
+        self._engine = engine
+        self._dialect = engine.dialect
+        self._are_trusted = are_trusted
+        self._logged: dict[str, object] = {}
+        connection_dispatch = object.__new__(Connection).dispatch
+        self._of_pool = [*_queues(engine.pool.dispatch)]
+        self._of_engine = [*_queues(connection_dispatch), *_queues(engine.dispatch), *_queues(engine.dialect.dispatch)]
+        self._read()
+
+    def current(self) -> Listeners:
+        """Return the listeners that are registered now.
+
+        SQLAlchemy does not announce new listeners. Every repository call makes this check, so it only scans lists in C.
+        """
+        has_events = self._engine._has_events or self._dialect._has_events or Connection._has_events  # noqa: SLF001 # pyright: ignore[reportPrivateUsage]
+        listeners, empty, empty_of_pool, used, copies = self._snapshot
+        if any(empty if has_events else empty_of_pool) or used != copies:
+            return self._read()
+        return listeners
+
+    def allow_sharing(self) -> bool:
+        """Return whether one statement or cached result may serve several callers. If not, log the reason once."""
+        reason = self.current().per_caller
+        if reason is None or self._are_trusted:
+            return True
+        # Two threads can race here, and `setdefault` lets only one of them win.
+        if reason not in self._logged and self._logged.setdefault(reason, token := object()) is token:
+            logger.warning(
+                "automatic batching, shared polling and caching are off, because %s could set per-caller state such "
+                "as a tenant; if no listener does, set auto_batch='always'",
+                reason,
+                extra={"event": "sharing_disabled", "listener": reason},
+            )
+        return False
+
+    def _read(self) -> Listeners:
+        queues = [(event, queue, queue.copy()) for event, queue in (*self._of_pool, *self._of_engine)]
+        by_event: dict[str, list[Listener]] = {event: [] for event, _, _ in queues}
+        reasons: list[str] = []
+        for event, _, listeners in queues:
+            for listener in listeners:
+                name = _name_of(listener)
+                if not name.startswith("mesh_storage."):
+                    by_event[event].append(listener)
+                    if event not in _SHAREABLE_EVENTS and not name.startswith(_OBSERVERS):
+                        reasons.append(f"the {event} listener {name}")
+        current = Listeners(
+            by_event,
+            on_checkout=any(map(by_event.get, _CHECKOUT_EVENTS)),
+            on_transaction=any(map(by_event.get, _TRANSACTION_EVENTS)),
+            on_statement=any(map(by_event.get, _STATEMENT_EVENTS)),
+            per_caller=reasons[0] if reasons else None,
+        )
+        # One assignment replaces the whole snapshot, so that threads need no lock.
+        self._snapshot = (
+            current,
+            [queue for _, queue, copy in queues if not copy],
+            [queue for _, queue, copy in queues[: len(self._of_pool)] if not copy],
+            [queue for _, queue, copy in queues if copy],
+            [copy for _, _, copy in queues if copy],
+        )
+        return current
+
+
+def _queues(dispatch: Any) -> Iterator[tuple[str, deque[Listener]]]:
+    """Yield the class-level and instance-level listeners of each event. SQLAlchemy modifies these deques in place."""
+    for event in dispatch._event_names:  # noqa: SLF001 - see test_dependencies.py
+        if event in _STATEMENT_EVENTS or event not in _SHAREABLE_EVENTS:
+            collection = getattr(dispatch, event).for_modify(dispatch)
+            yield event, collection.parent_listeners
+            yield event, collection.listeners
+
+
+def _name_of(listener: Any) -> str:
+    """Return the qualified name of the function that was registered.
+
+    SQLAlchemy wraps some listeners in closures, and tracing decorators wrap the application's functions.
+    """
+    if inspect.isfunction(listener) and str(listener.__module__).startswith("sqlalchemy."):
+        enclosed = inspect.getclosurevars(listener).nonlocals
+        if (wrapped := enclosed.get("orig_fn") or enclosed.get("fn")) is not None:
+            return _name_of(wrapped)
+    function = inspect.unwrap(listener)
+    named = function if hasattr(function, "__qualname__") else function.__class__
+    return f"{named.__module__}.{named.__qualname__}"

@@ -1,0 +1,1 @@
+"""Tests that tenants stay apart when a listener selects the tenant."""
