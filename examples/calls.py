@@ -125,6 +125,7 @@ def node_states(uow: UnitOfWork) -> None:
     uow.node_states.merge(node.id, {"load": 0.4})  # Records a heartbeat and keeps the "version" key.
     uow.node_states.merge_many({each.id: {"load": 0.2} for each in others})
     print(uow.node_states.get(node.id).state)
+    print(uow.node_states.get_many([node.id, "gw-2"]))
     assert uow.node_states.find("nobody") is None
     print([state.node_id for state in uow.node_states.mark_lost(older_than=30)])
     print([state.node_id for state in uow.node_states.stale(older_than=30, existing=True)])
@@ -143,6 +144,7 @@ def messages(uow: UnitOfWork) -> None:
     uow.messages.send_many(many)
     uow.messages.enqueue(since=int(time.time()) - 3600)
     print(uow.messages.get("m-1").content)
+    print(uow.messages.get_many(["m-1", "m-2"]))
     assert uow.messages.find("m-404") is None
     print(uow.messages.count(to_node="gw-2"))
     print(uow.messages.page(to_node="gw-2", newest_first=True, limit=20).items)
@@ -204,6 +206,7 @@ def routing_table(uow: UnitOfWork) -> None:
     uow.routing_table.put("gw-4", {"next_hop": "gw-3"})
     uow.routing_table.put_many({"gw-5": {"next_hop": "gw-3"}, "gw-6": {"next_hop": "gw-3"}})
     print(uow.routing_table.get("gw-4").route)
+    print(uow.routing_table.get_many(["gw-2", "gw-4"]))
     assert uow.routing_table.find("nowhere") is None
     print(uow.routing_table.all())
     print(uow.routing_table.count())

@@ -2,7 +2,7 @@
 
 import base64
 import json
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from typing import Any, Generic, TypeAlias, TypeVar
@@ -26,12 +26,15 @@ Position: TypeAlias = tuple[str | int, ...]
 @pickled_in()
 @dataclass(frozen=True, slots=True)
 class Page(Generic[T]):
-    """One page of results, in key order."""
+    """One page of results, in key order. Iterating over a page yields its items. Even an empty page is true."""
 
     items: list[T]
     """The items on this page."""
     next: str | None
     """The cursor to pass as `after` for the next page; None on the last page. Its format is opaque."""
+
+    def __iter__(self) -> Iterator[T]:
+        return iter(self.items)
 
 
 def encode(position: Sequence[object]) -> str:

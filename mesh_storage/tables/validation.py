@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Callable, Iterable, Sequence
-from datetime import UTC, datetime
+from datetime import UTC, datetime, timedelta
 from decimal import Decimal
 from inspect import isgenerator
 from operator import length_hint
@@ -23,6 +23,7 @@ T = TypeVar("T")
 INT64_MAX = 2**63 - 1
 INT64_MIN = -(2**63)
 _INT32_MAX = 2**31 - 1
+_EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
 
 # These are the maximum digit counts of `numeric` before and after the decimal point (PostgreSQL manual, 8.1).
 _NUMERIC_DIGITS = 131_072
@@ -121,6 +122,26 @@ def time(field: str, value: object) -> datetime:
         raise InvalidInputError(f"{field} is outside the years 1 to 9999 in UTC", field=field) from None
     # Return a plain `datetime`, because psycopg may adapt a subclass differently.
     return utc_value if type(utc_value) is datetime else datetime.combine(utc_value.date(), utc_value.time(), UTC)
+
+
+def unix_time(field: str, value: object) -> int:
+    """Validate a Unix time in seconds, or convert an aware datetime to one.
+
+    A datetime is rounded down, like the timestamp of a message that is stored at that moment. Rounding up would make
+    `since` miss, and `purge` delete, the messages that were stored later in the same second.
+    """
+    if isinstance(value, int):
+        return integer(field, value)
+    if not isinstance(value, datetime):
+        raise InvalidInputError(
+            f"{field} must be an int (Unix time in seconds) or an aware datetime, not {type(value).__name__}",
+            field=field,
+        )
+    if value.utcoffset() is None:
+        raise InvalidInputError(
+            f"{field} must have a time zone; pass an aware datetime, such as datetime.now(UTC)", field=field
+        )
+    return (value - _EPOCH) // timedelta(seconds=1)
 
 
 def join_key_hash(field: str, value: object) -> str:

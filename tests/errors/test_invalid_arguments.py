@@ -139,7 +139,7 @@ OF_REPOSITORIES = [
     Refusal("messages", "bury", "reason", ["", "x" * 10_001]),
     Refusal("messages", "cancel ack nack extend bury", "receiver", [""]),
     Refusal("messages", "redrive cancel delete_many", "ids", ["m-1"]),
-    Refusal("messages", "purge", "before", [datetime(2026, 1, 1, tzinfo=UTC)]),
+    Refusal("messages", "purge", "before", [datetime(2026, 1, 1, tzinfo=UTC).date(), 1.5]),
     # The Raft store
     Refusal("consensus_log", "group", "name", [LONG, None], "group"),
     Refusal("consensus_log", "get find", "index", NO_INDEXES, "LogEntry.index"),

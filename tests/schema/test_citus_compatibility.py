@@ -223,6 +223,7 @@ def test_distributed_message_ids_are_unique_per_receiver(keyed: MeshStorage) -> 
         uow.messages.store(message(1, "other"))
         assert uow.messages.count() == 4
         assert uow.messages.get("msg-1").to_node in ("b", "other")
+        assert uow.messages.get_many(["msg-1"])["msg-1"].to_node in ("b", "other")
         assert uow.messages.send_many([message(1, "other"), message(9, "other")]) == 2
         assert [each.message.to_node for each in uow.messages.claim("other", limit=10)] == ["other", "other"]
         assert not uow.messages.claim("b")

@@ -118,6 +118,13 @@ class AsyncKeyedRepository(AsyncRepository[M]):
             raise NotFoundError(aggregate.name, key)
         return aggregate.load.one(rows[0])
 
+    async def get_many(self, keys: Iterable[str]) -> dict[str, M]:
+        """Return a dict of the entries with these keys, in the order given. Missing keys are omitted."""
+        wanted = self._aggregate.check_key.column(validation.many("keys", keys))
+        entries = await self._fetch_all(self._aggregate.select_many, key=list(dict.fromkeys(wanted)))
+        by_key = {vars(entry)[self._aggregate.key_name]: entry for entry in entries}
+        return {key: by_key[key] for key in wanted if key in by_key}
+
     async def delete(self, key: str) -> None:
         """Delete the entry with this key.
 

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import AsyncGenerator, Iterable, Mapping
+from collections.abc import AsyncGenerator, Mapping
 from typing import Any
 
 from mesh_storage.aio.repositories.base import AsyncPaginator
@@ -34,13 +34,6 @@ class AsyncExpiringRepository(AsyncEntryRepository[M]):
     async def count(self, prefix: str = "") -> int:
         """Return the exact number of entries whose key starts with `prefix`. This requires an index scan."""
         return int(await self._fetch_value(self._aggregate.count, **key_range(prefix)))
-
-    async def get_many(self, keys: Iterable[str]) -> dict[str, M]:
-        """Return a dict of the entries with these keys, in the order given. Missing keys are omitted."""
-        wanted = self._aggregate.check_key.column(validation.many("keys", keys))
-        entries = await self._fetch_all(self._expiring.select_many, key=list(dict.fromkeys(wanted)))
-        by_key = {vars(entry)[self._aggregate.key_name]: entry for entry in entries}
-        return {key: by_key[key] for key in wanted if key in by_key}
 
     async def delete(self, key: str, *, if_version: int | None = None) -> None:
         """Delete the entry with this key. If `if_version` is given, the entry must have that version.

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterable
+from datetime import datetime
 from hashlib import sha256
 from operator import itemgetter, lt
 from typing import Any
@@ -145,18 +146,18 @@ def is_same(stored: Message, values: dict[str, Any]) -> bool:
 
 
 def traffic_of(
-    to_node: str | None, from_node: str | None, since: int | None, until: int | None
+    to_node: str | None, from_node: str | None, since: int | datetime | None, until: int | datetime | None
 ) -> tuple[MessageListingStatements, dict[str, Any]]:
     """Return the listing statements and parameters for a message filter.
 
     Message ids are never empty, so the start position `(since, '')` sorts before every message with that timestamp.
     """
-    first = validation.INT64_MIN if since is None else validation.integer("since", since)
+    first = validation.INT64_MIN if since is None else validation.unix_time("since", since)
     parameters: dict[str, Any] = {
         "first": first,
         "time": first,
         "id": "",
-        "last": validation.INT64_MAX if until is None else validation.integer("until", until) - 1,
+        "last": validation.INT64_MAX if until is None else validation.unix_time("until", until) - 1,
     }
     # If `until` is the smallest bigint, no timestamp can match. Use an empty range whose bounds still fit in a bigint.
     if parameters["last"] < validation.INT64_MIN:
@@ -167,7 +168,9 @@ def traffic_of(
     return _TRAFFIC[to_node is not None, from_node is not None], parameters
 
 
-def criteria_of(to_node: str | None, from_node: str | None, since: int | None, until: int | None) -> list[Any]:
+def criteria_of(
+    to_node: str | None, from_node: str | None, since: int | datetime | None, until: int | datetime | None
+) -> list[Any]:
     """Return a message filter as a list of SQLAlchemy criteria."""
     _, parameters = traffic_of(to_node, from_node, since, until)
     ends = [_TABLE.c[name] == parameters[name] for name in ("to_node", "from_node") if name in parameters]

@@ -5,6 +5,7 @@
 from __future__ import annotations
 
 from collections.abc import Generator, Iterable
+from datetime import datetime
 from operator import itemgetter
 from typing import Any, cast
 
@@ -66,8 +67,8 @@ class MessageRepository(DeliveryQueue):
         *criteria: Criterion,
         to_node: str | None = None,
         from_node: str | None = None,
-        since: int | None = None,
-        until: int | None = None,
+        since: int | datetime | None = None,
+        until: int | datetime | None = None,
         newest_first: bool = False,
         order_by: OrderBy = None,
         load: Load = (),
@@ -76,9 +77,9 @@ class MessageRepository(DeliveryQueue):
     ) -> Page[Message]:
         """Return up to `limit` (at most 10,000) messages in time order, starting after the cursor `after`.
 
-        `since` (inclusive) and `until` (exclusive) are Unix times in seconds. `criteria`, `order_by` and `load` work as
-        in any model repository. If `criteria`, `order_by` and `load` are omitted, the same cursor can be used to page
-        in either direction.
+        `since` (inclusive) and `until` (exclusive) are Unix times in seconds or aware datetimes. A datetime is rounded
+        down to a whole second, like a message's timestamp. `criteria`, `order_by` and `load` work as in any model
+        repository. If all three are omitted, the same cursor can be used to page in either direction.
         """
         if criteria or order_by is not None or load:
             matching, order = (
@@ -93,8 +94,8 @@ class MessageRepository(DeliveryQueue):
         *criteria: Criterion,
         to_node: str | None = None,
         from_node: str | None = None,
-        since: int | None = None,
-        until: int | None = None,
+        since: int | datetime | None = None,
+        until: int | datetime | None = None,
         newest_first: bool = False,
         order_by: OrderBy = None,
         load: Load = (),
@@ -114,8 +115,8 @@ class MessageRepository(DeliveryQueue):
         *criteria: Criterion,
         to_node: str | None = None,
         from_node: str | None = None,
-        since: int | None = None,
-        until: int | None = None,
+        since: int | datetime | None = None,
+        until: int | datetime | None = None,
     ) -> int:
         """Return the exact number of messages that match the filters of `page`. This requires an index scan."""
         if criteria:
@@ -242,15 +243,17 @@ class MessageRepository(DeliveryQueue):
                 return queued
         raise ConflictError("some of the messages are being stored and deleted concurrently", retryable=True)
 
-    def enqueue(self, *, since: int, limit: int = 10_000) -> int:
+    def enqueue(self, *, since: int | datetime, limit: int = 10_000) -> int:
         """Queue up to `limit` stored messages that have never been queued, and return how many were queued.
 
-        Each message is queued for its `to_node`, oldest first, starting at the Unix time `since` (in seconds). Call
-        this method until it returns 0. Use it for messages written by `store` or by another service. It requires the
-        UPDATE privilege on the messages table.
+        Each message is queued for its `to_node`, oldest first, starting at `since`, which is a Unix time in seconds or
+        an aware datetime. A datetime is rounded down to a whole second.
+
+        Call this method until it returns 0. Use it for messages written by `store` or by another service. It requires
+        the UPDATE privilege on the messages table.
         """
         parameters = {
-            "since": validation.integer("since", since),
+            "since": validation.unix_time("since", since),
             "limit": validation.integer("limit", limit, 1, MAX_ROWS),
         }
         return int(self._fetch_value(enqueue_sql.ENQUEUE[not self._is_single_server()], **parameters))
@@ -314,12 +317,14 @@ class MessageRepository(DeliveryQueue):
             ConflictError(f"the deliveries of message {checked[0]!r} keep changing; retry the deletion", retryable=True)
         )
 
-    def purge(self, before: int, *, limit: int = 10_000) -> int:
-        """Delete up to `limit` messages older than the Unix time `before` (in seconds), and return the count.
+    def purge(self, before: int | datetime, *, limit: int = 10_000) -> int:
+        """Delete up to `limit` messages older than `before`, and return the count.
 
+        `before` is a Unix time in seconds or an aware datetime, which is rounded down to a whole second.
         The oldest messages are deleted first. Messages that still have a delivery, even a dead one, are kept.
         """
-        before, limit = validation.integer("before", before), validation.integer("limit", limit, 1, MAX_ROWS)
+        before = validation.unix_time("before", before)
+        limit = validation.integer("limit", limit, 1, MAX_ROWS)
         return Maintenance(self._transaction).remove_messages(delete_sql.PURGE, limit, before=before)
 
     @property
@@ -327,7 +332,13 @@ class MessageRepository(DeliveryQueue):
         return RuntimeReader(self._transaction, store_sql.MAPPED)
 
     def _by_time(
-        self, to_node: str | None, from_node: str | None, since: int | None, until: int | None, *, newest_first: bool
+        self,
+        to_node: str | None,
+        from_node: str | None,
+        since: int | datetime | None,
+        until: int | datetime | None,
+        *,
+        newest_first: bool,
     ) -> Paginator[Message]:
         validation.flag("newest_first", newest_first)
         traffic, parameters = store_sql.traffic_of(to_node, from_node, since, until)
