@@ -61,7 +61,7 @@ def run(storage: MeshStorage, network: Network) -> LinkFailure | None:
         with storage.begin() as uow:
             mesh = define_mesh(uow, network)
         with storage.begin() as uow:
-            nodes = register_nodes(uow, network)
+            nodes = register_nodes(uow, network, mesh)
             configure_routes(uow, network, nodes)
         with storage.begin(durability="relaxed") as uow:  # A lost heartbeat is soon replaced by the next one.
             report_states(uow, nodes)
@@ -102,11 +102,11 @@ def define_mesh(uow: UnitOfWork, network: Network) -> Mesh:
     return mesh
 
 
-def register_nodes(uow: UnitOfWork, network: Network) -> dict[str, Node]:
-    """Register a node for each city that does not have one yet."""
-    existing = {node.name: node for node in uow.nodes.stream()}
+def register_nodes(uow: UnitOfWork, network: Network, mesh: Mesh) -> dict[str, Node]:
+    """Register a node in the mesh for each city that does not have one yet."""
+    existing = {node.name: node for node in uow.nodes.stream(mesh_id=mesh.id)}
     new = [
-        Node(name=f"{network.name}/{city}", ip_address=f"10.{i >> 16 & 255}.{i >> 8 & 255}.{i & 255}")
+        Node(mesh_id=mesh.id, name=f"{network.name}/{city}", ip_address=f"10.{i >> 16 & 255}.{i >> 8 & 255}.{i & 255}")
         for i, city in enumerate(network.cities)
         if f"{network.name}/{city}" not in existing
     ]
@@ -234,11 +234,12 @@ def fail_link(
 
 def fail_half_way(storage: MeshStorage, nodes: dict[str, Node]) -> bool:
     """Run a transaction that fails partway through, and return whether it was completely rolled back."""
-    name = next(iter(nodes.values())).name
+    node = next(iter(nodes.values()))
     try:
         with storage.begin() as uow:
             uow.state.put("half-way", b"this must not stay")
-            uow.nodes.add(Node(name=name, ip_address="10.0.0.1"))  # A node with this name already exists.
+            # The mesh already has a node with this name.
+            uow.nodes.add(Node(mesh_id=node.mesh_id, name=node.name, ip_address="10.0.0.1"))
     except AlreadyExistsError:
         with storage.begin(read_only=True) as uow:
             return uow.state.find("half-way") is None

@@ -48,7 +48,7 @@ async def run(storage: AsyncMeshStorage, network: Network) -> LinkFailure | None
         async with storage.begin() as uow:
             mesh = await define_mesh(uow, network)
         async with storage.begin() as uow:
-            nodes = await register_nodes(uow, network)
+            nodes = await register_nodes(uow, network, mesh)
             await configure_routes(uow, network, nodes)
         async with storage.begin(durability="relaxed") as uow:  # A lost heartbeat is soon replaced by the next one.
             await report_states(uow, nodes)
@@ -88,11 +88,11 @@ async def define_mesh(uow: AsyncUnitOfWork, network: Network) -> Mesh:
     return mesh
 
 
-async def register_nodes(uow: AsyncUnitOfWork, network: Network) -> dict[str, Node]:
-    """Register a node for each city that does not have one yet."""
-    existing = {node.name: node async for node in uow.nodes.stream()}
+async def register_nodes(uow: AsyncUnitOfWork, network: Network, mesh: Mesh) -> dict[str, Node]:
+    """Register a node in the mesh for each city that does not have one yet."""
+    existing = {node.name: node async for node in uow.nodes.stream(mesh_id=mesh.id)}
     new = [
-        Node(name=f"{network.name}/{city}", ip_address=f"10.{i >> 16 & 255}.{i >> 8 & 255}.{i & 255}")
+        Node(mesh_id=mesh.id, name=f"{network.name}/{city}", ip_address=f"10.{i >> 16 & 255}.{i >> 8 & 255}.{i & 255}")
         for i, city in enumerate(network.cities)
         if f"{network.name}/{city}" not in existing
     ]
@@ -209,11 +209,12 @@ async def fail_link(
 
 async def fail_half_way(storage: AsyncMeshStorage, nodes: dict[str, Node]) -> bool:
     """Run a transaction that fails partway through, and return whether it was completely rolled back."""
-    name = next(iter(nodes.values())).name
+    node = next(iter(nodes.values()))
     try:
         async with storage.begin() as uow:
             await uow.state.put("half-way", b"this must not stay")
-            await uow.nodes.add(Node(name=name, ip_address="10.0.0.1"))  # A node with this name already exists.
+            # The mesh already has a node with this name.
+            await uow.nodes.add(Node(mesh_id=node.mesh_id, name=node.name, ip_address="10.0.0.1"))
     except AlreadyExistsError:
         async with storage.begin(read_only=True) as uow:
             return await uow.state.find("half-way") is None

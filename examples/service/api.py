@@ -86,14 +86,17 @@ async def join(joining: Joining, storage: Storage) -> str:
     mesh = await storage.meshes.get_by_name(joining.mesh)
     if not await storage.meshes.admits(mesh.id, joining.join_key):
         raise HTTPException(status.HTTP_403_FORBIDDEN, "the mesh does not admit this node")
-    return (await storage.nodes.put(Node(name=joining.name, ip_address=joining.ip_address))).id
+    # `put` matches by mesh and name, so a node with the same name in another mesh is not affected.
+    return (await storage.nodes.put(Node(mesh_id=mesh.id, name=joining.name, ip_address=joining.ip_address))).id
 
 
 @router.get("/nodes")
 async def find_nodes(storage: Storage, name: str = "", after: str | None = None) -> dict[str, Any]:
     """Return one page of the nodes whose name contains `name`, and the cursor for the next page."""
     page = await storage.nodes.page(name_contains=name or None, order_by="name", after=after, limit=_PAGE_SIZE)
-    found = [{"id": node.id, "name": node.name, "ip_address": node.ip_address} for node in page.items]
+    found = [
+        {"id": node.id, "mesh_id": node.mesh_id, "name": node.name, "ip_address": node.ip_address} for node in page
+    ]
     return {"nodes": found, "next": page.next}
 
 

@@ -26,6 +26,7 @@ async def overview(storage: AsyncMeshStorage, table: AsyncMirror) -> dict[str, A
             "nodes": [
                 {
                     "id": node.id,
+                    "mesh_id": node.mesh_id,
                     "name": node.name,
                     "status": "new" if node.state is None else "silent" if node.state.lost_at else "up",
                     "state": node.state and node.state.state,

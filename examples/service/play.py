@@ -32,9 +32,11 @@ class Play:
         """The cities that currently send no heartbeats."""
 
     async def begin(self) -> None:
-        """Create a mesh, join all nodes to it, and configure their links."""
-        mesh = f"{self._network.name} {uuid.uuid4().hex[:6]}"
-        await self._send("POST", "/meshes", name=mesh, join_key=_KEY)
+        """Create the mesh or reuse it from an earlier run, join all nodes to it, and configure their links."""
+        mesh = f"{self._network.name} simulation"
+        created = await self._http.post("/meshes", json={"name": mesh, "join_key": _KEY})
+        if created.status_code != httpx.codes.CONFLICT:
+            created.raise_for_status()
         for number, city in enumerate(self._network.cities):
             joining = {"mesh": mesh, "join_key": _KEY, "name": city, "ip_address": f"10.0.0.{number % 255}"}
             self._ids[city] = (await self._send("POST", "/nodes", **joining)).json()

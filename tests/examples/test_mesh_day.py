@@ -70,6 +70,7 @@ def test_async_and_sync_mesh_day_examples_run_consecutively_on_one_database(url:
     check(second)
     assert second.numbers(SECOND_DAY) == [11, 11, 14, 220, 110, 11, 10, 110, 24, 12, 2, 12]
     assert second.numbers("; indexes N to N") == [1, 24]
+    assert rows(url, "SELECT count(*), count(mesh_id) FROM nodes") == [(11, 11)]
 
 
 @ABILENE

@@ -154,11 +154,28 @@ def look(url: str) -> str:
 
 def test_example_service_registers_nodes_and_records_their_state(service: Service) -> None:
     (node,) = service.join("north", "alpha")
-    assert service.join("south", "alpha") == [node]
     assert [seen["status"] for seen in service.overview()["nodes"]] == ["new"]
     service.send("PUT", f"/nodes/{node}/state", {"load": 0.5})
     (seen,) = service.overview()["nodes"]
     assert (seen["name"], seen["status"], seen["state"]) == ("alpha", "up", {"load": 0.5})
+
+
+def test_example_service_keeps_same_named_nodes_of_two_meshes_apart(service: Service) -> None:
+    (north,) = service.join("north", "alpha")
+    (south,) = service.join("south", "alpha")
+    rejoining = {"mesh": "south", "join_key": KEY, "name": "alpha", "ip_address": "10.0.0.2"}
+    assert service.send("POST", "/nodes", rejoining, 201) == south
+    stored = "SELECT mesh_name, node_id, ip_address FROM nodes JOIN mesh USING (mesh_id) ORDER BY 1"
+    assert rows(service.database, stored) == [("north", north, "10.0.0.1"), ("south", south, "10.0.0.2")]
+
+
+def test_example_dashboard_selects_each_of_two_same_named_nodes(service: Service) -> None:
+    nodes = service.join("north", "alpha") + service.join("south", "alpha")
+    with browsing(service.url, width=390, touch=True) as browser:
+        assert browser.sees("document.querySelectorAll('#map .node').length === 2")
+        for node in nodes:
+            browser.tap(f'#map [data-id="{node}"] circle')
+            assert browser.sees(f"document.querySelector('#map .chosen')?.dataset.id === '{node}'")
 
 
 def test_example_service_rejects_invalid_requests_with_correct_http_status(service: Service) -> None:
