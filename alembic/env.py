@@ -14,15 +14,15 @@ from alembic.util import CommandError
 from sqlalchemy.dialects.postgresql import DOMAIN
 
 from mesh_storage import schema
-from mesh_storage.errors import MeshStorageError
+from mesh_storage.errors import ConflictError, MeshStorageError
 from mesh_storage.models import Base, alembic_hooks, table_names
 from mesh_storage.schema import deploy, table_lookup
-from mesh_storage.schema.migrations import compatibility, legacy_preflight, runner
-from mesh_storage.schema.migrations.app_env import OFFLINE, configured_url
+from mesh_storage.schema.migrations import compatibility, database_choice, legacy_preflight, runner
+from mesh_storage.schema.migrations.app_env import OFFLINE
 from mesh_storage.schema.migrations.caller_connection import connection_of
 from mesh_storage.schema.privileges import auto_grant
 from mesh_storage.schema.sql_helpers import is_permission_denied
-from mesh_storage.sync.bootstrap import opened, require_session
+from mesh_storage.sync.bootstrap import require_session
 
 config = context.config
 # An application's alembic.ini may have no logging section, if the application configures logging itself.
@@ -120,7 +120,11 @@ def check_before_upgrade(connection: sqlalchemy.Connection) -> None:
     """Check for problems that would make an upgrade fail partway, before anything is changed."""
     if not upgrades():
         return
-    current = schema.current(connection) or ""
+    location = table_lookup.locate(connection)
+    current = location.revision or ""
+    new_tables = ["mesh_consensus_log_stale"] if current < STALE else []  # The preflight check reports these.
+    if collisions := table_lookup.describe_collisions(connection, location, ignored=new_tables):
+        raise ConflictError(collisions)
     if current < INDEXES:
         revision = context.script.get_revision
         indexes = revision(INDEXES).module
@@ -129,7 +133,7 @@ def check_before_upgrade(connection: sqlalchemy.Connection) -> None:
             revision("0001").module.TABLES,
             revision(CHECKS).module.CHECKS if current < VALIDATED else {},
             {name: (*index, name == indexes.KEY) for name, index in indexes.INDEXES.items()},
-            new_tables=["mesh_consensus_log_stale"] if current < STALE else [],
+            new_tables=new_tables,
             shape=not current,
             times=current < TIMES,
         )
@@ -245,7 +249,7 @@ elif (callers := config.attributes.get("connection")) is not None:
     run_in(callers)
 else:
     try:
-        with opened(configured_url(config)) as server:
+        with database_choice.opened(config) as server:
             require_session(server)
             run_online(server.connect)
     except MeshStorageError as error:  # Report the error to the operator without a traceback.

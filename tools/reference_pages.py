@@ -144,7 +144,7 @@ def signature(name: str, function: Any, model: str) -> str:
         kind = _annotation(each.annotation)
         default = repr(each.default).replace("Ellipsis", "...").replace("datetime.", "").replace("'", '"')
         if each.name != "self":
-            star = "*" * (each.kind is each.VAR_POSITIONAL)
+            star = "**" if each.kind is each.VAR_KEYWORD else "*" * (each.kind is each.VAR_POSITIONAL)
             parts.append(f"{star}{each.name}: {kind}{f' = {default}' * (each.default is not each.empty)}")
     returned = re.sub(r"^Generator\[(.*?)(, None, None)?\]$", r"Iterator[\1]", _annotation(whole.return_annotation))
     text = f"{name}({', '.join(parts)}) -> {returned}"

@@ -20,6 +20,7 @@ from sqlalchemy.pool import Pool
 
 from mesh_storage.models.base import Base
 from mesh_storage.models.inspection import LIBRARY_OBJECTS
+from mesh_storage.models.name_collisions import check_declared
 from mesh_storage.models.table_names import GO_TABLES, TABLES
 
 LIBRARY_ENVIRONMENT = "compares_mesh_storage"
@@ -46,6 +47,13 @@ _IGNORED_OBJECTS = """
         WHERE tgfoid IN (SELECT oid FROM routines)
     )
     SELECT nspname, name FROM found JOIN pg_namespace ON pg_namespace.oid = home
+"""
+_LIBRARY_COLUMNS = """
+    SELECT nspname, relname, array_agg(attname::text) FROM pg_class
+    JOIN pg_namespace ON pg_namespace.oid = relnamespace
+    JOIN pg_attribute ON attrelid = pg_class.oid AND attnum > 0 AND NOT attisdropped
+    WHERE relnamespace = (SELECT relnamespace FROM pg_class WHERE oid = to_regclass('mesh_consensus_log'))
+    AND relkind = 'r' AND pg_table_is_visible(pg_class.oid) GROUP BY nspname, relname
 """
 
 
@@ -74,6 +82,7 @@ def register() -> None:
     def install_filter(context: Any, *arguments: Any) -> None:
         """Hide library and extension objects from all later comparators, including third-party comparators."""
         if not context.opts.get(LIBRARY_ENVIRONMENT):
+            _check_names(context)
             context._object_filters.append(_filter(context.connection))  # noqa: SLF001 - see test_dependencies.py
         # Before Alembic 1.18, dialect-specific comparators replace the default comparators.
         if "alembic.runtime.plugins" not in sys.modules:
@@ -117,8 +126,14 @@ def _serialize_environments(alembic: Any) -> None:
     environment.__enter__, environment.__exit__ = wait_and_enter, exit_and_unlock
 
 
-def _filter(connection: Any) -> Callable[..., bool]:
+def _check_names(context: Any) -> None:
+    """Reject an application table that autogenerate would mistake for a library table."""
+    for namespace, name, columns in context.connection.exec_driver_sql(_LIBRARY_COLUMNS).all():
+        for key in (name, f"{namespace}.{name}"):
+            check_declared(context.table_key_to_table.get(key), namespace, columns)
 
+
+def _filter(connection: Any) -> Callable[..., bool]:
     listed = {"tables": TABLES, "routines": [f"{table}_log" for table in GO_TABLES]}
     query = _IGNORED_OBJECTS.format(
         **{each: ", ".join(f"'{name}'" for name in names) for each, names in listed.items()}

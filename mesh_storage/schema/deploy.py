@@ -135,6 +135,9 @@ def ensure(server: Server) -> Server:
                 check_session(connection, server)
             unsafe_settings = {name for (name,) in connection.execute(session_settings.UNSAFE)}
             location = table_lookup.locate(connection)
+            is_outdated = location.revision in (None, *revisions()[:-1])
+            if is_outdated and (collisions := table_lookup.describe_collisions(connection, location)):
+                raise SchemaMismatchError(collisions)
     except psycopg.Error as error:
         translated = translate(error)
         # The query was canceled either because the server stalled or because an administrator canceled it.
@@ -146,7 +149,7 @@ def ensure(server: Server) -> Server:
             "session_replication_role defaults to 'replica' for this role, database or server, which disables "
             "foreign key checks; reset it, for example with ALTER ROLE ... RESET session_replication_role"
         )
-    if server.embedded is not None and location.revision in (None, *revisions()[:-1]):
+    if server.embedded is not None and is_outdated:
         upgrade_server(server)
     else:
         check(location.revision, location.oldest_release)
@@ -173,7 +176,7 @@ def upgrade(url: str | None = None, revision: str = "head") -> None:
 
     Raises:
         ConflictError: The existing tables contain rows that are not valid in the new schema. The message lists the
-            rows, and nothing was changed.
+            rows, and nothing was changed. Also raised if an application table has the name of a library table.
         ConfigurationError: The URL or another setting is invalid, or `transaction_pooling` is enabled.
         UnavailableError: The database cannot be reached.
         StorageTimeoutError: A lock could not be acquired, or waiting for another process's migration timed out.

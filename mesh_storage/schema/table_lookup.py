@@ -13,6 +13,7 @@ import sqlalchemy
 import sqlalchemy.exc
 
 from mesh_storage.errors import ConfigurationError, SchemaMismatchError
+from mesh_storage.models import name_collisions
 from mesh_storage.models.table_names import (
     FORMER_VERSION_TABLE,
     GO_TABLES,
@@ -33,6 +34,10 @@ AS_IT_IS = {"no_parameters": True}
 PREFIX = "mesh_"
 """The name prefix of all tables added after the first revision. A release uses the prefix to recognize tables that
 later releases created."""
+COLLISION_HINT = (
+    "If a listed table belongs to your application, this is a name collision: move that table to a separate schema "
+    "that is not on the search_path (see docs/schema.md#table-name-collisions)"
+)
 
 _Path: TypeAlias = Mapping[str, Mapping[str, int]]
 """Maps each schema on the `search_path` to the names and OIDs of its relations. Only relations that have the name of a
@@ -111,6 +116,28 @@ def _locate(connection: Connection) -> Location:
     return _former(connection, path, namespace, library_entries)
 
 
+def describe_collisions(connection: Connection, location: Location, *, ignored: Collection[str] = ()) -> str | None:
+    """Return an error message if application tables in the library's schema have the names of library tables."""
+    query = f"""
+        SELECT relname, concat(quote_ident(nspname), '.', relname),
+            ARRAY(SELECT attname::text FROM pg_attribute WHERE attrelid = pg_class.oid AND NOT attisdropped)
+        FROM pg_class JOIN pg_namespace ON pg_namespace.oid = relnamespace
+        WHERE nspname = {literals(location.namespace)} AND relname IN ({literals(*TABLES)})
+        AND relkind IN ('r', 'p', 'v', 'm', 'f') ORDER BY relname
+    """
+    differences: dict[str, str] = {}
+    for name, qualified_name, columns in rows(connection, query):
+        if name not in ignored and not name_collisions.resembles_library_table(name, columns, location.revision):
+            differences[qualified_name] = "its columns differ"
+    if not differences:
+        return None
+    moves = "; ".join(f"ALTER TABLE {name} SET SCHEMA app" for name in differences)
+    return (
+        f"{name_collisions.describe(differences)}. Nothing was changed. Before you run mesh-storage upgrade, move "
+        f"the table: CREATE SCHEMA IF NOT EXISTS app; {moves}"
+    )
+
+
 def selecting(namespace: str) -> str:
     """Return the libpq option that sets `search_path` to a schema, with whitespace and backslashes escaped."""
     plain = re.fullmatch("[a-z_][a-z0-9_]*", namespace)
@@ -150,6 +177,8 @@ def _search_path(connection: Connection) -> _Path:
         LEFT JOIN pg_class ON relnamespace = pg_namespace.oid AND relkind NOT IN ('i', 'I', 't', 'c', 'S')
             AND relname IN ({literals(*TABLES, FORMER_VERSION_TABLE)})
             AND (relname <> '{FORMER_VERSION_TABLE}' OR has_table_privilege(pg_class.oid, 'SELECT'))
+            AND (relname NOT IN ({literals(VERSION_TABLE, REVISION_TABLE)})
+                 OR EXISTS (SELECT FROM pg_attribute WHERE attrelid = pg_class.oid AND attname = 'version_num'))
         ORDER BY position, relname
     """
     path: dict[str, dict[str, int]] = {}
@@ -191,7 +220,7 @@ def _check_marked(path: _Path, location: Location) -> None:
         listed = ", ".join(f"{namespace}.{name}" for name, namespace in misplaced.items())
         raise ConfigurationError(
             f"mesh_storage is deployed in schema {location.namespace}, with its {VERSION_TABLE}, but the "
-            f"search_path ({', '.join(path)}) finds {listed}; {_schema_hint(location.namespace)}"
+            f"search_path ({', '.join(path)}) finds {listed}; {_schema_hint(location.namespace)}. {COLLISION_HINT}"
         )
 
 
@@ -209,7 +238,7 @@ def _unmarked(path: _Path) -> str:
     raise ConfigurationError(
         f"the tables of mesh_storage must be in one schema, but the search_path ({', '.join(path)}) finds {listed}, "
         f"and missing ones would be created in {current}; {_schema_hint(current)}, or move the tables together with "
-        "ALTER TABLE ... SET SCHEMA"
+        f"ALTER TABLE ... SET SCHEMA. {COLLISION_HINT}"
     )
 
 

@@ -6,29 +6,37 @@ import functools
 import logging.config
 import re
 from collections.abc import Callable, Generator, Mapping, Sequence
-from configparser import InterpolationError
-from contextlib import AbstractContextManager, contextmanager, suppress
+from contextlib import AbstractContextManager, contextmanager
 from types import ModuleType
 from typing import Any, TypeAlias
 
+import psycopg
 import sqlalchemy
 import sqlalchemy.exc
+from pydantic import SecretStr
 
 from mesh_storage.errors import ConfigurationError, InvalidInputError, MeshStorageError, StorageTimeoutError, translate
-from mesh_storage.models import alembic_hooks
+from mesh_storage.models import alembic_hooks, name_collisions, table_names
 from mesh_storage.schema import deploy
-from mesh_storage.schema.migrations import caller_connection, library_upgrade, lock_timeouts, runner, statement_replay
+from mesh_storage.schema.migrations import (
+    caller_connection,
+    database_choice,
+    library_upgrade,
+    lock_timeouts,
+    runner,
+    statement_replay,
+)
 from mesh_storage.schema.privileges import app_tables, auto_grant
 from mesh_storage.schema.sql_helpers import is_permission_denied, rows
-from mesh_storage.sync.bootstrap import opened, require_session
+from mesh_storage.sync.bootstrap import require_session
 from mesh_storage.util.redaction import as_secret
 
 IncludeObject: TypeAlias = Callable[[Any, str | None, str, bool, Any], bool]
 """Alembic's `include_object` hook: `(object, name, type, reflected, compare_to)` -> whether to compare the object."""
 
 OFFLINE: dict[str, Any] = {"dialect_name": "postgresql", "literal_binds": True, "dialect_opts": {"paramstyle": "named"}}
-_PLACEHOLDER = "driver://"
-"""The prefix of the placeholder URL that `alembic init` writes into alembic.ini."""
+_FIXED_OPTIONS = ("connection", "dialect_name", "target_metadata", "transaction_per_migration")
+"""The options of `context.configure` that `run_migrations` sets itself."""
 _OFFLINE_NOTICE = (
     "-- This script contains only the application's revisions. Before you run it, upgrade the schema of mesh_storage\n"
     "-- to revision {} or a compatible later one: mesh-storage upgrade"
@@ -44,7 +52,9 @@ def run_migrations(
     context: ModuleType,
     metadata: sqlalchemy.MetaData | Sequence[sqlalchemy.MetaData],
     *,
+    url: str | sqlalchemy.URL | SecretStr | None = None,
     include_object: IncludeObject | None = None,
+    **options: Any,
 ) -> None:
     """Run an Alembic command for an application's tables. This call is the application's whole `env.py`.
 
@@ -53,10 +63,11 @@ def run_migrations(
     schema of mesh_storage, except on the bundled server, where it is always deployed first. With `--sql`, the script
     contains only the application's revisions.
 
-    The database URL is taken from `sqlalchemy.url` in Alembic's configuration or, if that option is not set, from the
-    mesh_storage settings. From Python, `Config("alembic.ini", attributes={"url": url})` selects another database. The
-    attribute `"connection"` supplies an engine or a connection instead. If that connection is in a transaction, all
-    revisions run in that transaction.
+    The database is `url`, or else `sqlalchemy.url` in Alembic's configuration, or else the one in the mesh_storage
+    settings. Each run names its database, and logs a warning if none is set and it uses the default database.
+
+    From Python, `Config("alembic.ini", attributes={"url": url})` overrides all of these. The attribute `"connection"`
+    supplies an engine or a connection instead. If that connection is in a transaction, all revisions run in it.
 
     One process migrates at a time, and other processes wait for it. Each revision runs in a separate transaction. A
     revision that waits 0.5 s for a lock is rolled back and retried, for up to 5 minutes. If a supplied connection has
@@ -67,32 +78,38 @@ def run_migrations(
         context: The module `alembic.context`.
         metadata: The metadata of the application models, such as `Base.metadata`. Library tables in the metadata are
             ignored.
+        url: The application's database URL. It may name any PostgreSQL driver, as in `postgresql+asyncpg://`, but the
+            migrations always connect with psycopg.
         include_object: An Alembic hook that returns whether autogenerate should compare an object. Use it to exclude
             other applications' tables in the same database.
+        options: Other arguments of Alembic's `context.configure`, such as `render_item` or `compare_server_default`.
+            `include_name` and `on_version_apply` apply in addition to the library's own hooks.
 
     Raises:
-        InvalidInputError: `metadata` is not a `MetaData` object or a non-empty list or tuple of `MetaData` objects.
-        ConfigurationError: The URL or another setting is invalid, `transaction_pooling` is enabled, or the current role
-            is not allowed to upgrade the schema of mesh_storage.
+        InvalidInputError: `metadata` is not a `MetaData` object or a non-empty list or tuple of `MetaData` objects, or
+            an option conflicts with one that this function sets.
+        ConfigurationError: The URL or another setting is invalid, `transaction_pooling` is enabled, the current role
+            is not allowed to upgrade the schema of mesh_storage, or a model's table has the name of a library table.
         ConflictError: The database contains rows or objects that the schema of mesh_storage does not allow.
         SchemaMismatchError: The schema of mesh_storage is too new for this release.
         UnavailableError: The database cannot be reached.
         StorageTimeoutError: A lock could not be acquired, or waiting for another process's migration timed out.
         alembic.util.CommandError: Raised instead of the errors above when Alembic is run from the command line.
     """
+    url = as_secret(url)
     alembic_hooks.register()
     config = context.config
     on_command_line = config.cmd_opts is not None
     if on_command_line and config.config_file_name and config.file_config.has_section("loggers"):
         logging.config.fileConfig(config.config_file_name, disable_existing_loggers=False)
-    with short_errors(config):
-        environment = _Environment(context, metadata, include_object)
+    with short_errors(config), _explained_collisions():
+        environment = _Environment(context, metadata, {"include_object": include_object, **options})
         if context.is_offline_mode():
             environment.run_offline()
         elif (caller_bind := config.attributes.get("connection")) is not None:
             environment.run_for_caller(caller_bind)
         else:
-            environment.run_on_server()
+            environment.run_on_server(url)
 
 
 @contextmanager
@@ -115,36 +132,36 @@ def short_errors(config: Any) -> Generator[None]:
         ) from error
 
 
-def configured_url(config: Any) -> str | None:
-    """Return the database URL from Alembic's configuration, or None to use the mesh_storage settings instead."""
-    url = as_secret(config.attributes.get("url")) or _written_url(config)
-    return None if not url or url.startswith(_PLACEHOLDER) else url
-
-
 class _Environment:
     """Runs an application's migrations offline, on the caller's connection, or on new connections."""
 
-    def __init__(self, context: ModuleType, metadata: Any, include_object: IncludeObject | None) -> None:
+    def __init__(self, context: ModuleType, metadata: Any, options: dict[str, Any]) -> None:
         listed: list[Any] = [*metadata] if isinstance(metadata, (list, tuple)) else [metadata]
         if not listed or not all(isinstance(each, sqlalchemy.MetaData) for each in listed):
             raise InvalidInputError(
                 "metadata must be the MetaData of the application models, such as Base.metadata", field="metadata"
             )
+        _check_options(options)
+        self._tables = [table for each in listed for table in each.tables.values()]
+        self._check_table_names()
         self._context = context
+        self._include_name = options.pop("include_name", None)
+        callbacks: Any = options.pop("on_version_apply", None) or ()
+        self._callbacks: list[Any] = [callbacks] if callable(callbacks) else [*callbacks]
         self._names = [*app_tables.names_in(*listed)]
-        self._modelled = {(table.schema, table.name) for each in listed for table in each.tables.values()}
+        self._modelled = {(table.schema, table.name) for table in self._tables}
         self._schemas = {None, *(schema for schema, _ in self._modelled)}
         self._options: dict[str, Any] = {
             "target_metadata": metadata,
-            "include_object": include_object,
             "include_name": self._includes_name,
             "include_schemas": len(self._schemas) > 1,
             "transaction_per_migration": True,
+            **options,
         }
 
     def run_offline(self) -> None:
         is_upgrade = self._is_upgrade()
-        self._context.configure(**OFFLINE, **self._options)
+        self._context.configure(on_version_apply=self._callbacks, **OFFLINE | self._options)
         if is_upgrade:
             self._context.static_output(_OFFLINE_NOTICE.format(deploy.head()))
         with self._context.begin_transaction():
@@ -153,6 +170,7 @@ class _Environment:
     def run_for_caller(self, bind: sqlalchemy.Engine | sqlalchemy.Connection) -> None:
         """Run the migrations on the caller's connection, inside its transaction if one is open."""
         with caller_connection.connection_of(bind) as connection:
+            database_choice.announce_connection(self._context.config, connection)
             if not caller_connection.in_transaction_block(connection) and not caller_connection.has_session(connection):
                 self._run_through_pooler(connection)
                 return
@@ -166,9 +184,9 @@ class _Environment:
                     with _translated_timeouts():
                         runner.retry_while_locked(lambda: self._run_with_lock_timeout(connection))
 
-    def run_on_server(self) -> None:
-        """Run the migrations on new connections, using the URL from Alembic's configuration or the settings."""
-        with opened(configured_url(self._context.config)) as server:
+    def run_on_server(self, url: object) -> None:
+        """Run the migrations on new connections, to the database that `database_choice` selects."""
+        with database_choice.opened(self._context.config, url) as server:
             require_session(server)
             if server.embedded is not None:
                 with self._nested_command():
@@ -210,9 +228,14 @@ class _Environment:
             with self._nested_command():
                 library_upgrade.run(connection, *check_lock)
 
+    def _check_table_names(self, namespace: str | None = None) -> None:
+        for table in self._tables:
+            name_collisions.check_declared(table, namespace)
+
     def _needs_library_upgrade(self, connection: sqlalchemy.Connection) -> bool:
         if not self._is_upgrade():
             return False
+        self._check_table_names(connection.dialect.default_schema_name)
         target = self._environment.context_opts.get("destination_rev")
         if isinstance(target, str) and not _RELATIVE_REVISION.search(target):
             # Resolve the target revision now, so that an unknown revision fails before anything is deployed.
@@ -243,7 +266,7 @@ class _Environment:
             for call in (*after_each, grant_new):
                 call()
 
-        self._context.configure(connection=connection, on_version_apply=applied, **self._options)
+        self._context.configure(connection=connection, on_version_apply=[applied, *self._callbacks], **self._options)
         with self._context.begin_transaction():
             self._context.run_migrations()
 
@@ -252,6 +275,8 @@ class _Environment:
 
         Schemas without application models are excluded, and so are partitions without a model.
         """
+        if self._include_name is not None and not self._include_name(name, kind, parents):
+            return False
         if kind == "schema":
             return name in self._schemas
         return kind != "table" or (parents["schema_name"], name) not in self._partitions
@@ -261,11 +286,27 @@ class _Environment:
         return {*rows(self._context.get_bind(), _PARTITIONS)} - self._modelled
 
 
-def _written_url(config: Any) -> str | None:
-    """Return the URL from alembic.ini, accepting a `%` that is not escaped as `%%`."""
-    with suppress(InterpolationError):  # Do not propagate this error, because its message contains the URL.
-        return as_secret(config.get_main_option("sqlalchemy.url"))
-    return as_secret(config.file_config.get(config.config_ini_section, "sqlalchemy.url", raw=True))
+def _check_options(options: Mapping[str, Any]) -> None:
+    for name in _FIXED_OPTIONS:
+        if name in options and not (name == "transaction_per_migration" and options[name]):
+            raise InvalidInputError(f"run_migrations sets {name} itself; remove that argument", field=name)
+    if options.get("version_table") in table_names.TABLES:
+        raise InvalidInputError(
+            f"version_table {options['version_table']} is a table of mesh_storage; choose another name",
+            field="version_table",
+        )
+
+
+@contextmanager
+def _explained_collisions() -> Generator[None]:
+    """Explain the failure of an application revision that creates a table with the name of a library table."""
+    try:
+        yield
+    except sqlalchemy.exc.DBAPIError as error:
+        created = re.match(r'\s*CREATE TABLE (?:public\.)?"?(\w+)"?[\s(]', error.statement or "", re.IGNORECASE)
+        if isinstance(error.orig, psycopg.errors.DuplicateTable) and created and created[1] in table_names.TABLES:
+            raise ConfigurationError(name_collisions.describe({created[1]: "a revision creates it"})) from error
+        raise
 
 
 @contextmanager

@@ -13,6 +13,7 @@ import sqlalchemy.exc
 
 from mesh_storage.errors import ConflictError
 from mesh_storage.schema.sql_helpers import column, execute, rows
+from mesh_storage.schema.table_lookup import COLLISION_HINT
 
 Tables: TypeAlias = Mapping[str, Mapping[str, str]]
 """Maps each table to its column definitions in `CREATE TABLE` syntax, which may include a `PRIMARY KEY` entry."""
@@ -153,10 +154,12 @@ def check(
         ConflictError: Problems were found. The message lists each problem with its table, row key and reason.
     """
     problems = [*_environment_problems(connection, [*tables])]
+    may_collide = False
     for table, definitions in tables.items():
         if columns := _columns(connection, table):
-            if shape:
-                problems += _shape(connection, table, definitions, columns)
+            if shape and (differences := [*_shape(connection, table, definitions, columns)]):
+                problems += differences
+                may_collide = True
             rules = _rules(table, definitions, checks.get(table, {}), columns)
             problems += _broken_rows(connection, table, rules, definitions)
     # Find DELETE triggers and rules that would fire when stale log entries are moved. Row-level triggers matter only if
@@ -175,10 +178,12 @@ def check(
         # by its `set_aside_at` column.
         if (columns := _columns(connection, table)) and "set_aside_at" not in columns:
             problems.append(f"table {table}: it already exists")
+            may_collide = True
     if problems:
         listed = "\n".join(f"- {problem}" for problem in problems)
+        hint = f"{COLLISION_HINT}. " if may_collide else ""
         raise ConflictError(
-            "the database violates the schema of mesh_storage; nothing was changed. "
+            f"the database violates the schema of mesh_storage; nothing was changed. {hint}"
             f"Fix the following and run the upgrade again:\n{listed}"
         )
 

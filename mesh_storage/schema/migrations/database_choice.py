@@ -1,0 +1,108 @@
+"""Choose the database of an Alembic command, and tell the operator which one it is."""
+
+from __future__ import annotations
+
+import logging
+import re
+import sys
+from collections.abc import Generator
+from configparser import InterpolationError
+from contextlib import closing, contextmanager, suppress
+from typing import Any
+
+import sqlalchemy
+import sqlalchemy.exc
+from pydantic import SecretStr
+
+from mesh_storage.errors import ConfigurationError
+from mesh_storage.postgres.connect.target import Server
+from mesh_storage.postgres.connect.url import as_url
+from mesh_storage.settings import settings_of
+from mesh_storage.sync.bootstrap import open_server
+from mesh_storage.util.redaction import as_secret, printable
+
+logger = logging.getLogger("mesh_storage")
+
+_PLACEHOLDER = "driver://"
+"""The prefix of the placeholder URL that `alembic init` writes into alembic.ini."""
+_OTHER_DRIVER = re.compile(r"postgresql\+(?!psycopg:)\w+:")
+_NOT_FOR_LIBPQ = ("context", "prepared_statement_cache_size", "statement_cache_size", "async_fallback")
+
+
+@contextmanager
+def opened(config: Any, url: object = None) -> Generator[Server]:
+    """Open the server of the first URL that is set: the attribute "url", `url`, `sqlalchemy.url` or the setting."""
+    url = as_secret(config.attributes.get("url")) or url
+    if url is None:
+        url = _written_url(config) or None
+    if isinstance(url, str) and url.startswith(_PLACEHOLDER):
+        url = None
+    settings = settings_of(_to_libpq_url(url))
+    with closing(open_server(settings)) as server:
+        if server.embedded is None:
+            _announce(config, server.address)
+        elif settings.url is not None:
+            _announce(config, settings.url.get_secret_value())  # The bundled server's URL has no credentials.
+        else:
+            _warn_of_default()
+        yield server
+
+
+def announce_connection(config: Any, connection: sqlalchemy.Connection) -> None:
+    """Name the database of a connection that the caller supplied."""
+    # Prefer the driver's details, because an engine with a `creator` has no address in its URL.
+    info = getattr(connection.connection.driver_connection, "info", None)
+    url = connection.engine.url
+    from_url = {"host": url.host, "port": url.port, "dbname": url.database}
+    _announce(config, Server({name: getattr(info, name, part) for name, part in from_url.items()}).address)
+
+
+def _announce(config: Any, address: str) -> None:
+    logger.info("using the database %s", address, extra={"event": "deploy"})
+    # The logging configuration of `alembic init` hides this record. Scripts parse the standard output of commands.
+    if not getattr(config.cmd_opts, "quiet", True) and not logger.isEnabledFor(logging.INFO):
+        sys.stderr.write(f"mesh-storage: using the database {printable(address)}\n")
+
+
+def _warn_of_default() -> None:
+    from mesh_storage.embedded.server import default_home
+
+    home = str(default_home())
+    logger.warning(
+        "no URL is set: using the default database in %s; pass url= to run_migrations, or set sqlalchemy.url in "
+        "alembic.ini or MESH_STORAGE_URL",
+        home,
+        extra={"event": "deploy", "path": home},
+    )
+
+
+def _to_libpq_url(url: Any) -> Any:
+    """Convert a SQLAlchemy URL for any PostgreSQL driver. Other values are left for the settings to validate."""
+    if isinstance(url, SecretStr):
+        url = as_secret(url.get_secret_value())
+    if not isinstance(url, sqlalchemy.URL) and not (isinstance(url, str) and _OTHER_DRIVER.match(url)):
+        return url
+    with suppress(ValueError, sqlalchemy.exc.ArgumentError):  # These errors may quote the password.
+        return _render(sqlalchemy.make_url(url))
+    raise ConfigurationError(
+        "invalid setting 'url': not a valid SQLAlchemy URL for PostgreSQL; start it with postgresql, and "
+        "percent-encode special characters in user and password"
+    )
+
+
+def _render(url: sqlalchemy.URL) -> str:
+    """Render a URL through its connection arguments, because libpq spells spaces and multiple hosts differently."""
+    # An unescaped "@" makes the rest of the password part of the host, which would then be logged.
+    if url.get_backend_name() not in ("postgresql", "postgres") or "@" in (url.host or ""):
+        raise ValueError
+    _, arguments = sqlalchemy.URL.create("postgresql+psycopg").get_dialect()().create_connect_args(url)
+    if "ssl" in arguments:  # This is asyncpg's name for the parameter.
+        arguments["sslmode"] = arguments.pop("ssl")
+    return as_secret(as_url({name: value for name, value in arguments.items() if name not in _NOT_FOR_LIBPQ}))
+
+
+def _written_url(config: Any) -> str | None:
+    """Return the URL from alembic.ini, accepting a `%` that is not escaped as `%%`."""
+    with suppress(InterpolationError):  # Do not propagate this error, because its message contains the URL.
+        return as_secret(config.get_main_option("sqlalchemy.url"))
+    return as_secret(config.file_config.get(config.config_ini_section, "sqlalchemy.url", raw=True))
