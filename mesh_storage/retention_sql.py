@@ -17,7 +17,7 @@ CHANGES_KEPT = timedelta(hours=1)
 """The default retention period of change log entries."""
 
 
-# The class has no public import path, so pickles refer to it by its former module name.
+# Earlier releases do not export the class, so pickles refer to it by its former module name.
 @pickled_in(f"{FORMER_PACKAGE}.removal")
 @dataclass(frozen=True, slots=True)
 class Maintained:

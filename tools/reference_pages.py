@@ -91,6 +91,7 @@ RESULTS = (
     "Health",
     "ReplicaHealth",
     "StorageView",
+    "Stop",
 )
 ALIASES = (
     "Duration",
@@ -106,6 +107,7 @@ ALIASES = (
     "Watchable",
     "Isolation",
     "Durability",
+    "SslMode",
     "Report",
     "Prepare",
 )
@@ -254,7 +256,7 @@ def aliases() -> str:
         name: f"- **{name}** is `{ast.unparse(assignment.value)}`. {text}"
         for path in sorted((ROOT / "mesh_storage").rglob("*.py"))
         for assignment, name, text in documented(ast.parse(path.read_text(encoding="utf-8")).body)
-        if name in ALIASES and assignment.value
+        if name in ALIASES and assignment.value and path.parent.name != "topology"  # It has a different `Report`.
     }
     return "\n".join(textwrap.fill(found[name], 120, subsequent_indent="  ") for name in ALIASES)
 

@@ -8,10 +8,19 @@ from importlib.util import find_spec
 if find_spec("greenlet") is None:
     raise ImportError("mesh_storage.aio needs greenlet: install mesh-storage[async]")
 
-from mesh_storage.aio.cache.repositories import AsyncCached
+from mesh_storage.aio.cache.repositories import (
+    AsyncCached,
+    AsyncCachedMeshes,
+    AsyncCachedNodes,
+    AsyncCachedRepository,
+    AsyncCachedRoutes,
+    AsyncCachedRoutingTable,
+    AsyncCachedRuntimeConfig,
+)
 from mesh_storage.aio.direct.view import AsyncStorageView
 from mesh_storage.aio.lease import AsyncLease
 from mesh_storage.aio.mirror import AsyncMirror
+from mesh_storage.aio.open_and_backup import AsyncOpening
 from mesh_storage.aio.repositories import (
     AsyncChangeRepository,
     AsyncConsensusLogRepository,
@@ -30,6 +39,12 @@ from mesh_storage.aio.unit_of_work import AsyncUnitOfWork
 
 __all__ = [
     "AsyncCached",
+    "AsyncCachedMeshes",
+    "AsyncCachedNodes",
+    "AsyncCachedRepository",
+    "AsyncCachedRoutes",
+    "AsyncCachedRoutingTable",
+    "AsyncCachedRuntimeConfig",
     "AsyncChangeRepository",
     "AsyncConsensusLogRepository",
     "AsyncLease",
@@ -40,6 +55,7 @@ __all__ = [
     "AsyncModelRepository",
     "AsyncNodeRepository",
     "AsyncNodeStateRepository",
+    "AsyncOpening",
     "AsyncRouteRepository",
     "AsyncRoutingTableRepository",
     "AsyncRuntimeConfigRepository",

@@ -27,7 +27,9 @@ _PACKAGE = f"{Path(__file__).parents[1]}{os.sep}"
 class Stop(Protocol):
     """An `Event` from threading, multiprocessing or asyncio. Setting the event stops the consumer."""
 
-    def is_set(self) -> bool: ...
+    def is_set(self) -> bool:
+        """Return whether the consumer should stop."""
+        ...
 
 
 class ConsumeOptions:

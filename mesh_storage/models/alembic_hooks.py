@@ -20,7 +20,6 @@ from sqlalchemy.pool import Pool
 
 from mesh_storage.models.base import Base
 from mesh_storage.models.inspection import LIBRARY_OBJECTS
-from mesh_storage.models.name_collisions import check_declared
 from mesh_storage.models.table_names import GO_TABLES, TABLES
 
 LIBRARY_ENVIRONMENT = "compares_mesh_storage"
@@ -128,6 +127,9 @@ def _serialize_environments(alembic: Any) -> None:
 
 def _check_names(context: Any) -> None:
     """Reject an application table that autogenerate would mistake for a library table."""
+    # Import on demand, so that importing the models does not import psycopg.
+    from mesh_storage.models.name_collisions import check_declared
+
     for namespace, name, columns in context.connection.exec_driver_sql(_LIBRARY_COLUMNS).all():
         for key in (name, f"{namespace}.{name}"):
             check_declared(context.table_key_to_table.get(key), namespace, columns)

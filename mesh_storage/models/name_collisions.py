@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Collection
+from typing import Any
 
 from sqlalchemy import Integer, String, Table, Uuid
 
@@ -55,7 +56,7 @@ def resembles_library_table(name: str, columns: Collection[str], revision: str |
     return present == len(expected)
 
 
-def check_declared(table: object, namespace: str | None = None, stored: Collection[str] | None = None) -> None:
+def check_declared(table: Any, namespace: str | None = None, stored: Collection[str] | None = None) -> None:
     """Check that a SQLAlchemy table that resolves to a library table describes that table, at least in part.
 
     Foreign key stubs, reflections, and columns that the application has added to a library table are accepted.
@@ -68,7 +69,11 @@ def check_declared(table: object, namespace: str | None = None, stored: Collecti
     Raises:
         ConfigurationError: The table is a different table with the same name.
     """
-    if not isinstance(table, Table) or table.name not in ORIGINAL_COLUMNS or table.schema not in (None, namespace):
+    if (
+        not issubclass(table.__class__, Table)
+        or table.name not in ORIGINAL_COLUMNS
+        or table.schema not in (None, namespace)
+    ):
         return
     original = ORIGINAL_COLUMNS[table.name]
     declared = [column.name for column in table.columns]

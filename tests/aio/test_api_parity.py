@@ -38,7 +38,7 @@ def test_aio_package_exports_async_version_of_every_sync_class() -> None:
         f"Async{name}"
         for name in [*repositories.__all__, "Cached", "Lease", "MeshStorage", "Mirror", "StorageView", "UnitOfWork"]
     }
-    assert set(aio.__all__) == expected
+    assert set(aio.__all__) == expected | {f"Async{name}" for name in [*ORIGINALS, "CachedRepository", "Opening"]}
 
 
 @pytest.mark.parametrize("name", ORIGINALS)

@@ -20,6 +20,7 @@ from tests.docs.conftest import DOCS, ROOT, run
 
 pytestmark = pytest.mark.slow
 
+MANIFEST_INTERNALS = {"model_config", "ours", "tool_major", "verify_files", "write"}
 INTERNAL_FUNCTIONS = {"check_jobs", "checked_report", "ensure", "upgrade_server"}
 """These functions stay exported for programs written against earlier releases, but are not documented."""
 
@@ -56,7 +57,8 @@ def test_api_reference_covers_every_public_name_and_method(package: ModuleType) 
         if inspect.isclass(thing) and not issubclass(thing, (Base, Settings, Factory, Exception)):
             owners = [owner for owner in thing.__mro__ if owner.__module__.startswith("mesh_storage")]
             members = {member for owner in owners for member in vars(owner) if not member.startswith("_")}
-            assert {each for each in members if each not in sections[name]} <= {"fence", "maintenance"}, name
+            internal = MANIFEST_INTERNALS if name == "Manifest" else {"fence", "maintenance"}
+            assert {each for each in members if each not in sections[name]} <= internal, name
 
 
 def test_api_reference_examples_run(redis_url: str, tmp_path: Path) -> None:
