@@ -91,6 +91,7 @@ RESULTS = (
     "Health",
     "ReplicaHealth",
     "StorageView",
+    "Stop",
 )
 ALIASES = (
     "Duration",
@@ -106,6 +107,7 @@ ALIASES = (
     "Watchable",
     "Isolation",
     "Durability",
+    "SslMode",
     "Report",
     "Prepare",
 )
@@ -144,7 +146,7 @@ def signature(name: str, function: Any, model: str) -> str:
         kind = _annotation(each.annotation)
         default = repr(each.default).replace("Ellipsis", "...").replace("datetime.", "").replace("'", '"')
         if each.name != "self":
-            star = "*" * (each.kind is each.VAR_POSITIONAL)
+            star = "**" if each.kind is each.VAR_KEYWORD else "*" * (each.kind is each.VAR_POSITIONAL)
             parts.append(f"{star}{each.name}: {kind}{f' = {default}' * (each.default is not each.empty)}")
     returned = re.sub(r"^Generator\[(.*?)(, None, None)?\]$", r"Iterator[\1]", _annotation(whole.return_annotation))
     text = f"{name}({', '.join(parts)}) -> {returned}"
@@ -254,7 +256,7 @@ def aliases() -> str:
         name: f"- **{name}** is `{ast.unparse(assignment.value)}`. {text}"
         for path in sorted((ROOT / "mesh_storage").rglob("*.py"))
         for assignment, name, text in documented(ast.parse(path.read_text(encoding="utf-8")).body)
-        if name in ALIASES and assignment.value
+        if name in ALIASES and assignment.value and path.parent.name != "topology"  # It has a different `Report`.
     }
     return "\n".join(textwrap.fill(found[name], 120, subsequent_indent="  ") for name in ALIASES)
 
