@@ -4,13 +4,10 @@ from __future__ import annotations
 
 import logging
 import re
-from functools import partial
 
 from psycopg.sql import Composable
 
-_logger = logging.getLogger("mesh_storage.sql")
-
-is_enabled = partial(_logger.isEnabledFor, logging.DEBUG)
+logger = logging.getLogger("mesh_storage.sql")
 
 # An unterminated token extends to the end of the text, so that a malformed statement reveals nothing either.
 _TOKENS = re.compile(
@@ -27,7 +24,7 @@ _TOKENS = re.compile(
 
 def log_statement(sql: object, *, may_contain_values: bool = True) -> None:
     """Log a statement on one line. If its text may contain values, each literal is replaced with a question mark."""
-    if not is_enabled():
+    if not logger.isEnabledFor(logging.DEBUG):
         return
     if isinstance(sql, bytes):
         sql = sql.decode(errors="replace")
@@ -39,4 +36,4 @@ def log_statement(sql: object, *, may_contain_values: bool = True) -> None:
             return " "
         return "?" if token["literal"] and may_contain_values else token[0]
 
-    _logger.debug("%s", _TOKENS.sub(replace, str(sql)).strip())
+    logger.debug("%s", _TOKENS.sub(replace, str(sql)).strip())

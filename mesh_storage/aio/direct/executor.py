@@ -63,6 +63,7 @@ class AsyncCallExecutor:
             CallMode.AUTOCOMMIT: base._replace(autocommit=options.lease is None),  # A lease is checked by the COMMIT.
             CallMode.TRANSACTION: base,
         }
+        self._reading = self._by_mode[CallMode.READ]
         ReplicaRequirements(options.replica, None, options.max_lag).check(self._by_mode[CallMode.READ])
 
     async def run(self, storage: object, mode: CallMode | None, work: Work[T], attempts: int = _ATTEMPTS) -> T:
@@ -121,7 +122,8 @@ class AsyncCallExecutor:
 
     async def _separately(self, call: AsyncCall, lock_timeout_ms: int | None) -> Any:
         """Run a batchable call without a batch, in the time that remains of its timeout."""
-        pool, options = self.shared.pool, self._by_mode[call.mode]
+        pool = self.shared.pool
+        options = self._by_mode[call.mode] if call.operation.writes else self._reading
         if call.deadline is not None:
             options = options._replace(timeout=max(0.001, round(call.deadline - now(), 3)))
         context = AsyncUnitOfWorkContext(None, pool, options)  # The frame of `run` keeps the storage alive.

@@ -7,6 +7,7 @@ behavior of `wait` that the module relies on.
 
 from __future__ import annotations
 
+import logging
 import select
 import threading
 from collections.abc import Generator, Iterable, Mapping
@@ -218,7 +219,10 @@ class AsyncDeadlineConnection(psycopg.AsyncConnection[Row]):
     async def command(self, sql: bytes) -> None:
         """Execute statements without parameters or results, in one round trip."""
         async with self.lock:
-            await self.wait_for_response(self._execute(sql))
+            self._send_command(sql)
+            result = await self.answer()  # The server stops at the first error, so the last result decides.
+        if result.status == _ERROR:
+            raise self._error_of(result)
 
     def forget_prepared(self) -> None:
         """A hook that is called when the connection's prepared statements have been deallocated or are outdated.
@@ -226,9 +230,18 @@ class AsyncDeadlineConnection(psycopg.AsyncConnection[Row]):
         The base class does nothing, because psycopg manages the statements that its cursors prepare.
         """
 
-    def _execute(self, sql: bytes) -> PQGen[None]:
-        sql_log.log_statement(sql)
+    def _error_of(self, result: PGresult) -> psycopg.Error:
+        error = errors.error_from_result(result)
+        self.note(error)
+        return error
+
+    def _send_command(self, sql: bytes) -> None:
+        if sql_log.logger.isEnabledFor(logging.DEBUG):
+            sql_log.log_statement(sql)
         self.pgconn.send_query(sql)
+
+    def _execute(self, sql: bytes) -> PQGen[None]:
+        self._send_command(sql)
         for result in (yield from generators.execute(self.pgconn)):
             if result.status == _ERROR:
                 raise errors.error_from_result(result)
@@ -333,7 +346,7 @@ class AsyncSessionCursor(psycopg.AsyncCursor[Row]):
         cast("Any", self.connection).session_writes += self.rowcount > 0
 
     async def _log(self, query: object) -> None:
-        if sql_log.is_enabled():
+        if sql_log.logger.isEnabledFor(logging.DEBUG):
             connection: Any = self.connection
             if connection.owes_begin:  # Send BEGIN first, so that the log has the same order as the server sees.
                 await connection.command(connection.begin)

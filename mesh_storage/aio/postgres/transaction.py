@@ -90,8 +90,6 @@ class AsyncTransaction:
     """The undo log of each open savepoint."""
     autocommitted: Committed = "no"
     """The value of `.committed` for an error that is raised now, considering only the writes sent without BEGIN."""
-    _emits_events = False
-    """Whether each transaction begins and ends through SQLAlchemy, for the sake of listeners."""
     _repeats_checkout = False
     """Whether a `checkout` listener has left its SQL uncommitted, so that its effect may end with the transaction."""
     _writes: UndoLog | None = None
@@ -119,6 +117,8 @@ class AsyncTransaction:
         is_relaxed = options.autocommit and options.durability == "relaxed"
         self._autocommit_prefix: tuple[bytes, ...] = (RELAX_ONE,) if is_relaxed else ()
         """The commands to send before a statement in autocommit mode."""
+        self._emits_events = False
+        """Whether each transaction begins and ends through SQLAlchemy, for the sake of listeners."""
         self._changes_versions = False
         self._busy = threading.Lock()
         self._is_abandoned = False
@@ -479,7 +479,8 @@ class AsyncTransaction:
             if self._changes_versions:  # Notify caches even after an error, because the commit may have succeeded.
                 self.pool.last_commit = object()
         self._changes_versions = self.session is not None
-        self._end_writes(UndoLog.settle)
+        if self._writes is not None:
+            self._end_writes(UndoLog.settle)
         if self.session is not None:
             await call_sqlalchemy(self.session.follow_commit)
         if options.position:

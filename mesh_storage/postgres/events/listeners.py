@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import inspect
 import logging
-from collections import deque
+from collections import defaultdict, deque
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 from typing import Any
@@ -24,6 +24,7 @@ _SHAREABLE_EVENTS = {
 """The allowlist of events. A listener for any other event could set per-caller state, such as a tenant."""
 _OBSERVERS = ("sentry_sdk.", "opentelemetry.")
 """The allowlist of packages, whose listeners only observe."""
+_LIBRARY = "mesh_storage."
 
 _CHECKOUT_EVENTS = ("checkout", "engine_connect", "reset", "checkin")
 _TRANSACTION_EVENTS = ("begin", "commit", "rollback")
@@ -45,6 +46,11 @@ class Listeners:
     """A description of the first listener that could set per-caller state."""
 
 
+_NO_LISTENERS = Listeners(
+    defaultdict(list), on_checkout=False, on_transaction=False, on_statement=False, per_caller=None
+)
+
+
 class ListenerTracker:
     """Tracks the listeners that apply to one engine, including those that are registered later."""
 
@@ -54,20 +60,29 @@ class ListenerTracker:
         self._are_trusted = are_trusted
         self._logged: dict[str, object] = {}
         connection_dispatch = object.__new__(Connection).dispatch
-        self._of_pool = [*_queues(engine.pool.dispatch)]
-        self._of_engine = [*_queues(connection_dispatch), *_queues(engine.dispatch), *_queues(engine.dialect.dispatch)]
+        of_pool = [*_queues(engine.pool.dispatch)]
+        self._queues = [
+            *of_pool,
+            *_queues(connection_dispatch),
+            *_queues(engine.dispatch),
+            *_queues(engine.dialect.dispatch),
+        ]
+        self._checkout = engine.pool.dispatch.checkout.parent_listeners
+        self._own_checkouts = sum(_name_of(listener).startswith(_LIBRARY) for listener in self._checkout)
+        self._other_pool_queues = tuple(queue for _, queue in of_pool if queue is not self._checkout)
         self._read()
 
     def current(self) -> Listeners:
         """Return the listeners that are registered now.
 
-        SQLAlchemy does not announce new listeners. Every repository call makes this check, so it only scans lists in C.
+        SQLAlchemy does not announce new listeners. Every repository call makes this check, so it has to be fast.
         """
         has_events = self._engine._has_events or self._dialect._has_events or Connection._has_events  # noqa: SLF001 # pyright: ignore[reportPrivateUsage]
-        listeners, empty, empty_of_pool, used, copies = self._snapshot
-        if any(empty if has_events else empty_of_pool) or used != copies:
-            return self._read()
-        return listeners
+        # A pool has no such flag. Its class may have the library's own listener from `models/alembic_hooks.py`.
+        if not has_events and len(self._checkout) == self._own_checkouts and not any(self._other_pool_queues):
+            return _NO_LISTENERS
+        listeners, empty, used, copies = self._snapshot
+        return self._read() if any(empty) or used != copies else listeners
 
     def allow_sharing(self) -> bool:
         """Return whether one statement or cached result may serve several callers. If not, log the reason once."""
@@ -85,13 +100,13 @@ class ListenerTracker:
         return False
 
     def _read(self) -> Listeners:
-        queues = [(event, queue, queue.copy()) for event, queue in (*self._of_pool, *self._of_engine)]
+        queues = [(event, queue, queue.copy()) for event, queue in self._queues]
         by_event: dict[str, list[Listener]] = {event: [] for event, _, _ in queues}
         reasons: list[str] = []
         for event, _, listeners in queues:
             for listener in listeners:
                 name = _name_of(listener)
-                if not name.startswith("mesh_storage."):
+                if not name.startswith(_LIBRARY):
                     by_event[event].append(listener)
                     if event not in _SHAREABLE_EVENTS and not name.startswith(_OBSERVERS):
                         reasons.append(f"the {event} listener {name}")
@@ -106,7 +121,6 @@ class ListenerTracker:
         self._snapshot = (
             current,
             [queue for _, queue, copy in queues if not copy],
-            [queue for _, queue, copy in queues[: len(self._of_pool)] if not copy],
             [queue for _, queue, copy in queues if copy],
             [copy for _, _, copy in queues if copy],
         )

@@ -161,7 +161,7 @@ class ServerConnection(DeadlineConnection):
                 send = partial(self._run_announced, before)
                 self.is_withheld = True
                 return call_sqlalchemy(self.events.execute, begin, listeners, statement, parameters, send)
-        if sql_log.is_enabled():
+        if sql_log.logger.isEnabledFor(logging.DEBUG):
             for sql in before:
                 sql_log.log_statement(sql)
             sql_log.log_statement(statement.sql, may_contain_values=statement.is_callers)
@@ -195,8 +195,7 @@ class ServerConnection(DeadlineConnection):
         raise self._failure(statement, result, was_prepared=name is not None)
 
     def _failure(self, statement: Statement, result: PGresult, *, was_prepared: bool) -> psycopg.Error:
-        error = errors.error_from_result(result)
-        self.note(error)
+        error = self._error_of(result)
         if was_prepared:
             self.failed_on_reuse = error
             if statement.is_callers:  # The parameter types that the server inferred may be outdated.

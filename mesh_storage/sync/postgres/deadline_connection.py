@@ -9,6 +9,7 @@ behavior of `wait` that the module relies on.
 
 from __future__ import annotations
 
+import logging
 import select
 import threading
 from collections.abc import Generator, Iterable, Mapping
@@ -220,7 +221,10 @@ class DeadlineConnection(psycopg.Connection[Row]):
     def command(self, sql: bytes) -> None:
         """Execute statements without parameters or results, in one round trip."""
         with self.lock:
-            self.wait_for_response(self._execute(sql))
+            self._send_command(sql)
+            result = self.answer()  # The server stops at the first error, so the last result decides.
+        if result.status == _ERROR:
+            raise self._error_of(result)
 
     def forget_prepared(self) -> None:
         """A hook that is called when the connection's prepared statements have been deallocated or are outdated.
@@ -228,9 +232,18 @@ class DeadlineConnection(psycopg.Connection[Row]):
         The base class does nothing, because psycopg manages the statements that its cursors prepare.
         """
 
-    def _execute(self, sql: bytes) -> PQGen[None]:
-        sql_log.log_statement(sql)
+    def _error_of(self, result: PGresult) -> psycopg.Error:
+        error = errors.error_from_result(result)
+        self.note(error)
+        return error
+
+    def _send_command(self, sql: bytes) -> None:
+        if sql_log.logger.isEnabledFor(logging.DEBUG):
+            sql_log.log_statement(sql)
         self.pgconn.send_query(sql)
+
+    def _execute(self, sql: bytes) -> PQGen[None]:
+        self._send_command(sql)
         for result in (yield from generators.execute(self.pgconn)):
             if result.status == _ERROR:
                 raise errors.error_from_result(result)
@@ -335,7 +348,7 @@ class SessionCursor(psycopg.Cursor[Row]):
         cast("Any", self.connection).session_writes += self.rowcount > 0
 
     def _log(self, query: object) -> None:
-        if sql_log.is_enabled():
+        if sql_log.logger.isEnabledFor(logging.DEBUG):
             connection: Any = self.connection
             if connection.owes_begin:  # Send BEGIN first, so that the log has the same order as the server sees.
                 connection.command(connection.begin)
