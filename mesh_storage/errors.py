@@ -177,6 +177,7 @@ class StaleVersionError(sqlalchemy.orm.exc.StaleDataError):
 
 _BY_SQLSTATE: dict[str, type[MeshStorageError]] = {
     "23505": AlreadyExistsError,  # unique_violation
+    "23001": MissingReferenceError,  # restrict_violation, which is 23503 before PostgreSQL 18
     "23503": MissingReferenceError,  # foreign_key_violation
     "25006": UnavailableError,  # read_only_sql_transaction
     "25P03": StorageTimeoutError,  # idle_in_transaction_session_timeout

@@ -11,7 +11,6 @@ from typing import Any, Literal, TypeAlias
 import sqlalchemy as sa
 from sqlalchemy import orm
 
-from mesh_storage.errors import InvalidInputError
 from mesh_storage.models import Node, NodeState
 from mesh_storage.models.column_types import in_python
 from mesh_storage.models.inspection import table_of
@@ -111,8 +110,8 @@ class NodeListing(Listing[M]):
             part = sa.select(sa.func.lower(filters["name_contains"])).scalar_subquery()
             self.criteria.append(sa.func.strpos(sa.func.lower(Node.name).collate("C"), part) > sa.literal_column("0"))
         self._named = order_by if isinstance(order_by, str) else "id" if order_by is None else None
-        if self._named is not None and self._named not in _ORDERS:
-            raise InvalidInputError(f"order_by must be one of {', '.join(_ORDERS)}, or attributes", field="order_by")
+        if self._named not in _ORDERS:
+            self._named = None
         joined = _joined(model.selected) if self._named == "last_seen" else None
         super().__init__(model, self.criteria, _ORDERS.get(self._named or "", order_by), joined, is_paged=is_paged)
         self._unfiltered_order = None if filters else self._order

@@ -25,8 +25,9 @@ from mesh_storage.postgres.types.value_size import check_nested_size
 from mesh_storage.tables import validation
 
 T = TypeVar("T")
-Criterion: TypeAlias = sa.ColumnExpressionArgument[bool]
-"""A condition on the attributes of a model, such as `Node.port == 8443`."""
+Criterion: TypeAlias = sa.ColumnExpressionArgument[bool] | bool
+"""A condition on the attributes of a model, such as `Node.port == 8443`. The type includes `bool` because type checkers
+infer it for a comparison of SQLModel attributes. An actual `True` or `False` is rejected."""
 Rows: TypeAlias = sa.Select[*tuple[Any, ...]]
 """A SELECT statement with arbitrary columns."""
 Bound: TypeAlias = tuple[Statement, Parameters]

@@ -14,10 +14,12 @@ from typing import Any, Generic, NamedTuple, TypeAlias
 
 import sqlalchemy as sa
 from sqlalchemy.dialects.postgresql import HSTORE, JSONB
+from sqlalchemy.ext.hybrid import hybrid_property
 from sqlalchemy.sql import operators, visitors
 from sqlalchemy.sql.expression import Grouping
 
 from mesh_storage.errors import InvalidInputError
+from mesh_storage.models.inspection import public_name
 from mesh_storage.orm.column_codecs import stored_type
 from mesh_storage.orm.criteria_cache import Bound, Expressions, Query, Rows, cache_key, with_arrays
 from mesh_storage.orm.model_info import ForUpdate, M, Model
@@ -25,11 +27,13 @@ from mesh_storage.orm.sql_aliases import internal
 from mesh_storage.postgres.statement import IDENTITIES, Row
 from mesh_storage.tables import pagination
 
-OrderBy: TypeAlias = sa.ColumnExpressionArgument[Any] | Sequence[sa.ColumnExpressionArgument[Any]] | None
-"""A sort attribute or expression, such as `Node.created.desc()`, or a sequence of them."""
+OrderBy: TypeAlias = object
+"""An attribute, its name, an expression such as `Node.created.desc()`, or a list or tuple of them. Type checkers accept
+any object, because they see an SQLModel attribute as a value of its field's type."""
 KeysetPosition: TypeAlias = Sequence[Any]
 
 LIMIT = sa.bindparam(internal("limit"), type_=sa.Integer)
+_OFFSET = sa.bindparam(internal("offset"), type_=sa.BigInteger)
 _VOLATILE_FUNCTIONS = re.compile(
     r"random|gen_random_uuid|uuid_generate_v[14]|uuidv\d|now|(clock_|current_|local|statement_|transaction_)timestamp"
     r"|timeofday|current_(date|time)|localtime|nextval"
@@ -87,6 +91,29 @@ def _key(element: Any) -> _Key:
         modifiers.append(getattr(element, "modifier", None))
         element = element.element
     return _Key(element, operators.desc_op in modifiers, operators.nulls_first_op in modifiers)
+
+
+def _resolve_names(model: Model[Any], order_by: Any) -> list[Any]:
+    """Return the terms of a sort order, with attributes in place of their names."""
+    terms = order_by if issubclass(order_by.__class__, (tuple, list)) else (order_by,)
+    return [_find_attribute(model, term) if isinstance(term, str) else term for term in terms]
+
+
+def _find_attribute(model: Model[Any], name: str) -> Any:
+    mapper = model.mapper
+    is_sortable = (
+        name in mapper.column_attrs
+        or name in mapper.synonyms
+        or isinstance(mapper.all_orm_descriptors.get(name), hybrid_property)
+    )
+    # A name may come from a client, who could read a hidden value from the page cursor.
+    if not is_sortable or public_name(name) in map(public_name, model.unlisted):
+        choices = ", ".join(column.key for column in mapper.column_attrs if column.key not in model.unlisted)
+        raise InvalidInputError(
+            f"order_by cannot sort {model.name} by {name[:80]!r}; pass an expression, or one of {choices}",
+            field="order_by",
+        )
+    return getattr(model.model, name)
 
 
 def _check_continuable(element: Any) -> None:
@@ -180,6 +207,8 @@ class Listing(Generic[M]):
         """
         self.model, self._selected = model, model.selected if selected is None else selected
         self._is_paged = is_paged
+        if isinstance(order_by, (str, tuple, list)):
+            order_by = _resolve_names(model, order_by)
         self._expressions = expressions = Expressions(criteria, order_by)
         self._width, self._order, values, self._pages = expressions.kept(
             (model, self._selected, is_paged), self._describe
@@ -202,14 +231,15 @@ class Listing(Generic[M]):
         positions = {internal("place", number): value for number, value in enumerate(place or ())}
         return query.bound({**positions, LIMIT.key: limit, IDENTITIES: None}, self._expressions.form)
 
-    def rows(self, limit: int | None, for_update: ForUpdate, *, is_ordered: bool = True) -> Bound:
-        """Return the query for the first `limit` rows, or for all rows if `limit` is None."""
-        kind, form = ("rows", limit is None, for_update, is_ordered), self._expressions.form
+    def rows(self, limit: int | None, for_update: ForUpdate, *, offset: int = 0, is_ordered: bool = True) -> Bound:
+        """Return the query for `limit` rows after the first `offset`, or for all of those rows if `limit` is None."""
+        kind, form = ("rows", limit is None, not offset, for_update, is_ordered), self._expressions.form
         if kind not in self._pages:
             rows = self._selected.where(*self._expressions.conditions(self._selected))
             rows = rows.order_by(*(key.ordered(has_nulls=True) for key in self._keys() if is_ordered))
+            rows = rows.offset(_OFFSET) if offset else rows
             self._pages[kind] = self.model.reading(rows if limit is None else rows.limit(LIMIT), form, for_update)
-        return self._pages[kind].bound({LIMIT.key: limit, IDENTITIES: None}, form)
+        return self._pages[kind].bound({LIMIT.key: limit, _OFFSET.key: offset, IDENTITIES: None}, form)
 
     def entities(self, *, is_ordered: bool = True) -> Rows:
         """Return the ORM query that selects all matching objects through a Session."""

@@ -160,6 +160,19 @@ class Model(Generic[M]):
         """Return a primary key as a tuple. A composite key may be passed as separate arguments or as one tuple."""
         return key if not more and len(self.keys) > 1 and issubclass(key.__class__, tuple) else (key, *more)
 
+    def key_of(self, entity: M) -> tuple[Any, ...]:
+        """Return the primary key of an object's row, even if the object is expired.
+
+        Raises:
+            InvalidInputError: The object has no primary key yet.
+        """
+        key = instance_state(entity).identity or tuple(map(vars(entity).get, self.keys))
+        if any(value is None for value in key):
+            raise InvalidInputError(
+                f"this {self.name} has no {' and '.join(self.keys)}; pass a stored object or its key", field="key"
+            )
+        return key
+
     def describe_key(self, key: Sequence[Any]) -> str:
         """Describe a primary key for an error message.
 

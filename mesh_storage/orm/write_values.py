@@ -1,12 +1,14 @@
 """Decide which of an object's values a write sends, and which stored values are copied back to the object.
 
-The fast path and the Session fallback share these rules. In a library column, None always means "use the default".
+The fast path and the Session fallback share these rules. In a library column, None on an object means "use the
+default", unless the object was read with NULL in that column.
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from functools import cache
+from itertools import filterfalse
 from typing import Any, Generic, TypeAlias, TypeVar
 
 import sqlalchemy as sa
@@ -14,7 +16,7 @@ from sqlalchemy.orm import InstanceState, make_transient
 from sqlalchemy.orm.attributes import set_committed_value
 
 from mesh_storage.errors import InvalidInputError
-from mesh_storage.models.base import Base
+from mesh_storage.models.base import Base, is_new
 from mesh_storage.models.inspection import unlisted
 from mesh_storage.models.undo_log import UndoLog, mark_written
 from mesh_storage.orm import mutation_tracking
@@ -80,6 +82,15 @@ class Objects(Generic[M]):
         self.explicit_nulls = self._nulls - self.columns.ours
         """The attributes for which `put` stores None as NULL, even if they have a default."""
         self._sent_as_null = self._nulls - self.columns.decorated
+        self._defaulted_nulls = self._nulls & self.columns.ours & self.columns.defaults.in_python.keys()
+
+    def track_stored_nulls(self, entities: Iterable[Any]) -> None:
+        """Create the lazy instance state of objects that were read with a NULL, so that `put` keeps the NULL."""
+        for entity in filterfalse(is_new, entities) if self._defaulted_nulls else ():
+            held = vars(entity)
+            for name in self._defaulted_nulls:
+                if held.get(name) is None:
+                    self._state(entity)
 
     def checked(self, entities: list[M]) -> list[dict[str, Any]]:
         """Validate the objects and return the `__dict__` of each.
@@ -276,7 +287,7 @@ class Objects(Generic[M]):
                 f"remove {', '.join(sorted(invalid))}",
                 field="values",
             )
-        return self._as_stored(named, named)
+        return named
 
     def _name(self, attribute: Any) -> str:
         is_own = issubclass(self._model.model, getattr(attribute, "class_", type))
@@ -347,7 +358,16 @@ class Objects(Generic[M]):
         return sent
 
     def _as_stored(self, held: Mapping[str, Any], names: Iterable[str]) -> dict[str, Any]:
-        return {name: self._or_default(held, name) if name in self.columns.ours else held.get(name) for name in names}
+        values = {name: held.get(name) for name in names}
+        for name, value in values.items():
+            if value is None and name in self.columns.ours and not self._is_stored_null(held, name):
+                values[name] = self._or_default(held, name)
+        return values
+
+    def _is_stored_null(self, held: Mapping[str, Any], name: str) -> bool:
+        """Return whether an attribute that is None was read as NULL, as opposed to being cleared by the caller."""
+        state = held.get(_STATE) if name in self._defaulted_nulls else None
+        return state is not None and state.has_identity and state.committed_state.get(name) is None
 
     def _or_default(self, held: Mapping[str, Any], name: str) -> Any:
         value, default = held.get(name), self.columns.defaults.in_python.get(name)

@@ -184,6 +184,8 @@ BY_INDEX: dict[str, Work] = {
     "nodes.count of a region": lambda uow: uow.nodes.count(region_id=id_of("region", 7)),
     "routes.between": lambda uow: uow.routes.between(id_of("node", 10_008), id_of("node", 15_007)),
     "routes.for_node": lambda uow: uow.routes.for_node(id_of("node", 10_008)),
+    "routes.for_node in": lambda uow: uow.routes.for_node(id_of("node", 10_008), direction="in"),
+    "routes.for_node both": lambda uow: uow.routes.for_node(id_of("node", 10_008), direction="both"),
     "messages.page of any time": lambda uow: uow.messages.page(),
     "messages.page after": lambda uow: uow.messages.page(after=cursor(17_000, "msg-17000")),
     "messages.page since": lambda uow: uow.messages.page(since=17_000),

@@ -21,6 +21,7 @@ from mesh_storage.changefeed.types import AGGREGATES
 from mesh_storage.errors import NotFoundError
 from mesh_storage.kv.prefix_range import key_range
 from mesh_storage.models import JSON, ConfigEntry, Mesh, Node, Route, RoutingEntry, StateEntry
+from mesh_storage.nodes.route_directions import RouteDirection, check_direction
 from mesh_storage.tables import validation
 from mesh_storage.tables.pagination import MAX_ROWS
 from mesh_storage.tables.row_loader import M
@@ -108,9 +109,19 @@ class AsyncCachedRoutes(AsyncCachedRepository[Route]):
         """Return the routes from node `a` to node `b`, including bidirectional ones from `b` to `a`, in id order."""
         return await self._read("between", validation.text("a", a, 255), validation.text("b", b, 255))
 
-    async def for_node(self, node_id: str) -> list[Route]:
-        """Return the routes that start at a node, and the bidirectional ones that end there, in id order."""
-        return await self._read("for_node", validation.text("node_id", node_id, 255))
+    async def for_node(self, node_id: str, *, direction: RouteDirection = "out") -> list[Route]:
+        """Return the routes that start at a node (`"out"`), end there (`"in"`) or do either (`"both"`), in id order.
+
+        The node's bidirectional routes are always included.
+        """
+        return await self._read("for_node", validation.text("node_id", node_id, 255), check_direction(direction))
+
+    async def _load(self, transaction: AsyncTransaction, read: CachedRead) -> list[Route]:
+        if read.call != "for_node":
+            return await super()._load(transaction, read)
+        node_id, direction = read.arguments
+        routes: list[Route] = await self._repository(transaction).for_node(node_id, direction=direction)
+        return routes
 
 
 class AsyncCachedRuntimeConfig(AsyncCachedRepository[ConfigEntry]):

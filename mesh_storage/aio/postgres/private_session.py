@@ -7,7 +7,6 @@ The session is private because the call returns detached objects, which must not
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
-from itertools import chain
 from typing import Any, TypeVar, TypeVarTuple
 
 import psycopg
@@ -91,10 +90,15 @@ class AsyncPrivateSession(Session):
         flush_until_clean(self, super().flush)
 
     def note_flush(self, _context: object) -> None:
-        self.written_keys.update(inspect(each).key for each in chain(self.dirty, self.deleted))
+        self.written_keys.update(inspect(each).key for each in self.dirty)
+
+    def note_deleted(self, entity: Any) -> None:
+        """Record a deletion. An orphan is deleted during the flush, without ever being in `deleted`."""
+        self.written_keys.add(inspect(entity).key)
 
 
 event.listen(AsyncPrivateSession, "after_flush", AsyncPrivateSession.note_flush)
+event.listen(AsyncPrivateSession, "persistent_to_deleted", AsyncPrivateSession.note_deleted)
 
 
 async def read_in_session(

@@ -10,9 +10,8 @@ from functools import partial
 from itertools import groupby
 from typing import Any, Generic, TypeAlias, TypeVar, cast
 
-from sqlalchemy import ClauseElement
+from sqlalchemy import BigInteger, ClauseElement, literal
 from sqlalchemy.orm import QueryableAttribute
-from sqlalchemy.sql.base import ExecutableOption
 
 from mesh_storage.aio.postgres.private_session import (
     ALL_ROWS,
@@ -24,7 +23,7 @@ from mesh_storage.aio.postgres.private_session import (
     write_in_session,
 )
 from mesh_storage.aio.postgres.transaction import AsyncTransaction
-from mesh_storage.errors import ConflictError, InvalidInputError, MeshStorageError, NotFoundError
+from mesh_storage.errors import ConflictError, InvalidInputError, MeshStorageError, MissingReferenceError, NotFoundError
 from mesh_storage.models.base import UNDONE, Base
 from mesh_storage.models.hidden_attributes import differ_unlisted
 from mesh_storage.orm.allowlist import allowlist_of, allows_load
@@ -46,9 +45,10 @@ from mesh_storage.postgres.statement import Parameters, Row
 from mesh_storage.tables import validation
 from mesh_storage.tables.pagination import MAX_ROWS, Page
 
-Load: TypeAlias = Iterable[QueryableAttribute[Any] | ExecutableOption]
+Load: TypeAlias = Iterable[object]
 """Relationships such as `[Node.state]`, or loader options such as `selectinload(...)`. Accessing a relationship that
-was not loaded raises SQLAlchemy's `DetachedInstanceError`."""
+was not loaded raises SQLAlchemy's `DetachedInstanceError`. Type checkers accept any items, because they see an SQLModel
+relationship as a value of its annotated type."""
 EXPRESSIONS: tuple[type, ...] = (ClauseElement, QueryableAttribute)
 """The types that distinguish a criterion from a primary key value."""
 
@@ -183,6 +183,7 @@ class AsyncModelRepository(Generic[M]):
         order_by: OrderBy = None,
         load: Load = (),
         limit: int | None = None,
+        offset: int = 0,
         for_update: ForUpdate = False,
     ) -> builtins.list[M]:
         """Return all objects that match the criteria.
@@ -195,13 +196,15 @@ class AsyncModelRepository(Generic[M]):
             order_by: The sort order, as for `page`, except that any expression is allowed.
             load: Relationships to load, or loader options.
             limit: The maximum number of objects, or None for no limit.
+            offset: The number of objects to skip. The server still reads them, so `page` is faster for deep pages.
             for_update: Whether to lock the rows until the transaction ends. `"skip_locked"` skips rows that are already
                 locked.
 
         Raises:
             InvalidInputError: An argument is invalid. The error names the argument.
         """
-        return await self._list(Listing(self._model, criteria, order_by, is_paged=False), load, limit, for_update)
+        listing = Listing(self._model, criteria, order_by, is_paged=False)
+        return await self._list(listing, load, limit, for_update, offset=offset)
 
     async def exists(self, *criteria: Criterion) -> bool:
         """Return whether any object matches all criteria."""
@@ -222,8 +225,8 @@ class AsyncModelRepository(Generic[M]):
 
         Args:
             criteria: Conditions on the model's attributes, such as `Route.cost < 10`.
-            order_by: An attribute or expression, optionally with `desc()`, or a tuple of them. The primary key breaks
-                ties. NULL sorts last in both directions.
+            order_by: An attribute's name, an attribute or expression (optionally with `desc()`), or a tuple of them.
+                The primary key breaks ties. NULL sorts last in both directions.
             load: Relationships to load (one additional statement each), or loader options.
             after: The `next` cursor of a previous page with the same sort order.
             limit: The maximum number of objects to return.
@@ -267,7 +270,7 @@ class AsyncModelRepository(Generic[M]):
         await self._write_in_session(listed, lambda writer: writer.add(listed), are_added=True)
         return listed
 
-    async def put(self, entity: M, *, by: Iterable[QueryableAttribute[Any]] | None = None) -> M:
+    async def put(self, entity: M, *, by: Iterable[object] | None = None) -> M:
         """Insert an object, or update the existing row with the attributes that are set on it.
 
         Return the stored object.
@@ -285,11 +288,10 @@ class AsyncModelRepository(Generic[M]):
         """
         return (await self.put_many([entity], by=by))[0]
 
-    async def put_many(
-        self, entities: Iterable[M], *, by: Iterable[QueryableAttribute[Any]] | None = None
-    ) -> builtins.list[M]:
+    async def put_many(self, entities: Iterable[M], *, by: Iterable[object] | None = None) -> builtins.list[M]:
         """Insert or update many objects atomically, like `put`, and return them. Their keys must be distinct."""
         listed, held, is_fast = self._prepared(entities)
+        objects_of(self._model).track_stored_nulls(listed)
         keys, nulls_count = await self._put_key(held, by) if listed else ((), False)
         if is_fast and not self._needs_session(READS):
             try:
@@ -336,7 +338,8 @@ class AsyncModelRepository(Generic[M]):
 
         Args:
             criteria: At least one condition on the attributes of the model.
-            values: The new values or SQL expressions, by attribute or by attribute name.
+            values: The new values or SQL expressions, by attribute or by attribute name. None never stands for a
+                column's default.
 
         Raises:
             AlreadyExistsError, MissingReferenceError, InvalidInputError: Raised in the same cases as by `add`.
@@ -361,20 +364,29 @@ class AsyncModelRepository(Generic[M]):
             lambda session: bulk.update_many(session, model, criteria, assigned, self._written_keys(session)), [sent]
         )
 
-    async def delete(self, key: Any, *more: Any) -> None:
-        """Delete the object with this primary key.
+    async def delete(self, key: Any, *more: Any, cascade: bool = False) -> None:
+        """Delete an object, given its primary key or the object itself. The version is not checked.
+
+        By default, the foreign keys' `ON DELETE` actions decide what happens to related rows. `cascade=True` also
+        follows the model's relationships, as `Session.delete` does: it applies their delete cascades, removes
+        many-to-many rows, and sets the foreign keys of other children to NULL.
 
         Raises:
             NotFoundError: No object has this primary key.
             MissingReferenceError: Another row references the object through a foreign key that does not cascade.
         """
         model = self._model
-        whole = model.whole_key(key, more)
+        whole = model.key_of(key) if model.model in key.__class__.__mro__ and not more else model.whole_key(key, more)
         parameters = model.key(whole)
-        if self._needs_session(DELETES):
-            existed = await self._change_in_session(lambda session: bulk.delete(session, model, whole), rows=parameters)
-        else:
-            existed = bool(await self._transaction.execute(*model.delete.bound(parameters)))
+        try:
+            if validation.flag("cascade", cascade) or self._needs_session(DELETES):
+                existed = await self._delete_in_session(whole, parameters, cascade=cascade)
+            else:
+                existed = bool(await self._transaction.execute(*model.delete.bound(parameters)))
+        except MissingReferenceError as error:
+            remedy = "declare a relationship to them" if cascade else "pass cascade=True to follow its relationships"
+            error.args = (f"{error}. To delete this {model.name}, delete the rows that refer to it first, or {remedy}",)
+            raise
         if not existed:
             raise model.not_found(whole)
 
@@ -419,16 +431,26 @@ class AsyncModelRepository(Generic[M]):
         return () if isinstance(load, tuple) and not load else checked_load(self._model, load)
 
     async def _list(
-        self, listing: Listing[M], load: Load, limit: int | None, for_update: ForUpdate, *, is_ordered: bool = True
+        self,
+        listing: Listing[M],
+        load: Load,
+        limit: int | None,
+        for_update: ForUpdate,
+        *,
+        offset: int = 0,
+        is_ordered: bool = True,
     ) -> builtins.list[M]:
         related = self._checked(load, for_update=for_update)
         limit = None if limit is None else validation.integer("limit", limit, 0, 2**31 - 1)
+        offset = validation.integer("offset", offset, 0, 2**63 - 1)
         if self._needs_session(READS, related):
-            statement = self._model.locked(listing.entities(is_ordered=is_ordered).limit(limit), for_update)
+            skipped = literal(offset, BigInteger) if offset else None
+            statement = listing.entities(is_ordered=is_ordered).limit(limit).offset(skipped)
+            statement = self._model.locked(statement, for_update)
             return await read_in_session(
                 self._transaction, self._model, fallback.listed, self._model, statement, related
             )
-        rows = await self._transaction.fetch_all(*listing.rows(limit, for_update, is_ordered=is_ordered))
+        rows = await self._transaction.fetch_all(*listing.rows(limit, for_update, offset=offset, is_ordered=is_ordered))
         return await self._loaded(rows, related)
 
     async def _only(self, criteria: Sequence[Any], load: Load, for_update: ForUpdate) -> M | None:
@@ -562,6 +584,14 @@ class AsyncModelRepository(Generic[M]):
                     expected = self._own_version(entity, await self.get(*key), key, expected)
                 except (ConflictError, NotFoundError) as error:
                     raise self._transaction.fail(error) if stale.has_written else error from None
+
+    async def _delete_in_session(self, key: Sequence[Any], rows: Parameters, *, cascade: bool) -> bool:
+        shared = self._transaction.session
+        if cascade and shared is not None and shared.autoflush:
+            # A cascade may write to any table, and refreshing its objects would discard their in-place JSON changes.
+            await self._transaction.in_session(shared.flush)
+        delete = partial(bulk.delete, model=self._model, key=key, cascade=cascade)
+        return await self._change_in_session(delete, rows=rows)
 
     def _lost_row(self) -> MeshStorageError:
         message = f"another transaction changed or deleted a row during this write of {self._model.name}; retry"

@@ -18,11 +18,11 @@ from mesh_storage.orm.write_values import objects_of
 IdentityKeys = set[Any]
 
 
-def delete(session: Session, model: Model[Any], key: Sequence[Any]) -> bool:
+def delete(session: Session, model: Model[Any], key: Sequence[Any], *, cascade: bool) -> bool:
     """Delete the object with the given primary key, and return whether it existed."""
     entity = session.get(model.model, tuple(key), options=reading.options(model), with_for_update=model.lock(True))
     if entity is not None:
-        _delete_objects(session, [entity])
+        _delete_objects(session, [entity], cascade=cascade)
     return entity is not None
 
 
@@ -35,7 +35,7 @@ def delete_many(session: Session, model: Model[Any], criteria: Sequence[Any], wr
     if _has_one_table(model):
         return _execute(session, model, sa.delete(model.model).where(*conditions), written)
     entities = [row[0] for row in _locked(session, model, conditions)]
-    _delete_objects(session, entities)
+    _delete_objects(session, entities, cascade=False)
     return len(entities)
 
 
@@ -98,15 +98,15 @@ def _locked(session: Session, model: Model[Any], conditions: Sequence[Any], *col
     return list(session.execute(rows.options(*reading.options(model))).unique(lambda row: id(row[0])))
 
 
-def _delete_objects(session: Session, entities: Sequence[Any]) -> None:
+def _delete_objects(session: Session, entities: Sequence[Any], *, cascade: bool) -> None:
     """Delete objects through a session.
 
-    ORM cascades run only if the model has delete listeners. Otherwise, the database's foreign keys decide what happens
-    to related rows.
+    ORM cascades run only if `cascade` is true or the model has delete listeners. Otherwise, the database's foreign keys
+    decide what happens to related rows.
     """
     for entity in entities:
         mapper = sa.inspect(entity).mapper
-        if not (mapper.dispatch.before_delete or mapper.dispatch.after_delete):
+        if not (cascade or mapper.dispatch.before_delete or mapper.dispatch.after_delete):
             for each in mapper.relationships:
                 cascades = each.direction is not MANYTOONE or each.cascade.delete
                 if cascades and not each.viewonly and each.lazy not in ("dynamic", "write_only"):

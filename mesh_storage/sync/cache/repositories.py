@@ -13,6 +13,7 @@ from mesh_storage.changefeed.types import AGGREGATES
 from mesh_storage.errors import NotFoundError
 from mesh_storage.kv.prefix_range import key_range
 from mesh_storage.models import JSON, ConfigEntry, Mesh, Node, Route, RoutingEntry, StateEntry
+from mesh_storage.nodes.route_directions import RouteDirection, check_direction
 from mesh_storage.sync.cache.reader import Reader
 from mesh_storage.sync.postgres.transaction import Transaction
 from mesh_storage.sync.repositories import (
@@ -110,9 +111,19 @@ class CachedRoutes(CachedRepository[Route]):
         """Return the routes from node `a` to node `b`, including bidirectional ones from `b` to `a`, in id order."""
         return self._read("between", validation.text("a", a, 255), validation.text("b", b, 255))
 
-    def for_node(self, node_id: str) -> list[Route]:
-        """Return the routes that start at a node, and the bidirectional ones that end there, in id order."""
-        return self._read("for_node", validation.text("node_id", node_id, 255))
+    def for_node(self, node_id: str, *, direction: RouteDirection = "out") -> list[Route]:
+        """Return the routes that start at a node (`"out"`), end there (`"in"`) or do either (`"both"`), in id order.
+
+        The node's bidirectional routes are always included.
+        """
+        return self._read("for_node", validation.text("node_id", node_id, 255), check_direction(direction))
+
+    def _load(self, transaction: Transaction, read: CachedRead) -> list[Route]:
+        if read.call != "for_node":
+            return super()._load(transaction, read)
+        node_id, direction = read.arguments
+        routes: list[Route] = self._repository(transaction).for_node(node_id, direction=direction)
+        return routes
 
 
 class CachedRuntimeConfig(CachedRepository[ConfigEntry]):

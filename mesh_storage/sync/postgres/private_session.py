@@ -9,7 +9,6 @@ The session is private because the call returns detached objects, which must not
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
-from itertools import chain
 from typing import Any, TypeVar, TypeVarTuple
 
 import psycopg
@@ -93,10 +92,15 @@ class PrivateSession(Session):
         flush_until_clean(self, super().flush)
 
     def note_flush(self, _context: object) -> None:
-        self.written_keys.update(inspect(each).key for each in chain(self.dirty, self.deleted))
+        self.written_keys.update(inspect(each).key for each in self.dirty)
+
+    def note_deleted(self, entity: Any) -> None:
+        """Record a deletion. An orphan is deleted during the flush, without ever being in `deleted`."""
+        self.written_keys.add(inspect(entity).key)
 
 
 event.listen(PrivateSession, "after_flush", PrivateSession.note_flush)
+event.listen(PrivateSession, "persistent_to_deleted", PrivateSession.note_deleted)
 
 
 def read_in_session(

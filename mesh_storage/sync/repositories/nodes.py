@@ -10,7 +10,6 @@ from collections.abc import Generator, Iterable, Mapping, Sequence
 from typing import Any
 
 import sqlalchemy as sa
-from sqlalchemy.orm import QueryableAttribute
 
 from mesh_storage.changefeed.types import AGGREGATES
 from mesh_storage.errors import ConflictError, InvalidInputError
@@ -51,9 +50,7 @@ class NodeRepository(ModelRepository[NodeT]):
         """
         return self._named(name, load, **{} if mesh_id is None else {"mesh_id": validation.text("mesh_id", mesh_id)})
 
-    def put_many(
-        self, entities: Iterable[NodeT], *, by: Iterable[QueryableAttribute[Any]] | None = None
-    ) -> builtins.list[NodeT]:
+    def put_many(self, entities: Iterable[NodeT], *, by: Iterable[object] | None = None) -> builtins.list[NodeT]:
         """Insert or update nodes, matching them by mesh and name so that an existing node keeps its id.
 
         The repository returned by `uow.repository` for a node class matches by id instead, if the object has an id.
@@ -107,11 +104,12 @@ class NodeRepository(ModelRepository[NodeT]):
         order_by: NodeOrder | OrderBy = "id",
         load: Load = (),
         limit: int | None = None,
+        offset: int = 0,
         for_update: ForUpdate = False,
     ) -> builtins.list[NodeT]:
         """Return up to `limit` nodes that match the filters of `page`, in one statement.
 
-        `for_update` locks the rows.
+        `offset` skips that many nodes first, and `for_update` locks the rows.
         """
         listing = NodeListing(
             self._model,
@@ -123,7 +121,7 @@ class NodeRepository(ModelRepository[NodeT]):
             name_contains=name_contains,
             is_paged=False,
         )
-        return self._list(listing, load, limit, for_update)
+        return self._list(listing, load, limit, for_update, offset=offset)
 
     def first(
         self,
@@ -169,7 +167,7 @@ class NodeRepository(ModelRepository[NodeT]):
             status: List only nodes with this status, or with one of these statuses.
             region_id: List only the nodes in this region.
             name_contains: List only nodes whose name contains this string, ignoring case. `%` and `_` match literally.
-            order_by: Attributes such as `Node.created.desc()`, or one of `id`, `name`, `created` (oldest first) and
+            order_by: Expressions such as `Node.created.desc()`, attribute names such as `created` (oldest first), or
                 `last_seen`. `last_seen` sorts by the time of the node's last state update, oldest first, with nodes
                 that have no state last. Sorting by `last_seen` reads all nodes and states. With that sort order, a node
                 that reports during pagination appears again on a later page.
