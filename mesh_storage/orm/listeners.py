@@ -2,8 +2,12 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterator, Mapping, Sequence, Sized
+from collections.abc import Collection, Iterator, Mapping, Sequence
 from typing import Any
+
+from sqlalchemy.orm import Mapper
+
+from mesh_storage.orm.allowlist_extensions import ignores_model
 
 READS, WRITES, DELETES = ALL_CALLS = "reads", "writes", "deletes"
 
@@ -13,9 +17,9 @@ class Obstacles:
 
     def __init__(self) -> None:
         self._features: dict[str, list[str]] = {call: [] for call in ALL_CALLS}
-        self._listeners: dict[str, list[tuple[str, Sized]]] = {call: [] for call in ALL_CALLS}
-        self.by_call: dict[str, list[Sized]] = {call: [features] for call, features in self._features.items()}
-        """`any(by_call[READS])` is true if reads need a Session.
+        self._listeners: dict[str, list[tuple[str, Collection[Any]]]] = {call: [] for call in ALL_CALLS}
+        self.by_call: dict[str, list[Collection[Any]]] = {call: [features] for call, features in self._features.items()}
+        """`any(by_call[READS])` is true if reads may need a Session. `blocks` then decides for one model.
 
         The check is fast, and it also detects event listeners that are registered later.
         """
@@ -38,6 +42,16 @@ class Obstacles:
                     self.by_call[call].append(listeners)
                     self._listeners[call].append((f"{event} {noun}", listeners))
 
-    def reasons(self, call: str) -> Iterator[str]:
+    def blocks(self, call: str, mapper: Mapper[Any]) -> bool:
+        """Return whether this kind of call needs a Session for a model."""
+        for obstacles in filter(None, self.by_call[call]):
+            for obstacle in tuple(obstacles):  # Another thread may register a listener.
+                if not ignores_model(obstacle, mapper):
+                    return True
+        return False
+
+    def reasons(self, call: str, mapper: Mapper[Any]) -> Iterator[str]:
         yield from self._features[call]
-        yield from (name for name, listeners in self._listeners[call] if listeners)
+        for name, listeners in self._listeners[call]:
+            if not all(ignores_model(listener, mapper) for listener in tuple(listeners)):
+                yield name

@@ -14,6 +14,7 @@ from sqlalchemy import Engine
 from sqlalchemy.orm import Session, sessionmaker
 
 from mesh_storage.errors import InvalidInputError
+from mesh_storage.orm.allowlist_extensions import only_delegates
 from mesh_storage.orm.listeners import ALL_CALLS, DELETES, WRITES, Obstacles
 
 if TYPE_CHECKING:  # Importing `sqlalchemy.ext.asyncio` at run time would require greenlet.
@@ -69,7 +70,12 @@ class SessionFactory(Obstacles):
         self._class, options = _resolve(Session if given is None else given)
         self._options = {name: value for name, value in options.items() if name not in _SET_BY_UNIT_OF_WORK}
         subclasses = [each for each in self._class.__mro__ if each not in Session.__mro__]
-        overridden = {name for each in subclasses for name in vars(each) if callable(getattr(Session, name, None))}
+        overridden = {
+            name
+            for each in subclasses
+            for name, method in vars(each).items()
+            if callable(getattr(Session, name, None)) and not only_delegates(method)
+        }
         for name in sorted(overridden - {"__class__", "__init__"}):
             self.add(f"session class overrides {name}", ALL_CALLS)
         # A custom constructor may register listeners on the instance.

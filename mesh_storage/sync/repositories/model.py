@@ -95,8 +95,12 @@ class ModelRepository(Generic[M]):
         them.
         """
         session, calls_by_reason = self._transaction.session, dict[str, dict[str, None]]()
+        mapper = self._model.mapper
         for call in ALL_CALLS:
-            reasons = [*allowlist_of(self._model).reasons(call), *self._transaction.pool.sessions.reasons(call)]
+            reasons = [
+                *allowlist_of(self._model).reasons(call, mapper),
+                *self._transaction.pool.sessions.reasons(call, mapper),
+            ]
             for reason in reasons if session is None else [*reasons, *session.fallback_reasons(call)]:
                 calls_by_reason.setdefault(reason, {})[call] = None
         return tuple(f"{', '.join(calls)}: {reason}" for reason, calls in calls_by_reason.items())
@@ -412,8 +416,8 @@ class ModelRepository(Generic[M]):
             return False
         transaction = self._transaction
         return (
-            any(allowlist_of(self._model).by_call[call])
-            or any(transaction.pool.sessions.by_call[call])
+            allowlist_of(self._model).blocks(call, self._model.mapper)
+            or transaction.pool.sessions.blocks(call, self._model.mapper)
             or (transaction.session is not None and any(transaction.session.fallback_reasons(call)))
         )
 
@@ -539,7 +543,8 @@ class ModelRepository(Generic[M]):
         subclasses = set(map(type, listed)) - {self._model.model}
         is_fast = has_plain_values and not self._needs_session(WRITES)
         if is_fast and subclasses:  # A subclass may have additional listeners.
-            is_fast = not any(any(allowlist_of(model_of(each)).by_call[WRITES]) for each in subclasses)
+            models: list[Model[Any]] = [model_of(subclass) for subclass in subclasses]
+            is_fast = not any(allowlist_of(model).blocks(WRITES, model.mapper) for model in models)
         return listed, held, is_fast
 
     def _put_key(self, held: Sequence[Mapping[str, Any]], by: Iterable[Any] | None) -> tuple[Names, bool]:  # noqa: ARG002 - for subclasses
