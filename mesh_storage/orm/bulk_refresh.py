@@ -7,7 +7,7 @@ from collections.abc import Callable, Collection, Iterable
 from typing import Any
 
 from sqlalchemy import inspect, select, tuple_
-from sqlalchemy.orm import InstanceState, Mapper, Session
+from sqlalchemy.orm import InstanceState, Mapper, Session, undefer
 from sqlalchemy.orm.attributes import set_committed_value
 
 _BATCH_SIZE = 2000
@@ -38,11 +38,12 @@ def reload_columns(
 def _reload(session: Session, mapper: Mapper[Any], names: tuple[str, ...], entities: list[Any]) -> list[Any]:
     key, by_identity = mapper.primary_key, {inspect(each).identity: each for each in entities}
     # SQLAlchemy's composite and mutable types use a `refresh` listener to wrap loaded values. That listener needs an
-    # ORM query, so objects with such listeners are reloaded with `session.refresh`.
+    # ORM query, so objects with such listeners are reloaded through the session.
     has_listeners = bool(mapper.class_manager.dispatch.refresh) and bool(names)
     columns = [] if has_listeners else [mapper.column_attrs[name].columns[0].label(None) for name in names]
     is_wanted = key[0].in_([each[0] for each in by_identity]) if len(key) == 1 else tuple_(*key).in_(by_identity)
     query = select(*key, *columns).select_from(mapper.persist_selectable).where(is_wanted)
+    refreshed: list[Any] = []
     for row in session.connection().execute(query).all():
         values: tuple[Any, ...] = tuple(row)
         entity = by_identity.pop(values[: len(key)], None)
@@ -51,8 +52,22 @@ def _reload(session: Session, mapper: Mapper[Any], names: tuple[str, ...], entit
         if entity is None:
             continue
         if has_listeners:
-            with session.no_autoflush:
-                session.refresh(entity, names)
+            refreshed.append(entity)
         for name, value in zip(names, values[len(key) :], strict=False):
             set_committed_value(entity, name, value)
+    if refreshed:
+        undeferred = (undefer(mapper.column_attrs[name].class_attribute) for name in names)
+        _refresh(session, refreshed, names, select(mapper).where(is_wanted).options(*undeferred))
     return list(by_identity.values())
+
+
+def _refresh(session: Session, entities: list[Any], names: tuple[str, ...], query: Any) -> None:
+    """Refresh attributes with one ORM query, and then separately for each object that a filter has hidden from it."""
+    with session.no_autoflush:
+        if len(entities) > 1:
+            for entity in entities:
+                session.expire(entity, names)
+            session.scalars(query).unique(id).all()
+            entities = [entity for entity in entities if not inspect(entity).dict.keys() >= {*names}]
+        for entity in entities:
+            session.refresh(entity, names)

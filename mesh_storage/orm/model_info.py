@@ -20,6 +20,7 @@ from mesh_storage.orm import mutation_tracking
 from mesh_storage.orm.allowlist_types import has_fast_type
 from mesh_storage.orm.column_codecs import Values, reader, stored_type
 from mesh_storage.orm.criteria_cache import Bound, Expressions, Query, Rows, cached
+from mesh_storage.orm.equal_children import protect_equal_children
 from mesh_storage.orm.sql_aliases import internal
 from mesh_storage.postgres.statement import IDENTITIES, IdentitiesOf, Identity, Row, Statement
 from mesh_storage.tables import validation
@@ -40,6 +41,7 @@ class Model(Generic[M]):
         self.model, self.name, self.mapper = model, model.__name__, mapper
         mapper.registry.configure(cascade=True)
         REGISTRIES.add(mapper.registry)
+        protect_equal_children(mapper)
         self.table: Any = mapper.local_table if mapper.local_table in mapper.tables else mapper.tables[0]
         self.has_one_table = mapper.persist_selectable is self.table and issubclass(type(self.table), sa.Table)
         self.can_lock = issubclass(type(mapper.selectable), (sa.Table, sa.Join))

@@ -87,7 +87,7 @@ class Objects(Generic[M]):
     def track_stored_nulls(self, entities: Iterable[Any]) -> None:
         """Create the lazy instance state of objects that were read with a NULL, so that `put` keeps the NULL."""
         for entity in filterfalse(is_new, entities) if self._defaulted_nulls else ():
-            held = vars(entity)
+            held: dict[str, Any] = entity.__dict__
             for name in self._defaulted_nulls:
                 if held.get(name) is None:
                     self._state(entity)

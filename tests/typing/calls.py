@@ -14,6 +14,7 @@ from pydantic import SecretStr
 from sqlalchemy import ForeignKey, Select, select
 from sqlalchemy.ext.asyncio import AsyncSession
 from sqlalchemy.orm import Mapped, mapped_column, relationship
+from sqlmodel import SQLModel, col
 
 from mesh_storage import (
     ConfigEntry,
@@ -183,6 +184,23 @@ def of_own_models(uow: UnitOfWork, alert: Alert, node: Node) -> None:
     assert_type(uow.nodes.page(Node.port == 8443, order_by=Node.created.desc()).items, list[Node])
     alerts.add(node)  # wrong
     uow.repository(alert)  # wrong
+
+
+class Hero(SQLModel, table=True):
+    name: str
+    age: int | None
+    mentor: Hero | None
+    pupils: list[Hero]
+
+
+def of_sqlmodel(uow: UnitOfWork, hero: Hero) -> None:
+    heroes = uow.repository(Hero)
+    assert_type(heroes.list(Hero.name == "a", order_by=Hero.age, load=[Hero.mentor, Hero.pupils], offset=1), list[Hero])
+    assert_type(heroes.first(col(Hero.age) > 1, order_by=(col(Hero.age).desc(), Hero.name, "age")), Hero | None)
+    assert_type(heroes.update_many(Hero.name != "a", values={Hero.age: None}), int)
+    heroes.delete(heroes.put(hero, by=[Hero.name]), cascade=True)
+    heroes.list("name = 'a'")  # wrong
+    uow.routes.for_node("n", direction="up")  # wrong
 
 
 def of_the_settings() -> None:

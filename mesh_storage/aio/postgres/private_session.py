@@ -196,6 +196,8 @@ async def write_in_session(
                 work(Writer(shared, private, lent, execute, sent))
         finally:
             lent.take_back(shared)
+        # The session may hold its own objects for these rows.
+        private.written_keys.update(inspect(entity).key for entity in entities if entity not in shared)
 
     try:
         await change_in_session(transaction, model, write, sent, rows=None if lent.needs_shared_session else rows)

@@ -14,10 +14,12 @@ from mesh_storage.errors import InvalidInputError
 from mesh_storage.models.base import UNDONE, Versioned
 from mesh_storage.models.inspection import version_name
 from mesh_storage.models.undo_log import UndoLog
+from mesh_storage.orm.fallback.duplicate_reads import DuplicateReads
 from mesh_storage.orm.model_info import model_of
 from mesh_storage.orm.write_values import changed_relationships
 
 _ABSENT = object()
+_NEVER_LOADED = ("raise", "raise_on_sql", "noload", None)
 
 
 class LentObjects:
@@ -34,7 +36,9 @@ class LentObjects:
         self.needs_shared_session = False
         """Whether any of the objects belongs to `uow.session`, which is then the only session that can flush that
         object."""
-        for entity in _with_related(given):
+        self.has_related = any(changed_relationships(inspect(entity).dict) for entity in given)
+        """Whether the call writes a relationship."""
+        for entity in _with_related(given) if self.has_related else given:
             owner = inspect(entity).session
             if owner is None:
                 self._attached.append(entity)
@@ -52,10 +56,15 @@ class LentObjects:
 
         Column changes on related objects that are already stored are not flushed.
         """
+        duplicates = DuplicateReads(session, entities, self._attached)
         with self._only_requested_changes():
-            with self._unchanged_relationships_hidden():
-                session.add_all(entities)
-            session.flush()
+            representatives = duplicates.merge()
+            # The save-update cascade must skip objects that were only eager-loaded.
+            with _hidden(self._attached, _unchanged_relationships):
+                session.add_all(representatives)
+            with _hidden(self._attached, _relationships_to_reload):
+                session.flush()
+        duplicates.settle()
 
     def take_back(self, session: Session) -> None:
         """Expunge the temporarily attached objects from a session that outlives the call."""
@@ -81,10 +90,6 @@ class LentObjects:
                 writes.before.append(undo)
             snapshot.note_result(keep_defaults=keep_defaults)
             writes.before.append(snapshot.undo)
-
-    def _unchanged_relationships_hidden(self) -> Any:
-        """Hide unmodified relationships, so that the save-update cascade skips objects that were only eager-loaded."""
-        return _hidden(self._attached, lambda state: state.mapper.relationships.keys() - state.committed_state.keys())
 
     @contextmanager
     def _only_requested_changes(self) -> Generator[None]:
@@ -124,6 +129,7 @@ class _Snapshot:
         self._entity, self._key = ref(entity), state.key
         self._before, self._changes = dict(state.dict), dict(state.committed_state)
         self._expired = set(state.expired_attributes)
+        self._parents = dict(state.parents)
         self._after: dict[str, Any] = {}
         self.was_new = state.key is None
         relationships = state.mapper.relationships.keys() if self.was_new else ()
@@ -176,6 +182,9 @@ class _Snapshot:
             state.session.expire(entity)
 
     def _restore_state(self, state: InstanceState[Any]) -> None:
+        if state.was_deleted:  # A Session would refuse an orphan whose deletion was rolled back.
+            make_transient(state.obj())
+        state.parents.update(self._parents)
         state.committed_state.update(self._changes)
         state.key, state.modified, state.expired = self._key, bool(state.committed_state), False
         state.expired_attributes.clear()
@@ -185,21 +194,32 @@ class _Snapshot:
 def _with_related(given: list[Any]) -> list[Any]:
     """Return the given objects and all objects reachable through their modified relationships."""
     found = {id(each): each for each in given}
-    by_row = {key: each for each in given if (key := inspect(each).key) is not None}
     pending = list(given)
     while pending:
         state = inspect(pending.pop())
         for name in changed_relationships(state.dict):
             for related in state.attrs[name].history.sum():
-                key = None if related is None else inspect(related).key
-                if key is not None and by_row.setdefault(key, related) is not related and state.dict[name] is related:
-                    # Separate reads return separate objects for the same row, but a session can hold only one object
-                    # per row.
-                    state.dict[name] = by_row[key]
-                elif related is not None and id(related) not in found:
+                if related is not None and id(related) not in found:
                     found[id(related)] = related
                     pending.append(related)
     return list(found.values())
+
+
+def _unchanged_relationships(state: InstanceState[Any]) -> set[str]:
+    return state.mapper.relationships.keys() - state.committed_state.keys()
+
+
+def _relationships_to_reload(state: InstanceState[Any]) -> Iterable[str]:
+    """Return the eager-loaded relationships that the flush must load again if it needs them.
+
+    Their objects are not in the session, so an orphan's cascade or a listener's change would not be written.
+    """
+    if False in state.parents.values():
+        return _unchanged_relationships(state)
+    if state.session is None or not state.session.dispatch.before_flush:
+        return ()
+    relationships = state.mapper.relationships
+    return [name for name in _unchanged_relationships(state) if relationships[name].lazy not in _NEVER_LOADED]
 
 
 @contextmanager

@@ -20,8 +20,8 @@ from mesh_storage.models.hidden_attributes import StandIn
 from mesh_storage.orm.bulk_refresh import reload_columns
 from mesh_storage.orm.column_codecs import is_sql, stored_type
 from mesh_storage.orm.column_defaults import Names
-from mesh_storage.orm.fallback import reading
 from mesh_storage.orm.fallback.caller_objects import LentObjects
+from mesh_storage.orm.fallback.stored_rows import find_stored, skip_stored_links
 from mesh_storage.orm.model_info import Model, model_of
 from mesh_storage.orm.write_values import Objects, objects_of
 from mesh_storage.postgres.statement import Parameters, Statement
@@ -54,8 +54,8 @@ class Writer:
     def add(self, entities: Sequence[Any]) -> None:
         """Insert objects."""
         for entity in entities:
-            self._prepare_new(entity)
-        self._flush(entities, are_new=True)
+            self._prepis_new(entity)
+        self._flush(new=entities)
 
     def update(self, entity: Any, key: Sequence[Any], expected: object) -> None:
         """Write an object's changes to the row with the given key, if the row has the `expected` version.
@@ -77,11 +77,12 @@ class Writer:
         else:
             stored = self._stored(model, key, expected, lock=True)
             self._adopt(entity, stored, values)
+            skip_stored_links(self.reader, [entity])
             is_modified = bool(values)
         if objects.columns.ours and (not is_modified or not self.reader.is_modified(entity)):
             # Force an UPDATE, because every update of a library model creates a new version.
             entity.updated = sa.func.now()
-        self._flush([entity], are_new=False)
+        self._flush(existing=[entity])
 
     def put(self, entities: Sequence[Any], by: Names, *, nulls_count: bool) -> None:
         """Insert the objects whose unique key is new, and update each existing row that differs from its object."""
@@ -90,9 +91,17 @@ class Writer:
             new = [entity for entity, stored in found if stored is None]
             if new and rounds_remaining == _PUT_ROUNDS - 1 and self._lock_deferred_keys(new, by):
                 continue
-            if self._insert_missing(new, may_retry=rounds_remaining > 0 and self.session is self.reader):
-                deleted = self._replace([(entity, stored) for entity, stored in found if stored is not None])
-                self._insert_missing(deleted, may_retry=False)
+            existing = [(entity, stored) for entity, stored in found if stored is not None]
+            may_retry = rounds_remaining > 0 and self.session is self.reader
+            # To avoid deadlocks, existing rows are locked after the inserts. Related objects need a single flush
+            # instead, because inserting one object may cascade to another whose row exists.
+            if not self.lent.has_related:
+                if not self._store(new, [], may_retry=may_retry):
+                    continue
+                new = []
+                may_retry = False
+            replaced, deleted = self._adopt_rows(existing)
+            if self._store([*new, *deleted], replaced, may_retry=may_retry):
                 return
 
     def _lock_deferred_keys(self, entities: Sequence[Any], by: Names) -> bool:
@@ -109,39 +118,40 @@ class Writer:
 
         The pairs are sorted by unique key, so that concurrent calls cannot deadlock.
         """
-        keyed: list[tuple[str, Any, Any]] = []
+        keyless: list[tuple[Any, Any]] = []
+        keyed: dict[str, Any] = {}
         for entity in entities:
             model, objects = _described(entity)
             key = objects.unique_key(instance_dict(entity), by)
             self._check(entity, objects.replaced_values(instance_dict(entity)) | key)
             if not nulls_count and any(value is None for value in key.values()):
-                keyed.append(("", entity, None))
+                keyless.append((entity, None))
                 continue
             instance_dict(entity).update(
                 {name: value for name, value in key.items() if instance_dict(entity).get(name) is None}
             )
             normalized = repr([_canonical(model, name, value) for name, value in key.items()])
-            has_key = (getattr(model.model, name) == instance_dict(entity)[name] for name in by)
-            keyed.append((normalized, entity, self._read(model, model.entities.where(*has_key))))
-        keys = [key for key, _, _ in keyed if key]
-        rows = [sa.inspect(stored).key for _, _, stored in keyed if stored is not None]
-        if len(set(keys)) < len(keys) or len(set(rows)) < len(rows):
+            if keyed.setdefault(normalized, entity) is not entity:
+                raise objects.duplicate_key(by)
+        ordered = [keyed[key] for key in sorted(keyed)]
+        keys = [(model_of(entity.__class__), [instance_dict(entity)[name] for name in by]) for entity in ordered]
+        found = find_stored(self.reader, by, keys, lock=False)
+        rows = [sa.inspect(stored).key for stored in found if stored is not None]
+        if len(set(rows)) < len(rows):
             raise _described(entities[0])[1].duplicate_key(by)
-        return [(entity, stored) for _, entity, stored in sorted(keyed, key=lambda each: each[0])]
+        return [*keyless, *zip(ordered, found, strict=True)]
 
-    def _insert_missing(self, entities: Sequence[Any], *, may_retry: bool) -> bool:
-        """Insert objects, and return False if a concurrent transaction has inserted one of their keys first."""
-        if not entities:
-            return True
-        for entity in entities:
-            self._prepare_new(entity)
+    def _store(self, new: Sequence[Any], existing: Sequence[Any], *, may_retry: bool) -> bool:
+        """Flush objects, and return False if a concurrent transaction has inserted one of the new keys first."""
+        for entity in new:
+            self._prepis_new(entity)
             _make_none_explicit(entity)
-        if not may_retry:
-            self._flush(entities, are_new=True)
+        if not may_retry or not new:
+            self._flush(new, existing)
             return True
         self.execute(_SAVEPOINT, None)
         try:
-            self._flush(entities, are_new=True)
+            self._flush(new, existing)
         except IntegrityError as error:
             if getattr(error.orig, "sqlstate", None) != _UNIQUE_VIOLATION:
                 raise
@@ -153,28 +163,35 @@ class Writer:
         self.execute(_RELEASE, None)
         return True
 
-    def _replace(self, found: list[tuple[Any, Any]]) -> list[Any]:
-        """Update each stored row that differs from its object.
+    def _adopt_rows(self, found: list[tuple[Any, Any]]) -> tuple[list[Any], list[Any]]:
+        """Mark the values in which each object differs from its stored row as pending changes.
 
-        Returns the objects whose rows were deleted by a concurrent transaction.
+        Returns these objects, and separately the objects whose rows were deleted by a concurrent transaction.
         """
         replaced: list[Any] = []
         deleted: list[Any] = []
-        for entity, seen in sorted(found, key=lambda each: repr(sa.inspect(each[1]).identity)):
+        differing: list[tuple[Any, dict[str, Any]]] = []
+        keys: list[tuple[Model[Any], Sequence[Any]]] = []
+        for entity, seen in sorted(found, key=lambda pair: repr(sa.inspect(pair[1]).identity)):
             model, objects = _described(entity)
-            values, stored = objects.replaced_values(instance_dict(entity)), seen
-            # The row was read without a lock, and another transaction may have changed it since. Lock and reread the
-            # row before deciding which values to write.
-            if _differing(model, values, stored):
-                stored = self._read_by_key(model, sa.inspect(seen).identity, lock=True)
+            values = objects.replaced_values(instance_dict(entity))
+            if _differing(model, values, seen):
+                differing.append((entity, values))
+                keys.append((model, sa.inspect(seen).identity))
+            else:
+                self._adopt(entity, seen, {})
+                replaced.append(entity)
+        # The rows were read without a lock, and another transaction may have changed them since. Lock and reread the
+        # rows before deciding which values to write.
+        locked = find_stored(self.reader, keys[0][0].keys, keys, lock=True) if keys else []
+        for (entity, values), stored in zip(differing, locked, strict=True):
             if stored is not None:
-                self._adopt(entity, stored, _differing(model, values, stored))
+                self._adopt(entity, stored, _differing(model_of(entity.__class__), values, stored))
             (deleted if stored is None else replaced).append(entity)
-        if replaced:
-            self._flush(replaced, are_new=False)
-        return deleted
+        skip_stored_links(self.reader, replaced)
+        return replaced, deleted
 
-    def _prepare_new(self, entity: Any) -> None:
+    def _prepis_new(self, entity: Any) -> None:
         model, objects = _described(entity)
         state, columns = sa.inspect(entity), objects.columns
         if state.persistent:
@@ -262,31 +279,21 @@ class Writer:
         state.modified = bool(state.committed_state)
 
     def _stored(self, model: Model[Any], key: Sequence[Any], expected: object, *, lock: bool) -> Any:
-        stored, version = self._read_by_key(model, key, lock=lock), objects_of(model).columns.version
+        (stored,) = find_stored(self.reader, model.keys, [(model, key)], lock=lock)
+        version = objects_of(model).columns.version
         if stored is None or (version is not None and expected is not None and getattr(stored, version) != expected):
             raise StaleDataError
         return stored
 
-    def _read_by_key(self, model: Model[Any], key: Sequence[Any], *, lock: bool) -> Any:
-        has_key = (getattr(model.model, name) == value for name, value in zip(model.keys, key, strict=True))
-        rows = model.entities.where(*has_key)
-        return self._read(
-            model,
-            rows.with_for_update(of=model.mapper.primary_key[0], key_share=True) if lock and model.can_lock else rows,
-        )
-
-    def _read(self, model: Model[Any], rows: Any) -> Any:
-        """Load a stored object and expunge it, so that the caller's object can take over its identity."""
-        stored = self.reader.scalars(rows.options(*reading.options(model))).unique(id).first()
-        if stored is not None:
-            self.reader.expunge(stored)
-        return stored
-
-    def _flush(self, entities: Sequence[Any], *, are_new: bool) -> None:
+    def _flush(self, new: Sequence[Any] = (), existing: Sequence[Any] = ()) -> None:
         """Flush objects, and load the attributes that the database has set."""
+        entities = [*new, *existing]
+        if not entities:
+            return
         self.lent.flush(self.session, entities)
         incomplete: list[Any] = []
-        for entity in entities:
+        for number, entity in enumerate(entities):
+            is_new = number < len(new)
             state = sa.inspect(entity)
             for name in [name for name, value in state.dict.items() if is_sql(value.__class__)]:
                 # Expire the attribute, so that its stored value is loaded later. SQLAlchemy does this for most SQL
@@ -294,9 +301,9 @@ class Writer:
                 del state.dict[name]
                 state.expired_attributes.add(name)
             missing = _missing_columns(state)
-            for name in missing - state.expired_attributes if are_new else ():
+            for name in missing - state.expired_attributes if is_new else ():
                 state.dict[name] = None
-            if (not are_new and missing) or not missing.isdisjoint(state.expired_attributes):
+            if (not is_new and missing) or not missing.isdisjoint(state.expired_attributes):
                 incomplete.append(entity)
         if incomplete:
             reload_columns(self.session, (each for each in incomplete if each in self.session), _missing_columns)
