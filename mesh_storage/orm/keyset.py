@@ -207,7 +207,7 @@ class Listing(Generic[M]):
         """
         self.model, self._selected = model, model.selected if selected is None else selected
         self._is_paged = is_paged
-        if isinstance(order_by, (str, tuple, list)):
+        if order_by is not None and isinstance(order_by, (str, tuple, list)):
             order_by = _resolve_names(model, order_by)
         self._expressions = expressions = Expressions(criteria, order_by)
         self._width, self._order, values, self._pages = expressions.kept(
@@ -239,7 +239,10 @@ class Listing(Generic[M]):
             rows = rows.order_by(*(key.ordered(has_nulls=True) for key in self._keys() if is_ordered))
             rows = rows.offset(_OFFSET) if offset else rows
             self._pages[kind] = self.model.reading(rows if limit is None else rows.limit(LIMIT), form, for_update)
-        return self._pages[kind].bound({LIMIT.key: limit, _OFFSET.key: offset, IDENTITIES: None}, form)
+        parameters = {LIMIT.key: limit, IDENTITIES: None}
+        if offset:
+            parameters[_OFFSET.key] = offset
+        return self._pages[kind].bound(parameters, form)
 
     def entities(self, *, is_ordered: bool = True) -> Rows:
         """Return the ORM query that selects all matching objects through a Session."""

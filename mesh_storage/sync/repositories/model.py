@@ -383,7 +383,7 @@ class ModelRepository(Generic[M]):
         whole = model.key_of(key) if model.model in key.__class__.__mro__ and not more else model.whole_key(key, more)
         parameters = model.key(whole)
         try:
-            if validation.flag("cascade", cascade) or self._needs_session(DELETES):
+            if (cascade is not False and validation.flag("cascade", cascade)) or self._needs_session(DELETES):
                 existed = self._delete_in_session(whole, parameters, cascade=cascade)
             else:
                 existed = bool(self._transaction.execute(*model.delete.bound(parameters)))
@@ -415,9 +415,10 @@ class ModelRepository(Generic[M]):
         if self._ignores_listeners:
             return False
         transaction = self._transaction
-        return (
-            allowlist_of(self._model).blocks(call, self._model.mapper)
-            or transaction.pool.sessions.blocks(call, self._model.mapper)
+        allowlist, sessions = allowlist_of(self._model), transaction.pool.sessions
+        return (  # `any` saves the calls to `blocks` if there are no listeners.
+            (any(allowlist.by_call[call]) and allowlist.blocks(call, self._model.mapper))
+            or (any(sessions.by_call[call]) and sessions.blocks(call, self._model.mapper))
             or (transaction.session is not None and any(transaction.session.fallback_reasons(call)))
         )
 
@@ -446,7 +447,8 @@ class ModelRepository(Generic[M]):
     ) -> builtins.list[M]:
         related = self._checked(load, for_update=for_update)
         limit = None if limit is None else validation.integer("limit", limit, 0, 2**31 - 1)
-        offset = validation.integer("offset", offset, 0, 2**63 - 1)
+        if offset.__class__ is not int or offset:
+            offset = validation.integer("offset", offset, 0, 2**63 - 1)
         if self._needs_session(READS, related):
             skipped = literal(offset, BigInteger) if offset else None
             statement = listing.entities(is_ordered=is_ordered).limit(limit).offset(skipped)
