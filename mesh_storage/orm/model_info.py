@@ -20,6 +20,7 @@ from mesh_storage.orm import mutation_tracking
 from mesh_storage.orm.allowlist_types import has_fast_type
 from mesh_storage.orm.column_codecs import Values, reader, stored_type
 from mesh_storage.orm.criteria_cache import Bound, Expressions, Query, Rows, cached
+from mesh_storage.orm.equal_children import protect_equal_children
 from mesh_storage.orm.sql_aliases import internal
 from mesh_storage.postgres.statement import IDENTITIES, IdentitiesOf, Identity, Row, Statement
 from mesh_storage.tables import validation
@@ -40,6 +41,7 @@ class Model(Generic[M]):
         self.model, self.name, self.mapper = model, model.__name__, mapper
         mapper.registry.configure(cascade=True)
         REGISTRIES.add(mapper.registry)
+        protect_equal_children(mapper)
         self.table: Any = mapper.local_table if mapper.local_table in mapper.tables else mapper.tables[0]
         self.has_one_table = mapper.persist_selectable is self.table and issubclass(type(self.table), sa.Table)
         self.can_lock = issubclass(type(mapper.selectable), (sa.Table, sa.Join))
@@ -159,6 +161,19 @@ class Model(Generic[M]):
     def whole_key(self, key: Any, more: tuple[Any, ...]) -> tuple[Any, ...]:
         """Return a primary key as a tuple. A composite key may be passed as separate arguments or as one tuple."""
         return key if not more and len(self.keys) > 1 and issubclass(key.__class__, tuple) else (key, *more)
+
+    def key_of(self, entity: M) -> tuple[Any, ...]:
+        """Return the primary key of an object's row, even if the object is expired.
+
+        Raises:
+            InvalidInputError: The object has no primary key yet.
+        """
+        key = instance_state(entity).identity or tuple(map(vars(entity).get, self.keys))
+        if any(value is None for value in key):
+            raise InvalidInputError(
+                f"this {self.name} has no {' and '.join(self.keys)}; pass a stored object or its key", field="key"
+            )
+        return key
 
     def describe_key(self, key: Sequence[Any]) -> str:
         """Describe a primary key for an error message.
