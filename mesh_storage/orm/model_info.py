@@ -15,6 +15,7 @@ from sqlalchemy.sql import visitors
 
 from mesh_storage.errors import InvalidInputError, NotFoundError
 from mesh_storage.models.inspection import LIBRARY_OBJECTS, REGISTRIES, deferred_names, public_name, unlisted
+from mesh_storage.models.name_collisions import check_declared
 from mesh_storage.models.undo_log import UndoLog
 from mesh_storage.orm import mutation_tracking
 from mesh_storage.orm.allowlist_types import has_fast_type
@@ -398,6 +399,7 @@ def model_of(model: type[M]) -> Model[M]:
 
     Raises:
         InvalidInputError: `model` is not a mapped class.
+        ConfigurationError: The model has its own table with the name of a library table.
     """
     anything: Any = model
     known = _MODELS.get(model) if isinstance(anything, type) else None
@@ -408,4 +410,6 @@ def model_of(model: type[M]) -> Model[M]:
     mapper: Any = sa.inspect(model, raiseerr=False)
     if mapper is None or mapper.class_ is not model:
         raise InvalidInputError(f"{model.__name__} is not mapped: it needs a table and a primary key", field="model")
+    for table in mapper.tables:
+        check_declared(table)
     return _MODELS.setdefault(model, Model(model, mapper))

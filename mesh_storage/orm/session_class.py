@@ -39,6 +39,8 @@ _SET_BY_UNIT_OF_WORK = {
     *("join_transaction_mode", "sync_session_class", "twophase"),
 }
 """`sessionmaker` arguments that are ignored, because the unit of work owns the connection and the transaction."""
+_ENGINE_EVENTS = ("before_execute", "after_execute", "engine_connect")
+"""Engine events whose listeners expect SQLAlchemy statements, or may set a `schema_translate_map`."""
 _FAST_OPTIONS = {"autoflush", "info"}
 
 
@@ -84,7 +86,7 @@ class SessionFactory(Obstacles):
         for name in sorted(self._options.keys() - _FAST_OPTIONS):
             self.add(f"session option {name}", ALL_CALLS)
         self.watch(_dispatch(self._class), SESSION_EVENTS, "session listener")
-        self.watch(_dispatch(Engine), dict.fromkeys(("before_execute", "after_execute"), ALL_CALLS), "engine listener")
+        self.watch(_dispatch(Engine), dict.fromkeys(_ENGINE_EVENTS, ALL_CALLS), "engine listener")
 
     def create(self, library_class: type[S], *args: object, **options: object) -> S:
         """Create a session whose class inherits from both `library_class` and the application's Session class."""

@@ -114,3 +114,8 @@ def test_library_schema_resolves_collision(url: str) -> None:
         assert storage.health().ok
     with engine_of(url).connect() as connection:
         assert compare_metadata(MigrationContext.configure(connection), declare_model(None).metadata) == []
+
+
+def test_repository_rejects_model_that_would_use_the_library_table(storage: MeshStorage) -> None:
+    with pytest.raises(ConfigurationError, match=r"name collision.*nodes"):
+        storage.repository(declare_model(None)).count()
