@@ -42,6 +42,7 @@ if TYPE_CHECKING:
         StateEntry,
     )
     from mesh_storage.nodes.filters import NodeOrder
+    from mesh_storage.nodes.route_directions import RouteDirection
     from mesh_storage.orm.criteria_cache import Criterion
     from mesh_storage.orm.keyset import OrderBy
     from mesh_storage.orm.model_info import ForUpdate
@@ -142,6 +143,7 @@ __all__ = [
     "Report",
     "Result",
     "Route",
+    "RouteDirection",
     "RouteRepository",
     "RoutingEntry",
     "RoutingTableRepository",
@@ -188,6 +190,7 @@ if not TYPE_CHECKING:  # A type checker that saw a module-level `__getattr__` wo
         "ForUpdate": "orm.model_info",
         "HardState": "raft.types",
         "Isolation": "postgres.transaction.options",
+        "RouteDirection": "nodes.route_directions",
         "Lease": "sync.lease",
         "Load": "sync.repositories.model",
         "Maintained": "retention_sql",

@@ -106,6 +106,7 @@ ALIASES = (
     "State",
     "Watchable",
     "Isolation",
+    "RouteDirection",
     "Durability",
     "SslMode",
     "Report",
