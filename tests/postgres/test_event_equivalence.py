@@ -261,3 +261,28 @@ def test_listener_of_one_connection_ends_with_its_unit_of_work(storage):
         storage.state.count()
     storage.state.count()
     assert heard == ["count"]
+
+
+def test_failing_rollback_listener_leaves_nothing_to_commit(storage):
+    with listening("rollback", lambda _: 1 / 0), pytest.raises(MeshStorageError), storage.begin() as uow:
+        uow.state.put("k", b"")
+        with suppress(ZeroDivisionError):
+            uow.rollback()
+    assert storage.state.count() == 0
+
+
+def test_engine_connect_listener_can_set_the_isolation_level(storage):
+    with (
+        listening("engine_connect", lambda connection: connection.execution_options(isolation_level="SERIALIZABLE")),
+        storage.begin() as uow,
+    ):
+        assert uow.session.scalar(sa.text("SHOW transaction_isolation")) == "serializable"
+
+
+def test_before_execute_listener_can_replace_the_text(storage):
+    def hide_rows(_connection, clause, multiparams, params, _options):
+        return sa.text(f"{clause.text} AND false"), multiparams, params
+
+    storage.state.put("k", b"")
+    with listening("before_execute", hide_rows, retval=True):
+        assert storage.state.find("k") is None

@@ -175,9 +175,23 @@ def test_cache_does_not_share_the_result_of_a_session_filter(open_storage, mesh_
                 assert (cache.nodes.find(node.id) is not None) == (tenant == "red")
 
 
-def test_role_of_a_connect_listener_survives_the_reset_after_a_session(open_storage, mesh_storage_url, tenant_url):
+@pytest.mark.parametrize("recipe", ["checkout without commit"])
+def test_held_connection_keeps_its_tenant_after_a_rollback(storage):
+    put(storage, "red/a")
+    with acting_as("blue"), storage.begin() as uow:
+        connection = uow.session.connection()
+        uow.rollback()
+        assert [*connection.scalars(select(Invoice.tenant))] == ["blue"]
+
+
+@pytest.mark.parametrize("sql", ["SET ROLE {}", "SELECT become('{}')"])
+def test_role_of_a_connect_listener_survives_the_reset_after_a_session(
+    open_storage, mesh_storage_url, tenant_url, raw, sql
+):
+    raw.execute("CREATE FUNCTION become(name text) RETURNS text RETURN set_config('role', name, false)")
+
     def drop_privileges(connection, _record):
-        connection.cursor().execute(f"SET ROLE {make_url(tenant_url).username}")
+        connection.cursor().execute(sql.format(make_url(tenant_url).username))
 
     with listening("connect", drop_privileges), open_storage(mesh_storage_url, pool_size=1) as storage:
         with storage.begin() as uow:

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import logging
 import os
+import re
 from collections.abc import AsyncGenerator, Callable, Sequence
 from contextlib import aclosing
 from functools import partial
@@ -24,7 +25,7 @@ from psycopg.pq.abc import PGresult
 from sqlalchemy import Connection, Engine
 
 from mesh_storage.aio.concurrency import call_back, call_sqlalchemy
-from mesh_storage.aio.postgres.deadline_connection import ACTIVE, IDLE, AsyncDeadlineConnection
+from mesh_storage.aio.postgres.deadline_connection import ABORTED, ACTIVE, IDLE, AsyncDeadlineConnection
 from mesh_storage.aio.postgres.listener_events import AsyncListenerEvents
 from mesh_storage.postgres import sql_log
 from mesh_storage.postgres.events.listeners import ListenerTracker
@@ -47,6 +48,7 @@ _NAME = f"mesh_storage_{token_hex(4)}".encode()
 The prefix avoids name collisions between clients behind a pooler that the settings do not declare.
 """
 _numbers = count(1)
+_SETS = re.compile(r"\bset(_config)?\b", re.IGNORECASE)
 
 # These are the steps of DISCARD ALL (see the PostgreSQL manual), except that prepared statements are kept.
 _RESET = b"""
@@ -95,7 +97,7 @@ class AsyncServerConnection(AsyncDeadlineConnection):
     def __del__(self, *_: object) -> None:
         """Do not warn about an open connection, because a storage may be dropped without being closed."""
 
-    def take_over(
+    async def take_over(
         self, engine: Engine, entry: PoolEntry, listeners: ListenerTracker, response_timeout: float | None
     ) -> None:
         """Finish setting up a new connection, after `connect` listeners have added their adapters and settings."""
@@ -112,6 +114,16 @@ class AsyncServerConnection(AsyncDeadlineConnection):
         arrays.register(self._cursor)
         self.add_notice_handler(self._note_notice)
         self._follow_conventions()
+        recorded = self._initial_settings
+        self._initial_settings = [(query, values) for query, values in recorded if _SETS.search(str(query))]
+        # A function may also have changed the role, and losing that role would bypass row-level security.
+        if recorded and listeners.has_connect_listeners() and not self._is_pooled:
+            try:
+                role = await (await self.execute("SELECT current_setting('role')")).fetchone()
+            except BaseException:
+                await self.discard()
+                raise
+            self._initial_settings.append(("SELECT set_config('role', %s, false)", role))
 
     @property
     def sqlalchemy(self) -> Connection:
@@ -253,6 +265,8 @@ class AsyncServerConnection(AsyncDeadlineConnection):
 
     async def commit(self) -> None:
         """Commit on behalf of SQLAlchemy or a listener."""
+        if self.pgconn.transaction_status == ABORTED:  # PostgreSQL would roll back without reporting an error.
+            raise errors.InFailedSqlTransaction
         if self.pgconn.transaction_status != IDLE:
             await self.command(self.commit_sql)
 

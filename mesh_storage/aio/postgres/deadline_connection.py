@@ -72,7 +72,7 @@ class AsyncDeadlineConnection(psycopg.AsyncConnection[Row]):
     session_writes = 0
     """The number of statements executed through cursors that wrote at least one row."""
     recorded_settings: list[tuple[Any, Params | None]] | None = None
-    """While this is a list, cursors append the statements that change a setting."""
+    """While this is a list, cursors append the statements that may have changed a setting."""
     _cleaning_up = False
     """True while cleanup is in progress. If the deadline expires during cleanup, the connection is closed instead of
     the statement being cancelled."""
@@ -331,7 +331,7 @@ class AsyncSessionCursor(psycopg.AsyncCursor[Row]):
         await super().execute(query, params, prepare=prepare, binary=binary)
         status = self.statusmessage or ""
         lowered = str(query).lower()
-        if connection.recorded_settings is not None and (status == "SET" or "set_config" in lowered):
+        if connection.recorded_settings is not None and status.startswith(("SET", "SELECT", "DO", "CALL")):
             connection.recorded_settings.append((query, params))
         if status.startswith(_OUTDATING):
             connection.forget_prepared()

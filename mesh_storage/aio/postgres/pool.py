@@ -283,11 +283,11 @@ class AsyncPool:
         try:
             with self._waiting, connect_before(deadline):
                 entry = await call_sqlalchemy(PoolEntry, self._engine)
+            connection = cast("AsyncServerConnection", entry.driver_connection)
+            await connection.take_over(self._engine, entry, self.listeners, self._response_timeout)
         except (sqlalchemy.exc.SQLAlchemyError, psycopg.Error) as error:
             failure, cause = unreachable(error, deadline)
         else:
-            connection = cast("AsyncServerConnection", entry.driver_connection)
-            connection.take_over(self._engine, entry, self.listeners, self._response_timeout)
             if self.observer is not None:
                 self.observer.connected(now() - started)
             return connection

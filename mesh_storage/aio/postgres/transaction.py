@@ -136,6 +136,7 @@ class AsyncTransaction:
             except DRIVER_ERRORS as error:
                 raise translate(error) from error
             connection.deadline = deadline
+            self.options = self.options.with_execution_options(events.sqlalchemy.get_execution_options())
             self._repeats_checkout = connection.pgconn.transaction_status != IDLE
         if listeners.on_transaction or self._repeats_checkout or listeners.by_event["engine_connect"]:
             self._emits_events = self.needs_begin = True
@@ -500,6 +501,9 @@ class AsyncTransaction:
             await self._rollback()
         finally:
             self._busy.release()
+        if self._repeats_checkout and self.connection.is_shared and not self.connection.closed:
+            # The caller may still hold the `Connection`, which would begin with the previous caller's settings.
+            await self.perform(self.begin)
 
     async def _commit(self) -> None:
         connection, fence = self.connection, self.options.fence
@@ -513,7 +517,7 @@ class AsyncTransaction:
         elif connection.pgconn.transaction_status == IDLE:
             return
         wrapper = connection.events.sqlalchemy
-        if self._emits_events and wrapper.in_transaction():
+        if (self._emits_events or (connection.is_shared and wrapper.dispatch.commit)) and wrapper.in_transaction():
             # Let SQLAlchemy send the COMMIT, so that a `commit` listener can still write, or prevent the commit.
             connection.commit_sql = sql
             try:
@@ -562,6 +566,9 @@ class AsyncTransaction:
                 # The server rolls back the transaction of a lost connection, so only the client side needs closing.
                 logger.debug("rollback failed", exc_info=error)
                 await connection.discard()
+            except Exception:  # A listener has prevented the ROLLBACK, and the work must not stay committable.
+                await connection.discard()
+                raise
 
     def _end_writes(self, end: Callable[[UndoLog], None]) -> None:
         if self._writes is not None:

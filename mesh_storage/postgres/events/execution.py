@@ -39,7 +39,10 @@ def execute_with_events(
         sqlalchemy.text(sql.replace(":", r"\:")) if by_event["before_execute"] or by_event["after_execute"] else None
     )
     for listener in by_event["before_execute"]:
-        _, _, parameters = listener(connection, clause, [], parameters, options)
+        clause, _, parameters = listener(connection, clause, [], parameters, options)
+        if not isinstance(clause, sqlalchemy.TextClause):
+            raise ConfigurationError("a before_execute listener may replace a repository's text() only with text()")
+        sql = clause.text.replace(r"\:", ":")
 
     cursor = ListenerCursor(connection, statement, send)
     context = dialect.execution_ctx_cls.__new__(dialect.execution_ctx_cls)

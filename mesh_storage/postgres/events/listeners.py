@@ -99,6 +99,12 @@ class ListenerTracker:
             )
         return False
 
+    def has_connect_listeners(self) -> bool:
+        """Return whether the application has a listener that may configure new connections."""
+        events = self._engine.pool.dispatch
+        names = map(_name_of, (*events.first_connect, *events.connect))
+        return not all(name.startswith(("sqlalchemy.", _LIBRARY, *_OBSERVERS)) for name in names)
+
     def _read(self) -> Listeners:
         queues = [(event, queue, queue.copy()) for event, queue in self._queues]
         by_event: dict[str, list[Listener]] = {event: [] for event, _, _ in queues}

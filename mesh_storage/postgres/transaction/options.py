@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from typing import Literal, NamedTuple, get_args
+from collections.abc import Mapping
+from typing import Any, Literal, NamedTuple, get_args
 
 from mesh_storage.errors import InvalidInputError
 from mesh_storage.postgres.transaction.fence import Fence
@@ -57,6 +58,16 @@ class TransactionOptions(NamedTuple):
             raise InvalidInputError(
                 "lease cannot be combined with read_only=True, because a lease only fences writes", field="lease"
             )
+
+    def with_execution_options(self, given: Mapping[str, Any]) -> TransactionOptions:
+        """Apply the SQLAlchemy execution options that a listener has set. The caller's isolation level wins."""
+        if not given:
+            return self
+        level = given.get("isolation_level", "").lower().replace("_", " ")
+        return self._replace(
+            isolation=self.isolation or (level if level in _ISOLATIONS else None),
+            read_only=self.read_only or bool(given.get("postgresql_readonly")),
+        )
 
     def check_writable(self) -> None:
         if self.read_only:

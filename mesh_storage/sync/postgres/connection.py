@@ -11,6 +11,7 @@ from __future__ import annotations
 
 import logging
 import os
+import re
 from collections.abc import Callable, Generator, Sequence
 from contextlib import closing
 from functools import partial
@@ -34,7 +35,7 @@ from mesh_storage.postgres.statement import Parameters, Row, Statement
 from mesh_storage.postgres.transaction.options import BEGIN
 from mesh_storage.postgres.types import arrays, jsonb, timestamps
 from mesh_storage.sync.concurrency import call_back, call_sqlalchemy
-from mesh_storage.sync.postgres.deadline_connection import ACTIVE, IDLE, DeadlineConnection
+from mesh_storage.sync.postgres.deadline_connection import ABORTED, ACTIVE, IDLE, DeadlineConnection
 from mesh_storage.sync.postgres.listener_events import ListenerEvents
 from mesh_storage.util.clock import now
 
@@ -49,6 +50,7 @@ _NAME = f"mesh_storage_{token_hex(4)}".encode()
 The prefix avoids name collisions between clients behind a pooler that the settings do not declare.
 """
 _numbers = count(1)
+_SETS = re.compile(r"\bset(_config)?\b", re.IGNORECASE)
 
 # These are the steps of DISCARD ALL (see the PostgreSQL manual), except that prepared statements are kept.
 _RESET = b"""
@@ -114,6 +116,16 @@ class ServerConnection(DeadlineConnection):
         arrays.register(self._cursor)
         self.add_notice_handler(self._note_notice)
         self._follow_conventions()
+        recorded = self._initial_settings
+        self._initial_settings = [(query, values) for query, values in recorded if _SETS.search(str(query))]
+        # A function may also have changed the role, and losing that role would bypass row-level security.
+        if recorded and listeners.has_connect_listeners() and not self._is_pooled:
+            try:
+                role = (self.execute("SELECT current_setting('role')")).fetchone()
+            except BaseException:
+                self.discard()
+                raise
+            self._initial_settings.append(("SELECT set_config('role', %s, false)", role))
 
     @property
     def sqlalchemy(self) -> Connection:
@@ -251,6 +263,8 @@ class ServerConnection(DeadlineConnection):
 
     def commit(self) -> None:
         """Commit on behalf of SQLAlchemy or a listener."""
+        if self.pgconn.transaction_status == ABORTED:  # PostgreSQL would roll back without reporting an error.
+            raise errors.InFailedSqlTransaction
         if self.pgconn.transaction_status != IDLE:
             self.command(self.commit_sql)
 

@@ -41,7 +41,7 @@ class ListenerEvents:
         self.needs_checkout = True
         """Whether the next user needs a new `Connection`, even if no listener is waiting for a checkout."""
         self.needs_checkin = False
-        self._initial_info = dict(entry.info)
+        self._initial_infos = [(info, dict(info)) for info in (entry.info, entry.record_info)]
         self.has_set_state = False
         """Whether a listener may have changed a setting since the last reset."""
         self._is_info_outdated = False
@@ -49,8 +49,9 @@ class ListenerEvents:
     def check_out(self, begin: bytes, *, needs_checkin: bool) -> None:
         """Emit `checkout` and `engine_connect`. The SQL in `begin` precedes a listener's first statement."""
         if self._is_info_outdated:
-            self._entry.info.clear()
-            self._entry.info.update(self._initial_info)
+            for info, initial in self._initial_infos:
+                info.clear()
+                info.update(initial)
             self._is_info_outdated = False
         self.needs_checkin = needs_checkin
         self._emit_checkout(begin)
@@ -99,7 +100,7 @@ class ListenerEvents:
         """
         if self.has_set_state or self._connection.has_session_state:
             self.has_set_state = False
-            self._is_info_outdated = bool(self._entry.info)
+            self._is_info_outdated = bool(self._entry.info or self._entry.record_info)
             self.needs_checkout |= self._is_info_outdated
 
     def forget_caller(self) -> bool:

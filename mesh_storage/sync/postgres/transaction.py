@@ -138,6 +138,7 @@ class Transaction:
             except DRIVER_ERRORS as error:
                 raise translate(error) from error
             connection.deadline = deadline
+            self.options = self.options.with_execution_options(events.sqlalchemy.get_execution_options())
             self._repeats_checkout = connection.pgconn.transaction_status != IDLE
         if listeners.on_transaction or self._repeats_checkout or listeners.by_event["engine_connect"]:
             self._emits_events = self.needs_begin = True
@@ -502,6 +503,9 @@ class Transaction:
             self._rollback()
         finally:
             self._busy.release()
+        if self._repeats_checkout and self.connection.is_shared and not self.connection.closed:
+            # The caller may still hold the `Connection`, which would begin with the previous caller's settings.
+            self.perform(self.begin)
 
     def _commit(self) -> None:
         connection, fence = self.connection, self.options.fence
@@ -515,7 +519,7 @@ class Transaction:
         elif connection.pgconn.transaction_status == IDLE:
             return
         wrapper = connection.events.sqlalchemy
-        if self._emits_events and wrapper.in_transaction():
+        if (self._emits_events or (connection.is_shared and wrapper.dispatch.commit)) and wrapper.in_transaction():
             # Let SQLAlchemy send the COMMIT, so that a `commit` listener can still write, or prevent the commit.
             connection.commit_sql = sql
             try:
@@ -564,6 +568,9 @@ class Transaction:
                 # The server rolls back the transaction of a lost connection, so only the client side needs closing.
                 logger.debug("rollback failed", exc_info=error)
                 connection.discard()
+            except Exception:  # A listener has prevented the ROLLBACK, and the work must not stay committable.
+                connection.discard()
+                raise
 
     def _end_writes(self, end: Callable[[UndoLog], None]) -> None:
         if self._writes is not None:
