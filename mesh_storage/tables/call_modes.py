@@ -1,18 +1,19 @@
-"""Choose the cheapest safe kind of transaction for a direct call to a repository method.
+"""Decorators with which a repository method declares how a direct call may run it.
 
-A method that is not listed here runs between BEGIN and COMMIT, which is always correct.
+A method without a decorator runs between BEGIN and COMMIT and is never repeated after an unknown outcome, which is
+always correct.
 """
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
-from enum import Enum, auto
-from typing import Any
+from collections.abc import Callable, Mapping, Sequence
+from enum import IntEnum, auto
+from typing import Any, TypeVar
 
 from mesh_storage.errors import InvalidInputError
 
 
-class CallMode(Enum):
+class CallMode(IntEnum):
     """How a direct call uses its connection."""
 
     READ = auto()
@@ -23,57 +24,99 @@ class CallMode(Enum):
     """The method writes more than once, or checks the result of its write and may then have to roll back."""
 
 
-_READS = frozenset({
-    "admits", "all", "backlog", "between", "count", "cursor", "dead", "deliveries", "exists", "find", "first",
-    "first_index", "for_node", "get", "get_by_name", "get_many", "groups", "hard_state", "last_index", "last_term",
-    "list", "page", "range", "results", "since", "snapshot", "stale", "stream", "term", "value", "verify", "with_state",
-})  # fmt: skip
-# Each of these methods raises an error only before its write, or after a write that changed no row. On a path that
-# needs several writes, the method calls `require_transaction` before the first write. The exception is `claim`, which
-# may commit leases and then remove expired deliveries; a failure in that second step reports an unknown outcome.
-_SINGLE_WRITES = frozenset({"append", "append_many", "claim", "enqueue", "mark_lost", "merge", "redrive", "store"})
-_SINGLE_WRITES_BY_REPOSITORY = {
-    **dict.fromkeys(
-        ("state", "runtime_config", "node_states", "routing_table"),
-        frozenset({"delete", "delete_prefix", "put", "put_many", "touch"}),
-    ),
-    **dict.fromkeys(
-        ("meshes", "nodes", "routes", "model"),
-        frozenset({"add", "delete", "delete_many", "set_join_key", "update", "update_many"}),
-    ),
-}
-_SETTLING = frozenset({"ack", "bury", "extend", "nack"})
+Method = TypeVar("Method", bound=Callable[..., Any])
+Condition = Callable[[Sequence[Any], Mapping[str, Any]], bool]
+"""A test of a call's positional and keyword arguments."""
 
 
-def call_mode(repository: str, method: str, args: Sequence[Any], kwargs: Mapping[str, Any]) -> CallMode:
-    """Return the mode of one call. `repository` is an attribute name such as `state`, or `model`.
+def reads(method: Method) -> Method:
+    """Mark a method that only reads."""
+    vars(method)["only_reads"] = True
+    return method
+
+
+def locks(method: Method) -> Method:
+    """Mark a method whose purpose is to keep a lock until the transaction ends."""
+    vars(method)["keeps_lock"] = True
+    return method
+
+
+def autocommits(method: Method) -> Method:
+    """Mark a method that raises an error only before its write, or after a write that changed no row.
+
+    On a path that needs several writes, the method must call `require_transaction` before the first one.
+    """
+    return autocommits_if(_always)(method)
+
+
+def autocommits_if(condition: Condition) -> Callable[[Method], Method]:
+    return _declare("autocommits", condition)
+
+
+def idempotent(method: Method) -> Method:
+    """Mark a write that may be repeated if it is unknown whether the first attempt has committed."""
+    return idempotent_if(_always)(method)
+
+
+def idempotent_if(condition: Condition) -> Callable[[Method], Method]:
+    return _declare("idempotent", condition)
+
+
+def call_mode(method: Callable[..., Any], args: Sequence[Any], kwargs: Mapping[str, Any]) -> CallMode:
+    """Return the cheapest safe mode of one call.
 
     Raises:
         InvalidInputError: The call takes a lock, and a direct call cannot keep a lock after it returns.
     """
-    if method == "check" or kwargs.get("for_update", False) is not False:
-        field = "check" if method == "check" else "for_update"
+    declared = vars(method)
+    if "keeps_lock" in declared or kwargs.get("for_update", False) is not False:
+        field = method.__name__ if "keeps_lock" in declared else "for_update"
         raise InvalidInputError(
             f"{field} locks rows until the transaction ends, so it has no effect in a direct call; use it in a unit "
             "of work from storage.begin()",
             field=field,
         )
-    if method in _READS:
+    if "only_reads" in declared:
         return CallMode.READ
-    if method in _SINGLE_WRITES or method in _SINGLE_WRITES_BY_REPOSITORY.get(repository, ()):
+    if "autocommits" in declared and declared["autocommits"](args, kwargs):
         return CallMode.AUTOCOMMIT
-    if method == "send" and kwargs.get("key") is None:
-        return CallMode.AUTOCOMMIT  # With an ordering key, `send` checks the key of the delivery that it has written.
-    if method in _SETTLING and _is_single(args[0] if args else kwargs.get("deliveries")):
-        return CallMode.AUTOCOMMIT  # With several deliveries, one lost lease must roll back the other deliveries.
     return CallMode.TRANSACTION
 
 
-def _is_single(deliveries: Any) -> bool:
-    return (
-        isinstance(deliveries, str)
-        or hasattr(deliveries, "receipt")
-        or (
-            isinstance(deliveries, (list, tuple)) and len(deliveries) == 1  # pyright: ignore[reportUnknownArgumentType]
-        )
-    )
+def is_idempotent(method: Callable[..., Any], args: Sequence[Any], kwargs: Mapping[str, Any]) -> bool:
+    declared = vars(method)
+    return "only_reads" in declared or ("idempotent" in declared and declared["idempotent"](args, kwargs))
+
+
+def has_no_key(_args: Sequence[Any], kwargs: Mapping[str, Any]) -> bool:
+    """Test a `send`. With an ordering key, it checks the key of the delivery that it has written."""
+    return kwargs.get("key") is None
+
+
+def has_result(_args: Sequence[Any], kwargs: Mapping[str, Any]) -> bool:
+    """Test an `ack`. Without a result, it leaves no record by which a repetition could be recognized."""
+    return kwargs.get("result") is not None
+
+
+def is_unconditional(_args: Sequence[Any], kwargs: Mapping[str, Any]) -> bool:
+    return kwargs.get("if_version") is None
+
+
+def settles_one(args: Sequence[Any], kwargs: Mapping[str, Any]) -> bool:
+    """Test a call that settles deliveries. With several, one lost lease must roll back the others."""
+    deliveries = args[0] if args else kwargs.get("deliveries")
+    if isinstance(deliveries, (list, tuple)):
+        return len(deliveries) == 1  # pyright: ignore[reportUnknownArgumentType]
+    return isinstance(deliveries, str) or hasattr(deliveries, "receipt")
+
+
+def _always(_args: Sequence[Any], _kwargs: Mapping[str, Any]) -> bool:
+    return True
+
+
+def _declare(name: str, condition: Condition) -> Callable[[Method], Method]:
+    def decorate(method: Method) -> Method:
+        vars(method)[name] = condition
+        return method
+
+    return decorate

@@ -26,10 +26,12 @@ class Target(NamedTuple):
     """The model, if the repository comes from `repository(Model)`."""
     select: Callable[[AsyncUnitOfWork], Any]
     """Returns the repository of a unit of work."""
+    kind: type
+    """The repository's class."""
 
     def mode(self, method: str, args: tuple[Any, ...], kwargs: dict[str, Any]) -> CallMode:
         """Return the kind of transaction that a call of one of the repository's methods needs."""
-        return call_mode(self.name if self.model is None else "model", method, args, kwargs)
+        return call_mode(getattr(self.kind, method), args, kwargs)
 
 
 class AsyncCall:

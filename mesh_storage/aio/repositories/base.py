@@ -11,6 +11,7 @@ from mesh_storage.errors import NotFoundError
 from mesh_storage.messaging.sql.enqueue import IS_DISTRIBUTED
 from mesh_storage.postgres.statement import Row, Statement
 from mesh_storage.tables import validation
+from mesh_storage.tables.call_modes import autocommits, reads
 from mesh_storage.tables.pagination import MAX_ROWS, Page, Position, decode, encode
 from mesh_storage.tables.row_loader import M
 from mesh_storage.tables.sql import TableStatements
@@ -100,12 +101,14 @@ class AsyncRepository(Generic[M]):
 class AsyncKeyedRepository(AsyncRepository[M]):
     """A repository for a model with a string primary key."""
 
+    @reads
     async def find(self, key: str) -> M | None:
         """Return the entry with this key, or None."""
         aggregate = self._aggregate
         row = await self._transaction.fetch_one(aggregate.select, {"key": aggregate.check_key.one(key)})
         return None if row is None else aggregate.load.one(row)
 
+    @reads
     async def get(self, key: str) -> M:
         """Return the entry with this key.
 
@@ -118,6 +121,7 @@ class AsyncKeyedRepository(AsyncRepository[M]):
             raise NotFoundError(aggregate.name, key)
         return aggregate.load.one(rows[0])
 
+    @reads
     async def get_many(self, keys: Iterable[str]) -> dict[str, M]:
         """Return a dict of the entries with these keys, in the order given. Missing keys are omitted."""
         wanted = self._aggregate.check_key.column(validation.many("keys", keys))
@@ -125,6 +129,7 @@ class AsyncKeyedRepository(AsyncRepository[M]):
         by_key = {vars(entry)[self._aggregate.key_name]: entry for entry in entries}
         return {key: by_key[key] for key in wanted if key in by_key}
 
+    @autocommits
     async def delete(self, key: str) -> None:
         """Delete the entry with this key.
 
@@ -134,14 +139,17 @@ class AsyncKeyedRepository(AsyncRepository[M]):
         if not await self._transaction.execute(self._aggregate.delete, {"key": self._aggregate.check_key.one(key)}):
             raise NotFoundError(self._aggregate.name, key)
 
+    @reads
     async def page(self, *, after: str | None = None, limit: int = 100) -> Page[M]:
         """Return up to `limit` (at most 10,000) entries in key order, starting after the cursor `after`."""
         return await self._by_key().page(after, limit)
 
+    @reads
     def stream(self, *, batch_size: int = 1000) -> AsyncGenerator[M, None]:
         """Yield all entries in key order, with at most `batch_size` in memory."""
         return self._by_key().stream(batch_size)
 
+    @reads
     async def count(self) -> int:
         """Return the exact number of entries. This requires a full table scan."""
         return int(await self._fetch_value(self._aggregate.count))

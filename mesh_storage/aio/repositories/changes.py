@@ -13,6 +13,7 @@ from mesh_storage.changefeed.visible_keys import VisibleKeys
 from mesh_storage.kv.prefix_range import key_range
 from mesh_storage.postgres.spool import Spool
 from mesh_storage.postgres.statement import Row
+from mesh_storage.tables.call_modes import reads
 
 
 class AsyncChangeReader:
@@ -85,6 +86,7 @@ class AsyncChangeRepository:
     def __init__(self, transaction: AsyncTransaction) -> None:
         self._transaction = transaction
 
+    @reads
     async def since(self, cursor: str | None, aggregates: Iterable[Watchable], prefix: str = "") -> Batch:
         """Return the latest change of each key since `cursor`, or all current entries if `cursor` is None.
 
@@ -108,6 +110,7 @@ class AsyncChangeRepository:
         query, now, rows = await AsyncChangeReader(aggregates, prefix).read(self._transaction, decode("cursor", cursor))
         return Batch(query.changes(rows or []), str(now))
 
+    @reads
     async def cursor(self) -> str:
         """Return a cursor for the current position, from which `since` returns the changes committed later.
 

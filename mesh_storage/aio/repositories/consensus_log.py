@@ -21,6 +21,7 @@ from mesh_storage.raft import sql as raft_sql
 from mesh_storage.raft.entry_encoding import NewEntries
 from mesh_storage.raft.types import HardState, Snapshot, StoredState, broken
 from mesh_storage.tables import validation
+from mesh_storage.tables.call_modes import autocommits, idempotent, reads
 from mesh_storage.tables.sql import TableStatements
 
 _NAME_LENGTH = 255
@@ -39,6 +40,7 @@ class AsyncConsensusLogRepository(AsyncRepository[LogEntry]):
         self._group = validation.text("group", group, _NAME_LENGTH, empty=True)
         self._log = raft_sql.GROUPS if group else raft_sql.SEED
 
+    @reads
     async def hard_state(self) -> HardState:
         """Return the hard state and the log boundaries, without reading any entry."""
         return (await self._state()).public()
@@ -72,6 +74,7 @@ class AsyncConsensusLogRepository(AsyncRepository[LogEntry]):
             raise ConflictError(f"index {index} is beyond the end of the log, {state.last_index}")
         await self._save(state, state._replace(commit_index=max(index, state.commit_index)))
 
+    @reads
     async def term(self, index: int) -> int:
         """Return the term of the entry at `index`, which may be `snapshot_index`, without reading the entry's payload.
 
@@ -103,6 +106,7 @@ class AsyncConsensusLogRepository(AsyncRepository[LogEntry]):
         await self._execute(self._log.sweep, end=end - 1, limit=_MAX_DELETED)
         await self._begin_after(index)
 
+    @reads
     async def snapshot(self) -> Snapshot | None:
         """Return the latest snapshot, or None."""
         row = await self._fetch_row(raft_sql.SNAPSHOT)
@@ -138,6 +142,7 @@ class AsyncConsensusLogRepository(AsyncRepository[LogEntry]):
         await self._execute(raft_sql.KEEP_SNAPSHOT, index=index, term=term, snapshot=data)
         await self._execute(self._log.sweep, end=index, limit=_MAX_DELETED)
 
+    @reads
     async def verify(self) -> list[str]:
         """Check the log's invariants, and return up to 1,000 violations by name and index (none for a valid log).
 
@@ -150,10 +155,13 @@ class AsyncConsensusLogRepository(AsyncRepository[LogEntry]):
         """Return the log of another Raft group (up to 255 characters) in the same database."""
         return AsyncConsensusLogRepository(self._transaction, name)
 
+    @reads
     async def groups(self) -> list[str]:
         """Return the names of all groups in the database, starting with the default group ""."""
         return [name for (name,) in await self._transaction.fetch_all(raft_sql.ALL_GROUPS)]
 
+    @autocommits
+    @idempotent
     async def append(self, term: int, index: int, entry: JSON | bytes) -> LogEntry:
         """Append an entry after the last index. Appending the same entry again has no effect.
 
@@ -172,6 +180,8 @@ class AsyncConsensusLogRepository(AsyncRepository[LogEntry]):
         await self._append_slowly(new)
         return await self.get(index)
 
+    @autocommits
+    @idempotent
     async def append_many(self, entries: Iterable[LogEntry | tuple[int, int, JSON | bytes]]) -> None:
         """Append entries, or (term, index, entry) tuples, with consecutive indexes.
 
@@ -233,11 +243,13 @@ class AsyncConsensusLogRepository(AsyncRepository[LogEntry]):
             raise ConflictError(f"the log has no entry of term {previous_term} at index {previous_index}")
         raise ConflictError(f"entry {cut_from} is committed with a different term")
 
+    @reads
     async def find(self, index: int) -> LogEntry | None:
         """Return the entry at this index, or None."""
         row = await self._fetch_row(self._log.find, index=validation.integer("LogEntry.index", index))
         return None if row is None else self._entries([row])[0]
 
+    @reads
     async def get(self, index: int) -> LogEntry:
         """Return the entry at this index.
 
@@ -249,6 +261,7 @@ class AsyncConsensusLogRepository(AsyncRepository[LogEntry]):
             raise NotFoundError(self._aggregate.name, index)
         return entry
 
+    @reads
     async def range(self, start: int, end: int, *, max_bytes: int | None = None) -> list[LogEntry]:
         """Return the existing entries from index `start` to index `end`, inclusive, in index order.
 
@@ -261,16 +274,19 @@ class AsyncConsensusLogRepository(AsyncRepository[LogEntry]):
         validation.integer("max_bytes", max_bytes, 0)
         return await self._fetch_entries(self._log.range_within, **between, max_bytes=max_bytes)
 
+    @reads
     async def first_index(self) -> int:
         """Return the lowest index, or 0 for an empty log."""
         state = await self._state()
         return 0 if state.is_empty else state.snapshot_index + 1
 
+    @reads
     async def last_index(self) -> int:
         """Return the highest index, or 0 for an empty log."""
         state = await self._state()
         return 0 if state.is_empty else state.last_index
 
+    @reads
     async def last_term(self) -> int:
         """Return the term of the entry with the highest index, or 0 for an empty log."""
         state = await self._state()
@@ -314,6 +330,7 @@ class AsyncConsensusLogRepository(AsyncRepository[LogEntry]):
         await self._begin_after(end)
         return deleted + await self._execute(self._log.delete, start=end, end=end)
 
+    @reads
     async def count(self) -> int:
         """Return the number of entries."""
         return int(await self._fetch_value(self._log.count, group=self._group))

@@ -40,6 +40,7 @@ from mesh_storage.messaging.types import (
 from mesh_storage.models import Message
 from mesh_storage.postgres.statement import Parameters, Row, Statement
 from mesh_storage.tables import validation
+from mesh_storage.tables.call_modes import autocommits, autocommits_if, has_result, idempotent_if, reads, settles_one
 from mesh_storage.tables.pagination import MAX_ROWS, Page, Position
 from mesh_storage.util import clock
 from mesh_storage.util.backoff import with_jitter
@@ -55,6 +56,7 @@ class AsyncDeliveryQueue(AsyncKeyedRepository[Message]):
 
     _aggregate = claim_sql.MESSAGES
 
+    @autocommits
     async def claim(
         self,
         receiver: str | Iterable[str],
@@ -87,6 +89,8 @@ class AsyncDeliveryQueue(AsyncKeyedRepository[Message]):
         claimed = await self._claim_for(check_receivers("receiver", receiver), limit, lease, max_attempts, (1, 1))
         return [each.delivery for each in claimed]
 
+    @autocommits_if(settles_one)
+    @idempotent_if(has_result)
     async def ack(self, deliveries: Claims, *, receiver: str | None = None, result: bytes | None = None) -> bool:
         """Acknowledge deliveries as processed.
 
@@ -118,6 +122,7 @@ class AsyncDeliveryQueue(AsyncKeyedRepository[Message]):
             )
         return has_changed
 
+    @autocommits_if(settles_one)
     async def nack(self, deliveries: Claims, *, delay: Duration | None = None, receiver: str | None = None) -> None:
         """Requeue deliveries, so that they are delivered again after a delay.
 
@@ -140,6 +145,7 @@ class AsyncDeliveryQueue(AsyncKeyedRepository[Message]):
             else:
                 await self._settle(settle_sql.NACK, group, delay=fixed)
 
+    @autocommits_if(settles_one)
     async def extend(self, deliveries: Claims, lease: Duration, *, receiver: str | None = None) -> list[Delivery]:
         """Extend the leases to `lease` from now, and return the deliveries with their new `leased_until`.
 
@@ -162,6 +168,7 @@ class AsyncDeliveryQueue(AsyncKeyedRepository[Message]):
                 extended.append(replace(each, attempts=attempts, leased_until=end, key=key, state="leased"))
         return extended
 
+    @autocommits_if(settles_one)
     async def bury(self, deliveries: Claims, reason: str, *, receiver: str | None = None) -> None:
         """Dead-letter the deliveries, recording `reason` (at most 10,000 characters).
 
@@ -179,6 +186,7 @@ class AsyncDeliveryQueue(AsyncKeyedRepository[Message]):
         for group in await self._group_for_statement(deliveries, receiver):
             await self._settle(settle_sql.BURY, group, reason=check_reason(reason))
 
+    @reads
     async def deliveries(
         self,
         receiver: str | None = None,
@@ -204,11 +212,13 @@ class AsyncDeliveryQueue(AsyncKeyedRepository[Message]):
         begin, forms = backlog_sql.listing(state, of_one=receiver is not None, newest_first=newest_first)
         return await self._in_order(forms, receiver, begin, backlog_sql.read_open).page(after, limit)
 
+    @reads
     async def dead(self, receiver: str | None = None, *, after: str | None = None, limit: int = 100) -> Page[Delivery]:
         """Return up to `limit` (at most 10,000) dead deliveries, ordered by receiver and then by send order."""
         forms = backlog_sql.DEAD_OF_ALL if receiver is None else backlog_sql.DEAD
         return await self._in_order(forms, receiver, 0, claim_sql.read_delivery).page(after, limit)
 
+    @reads
     async def results(self, message_id: str, *, after: str | None = None, limit: int = 100) -> Page[Result]:
         """Return the outcome of a message for up to `limit` (at most 10,000) receivers, ordered by receiver name.
 
@@ -230,6 +240,7 @@ class AsyncDeliveryQueue(AsyncKeyedRepository[Message]):
 
         return await AsyncPaginator(fetch, lambda rows: starmap(Result, rows)).page(after, limit)
 
+    @autocommits
     async def redrive(self, receiver: str, ids: Iterable[str] | None = None) -> int:
         """Requeue a receiver's dead-lettered deliveries with their attempts reset, and return how many were requeued.
 
@@ -241,6 +252,7 @@ class AsyncDeliveryQueue(AsyncKeyedRepository[Message]):
         parameters["id"] = self._aggregate.check_key.column(validation.many("ids", ids))
         return await self._transaction.execute(backlog_sql.REDRIVE, parameters)
 
+    @reads
     async def backlog(self, receiver: str | None = None) -> Backlog:
         """Count the unacknowledged deliveries of one receiver, or of all receivers."""
         parameters = {} if receiver is None else {"receiver": check_receiver("receiver", receiver)}

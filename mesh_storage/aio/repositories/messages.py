@@ -30,6 +30,7 @@ from mesh_storage.orm.criteria_cache import Criterion
 from mesh_storage.orm.keyset import KeysetPosition, Listing, OrderBy
 from mesh_storage.postgres.statement import Row, Statement
 from mesh_storage.tables import validation
+from mesh_storage.tables.call_modes import autocommits, autocommits_if, has_no_key, idempotent, reads
 from mesh_storage.tables.pagination import MAX_ROWS, Page, Position
 from mesh_storage.util.durations import Duration
 
@@ -37,6 +38,7 @@ from mesh_storage.util.durations import Duration
 class AsyncMessageRepository(AsyncDeliveryQueue):
     """The repository of messages and their deliveries."""
 
+    @reads
     async def find(self, key: str | Criterion, *more: Criterion) -> Message | None:
         """Return the message with this id, or the only message that matches the criteria, or None.
 
@@ -47,6 +49,7 @@ class AsyncMessageRepository(AsyncDeliveryQueue):
             return await super().find(key)
         return await self._by_criteria.find(key, *more)
 
+    @reads
     async def get(self, key: str | Criterion, *more: Criterion) -> Message:
         """Return the message with this id, or the only message that matches the criteria.
 
@@ -60,6 +63,7 @@ class AsyncMessageRepository(AsyncDeliveryQueue):
             raise NotFoundError(MESSAGES.name, key)
         return MESSAGES.load.one(rows[0])
 
+    @reads
     async def page(
         self,
         *criteria: Criterion,
@@ -89,6 +93,7 @@ class AsyncMessageRepository(AsyncDeliveryQueue):
             )
         return await self._by_time(to_node, from_node, since, until, newest_first=newest_first).page(after, limit)
 
+    @reads
     def stream(
         self,
         *criteria: Criterion,
@@ -110,6 +115,7 @@ class AsyncMessageRepository(AsyncDeliveryQueue):
             return self._by_criteria.stream(*criteria, *matching, order_by=order, load=load, batch_size=batch_size)
         return self._by_time(to_node, from_node, since, until, newest_first=newest_first).stream(batch_size)
 
+    @reads
     async def count(
         self,
         *criteria: Criterion,
@@ -124,6 +130,8 @@ class AsyncMessageRepository(AsyncDeliveryQueue):
         traffic, parameters = store_sql.traffic_of(to_node, from_node, since, until)
         return int(await self._fetch_value(traffic.count, **parameters))
 
+    @autocommits
+    @idempotent
     async def store(self, message: Message) -> Message:
         """Store a message and return it with `timestamp` and `created_at` set.
 
@@ -137,6 +145,7 @@ class AsyncMessageRepository(AsyncDeliveryQueue):
             await self._store_by(store_sql.STORE, None, message)
         return message
 
+    @idempotent
     async def store_many(self, messages: Iterable[Message]) -> int:
         """Store many messages in one statement, and return how many were new.
 
@@ -152,6 +161,8 @@ class AsyncMessageRepository(AsyncDeliveryQueue):
             await self._check_same(columns)
         return stored
 
+    @autocommits_if(has_no_key)
+    @idempotent
     async def send(
         self,
         message: Message,
@@ -208,6 +219,7 @@ class AsyncMessageRepository(AsyncDeliveryQueue):
             raise
         return message
 
+    @idempotent
     async def send_many(
         self, messages: Iterable[Message], *, delay: Duration | None = None, expires: Duration | None = None
     ) -> int:
@@ -243,6 +255,7 @@ class AsyncMessageRepository(AsyncDeliveryQueue):
                 return queued
         raise ConflictError("some of the messages are being stored and deleted concurrently", retryable=True)
 
+    @autocommits
     async def enqueue(self, *, since: int | datetime, limit: int = 10_000) -> int:
         """Queue up to `limit` stored messages that have never been queued, and return how many were queued.
 

@@ -11,6 +11,7 @@ from mesh_storage.nodes import heartbeat_sql as sql
 from mesh_storage.nodes.heartbeat_sql import NODE_STATES
 from mesh_storage.postgres.types import jsonb
 from mesh_storage.tables import validation
+from mesh_storage.tables.call_modes import autocommits, idempotent, reads
 from mesh_storage.tables.pagination import MAX_ROWS
 from mesh_storage.util.durations import CENTURY_S, Duration, check_duration
 
@@ -22,6 +23,8 @@ class AsyncNodeStateRepository(AsyncEntryRepository[NodeState]):
 
     _aggregate = _entries = NODE_STATES
 
+    @autocommits
+    @idempotent
     async def put(self, node_id: str, state: JSON) -> NodeState:
         """Store the state of a node, replacing any existing state.
 
@@ -32,10 +35,14 @@ class AsyncNodeStateRepository(AsyncEntryRepository[NodeState]):
         """
         return await self._put(node_id, state)
 
+    @autocommits
+    @idempotent
     async def put_many(self, states: Mapping[str, JSON]) -> list[NodeState]:
         """Store the states of many nodes in one statement."""
         return await self._put_many(states)
 
+    @autocommits
+    @idempotent
     async def merge(self, node_id: str, patch: Mapping[str, JSON]) -> NodeState:
         """Merge the top-level keys of `patch` into a node's state, creating the state if it does not exist.
 
@@ -54,6 +61,7 @@ class AsyncNodeStateRepository(AsyncEntryRepository[NodeState]):
             raise _not_an_object(node_id)
         return merged
 
+    @idempotent
     async def merge_many(self, patches: Mapping[str, Mapping[str, JSON]]) -> list[NodeState]:
         """Merge a patch into the state of each node, like `merge`, using one statement.
 
@@ -70,6 +78,7 @@ class AsyncNodeStateRepository(AsyncEntryRepository[NodeState]):
             raise self._transaction.fail(_not_an_object(next(each for each in patches if each not in merged)))
         return [merged[node_id] for node_id in patches]
 
+    @reads
     async def stale(
         self, older_than: Duration, limit: int = 1000, *, after: NodeState | None = None, existing: bool = False
     ) -> list[NodeState]:
@@ -97,6 +106,7 @@ class AsyncNodeStateRepository(AsyncEntryRepository[NodeState]):
             statement = sql.STALE_EXISTING[not await self._is_single_server()]
         return await self._fetch_all(statement, **parameters)
 
+    @autocommits
     async def mark_lost(self, older_than: Duration, *, limit: int = 1000) -> list[NodeState]:
         """Mark nodes that have not reported for longer than `older_than` as lost, and return their states, unordered.
 

@@ -25,6 +25,7 @@ from mesh_storage.orm.write_values import objects_of
 from mesh_storage.postgres.statement import Row
 from mesh_storage.postgres.types.timestamps import MIN_TIME
 from mesh_storage.tables import validation
+from mesh_storage.tables.call_modes import reads
 from mesh_storage.tables.pagination import MAX_ROWS, Page
 
 
@@ -34,6 +35,7 @@ class AsyncNodeRepository(AsyncModelRepository[NodeT]):
     _model: Model[Any] = NODES
     _prefers_id = False
 
+    @reads
     async def get_by_name(self, name: str, mesh_id: str | None = None, *, load: Load = ()) -> NodeT:
         """Return the node with this name.
 
@@ -94,6 +96,7 @@ class AsyncNodeRepository(AsyncModelRepository[NodeT]):
                 raise ConflictError(f"more than one Node is named {name!r}; omit `by` to match by mesh and name")
         return keys, False
 
+    @reads
     async def list(
         self,
         *criteria: Criterion,
@@ -123,6 +126,7 @@ class AsyncNodeRepository(AsyncModelRepository[NodeT]):
         )
         return await self._list(listing, load, limit, for_update, offset=offset)
 
+    @reads
     async def first(
         self,
         *criteria: Criterion,
@@ -147,6 +151,7 @@ class AsyncNodeRepository(AsyncModelRepository[NodeT]):
         )
         return next(iter(await self._list(listing, load, 1, for_update)), None)
 
+    @reads
     async def page(
         self,
         *criteria: Criterion,
@@ -189,6 +194,7 @@ class AsyncNodeRepository(AsyncModelRepository[NodeT]):
         )
         return await self._page(listing, load, after, limit)
 
+    @reads
     def stream(
         self,
         *criteria: Criterion,
@@ -212,6 +218,7 @@ class AsyncNodeRepository(AsyncModelRepository[NodeT]):
         )
         return self._stream(listing, load, batch_size)
 
+    @reads
     async def count(
         self,
         *criteria: Criterion,
@@ -234,6 +241,7 @@ class AsyncNodeRepository(AsyncModelRepository[NodeT]):
             ).criteria
         )
 
+    @reads
     def with_state(
         self, *criteria: Criterion, mesh_id: str | None = None, batch_size: int = 1000
     ) -> AsyncGenerator[tuple[NodeT, NodeState | None], None]:
@@ -270,10 +278,12 @@ class AsyncNodeModelRepository(AsyncNodeRepository[NodeT]):
 
     _prefers_id = True
 
+    @reads
     async def page(self, *criteria: Criterion, order_by: NodeOrder | OrderBy = None, **options: Any) -> Page[NodeT]:
         """Return a page of nodes, by default in primary key order."""
         return await super().page(*criteria, order_by=order_by, **options)
 
+    @reads
     def stream(
         self, *criteria: Criterion, order_by: NodeOrder | OrderBy = None, **options: Any
     ) -> AsyncGenerator[NodeT, None]:

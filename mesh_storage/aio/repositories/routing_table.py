@@ -8,6 +8,7 @@ from mesh_storage.aio.repositories.kv_base import AsyncEntryRepository
 from mesh_storage.kv.sql import ROUTING_TABLE
 from mesh_storage.models import JSON, RoutingEntry
 from mesh_storage.postgres.statement import Statement
+from mesh_storage.tables.call_modes import autocommits, idempotent, reads
 from mesh_storage.tables.sql import values_by_key
 
 # A single statement sees a consistent snapshot of the table.
@@ -32,18 +33,24 @@ class AsyncRoutingTableRepository(AsyncEntryRepository[RoutingEntry]):
 
     _aggregate = _entries = ROUTING_TABLE
 
+    @autocommits
+    @idempotent
     async def put(self, destination: str, route: JSON) -> RoutingEntry:
         """Store the route to a destination (1 to 255 characters), replacing any existing route."""
         return await self._put(destination, route)
 
+    @autocommits
+    @idempotent
     async def put_many(self, routes: Mapping[str, JSON]) -> list[RoutingEntry]:
         """Store the routes to many destinations in one statement."""
         return await self._put_many(routes)
 
+    @reads
     async def all(self) -> dict[str, JSON]:
         """Return the whole table as a dict of routes by destination, in destination order."""
         return values_by_key(await self._transaction.fetch_all(_ALL))
 
+    @idempotent
     async def replace_all(self, routes: Mapping[str, JSON]) -> None:
         """Replace the contents of the table atomically. Readers see either the old or the new contents.
 

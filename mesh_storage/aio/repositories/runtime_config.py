@@ -9,6 +9,7 @@ from mesh_storage.aio.repositories.kv_expiring import AsyncExpiringRepository
 from mesh_storage.errors import NotFoundError
 from mesh_storage.kv.sql import RUNTIME_CONFIG
 from mesh_storage.models import JSON, ConfigEntry
+from mesh_storage.tables.call_modes import autocommits, idempotent, idempotent_if, is_unconditional, reads
 from mesh_storage.util.durations import Duration
 
 
@@ -17,6 +18,8 @@ class AsyncRuntimeConfigRepository(AsyncExpiringRepository[ConfigEntry]):
 
     _aggregate = _entries = _expiring = RUNTIME_CONFIG
 
+    @autocommits
+    @idempotent_if(is_unconditional)
     async def put(
         self, key: str, value: JSON, *, if_version: int | None = None, ttl: Duration | None = None
     ) -> ConfigEntry:
@@ -26,10 +29,13 @@ class AsyncRuntimeConfigRepository(AsyncExpiringRepository[ConfigEntry]):
         """
         return await self._put_if(key, value, if_version, ttl)
 
+    @autocommits
+    @idempotent
     async def put_many(self, entries: Mapping[str, JSON], *, ttl: Duration | None = None) -> list[ConfigEntry]:
         """Store many values in one statement. They expire `ttl` from now, or never if `ttl` is None."""
         return await self._put_many_until(entries, ttl)
 
+    @reads
     async def value(self, key: str, default: Any = ...) -> JSON:
         """Return the value of this key, or `default` if the key does not exist.
 
@@ -43,6 +49,7 @@ class AsyncRuntimeConfigRepository(AsyncExpiringRepository[ConfigEntry]):
             raise NotFoundError(ConfigEntry.__name__, key)
         return default
 
+    @reads
     async def all(self, prefix: str = "") -> dict[str, JSON]:
         """Return a dict of all keys that start with `prefix` and their values, in key order."""
         return await self._all(prefix)

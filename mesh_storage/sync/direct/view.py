@@ -43,10 +43,11 @@ class _Repository(Generic[T]):
     """
 
     def __init__(self, repository: type[T]) -> None:
+        self._kind: type = repository
         self._proxy_class = proxy_class(cast("type", repository))
 
     def __set_name__(self, owner: type, name: str) -> None:
-        self._target = Target(name, None, attrgetter(name))
+        self._target = Target(name, None, attrgetter(name), self._kind)
 
     def __get__(self, view: Any, owner: type) -> T:
         if view is None:
@@ -102,8 +103,8 @@ class StorageView:
             InvalidInputError: `model` is not a mapped class.
         """
         known = model_of(model)
-        target = Target(known.table.name, known, methodcaller("repository", model))
         kind: type = repository_class(known)
+        target = Target(known.table.name, known, methodcaller("repository", model), kind)
         proxy: Any = proxy_class(kind)(self._storage or self, self._executor, target)
         return proxy  # type: ignore[no-any-return]
 

@@ -15,6 +15,7 @@ from mesh_storage.kv.prefix_range import key_range
 from mesh_storage.postgres.spool import Spool
 from mesh_storage.postgres.statement import Row
 from mesh_storage.sync.postgres.transaction import Transaction
+from mesh_storage.tables.call_modes import reads
 
 
 class ChangeReader:
@@ -85,6 +86,7 @@ class ChangeRepository:
     def __init__(self, transaction: Transaction) -> None:
         self._transaction = transaction
 
+    @reads
     def since(self, cursor: str | None, aggregates: Iterable[Watchable], prefix: str = "") -> Batch:
         """Return the latest change of each key since `cursor`, or all current entries if `cursor` is None.
 
@@ -108,6 +110,7 @@ class ChangeRepository:
         query, now, rows = ChangeReader(aggregates, prefix).read(self._transaction, decode("cursor", cursor))
         return Batch(query.changes(rows or []), str(now))
 
+    @reads
     def cursor(self) -> str:
         """Return a cursor for the current position, from which `since` returns the changes committed later.
 

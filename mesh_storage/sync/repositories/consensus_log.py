@@ -23,6 +23,7 @@ from mesh_storage.raft.types import HardState, Snapshot, StoredState, broken
 from mesh_storage.sync.postgres.transaction import Transaction
 from mesh_storage.sync.repositories.base import Repository
 from mesh_storage.tables import validation
+from mesh_storage.tables.call_modes import autocommits, idempotent, reads
 from mesh_storage.tables.sql import TableStatements
 
 _NAME_LENGTH = 255
@@ -41,6 +42,7 @@ class ConsensusLogRepository(Repository[LogEntry]):
         self._group = validation.text("group", group, _NAME_LENGTH, empty=True)
         self._log = raft_sql.GROUPS if group else raft_sql.SEED
 
+    @reads
     def hard_state(self) -> HardState:
         """Return the hard state and the log boundaries, without reading any entry."""
         return (self._state()).public()
@@ -74,6 +76,7 @@ class ConsensusLogRepository(Repository[LogEntry]):
             raise ConflictError(f"index {index} is beyond the end of the log, {state.last_index}")
         self._save(state, state._replace(commit_index=max(index, state.commit_index)))
 
+    @reads
     def term(self, index: int) -> int:
         """Return the term of the entry at `index`, which may be `snapshot_index`, without reading the entry's payload.
 
@@ -105,6 +108,7 @@ class ConsensusLogRepository(Repository[LogEntry]):
         self._execute(self._log.sweep, end=end - 1, limit=_MAX_DELETED)
         self._begin_after(index)
 
+    @reads
     def snapshot(self) -> Snapshot | None:
         """Return the latest snapshot, or None."""
         row = self._fetch_row(raft_sql.SNAPSHOT)
@@ -140,6 +144,7 @@ class ConsensusLogRepository(Repository[LogEntry]):
         self._execute(raft_sql.KEEP_SNAPSHOT, index=index, term=term, snapshot=data)
         self._execute(self._log.sweep, end=index, limit=_MAX_DELETED)
 
+    @reads
     def verify(self) -> list[str]:
         """Check the log's invariants, and return up to 1,000 violations by name and index (none for a valid log).
 
@@ -152,10 +157,13 @@ class ConsensusLogRepository(Repository[LogEntry]):
         """Return the log of another Raft group (up to 255 characters) in the same database."""
         return ConsensusLogRepository(self._transaction, name)
 
+    @reads
     def groups(self) -> list[str]:
         """Return the names of all groups in the database, starting with the default group ""."""
         return [name for (name,) in self._transaction.fetch_all(raft_sql.ALL_GROUPS)]
 
+    @autocommits
+    @idempotent
     def append(self, term: int, index: int, entry: JSON | bytes) -> LogEntry:
         """Append an entry after the last index. Appending the same entry again has no effect.
 
@@ -174,6 +182,8 @@ class ConsensusLogRepository(Repository[LogEntry]):
         self._append_slowly(new)
         return self.get(index)
 
+    @autocommits
+    @idempotent
     def append_many(self, entries: Iterable[LogEntry | tuple[int, int, JSON | bytes]]) -> None:
         """Append entries, or (term, index, entry) tuples, with consecutive indexes.
 
@@ -235,11 +245,13 @@ class ConsensusLogRepository(Repository[LogEntry]):
             raise ConflictError(f"the log has no entry of term {previous_term} at index {previous_index}")
         raise ConflictError(f"entry {cut_from} is committed with a different term")
 
+    @reads
     def find(self, index: int) -> LogEntry | None:
         """Return the entry at this index, or None."""
         row = self._fetch_row(self._log.find, index=validation.integer("LogEntry.index", index))
         return None if row is None else self._entries([row])[0]
 
+    @reads
     def get(self, index: int) -> LogEntry:
         """Return the entry at this index.
 
@@ -251,6 +263,7 @@ class ConsensusLogRepository(Repository[LogEntry]):
             raise NotFoundError(self._aggregate.name, index)
         return entry
 
+    @reads
     def range(self, start: int, end: int, *, max_bytes: int | None = None) -> list[LogEntry]:
         """Return the existing entries from index `start` to index `end`, inclusive, in index order.
 
@@ -263,16 +276,19 @@ class ConsensusLogRepository(Repository[LogEntry]):
         validation.integer("max_bytes", max_bytes, 0)
         return self._fetch_entries(self._log.range_within, **between, max_bytes=max_bytes)
 
+    @reads
     def first_index(self) -> int:
         """Return the lowest index, or 0 for an empty log."""
         state = self._state()
         return 0 if state.is_empty else state.snapshot_index + 1
 
+    @reads
     def last_index(self) -> int:
         """Return the highest index, or 0 for an empty log."""
         state = self._state()
         return 0 if state.is_empty else state.last_index
 
+    @reads
     def last_term(self) -> int:
         """Return the term of the entry with the highest index, or 0 for an empty log."""
         state = self._state()
@@ -316,6 +332,7 @@ class ConsensusLogRepository(Repository[LogEntry]):
         self._begin_after(end)
         return deleted + self._execute(self._log.delete, start=end, end=end)
 
+    @reads
     def count(self) -> int:
         """Return the number of entries."""
         return int(self._fetch_value(self._log.count, group=self._group))

@@ -14,6 +14,7 @@ from mesh_storage.postgres.statement import Row
 from mesh_storage.sync.repositories.base import Paginator
 from mesh_storage.sync.repositories.kv_base import EntryRepository
 from mesh_storage.tables import validation
+from mesh_storage.tables.call_modes import autocommits, reads
 from mesh_storage.tables.pagination import Page, Position
 from mesh_storage.tables.row_loader import M
 from mesh_storage.tables.sql import values_by_key
@@ -25,18 +26,22 @@ class ExpiringRepository(EntryRepository[M]):
 
     _expiring: ExpiringEntries[M]
 
+    @reads
     def page(self, prefix: str = "", *, after: str | None = None, limit: int = 100) -> Page[M]:
         """Return up to `limit` (at most 10,000) entries whose key starts with `prefix`, after the cursor `after`."""
         return self._by_prefix(prefix).page(after, limit)
 
+    @reads
     def stream(self, prefix: str = "", *, batch_size: int = 1000) -> Generator[M, None, None]:
         """Yield all entries whose key starts with `prefix`, in key order, with at most `batch_size` in memory."""
         return self._by_prefix(prefix).stream(batch_size)
 
+    @reads
     def count(self, prefix: str = "") -> int:
         """Return the exact number of entries whose key starts with `prefix`. This requires an index scan."""
         return int(self._fetch_value(self._aggregate.count, **key_range(prefix)))
 
+    @autocommits
     def delete(self, key: str, *, if_version: int | None = None) -> None:
         """Delete the entry with this key. If `if_version` is given, the entry must have that version.
 
@@ -52,10 +57,12 @@ class ExpiringRepository(EntryRepository[M]):
         if not self._transaction.execute(self._expiring.delete_expected, parameters):
             raise self._conflict(key, if_version)
 
+    @autocommits
     def delete_prefix(self, prefix: str) -> int:
         """Delete all entries whose key starts with `prefix` in one statement, and return how many were deleted."""
         return self._transaction.execute(self._expiring.delete_range, key_range(prefix))
 
+    @autocommits
     def touch(self, key: str, *, if_version: int, ttl: Duration | None) -> M:
         """Set the entry to expire `ttl` from now, or never if `ttl` is None. The entry's version does not change.
 

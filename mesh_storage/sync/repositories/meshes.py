@@ -19,6 +19,7 @@ from mesh_storage.postgres.statement import Statement
 from mesh_storage.sync.concurrency import call_blocking
 from mesh_storage.sync.repositories.model import Load, ModelRepository
 from mesh_storage.tables import validation
+from mesh_storage.tables.call_modes import autocommits, reads
 
 _MESHES = model_of(Mesh)
 _SET_JOIN_KEY_HASH = Statement("UPDATE mesh SET mesh_join_key_hash = :hash, updated = now() WHERE mesh_id = :id")
@@ -33,6 +34,7 @@ class MeshRepository(ModelRepository[MeshT]):
 
     _model: Model[Any] = _MESHES
 
+    @reads
     def get_by_name(self, name: str, *, load: Load = ()) -> MeshT:
         """Return the mesh with this name, eagerly loading the relationships in `load`.
 
@@ -41,6 +43,7 @@ class MeshRepository(ModelRepository[MeshT]):
         """
         return self._named(name, load)
 
+    @autocommits
     def set_join_key(self, mesh_id: str, key: str | None) -> None:
         """Set the key that a node must present to join, or remove the key with None. Only a salted hash is stored.
 
@@ -58,6 +61,7 @@ class MeshRepository(ModelRepository[MeshT]):
         if not exists:
             raise NotFoundError(Mesh.__name__, mesh_id)
 
+    @reads
     def admits(self, mesh_id: str, key: str | None = None) -> bool:
         """Return whether a node that presents this key may join the mesh.
 

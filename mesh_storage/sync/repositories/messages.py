@@ -32,6 +32,7 @@ from mesh_storage.sync.repositories.delivery_queue import DeliveryQueue
 from mesh_storage.sync.repositories.maintenance import Maintenance
 from mesh_storage.sync.repositories.model import EXPRESSIONS, Load, RuntimeReader
 from mesh_storage.tables import validation
+from mesh_storage.tables.call_modes import autocommits, autocommits_if, has_no_key, idempotent, reads
 from mesh_storage.tables.pagination import MAX_ROWS, Page, Position
 from mesh_storage.util.durations import Duration
 
@@ -39,6 +40,7 @@ from mesh_storage.util.durations import Duration
 class MessageRepository(DeliveryQueue):
     """The repository of messages and their deliveries."""
 
+    @reads
     def find(self, key: str | Criterion, *more: Criterion) -> Message | None:
         """Return the message with this id, or the only message that matches the criteria, or None.
 
@@ -49,6 +51,7 @@ class MessageRepository(DeliveryQueue):
             return super().find(key)
         return self._by_criteria.find(key, *more)
 
+    @reads
     def get(self, key: str | Criterion, *more: Criterion) -> Message:
         """Return the message with this id, or the only message that matches the criteria.
 
@@ -62,6 +65,7 @@ class MessageRepository(DeliveryQueue):
             raise NotFoundError(MESSAGES.name, key)
         return MESSAGES.load.one(rows[0])
 
+    @reads
     def page(
         self,
         *criteria: Criterion,
@@ -89,6 +93,7 @@ class MessageRepository(DeliveryQueue):
             return self._by_criteria.page(*criteria, *matching, order_by=order, load=load, after=after, limit=limit)
         return self._by_time(to_node, from_node, since, until, newest_first=newest_first).page(after, limit)
 
+    @reads
     def stream(
         self,
         *criteria: Criterion,
@@ -110,6 +115,7 @@ class MessageRepository(DeliveryQueue):
             return self._by_criteria.stream(*criteria, *matching, order_by=order, load=load, batch_size=batch_size)
         return self._by_time(to_node, from_node, since, until, newest_first=newest_first).stream(batch_size)
 
+    @reads
     def count(
         self,
         *criteria: Criterion,
@@ -124,6 +130,8 @@ class MessageRepository(DeliveryQueue):
         traffic, parameters = store_sql.traffic_of(to_node, from_node, since, until)
         return int(self._fetch_value(traffic.count, **parameters))
 
+    @autocommits
+    @idempotent
     def store(self, message: Message) -> Message:
         """Store a message and return it with `timestamp` and `created_at` set.
 
@@ -137,6 +145,7 @@ class MessageRepository(DeliveryQueue):
             self._store_by(store_sql.STORE, None, message)
         return message
 
+    @idempotent
     def store_many(self, messages: Iterable[Message]) -> int:
         """Store many messages in one statement, and return how many were new.
 
@@ -152,6 +161,8 @@ class MessageRepository(DeliveryQueue):
             self._check_same(columns)
         return stored
 
+    @autocommits_if(has_no_key)
+    @idempotent
     def send(
         self,
         message: Message,
@@ -208,6 +219,7 @@ class MessageRepository(DeliveryQueue):
             raise
         return message
 
+    @idempotent
     def send_many(
         self, messages: Iterable[Message], *, delay: Duration | None = None, expires: Duration | None = None
     ) -> int:
@@ -243,6 +255,7 @@ class MessageRepository(DeliveryQueue):
                 return queued
         raise ConflictError("some of the messages are being stored and deleted concurrently", retryable=True)
 
+    @autocommits
     def enqueue(self, *, since: int | datetime, limit: int = 10_000) -> int:
         """Queue up to `limit` stored messages that have never been queued, and return how many were queued.
 

@@ -44,6 +44,7 @@ from mesh_storage.sync.postgres.private_session import (
 )
 from mesh_storage.sync.postgres.transaction import Transaction
 from mesh_storage.tables import validation
+from mesh_storage.tables.call_modes import autocommits, reads
 from mesh_storage.tables.pagination import MAX_ROWS, Page
 
 Load: TypeAlias = Iterable[object]
@@ -105,6 +106,7 @@ class ModelRepository(Generic[M]):
                 calls_by_reason.setdefault(reason, {})[call] = None
         return tuple(f"{', '.join(calls)}: {reason}" for reason, calls in calls_by_reason.items())
 
+    @reads
     def find(self, key: Any, *more: Any, load: Load = (), for_update: ForUpdate = False) -> M | None:
         """Return the object with this primary key, or the only object that matches the criteria, or None.
 
@@ -130,6 +132,7 @@ class ModelRepository(Generic[M]):
             return (self._loaded(rows, related))[0]
         return model.one(rows[0]) if rows else None
 
+    @reads
     def get(self, key: Any, *more: Any, load: Load = (), for_update: ForUpdate = False) -> M:
         """Return the object with this primary key, or the only object that matches the criteria.
 
@@ -149,6 +152,7 @@ class ModelRepository(Generic[M]):
             else model.not_found(model.whole_key(key, more))
         )
 
+    @reads
     def get_many(self, keys: Iterable[Any], *, load: Load = ()) -> dict[Any, M]:
         """Return a dict of the objects with these primary keys, in the order of `keys`.
 
@@ -174,6 +178,7 @@ class ModelRepository(Generic[M]):
             found[key if is_composite else key[0]] = stored[canonical]
         return found
 
+    @reads
     def first(
         self, *criteria: Criterion, order_by: OrderBy = None, load: Load = (), for_update: ForUpdate = False
     ) -> M | None:
@@ -181,6 +186,7 @@ class ModelRepository(Generic[M]):
         entities = self._list(Listing(self._model, criteria, order_by, is_paged=False), load, 1, for_update)
         return entities[0] if entities else None
 
+    @reads
     def list(
         self,
         *criteria: Criterion,
@@ -210,6 +216,7 @@ class ModelRepository(Generic[M]):
         listing = Listing(self._model, criteria, order_by, is_paged=False)
         return self._list(listing, load, limit, for_update, offset=offset)
 
+    @reads
     def exists(self, *criteria: Criterion) -> bool:
         """Return whether any object matches all criteria."""
         model = self._model
@@ -217,6 +224,7 @@ class ModelRepository(Generic[M]):
             return read_in_session(self._transaction, model, fallback.exists, model, criteria)
         return bool(self._transaction.fetch_all(*model.matching("exists", criteria)))
 
+    @reads
     def page(
         self,
         *criteria: Criterion,
@@ -240,12 +248,14 @@ class ModelRepository(Generic[M]):
         """
         return self._page(Listing(self._model, criteria, order_by), load, after, limit)
 
+    @reads
     def stream(
         self, *criteria: Criterion, order_by: OrderBy = None, load: Load = (), batch_size: int = 1000
     ) -> Generator[M, None, None]:
         """Yield all objects that `page` lists, with at most `batch_size` in memory."""
         return self._stream(Listing(self._model, criteria, order_by), load, batch_size)
 
+    @reads
     def count(self, *criteria: Criterion) -> int:
         """Return the exact number of objects that match all criteria. This scans all matching rows."""
         model = self._model
@@ -253,6 +263,7 @@ class ModelRepository(Generic[M]):
             return read_in_session(self._transaction, model, fallback.count, model, criteria)
         return int((self._transaction.fetch_all(*model.matching("count", criteria)))[0][0])
 
+    @autocommits
     def add(self, entity: M) -> M:
         """Insert an object, and return it with its primary key, defaults and other database-generated values.
 
@@ -305,6 +316,7 @@ class ModelRepository(Generic[M]):
         self._write_in_session(listed, lambda writer: writer.put(listed, keys, nulls_count=nulls_count))
         return listed
 
+    @autocommits
     def update(self, entity: M) -> M:
         """Write an object's changes, and return it with its new version and other database-generated values.
 
@@ -334,6 +346,7 @@ class ModelRepository(Generic[M]):
         self._update_in_session(entity, key, expected)
         return entity
 
+    @autocommits
     def update_many(self, *criteria: Criterion, values: Mapping[Any, Any]) -> int:
         """Update the rows that match all criteria, and return how many were updated.
 
@@ -368,6 +381,7 @@ class ModelRepository(Generic[M]):
             lambda session: bulk.update_many(session, model, criteria, assigned, self._written_keys(session)), [sent]
         )
 
+    @autocommits
     def delete(self, key: Any, *more: Any, cascade: bool = False) -> None:
         """Delete an object, given its primary key or the object itself. The version is not checked.
 
@@ -394,6 +408,7 @@ class ModelRepository(Generic[M]):
         if not existed:
             raise model.not_found(whole)
 
+    @autocommits
     def delete_many(self, *criteria: Criterion) -> int:
         """Delete the objects that match all criteria, and return the count. At least one criterion is required.
 

@@ -13,6 +13,7 @@ from mesh_storage.nodes.heartbeat_sql import NODE_STATES
 from mesh_storage.postgres.types import jsonb
 from mesh_storage.sync.repositories.kv_base import EntryRepository
 from mesh_storage.tables import validation
+from mesh_storage.tables.call_modes import autocommits, idempotent, reads
 from mesh_storage.tables.pagination import MAX_ROWS
 from mesh_storage.util.durations import CENTURY_S, Duration, check_duration
 
@@ -24,6 +25,8 @@ class NodeStateRepository(EntryRepository[NodeState]):
 
     _aggregate = _entries = NODE_STATES
 
+    @autocommits
+    @idempotent
     def put(self, node_id: str, state: JSON) -> NodeState:
         """Store the state of a node, replacing any existing state.
 
@@ -34,10 +37,14 @@ class NodeStateRepository(EntryRepository[NodeState]):
         """
         return self._put(node_id, state)
 
+    @autocommits
+    @idempotent
     def put_many(self, states: Mapping[str, JSON]) -> list[NodeState]:
         """Store the states of many nodes in one statement."""
         return self._put_many(states)
 
+    @autocommits
+    @idempotent
     def merge(self, node_id: str, patch: Mapping[str, JSON]) -> NodeState:
         """Merge the top-level keys of `patch` into a node's state, creating the state if it does not exist.
 
@@ -56,6 +63,7 @@ class NodeStateRepository(EntryRepository[NodeState]):
             raise _not_an_object(node_id)
         return merged
 
+    @idempotent
     def merge_many(self, patches: Mapping[str, Mapping[str, JSON]]) -> list[NodeState]:
         """Merge a patch into the state of each node, like `merge`, using one statement.
 
@@ -72,6 +80,7 @@ class NodeStateRepository(EntryRepository[NodeState]):
             raise self._transaction.fail(_not_an_object(next(each for each in patches if each not in merged)))
         return [merged[node_id] for node_id in patches]
 
+    @reads
     def stale(
         self, older_than: Duration, limit: int = 1000, *, after: NodeState | None = None, existing: bool = False
     ) -> list[NodeState]:
@@ -99,6 +108,7 @@ class NodeStateRepository(EntryRepository[NodeState]):
             statement = sql.STALE_EXISTING[not self._is_single_server()]
         return self._fetch_all(statement, **parameters)
 
+    @autocommits
     def mark_lost(self, older_than: Duration, *, limit: int = 1000) -> list[NodeState]:
         """Mark nodes that have not reported for longer than `older_than` as lost, and return their states, unordered.
 

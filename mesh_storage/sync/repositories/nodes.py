@@ -27,6 +27,7 @@ from mesh_storage.postgres.types.timestamps import MIN_TIME
 from mesh_storage.sync.postgres.private_session import read_in_session
 from mesh_storage.sync.repositories.model import Load, ModelRepository, RuntimeReader
 from mesh_storage.tables import validation
+from mesh_storage.tables.call_modes import reads
 from mesh_storage.tables.pagination import MAX_ROWS, Page
 
 
@@ -36,6 +37,7 @@ class NodeRepository(ModelRepository[NodeT]):
     _model: Model[Any] = NODES
     _prefers_id = False
 
+    @reads
     def get_by_name(self, name: str, mesh_id: str | None = None, *, load: Load = ()) -> NodeT:
         """Return the node with this name.
 
@@ -94,6 +96,7 @@ class NodeRepository(ModelRepository[NodeT]):
                 raise ConflictError(f"more than one Node is named {name!r}; omit `by` to match by mesh and name")
         return keys, False
 
+    @reads
     def list(
         self,
         *criteria: Criterion,
@@ -123,6 +126,7 @@ class NodeRepository(ModelRepository[NodeT]):
         )
         return self._list(listing, load, limit, for_update, offset=offset)
 
+    @reads
     def first(
         self,
         *criteria: Criterion,
@@ -147,6 +151,7 @@ class NodeRepository(ModelRepository[NodeT]):
         )
         return next(iter(self._list(listing, load, 1, for_update)), None)
 
+    @reads
     def page(
         self,
         *criteria: Criterion,
@@ -189,6 +194,7 @@ class NodeRepository(ModelRepository[NodeT]):
         )
         return self._page(listing, load, after, limit)
 
+    @reads
     def stream(
         self,
         *criteria: Criterion,
@@ -212,6 +218,7 @@ class NodeRepository(ModelRepository[NodeT]):
         )
         return self._stream(listing, load, batch_size)
 
+    @reads
     def count(
         self,
         *criteria: Criterion,
@@ -234,6 +241,7 @@ class NodeRepository(ModelRepository[NodeT]):
             ).criteria
         )
 
+    @reads
     def with_state(
         self, *criteria: Criterion, mesh_id: str | None = None, batch_size: int = 1000
     ) -> Generator[tuple[NodeT, NodeState | None], None, None]:
@@ -268,10 +276,12 @@ class NodeModelRepository(NodeRepository[NodeT]):
 
     _prefers_id = True
 
+    @reads
     def page(self, *criteria: Criterion, order_by: NodeOrder | OrderBy = None, **options: Any) -> Page[NodeT]:
         """Return a page of nodes, by default in primary key order."""
         return super().page(*criteria, order_by=order_by, **options)
 
+    @reads
     def stream(
         self, *criteria: Criterion, order_by: NodeOrder | OrderBy = None, **options: Any
     ) -> Generator[NodeT, None, None]:

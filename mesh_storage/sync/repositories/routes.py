@@ -16,6 +16,7 @@ from mesh_storage.orm.listeners import READS
 from mesh_storage.orm.model_info import Model
 from mesh_storage.sync.repositories.model import ModelRepository
 from mesh_storage.tables import validation
+from mesh_storage.tables.call_modes import reads
 
 
 @cache
@@ -34,11 +35,13 @@ class RouteRepository(ModelRepository[RouteT]):
 
     _model: Model[Any] = ROUTES
 
+    @reads
     def between(self, a: str, b: str) -> list[RouteT]:
         """Return the routes from node `a` to node `b`, including bidirectional ones from `b` to `a`, in id order."""
         ends = {"a": validation.text("a", a, 255), "b": validation.text("b", b, 255)}
         return self._read_routes("out", ends)
 
+    @reads
     def for_node(self, node_id: str, *, direction: RouteDirection = "out") -> list[RouteT]:
         """Return the routes of a node, in id order.
 

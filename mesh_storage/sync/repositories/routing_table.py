@@ -10,6 +10,7 @@ from mesh_storage.kv.sql import ROUTING_TABLE
 from mesh_storage.models import JSON, RoutingEntry
 from mesh_storage.postgres.statement import Statement
 from mesh_storage.sync.repositories.kv_base import EntryRepository
+from mesh_storage.tables.call_modes import autocommits, idempotent, reads
 from mesh_storage.tables.sql import values_by_key
 
 # A single statement sees a consistent snapshot of the table.
@@ -34,18 +35,24 @@ class RoutingTableRepository(EntryRepository[RoutingEntry]):
 
     _aggregate = _entries = ROUTING_TABLE
 
+    @autocommits
+    @idempotent
     def put(self, destination: str, route: JSON) -> RoutingEntry:
         """Store the route to a destination (1 to 255 characters), replacing any existing route."""
         return self._put(destination, route)
 
+    @autocommits
+    @idempotent
     def put_many(self, routes: Mapping[str, JSON]) -> list[RoutingEntry]:
         """Store the routes to many destinations in one statement."""
         return self._put_many(routes)
 
+    @reads
     def all(self) -> dict[str, JSON]:
         """Return the whole table as a dict of routes by destination, in destination order."""
         return values_by_key(self._transaction.fetch_all(_ALL))
 
+    @idempotent
     def replace_all(self, routes: Mapping[str, JSON]) -> None:
         """Replace the contents of the table atomically. Readers see either the old or the new contents.
 

@@ -11,6 +11,7 @@ from mesh_storage.errors import NotFoundError
 from mesh_storage.kv.sql import RUNTIME_CONFIG
 from mesh_storage.models import JSON, ConfigEntry
 from mesh_storage.sync.repositories.kv_expiring import ExpiringRepository
+from mesh_storage.tables.call_modes import autocommits, idempotent, idempotent_if, is_unconditional, reads
 from mesh_storage.util.durations import Duration
 
 
@@ -19,6 +20,8 @@ class RuntimeConfigRepository(ExpiringRepository[ConfigEntry]):
 
     _aggregate = _entries = _expiring = RUNTIME_CONFIG
 
+    @autocommits
+    @idempotent_if(is_unconditional)
     def put(self, key: str, value: JSON, *, if_version: int | None = None, ttl: Duration | None = None) -> ConfigEntry:
         """Store a JSON value under a key (1 to 255 characters), replacing any existing value.
 
@@ -26,10 +29,13 @@ class RuntimeConfigRepository(ExpiringRepository[ConfigEntry]):
         """
         return self._put_if(key, value, if_version, ttl)
 
+    @autocommits
+    @idempotent
     def put_many(self, entries: Mapping[str, JSON], *, ttl: Duration | None = None) -> list[ConfigEntry]:
         """Store many values in one statement. They expire `ttl` from now, or never if `ttl` is None."""
         return self._put_many_until(entries, ttl)
 
+    @reads
     def value(self, key: str, default: Any = ...) -> JSON:
         """Return the value of this key, or `default` if the key does not exist.
 
@@ -43,6 +49,7 @@ class RuntimeConfigRepository(ExpiringRepository[ConfigEntry]):
             raise NotFoundError(ConfigEntry.__name__, key)
         return default
 
+    @reads
     def all(self, prefix: str = "") -> dict[str, JSON]:
         """Return a dict of all keys that start with `prefix` and their values, in key order."""
         return self._all(prefix)

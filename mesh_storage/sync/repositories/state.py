@@ -11,6 +11,7 @@ from mesh_storage.models import StateEntry
 from mesh_storage.postgres.statement import Statement
 from mesh_storage.sync.repositories.kv_expiring import ExpiringRepository
 from mesh_storage.tables import validation
+from mesh_storage.tables.call_modes import autocommits, idempotent, idempotent_if, is_unconditional, locks
 from mesh_storage.util.durations import Duration
 
 _IDLE = "idle_in_transaction_session_timeout"
@@ -37,6 +38,8 @@ class StateRepository(ExpiringRepository[StateEntry]):
 
     _aggregate = _entries = _expiring = STATE
 
+    @autocommits
+    @idempotent_if(is_unconditional)
     def put(self, key: str, value: bytes, *, if_version: int | None = None, ttl: Duration | None = None) -> StateEntry:
         """Store a value under a key, replacing any existing value.
 
@@ -53,10 +56,13 @@ class StateRepository(ExpiringRepository[StateEntry]):
         """
         return self._put_if(key, value, if_version, ttl)
 
+    @autocommits
+    @idempotent
     def put_many(self, entries: Mapping[str, bytes], *, ttl: Duration | None = None) -> list[StateEntry]:
         """Store many values in one statement. They expire `ttl` from now, or never if `ttl` is None."""
         return self._put_many_until(entries, ttl)
 
+    @locks
     def check(self, key: str, *, version: int) -> None:
         """Check that the entry has this version, and lock it against changes until the unit of work ends.
 
