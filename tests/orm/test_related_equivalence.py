@@ -108,7 +108,8 @@ class BySession:
         self.session = uow.session
 
     def read(self, model, key):
-        return self.session.get(model, key, options=[*map(orm.selectinload, relationships_of(model))])
+        query = sa.select(model).where(model.id == key).options(*map(orm.selectinload, relationships_of(model)))
+        return self.session.scalar(query.execution_options(autoflush=False))
 
     refer = hold = read
 

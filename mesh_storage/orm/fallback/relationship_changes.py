@@ -48,7 +48,7 @@ class RelationshipChange:
         return [*self.unchanged, *self.deleted]
 
     def replace(self, original: list[State], current: list[State], *, is_loaded: bool) -> None:
-        """Give the object another change. The caller's collection is set aside and stays as it is."""
+        """Give the object another change. The caller's collection is not modified."""
         committed = self.state.committed_state
         self._drop_queued()
         if not self.relationship.uselist:

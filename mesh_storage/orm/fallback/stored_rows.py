@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Iterator, Sequence
 from typing import Any
 
 import sqlalchemy as sa
@@ -39,10 +39,10 @@ def find_stored(
             if lock and model.can_lock:  # A fixed order avoids deadlocks.
                 query = query.order_by(*model.key_attributes)
                 query = query.with_for_update(of=model.mapper.primary_key[0], key_share=True)
-            rows: Iterable[Any] = session.execute(query).unique(lambda row: (id(row[0]), *row[1]))
-            for row in rows:
-                for position in row[1]:
-                    found[numbers[start + position - 1]] = row[0]
+            for row in session.execute(query).unique(lambda row: (id(row[0]), *row[1])):
+                columns: tuple[Any, ...] = tuple(row)
+                for position in columns[1]:
+                    found[numbers[start + position - 1]] = columns[0]
     for stored in found:
         if stored is not None and stored in session:
             session.expunge(stored)  # The caller's object takes over the identity.
