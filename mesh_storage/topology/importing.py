@@ -124,17 +124,19 @@ def _line(problem: Problem) -> int:
 
 def _write(uow: UnitOfWork, kind: Kind, changes: Changes, progress: Report | None) -> None:
     model, repository = _MODELS[kind], getattr(uow, kind)
-    # An INSERT replaces None with the column's default, as in a Session. An update then stores the NULL.
+    # Writing an object replaces None with the column's default. `update_many` then stores the NULL.
     with_default = [name for name, column in ATTRIBUTES[kind].items() if column.default is not None]
-    with_null = [row for row in changes.added if any(row.get(name, "") is None for name in with_default)]
-    done, total = 0, len(changes.added) + len(changes.changed) + len(with_null)
-    for is_new, rows in ((True, changes.added), (False, changes.changed + with_null)):
+    done, total = 0, len(changes.added) + len(changes.changed)
+    for is_new, rows in ((True, changes.added), (False, changes.changed)):
         for chunk in chunks(rows):
             entities = [model(**row) for row in chunk]
             if is_new:
                 repository.add_many(entities)
             else:
                 repository.put_many(entities, by=[model.id])
+            for name in with_default:
+                if ids := [row["id"] for row in chunk if row.get(name, "") is None]:
+                    repository.update_many(model.id.in_(ids), values={name: None})
             done += len(chunk)
             if progress is not None:
                 progress(kind, done, total)

@@ -114,6 +114,8 @@ CALLS: dict[str, Callable[[Any, dict[str, str]], Any]] = {
     "routes.between none": lambda at, _: at.routes.between("a", "b"),
     "routes.between wrong": lambda at, _: at.routes.between("a", "\0"),
     "routes.for_node": lambda at, ids: at.routes.for_node(ids["b"]),
+    "routes.for_node in": lambda at, ids: at.routes.for_node(ids["b"], direction="in"),
+    "routes.for_node both": lambda at, ids: at.routes.for_node(ids["b"], direction="both"),
     "state.get": lambda at, _: at.state.get("bytes"),
     "state.find": lambda at, _: at.state.find("expiring"),
     "state.get wrong": lambda at, _: at.state.get(b"bytes"),

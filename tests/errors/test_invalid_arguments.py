@@ -93,7 +93,7 @@ OF_REPOSITORIES = [
     Refusal("nodes", LISTING, "status", ["", "\0", 5, ["STATUS_A", None]]),
     Refusal("nodes", LISTING, "region_id", [""]),
     Refusal("nodes", LISTING, "name_contains", ["a\0", b"a"]),
-    Refusal("nodes", LISTING, "order_by", ["age", 3, ["id"]]),
+    Refusal("nodes", LISTING, "order_by", ["age", 3, ["age"]]),
     Refusal("nodes", "with_state", "batch_size", NO_SIZES),
     Refusal("routes", "add update", "entity", NO_ENTITIES, "Route"),
     Refusal("routes", "add_many", "entities", [[each] for each in NO_ENTITIES], "Route"),
