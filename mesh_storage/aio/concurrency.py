@@ -23,6 +23,8 @@ S = TypeVar("S")
 T = TypeVar("T")
 Ts = TypeVarTuple("Ts")
 
+_TICK_S = 0.01
+
 running_loop = asyncio.get_running_loop
 current_caller: Callable[[], object] = object
 """Returns a new identity for each call, because nothing can make a second call in the middle of a task's call."""
@@ -80,7 +82,9 @@ async def wait_at_most(started: asyncio.Task[Any], seconds: float) -> None:
 
 async def shielded_result(started: asyncio.Future[T]) -> T:
     """Wait for the result of a background task. Cancelling the wait does not cancel that task."""
-    return await asyncio.shield(started)
+    # From Python 3.14, `asyncio.shield` logs a traceback if the task fails after the wait was cancelled.
+    await asyncio.wait([started])
+    return started.result()
 
 
 async def join_owned(owner: object) -> None:
@@ -108,7 +112,7 @@ async def uninterrupted(owner: object, work: Callable[[*Ts], Coroutine[Any, Any,
     """Run `work` shielded from cancellation. If the caller is cancelled, `work` gets `GRACE_S` seconds to finish."""
     task = start(owner, work, *args)
     try:
-        return await asyncio.shield(task)
+        return await shielded_result(task)
     except asyncio.CancelledError:
         asyncio.get_running_loop().call_later(GRACE_S, task.cancel)
         raise
@@ -136,7 +140,7 @@ async def run_gracefully(work: Callable[[], Coroutine[Any, Any, T]], ending: Cal
 
 async def run_to_end(work: Callable[[*Ts], Coroutine[Any, Any, T]], *args: *Ts) -> T:
     """Run a coroutine to completion in the background, even if this task is cancelled."""
-    return await asyncio.shield(_in_background(work(*args)))
+    return await shielded_result(_in_background(work(*args)))
 
 
 async def wait_for_event(event: asyncio.Event, timeout: float | None) -> bool:
@@ -188,6 +192,61 @@ class AsyncTurn:
     def _wake(self) -> None:
         if self._waiting is not None and not self._waiting.done():
             self._waiting.set_result(None)
+
+
+class _Alarm(dict["asyncio.Future[None]", None]):
+    """One timer, with the futures that it completes."""
+
+    __slots__ = ("_alarms", "_tick", "_timer")
+
+    def __init__(self, alarms: AsyncAlarms, tick: int) -> None:
+        self._alarms = alarms
+        self._tick = tick
+        # With uvloop, a timer may fire slightly early, because its timers have millisecond resolution.
+        self._timer = running_loop().call_later(tick * _TICK_S + 0.002 - clock.now(), self.ring, context=Context())
+
+    def ring(self) -> None:
+        self._timer.cancel()
+        if self._alarms.get(self._tick) is self:
+            del self._alarms[self._tick]
+        for future in self:
+            if not future.done():
+                future.set_result(None)
+
+
+class AsyncAlarms(dict[int, _Alarm]):
+    """Timers that many signals share. A timer per wait would take more memory and CPU time than the wait itself."""
+
+    def __missing__(self, tick: int) -> _Alarm:
+        return self.setdefault(tick, _Alarm(self, tick))
+
+
+class AsyncSignal:
+    """A reusable signal for one waiting task, whose timeouts are rounded up to 10 ms."""
+
+    __slots__ = ("_alarm", "_future")
+
+    def arm(self) -> None:
+        """Prepare for one wait. A signal that is given from now on is not lost."""
+        self._future: asyncio.Future[None] = running_loop().create_future()
+        self._alarm: _Alarm | None = None
+
+    def wait(self, alarms: AsyncAlarms, until: float | None) -> Awaitable[None]:
+        """Wait for the signal, or until a `clock.now()` time."""
+        if until is not None and not self._future.done():
+            self._alarm = alarms[math.ceil(until / _TICK_S)]
+            self._alarm[self._future] = None
+        return self._future
+
+    def give(self) -> None:
+        """End the wait, or clean up after it."""
+        if not self._future.done():
+            self._future.set_result(None)
+        if (alarm := self._alarm) is not None:
+            self._alarm = None
+            del alarm[self._future]
+            if not alarm:
+                alarm.ring()
 
 
 class AsyncPeriodicTask:

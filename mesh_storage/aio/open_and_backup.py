@@ -9,6 +9,7 @@ from concurrent.futures import Future
 from contextlib import suppress
 from typing import TYPE_CHECKING, TypeVar, cast
 
+from mesh_storage.aio.concurrency import shielded_result
 from mesh_storage.errors import MeshStorageError
 from mesh_storage.postgres.connect.target import Server
 from mesh_storage.settings import Settings
@@ -97,7 +98,7 @@ async def run_with_progress(work: Callable[[Report], T], progress: Report | None
 
     working = asyncio.ensure_future(asyncio.to_thread(work, report))
     try:
-        return await asyncio.shield(working)
+        return await shielded_result(working)
     except asyncio.CancelledError:
         cancelled.set()
         while not working.done():

@@ -17,7 +17,6 @@ from mesh_storage.errors import MeshStorageError
 from mesh_storage.postgres.transaction.error_mapping import DRIVER_ERRORS
 from mesh_storage.postgres.transaction.options import TransactionOptions
 from mesh_storage.postgres.transaction.retry import Retry
-from mesh_storage.postgres.transaction.slow_log import log_slow
 from mesh_storage.util.clock import now
 
 logger = logging.getLogger("mesh_storage")
@@ -32,6 +31,8 @@ class AsyncUnitOfWorkContext(AbstractAsyncContextManager[AsyncUnitOfWork]):
     """The retry state, if this unit of work is an attempt of `run`."""
     handler: object = None
     """The consumer's handler, if this unit of work belongs to `consume`."""
+    call: object = None
+    """The direct call that this unit of work runs, if any."""
     is_observed = True
     """Whether this unit of work starts its own span, if telemetry is enabled."""
 
@@ -79,7 +80,8 @@ class AsyncUnitOfWorkContext(AbstractAsyncContextManager[AsyncUnitOfWork]):
                 await transaction.pool.release(transaction)
                 seconds = now() - self._started_at
                 if 0 < self._pool.slow_s <= seconds and not self._options.overflow:
-                    log_slow(seconds, self._uow, None if telemetry is None else telemetry.calls, self.handler)
+                    calls = None if telemetry is None else telemetry.calls
+                    self._pool.slow_log.add(seconds, self._uow, calls, self.handler, self.call)
         except BaseException as failure:
             if telemetry is not None:
                 telemetry.end(failure)

@@ -10,6 +10,7 @@ from mesh_storage.batching.operation import (
     MAX_VALUE_SIZE,
     Batch,
     Binding,
+    Operation,
     encode_valid,
     sorted_columns,
 )
@@ -22,13 +23,14 @@ Item = tuple[str, Any, timedelta | None]
 """The key, the value and the validated time to live."""
 
 
-class _Upsert:
+class _Upsert(Operation):
     """An upsert of many entries, whose statement returns the key followed by the database-generated columns."""
 
     writes = True
 
     def __init__(self, name: str, entries: KeyValueStatements[Any], statement: Statement) -> None:
-        self.name, self.is_sharded = name, entries is NODE_STATES
+        self.name = name
+        self.is_sharded = self.is_urgent = entries is NODE_STATES
         self._entries, self._statement = entries, statement
 
     def batch(self, items: list[Item]) -> Batch | None:

@@ -8,6 +8,7 @@ from mesh_storage.batching.operation import (
     MAX_VALUE_SIZE,
     Batch,
     Binding,
+    Operation,
     encode_valid,
     sorted_columns,
 )
@@ -27,7 +28,7 @@ _PARAMETERS = (*store_sql.CHECKS, "delay", "expires", "key", "position")
 _CONTENT, _KEY = _PARAMETERS.index("content"), _PARAMETERS.index("key")
 
 
-class _Insert:
+class _Insert(Operation):
     """An insert of many new messages. The statement skips an existing id, and that call then runs separately."""
 
     writes = is_sharded = True

@@ -25,6 +25,8 @@ class Batch(NamedTuple):
     """Returns one row per call, given the statement's rows. None means that the call must run separately."""
     needs_transaction: bool = False
     """Whether `split` may raise an error that must roll back the statement."""
+    follow_up: Callable[[list[Row]], tuple[Statement, Parameters] | None] | None = None
+    """Returns a second statement for the same transaction, if the rows call for one."""
 
 
 class Operation(Protocol):
@@ -36,6 +38,12 @@ class Operation(Protocol):
     """Whether the operation writes. The items of a write batch have distinct ordering keys."""
     is_sharded: bool
     """Whether a distributed database executes a single call on one shard."""
+    waits_for_rows: bool = True
+    """Whether a write may wait for a row lock."""
+    is_urgent: bool = False
+    """Whether the operation takes precedence in a saturated process."""
+    drains_queue: bool = False
+    """Whether the calls finish work that has been accepted already, so that rejecting them would add to an overload."""
 
     def batch(self, items: list[Any]) -> Batch | None:
         """Return the statement for the items, or None if every call must run separately."""

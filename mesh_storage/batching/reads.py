@@ -7,7 +7,7 @@ from functools import partial
 from typing import Any
 from uuid import UUID
 
-from mesh_storage.batching.operation import Batch, Bind, Binding
+from mesh_storage.batching.operation import Batch, Bind, Binding, Operation
 from mesh_storage.errors import NotFoundError
 from mesh_storage.orm.allowlist import allowlist_of
 from mesh_storage.orm.keyset import Listing
@@ -18,7 +18,7 @@ from mesh_storage.postgres.statement import IDENTITIES, Identity, Row
 from mesh_storage.tables.sql import TableStatements
 
 
-class _EntryRead:
+class _EntryRead(Operation):
     """A read from a runtime table. An item is the key, the validated key, and whether the entry must exist."""
 
     writes = False
@@ -47,7 +47,7 @@ class _EntryRead:
         return None
 
 
-class _ModelRead:
+class _ModelRead(Operation):
     """A read of a mapped class. An item is the key, the key's identity, and whether the object must exist."""
 
     writes = is_sharded = False

@@ -13,13 +13,17 @@ from weakref import WeakMethod
 from sqlalchemy.orm import Session
 
 from mesh_storage.postgres.connect.multihost import in_thread
+from mesh_storage.util import clock
 
 P = ParamSpec("P")
 S = TypeVar("S")
 T = TypeVar("T")
 Ts = TypeVarTuple("Ts")
 
-current_caller: Callable[[], object] = threading.get_ident
+
+def current_caller() -> object:
+    """Identify the current thread. The function is looked up each time, because gevent may patch it later."""
+    return threading.get_ident()
 
 
 def running_loop() -> object:
@@ -130,6 +134,30 @@ class Turn:
     def wait(self, timeout: float | None) -> bool:
         """Wait up to `timeout` seconds for the signal, and return whether it was sent."""
         return self._lock.acquire(timeout=-1 if timeout is None else timeout)
+
+
+class Alarms:
+    """A placeholder for the async API's shared timers. A waiting thread needs no timer."""
+
+
+class Signal:
+    """A reusable signal for one waiting thread. Threads that give the signal must hold a common lock."""
+
+    __slots__ = ("_pending",)
+
+    def arm(self) -> None:
+        """Prepare for one wait. A signal that is given from now on is not lost."""
+        self._pending = threading.Lock()
+        self._pending.acquire()
+
+    def wait(self, _alarms: Alarms, until: float | None) -> None:
+        """Wait for the signal, or until a `clock.now()` time."""
+        self._pending.acquire(timeout=-1 if until is None else max(0.0, until - clock.now()))
+
+    def give(self) -> None:
+        """End the wait."""
+        if self._pending.locked():
+            self._pending.release()
 
 
 class PeriodicTask:

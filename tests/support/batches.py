@@ -27,7 +27,7 @@ def waiting_calls(storage: MeshStorage) -> int:
     """Count the direct calls that are in a batch queue, behind a call for the same key, or in a long poll."""
     shared = unwrapped(storage)._executor.shared
     with shared.batcher._lock, shared.poller._lock:
-        queued = sum(len(queue._waiting) for queue in [*shared.batcher._queues.values()])
+        queued = sum(not call.is_long_poll for queue in [*shared.batcher._queues.values()] for call in queue._waiting)
         behind = sum(len(calls) - 1 for calls in shared.batcher._keys._queues.values())
         return queued + behind + len(shared.poller._all)
 

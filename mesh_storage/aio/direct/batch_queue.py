@@ -1,18 +1,18 @@
-"""Collect the calls of one operation while earlier statements are running, and send them as batches.
+"""Collect the calls of one operation while earlier statements are running, and hand them to background senders.
 
-No timer is used. A batch consists of the calls that arrived since the previous batch was sent. Batches are sent in the
-background, so that cancelling or interrupting one caller cannot affect the other callers.
+A call is never delayed to fill a batch. A batch consists of the calls that arrived since the previous batch was sent.
+Batches are sent in the background, so that cancelling or interrupting one caller cannot affect the other callers.
 """
 
 from __future__ import annotations
 
 import asyncio
 import threading
+from collections import OrderedDict
 from collections.abc import Sequence
 from functools import partial
-from itertools import islice
 
-from mesh_storage.aio.concurrency import AsyncTurn, start_detached
+from mesh_storage.aio.concurrency import start_detached
 from mesh_storage.aio.direct.batch_sender import AsyncBatchSender
 from mesh_storage.aio.direct.call import AsyncCall, Outcome
 from mesh_storage.aio.direct.in_flight import AsyncInFlight
@@ -20,16 +20,29 @@ from mesh_storage.aio.direct.key_order import AsyncKeyOrder
 from mesh_storage.aio.postgres.pool import AsyncPool
 from mesh_storage.batching.operation import Operation
 from mesh_storage.errors import Committed, UnavailableError
+from mesh_storage.postgres.connect.client_timeouts import exhausted
 from mesh_storage.postgres.transaction.options import TransactionOptions
+from mesh_storage.util.clock import now
 
 MAX_BATCH_SIZE = 128
+_MAX_URGENT_BATCH_SIZE = 512
+"""In a saturated process, each queue sends about equally many batches, so larger batches get a larger share."""
+_TICK_S = 0.05
+_STALL_S = 0.5
+"""After this time, a running batch no longer keeps later calls from using another connection."""
+_ABANDON_S = 0.1
+_ABANDON_DRAINING_S = 2.0
+"""How long a batch may run if all its callers are gone. A claim gets longer, because only known leases can be released.
+"""
+
+
+def is_overload(calls: int, oldest_wait: float) -> bool:
+    """Return whether a backlog is long and old enough to reject new calls. A burst or a brief stall is not."""
+    return calls >= 1000 and oldest_wait >= 2.0  # noqa: PLR2004
 
 
 class AsyncBatchQueue:
     """The waiting calls of one operation with one set of transaction options."""
-
-    is_bypassed = False
-    """Whether all calls run separately, because the operation's table has turned out to be distributed."""
 
     def __init__(  # noqa: PLR0917
         self,
@@ -40,33 +53,43 @@ class AsyncBatchQueue:
         keys: AsyncKeyOrder,
         in_flight: AsyncInFlight,
     ) -> None:
-        self._make_sender = partial(AsyncBatchSender, pool, operation, options)
-        self._writes, self._lock, self._keys, self._in_flight = operation.writes, lock, keys, in_flight
-        self._max_senders = 2 if operation.writes else 1
+        self._pool = pool
+        self._operation = operation
+        self._options = options
+        self._lock = lock
+        self._keys = keys
+        self._in_flight = in_flight
+        self._max_size = _MAX_URGENT_BATCH_SIZE if operation.is_urgent else MAX_BATCH_SIZE
+        self._usual_senders = self._max_senders = 2 if operation.writes else 1
         """With two batches in flight, the client prepares one batch while the server commits the other. Reads have no
         commit to wait for, and gain more from larger batches."""
-        self._waiting: dict[AsyncCall, None] = {}
-        self.senders: dict[object, set[AsyncCall]] = {}
+        self._waiting = OrderedDict[AsyncCall, None]()
+        self.senders: dict[AsyncBatchSender, set[AsyncCall]] = {}
         """The running background senders, each with the calls that it has taken and not finished."""
-        self._collector: object = None
+        self._collector: AsyncBatchSender | None = None
         """The sender that will take the next batch, or None if all senders are busy."""
+        self._watchdog: object = None
+        self.is_overloaded = False
+        self.is_bypassed = False
+        """Whether all calls run separately, because the operation's table has turned out to be distributed."""
 
     def submit(self, call: AsyncCall) -> None:
-        """Queue a call. The caller then waits for `call.turn`."""
-        call.turn = AsyncTurn()
+        """Queue a call. The caller then waits for the call's signal."""
         with self._lock:
+            call.wait_as("queued")
             self._waiting[call] = None
             if self._collector is not None or len(self.senders) >= self._max_senders:
                 return
         self._start_sender()
 
-    def withdraw(self, call: AsyncCall) -> bool:
-        """Remove a call from the queue, and return whether the call was still there."""
-        with self._lock:
-            return self._waiting.pop(call, True) is None
+    def withdraw(self, call: AsyncCall) -> None:
+        """Remove a call if it is queued. The caller must hold the lock."""
+        self._waiting.pop(call, None)
+
+    # Senders
 
     def _start_sender(self) -> None:
-        sender = object()
+        sender = AsyncBatchSender(self._pool, self._operation, self._options, self._finish)
         try:
             with self._lock:
                 if self._collector is not None or len(self.senders) >= self._max_senders or not self._waiting:
@@ -80,65 +103,119 @@ class AsyncBatchQueue:
             self._retire(sender, unless_busy=True)
             raise
 
-    async def _drain(self, sender: object) -> None:
+    async def _drain(self, sender: AsyncBatchSender) -> None:
         """Send batches until no calls are waiting."""
-        batches = self._make_sender(partial(self._finish, sender))
-        caller = self._in_flight.new_caller()
-        try:
-            self._in_flight.add(caller)
+        with self._in_flight.running():
             while self._continues(sender):
-                await batches.send(partial(self._take, sender))
+                self._start_watchdog()
+                await sender.send(partial(self._take, sender))
                 await asyncio.sleep(0)  # Let the callers of this batch make their next calls.
-        finally:
-            self._in_flight.remove(caller)
 
-    def _take(self, sender: object) -> list[AsyncCall]:
+    def _take(self, sender: AsyncBatchSender) -> list[AsyncCall]:
         with self._lock:
-            calls = [*islice(self._waiting, MAX_BATCH_SIZE)]
+            taken = [self._waiting.popitem(last=False)[0] for _ in range(min(len(self._waiting), self._max_size))]
+            calls = [call for call in taken if not call.is_done]
+            room = MAX_BATCH_SIZE
+            for first in [call for call in calls if call.key is not None and len(self._keys.calls(call.key)) > 1]:
+                followers = self._keys.followers(first, room)
+                room -= len(followers)
+                calls += followers
             for call in calls:
-                del self._waiting[call]
-                call.is_sent = not call.is_done
-            calls = [call for call in calls if call.is_sent]
+                call.state = "sent"
             self.senders.setdefault(sender, set()).update(calls)
+            sender.taken_at = now()
             if self._collector is sender:
                 self._collector = None
         if self._waiting:
             self._start_sender()
         return calls
 
-    def _continues(self, sender: object) -> bool:
+    def _continues(self, sender: AsyncBatchSender) -> bool:
         """Make a sender the collector and return True, or remove the sender if it is not needed."""
         with self._lock:
-            if self._waiting and self._collector in (None, sender):
+            if self._waiting and self._collector in (None, sender) and len(self.senders) <= self._max_senders:
                 self.senders.setdefault(sender, set())
                 self._collector = sender
                 return True
             self._remove(sender)
             return False
 
-    def _remove(self, sender: object) -> None:
+    def _remove(self, sender: AsyncBatchSender) -> None:
         self.senders.pop(sender, None)
         if self._collector is sender:
             self._collector = None
 
-    def _retire(self, sender: object, *, unless_busy: bool = False) -> None:
+    def _retire(self, sender: AsyncBatchSender, *, unless_busy: bool = False) -> None:
         """If a sender was cancelled or could not start, make sure that no caller keeps waiting for it."""
         with self._lock:
             if sender not in self.senders or (unless_busy and self.senders[sender]):
                 return
-            sent, waiting = [*self.senders[sender]], [*self._waiting]
-            self._waiting.clear()
+            sent = [*self.senders[sender]]
+            while self._waiting:
+                self._waiting.popitem(last=False)[0].finish("separate")
             self._remove(sender)
-        committed: Committed = "unknown" if self._writes else "no"
+        committed: Committed = "unknown" if self._operation.writes else "no"
         self._finish(sender, sent, [UnavailableError("the batch was interrupted", committed=committed) for _ in sent])
-        self._finish(sender, waiting, ["separate" for _ in waiting])
 
-    def _finish(self, sender: object, calls: list[AsyncCall], outcomes: Sequence[Outcome]) -> None:
+    def _finish(self, sender: AsyncBatchSender, calls: list[AsyncCall], outcomes: Sequence[Outcome | None]) -> None:
+        """Wake the callers. A call without an outcome goes back to waiting for its key."""
         with self._lock:
             self.senders.get(sender, set()).difference_update(calls)
             for call, outcome in zip(calls, outcomes, strict=True):
-                call.outcome, call.is_sent = outcome, False
-                if call.is_done:
-                    self._keys.advance(call.key)
+                if outcome is None:
+                    call.state = "blocked"
                 else:
-                    call.turn.give()
+                    call.finish(outcome)
+                if call.is_done:
+                    self._keys.leave(call)
+
+    # The watchdog, which saves a timer per call
+
+    def _start_watchdog(self) -> None:
+        with self._lock:
+            if self._watchdog is not None:
+                return
+            self._watchdog = watchdog = object()
+        try:
+            start_detached(self._watch, partial(self._forget_watchdog, watchdog))
+        except RuntimeError:
+            self._forget_watchdog(watchdog)
+
+    def _forget_watchdog(self, watchdog: object) -> None:
+        with self._lock:
+            if self._watchdog is watchdog:
+                self._watchdog = None
+                self.is_overloaded = False
+
+    async def _watch(self) -> None:
+        """While senders run, enforce `pool_timeout`, work around stalled batches and cancel abandoned ones."""
+        patience = _ABANDON_DRAINING_S if self._operation.drains_queue else _ABANDON_S
+        with self._in_flight.running():
+            while True:
+                await asyncio.sleep(_TICK_S)
+                with self._lock:
+                    self._expire_calls()
+                    ages = {sender: now() - sender.taken_at for sender, calls in self.senders.items() if calls}
+                    stalled = sum(age >= _STALL_S for age in ages.values())
+                    self._max_senders = self._usual_senders + min(stalled, self._pool.size // 3 or 1)
+                    if not self.senders:
+                        self._watchdog = None
+                        return
+                    for sender, age in ages.items():
+                        if age >= patience and all(call.is_done for call in self.senders[sender]):
+                            sender.abort()
+                if stalled:
+                    self._start_sender()
+
+    def _expire_calls(self) -> None:
+        pool = self._pool
+        self.is_overloaded = False
+        while self._waiting:
+            oldest = next(iter(self._waiting))
+            waited = now() - oldest.waiting_since
+            # Without batching, a call would time out only while all connections are in use.
+            if waited < pool.timeout or (pool.in_use < pool.size and waited < 2 * _STALL_S):
+                self.is_overloaded = not self._operation.drains_queue and is_overload(len(self._waiting), waited)
+                return
+            del self._waiting[oldest]
+            oldest.finish(exhausted(pool.size, pool.timeout, None))

@@ -6,15 +6,18 @@ its caller gets the exact error, or waits for a row lock without delaying other 
 
 from __future__ import annotations
 
+import threading
+from collections import Counter
 from collections.abc import Callable, Sequence
-from copy import copy
 
-from mesh_storage.aio.direct.call import AsyncCall, Outcome
+from mesh_storage.aio.direct.call import AsyncCall, Outcome, copy_error
+from mesh_storage.aio.postgres.connection import AsyncServerConnection
 from mesh_storage.aio.postgres.pool import AsyncPool
 from mesh_storage.aio.postgres.transaction import AsyncTransaction
 from mesh_storage.aio.repositories.base import is_single_server
 from mesh_storage.batching.operation import Operation
 from mesh_storage.errors import LOCK_NOT_AVAILABLE, ClosedError, MeshStorageError, StorageTimeoutError, UnavailableError
+from mesh_storage.postgres.statement import Row
 from mesh_storage.postgres.transaction.error_mapping import with_outcome
 from mesh_storage.postgres.transaction.options import TransactionOptions
 
@@ -25,23 +28,33 @@ PROBE_LOCK_TIMEOUT_MS = 1
 """How long a statement waits for a lock when it only checks whether a row is still locked."""
 
 
+class _OrderError(Exception):
+    """A batch cannot complete a call, and must not commit the later calls for the same key before it."""
+
+
 class AsyncBatchSender:
-    """Sends the batches of one operation, and reports the outcome of each call."""
+    """Sends the batches of one operation, one at a time, and reports the outcome of each call."""
 
     def __init__(
         self,
         pool: AsyncPool,
         operation: Operation,
         options: TransactionOptions,
-        finish: Callable[[list[AsyncCall], Sequence[Outcome]], None],
+        finish: Callable[[AsyncBatchSender, list[AsyncCall], Sequence[Outcome | None]], None],
     ) -> None:
-        self._pool, self._operation, self._options, self._finish = pool, operation, options, finish
+        self._pool = pool
+        self._operation = operation
+        self._options = options
+        self._report = finish
+        self.taken_at = 0.0
+        """The time at which the current batch left the queue."""
+        self._connection: AsyncServerConnection | None = None
+        self._connection_lock = threading.Lock()
 
     async def send(self, take: Callable[[], list[AsyncCall]], lock_timeout_ms: int = _LOCK_TIMEOUT_MS) -> None:
         """Acquire a connection, and then send the calls that `take` returns. Calls may join the batch until then."""
         if not self._pool.listeners.allow_sharing():  # A listener was registered while the calls were queued.
-            queued = take()
-            self._finish(queued, ["separate" for _ in queued])
+            self._hand_back(take(), "separate")
             return
         try:
             transaction = await self._pool.acquire(self._options)
@@ -53,75 +66,153 @@ class AsyncBatchSender:
         try:
             async with transaction:
                 calls = take()
-                outcomes = await self._execute(transaction, calls, lock_timeout_ms)
-                await transaction.commit()
+                try:
+                    self._connection = transaction.connection
+                    if reason := await self._reason_against(transaction, calls):
+                        self._hand_back(calls, reason)
+                        calls = []
+                    outcomes = await self._execute(transaction, calls, lock_timeout_ms)
+                    await transaction.commit()
+                finally:
+                    self._forget_connection()
         except Exception as error:  # noqa: BLE001 - reported to the callers
             failure = error
         else:
-            self._finish(calls, outcomes)
             if self._pool.observer is not None and (size := sum(isinstance(each, tuple) for each in outcomes)):
                 self._pool.observer.count_batch(self._operation.name, size)
+            self._report(self, calls, outcomes)
             return
         if transaction.autocommitted != "no":
             failure = with_outcome(failure, transaction.autocommitted)
         if isinstance(failure, MeshStorageError) and self._affects_all(failure):
             self._fail(calls, failure, outcomes)
-        elif isinstance(failure, MeshStorageError) and failure.sqlstate == LOCK_NOT_AVAILABLE:
-            await self._isolate(calls, "locked", PROBE_LOCK_TIMEOUT_MS)
         else:
-            await self._isolate(calls, "separate", lock_timeout_ms)
+            await self._recover(calls, failure, lock_timeout_ms)
+
+    def abort(self) -> None:
+        """Cancel the running statement from another thread or task."""
+        with self._connection_lock:
+            if self._connection is not None:
+                self._connection.abort()
+                self._connection = None
+
+    def _forget_connection(self) -> None:
+        with self._connection_lock:
+            self._connection = None
+
+    async def _reason_against(self, transaction: AsyncTransaction, calls: list[AsyncCall]) -> Outcome | None:
+        if calls and calls[0].deadline is not None:  # Give up on an unresponsive server when the last caller does.
+            transaction.connection.deadline = max(call.deadline or 0.0 for call in calls)
+        # Citus routes a single-row statement to one shard, but a batch to many shards, which is several times slower.
+        if self._operation.is_sharded and not await is_single_server(transaction):
+            return "sharded"
+        return None if self._pool.listeners.allow_sharing() else "separate"
 
     async def _execute(self, transaction: AsyncTransaction, calls: list[AsyncCall], wait_ms: int) -> Sequence[Outcome]:
         if not calls:
             return []
-        if calls[0].deadline is not None:  # Give up on an unresponsive server when the last caller does.
-            transaction.connection.deadline = max(call.deadline or 0.0 for call in calls)
-        # Citus routes a single-row statement to one shard, but a batch to many shards, which is several times slower.
-        if self._operation.is_sharded and not await is_single_server(transaction):
-            return ["sharded" for _ in calls]
+        if _is_follower(calls[-1]):
+            return await self._execute_in_rounds(transaction, calls, wait_ms)
         batch = self._operation.batch([call.item for call in calls])
-        if batch is None or not self._pool.listeners.allow_sharing():
+        if batch is None:
             return ["separate" for _ in calls]
         if batch.needs_transaction:
             transaction.require_transaction()
-        if self._operation.writes:
+        if self._operation.writes and self._operation.waits_for_rows:
             transaction.limit_lock_waits(wait_ms)
         rows = await transaction.fetch_all(batch.statement, batch.parameters)
+        if batch.follow_up is not None and (follow_up := batch.follow_up(rows)) is not None:
+            await transaction.execute(*follow_up)
         return ["separate" if row is None else row for row in batch.split(rows)]
+
+    async def _execute_in_rounds(
+        self, transaction: AsyncTransaction, calls: list[AsyncCall], wait_ms: int
+    ) -> list[Outcome]:
+        """Execute the first call for each key, then the second call for each key and so on, in one pipeline."""
+        counts = Counter[object]()
+        rounds: dict[int, list[AsyncCall]] = {}
+        for call in calls:
+            counts[call.key] += 1
+            rounds.setdefault(counts[call.key], []).append(call)
+        batches = [
+            (members, batch)
+            for members in rounds.values()
+            if (batch := self._operation.batch([call.item for call in members])) is not None
+        ]
+        found: dict[AsyncCall, Row | None] = dict.fromkeys(calls)
+        if batches:
+            transaction.require_transaction()
+            transaction.limit_lock_waits(wait_ms)
+            results = await transaction.fetch_each(batches[0][1].statement, [batch.parameters for _, batch in batches])
+            for (members, batch), rows in zip(batches, results, strict=True):
+                found.update(zip(members, batch.split(rows), strict=True))
+        if skipped := [call for call in calls if found[call] is None and counts[call.key] > 1]:
+            for call in skipped:
+                call.kind = None  # Keep the call from spoiling the next batch as well.
+            raise _OrderError
+        return ["separate" if row is None else row for row in found.values()]
 
     def _affects_all(self, error: MeshStorageError) -> bool:
         """Return whether sending fewer calls would be pointless, or would repeat a write that may have committed."""
         if error.committed != "no":
             return True
         if error.sqlstate == LOCK_NOT_AVAILABLE:
-            return not self._operation.writes  # A read waits only for a table lock.
+            return not (self._operation.writes and self._operation.waits_for_rows)  # It must be a table lock.
         return isinstance(error, (ClosedError, StorageTimeoutError, UnavailableError))
 
-    async def _isolate(self, calls: list[AsyncCall], reason: Outcome, lock_timeout_ms: int) -> None:
-        if len(calls) == 1:
-            self._finish(calls, [reason])
-            return
-        abandoned = {call for call in calls if call.is_done}
-        self._finish([*abandoned], [reason for _ in abandoned])
-        calls = [call for call in calls if call not in abandoned]
+    async def _recover(self, calls: list[AsyncCall], failure: Exception, lock_timeout_ms: int) -> None:
+        """Send the halves of a rejected batch again."""
+        is_locked = isinstance(failure, MeshStorageError) and failure.sqlstate == LOCK_NOT_AVAILABLE
+        if is_locked and lock_timeout_ms == _LOCK_TIMEOUT_MS and len(calls) > 1:
+            try:
+                await self._wait_for_tables(calls)
+            except MeshStorageError as error:
+                self._fail(calls, error)
+                return
+        reason: Outcome = "locked" if is_locked else "separate"
+        calls = self._without_followers(calls)
+        leaving = {call for call in calls if call.is_done or len(calls) == 1}
+        self._hand_back([*leaving], reason)
+        calls = [call for call in calls if call not in leaving]
         middle = len(calls) // 2
         for half in filter(None, (calls[:middle], calls[middle:])):
-            await self.send(half.copy, lock_timeout_ms)
+            await self.send(half.copy, PROBE_LOCK_TIMEOUT_MS if is_locked else lock_timeout_ms)
+
+    async def _wait_for_tables(self, calls: list[AsyncCall]) -> None:
+        """Wait for any table lock by executing the statement for no rows. Each half would fail on such a lock."""
+        batch = self._operation.batch([call.item for call in calls])
+        if batch is None:
+            return
+        async with await self._pool.acquire(TransactionOptions()) as transaction:
+            try:
+                self._connection = transaction.connection
+                await transaction.execute(batch.statement, {name: [] for name in batch.parameters})
+            finally:
+                self._forget_connection()
+
+    def _without_followers(self, calls: list[AsyncCall]) -> list[AsyncCall]:
+        """Return the first call for each key, and let the other calls wait for their key again."""
+        firsts = [call for call in calls if not _is_follower(call)]
+        followers = [*filter(_is_follower, calls)]
+        self._report(self, followers, [None for _ in followers])
+        return firsts
+
+    def _hand_back(self, calls: list[AsyncCall], reason: Outcome) -> None:
+        calls = self._without_followers(calls)
+        self._report(self, calls, [reason for _ in calls])
 
     def _fail(self, calls: list[AsyncCall], error: MeshStorageError, outcomes: Sequence[Outcome] | None = None) -> None:
         """Report an error to the calls that it affects. `outcomes` is given if only the commit has failed."""
         if outcomes is not None:
             failed: list[Outcome] = [copy_error(error) if isinstance(each, tuple) else each for each in outcomes]
-            self._finish(calls, failed)
+            self._report(self, calls, failed)
             return
         if error.committed == "locally":  # Without the rows, it is unknown which calls the statement has skipped.
             error = copy_error(error)
             error.committed, error.args = "unknown", ("the batch was interrupted while it waited for the standby",)
-        self._finish(calls, [copy_error(error) for _ in calls])
+        self._report(self, calls, [copy_error(error) for _ in calls])
 
 
-def copy_error(error: MeshStorageError) -> MeshStorageError:
-    """Return a copy of an error for one caller, because raising an error changes its traceback."""
-    copied = copy(error)
-    copied.__cause__ = error.__cause__
-    return copied
+def _is_follower(call: AsyncCall) -> bool:
+    """Return whether a call is in a batch together with an earlier call for its key."""
+    return call.key is not None and not call.has_key

@@ -3,18 +3,29 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Hashable
+from copy import copy
 from typing import Any, Literal, NamedTuple
 
-from mesh_storage.aio.concurrency import AsyncTurn
+from mesh_storage.aio.concurrency import AsyncSignal
 from mesh_storage.aio.unit_of_work import AsyncUnitOfWork
 from mesh_storage.batching.operation import Operation
 from mesh_storage.errors import MeshStorageError
 from mesh_storage.orm.model_info import Model
 from mesh_storage.postgres.statement import Row
 from mesh_storage.tables.call_modes import CallMode, call_mode
+from mesh_storage.util.clock import now
 
-Outcome = Row | MeshStorageError | Literal["separate", "locked", "sharded"]
-"""The outcome of a batched call: its row, its error, or the reason why the caller must run the call itself."""
+Outcome = Row | MeshStorageError | Literal["separate", "locked", "sharded", "unblocked"]
+"""The outcome of a batched call: its row, its error, or the reason why the caller must continue by itself."""
+State = Literal["running", "blocked", "queued", "sent"]
+"""The states of a call, which docs/architecture.md describes."""
+
+
+class SharedFailure(NamedTuple):
+    """A timeout or outage that the waiting calls for the same key would meet too, one after another."""
+
+    error: MeshStorageError
+    arrived_before: float
 
 
 class Target(NamedTuple):
@@ -34,19 +45,33 @@ class Target(NamedTuple):
         return call_mode(getattr(self.kind, method), args, kwargs)
 
 
-class AsyncCall:
-    """One call of a batchable method. The batcher's lock protects `is_sent` and `has_key`.
+class MethodCall(NamedTuple):
+    """A call of a method that is never batched."""
+
+    repository: Target
+    method: str
+    args: tuple[Any, ...]
+    kwargs: dict[str, Any]
+
+    def __call__(self, uow: AsyncUnitOfWork) -> Any:
+        """Call the repository method in a unit of work."""
+        return getattr(self.repository.select(uow), self.method)(*self.args, **self.kwargs)
+
+
+class AsyncCall(AsyncSignal):
+    """One call of a batchable method, and the signal that its caller waits for. The batcher's lock protects its state.
 
     The class is flat and has slots, because each object of a waiting call adds to the garbage collector's work.
     """
 
     __slots__ = (
-        "args", "deadline", "has_key", "is_done", "is_sent", "item", "key", "kwargs", "method", "operation", "outcome",
-        "previous_failure", "repository", "turn",
+        "args", "deadline", "has_key", "is_done", "is_listed", "is_long_poll", "item", "key", "kind", "kwargs",
+        "method", "operation", "outcome", "repository", "shared_failure", "state", "waiting_since",
     )  # fmt: skip
 
-    turn: AsyncTurn
-    """The signal that the caller is waiting for."""
+    kind: Hashable
+    """Identifies the queue whose batches the call may join, or None."""
+    waiting_since: float
 
     def __init__(
         self,
@@ -61,8 +86,7 @@ class AsyncCall:
         self.outcome: Outcome | None = None
         self.deadline: float | None = None
         """The time at which the current attempt times out, from `clock.now()`."""
-        self.is_sent = False
-        """Whether the call is part of a batch that has left the queue and has not finished."""
+        self.state: State = "running"
         self.is_done = False
         """Whether the caller has returned or raised.
 
@@ -71,8 +95,24 @@ class AsyncCall:
         """
         self.has_key = False
         """Whether all earlier calls with the same ordering key have finished."""
-        self.previous_failure: MeshStorageError | None = None
-        """The lock timeout or outage that ended the previous call with the same ordering key."""
+        self.is_listed = False
+        """Whether the call has its place among the calls with the same ordering key."""
+        self.is_long_poll = False
+        self.shared_failure: SharedFailure | None = None
+        """The failure of other calls with which this call is rejected. Retrying it at once would be pointless."""
+
+    def wait_as(self, state: State) -> None:
+        """Prepare for the caller to wait."""
+        self.arm()
+        self.outcome = None
+        self.waiting_since = now()
+        self.state = state
+
+    def finish(self, outcome: Outcome) -> None:
+        """Hand the call back to its caller."""
+        self.outcome = outcome
+        self.state = "running"
+        self.give()
 
     @property
     def mode(self) -> CallMode:
@@ -82,3 +122,10 @@ class AsyncCall:
     def __call__(self, uow: AsyncUnitOfWork) -> Any:
         """Call the repository method in a unit of work."""
         return getattr(self.repository.select(uow), self.method)(*self.args, **self.kwargs)
+
+
+def copy_error(error: MeshStorageError) -> MeshStorageError:
+    """Return a copy of an error for one caller, because raising an error changes its traceback."""
+    copied = copy(error)
+    copied.__cause__ = error.__cause__
+    return copied

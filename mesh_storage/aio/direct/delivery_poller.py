@@ -1,7 +1,7 @@
-"""Long polling for `messages.claim(wait=...)`: wait until a delivery is due, without holding a connection.
+"""Wake the long polls whose receivers have due deliveries, with one query for all of them.
 
-One background task queries which receivers have due deliveries, and wakes only as many callers as those deliveries
-need. Each woken caller then claims for itself.
+The query reads the deliveries that have become due since the previous query, and looks up each receiver once when its
+wait begins. Its cost therefore depends on neither the number of waiting calls nor the backlog of other receivers.
 """
 
 from __future__ import annotations
@@ -10,17 +10,17 @@ import asyncio
 import logging
 import math
 import threading
-from collections import defaultdict
+from collections.abc import Mapping
 from functools import partial
 
-from mesh_storage.aio.concurrency import AsyncTurn, start_detached
-from mesh_storage.aio.direct.batch_sender import copy_error
+from mesh_storage.aio.concurrency import AsyncAlarms, AsyncSignal, start_detached
 from mesh_storage.aio.direct.in_flight import AsyncInFlight
 from mesh_storage.aio.postgres.pool import AsyncPool
+from mesh_storage.aio.postgres.transaction import AsyncTransaction
+from mesh_storage.aio.repositories.base import is_single_server
 from mesh_storage.errors import MeshStorageError, StorageTimeoutError
+from mesh_storage.messaging.due_cursor import MAX_NAMES, POLL, DueCursor
 from mesh_storage.messaging.sql.claim import DUE_BY_RECEIVER, DUE_OF_ALL_RECEIVERS
-from mesh_storage.postgres.connect.client_timeouts import check_open
-from mesh_storage.postgres.statement import Row
 from mesh_storage.postgres.transaction.options import TransactionOptions
 from mesh_storage.tables.pagination import MAX_ROWS
 from mesh_storage.util import clock
@@ -28,109 +28,108 @@ from mesh_storage.util.fork_safety import renew_after_fork
 
 logger = logging.getLogger("mesh_storage")
 
-_INTERVAL_S, _BACKLOG_INTERVAL_S = 0.1, 0.2
-"""The time between two polls, normally and while the poll filters by the waiting receivers."""
+_INTERVAL_S = 0.1
+_QUERY_TIMEOUT_S = 2.0
+_IDLE_S = 1.0
+_RECHECKED = 10
+"""The number of waiting receivers that each poll looks up again, to find rows that were restored or backdated."""
+_WOKEN_AT_ONCE = 250
+"""After waking this many receivers of a broadcast, the poller lets other calls run."""
 _SCAN_LIMIT = 1000
-"""The number of due deliveries that a poll reads regardless of their receivers. The cost of that query does not depend
-on the number of waiting callers. If more deliveries are due, the poll filters by the waiting receivers."""
-_BACKLOG_S = 5.0
-"""How long the poll keeps filtering by receiver, before it checks whether the backlog has shrunk."""
-_OPTIONS = TransactionOptions(read_only=True, timeout=2.0)
+"""In a distributed database, the number of due deliveries from which a poll filters by the waiting receivers."""
+_OPTIONS = TransactionOptions(read_only=True)
 
 
-class _Waiter:
-    def __init__(self, receivers: list[str], limit: int) -> None:
-        self.receivers, self.limit, self.turn = receivers, limit, AsyncTurn()
+class AsyncWaitingClaim(AsyncSignal):
+    """One long poll. It has slots, because there may be a hundred thousand of them."""
+
+    __slots__ = ("is_woken", "limit", "receivers")
+
+    def __init__(self, receivers: tuple[str, ...], limit: int) -> None:
+        self.receivers = receivers
+        self.limit = limit
         self.is_woken = False
+        self.arm()
 
 
 class AsyncDeliveryPoller:
     """Polls for due deliveries on behalf of all waiting callers of one storage."""
 
     def __init__(self, pool: AsyncPool, in_flight: AsyncInFlight) -> None:
-        self._pool, self._in_flight = pool, in_flight
+        self._pool = pool
+        self._in_flight = in_flight
         self.after_fork()
         renew_after_fork(self)
 
     def after_fork(self) -> None:
         """Start without waiting callers and without a background task."""
+        self.alarms = AsyncAlarms()
+        self.failure: MeshStorageError | None = None
+        """A permanent error of the poll, or a transient error that has occurred twice in a row."""
+        self.succeeded_at = -math.inf
         self._lock = threading.Lock()
-        self._waiters = defaultdict[str, dict[_Waiter, None]](dict)
+        self._waiters: dict[str, list[AsyncWaitingClaim]] = {}
         """The waiting callers of each receiver, in arrival order."""
-        self._all: set[_Waiter] = set()
-        self._idle_since: dict[str, float] = {}
-        """The receivers whose last wait has just ended without a delivery."""
+        self._all: set[AsyncWaitingClaim] = set()
+        self._unchecked: set[str] = set()
+        """The receivers that the next poll looks up by name."""
+        self._rotation: list[str] = []
+        self._idle: set[tuple[str, ...]] = set()
+        """The receivers of the waits that have ended without a delivery in the second before `_idle_until`."""
+        self._idle_until = -math.inf
         self._task: object = None
-        self._failure: MeshStorageError | None = None
-        self._has_backlog_until = -math.inf
 
-    def was_idle(self, receivers: list[str]) -> bool:
+    def was_idle(self, receivers: tuple[str, ...]) -> bool:
         """Return whether a wait for these receivers has just ended, so that a claim would probably find nothing."""
-        earliest = clock.now() - 1.0
-        return all(self._idle_since.get(name, -math.inf) > earliest for name in receivers)
+        return receivers in self._idle and clock.now() < self._idle_until
 
-    async def wait(self, receivers: list[str], limit: int, until: float) -> bool:
-        """Wait until a delivery may be due and return True, or return False at the time `until`.
-
-        Raises:
-            ClosedError: The storage was closed.
-            MeshStorageError: The poll failed with a permanent error, or was still failing at the time `until`.
-        """
-        self._pool.check_caller()
-        waiter = _Waiter(receivers, limit)
-        try:
-            self._add(waiter)
-            is_woken = await waiter.turn.wait(max(0.0, until - clock.now()))
-        finally:
-            with self._lock:
-                self._remove(waiter)
-        check_open(closed=self._in_flight.is_closing)
-        failure = self._failure
-        if failure is not None and not (is_woken and is_transient(failure)):
-            raise copy_error(failure)
-        if not is_woken:
-            with self._lock:
-                self._note_idle(receivers)
-        return is_woken
-
-    def _add(self, waiter: _Waiter) -> None:
+    def add(self, waiter: AsyncWaitingClaim) -> None:
+        """Register a caller, who must call `remove` after its wait."""
         task = object()
         try:
             with self._lock:
                 self._all.add(waiter)
+                self._idle.discard(waiter.receivers)
                 for name in waiter.receivers:
-                    self._waiters[name][waiter] = None
-                    self._idle_since.pop(name, None)
+                    self._waiters.setdefault(name, []).append(waiter)
+                    self._unchecked.add(name)
                 if self._task is not None:
                     return
-                self._task, self._failure = task, None
+                self._task = task
+                self.failure = None
             start_detached(partial(self._poll_while_needed, task), partial(self._end, task))
         except BaseException:
             self._end(task)
             raise
 
-    def _remove(self, waiter: _Waiter) -> None:
-        self._all.discard(waiter)
-        for name in waiter.receivers:
-            waiters = self._waiters[name]
-            waiters.pop(waiter, None)
-            if not waiters:
-                del self._waiters[name]
+    def remove(self, waiter: AsyncWaitingClaim) -> None:
+        """Forget a caller whose wait has ended."""
+        with self._lock:
+            waiter.give()
+            self._all.discard(waiter)
+            for name in waiter.receivers:
+                waiters = self._waiters.get(name, [])
+                if waiter in waiters:
+                    waiters.remove(waiter)
+                if not waiters:
+                    self._waiters.pop(name, None)
+                    self._unchecked.discard(name)
 
-    def _note_idle(self, receivers: list[str]) -> None:
-        ended_at = clock.now()
-        for name in receivers:
-            self._idle_since.pop(name, None)  # Keep the dictionary in chronological order.
-            self._idle_since[name] = ended_at
-        while self._idle_since and self._idle_since[oldest := next(iter(self._idle_since))] < ended_at - 1.0:
-            del self._idle_since[oldest]
+    def note_idle(self, receivers: tuple[str, ...]) -> None:
+        """Record that a wait has expired."""
+        if clock.now() >= self._idle_until:
+            self._idle = set()
+            self._idle_until = clock.now() + _IDLE_S
+        self._idle.add(receivers)
 
     async def _poll_while_needed(self, task: object) -> None:
-        caller = self._in_flight.new_caller()
-        try:
-            self._in_flight.add(caller)
+        cursor = DueCursor()
+        has_failed = False
+        started = clock.now()
+        with self._in_flight.running():
             while True:
-                await asyncio.sleep(_BACKLOG_INTERVAL_S if clock.now() < self._has_backlog_until else _INTERVAL_S)
+                await asyncio.sleep(max(_INTERVAL_S / 4, started + _INTERVAL_S - clock.now()))
+                started = clock.now()
                 with self._lock:
                     if self._task is not task or self._in_flight.is_closing:
                         return
@@ -140,47 +139,78 @@ class AsyncDeliveryPoller:
                 if not self._pool.listeners.allow_sharing():
                     return  # `_end` wakes the callers, which then poll for themselves.
                 try:
-                    due, self._failure = await self._due(), None
+                    due = await self._due(cursor)
                 except MeshStorageError as error:
                     logger.debug("delivery poll failed", exc_info=error)
-                    due, self._failure = [], error
+                    self.failure = error if has_failed or not is_transient(error) else None
+                    has_failed = True
                     if not is_transient(error):
                         return
-                self._wake(due)
-        finally:
-            self._in_flight.remove(caller)
+                else:
+                    self.failure = None
+                    self.succeeded_at = clock.now()
+                    has_failed = False
+                    await self._wake(due)
 
-    async def _due(self) -> list[Row]:
-        """Return receivers that have due deliveries, each with the number of those deliveries."""
+    async def _due(self, cursor: DueCursor) -> Mapping[str, int]:
+        """Return receivers that have due deliveries, each with a lower bound on the number of those deliveries."""
         async with await self._pool.acquire(_OPTIONS) as transaction:
-            if clock.now() >= self._has_backlog_until:
-                due = await transaction.fetch_all(DUE_OF_ALL_RECEIVERS, {"limit": _SCAN_LIMIT})
-                if sum(number for _, number in due) < _SCAN_LIMIT:
-                    return due
-                self._has_backlog_until = clock.now() + _BACKLOG_S
+            transaction.connection.deadline = clock.now() + _QUERY_TIMEOUT_S
+            if not await is_single_server(transaction):
+                return await self._due_on_workers(transaction)
+            names = self._take_unchecked(include_all=cursor.has_gap)
+            try:
+                (row,) = await transaction.fetch_all(POLL, cursor.parameters(names))
+            except MeshStorageError:
+                with self._lock:
+                    self._unchecked.update(names)
+                raise
+            return cursor.advance(row)
+
+    def _take_unchecked(self, *, include_all: bool) -> list[str]:
+        with self._lock:
+            self._rotation = self._rotation or [*self._waiters]
+            self._unchecked.update(self._waiters if include_all else self._rotation[-_RECHECKED:])
+            del self._rotation[-_RECHECKED:]
+            names = [*self._unchecked]
+            self._unchecked = {*names[MAX_NAMES:]}
+            return names[:MAX_NAMES]
+
+    async def _due_on_workers(self, transaction: AsyncTransaction) -> dict[str, int]:
+        """Poll without a cursor, because a Citus coordinator's snapshot does not list the workers' transactions."""
+        due = await transaction.fetch_all(DUE_OF_ALL_RECEIVERS, {"limit": _SCAN_LIMIT})
+        if sum(number for _, number in due) >= _SCAN_LIMIT:
             with self._lock:
                 names = [*self._waiters]
-            return await transaction.fetch_all(DUE_BY_RECEIVER, {"receiver": names, "limit": MAX_ROWS})
+            due = await transaction.fetch_all(DUE_BY_RECEIVER, {"receiver": names, "limit": MAX_ROWS})
+        return {row[0]: row[1] for row in due}
 
-    def _wake(self, due: list[Row]) -> None:
-        with self._lock:
-            for name, number in due:
-                unassigned = number
-                for waiter in self._waiters.get(name, ()):
-                    if unassigned <= 0:
-                        break
-                    if not waiter.is_woken:
-                        waiter.is_woken, unassigned = True, unassigned - waiter.limit
-                        waiter.turn.give()
+    async def _wake(self, due: Mapping[str, int]) -> None:
+        names = [name for name in due if name in self._waiters]
+        for start in range(0, len(names), _WOKEN_AT_ONCE):
+            with self._lock:
+                for name in names[start : start + _WOKEN_AT_ONCE]:
+                    self._wake_receiver(name, due[name])
+            await asyncio.sleep(0)
+
+    def _wake_receiver(self, name: str, unassigned: int) -> None:
+        self._unchecked.add(name)  # A woken caller may leave deliveries behind for the other callers.
+        for waiter in self._waiters.get(name, ()):
+            if unassigned <= 0:
+                break
+            if not waiter.is_woken:
+                unassigned -= waiter.limit
+                waiter.is_woken = True
+                waiter.give()
 
     def _end(self, task: object) -> None:
         """If `task` stopped before all callers had finished waiting, wake those callers."""
         with self._lock:
             if self._task is task:
                 self._task = None
-                for waiter in [each for each in self._all if not each.is_woken]:
+                for waiter in self._all:
                     waiter.is_woken = True
-                    waiter.turn.give()
+                    waiter.give()
 
 
 def is_transient(error: MeshStorageError) -> bool:

@@ -7,7 +7,7 @@ import time
 from collections.abc import Awaitable, Callable
 from typing import Any, NamedTuple, TypeVar
 
-from mesh_storage.aio.direct.batcher import AsyncBatcher, failure_to_pass_on
+from mesh_storage.aio.direct.batcher import AsyncBatcher
 from mesh_storage.aio.direct.call import AsyncCall
 from mesh_storage.aio.direct.shared import AsyncSharedState
 from mesh_storage.aio.lease import AsyncLease
@@ -15,13 +15,13 @@ from mesh_storage.aio.postgres.lazy_transaction import AsyncLazyTransaction
 from mesh_storage.aio.postgres.replicas import AsyncReplicaReader
 from mesh_storage.aio.unit_of_work import AsyncUnitOfWork
 from mesh_storage.aio.unit_of_work_context import AsyncUnitOfWorkContext
-from mesh_storage.errors import InvalidInputError, MeshStorageError
+from mesh_storage.errors import InvalidInputError, MeshStorageError, StorageTimeoutError
 from mesh_storage.postgres.connect.client_timeouts import check_open
 from mesh_storage.postgres.replication.routing import ReplicaRequirements
 from mesh_storage.postgres.transaction.error_mapping import with_outcome
 from mesh_storage.postgres.transaction.options import Durability, TransactionOptions
 from mesh_storage.postgres.transaction.retry import Retry
-from mesh_storage.tables.call_modes import CallMode
+from mesh_storage.tables.call_modes import CallMode, is_idempotent
 from mesh_storage.util.clock import now
 from mesh_storage.util.durations import YEAR_S, Duration, check_seconds
 
@@ -39,6 +39,7 @@ class CallOptions(NamedTuple):
     replica: bool = False
     max_lag: Duration | None = None
     lease: AsyncLease | None = None
+    within: Duration | None = None
 
 
 class AsyncCallExecutor:
@@ -56,6 +57,7 @@ class AsyncCallExecutor:
         seconds = None if options.timeout is None else check_seconds("timeout", options.timeout, YEAR_S)
         self._options = base = TransactionOptions(durability=options.durability, timeout=seconds)
         base.check()
+        self._within = None if options.within is None else check_seconds("within", options.within, YEAR_S)
         if options.lease is not None and not hasattr(options.lease, "fence"):
             raise InvalidInputError(f"lease must be a lease, not {type(options.lease).__name__}", field="lease")
         self._by_mode = {
@@ -66,7 +68,7 @@ class AsyncCallExecutor:
         self._reading = self._by_mode[CallMode.READ]
         ReplicaRequirements(options.replica, None, options.max_lag).check(self._by_mode[CallMode.READ])
 
-    async def run(self, storage: object, mode: CallMode | None, work: Work[T], attempts: int = _ATTEMPTS) -> T:
+    async def run(self, storage: object, mode: CallMode | None, work: Work[T]) -> T:
         """Call `work` in a new unit of work and commit. Retry after a retryable error that committed nothing.
 
         If `mode` is None, `work` is an `AsyncCall`, which the batcher may execute in a batch instead.
@@ -75,26 +77,27 @@ class AsyncCallExecutor:
         caller, failure = in_flight.new_caller(), None
         call: Any = work
         batcher = self.batcher if mode is None and caller is not None else None
-        retry: Retry | None = None
+        options = self._options
+        retry = None if self._within is None else Retry(None, _ATTEMPTS, self._within, options.timeout)
         try:
             in_flight.add(caller)
             if in_flight.is_closing:
                 check_open(closed=True)
             while True:
+                if retry is not None:
+                    options = TransactionOptions(durability=options.durability, timeout=retry.timeout())
                 try:
                     if batcher is None:
                         return await _attempt(self._context(storage, mode or call.mode, retry), work)
                     if self.shared.pool.observer is not None:
-                        return await self._observed(batcher, call, retry)  # type: ignore[no-any-return]
-                    return await batcher.attempt(call, self._options, self._separately)  # type: ignore[no-any-return]
+                        return await self._observed(batcher, call, options, retry)  # type: ignore[no-any-return]
+                    return await batcher.attempt(call, options, self._separately)  # type: ignore[no-any-return]
                 except MeshStorageError as error:
-                    retry = retry or Retry(None, attempts, None, None)
-                    # An error that was passed on by the previous call for the key has been retried already.
-                    is_final = error.committed != "no" or (batcher is not None and call.previous_failure is not None)
-                    if is_final or not error.retryable or (delay := retry.pause(error)) is None:
-                        failure = failure_to_pass_on(error)
+                    retry = retry or Retry(None, _ATTEMPTS, None, options.timeout)
+                    if (delay := retry.pause(error, may_retry=self._may_retry(call, error))) is None:
+                        failure = None if batcher is None else batcher.failure_to_share(call, error)
                         raise
-                    await asyncio.sleep(delay)
+                await asyncio.sleep(delay)
         finally:
             if batcher is not None:
                 call.is_done = True
@@ -102,20 +105,33 @@ class AsyncCallExecutor:
             if batcher is not None:
                 batcher.leave(call, failure)
 
-    async def _observed(self, batcher: AsyncBatcher, call: AsyncCall, retry: Retry | None) -> Any:
+    def _may_retry(self, call: Any, error: MeshStorageError) -> bool:
+        if isinstance(call, AsyncCall) and (call.is_long_poll or (call.shared_failure and self._within is None)):
+            return False
+        if self._within is None or self.shared.in_flight.is_closing:
+            return error.retryable and error.committed == "no"
+        if error.committed == "locally" or not (error.retryable or isinstance(error, StorageTimeoutError)):
+            return False
+        return error.committed == "no" or is_idempotent(
+            getattr(call.repository.kind, call.method), call.args, call.kwargs
+        )
+
+    async def _observed(
+        self, batcher: AsyncBatcher, call: AsyncCall, options: TransactionOptions, retry: Retry | None
+    ) -> Any:
         """Make an attempt, with the same spans and durations as a unit of work that has one repository call."""
         assert self.shared.pool.observer is not None, "telemetry is enabled"
         unit, started = self.shared.pool.observer.begin(retry), time.perf_counter()
         operation = unit.operation(call.repository.name, call.method)
         span, failure = unit.start(operation, (), {}), None
         try:
-            return await batcher.attempt(call, self._options, self._separately)
+            return await batcher.attempt(call, options, self._separately)
         except BaseException as error:
             failure = error
             raise
         finally:
             operation.end(started, span, failure)
-            if failure is None or isinstance(failure, MeshStorageError) or call.is_sent:
+            if failure is None or isinstance(failure, MeshStorageError) or call.state == "sent":
                 unit.note_commit(failure)
             unit.end(failure)
             del failure  # The error's traceback refers to this frame.
@@ -145,6 +161,8 @@ class AsyncCallExecutor:
 
     def _context(self, storage: object, mode: CallMode, retry: Retry | None) -> AsyncUnitOfWorkContext:
         options, transaction_options = self.options, self._by_mode[mode]
+        if retry is not None:
+            transaction_options = transaction_options._replace(timeout=retry.timeout())
         if mode is not CallMode.READ:
             if options.replica:
                 raise InvalidInputError(
@@ -156,12 +174,13 @@ class AsyncCallExecutor:
         context.retry = retry
         if options.replica:
             context.reader = AsyncReplicaReader(self.shared.replicas, ReplicaRequirements(True, None, options.max_lag))
-            context.reader.failed_before = retry is not None
+            context.reader.failed_before = retry is not None and retry.failures > 0
         return context
 
 
 async def _attempt(context: AsyncUnitOfWorkContext, work: Work[T]) -> T:
     """Call `work` and commit. If the call fails after a write in autocommit mode, set the error's `.committed`."""
+    context.call = work
     async with context as uow:
         try:
             result = await work(uow)

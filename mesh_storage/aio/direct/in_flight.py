@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import asyncio
+from collections.abc import Generator
+from contextlib import contextmanager
 
 from mesh_storage.aio.concurrency import current_caller
 from mesh_storage.util import clock
@@ -34,6 +36,16 @@ class AsyncInFlight:
         """
         caller = current_caller()
         return None if caller in self._running else caller
+
+    @contextmanager
+    def running(self) -> Generator[None]:
+        """Register a background task or thread for the duration of the block."""
+        caller = self.new_caller()
+        try:
+            self.add(caller)
+            yield
+        finally:
+            self.remove(caller)
 
     async def close(self) -> None:
         """Reject new calls, and wait for the running calls."""

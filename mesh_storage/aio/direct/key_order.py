@@ -1,48 +1,65 @@
-"""Run the direct calls that write the same key one at a time, in arrival order."""
+"""Keep the direct calls that write the same key in arrival order."""
 
 from __future__ import annotations
 
 from collections.abc import Hashable
+from itertools import islice
 
-from mesh_storage.aio.concurrency import AsyncTurn
-from mesh_storage.aio.direct.call import AsyncCall
-from mesh_storage.errors import MeshStorageError
+from mesh_storage.aio.direct.call import AsyncCall, SharedFailure
 
 
 class AsyncKeyOrder:
-    """A first-in first-out queue for each key. The caller of a method must hold the batcher's lock.
+    """A first-in first-out list of calls for each key. The caller of a method must hold the batcher's lock.
 
-    Because only the first call of each queue runs, a batch never contains a key twice, and all calls for a locked row
-    together use only one connection.
+    Only the first call of a list is queued or runs separately, so all calls for a locked row use one connection. The
+    calls behind it may follow it into its batch.
     """
 
     def __init__(self) -> None:
         self._queues: dict[Hashable, list[AsyncCall]] = {}
 
-    def enter(self, call: AsyncCall) -> bool:
-        """Add a call to its key's queue, and return whether the call is first. Any other call waits for its `turn`."""
+    def calls(self, key: Hashable) -> list[AsyncCall]:
+        """Return the unfinished calls for a key."""
+        return self._queues.get(key, [])
+
+    def enter(self, call: AsyncCall) -> None:
+        """Add a call to its key's list, unless an earlier attempt has done so. Block it if it is not first."""
         queue = self._queues.get(call.key)
         if queue is None:
             self._queues[call.key] = [call]
-            call.has_key = True
-            return True
-        call.turn = AsyncTurn()
-        queue.append(call)
-        self.advance(call.key)
-        return call.has_key
+            call.has_key = call.is_listed = True
+        elif not call.has_key:
+            if not call.is_listed:
+                call.is_listed = True
+                queue.append(call)
+            call.wait_as("blocked")
+            self.advance(call.key)
 
-    def advance(self, key: Hashable, failure: MeshStorageError | None = None) -> None:
-        """Remove the finished calls from the front of a key's queue, and start the next call.
+    def followers(self, first: AsyncCall, limit: int) -> list[AsyncCall]:
+        """Return the blocked calls directly behind a call that may share its batch."""
+        followers: list[AsyncCall] = []
+        for call in islice(self.calls(first.key), 1, 1 + limit):
+            if call.state != "blocked" or call.is_done or call.kind != first.kind:
+                break
+            followers.append(call)
+        return followers
 
-        A call whose caller is done keeps the key until its batch has finished, because its write may still commit.
-        """
-        queue = self._queues.get(key)
-        if queue is None:
-            return
-        while queue and queue[0].is_done and not queue[0].is_sent:
+    def leave(self, call: AsyncCall, failure: SharedFailure | None = None) -> None:
+        """Remove a call that is done. A sent call keeps its place until its batch ends, because it may still commit."""
+        queue = self._queues.get(call.key)
+        if queue is not None and call.state != "sent" and call in queue:
+            queue.remove(call)
+            self.advance(call.key, failure)
+
+    def advance(self, key: Hashable, failure: SharedFailure | None = None) -> None:
+        """Pass a key on to its first unfinished call, together with the previous call's failure if that applies."""
+        queue = self.calls(key)
+        while queue and queue[0].is_done and queue[0].state != "sent":
             del queue[0]
         if not queue:
-            del self._queues[key]
+            self._queues.pop(key, None)
         elif not (first := queue[0]).has_key:
-            first.previous_failure, first.has_key = failure, True
-            first.turn.give()
+            first.has_key = True
+            if first.state == "blocked":
+                first.shared_failure = failure if failure and first.waiting_since <= failure.arrived_before else None
+                first.finish("unblocked")

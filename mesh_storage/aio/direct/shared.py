@@ -7,6 +7,7 @@ from mesh_storage.aio.direct.delivery_poller import AsyncDeliveryPoller
 from mesh_storage.aio.direct.in_flight import AsyncInFlight
 from mesh_storage.aio.postgres.pool import AsyncPool
 from mesh_storage.aio.postgres.replicas import AsyncReplicas
+from mesh_storage.aio.postgres.semaphore import AsyncFairSemaphore
 from mesh_storage.settings import Settings
 
 
@@ -16,5 +17,7 @@ class AsyncSharedState:
     def __init__(self, pool: AsyncPool, replicas: AsyncReplicas, settings: Settings) -> None:
         self.pool, self.replicas = pool, replicas
         self.in_flight = AsyncInFlight()
-        self.batcher = AsyncBatcher(pool, self.in_flight, settings.lock_timeout) if settings.auto_batch else None
+        self.batcher = AsyncBatcher(pool, self.in_flight, settings) if settings.auto_batch else None
         self.poller = AsyncDeliveryPoller(pool, self.in_flight)
+        self.releases = AsyncFairSemaphore(2)
+        """Limits the connections that release the leases of cancelled claims."""

@@ -229,6 +229,23 @@ class AsyncServerConnection(AsyncDeadlineConnection):
         send = partial(self._run_announced, ())
         return await call_sqlalchemy(self.events.execute, b"", self._listeners.current(), query, None, send)
 
+    async def run_each(self, statement: Statement, parameter_sets: list[Parameters]) -> list[list[Row]]:
+        """Pipeline a statement for several sets of parameters. Listeners see one `executemany`."""
+        results: list[list[Row]] = []
+
+        async def execute(statement: Statement, parameter_sets: Any) -> tuple[list[Row], None]:
+            await self._cursor.executemany(statement.sql, parameter_sets, returning=True)
+            results.append(await self._cursor.fetchall())
+            while self._cursor.nextset():
+                results.append(await self._cursor.fetchall())
+            return [], None
+
+        def send(statement: Statement, parameter_sets: Any) -> tuple[list[Row], None]:
+            return call_back(execute(statement, parameter_sets))
+
+        await call_sqlalchemy(self.events.execute, b"", self._listeners.current(), statement, parameter_sets, send)
+        return results
+
     async def stream(
         self, query: Statement, parameters: Parameters, take: Callable[[list[Row]], None], size: int
     ) -> None:

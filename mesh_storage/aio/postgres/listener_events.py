@@ -16,7 +16,7 @@ from mesh_storage.aio.postgres.deadline_connection import IDLE, AsyncDeadlineCon
 from mesh_storage.postgres.events.execution import Send, execute_with_events
 from mesh_storage.postgres.events.listeners import Listeners
 from mesh_storage.postgres.events.pool_entry import PoolEntry
-from mesh_storage.postgres.statement import Parameters, Row, Statement
+from mesh_storage.postgres.statement import Row, Statement
 
 logger = logging.getLogger("mesh_storage")
 
@@ -78,7 +78,7 @@ class AsyncListenerEvents:
             raise
 
     def execute(
-        self, begin: bytes, listeners: Listeners, statement: Statement, parameters: Parameters | None, send: Send
+        self, begin: bytes, listeners: Listeners, statement: Statement, parameters: object, send: Send
     ) -> list[Row]:
         """Emit the events of a repository statement. `begin` precedes a listener's SQL outside a transaction."""
         wrapper = self.sqlalchemy

@@ -49,6 +49,7 @@ from mesh_storage.postgres.events.listeners import Listeners, ListenerTracker
 from mesh_storage.postgres.events.pool_entry import PoolEntry
 from mesh_storage.postgres.observer_protocols import PoolObserver
 from mesh_storage.postgres.transaction.options import TransactionOptions
+from mesh_storage.postgres.transaction.slow_log import SlowLog
 from mesh_storage.settings import Settings
 from mesh_storage.util.clock import now
 from mesh_storage.util.fork_safety import Process, keep_for_parent, renew_after_fork, renew_pools
@@ -69,6 +70,7 @@ class AsyncPool:
         self.sessions = sessions
         self.size = settings.pool_size
         self.slow_s = settings.slow_unit_of_work
+        self.slow_log = SlowLog()
         self.closed = False
         self.observer = observer
         """The telemetry observer that users of the pool report to, or None if telemetry is disabled."""
@@ -77,7 +79,7 @@ class AsyncPool:
         """An object that is replaced after each commit that changes versioned rows, so that caches can detect the
         commit. A counter is not used because it would need a lock."""
         self._waiting: AbstractContextManager[object] = nullcontext() if observer is None else observer.waiting
-        self._timeout = settings.pool_timeout
+        self.timeout = settings.pool_timeout
         self._response_timeout = response_timeout(settings, server)
         self._isolation = session_settings.isolation(server.connect["options"])
         self.server = server
@@ -240,13 +242,13 @@ class AsyncPool:
 
     async def _wait(self, timeout: float | None, until: float | None) -> bool:
         """Wait for a free pool slot and return True, or raise if the pool's or the caller's timeout expires."""
-        limit = min(self._timeout, timeout or math.inf, math.inf if until is None else max(0.0, until - now()))
+        limit = min(self.timeout, timeout or math.inf, math.inf if until is None else max(0.0, until - now()))
         with self._waiting:
             if await self._semaphore.acquire(limit):
                 return True
         if self.observer is not None:
             self.observer.timed_out()
-        raise exhausted(self.size, self._timeout, timeout)
+        raise exhausted(self.size, self.timeout, timeout)
 
     async def _idle_connection(self) -> AsyncServerConnection | None:
         """Return the most recently used idle connection that is still usable, if any."""

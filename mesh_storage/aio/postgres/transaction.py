@@ -198,6 +198,13 @@ class AsyncTransaction:
         self.has_results = True
         return rows
 
+    async def fetch_each(self, statement: Statement, parameter_sets: list[Parameters]) -> list[list[Row]]:
+        """Execute a write once per set of parameters, in a transaction without a session, and return each result."""
+        first = await self.fetch_all(statement, parameter_sets[0])  # This also begins the transaction.
+        if len(parameter_sets) == 1:
+            return [first]
+        return [first, *await self.perform(self.connection.run_each, statement, parameter_sets[1:])]
+
     async def fetch_one(self, statement: Statement, parameters: Parameters | None = None) -> Row | None:
         """Execute a statement that returns at most one row, and return that row."""
         rows = await self.fetch_all(statement, parameters)

@@ -13,10 +13,11 @@ from mesh_storage.postgres.statement import Statement
 _TYPES = {"token": "bigint", "next_token": "bigint", "floor": "timestamptz", "stored_at": "timestamptz"}
 _ELEMENTS = {
     **dict.fromkeys(("id", "message_id", "receiver", "receivers", "from_node", "to_node", "key"), "text"),
-    **dict.fromkeys(("token", "seq", "attempts", "timestamp", "position"), "bigint"),
+    **dict.fromkeys(("token", "seq", "attempts", "timestamp", "position", "count"), "bigint"),
     "content": "bytea",
     "share": "float",
     "delay": "interval",
+    "lease": "interval",
     "expires": "interval",
     "at": "timestamptz",
 }

@@ -21,7 +21,7 @@ ByReceivers: TypeAlias = dict[bool, Statement]
 
 _MIN_BACKOFF_S, _MAX_BACKOFF_S = 1, 300
 """The initial and the maximum retry backoff, in seconds."""
-_IS_HELD = f"""{not_by_index("d.state = 'leased'")} AND d.available_at > {CLOCK_TIMESTAMP}"""
+IS_HELD = f"""{not_by_index("d.state = 'leased'")} AND d.available_at > {CLOCK_TIMESTAMP}"""
 # A delay never extends past the delivery's expiry time. Otherwise, an expired delivery would keep blocking the next
 # delivery with the same key. The new due time is computed in a SELECT, as Citus requires.
 _DELAY = f"""
@@ -57,7 +57,7 @@ def _settle(sql: str, *more: str, returning: str = "d.receiver, d.message_id") -
     """
 
     def form(*, several: bool) -> Statement:
-        leases, held = lease_rows(*more, several=several), f"{is_of_lease(several=several)} AND {_IS_HELD}"
+        leases, held = lease_rows(*more, several=several), f"{is_of_lease(several=several)} AND {IS_HELD}"
         return statement(f"{sql.format(leases=leases, held=held)} RETURNING {returning}")
 
     return {several: form(several=several) for several in (False, True)}
@@ -109,7 +109,7 @@ BURY = _settle(
 
 
 def _of_one(which: str = "", *, receiver: str = ":receiver") -> str:
-    return f"d.receiver = {receiver} AND d.message_id = :{which}message_id AND d.token = :{which}token AND {_IS_HELD}"
+    return f"d.receiver = {receiver} AND d.message_id = :{which}message_id AND d.token = :{which}token AND {IS_HELD}"
 
 
 def _ack_and_attempt(*, several: bool, next_first: bool) -> Statement:
@@ -146,11 +146,12 @@ IS_OPEN = statement("SELECT state FROM mesh_deliveries WHERE receiver = :receive
 REMOVED = "d.receiver, d.message_id, CASE WHEN d.state <> 'waiting' THEN d.key END, d.seq, d.token, d.expires_at"
 
 
-def _ack_any(*, several: bool) -> Statement:
-    """Return the statement that removes leased deliveries, with or without an ordering key."""
-    # Lock the ordering groups first. This waits for any transaction that is adding a delivery to one of these groups.
-    # The next statement can therefore see the added delivery.
-    leases, condition = lease_rows(several=several), f"{is_of_lease(several=several)} AND {_IS_HELD}"
+def lock_lanes(*, several: bool) -> str:
+    """Return the query that locks the ordering groups of leased deliveries before they are removed.
+
+    It waits for any transaction that is adding a delivery to one of these groups, so the next statement sees it.
+    """
+    leases, condition = lease_rows(several=several), f"{is_of_lease(several=several)} AND {IS_HELD}"
     lanes = f"""
         SELECT key FROM mesh_delivery_lanes WHERE receiver = :receiver
         AND key = ANY(ARRAY(SELECT d.key FROM mesh_deliveries AS d, {leases} WHERE {condition}))
@@ -166,10 +167,16 @@ def _ack_any(*, several: bool) -> Statement:
                 WHERE lane.receiver = held.receiver AND lane.key = held.key FOR UPDATE
             ) AS locked
         """
+    return lanes
+
+
+def _ack_any(*, several: bool) -> Statement:
+    """Return the statement that removes leased deliveries, with or without an ordering key."""
     return statement(
         f"""
-        WITH lanes AS MATERIALIZED ({lanes})
-        DELETE FROM mesh_deliveries AS d USING {leases} WHERE {LANES_ARE_LOCKED} AND {condition}
+        WITH lanes AS MATERIALIZED ({lock_lanes(several=several)})
+        DELETE FROM mesh_deliveries AS d USING {lease_rows(several=several)}
+        WHERE {LANES_ARE_LOCKED} AND {is_of_lease(several=several)} AND {IS_HELD}
         RETURNING {REMOVED}
         """,
     )

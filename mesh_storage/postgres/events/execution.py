@@ -35,6 +35,7 @@ def execute_with_events(
     options = connection.get_execution_options()
     sql = statement.sql.decode()
     parameters = parameters or {}
+    is_many = parameters.__class__ is list
     clause = (
         sqlalchemy.text(sql.replace(":", r"\:")) if by_event["before_execute"] or by_event["after_execute"] else None
     )
@@ -51,17 +52,17 @@ def execute_with_events(
     context.cursor = cursor
     context.execution_options = options
     context.statement = sql
-    context.parameters = [parameters]
+    context.parameters = parameters if is_many else [parameters]
     context.is_text = True
     try:
         for listener in by_event["before_cursor_execute"]:
-            sql, parameters = listener(connection, cursor, sql, parameters, context, False)
+            sql, parameters = listener(connection, cursor, sql, parameters, context, is_many)
         rows = cursor.execute_statement(sql, parameters, by_event["do_execute"], context)
     except BaseException as error:
         _Failure(connection.engine, error, context, sql, parameters).emit()
         raise
     for listener in by_event["after_cursor_execute"]:
-        listener(connection, cursor, sql, parameters, context, False)
+        listener(connection, cursor, sql, parameters, context, is_many)
     for listener in by_event["after_execute"]:
         listener(connection, clause, [], parameters, options, _Result(context, rows))
     return rows

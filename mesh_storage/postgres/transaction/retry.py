@@ -35,10 +35,11 @@ class Retry(Backoff):
         remaining = max(0.001, self._end - clock.now())
         return remaining if self._timeout is None else min(remaining, self._timeout)
 
-    def pause(self, error: MeshStorageError) -> float | None:
+    def pause(self, error: MeshStorageError, *, may_retry: bool | None = None) -> float | None:
         """Return the seconds to wait before the next attempt, or None to give up.
 
         Once an attempt has had an unknown commit outcome, later errors report `committed="unknown"` instead of `"no"`.
+        `may_retry` overrides the decision of whether the error is worth another attempt.
         """
         seconds = self.next_pause()
         # Storing the error itself would create a reference cycle through its traceback.
@@ -48,7 +49,7 @@ class Retry(Backoff):
             error.committed = "unknown"
         self._in_doubt = error.committed == "unknown"
         is_last = self.failures >= self._attempts if self._end is None else clock.now() + seconds >= self._end
-        if is_last or not may_succeed:
+        if is_last or not (may_succeed if may_retry is None else may_retry):
             return None
         logger.info(
             "retrying",

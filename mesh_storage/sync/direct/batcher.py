@@ -6,18 +6,20 @@ from __future__ import annotations
 
 import math
 import threading
-from collections.abc import Callable
+from collections.abc import Callable, Hashable
 from typing import Any
 
 from mesh_storage.batching.methods import BatchedMethods
-from mesh_storage.batching.operation import Operation
 from mesh_storage.errors import LOCK_NOT_AVAILABLE, Committed, MeshStorageError, StorageTimeoutError, UnavailableError
+from mesh_storage.postgres.connect.client_timeouts import exhausted
 from mesh_storage.postgres.statement import Row
 from mesh_storage.postgres.transaction.error_mapping import with_outcome
 from mesh_storage.postgres.transaction.options import Durability, TransactionOptions
-from mesh_storage.sync.direct.batch_queue import BatchQueue
-from mesh_storage.sync.direct.batch_sender import PROBE_LOCK_TIMEOUT_MS, copy_error
-from mesh_storage.sync.direct.call import Call
+from mesh_storage.settings import Settings
+from mesh_storage.sync.concurrency import Alarms
+from mesh_storage.sync.direct.batch_queue import BatchQueue, is_overload
+from mesh_storage.sync.direct.batch_sender import PROBE_LOCK_TIMEOUT_MS
+from mesh_storage.sync.direct.call import Call, SharedFailure, copy_error
 from mesh_storage.sync.direct.in_flight import InFlight
 from mesh_storage.sync.direct.key_order import KeyOrder
 from mesh_storage.sync.postgres.pool import Pool
@@ -38,16 +40,20 @@ _KEY_CHECK_INTERVAL_S = 1.0
 class Batcher:
     """Combines the concurrent direct calls of one storage and of its views."""
 
-    def __init__(self, pool: Pool, in_flight: InFlight, lock_timeout: float) -> None:
+    def __init__(self, pool: Pool, in_flight: InFlight, settings: Settings) -> None:
         self.methods = BatchedMethods(pool.sessions)
-        self._pool, self._in_flight, self._lock_timeout = pool, in_flight, lock_timeout or YEAR_S
+        self._pool = pool
+        self._in_flight = in_flight
+        self._lock_timeout = settings.lock_timeout or YEAR_S
+        self._statement_timeout = settings.statement_timeout or YEAR_S
         self.after_fork()
         renew_after_fork(self)
 
     def after_fork(self) -> None:
         """Start without queued calls. The calls that a forked child inherits are sent by the parent."""
         self._lock, self._keys = threading.Lock(), KeyOrder()
-        self._queues: dict[tuple[Operation, Durability, bool], BatchQueue] = {}
+        self._alarms = Alarms()
+        self._queues: dict[Hashable, BatchQueue] = {}
         # Both kinds of calls below can wait for a row lock. Together they must leave connections for the batches.
         self._bypassing: set[Call] = set()
         """The calls that have bypassed an idle queue. A single-row statement in the caller's own thread or task is
@@ -55,41 +61,110 @@ class Batcher:
         self._max_bypassing = max_bypassing(self._pool.size)
         self._lock_waiters = FairSemaphore(self._pool.size // 4)
         """Limits the calls that wait in the server after their batch has found their rows locked."""
+        self._fallbacks = FairSemaphore(max(1, self._pool.size // 3))
+        """Limits the claims and acknowledgments that their batch has handed back, as after a broadcast."""
 
     def attempt(self, call: Call, options: TransactionOptions, separately: Separately) -> Any:
         """Make one attempt at a call, and return its result. The caller must call `leave` after the last attempt."""
         self._pool.check_caller()
         call.deadline = None if options.timeout is None else now() + options.timeout
-        if call.key is not None and not call.has_key:
-            with self._lock:
-                has_key = self._keys.enter(call)
-            if not has_key:
-                self._wait_for_key(call)
-        if not self._pool.listeners.allow_sharing():
-            return separately(call, None)
+        call.shared_failure = None
         kind = (call.operation, options.durability, call.deadline is None)
         queue = self._queues.get(kind) or self._queues.setdefault(kind, self._new_queue(call, options.durability))
-        if call.item is None or queue.is_bypassed or (not queue.senders and self._may_bypass(call)):
-            return separately(call, None)
-        queue.submit(call)
-        if not call.turn.wait(None if call.deadline is None else max(0.0, call.deadline - now())):
-            _raise_unless_finished(call, is_withdrawn=queue.withdraw(call))
+        if call.state != "running" or call.outcome is not None:  # The previous attempt timed out in its batch.
+            self._wait(call)
+        elif queue.is_overloaded:
+            raise _reject(call)
+        is_batchable = call.item is not None and not queue.is_bypassed and self._pool.listeners.allow_sharing()
+        may_bypass = not queue.senders and not call.is_long_poll
+        if call.key is not None and not call.has_key and call.outcome is None:
+            call.kind = kind if is_batchable else None
+            with self._lock:
+                self._keys.enter(call)
+                is_first = call.state == "running" and call.outcome is None
+            if not is_first:
+                self._wait_for_key(call)
+                may_bypass = not queue.senders and len(self._keys.calls(call.key)) == 1
+        if call.outcome is None:
+            if not is_batchable or queue.is_bypassed or (may_bypass and self._may_bypass(call)):
+                return separately(call, None)
+            call.kind = kind
+            queue.submit(call)
+            call.wait(self._alarms, call.deadline)
+            if call.state != "running":
+                self._time_out(call)
         if isinstance(call.outcome, tuple):
             return _result(call, call.outcome)
-        try:
-            if isinstance(call.outcome, MeshStorageError):
-                raise call.outcome
-            queue.is_bypassed |= call.outcome == "sharded"
-            return self._wait_for_row(call, separately) if call.outcome == "locked" else separately(call, None)
-        finally:
-            call.outcome = None
+        return self._continue_alone(call, queue, separately)
 
-    def leave(self, call: Call, failure: MeshStorageError | None) -> None:
-        """Let the next call for the same key start, after `call.is_done` was set. `failure` is the call's error."""
+    def leave(self, call: Call, failure: SharedFailure | None) -> None:
+        """Forget a call after `call.is_done` was set, and let the next call for its key start."""
         self._bypassing.discard(call)
-        if call.key is not None:
+        if call.key is not None or call.state != "running":
             with self._lock:
-                self._keys.advance(call.key, failure)
+                if call.state != "running":
+                    self._withdraw(call)
+                self._keys.leave(call, failure)
+
+    def failure_to_share(self, call: Call, error: MeshStorageError) -> SharedFailure | None:
+        """Return the failure for the calls with the same key that would have failed by now without batching."""
+        if call.shared_failure is not None or call.key is None:
+            return call.shared_failure
+        if error.sqlstate == LOCK_NOT_AVAILABLE:
+            limit = self._lock_timeout
+        elif isinstance(error, UnavailableError):
+            limit = 0.0 if error.committed == "no" else self._lock_timeout  # A clean failure has been retried.
+        elif isinstance(error, StorageTimeoutError) and error.sqlstate is not None:
+            limit = self._statement_timeout
+        else:
+            return None
+        return SharedFailure(
+            type(error)(*error.args, sqlstate=error.sqlstate, retryable=error.retryable), now() - limit
+        )
+
+    def _withdraw(self, call: Call) -> None:
+        """End the caller's wait. A call that has been sent stays in its batch."""
+        if call.state == "queued":
+            self._queues[call.kind].withdraw(call)
+        if call.state != "sent":
+            call.state = "running"
+        call.give()
+
+    def _time_out(self, call: Call) -> None:
+        """Raise the error for a call whose timeout has expired, unless it has finished at the last moment."""
+        with self._lock:
+            state = call.state
+            self._withdraw(call)
+        if state == "blocked":
+            raise StorageTimeoutError(
+                f"{call.operation.name} exceeded its timeout while it waited for earlier writes to the same key"
+            )
+        if state == "queued":  # This is the equivalent of a timeout while a separate call waits for a connection.
+            raise StorageTimeoutError("the call exceeded its timeout before its batch was sent", retryable=True)
+        if state == "sent":
+            committed: Committed = "unknown" if call.operation.writes else "no"
+            raise StorageTimeoutError("the call exceeded its timeout while its batch was running", committed=committed)
+
+    def _continue_alone(self, call: Call, queue: BatchQueue, separately: Separately) -> Any:
+        """Raise the error of a call's batch, or run a call that the batch has handed back."""
+        outcome, call.outcome = call.outcome, None
+        if isinstance(outcome, MeshStorageError):
+            try:
+                raise outcome
+            finally:
+                del outcome  # The error's traceback refers to this frame.
+        if outcome == "locked":
+            return self._wait_for_row(call, separately)
+        queue.is_bypassed |= outcome == "sharded"
+        if not call.operation.drains_queue:
+            return separately(call, None)
+        remaining = math.inf if call.deadline is None else max(0.0, call.deadline - now())
+        if not self._fallbacks.acquire(min(self._pool.timeout, remaining)):
+            raise exhausted(self._pool.size, self._pool.timeout, remaining)
+        try:
+            return separately(call, None)
+        finally:
+            self._fallbacks.release()
 
     def _may_bypass(self, call: Call) -> bool:
         with self._lock:
@@ -101,20 +176,29 @@ class Batcher:
             return True
 
     def _wait_for_key(self, call: Call) -> None:
-        started, end = now(), call.deadline or math.inf
-        while not call.has_key and not call.turn.wait(max(0.0, min(_KEY_CHECK_INTERVAL_S, end - now()))):
-            if now() >= end:
-                raise StorageTimeoutError(
-                    f"{call.operation.name} exceeded its timeout while it waited for earlier writes to the same key"
-                )
+        """Wait until the call is first for its key, or has been executed in the batch of an earlier call."""
+        with self._lock:
+            calls = self._keys.calls(call.key)
+            if call.state == "blocked" and is_overload(len(calls), now() - calls[1].waiting_since):
+                self._withdraw(call)
+                raise _reject(call)
+        self._wait(call)
+
+    def _wait(self, call: Call) -> None:
+        end = call.deadline or math.inf
+        while True:
             with self._lock:
                 self._keys.advance(call.key)
-        with self._lock:  # Wait until `advance` has given the turn, because `submit` replaces the turn.
-            failure = call.previous_failure
-        # Without this check, the calls for a locked row would time out one after another instead of concurrently.
-        if failure is not None and now() - started >= self._lock_timeout:
-            raise copy_error(failure)
-        call.previous_failure = None
+                if call.state == "running":
+                    break
+                call.arm()
+            call.wait(self._alarms, min(now() + _KEY_CHECK_INTERVAL_S, end))
+            if now() >= end:
+                self._time_out(call)
+        if call.outcome == "unblocked":
+            call.outcome = None
+            if call.shared_failure is not None:
+                raise copy_error(call.shared_failure.error)
 
     def _wait_for_row(self, call: Call, separately: Separately) -> Any:
         """Run a call whose row is locked. While the call may not wait in the server, check the row periodically."""
@@ -144,11 +228,10 @@ def max_bypassing(pool_size: int) -> int:
     return max(1, min(pool_size // 2, 5))
 
 
-def failure_to_pass_on(error: MeshStorageError) -> MeshStorageError | None:
-    """Return the error for later calls with the same key, if those calls would fail for the same reason."""
-    if error.sqlstate != LOCK_NOT_AVAILABLE and not isinstance(error, UnavailableError):
-        return None
-    return type(error)(*error.args, sqlstate=error.sqlstate, retryable=error.retryable)
+def _reject(call: Call) -> MeshStorageError:
+    message = f"{call.operation.name} was rejected, because the storage is overloaded; retry later, or add a process"
+    call.shared_failure = SharedFailure(UnavailableError(message), -math.inf)
+    return UnavailableError(message)
 
 
 def _result(call: Call, row: Row) -> Any:
@@ -159,12 +242,3 @@ def _result(call: Call, row: Row) -> Any:
         if not call.operation.writes or (failure := with_outcome(error, "unknown")) is error:
             raise
         raise failure from error
-
-
-def _raise_unless_finished(call: Call, *, is_withdrawn: bool) -> None:
-    """Raise the error for a call whose timeout has expired, unless its batch finished at the last moment."""
-    if is_withdrawn:  # This is the equivalent of a timeout while a separate call waits for a connection.
-        raise StorageTimeoutError("the call exceeded its timeout before its batch was sent", retryable=True)
-    if call.outcome is None:
-        committed: Committed = "unknown" if call.operation.writes else "no"
-        raise StorageTimeoutError("the call exceeded its timeout while its batch was running", committed=committed)

@@ -8,13 +8,13 @@ import time
 from collections.abc import Callable
 from typing import Any, NamedTuple, TypeVar
 
-from mesh_storage.errors import InvalidInputError, MeshStorageError
+from mesh_storage.errors import InvalidInputError, MeshStorageError, StorageTimeoutError
 from mesh_storage.postgres.connect.client_timeouts import check_open
 from mesh_storage.postgres.replication.routing import ReplicaRequirements
 from mesh_storage.postgres.transaction.error_mapping import with_outcome
 from mesh_storage.postgres.transaction.options import Durability, TransactionOptions
 from mesh_storage.postgres.transaction.retry import Retry
-from mesh_storage.sync.direct.batcher import Batcher, failure_to_pass_on
+from mesh_storage.sync.direct.batcher import Batcher
 from mesh_storage.sync.direct.call import Call
 from mesh_storage.sync.direct.shared import SharedState
 from mesh_storage.sync.lease import Lease
@@ -22,7 +22,7 @@ from mesh_storage.sync.postgres.lazy_transaction import LazyTransaction
 from mesh_storage.sync.postgres.replicas import ReplicaReader
 from mesh_storage.sync.unit_of_work import UnitOfWork
 from mesh_storage.sync.unit_of_work_context import UnitOfWorkContext
-from mesh_storage.tables.call_modes import CallMode
+from mesh_storage.tables.call_modes import CallMode, is_idempotent
 from mesh_storage.util.clock import now
 from mesh_storage.util.durations import YEAR_S, Duration, check_seconds
 
@@ -40,6 +40,7 @@ class CallOptions(NamedTuple):
     replica: bool = False
     max_lag: Duration | None = None
     lease: Lease | None = None
+    within: Duration | None = None
 
 
 class CallExecutor:
@@ -57,6 +58,7 @@ class CallExecutor:
         seconds = None if options.timeout is None else check_seconds("timeout", options.timeout, YEAR_S)
         self._options = base = TransactionOptions(durability=options.durability, timeout=seconds)
         base.check()
+        self._within = None if options.within is None else check_seconds("within", options.within, YEAR_S)
         if options.lease is not None and not hasattr(options.lease, "fence"):
             raise InvalidInputError(f"lease must be a lease, not {type(options.lease).__name__}", field="lease")
         self._by_mode = {
@@ -67,7 +69,7 @@ class CallExecutor:
         self._reading = self._by_mode[CallMode.READ]
         ReplicaRequirements(options.replica, None, options.max_lag).check(self._by_mode[CallMode.READ])
 
-    def run(self, storage: object, mode: CallMode | None, work: Work[T], attempts: int = _ATTEMPTS) -> T:
+    def run(self, storage: object, mode: CallMode | None, work: Work[T]) -> T:
         """Call `work` in a new unit of work and commit. Retry after a retryable error that committed nothing.
 
         If `mode` is None, `work` is an `Call`, which the batcher may execute in a batch instead.
@@ -76,26 +78,27 @@ class CallExecutor:
         caller, failure = in_flight.new_caller(), None
         call: Any = work
         batcher = self.batcher if mode is None and caller is not None else None
-        retry: Retry | None = None
+        options = self._options
+        retry = None if self._within is None else Retry(None, _ATTEMPTS, self._within, options.timeout)
         try:
             in_flight.add(caller)
             if in_flight.is_closing:
                 check_open(closed=True)
             while True:
+                if retry is not None:
+                    options = TransactionOptions(durability=options.durability, timeout=retry.timeout())
                 try:
                     if batcher is None:
                         return _attempt(self._context(storage, mode or call.mode, retry), work)
                     if self.shared.pool.observer is not None:
-                        return self._observed(batcher, call, retry)  # type: ignore[no-any-return]
-                    return batcher.attempt(call, self._options, self._separately)  # type: ignore[no-any-return]
+                        return self._observed(batcher, call, options, retry)  # type: ignore[no-any-return]
+                    return batcher.attempt(call, options, self._separately)  # type: ignore[no-any-return]
                 except MeshStorageError as error:
-                    retry = retry or Retry(None, attempts, None, None)
-                    # An error that was passed on by the previous call for the key has been retried already.
-                    is_final = error.committed != "no" or (batcher is not None and call.previous_failure is not None)
-                    if is_final or not error.retryable or (delay := retry.pause(error)) is None:
-                        failure = failure_to_pass_on(error)
+                    retry = retry or Retry(None, _ATTEMPTS, None, options.timeout)
+                    if (delay := retry.pause(error, may_retry=self._may_retry(call, error))) is None:
+                        failure = None if batcher is None else batcher.failure_to_share(call, error)
                         raise
-                    time.sleep(delay)
+                time.sleep(delay)
         finally:
             if batcher is not None:
                 call.is_done = True
@@ -103,20 +106,31 @@ class CallExecutor:
             if batcher is not None:
                 batcher.leave(call, failure)
 
-    def _observed(self, batcher: Batcher, call: Call, retry: Retry | None) -> Any:
+    def _may_retry(self, call: Any, error: MeshStorageError) -> bool:
+        if isinstance(call, Call) and (call.is_long_poll or (call.shared_failure and self._within is None)):
+            return False
+        if self._within is None or self.shared.in_flight.is_closing:
+            return error.retryable and error.committed == "no"
+        if error.committed == "locally" or not (error.retryable or isinstance(error, StorageTimeoutError)):
+            return False
+        return error.committed == "no" or is_idempotent(
+            getattr(call.repository.kind, call.method), call.args, call.kwargs
+        )
+
+    def _observed(self, batcher: Batcher, call: Call, options: TransactionOptions, retry: Retry | None) -> Any:
         """Make an attempt, with the same spans and durations as a unit of work that has one repository call."""
         assert self.shared.pool.observer is not None, "telemetry is enabled"
         unit, started = self.shared.pool.observer.begin(retry), time.perf_counter()
         operation = unit.operation(call.repository.name, call.method)
         span, failure = unit.start(operation, (), {}), None
         try:
-            return batcher.attempt(call, self._options, self._separately)
+            return batcher.attempt(call, options, self._separately)
         except BaseException as error:
             failure = error
             raise
         finally:
             operation.end(started, span, failure)
-            if failure is None or isinstance(failure, MeshStorageError) or call.is_sent:
+            if failure is None or isinstance(failure, MeshStorageError) or call.state == "sent":
                 unit.note_commit(failure)
             unit.end(failure)
             del failure  # The error's traceback refers to this frame.
@@ -146,6 +160,8 @@ class CallExecutor:
 
     def _context(self, storage: object, mode: CallMode, retry: Retry | None) -> UnitOfWorkContext:
         options, transaction_options = self.options, self._by_mode[mode]
+        if retry is not None:
+            transaction_options = transaction_options._replace(timeout=retry.timeout())
         if mode is not CallMode.READ:
             if options.replica:
                 raise InvalidInputError(
@@ -157,12 +173,13 @@ class CallExecutor:
         context.retry = retry
         if options.replica:
             context.reader = ReplicaReader(self.shared.replicas, ReplicaRequirements(True, None, options.max_lag))
-            context.reader.failed_before = retry is not None
+            context.reader.failed_before = retry is not None and retry.failures > 0
         return context
 
 
 def _attempt(context: UnitOfWorkContext, work: Work[T]) -> T:
     """Call `work` and commit. If the call fails after a write in autocommit mode, set the error's `.committed`."""
+    context.call = work
     with context as uow:
         try:
             result = work(uow)

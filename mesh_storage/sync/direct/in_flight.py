@@ -5,6 +5,8 @@
 from __future__ import annotations
 
 import time
+from collections.abc import Generator
+from contextlib import contextmanager
 
 from mesh_storage.sync.concurrency import current_caller
 from mesh_storage.util import clock
@@ -36,6 +38,16 @@ class InFlight:
         """
         caller = current_caller()
         return None if caller in self._running else caller
+
+    @contextmanager
+    def running(self) -> Generator[None]:
+        """Register a background task or thread for the duration of the block."""
+        caller = self.new_caller()
+        try:
+            self.add(caller)
+            yield
+        finally:
+            self.remove(caller)
 
     def close(self) -> None:
         """Reject new calls, and wait for the running calls."""

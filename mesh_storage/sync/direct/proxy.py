@@ -11,15 +11,16 @@ from __future__ import annotations
 import inspect
 from collections.abc import Callable, Generator, Iterator
 from contextlib import closing
-from functools import cache, partial, wraps
+from functools import cache, wraps
 from typing import Any
 
 from mesh_storage.errors import InvalidInputError
-from mesh_storage.messaging.types import check_wait
+from mesh_storage.messaging.types import LEASE, check_wait
 from mesh_storage.models import Node
-from mesh_storage.sync.direct.call import Call, Target
+from mesh_storage.sync.direct.call import Call, MethodCall, Target
+from mesh_storage.sync.direct.claim import claim_once
 from mesh_storage.sync.direct.executor import CallExecutor
-from mesh_storage.sync.direct.long_poll import LongPoll
+from mesh_storage.sync.direct.long_poll import long_poll
 from mesh_storage.sync.unit_of_work import UnitOfWork
 from mesh_storage.tables import validation
 from mesh_storage.tables.call_modes import CallMode
@@ -51,13 +52,14 @@ class RepositoryProxy:
                     call.kwargs = _repeatable_values(kwargs)
                 return executor.run(self._storage, None, call)
         args, kwargs = tuple(map(_repeatable, args)), _repeatable_values(kwargs)
-        work = partial(_call_method, target, method, args, kwargs)
+        work = MethodCall(target, method, args, kwargs)
         return executor.run(self._storage, target.mode(method, args, kwargs), work)
 
-    def _claim(self, receiver: Any, wait: Duration | None, options: dict[str, Any]) -> Any:
-        if seconds := check_wait(wait):
-            return LongPoll(self._storage, self._executor, receiver, options).run(seconds)
-        return self._call("claim", (receiver,), options)
+    def _claim(self, receiver: Any, limit: int, lease: Duration, max_attempts: int, wait: Duration | None) -> Any:
+        args = (receiver if type(receiver) is str else _repeatable(receiver), limit, lease, max_attempts)
+        if wait is not None and (seconds := check_wait(wait)):
+            return long_poll(self._storage, self._executor, self._target, args, seconds)
+        return claim_once(self._storage, self._executor, self._target, args, is_long_poll=False)
 
     def _stream(self, args: tuple[Any, ...], kwargs: dict[str, Any], size: int) -> Generator[Any, None, None]:
         """Yield the items of `stream` by reading one page per call, so that no connection is held between pages."""
@@ -121,18 +123,23 @@ def _forward(name: str, member: Any) -> Any:
         proxy._attribute(name)(*args, **kwargs, batch_size=batch_size)  # noqa: SLF001 - a proxy's method
         return getattr(proxy, f"_{name}")(args, kwargs, batch_size)
 
-    def claim(proxy: Any, /, receiver: Any, *, wait: Duration | None = None, **kwargs: Any) -> Any:
-        return proxy._claim(receiver, wait, kwargs)  # noqa: SLF001 - a proxy's method
+    def claim(
+        proxy: Any,
+        /,
+        receiver: Any,
+        *,
+        limit: int = 1,
+        lease: Duration = LEASE,
+        max_attempts: int = 10,
+        wait: Duration | None = None,
+    ) -> Any:
+        return proxy._claim(receiver, limit, lease, max_attempts, wait)  # noqa: SLF001 - a proxy's method
 
     def group(proxy: Any, /, name: str) -> Any:
         return proxy._group(name)  # noqa: SLF001 - a proxy's method
 
     special: dict[str, Callable[..., Any]] = {"stream": iterate, "with_state": iterate, "claim": claim, "group": group}
     return wraps(member)(special.get(name, call))
-
-
-def _call_method(target: Target, method: str, args: tuple[Any, ...], kwargs: dict[str, Any], uow: Any) -> Any:
-    return getattr(target.select(uow), method)(*args, **kwargs)
 
 
 def _repeatable_values(kwargs: dict[str, Any]) -> dict[str, Any]:

@@ -10,6 +10,7 @@ from mesh_storage.sync.direct.delivery_poller import DeliveryPoller
 from mesh_storage.sync.direct.in_flight import InFlight
 from mesh_storage.sync.postgres.pool import Pool
 from mesh_storage.sync.postgres.replicas import Replicas
+from mesh_storage.sync.postgres.semaphore import FairSemaphore
 
 
 class SharedState:
@@ -18,5 +19,7 @@ class SharedState:
     def __init__(self, pool: Pool, replicas: Replicas, settings: Settings) -> None:
         self.pool, self.replicas = pool, replicas
         self.in_flight = InFlight()
-        self.batcher = Batcher(pool, self.in_flight, settings.lock_timeout) if settings.auto_batch else None
+        self.batcher = Batcher(pool, self.in_flight, settings) if settings.auto_batch else None
         self.poller = DeliveryPoller(pool, self.in_flight)
+        self.releases = FairSemaphore(2)
+        """Limits the connections that release the leases of cancelled claims."""

@@ -116,6 +116,7 @@ class StorageView:
         replica: bool = _UNCHANGED,
         max_lag: Duration | None = _UNCHANGED,
         lease: Lease | None = _UNCHANGED,
+        within: Duration | None = _UNCHANGED,
     ) -> StorageView:
         """Return a view with the same repositories, whose direct calls use these options.
 
@@ -128,13 +129,20 @@ class StorageView:
             replica: Whether to read from a replica. A view with `replica=True` rejects writes.
             max_lag: The maximum replication lag of a replica read.
             lease: A lease that must be held when a write commits. Reads do not check the lease.
+            within: How long to keep retrying a call, for example through a failover. A write whose outcome is unknown
+                is repeated only if it is idempotent.
 
         Raises:
             InvalidInputError: An option is invalid.
         """
         given: dict[str, Any] = {
-            "timeout": timeout, "durability": durability, "replica": replica, "max_lag": max_lag, "lease": lease
-        }  # fmt: skip
+            "timeout": timeout,
+            "durability": durability,
+            "replica": replica,
+            "max_lag": max_lag,
+            "lease": lease,
+            "within": within,
+        }
         current = self._executor
         options = current.options._replace(**{name: value for name, value in given.items() if value is not _UNCHANGED})
         return StorageView(CallExecutor(current.shared, options), self._storage or self)

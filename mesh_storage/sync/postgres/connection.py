@@ -231,6 +231,23 @@ class ServerConnection(DeadlineConnection):
         send = partial(self._run_announced, ())
         return call_sqlalchemy(self.events.execute, b"", self._listeners.current(), query, None, send)
 
+    def run_each(self, statement: Statement, parameter_sets: list[Parameters]) -> list[list[Row]]:
+        """Pipeline a statement for several sets of parameters. Listeners see one `executemany`."""
+        results: list[list[Row]] = []
+
+        def execute(statement: Statement, parameter_sets: Any) -> tuple[list[Row], None]:
+            self._cursor.executemany(statement.sql, parameter_sets, returning=True)
+            results.append(self._cursor.fetchall())
+            while self._cursor.nextset():
+                results.append(self._cursor.fetchall())
+            return [], None
+
+        def send(statement: Statement, parameter_sets: Any) -> tuple[list[Row], None]:
+            return call_back(execute(statement, parameter_sets))
+
+        call_sqlalchemy(self.events.execute, b"", self._listeners.current(), statement, parameter_sets, send)
+        return results
+
     def stream(self, query: Statement, parameters: Parameters, take: Callable[[list[Row]], None], size: int) -> None:
         """Execute a query and pass its rows to `take` in chunks of `size`, while the server keeps sending rows."""
 

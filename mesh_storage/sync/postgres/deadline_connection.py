@@ -27,6 +27,7 @@ from psycopg.types.json import set_json_dumps, set_json_loads
 
 from mesh_storage.errors import IN_FAILED_TRANSACTION, MeshStorageError, translate
 from mesh_storage.postgres import sql_log
+from mesh_storage.postgres.abort import abort_in_background
 from mesh_storage.postgres.connect import multihost
 from mesh_storage.postgres.connect.client_timeouts import GRACE_S, POLL_S
 from mesh_storage.postgres.connect.engine_options import time_to_connect
@@ -217,6 +218,12 @@ class DeadlineConnection(psycopg.Connection[Row]):
         else:  # Before libpq 17, a cancel request blocks until the server responds, so it is sent from a thread.
             request = self.pgconn.get_cancel()
             threading.Thread(target=request.cancel, name="mesh_storage cancel", daemon=True).start()
+
+    def abort(self) -> None:
+        """End the statement of another thread or task, without waiting. The connection is not used again."""
+        self.cancelled = True
+        with suppress(psycopg.Error, OSError, RuntimeError):  # The connection may have been lost already.
+            abort_in_background(self.pgconn)
 
     def command(self, sql: bytes) -> None:
         """Execute statements without parameters or results, in one round trip."""

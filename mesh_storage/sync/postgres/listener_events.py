@@ -17,7 +17,7 @@ from sqlalchemy.exc import DisconnectionError
 from mesh_storage.postgres.events.execution import Send, execute_with_events
 from mesh_storage.postgres.events.listeners import Listeners
 from mesh_storage.postgres.events.pool_entry import PoolEntry
-from mesh_storage.postgres.statement import Parameters, Row, Statement
+from mesh_storage.postgres.statement import Row, Statement
 from mesh_storage.sync.postgres.deadline_connection import IDLE, DeadlineConnection
 
 logger = logging.getLogger("mesh_storage")
@@ -80,7 +80,7 @@ class ListenerEvents:
             raise
 
     def execute(
-        self, begin: bytes, listeners: Listeners, statement: Statement, parameters: Parameters | None, send: Send
+        self, begin: bytes, listeners: Listeners, statement: Statement, parameters: object, send: Send
     ) -> list[Row]:
         """Emit the events of a repository statement. `begin` precedes a listener's SQL outside a transaction."""
         wrapper = self.sqlalchemy

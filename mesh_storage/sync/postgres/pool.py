@@ -36,6 +36,7 @@ from mesh_storage.postgres.events.listeners import Listeners, ListenerTracker
 from mesh_storage.postgres.events.pool_entry import PoolEntry
 from mesh_storage.postgres.observer_protocols import PoolObserver
 from mesh_storage.postgres.transaction.options import TransactionOptions
+from mesh_storage.postgres.transaction.slow_log import SlowLog
 from mesh_storage.settings import Settings
 from mesh_storage.sync.concurrency import (
     call_sqlalchemy,
@@ -71,6 +72,7 @@ class Pool:
         self.sessions = sessions
         self.size = settings.pool_size
         self.slow_s = settings.slow_unit_of_work
+        self.slow_log = SlowLog()
         self.closed = False
         self.observer = observer
         """The telemetry observer that users of the pool report to, or None if telemetry is disabled."""
@@ -79,7 +81,7 @@ class Pool:
         """An object that is replaced after each commit that changes versioned rows, so that caches can detect the
         commit. A counter is not used because it would need a lock."""
         self._waiting: AbstractContextManager[object] = nullcontext() if observer is None else observer.waiting
-        self._timeout = settings.pool_timeout
+        self.timeout = settings.pool_timeout
         self._response_timeout = response_timeout(settings, server)
         self._isolation = session_settings.isolation(server.connect["options"])
         self.server = server
@@ -242,13 +244,13 @@ class Pool:
 
     def _wait(self, timeout: float | None, until: float | None) -> bool:
         """Wait for a free pool slot and return True, or raise if the pool's or the caller's timeout expires."""
-        limit = min(self._timeout, timeout or math.inf, math.inf if until is None else max(0.0, until - now()))
+        limit = min(self.timeout, timeout or math.inf, math.inf if until is None else max(0.0, until - now()))
         with self._waiting:
             if self._semaphore.acquire(limit):
                 return True
         if self.observer is not None:
             self.observer.timed_out()
-        raise exhausted(self.size, self._timeout, timeout)
+        raise exhausted(self.size, self.timeout, timeout)
 
     def _idle_connection(self) -> ServerConnection | None:
         """Return the most recently used idle connection that is still usable, if any."""

@@ -1,0 +1,86 @@
+"""A direct `messages.claim`, which releases its leases if its caller is gone before it can return them."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from typing import Any
+
+from mesh_storage.aio.concurrency import start, wait_at_most
+from mesh_storage.aio.direct.call import AsyncCall, Target
+from mesh_storage.aio.direct.executor import AsyncCallExecutor
+from mesh_storage.aio.direct.shared import AsyncSharedState
+from mesh_storage.aio.repositories.consumer_queue import AsyncConsumerQueue
+from mesh_storage.aio.unit_of_work import AsyncUnitOfWork
+from mesh_storage.batching.deliveries import bind_claim
+from mesh_storage.errors import MeshStorageError
+from mesh_storage.messaging.types import Delivery
+from mesh_storage.postgres.connect.client_timeouts import GRACE_S
+from mesh_storage.postgres.transaction.options import TransactionOptions
+from mesh_storage.tables.call_modes import CallMode
+
+logger = logging.getLogger("mesh_storage")
+
+_RELEASE_S = 10.0
+_RELEASE = TransactionOptions(overflow=True, timeout=_RELEASE_S)
+_CHECK_INTERVAL_S = 0.02
+
+
+class _ClaimCall(AsyncCall):
+    """A call whose `args` are the receiver, the limit, the lease and `max_attempts`."""
+
+    __slots__ = ("claimed_separately",)
+
+    claimed_separately: list[Delivery]
+
+    @property
+    def mode(self) -> CallMode:
+        # In a transaction, an interrupted claim is either rolled back or known.
+        return CallMode.TRANSACTION if self.is_long_poll else CallMode.AUTOCOMMIT
+
+    async def __call__(self, uow: AsyncUnitOfWork) -> list[Delivery]:
+        receiver, limit, lease, max_attempts = self.args
+        self.claimed_separately = await uow.messages.claim(
+            receiver, limit=limit, lease=lease, max_attempts=max_attempts
+        )
+        return self.claimed_separately
+
+    def leased(self) -> list[Delivery]:
+        row = self.outcome
+        return self.operation.result(self.item, row) if isinstance(row, tuple) else self.claimed_separately
+
+
+async def claim_once(
+    storage: object, executor: AsyncCallExecutor, target: Target, args: tuple[Any, ...], *, is_long_poll: bool
+) -> list[Delivery]:
+    """Claim without waiting. `args` are the receiver, the limit, the lease and `max_attempts`."""
+    call = _ClaimCall(target, "claim", args, {}, bind_claim(*args))
+    call.is_long_poll = is_long_poll
+    call.claimed_separately = []
+    try:
+        return await executor.run(storage, None, call)
+    except BaseException as error:  # A signal handler may raise any exception.
+        if call.state == "sent" or (call.leased() and not isinstance(error, MeshStorageError)):
+            executor.shared.in_flight.add(call)
+            releasing = start(executor, _release, executor.shared, call)
+            if not isinstance(error, MeshStorageError):
+                await wait_at_most(releasing, GRACE_S)  # After that, the release continues in the background.
+        raise
+
+
+async def _release(shared: AsyncSharedState, call: _ClaimCall) -> None:
+    """Wait for a claim's batch, requeue its deliveries, and restore their attempt counts."""
+    try:
+        while call.state == "sent":  # noqa: ASYNC110 - the call's signal belongs to its caller
+            await asyncio.sleep(_CHECK_INTERVAL_S)
+        if (deliveries := call.leased()) and await shared.releases.acquire(_RELEASE_S):
+            try:
+                async with await shared.pool.acquire(_RELEASE) as transaction:
+                    await AsyncConsumerQueue(transaction).release_unstarted(deliveries)
+                    await transaction.commit()
+            finally:
+                shared.releases.release()
+    except MeshStorageError as error:  # The leases expire in the normal way.
+        logger.debug("could not release the deliveries of a cancelled claim", exc_info=error)
+    finally:
+        shared.in_flight.remove(call)

@@ -1,0 +1,156 @@
+"""Batched calls on the delivery queue: `messages.claim` for one receiver, and `messages.ack`."""
+
+from __future__ import annotations
+
+from datetime import timedelta
+from typing import Any
+
+from mesh_storage.batching.operation import MAX_VALUE_SIZE, Batch, Binding, Operation, encode_valid
+from mesh_storage.errors import ConflictError, InvalidInputError
+from mesh_storage.messaging import receipts
+from mesh_storage.messaging.sql import settle as settle_sql
+from mesh_storage.messaging.sql.batched import ACK_EACH, CLAIM_EACH
+from mesh_storage.messaging.sql.claim import read_delivery
+from mesh_storage.messaging.types import MAX_ATTEMPTS, Delivery, check_lease, check_receiver
+from mesh_storage.postgres.statement import Parameters, Row, Statement
+from mesh_storage.tables import validation
+from mesh_storage.tables.pagination import MAX_ROWS
+
+_MAX_DELIVERIES = 100
+"""A call for more deliveries gains nothing from a batch, and would delay the other calls."""
+
+
+class _Claim(Operation):
+    """An item is the receiver, the limit, the lease and `max_attempts`. A call's row is a tuple of delivery rows."""
+
+    name = "messages.claim"
+    writes = is_sharded = is_urgent = drains_queue = True
+    waits_for_rows = False
+
+    def batch(self, items: list[Row]) -> Batch | None:
+        terms: dict[str, tuple[timedelta, int]] = {}
+        counts: dict[str, int] = {}
+        shares: list[tuple[str, int, int] | None] = []
+        for claim in encode_valid(
+            items, lambda items: [(check_receiver("receiver", item[0]), *check_claim(*item[1:])) for item in items]
+        ):
+            # The callers of one receiver divide its deliveries in arrival order, provided that their terms are equal.
+            if claim is None or terms.setdefault(claim[0], claim[2:]) != claim[2:]:
+                shares.append(None)
+                continue
+            receiver, limit = claim[:2]
+            start = counts.get(receiver, 0)
+            counts[receiver] = start + limit
+            shares.append((receiver, start, start + limit))
+        if not counts:
+            return None
+
+        def split(rows: list[Row]) -> list[Row | None]:
+            unusual = {row[0] for row in rows if row[1] is None}
+            found: dict[str, list[Row]] = {}
+            for row in rows:
+                found.setdefault(row[0], []).append(row)
+            return [
+                None if share is None or share[0] in unusual else tuple(found.get(share[0], ())[share[1] : share[2]])
+                for share in shares
+            ]
+
+        leases, attempts = zip(*terms.values(), strict=True)
+        parameters = {"receiver": [*counts], "count": [*counts.values()], "lease": [*leases], "attempts": [*attempts]}
+        return Batch(CLAIM_EACH, {**parameters, "largest": MAX_VALUE_SIZE}, split)
+
+    def result(self, item: Row, row: Row) -> list[Delivery]:  # noqa: ARG002 - the signature of `Operation`
+        return [*map(read_delivery, row)]
+
+
+class _Ack(Operation):
+    """An item is a tuple of deliveries or receipts, the expected receiver and the result."""
+
+    name = "messages.ack"
+    writes = is_sharded = is_urgent = drains_queue = True
+
+    def batch(self, items: list[Row]) -> Batch | None:
+        leases: dict[Row, Row] = {}
+        keys_by_call: list[list[Row]] = []
+        for item in items:
+            own = _leases_of(*item)
+            if not leases.keys().isdisjoint(own):  # The repeated call runs afterward, and sees the first one's outcome.
+                own = {}
+            leases.update(own)
+            keys_by_call.append([*own])
+        if not leases:
+            return None
+
+        def split(rows: list[Row]) -> list[Row | None]:
+            removed = {row[:2] for row in rows}
+            outcomes = [() if keys and removed.issuperset(keys) else None for keys in keys_by_call]
+            if sum(len(keys) for keys, outcome in zip(keys_by_call, outcomes, strict=True) if outcome == ()) < len(
+                rows
+            ):
+                raise ConflictError("a call holds only some of its leases")
+            return [*outcomes]
+
+        receivers, ids, tokens, results = map(list[Any], zip(*sorted(leases.values()), strict=True))
+        contents = [] if results.count(None) == len(results) else results
+        parameters = {"receiver": receivers, "message_id": ids, "token": tokens, "content": contents}
+        return Batch(ACK_EACH, parameters, split, needs_transaction=True, follow_up=_unblock_keys)
+
+    def result(self, item: Row, row: Row) -> bool:  # noqa: ARG002 - the signature of `Operation`
+        return True
+
+
+def _leases_of(claims: Row, receiver: object, result: bytes | None) -> dict[Row, Row]:
+    """Return the parameters of a call by receiver and message id, or nothing if the call must run separately."""
+    leases: dict[Row, Row] = {}
+    for claim in claims:
+        if isinstance(claim, Delivery):
+            lease = claim.receiver, claim.message.id, claim.token
+        elif isinstance(claim, str):
+            try:
+                lease = receipts.decode(claim)
+            except InvalidInputError:
+                return {}
+        else:
+            return {}
+        if receiver is not None and receiver != lease[0]:
+            return {}
+        leases[lease[:2]] = (*lease, result)
+    return leases if len(leases) == len(claims) else {}
+
+
+def _unblock_keys(removed: list[Row]) -> tuple[Statement, Parameters] | None:
+    heads = sorted(settle_sql.heads(removed))
+    if not heads:
+        return None
+    receivers, keys, numbers = zip(*heads, strict=True)
+    return settle_sql.ADVANCE[True], {"receiver": [*receivers], "key": [*keys], "seq": [*numbers]}
+
+
+_CLAIM = _Claim()
+_ACK = _Ack()
+
+
+def check_claim(limit: object, lease: object, max_attempts: object) -> tuple[int, timedelta, int]:
+    """Validate the options of a claim."""
+    return (
+        validation.integer("limit", limit, 1, MAX_ROWS),
+        check_lease(lease),
+        validation.integer("max_attempts", max_attempts, 1, MAX_ATTEMPTS),
+    )
+
+
+def bind_claim(
+    receiver: object, limit: object, lease: object, max_attempts: object
+) -> tuple[Operation, None, Row | None]:
+    """Bind a call of `messages.claim`. A claim for several receivers runs separately."""
+    is_batchable = isinstance(receiver, str) and isinstance(limit, int) and limit <= _MAX_DELIVERIES
+    return _CLAIM, None, (receiver, limit, lease, max_attempts) if is_batchable else None
+
+
+def bind_ack(deliveries: Any, *, receiver: object = None, result: object = None) -> Binding:
+    """Bind a call of `messages.ack`."""
+    if result is not None and (type(result) is not bytes or len(result) > MAX_VALUE_SIZE):
+        return None
+    if deliveries.__class__ in (list, tuple) and 0 < len(deliveries) <= _MAX_DELIVERIES:
+        return _ACK, None, (tuple(deliveries), receiver, result)
+    return (_ACK, None, ((deliveries,), receiver, result)) if isinstance(deliveries, (str, Delivery)) else None

@@ -1,0 +1,78 @@
+"""Find the deliveries that have become due since the previous poll, without reading the older backlog.
+
+A poll reads the index of due times from where the previous poll ended. That would miss a transaction that commits late,
+because its deliveries are due from the time of their statement. The cursor therefore tracks the server's open
+transactions, and goes back to the start of each one when it ends.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from datetime import datetime, timedelta
+
+from mesh_storage.messaging.sql.common import statement
+from mesh_storage.models.delivery_tables import STATE_OF_LISTS
+from mesh_storage.postgres.statement import Parameters, Row
+
+MAX_NAMES = 20_000
+"""The maximum number of new deliveries that one poll reads, and of receivers that it looks up."""
+_OVERLAP = timedelta(seconds=0.25)
+"""A statement may read the clock shortly before its transaction gets an id, so successive polls overlap."""
+
+# A snapshot does not list the open transactions from `xmax` onward. `age` counts them without allocating an id.
+POLL = statement(
+    f"""
+    SELECT statement_timestamp(), pg_postmaster_start_time(), CAST(pg_current_snapshot() AS text),
+        age(CAST(pg_snapshot_xmax(pg_current_snapshot()) AS xid)),
+        ARRAY(
+            SELECT receiver FROM mesh_deliveries
+            WHERE {STATE_OF_LISTS} IN ('queued', 'leased')
+            AND available_at >= (SELECT :floor) AND available_at <= (SELECT statement_timestamp())
+            ORDER BY available_at, seq LIMIT (SELECT {MAX_NAMES})
+        ),
+        ARRAY(
+            SELECT name FROM unnest(:receiver) AS name CROSS JOIN LATERAL (
+                SELECT FROM mesh_deliveries
+                WHERE receiver = name AND state IN ('queued', 'leased') AND available_at <= statement_timestamp()
+                ORDER BY available_at, seq LIMIT (SELECT 1000)
+            ) AS due
+        )
+    """
+)
+"""Selects the receiver of each delivery that became due since `floor`, and of each due delivery of given receivers."""
+
+
+class DueCursor:
+    """The position of one sequence of polls."""
+
+    def __init__(self) -> None:
+        self._floor: datetime | None = None
+        self._polled_at: datetime | None = None
+        self._server_start: datetime | None = None
+        self._open: dict[int, datetime | None] = {}
+        """For each open transaction, the last time at which it had not begun to write, if that is known."""
+        self.has_gap = False
+        """Whether a delivery may have been skipped, so that all waiting receivers have to be looked up."""
+
+    def parameters(self, receivers: list[str]) -> Parameters:
+        return {"floor": self._floor, "receiver": receivers}
+
+    def advance(self, row: Row) -> Counter[str]:
+        """Move past the result of `POLL`, and return a lower bound on the due deliveries of each receiver in it."""
+        now, server_start, snapshot, unlisted, recent, looked_up = row
+        previous = self._polled_at
+        self.has_gap = len(recent) >= MAX_NAMES
+        if previous is not None and (server_start != self._server_start or now < previous):
+            self.has_gap = True  # The server has been replaced, or its clock has been set back.
+            self._open.clear()
+            previous = None
+        _, xmax, listed = snapshot.split(":")
+        open_ids = [*map(int, filter(None, listed.split(","))), *range(int(xmax), int(xmax) + min(unlisted, MAX_NAMES))]
+        still_open = {xid: self._open.pop(xid, previous) for xid in open_ids}
+        starts_of_ended = self._open.values()
+        self.has_gap |= None in starts_of_ended
+        self._floor = min([now, *filter(None, starts_of_ended)]) - _OVERLAP
+        self._open = still_open
+        self._polled_at = now
+        self._server_start = server_start
+        return Counter[str](recent) | Counter[str](looked_up)
