@@ -195,6 +195,14 @@ def move_child(db, m):
     db.write("update", disk)
 
 
+def share_replaced_tag(db, m):
+    owner, other, tag = db.read(m.Host, 1), db.read(m.Host, 2), db.refer(m.Tag, 1)
+    owner.tags = [tag]
+    other.tags.append(tag)
+    db.write("update", other)
+    db.write("update", owner)
+
+
 def assign_parents(db, m):
     disks = [db.read(m.Disk, key) for key in (1, 2, 3)]
     parents = [(db.refer(m.Tag, 1), db.refer(m.Host, 2)) for _ in disks]
@@ -281,7 +289,7 @@ def compare(storage, m, scenario):
     [
         *(replace_collections, write_replaced_read, add_with_shared_rows, put_new_and_stored, move_child),
         *(assign_parents, change_both_reads, remove_loaded_orphan, mix_with_session, update_version_held_by_session),
-        delete_parent,
+        *(delete_parent, share_replaced_tag),
     ],
 )
 def test_related_rows_match_plain_session(storage, variant, scenario):

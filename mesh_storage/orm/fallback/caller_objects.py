@@ -15,6 +15,7 @@ from mesh_storage.models.base import UNDONE, Versioned
 from mesh_storage.models.inspection import version_name
 from mesh_storage.models.undo_log import UndoLog
 from mesh_storage.orm.fallback.duplicate_reads import DuplicateReads
+from mesh_storage.orm.fallback.relationship_changes import RelationshipChange
 from mesh_storage.orm.model_info import model_of
 from mesh_storage.orm.write_values import changed_relationships
 
@@ -62,6 +63,7 @@ class LentObjects:
             # The save-update cascade must skip objects that were only eager-loaded.
             with _hidden(self._attached, _unchanged_relationships):
                 session.add_all(representatives)
+            _skip_foreign_backrefs(session, self._attached)
             with _hidden(self._attached, _relationships_to_reload):
                 session.flush()
         duplicates.settle()
@@ -203,6 +205,17 @@ def _with_related(given: list[Any]) -> list[Any]:
                     found[id(related)] = related
                     pending.append(related)
     return list(found.values())
+
+
+def _skip_foreign_backrefs(session: Session, entities: Iterable[Any]) -> None:
+    """Discard what backrefs have queued for objects outside the session, about which the flush would warn.
+
+    Those objects still record the change on their own side.
+    """
+    for state in map(inspect, entities):
+        for change in RelationshipChange.find_all(state):
+            if state.session is session and change.relationship.uselist and change.relationship.key not in state.dict:
+                change.forget([item for item in (*change.added, *change.deleted) if item.session is not session])
 
 
 def _unchanged_relationships(state: InstanceState[Any]) -> set[str]:

@@ -65,7 +65,12 @@ class DuplicateReads:
         """
         roots = self._represent(self._given)
         if self._representatives:
-            self._merged = [self._combine(*row, changes) for row, changes in self._group_changes().items()]
+            groups = self._group_changes()
+            owners = self._find_new_owners(chain.from_iterable(groups.values()))
+            self._merged = [
+                self._combine(state, relationship, changes, owners[state, relationship.key])
+                for (state, relationship), changes in groups.items()
+            ]
             displaced = [state for state in self._given if state in self._representatives]
             for state in displaced:
                 _check_columns(state, self._representatives[state])
@@ -104,8 +109,24 @@ class DuplicateReads:
                     groups[self._representatives.get(state, state), change.relationship].append(change)
         return groups
 
+    def _find_new_owners(self, changes: Iterable[RelationshipChange]) -> defaultdict[tuple[State, str], list[State]]:
+        """Return the objects to which each row was assigned, by the row's representative and the name of its backref.
+
+        The backref itself no longer records the assignment if an earlier call has flushed its object.
+        """
+        owners = defaultdict[tuple[State, str], list[State]](list)
+        for change in changes:
+            if change.backref is not None:
+                for item in self._represent(change.added):
+                    owners[item, change.backref].append(change.state)
+        return owners
+
     def _combine(
-        self, state: State, relationship: RelationshipProperty[Any], changes: list[RelationshipChange]
+        self,
+        state: State,
+        relationship: RelationshipProperty[Any],
+        changes: list[RelationshipChange],
+        owners: list[State],
     ) -> _MergedChange:
         """Combine the changes of one relationship.
 
@@ -132,7 +153,7 @@ class DuplicateReads:
             if relationship.key in change.state.dict or relationship.secondary is None:
                 added |= after - before
         added.difference_update(deleted)
-        removed.difference_update(assigned)
+        removed.difference_update(assigned, self._represent(owners))
         # A backref may have queued objects that this call does not write. Their own side still records the change.
         foreign = {item for item in added | removed if item not in self._states and item.session is None}
         known = self._represent(item for change in (target, *changes) for item in (*change.current, *change.deleted))

@@ -38,6 +38,12 @@ class RelationshipChange:
                 yield cls(state, relationship)
 
     @property
+    def backref(self) -> str | None:
+        """The name of the relationship in the opposite direction, if there is one."""
+        name = self.relationship.back_populates
+        return name if isinstance(name, str) else None
+
+    @property
     def current(self) -> list[State]:
         """The related objects after the change."""
         return [*self.unchanged, *self.added]
@@ -67,6 +73,15 @@ class RelationshipChange:
             self.state.committed_state[self._name] = _objects([*self.original, *items])
         else:
             self._queue(added=_without(self.added, items), deleted=self.deleted)
+
+    def forget(self, items: list[State]) -> None:
+        """Discard the removal of some items and, if the collection is not loaded, their addition."""
+        if not self.relationship.uselist:
+            self.state.committed_state[self._name] = None
+        elif self.is_loaded:
+            self.state.committed_state[self._name] = _objects(_without(self.original, items))
+        else:
+            self._queue(added=_without(self.added, items), deleted=_without(self.deleted, items))
 
     def settle(self, current: list[State] | None) -> None:
         """Mark the change as written. The attribute gets the objects in `current`, or else the caller's value back."""
