@@ -203,6 +203,14 @@ def share_replaced_tag(db, m):
     db.write("update", owner)
 
 
+def move_child_in_two_calls(db, m):
+    source, target, disk = db.read(m.Host, 1), db.read(m.Host, 2), db.refer(m.Disk, 1)
+    source.disks.clear()
+    target.disks.append(disk)
+    db.write("update", target)
+    db.write("update", source)
+
+
 def assign_parents(db, m):
     disks = [db.read(m.Disk, key) for key in (1, 2, 3)]
     parents = [(db.refer(m.Tag, 1), db.refer(m.Host, 2)) for _ in disks]
@@ -289,7 +297,7 @@ def compare(storage, m, scenario):
     [
         *(replace_collections, write_replaced_read, add_with_shared_rows, put_new_and_stored, move_child),
         *(assign_parents, change_both_reads, remove_loaded_orphan, mix_with_session, update_version_held_by_session),
-        *(delete_parent, share_replaced_tag),
+        *(delete_parent, share_replaced_tag, move_child_in_two_calls),
     ],
 )
 def test_related_rows_match_plain_session(storage, variant, scenario):
@@ -362,3 +370,25 @@ def test_cascade_updates_children_in_session(uow, variant):
     disk = uow.session.get(m.Disk, 1)
     uow.repository(m.Host).delete(1, cascade=True)
     assert disk.host_id is None if variant == "nulling" else uow.session.get(m.Disk, 1) is None
+
+
+@pytest.mark.parametrize("uselist", [True, False])
+def test_moved_child_without_version_survives_in_a_tree(uow, uselist):
+    class Base(orm.DeclarativeBase):
+        pass
+
+    class Folder(Base):
+        __tablename__ = f"folders_{next(NUMBERS)}"
+        id = orm.mapped_column(sa.Integer, primary_key=True)
+        parent_id = orm.mapped_column(sa.ForeignKey(f"{__tablename__}.id"))
+        content = orm.relationship("Folder", cascade="all, delete-orphan", uselist=uselist)
+
+    Base.metadata.create_all(uow.session.connection())
+    folders = uow.repository(Folder)
+    folders.add_many([Folder(id=1), Folder(id=2)])
+    child = folders.add(Folder(id=3, parent_id=1))
+    source, target = (folders.get(key, load=[Folder.content]) for key in (1, 2))
+    source.content, target.content = ([], [child]) if uselist else (None, child)
+    folders.update(target)
+    folders.update(source)
+    assert folders.get(3).parent_id == 2

@@ -15,6 +15,7 @@ from mesh_storage.models.base import UNDONE, Versioned
 from mesh_storage.models.inspection import version_name
 from mesh_storage.models.undo_log import UndoLog
 from mesh_storage.orm.fallback.duplicate_reads import DuplicateReads
+from mesh_storage.orm.fallback.moved_children import skip_moved_children
 from mesh_storage.orm.fallback.relationship_changes import RelationshipChange
 from mesh_storage.orm.model_info import model_of
 from mesh_storage.orm.write_values import changed_relationships
@@ -57,7 +58,10 @@ class LentObjects:
 
         Column changes on related objects that are already stored are not flushed.
         """
-        duplicates = DuplicateReads(session, entities, self._attached)
+        reachable = self._attached
+        if self.has_related and skip_moved_children(session, entities, reachable):
+            reachable = [entity for entity in _with_related([*entities]) if inspect(entity).session is None]
+        duplicates = DuplicateReads(session, entities, reachable)
         with self._only_requested_changes():
             representatives = duplicates.merge()
             # The save-update cascade must skip objects that were only eager-loaded.
