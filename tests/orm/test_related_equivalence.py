@@ -392,3 +392,28 @@ def test_moved_child_without_version_survives_in_a_tree(uow, uselist):
     folders.update(target)
     folders.update(source)
     assert folders.get(3).parent_id == 2
+
+
+@pytest.mark.parametrize("variant", ["orphans", "no backrefs", "passive", "by value"])
+@pytest.mark.parametrize("move", ["pop", "append only", "second read"])
+def test_cascade_is_rejected_until_a_move_is_written(uow, variant, move):
+    m, db = VARIANTS[variant], ByRepository(uow, "plain")
+    source, target = db.read(m.Host, 1), db.read(m.Host, 2)
+    disk = source.disks[0] if move == "append only" else source.disks.pop(0)
+    target.disks.append(db.refer(m.Disk, 1) if move == "second read" else disk)
+    with refused("Host.disks", "new parent first"):
+        db.delete(source)
+    db.write("update", target)
+    db.delete(source)
+    assert ids(uow.repository(m.Disk).list()) == [1, 3]
+
+
+def test_cascade_rejects_unwritten_removal_of_a_grandchild(uow):
+    m = VARIANTS["orphans"]
+    hosts = uow.repository(m.Host)
+    host = hosts.get(2, load=[orm.selectinload(m.Host.disks).selectinload(m.Disk.parts)])
+    host.disks[0].parts.clear()
+    with refused("Disk.parts"):
+        hosts.delete(host, cascade=True)
+    hosts.delete(host.id, cascade=True)
+    assert uow.repository(m.Part).find(3) is None

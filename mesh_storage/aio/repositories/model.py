@@ -378,13 +378,15 @@ class AsyncModelRepository(Generic[M]):
         Raises:
             NotFoundError: No object has this primary key.
             MissingReferenceError: Another row references the object through a foreign key that does not cascade.
+            InvalidInputError: `cascade=True` would delete a child that was removed from the object only in memory.
         """
         model = self._model
-        whole = model.key_of(key) if model.model in key.__class__.__mro__ and not more else model.whole_key(key, more)
+        given = key if model.model in key.__class__.__mro__ and not more else None
+        whole = model.whole_key(key, more) if given is None else model.key_of(given)
         parameters = model.key(whole)
         try:
             if (cascade is not False and validation.flag("cascade", cascade)) or self._needs_session(DELETES):
-                existed = await self._delete_in_session(whole, parameters, cascade=cascade)
+                existed = await self._delete_in_session(whole, parameters, cascade=cascade, given=given)
             else:
                 existed = bool(await self._transaction.execute(*model.delete.bound(parameters)))
         except MissingReferenceError as error:
@@ -592,12 +594,12 @@ class AsyncModelRepository(Generic[M]):
                 except (ConflictError, NotFoundError) as error:
                     raise self._transaction.fail(error) if stale.has_written else error from None
 
-    async def _delete_in_session(self, key: Sequence[Any], rows: Parameters, *, cascade: bool) -> bool:
+    async def _delete_in_session(self, key: Sequence[Any], rows: Parameters, *, cascade: bool, given: object) -> bool:
         shared = self._transaction.session
         if cascade and shared is not None and shared.autoflush:
             # A cascade may write to any table, and refreshing its objects would discard their in-place JSON changes.
             await self._transaction.in_session(shared.flush)
-        delete = partial(bulk.delete, model=self._model, key=key, cascade=cascade)
+        delete = partial(bulk.delete, model=self._model, key=key, cascade=cascade, given=given)
         return await self._change_in_session(delete, rows=rows)
 
     def _lost_row(self) -> MeshStorageError:

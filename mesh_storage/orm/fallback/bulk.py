@@ -12,14 +12,20 @@ from sqlalchemy.orm.attributes import set_committed_value
 from mesh_storage.orm.column_codecs import is_sql
 from mesh_storage.orm.criteria_cache import Expressions
 from mesh_storage.orm.fallback import reading
+from mesh_storage.orm.fallback.moved_children import check_cascade
 from mesh_storage.orm.model_info import Model
 from mesh_storage.orm.write_values import objects_of
 
 IdentityKeys = set[Any]
 
 
-def delete(session: Session, model: Model[Any], key: Sequence[Any], *, cascade: bool) -> bool:
-    """Delete the object with the given primary key, and return whether it existed."""
+def delete(session: Session, model: Model[Any], key: Sequence[Any], *, cascade: bool, given: object) -> bool:
+    """Delete the object with the given primary key, and return whether it existed.
+
+    `given` is the caller's object, or None if the caller passed only the key.
+    """
+    if cascade and given is not None:
+        check_cascade(session, given)
     entity = session.get(model.model, tuple(key), options=reading.options(model), with_for_update=model.lock(True))
     if entity is not None:
         _delete_objects(session, [entity], cascade=cascade)

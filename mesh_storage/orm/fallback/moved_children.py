@@ -13,6 +13,7 @@ import sqlalchemy as sa
 from sqlalchemy.orm import ONETOMANY, RelationshipProperty, Session, aliased
 from sqlalchemy.orm.attributes import instance_state
 
+from mesh_storage.errors import InvalidInputError
 from mesh_storage.orm.fallback.relationship_changes import RelationshipChange, State
 from mesh_storage.orm.model_info import model_of
 
@@ -39,6 +40,45 @@ def skip_moved_children(session: Session, given: Iterable[Any], reachable: Itera
                 _forget_removal(change, moved)
                 has_skipped = True
     return has_skipped
+
+
+def check_cascade(session: Session, entity: Any) -> None:
+    """Check that a delete cascade, which follows the stored rows, reaches no child that has left its parent in memory.
+
+    Raises:
+        InvalidInputError: The removal or move of a child has not been written.
+    """
+    pending = [instance_state(entity)]
+    seen = set(pending)
+    while pending:
+        state = pending.pop()
+        for relationship in state.mapper.relationships:
+            if not relationship.cascade.delete or not state.has_identity:
+                continue
+            change = RelationshipChange(state, relationship)
+            if _has_unwritten_removal(session, change):
+                field = f"{state.class_.__name__}.{relationship.key}"
+                raise InvalidInputError(
+                    f"cascade=True would delete an object that was removed from {field} only in memory; update its "
+                    "new parent first, or pass the primary key to delete all stored children",
+                    field=field,
+                )
+            pending += [child for child in change.unchanged if child not in seen]
+            seen.update(change.unchanged)
+
+
+def _has_unwritten_removal(session: Session, change: RelationshipChange) -> bool:
+    kept: set[Any] = set()
+    for child in change.current:
+        # A detached child stays in its former parent's collection when it is assigned to another parent.
+        parent = child.parents.get(id(change.relationship), change.state)
+        if parent is not False and parent.key == change.state.key:
+            kept.add(child.key)
+    removed = [child for child in change.original if child.has_identity and child.key not in kept]
+    if not removed:
+        return False
+    key = _get_key(change.state)
+    return any(key in keys for keys in _read_parent_keys(session, change.relationship, removed).values())
 
 
 def _forget_removal(change: RelationshipChange, children: list[State]) -> None:
