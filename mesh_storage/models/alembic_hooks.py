@@ -47,12 +47,11 @@ _IGNORED_OBJECTS = """
     )
     SELECT nspname, name FROM found JOIN pg_namespace ON pg_namespace.oid = home
 """
-_LIBRARY_COLUMNS = """
-    SELECT nspname, relname, array_agg(attname::text) FROM pg_class
+_LIBRARY_TABLES = """
+    SELECT nspname, relname FROM pg_class
     JOIN pg_namespace ON pg_namespace.oid = relnamespace
-    JOIN pg_attribute ON attrelid = pg_class.oid AND attnum > 0 AND NOT attisdropped
     WHERE relnamespace = (SELECT relnamespace FROM pg_class WHERE oid = to_regclass('mesh_consensus_log'))
-    AND relkind = 'r' AND pg_table_is_visible(pg_class.oid) GROUP BY nspname, relname
+    AND relkind = 'r' AND pg_table_is_visible(pg_class.oid)
 """
 
 
@@ -130,9 +129,9 @@ def _check_names(context: Any) -> None:
     # Import on demand, so that importing the models does not import psycopg.
     from mesh_storage.models.name_collisions import check_declared
 
-    for namespace, name, columns in context.connection.exec_driver_sql(_LIBRARY_COLUMNS).all():
+    for namespace, name in context.connection.exec_driver_sql(_LIBRARY_TABLES).all():
         for key in (name, f"{namespace}.{name}"):
-            check_declared(context.table_key_to_table.get(key), namespace, columns)
+            check_declared(context.table_key_to_table.get(key), namespace)
 
 
 def _filter(connection: Any) -> Callable[..., bool]:

@@ -56,15 +56,14 @@ def resembles_library_table(name: str, columns: Collection[str], revision: str |
     return present == len(expected)
 
 
-def check_declared(table: Any, namespace: str | None = None, stored: Collection[str] | None = None) -> None:
+def check_declared(table: Any, namespace: str | None = None) -> None:
     """Check that a SQLAlchemy table that resolves to a library table describes that table, at least in part.
 
-    Foreign key stubs, reflections, and columns that the application has added to a library table are accepted.
+    Foreign key stubs, reflections, and additional columns are accepted, even if a migration has yet to add them.
 
     Args:
         table: The table. Other selectables are ignored.
         namespace: The library's PostgreSQL schema. If it is unknown, a table that names a schema is accepted.
-        stored: The library table's columns in the database. If they are unknown, only the primary key is compared.
 
     Raises:
         ConfigurationError: The table is a different table with the same name.
@@ -81,11 +80,6 @@ def check_declared(table: Any, namespace: str | None = None, stored: Collection[
         return
     if _has_other_key(table) or set(original).isdisjoint(declared):
         raise ConfigurationError(describe({table.fullname: "its primary key differs"}))
-    if stored is not None and not set(original).issubset(declared):
-        unknown = [name for name in declared if name not in stored]
-        if unknown:
-            difference = f"the library's table has no column {', '.join(unknown)}"
-            raise ConfigurationError(describe({table.fullname: difference}))
 
 
 def describe(differences: dict[str, str]) -> str:
@@ -105,6 +99,10 @@ def _has_other_key(table: Table) -> bool:
     text_columns = {column.name for column in columns if isinstance(column.type, String)}
     return any(
         (column.name not in ORIGINAL_COLUMNS[table.name] and column.name not in modelled)
-        or (column.name in text_columns and isinstance(column.type, (Integer, Uuid)))
+        or (column.name in text_columns and _is_integer_or_native_uuid(column.type))
         for column in table.primary_key
     )
+
+
+def _is_integer_or_native_uuid(column_type: object) -> bool:
+    return column_type.native_uuid if isinstance(column_type, Uuid) else isinstance(column_type, Integer)

@@ -6,7 +6,7 @@ from typing import Any
 import pytest
 from alembic.autogenerate import compare_metadata
 from alembic.migration import MigrationContext
-from sqlalchemy import Column, Integer, MetaData, Table, Text
+from sqlalchemy import Column, Integer, MetaData, Table, Text, Uuid
 from sqlalchemy.orm import DeclarativeBase, Mapped, mapped_column
 
 from mesh_storage import ConfigurationError, ConflictError, MeshStorage, SchemaMismatchError, schema
@@ -58,10 +58,13 @@ def test_declared_table_collides_before_anything_is_deployed(url: str, tmp_path:
     assert rows(url, "SELECT to_regclass('nodes')") == [(None,)]
 
 
-def test_table_with_library_key_collides_unless_its_columns_exist(mesh_storage_url: str, tmp_path: Path) -> None:
-    table = Table("nodes", MetaData(), Column("node_id", Text, primary_key=True), Column("rack", Text))
-    with engine_of(mesh_storage_url).connect() as connection, pytest.raises(ConfigurationError, match="no column rack"):
-        compare_metadata(MigrationContext.configure(connection), table.metadata)
+@pytest.mark.parametrize("key_type", [Text(), Uuid(as_uuid=False, native_uuid=False)])
+def test_stub_with_text_key_and_pending_column_does_not_collide(
+    mesh_storage_url: str, tmp_path: Path, key_type: Any
+) -> None:
+    table = Table("nodes", MetaData(), Column("node_id", key_type, primary_key=True), Column("rack", Text))
+    with engine_of(mesh_storage_url).connect() as connection:
+        assert compare_metadata(MigrationContext.configure(connection), table.metadata) == []
     execute(mesh_storage_url, "ALTER TABLE nodes ADD COLUMN rack text")
     Environment(tmp_path, table.metadata).check(mesh_storage_url)
 
