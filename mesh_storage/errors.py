@@ -249,6 +249,12 @@ FREEZE = (
     "database of the server (PostgreSQL manual, 'Preventing Transaction ID Wraparound Failures')"
 )
 """The remedy for an approaching or enforced transaction ID wraparound limit."""
+# A policy violation shares SQLSTATE 42501 with a missing privilege. The function's name is the same in every locale.
+_POLICY_VIOLATED = ("42501", "ExecWithCheckOptions")
+_POLICY_ADVICE = (
+    "A row-level security policy rejects the row: select the row's tenant before the write, or change the policy. Keys "
+    "are unique across tenants, so use another key if this one belongs to another tenant (see docs/tenants.md)."
+)
 _OF_KEYS, _OF_ROWS = ("23503", "23505"), ("23502", "23514")
 # These errors mean that a pooler ran a statement in a different session from the one that prepared it.
 _PREPARED_ELSEWHERE = ("26000", "42P05")
@@ -361,6 +367,8 @@ def _translate_psycopg(error: psycopg.Error) -> MeshStorageError:
     kind = _BY_SQLSTATE.get(sqlstate) or _BY_CLASS.get(sqlstate[:2], MeshStorageError)
     is_of_log = sqlstate == "42P01" and re.search(r"\bmesh_changes(_epoch)?\b", error.diag.message_primary or "")
     advice = _LOG_MISSING if is_of_log else _ADVICE.get(sqlstate) or inspect.getdoc(kind)
+    if (sqlstate, error.diag.source_function) == _POLICY_VIOLATED:
+        advice = _POLICY_ADVICE
     if (sqlstate, error.diag.source_function) in _WRAPAROUND:
         kind, advice = UnavailableError, f"The server refuses writes, to protect itself from wraparound: {FREEZE}."
     message = f"{advice} PostgreSQL reports {_reported(error)!r} (SQLSTATE {sqlstate}"
