@@ -365,10 +365,7 @@ def _translate_psycopg(error: psycopg.Error) -> MeshStorageError:
             sqlstate=sqlstate,
         )
     kind = _BY_SQLSTATE.get(sqlstate) or _BY_CLASS.get(sqlstate[:2], MeshStorageError)
-    is_of_log = sqlstate == "42P01" and re.search(r"\bmesh_changes(_epoch)?\b", error.diag.message_primary or "")
-    advice = _LOG_MISSING if is_of_log else _ADVICE.get(sqlstate) or inspect.getdoc(kind)
-    if (sqlstate, error.diag.source_function) == _POLICY_VIOLATED:
-        advice = _POLICY_ADVICE
+    advice = _find_advice(error, sqlstate) or inspect.getdoc(kind)
     if (sqlstate, error.diag.source_function) in _WRAPAROUND:
         kind, advice = UnavailableError, f"The server refuses writes, to protect itself from wraparound: {FREEZE}."
     message = f"{advice} PostgreSQL reports {_reported(error)!r} (SQLSTATE {sqlstate}"
@@ -381,6 +378,13 @@ def _translate_psycopg(error: psycopg.Error) -> MeshStorageError:
     if kind is InvalidInputError:
         return InvalidInputError(message, field=field, sqlstate=sqlstate, constraint=constraint)
     return kind(message, sqlstate=sqlstate, constraint=constraint)
+
+
+def _find_advice(error: psycopg.Error, sqlstate: str) -> str | None:
+    if (sqlstate, error.diag.source_function) == _POLICY_VIOLATED:
+        return _POLICY_ADVICE
+    is_of_log = sqlstate == "42P01" and re.search(r"\bmesh_changes(_epoch)?\b", error.diag.message_primary or "")
+    return _LOG_MISSING if is_of_log else _ADVICE.get(sqlstate)
 
 
 def _reported(error: psycopg.Error) -> str | None:
