@@ -55,6 +55,7 @@ def running(language: str) -> list[Block]:
 
 
 @pytest.mark.slow
+@pytest.mark.filterwarnings("ignore:Using `httpx` with `starlette.testclient` is deprecated")
 @pytest.mark.parametrize("block", [each for each in running("python") if each.document != "guide.md"], ids=str)
 def test_documented_python_examples_run(
     block: Block, mesh_storage: MeshStorage, redis_url: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch

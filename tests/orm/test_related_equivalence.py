@@ -383,7 +383,7 @@ def test_moved_child_without_version_survives_in_a_tree(uow, uselist):
         parent_id = orm.mapped_column(sa.ForeignKey(f"{__tablename__}.id"))
         content = orm.relationship("Folder", cascade="all, delete-orphan", uselist=uselist)
 
-    Base.metadata.create_all(uow.session.connection())
+    uow.session.execute(sa.schema.CreateTable(Folder.__table__))
     folders = uow.repository(Folder)
     folders.add_many([Folder(id=1), Folder(id=2)])
     child = folders.add(Folder(id=3, parent_id=1))
