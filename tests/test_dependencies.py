@@ -36,8 +36,6 @@ USED = {
     "psycopg.adapt:Transformer.load_rows": "timestamps.py: reloads timestamps outside Python's range",
     "psycopg.adapt:Transformer.set_pgresult": "timestamps.py: reloads timestamps outside Python's range",
     "psycopg.errors:error_from_result": "connection.py: raises the same errors as a cursor",
-    "psycopg.generators:cancel": "abort.py: cancels from a thread that must not touch the connection",
-    "psycopg.waiting:wait_conn": "abort.py: cancels from a thread that must not touch the connection",
     "psycopg.generators:execute": "deadline_connection.py: sends a statement without a cursor",
     "psycopg.generators:fetch_many": "prepared.py: pipelines a statement with BEGIN",
     "psycopg.generators:send": "prepared.py: pipelines a statement with BEGIN",

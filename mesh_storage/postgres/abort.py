@@ -3,16 +3,20 @@
 from __future__ import annotations
 
 import os
+import select
 import socket
 import time
 from contextlib import suppress
 from functools import partial
 
-from psycopg import capabilities, generators, waiting
+from psycopg import capabilities
+from psycopg.pq import PollingStatus
 from psycopg.pq.abc import PGcancelConn, PGconn
 
-from mesh_storage.postgres.connect.client_timeouts import GRACE_S, POLL_S
+from mesh_storage.postgres.connect.client_timeouts import GRACE_S
 from mesh_storage.postgres.connect.multihost import in_thread
+
+_CANCEL_TIMEOUT_MS = 5000
 
 
 def abort_in_background(pgconn: PGconn) -> None:
@@ -27,7 +31,12 @@ def abort_in_background(pgconn: PGconn) -> None:
 
 def _cancel(request: PGcancelConn) -> None:
     request.start()
-    waiting.wait_conn(generators.cancel(request, timeout=GRACE_S), interval=POLL_S)
+    events = {PollingStatus.READING.value: select.POLLIN, PollingStatus.WRITING.value: select.POLLOUT}
+    while event := events.get(request.poll()):
+        poll = select.poll()
+        poll.register(request.socket, event)
+        if not poll.poll(_CANCEL_TIMEOUT_MS):
+            return
 
 
 def _shut_down_later(duplicate: socket.socket) -> None:

@@ -3,20 +3,28 @@
 from __future__ import annotations
 
 from functools import partial
+from itertools import count
 from typing import Any
 
 import psycopg
 import pytest
 from hypothesis import Phase, settings
 from hypothesis import strategies as st
-from hypothesis.stateful import RuleBasedStateMachine, invariant, rule, run_state_machine_as_test
+from hypothesis.stateful import (
+    RuleBasedStateMachine,
+    initialize,
+    invariant,
+    precondition,
+    rule,
+    run_state_machine_as_test,
+)
 
 from mesh_storage import MeshStorageError, Message
 from mesh_storage.batching.operation import MAX_VALUE_SIZE
 from mesh_storage.testing import Databases
 from tests.support import batches, both_apis, reusable_database
 from tests.support.batches import outcomes
-from tests.support.helpers import opened
+from tests.support.helpers import message, opened
 
 mesh_storage_url = reusable_database.mesh_storage_url
 open_storage = both_apis.open_storage
@@ -60,12 +68,29 @@ KEYED_SENDS = st.lists(
 READS = st.one_of(
     call(f"{name}.{verb}", KEYS) for name in ("state", "node_states", "messages") for verb in ("get", "find")
 )
+DEVICES = [*"xyz"]
+CLAIMS = st.lists(
+    st.fixed_dictionaries(
+        {
+            "receiver": st.sampled_from(DEVICES),
+            "limit": st.sampled_from([1, 2, 5, 0]),
+            "lease": st.sampled_from([3600, 7200]),
+        }
+    ),
+    min_size=2,
+    unique_by=lambda claim: claim["receiver"],
+)
+ACK_OPTIONS = {"receiver": st.sampled_from(DEVICES), "result": st.sampled_from([b"", b"ok"])}
+ACKS = st.lists(
+    st.tuples(st.integers(0, 20), st.booleans(), st.fixed_dictionaries({}, optional=ACK_OPTIONS)), min_size=2
+)
 TABLES = {
     "mesh_state": "key, value, round(extract(epoch FROM expires_at - updated_at))",
     "mesh_node_state": "node_id, state::text, lost_at",
-    "mesh_deliveries": """message_id, receiver, state, key, rank() OVER (PARTITION BY receiver, key ORDER BY
+    "mesh_deliveries": """message_id, receiver, state, attempts, key, rank() OVER (PARTITION BY receiver, key ORDER BY
         CASE WHEN key IS NOT NULL THEN seq END), round(extract(epoch FROM available_at - now()) / 3600),
         round(extract(epoch FROM expires_at - now()) / 3600)""",
+    "mesh_outcomes": "message_id, receiver, state, result",
     "mesh_delivery_lanes": "receiver, key",
     "mesh_messages": "id, from_node, to_node, content, least(timestamp, 9), queued",
 }
@@ -78,12 +103,21 @@ def bound(storage: Any, name: str, arguments: tuple[Any, ...], options: dict[str
     return partial(getattr(getattr(storage, repository), method), *arguments, **options)
 
 
+def attempt(function):
+    try:
+        return function()
+    except MeshStorageError as error:
+        return error
+
+
 def described(outcome: Any) -> Any:
     """Describe a result or an error without the values that depend on the clock or on a sequence."""
     if isinstance(outcome, MeshStorageError):
         return type(outcome), str(outcome), outcome.committed, getattr(outcome, "field", None)
-    if outcome is None:
-        return None
+    if outcome is None or isinstance(outcome, bool):
+        return outcome
+    if isinstance(outcome, list):
+        return [(described(one.message), one.receiver, one.attempts, one.key, one.state) for one in outcome]
     generated = ("created_at", "updated_at", "expires_at", "version", "timestamp")
     values = {name: type(value) if name in generated else value for name, value in vars(outcome).items()}
     return type(outcome), values, [*map(type, (values.get("state"), values.get("queued")))]
@@ -94,20 +128,19 @@ def described(outcome: Any) -> Any:
 def test_batched_calls_are_equivalent_to_unbatched_calls(
     open_storage, mesh_storage_url: str, mesh_storage_databases: Databases, raw
 ) -> None:
+    numbers = count()
+
     class Machine(RuleBasedStateMachine):
         def __init__(self) -> None:
             super().__init__()
+            self.claims = []
+            """Pairs of the same claim in the batched and the unbatched database."""
             for connection in (raw, reference):
                 connection.execute("; ".join(f"DELETE FROM {table}" for table in TABLES))
 
         @rule(calls=st.lists(WRITES, min_size=2, max_size=20) | KEYED_SENDS | st.lists(READS, min_size=2, max_size=12))
         def run_concurrently(self, calls: list[Any]) -> None:
-            expected = []
-            for each in calls:
-                try:
-                    expected.append(bound(unbatched, *each)())
-                except MeshStorageError as error:
-                    expected.append(error)
+            expected = [attempt(bound(unbatched, *each)) for each in calls]
             actual = outcomes(storage, [bound(storage, *each) for each in calls])
             assert [*map(described, actual)] == [*map(described, expected)]
 
@@ -115,6 +148,37 @@ def test_batched_calls_are_equivalent_to_unbatched_calls(
         def acknowledge_due_deliveries(self, receiver: str) -> None:
             for each in (storage, unbatched):
                 each.messages.ack(each.messages.claim(receiver, limit=100))
+
+        @rule(key=st.sampled_from([None, "k"]), expires=st.sampled_from([None, None, 1e-6]))
+        def broadcast(self, key, expires):
+            name = f"broadcast-{next(numbers)}"
+            for side in (storage, unbatched):
+                side.messages.send(message(name), receivers=DEVICES, key=key, expires=expires)
+
+        @initialize()
+        def fill_queues(self):
+            for key in (None, "k", "k", None):
+                self.broadcast(key, None)
+
+        @rule(claims=CLAIMS)
+        def claim_concurrently(self, claims):
+            expected = [attempt(partial(unbatched.messages.claim, **claim)) for claim in claims]
+            actual = outcomes(storage, [partial(storage.messages.claim, **claim) for claim in claims])
+            assert [*map(described, actual)] == [*map(described, expected)]
+            for ours, theirs in zip(actual, expected, strict=True):
+                if isinstance(ours, list):
+                    self.claims += zip(ours, theirs, strict=True)
+
+        @precondition(lambda self: self.claims)
+        @rule(acks=ACKS)
+        def acknowledge_concurrently(self, acks):
+            def calls(side, index):
+                for number, as_receipt, options in {ack[0] % len(self.claims): ack for ack in acks}.values():
+                    delivery = self.claims[number % len(self.claims)][index]
+                    yield partial(side.messages.ack, delivery.receipt if as_receipt else delivery, **options)
+
+            expected = [*map(attempt, calls(unbatched, 1))]
+            assert [*map(described, outcomes(storage, calls(storage, 0)))] == [*map(described, expected)]
 
         @invariant()
         def tables_are_equal(self) -> None:
@@ -134,6 +198,6 @@ def test_batched_calls_are_equivalent_to_unbatched_calls(
             database=None,
             deadline=None,
             max_examples=20,
-            stateful_step_count=8,
+            stateful_step_count=12,
         )
         run_state_machine_as_test(Machine, settings=quick)

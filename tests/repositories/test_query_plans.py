@@ -370,16 +370,19 @@ BATCHED: dict[str, Callable[[MeshStorage, int], object]] = {
 
 @pytest.mark.usefixtures("always_batched")
 def test_batches_and_long_polls_scan_no_table(written_url: str, executed: Executed) -> None:
-    with opened(written_url, pool_size=1) as storage:
+    with opened(written_url, pool_size=1, auto_batch="always") as storage:
         for call in BATCHED.values():
             results = batches.outcomes(storage, [partial(call, storage, n) for n in NUMBERS])
             assert not any(isinstance(each, Exception) for each in results)
+        claimed = batches.outcomes(storage, [partial(storage.messages.claim, name) for name in FLEET[:9]])
+        acks = [partial(storage.messages.ack, deliveries, result=b"") for deliveries in claimed if deliveries]
+        assert set(batches.outcomes(storage, acks)) == {True}
         assert storage.messages.claim("idle", wait=0.01) == []
         with batches.started(storage, [partial(storage.messages.claim, "idle", wait=60)]):
-            assert eventually(lambda: any(b"GROUP BY receiver ORDER BY" in sql for sql, _ in executed))
+            assert eventually(lambda: sum(b"pg_current_snapshot" in sql for sql, _ in executed) >= 2)
             storage.run(lambda uow: uow.messages.send(message(1_000_000, "idle")))
     statements = {sql: values for sql, values in executed if re.search(rb"unnest|ANY|GROUP BY", sql)}
-    assert len(statements) >= len(BATCHED) + 2
+    assert len(statements) >= len(BATCHED) + 3
     for (sql, parameters), mode in itertools.product(statements.items(), ("custom", "generic")):
         with psycopg.connect(written_url) as connection:
             plan = plan_of(connection, mode, sql, parameters)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Hashable
 from copy import copy
+from dataclasses import dataclass
 from typing import Any, Literal, NamedTuple
 
 from mesh_storage.aio.concurrency import AsyncSignal
@@ -45,7 +46,8 @@ class Target(NamedTuple):
         return call_mode(getattr(self.kind, method), args, kwargs)
 
 
-class MethodCall(NamedTuple):
+@dataclass(slots=True)
+class MethodCall:
     """A call of a method that is never batched."""
 
     repository: Target

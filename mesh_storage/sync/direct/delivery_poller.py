@@ -172,8 +172,8 @@ class DeliveryPoller:
     def _take_unchecked(self, *, include_all: bool) -> list[str]:
         with self._lock:
             self._rotation = self._rotation or [*self._waiters]
-            self._unchecked.update(self._waiters if include_all else self._rotation[-_RECHECKED:])
-            del self._rotation[-_RECHECKED:]
+            rechecked = [self._rotation.pop() for _ in range(min(_RECHECKED, len(self._rotation)))]
+            self._unchecked.update(self._waiters if include_all else rechecked)
             names = [*self._unchecked]
             self._unchecked = {*names[MAX_NAMES:]}
             return names[:MAX_NAMES]

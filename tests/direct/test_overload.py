@@ -1,0 +1,152 @@
+"""Direct calls under overload, on hot keys, on stalled connections and during outages."""
+
+import asyncio
+from concurrent.futures import ThreadPoolExecutor
+from functools import partial
+
+import psycopg
+import pytest
+
+from mesh_storage import Settings, StorageTimeoutError, UnavailableError
+from mesh_storage.aio import AsyncMeshStorage
+from tests.support import batches, both_apis, reusable_database
+from tests.support.batches import outcomes, waiting_calls
+from tests.support.both_apis import without_pooler
+from tests.support.helpers import executed, in_order, listening, logged, message, opened, trigger
+from tests.support.processes import eventually
+from tests.support.tcp_proxy import relayed
+
+mesh_storage_url = reusable_database.mesh_storage_url
+open_storage = both_apis.open_storage
+always_batched = batches.always_batched
+pytestmark = [pytest.mark.usefixtures("always_batched"), pytest.mark.one_server]
+
+SLEEPING = "SELECT pid FROM pg_stat_activity WHERE datname = current_database() AND wait_event = 'PgSleep'"
+STALL = "IF NEW.key LIKE 'stalled%' THEN PERFORM pg_sleep(60); END IF; RETURN NEW;"
+ON_PUT = "TRIGGER injected BEFORE INSERT ON mesh_state FOR EACH ROW"
+
+
+def run(url, body, **settings):
+    async def main():
+        async with AsyncMeshStorage.open(settings=Settings(url=url, **settings)) as storage, asyncio.timeout(20):
+            await body(storage)
+
+    asyncio.run(main())
+
+
+def test_pool_timeout_applies_to_each_queued_call(mesh_storage_url):
+    async def body(storage):
+        async with storage.begin():
+            errors = await asyncio.gather(*map(storage.state.find, "k" * 5000), return_exceptions=True)
+        assert {(type(error), error.retryable) for error in errors} == {(UnavailableError, True)}
+
+    run(mesh_storage_url, body, pool_size=1, pool_timeout=0.2)
+
+
+def test_long_backlog_rejects_new_calls_and_cancelled_calls_leave_it(mesh_storage_url):
+    async def body(storage):
+        async with storage.begin():
+            tasks = [asyncio.create_task(storage.messages.send(message(number))) for number in range(1000)]
+            heartbeat = asyncio.create_task(storage.node_states.put("a", {}))
+            while not tasks[-1].done():
+                tasks.append(asyncio.create_task(storage.messages.send(message(len(tasks)))))
+                await asyncio.wait(tasks[-1:], timeout=0.1)
+            error = tasks[-1].exception()
+            assert (type(error), error.retryable, error.committed) == (UnavailableError, True, "no")
+            assert "overloaded" in str(error)
+            for task in tasks:
+                task.cancel()
+            await asyncio.wait(tasks)
+            assert waiting_calls(storage) == 1
+        await heartbeat
+        await storage.with_options(within=10).messages.send(message(0))
+        assert await storage.messages.count() == 1
+
+    run(mesh_storage_url, body, pool_size=1)
+
+
+def test_abandoned_batch_is_cancelled(mesh_storage_url, raw):
+    async def body(storage):
+        task = asyncio.create_task(storage.state.put("stalled", b""))
+        assert await asyncio.to_thread(eventually, lambda: raw.execute(SLEEPING).fetchall())
+        task.cancel()
+        assert await storage.state.count() == 0
+
+    with trigger(raw, STALL, ON_PUT):
+        run(mesh_storage_url, body, pool_size=1)
+        assert raw.execute(SLEEPING).fetchall() == []
+
+
+def test_stalled_batches_do_not_block_later_calls(open_storage, mesh_storage_url, raw):
+    with trigger(raw, STALL, ON_PUT), open_storage(mesh_storage_url) as storage, ThreadPoolExecutor(2) as threads:
+        for number in (1, 2):
+            threads.submit(storage.state.put, f"stalled-{number}", b"")
+            assert eventually(lambda number=number: len(raw.execute(SLEEPING).fetchall()) == number)
+        storage.state.put("k", b"")
+        assert len(raw.execute(f"SELECT pg_cancel_backend(pid) FROM ({SLEEPING}) AS stalled").fetchall()) == 2
+
+
+def test_writes_to_one_key_share_a_pipeline_in_order(open_storage, mesh_storage_url):
+    with open_storage(mesh_storage_url, pool_size=1) as storage:
+        with executed() as statements:
+            merged = outcomes(storage, [partial(storage.node_states.merge, "a", {str(n): n}) for n in range(30)])
+        assert [len(entry.state) for entry in merged] == [*range(1, 31)]
+        assert sum("INSERT" in sql for sql in statements) == 2
+        storage.messages.store(message(1))  # A batch cannot queue a stored message, and later sends must not pass it.
+        outcomes(storage, [partial(storage.messages.send, message(number), key="k") for number in range(4)])
+        assert in_order(storage) == [[f"m-{number}"] for number in range(4)]
+
+
+def test_writes_to_a_locked_table_fail_together(open_storage, mesh_storage_url):
+    failures = []
+    with (
+        open_storage(mesh_storage_url, pool_size=2, lock_timeout=0.2) as storage,
+        psycopg.connect(mesh_storage_url) as blocker,
+        listening("handle_error", failures.append),
+    ):
+        blocker.execute("LOCK mesh_state")
+        errors = outcomes(storage, [partial(storage.state.put, str(number), b"") for number in range(40)])
+    assert {(type(error), error.committed) for error in errors} == {(StorageTimeoutError, "no")}
+    assert len(failures) == 2
+
+
+def test_long_poll_outlasts_the_timeout_of_its_view_while_the_pool_is_busy(open_storage, mesh_storage_url):
+    with open_storage(mesh_storage_url, pool_size=1) as storage, storage.begin():
+        assert storage.with_options(timeout=0.05).messages.claim("b", wait=0.3) == []
+
+
+@without_pooler
+def test_within_keeps_retrying_through_an_outage(open_storage, mesh_storage_url, tmp_path, caplog):
+    caplog.set_level("INFO", "mesh_storage")
+    with (
+        relayed(mesh_storage_url, tmp_path) as relay,
+        open_storage(relay.url) as storage,
+        ThreadPoolExecutor(2) as threads,
+    ):
+        relay.stop()
+        patient = storage.with_options(within=60)
+        calls = [threads.submit(patient.state.put, "k", b""), threads.submit(patient.nodes.count)]
+        assert eventually(lambda: sum(record["attempt"] == 5 for record in logged(caplog, "retry")) == 2)
+        relay.start()
+        assert (calls[0].result().key, calls[1].result()) == ("k", 0)
+
+
+@without_pooler
+@pytest.mark.parametrize("fault", ["pg_terminate_backend(pg_backend_pid())", "pg_sleep(60)"])
+def test_within_repeats_an_unknown_outcome_only_for_an_idempotent_write(open_storage, mesh_storage_url, raw, fault):
+    body = f"IF nextval('calls') <> 2 THEN PERFORM {fault}; END IF; RETURN NEW;"
+    with trigger(raw, body, ON_PUT), open_storage(mesh_storage_url) as storage:
+        state = storage.with_options(within=60, timeout=1).state
+        assert state.put("a", b"").key == "a"
+        with pytest.raises((UnavailableError, StorageTimeoutError)) as raised:
+            state.put("b", b"", if_version=0)
+        assert (raised.value.committed, raw.execute("SELECT last_value FROM calls").fetchone()) == ("unknown", (3,))
+
+
+def test_repeated_slow_calls_are_summarized_and_named(mesh_storage_url, caplog):
+    with opened(mesh_storage_url, slow_unit_of_work=1e-9) as storage:
+        for _ in range(100):
+            storage.state.count()
+    records = logged(caplog, "slow_unit_of_work")
+    assert [record["number"] for record in records] == [1, 1, 1, 1, 1, 5, 90]
+    assert "state.count" in records[-1]["message"]
