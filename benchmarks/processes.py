@@ -25,6 +25,11 @@ def peak(pid: int | str = "self") -> int:
     return _status(pid, "VmHWM")
 
 
+def resident(pid: int | str = "self") -> int:
+    """Return the current resident memory of a process, in bytes."""
+    return _status(pid, "VmRSS")
+
+
 def run(command: Sequence[str | Path]) -> int:
     """Run a command and return the peak total RSS of its process tree in bytes, counting shared pages per process."""
     with subprocess.Popen(command, stdout=subprocess.DEVNULL) as process:

@@ -23,7 +23,7 @@ import pytest
 
 import benchmarks
 from benchmarks import __main__ as command
-from benchmarks import capacity, direct_calls, distributed, growth, large, limits, page, retention
+from benchmarks import direct_calls, disk, distributed, growth, large, limits, page, retention
 from benchmarks.database import durable_database
 from benchmarks.latency_proxy import HOST, latency_proxy
 from benchmarks.report import Report
@@ -204,20 +204,18 @@ def test_distributed_benchmark_compares_two_databases(
     assert all(float(figure) > 0 for _, *figures in rows for figure in figures)
 
 
-def test_scaling_docs_match_recorded_capacity_results(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
-    picture = tmp_path / "it.svg"
+def test_scaling_docs_match_recorded_disk_results(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     text = Path(shutil.copy(ROOT / "docs/scaling.md", tmp_path))
-    capacity.main(["--figures", str(ROOT / "benchmarks/capacity.json"), "--picture", str(picture), "--page", str(text)])
+    disk.main(["--figures", str(ROOT / "benchmarks/disk.json"), "--page", str(text)])
     assert text.read_text() == (ROOT / "docs/scaling.md").read_text()
     assert capsys.readouterr().out in (ROOT / "docs/scaling.md").read_text()
-    assert picture.read_text() == (ROOT / "docs/scaling.svg").read_text()
 
 
-def test_capacity_benchmark_reports_all_measurements(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_disk_benchmark_reports_all_measurements(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     figures = tmp_path / "figures.json"
-    capacity.main(["--seconds", "0.2", "--json", str(figures)])
-    assert len(capsys.readouterr().out.splitlines()) == 2 + len(capacity.SIZES)
+    disk.main(["--seconds", "0.2", "--json", str(figures)])
+    assert len(capsys.readouterr().out.splitlines()) == 2 + len(disk.SIZES)
     measured = json.loads(figures.read_text())
-    assert measured.keys() == json.loads((ROOT / "benchmarks/capacity.json").read_text()).keys()
+    assert measured.keys() == json.loads((ROOT / "benchmarks/disk.json").read_text()).keys()
     assert all(0 < value < math.inf for value in measured.values())
     assert 300 < measured["message_bytes"] < 1_500

@@ -1,10 +1,4 @@
-"""Estimate the load on one server for three mesh sizes, from measurements that take about half a minute.
-
-    python -m benchmarks.capacity [--seconds S] [--heartbeat S] [--messages N] [--json FILE] [--figures FILE]
-        [--picture FILE] [--page FILE]
-
-The client and the server share one machine, and a single process does all the work, so the estimate is conservative.
-"""
+"""Measure the disk space and WAL of nodes, heartbeats and messages, and calculate them for three mesh sizes."""
 
 from __future__ import annotations
 
@@ -13,7 +7,6 @@ import asyncio
 import itertools
 import json
 import random
-import re
 import time
 from collections.abc import Callable, Sequence
 from dataclasses import asdict, dataclass
@@ -30,24 +23,16 @@ SIZES = (1_000, 100_000, 1_000_000)
 _BATCH = 1_000
 _CLAIMED = 50
 _TASKS = 256
-_MAX_LOAD = 0.7
 _NODES = 50_000
 _RECEIVER = "capacity"
 _DAY_S = 86_400
 _GIB = 2**30
-_WIDTH, _BAR, _LEFT = 640, 34, 110
-_COLORS = {"heartbeats": "#0b62c4", "messages": "#d97706"}
 
 
 @dataclass(frozen=True)
 class Measured:
-    """The measured throughput and storage cost of the server."""
+    """The measured storage cost."""
 
-    heartbeats: float
-    """Heartbeats per second, when 256 concurrent tasks make one direct call per heartbeat."""
-    messages: float
-    """Messages delivered per second, when they are sent in batches of 1,000 and claimed and acknowledged in batches of
-    50."""
     node_bytes: float
     """The size in bytes of a node and its state, including indexes."""
     message_bytes: float
@@ -72,16 +57,6 @@ class Load:
     def of(cls, nodes: int, heartbeat_s: float, messages_a_minute: float) -> Load:
         """Compute the load from the node count, the heartbeat interval and each node's messages per minute."""
         return cls(nodes, nodes / heartbeat_s, nodes * messages_a_minute / 60)
-
-    def shares(self, measured: Measured) -> dict[str, float]:
-        """Return the fractions of server capacity used by heartbeats and by messages.
-
-        A total above 1 is an overload.
-        """
-        return {
-            "heartbeats": self.heartbeats / measured.heartbeats,
-            "messages": self.messages / measured.messages,
-        }
 
 
 def measure(database: Database, seconds: float) -> Measured:
@@ -110,16 +85,16 @@ def measure(database: Database, seconds: float) -> Measured:
     for each in parts:
         register(each)
     node_bytes = _size(database, "nodes", "mesh_node_state") / _NODES
-    heartbeats, heartbeat_wal = asyncio.run(_heartbeats(database, seconds))
+    heartbeat_wal = asyncio.run(_heartbeats(database, seconds))
     before = _size(database, "mesh_messages")
     begun = next(new_number)
-    messages, message_wal = _repeat(database, deliver, parts, seconds)
+    message_wal = _repeat(database, deliver, parts, seconds)
     message_bytes = (_size(database, "mesh_messages") - before) / (next(new_number) - begun - 1)
-    return Measured(heartbeats, messages, node_bytes, message_bytes, heartbeat_wal, message_wal)
+    return Measured(node_bytes, message_bytes, heartbeat_wal, message_wal)
 
 
-async def _heartbeats(database: Database, seconds: float) -> tuple[float, float]:
-    """Make one direct call per heartbeat, and return the heartbeats per second and the WAL bytes per heartbeat."""
+async def _heartbeats(database: Database, seconds: float) -> float:
+    """Make one direct call per heartbeat, and return the WAL bytes per heartbeat."""
     # Nodes do not report in the order of their rows.
     names = itertools.cycle([f"capacity-{n}" for n in random.sample(range(_NODES), _NODES)])
 
@@ -136,23 +111,23 @@ async def _heartbeats(database: Database, seconds: float) -> tuple[float, float]
 
     async with AsyncMeshStorage.open(database.url) as storage:
         await run(seconds / 10)  # Open the connections and prepare the statements.
-        wal, begun = _wal(database), time.perf_counter()
+        wal = _wal(database)
         done = await run(seconds)
-        return done / (time.perf_counter() - begun), (_wal(database) - wal) / done
+        return (_wal(database) - wal) / done
 
 
 def _repeat(
     database: Database, work: Callable[[Sequence[int]], None], parts: Sequence[Sequence[int]], seconds: float
-) -> tuple[float, float]:
-    """Repeat `work` on batches of 1,000 items, and return the items per second and the WAL bytes per item."""
+) -> float:
+    """Repeat `work` on batches of 1,000 items, and return the WAL bytes per item."""
     work(parts[0])
     begun, wal, done = time.perf_counter(), _wal(database), 0
     for part in itertools.cycle(parts):
         work(part)
         done += len(part)
-        if (took := time.perf_counter() - begun) >= seconds:
+        if time.perf_counter() - begun >= seconds:
             break
-    return done / took, (_wal(database) - wal) / done
+    return (_wal(database) - wal) / done
 
 
 def _wal(database: Database) -> int:
@@ -167,10 +142,10 @@ def _size(database: Database, *tables: str) -> int:
 
 
 def table(measured: Measured, loads: Sequence[Load]) -> str:
-    """Return the capacity table as Markdown."""
+    """Return the sizes as Markdown."""
     head = (
-        "| nodes | heartbeats per second | messages per second | server load | node tables | messages per day | "
-        "message storage per day | WAL per day |\n| --- | --- | --- | --- | --- | --- | --- | --- |"
+        "| nodes | heartbeats per second | messages per second | node tables | messages per day | "
+        "message storage per day | WAL per day |\n| --- | --- | --- | --- | --- | --- | --- |"
     )
     return "\n".join([head, *(_line(measured, load) for load in loads)])
 
@@ -182,7 +157,6 @@ def _line(measured: Measured, load: Load) -> str:
         f"{load.nodes:,}",
         f"{load.heartbeats:,.0f}",
         f"{load.messages:,.0f}",
-        f"{sum(load.shares(measured).values()):.1%}",
         f"{load.nodes * measured.node_bytes / _GIB:,.3f} GiB",
         f"{messages:,.0f}",
         f"{messages * measured.message_bytes / _GIB:,.1f} GiB",
@@ -191,66 +165,22 @@ def _line(measured: Measured, load: Load) -> str:
     return f"| {' | '.join(columns)} |"
 
 
-def max_nodes(measured: Measured, load: Load) -> int:
-    """Return the number of nodes that use 70% of the server with the traffic of `load`, to two significant digits."""
-    return int(float(f"{load.nodes * _MAX_LOAD / sum(load.shares(measured).values()):.2g}"))
-
-
 def update_page(page: str, measured: Measured, loads: Sequence[Load]) -> str:
-    """Return the text of docs/scaling.md with new tables and a new limit for the number of nodes."""
-    node_bytes, message_bytes = f"{measured.node_bytes:,.0f}", f"{measured.message_bytes:,.0f}"
-    rows = [
-        [
-            f"heartbeats, with one `storage.node_states.put` each, from {_TASKS} tasks",
-            f"{measured.heartbeats:,.0f} per second, with {measured.heartbeat_wal:,.0f} bytes of WAL each",
-        ],
-        [
-            "messages sent, claimed and acknowledged",
-            f"{measured.messages:,.0f} per second, with {measured.message_wal:,.0f} bytes of WAL each",
-        ],
-        [
-            "size including indexes",
-            f"{node_bytes} bytes per node with its state, and {message_bytes} bytes per message",
-        ],
-    ]
-    page = markdown.replace_table(page, "measurements", markdown.table(["Measurement", "Result"], rows, text_columns=2))
-    page = markdown.replace_table(page, "capacity", table(measured, loads))
-    return re.sub(r"(?<=Plan for at most about )[\d,]+", f"{max_nodes(measured, loads[0]):,}", page)
-
-
-def draw(measured: Measured, loads: Sequence[Load]) -> str:
-    """Return an SVG bar chart of the server load for each mesh size."""
-    max_load = max(1.0, *(sum(load.shares(measured).values()) for load in loads))
-    scale = (_WIDTH - _LEFT - 70) / max_load
-    bars = []
-    for number, load in enumerate(loads):
-        x, y, shares = float(_LEFT), 50 + number * (_BAR + 14), load.shares(measured)
-        bars.append(f'<text x="{_LEFT - 8}" y="{y + 22}" text-anchor="end">{load.nodes:,}</text>')
-        for name, share in shares.items():
-            width = max(1.0, share * scale)
-            bars.append(f'<rect x="{x:.1f}" y="{y}" width="{width:.1f}" height="{_BAR}" fill="{_COLORS[name]}"/>')
-            x += width
-        bars.append(f'<text x="{x + 6:.1f}" y="{y + 22}">{sum(shares.values()):.1%}</text>')
-    height = 60 + len(loads) * (_BAR + 14)
-    limit = _LEFT + scale
-    legend = "".join(
-        f'<text x="{_LEFT + 110 * number}" y="36" fill="{color}">■ {name}</text>'
-        for number, (name, color) in enumerate(_COLORS.items())
-    )
-    return (
-        f'<svg xmlns="http://www.w3.org/2000/svg" viewBox="0 0 {_WIDTH} {height}" width="{_WIDTH}" height="{height}"'
-        ' font-family="sans-serif" font-size="12"><rect width="100%" height="100%" fill="white"/>'
-        '<text x="12" y="18" font-size="14">Load on one server, by number of nodes in the mesh</text>'
-        f"{legend}{''.join(bars)}"
-        f'<path d="M{limit:.1f} 44 V{height - 10}" stroke="#444" stroke-dasharray="4 3"/></svg>\n'
-    )
+    """Return the text of docs/scaling.md with new tables."""
+    sizes = {
+        "a node with its state, including indexes": measured.node_bytes,
+        "a message, including indexes": measured.message_bytes,
+        "WAL for a heartbeat": measured.heartbeat_wal,
+        "WAL for sending, claiming and acknowledging a message": measured.message_wal,
+    }
+    rows = [[name, f"{size:,.0f}"] for name, size in sizes.items()]
+    page = markdown.replace_table(page, "sizes", markdown.table(["Item", "Bytes"], rows))
+    return markdown.replace_table(page, "disk", table(measured, loads))
 
 
 def main(arguments: Sequence[str] | None = None) -> None:
-    """Run the measurements or load saved results, then print the table and optionally draw the chart."""
-    parser = argparse.ArgumentParser(
-        prog="python -m benchmarks.capacity", description="Estimate the capacity of one server."
-    )
+    """Run the measurements or load saved results, then print the table and optionally update the page."""
+    parser = argparse.ArgumentParser(prog="python -m benchmarks.disk", description=__doc__)
     parser.add_argument("--seconds", type=float, default=10.0, help="seconds to measure each workload (%(default)s)")
     parser.add_argument(
         "--heartbeat", type=float, default=30.0, help="seconds between a node's heartbeats (%(default)s)"
@@ -260,7 +190,6 @@ def main(arguments: Sequence[str] | None = None) -> None:
     parser.add_argument(
         "--figures", type=Path, metavar="FILE", help="load a file written by --json instead of measuring"
     )
-    parser.add_argument("--picture", type=Path, metavar="FILE", help="write the chart as SVG")
     parser.add_argument("--page", type=Path, metavar="FILE", help="update the results in FILE (docs/scaling.md)")
     given = parser.parse_args(arguments)
     if given.figures is not None:
@@ -272,8 +201,6 @@ def main(arguments: Sequence[str] | None = None) -> None:
     print(table(measured, loads))
     if given.json is not None:
         given.json.write_text(json.dumps(asdict(measured), indent=2) + "\n")
-    if given.picture is not None:
-        given.picture.write_text(draw(measured, loads))
     if given.page is not None:
         given.page.write_text(update_page(given.page.read_text(), measured, loads))
 

@@ -1,0 +1,1 @@
+"""Simulate a fleet of nodes, and measure how many one server holds. Run `python -m benchmarks.fleet`."""

@@ -1,0 +1,87 @@
+"""Find the largest fleet that one server holds, or run fleets of given sizes. docs/scaling.md has the method."""
+
+from __future__ import annotations
+
+import argparse
+import math
+import sys
+from collections.abc import Sequence
+from functools import partial
+from pathlib import Path
+
+from benchmarks.fleet import report
+from benchmarks.fleet.client import SERVICES
+from benchmarks.fleet.plan import Plan
+from benchmarks.fleet.run import find_largest, run_fleet
+
+
+def main(arguments: Sequence[str] | None = None) -> None:
+    """Run the benchmark. Exit with status 1 if a soak or an overload lost or duplicated a command."""
+    given = _parse(arguments)
+    if given.page is not None:
+        results = report.load(given.json)
+        given.page.write_text(report.update_page(given.page.read_text(), results))
+        given.page.with_suffix(".svg").write_text(report.draw(results))
+        return
+    for service in given.service:
+        run = partial(_run, given, service)
+        for nodes in given.nodes:
+            run(nodes)
+        if not given.nodes:
+            print(f"The largest fleet that the {service} holds has {find_largest(run):,} nodes.")
+
+
+def _run(given: argparse.Namespace, service: str, nodes: int) -> bool:
+    plan = Plan(
+        service,
+        nodes,
+        given.seconds,
+        given.processes,
+        key=given.key,
+        soak=given.soak,
+        overload=given.overload or 1.0,
+        overload_seconds=max(1, given.seconds // 4) if given.overload else 0,
+    )
+    result = run_fleet(plan, given.url)
+    print(result.describe(), flush=True)
+    if given.json is not None:
+        report.save(given.json, result)
+    if (given.soak or given.overload) and (result.unfinished or result.duplicated):
+        sys.exit("commands were lost, unfinished or acknowledged twice")
+    return result.holds
+
+
+def _parse(arguments: Sequence[str] | None) -> argparse.Namespace:
+    parser = argparse.ArgumentParser(prog="python -m benchmarks.fleet", description=__doc__)
+    add = parser.add_argument
+    add("--nodes", type=int, nargs="+", default=[], metavar="N", help="run these sizes instead of searching")
+    add("--service", nargs="+", choices=SERVICES, default=["library"], help="the services to run (library)")
+    add("--seconds", type=int, help="the duration of a run (60, or 120 for an overload, or 1200 for a soak)")
+    add("--processes", type=int, default=1, help="the number of client processes (%(default)s)")
+    add("--key", action="store_true", help="send the commands with an ordering key")
+    add("--url", help="create and drop a scratch database on this server, instead of starting a bundled server")
+    add("--json", type=Path, metavar="FILE", help="merge the result of each run into FILE")
+    add = parser.add_mutually_exclusive_group().add_argument
+    add("--page", type=Path, metavar="FILE", help="only update the tables in FILE, and the SVG beside it, from --json")
+    add("--soak", action="store_true", help="restart the server halfway, and print figures every minute")
+    add("--overload", type=float, metavar="FACTOR", help="multiply the event rate in the second quarter of the run")
+    given = parser.parse_args(arguments)
+    if given.seconds is None:
+        given.seconds = 1200 if given.soak else 120 if given.overload else 60
+    if min(given.seconds, given.processes, *given.nodes) < 1:
+        parser.error("--nodes, --seconds and --processes must be at least 1")
+    if given.overload is not None and not 1 <= given.overload < math.inf:
+        parser.error("--overload must be at least 1")
+    if given.url is not None and not given.url.startswith(("postgresql://", "postgres://")):
+        parser.error("--url must start with postgresql://")
+    if given.page and (given.nodes or not given.json or not given.json.exists()):
+        parser.error("--page only reads saved results: pass an existing file as --json, and omit --nodes")
+    if (given.soak or given.overload) and (given.json or not given.nodes):
+        parser.error("--soak and --overload do not measure the capacity: pass --nodes, and omit --json")
+    if given.soak and (given.url or given.service != ["library"]):
+        parser.error("--soak restarts its own server under the library: omit --url and --service")
+    return given
+
+
+if __name__ == "__main__":
+    main()

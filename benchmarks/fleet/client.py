@@ -1,0 +1,218 @@
+"""A client process, which plays its share of the nodes and answers the coordinator's requests."""
+
+from __future__ import annotations
+
+import asyncio
+import gc
+import logging
+import os
+import random
+import struct
+import sys
+import traceback
+from collections.abc import Awaitable, Callable, Coroutine
+from multiprocessing.connection import Connection
+from time import monotonic
+from typing import Any
+
+import psycopg
+
+from benchmarks import processes
+from benchmarks.fleet.baseline import BaselineService
+from benchmarks.fleet.library import LibraryService
+from benchmarks.fleet.plan import (
+    COMMAND_EVERY_S,
+    HEARTBEAT_EVERY_S,
+    MAINTAIN_EVERY_S,
+    MARK_LOST_EVERY_S,
+    WAIT_S,
+    Plan,
+    format_node_id,
+)
+from benchmarks.fleet.sample import Sample
+from mesh_storage import MeshStorageError
+
+SERVICES: dict[str, type[LibraryService | BaselineService]] = {"library": LibraryService, "baseline": BaselineService}
+COMMAND_PREFIX = "command-"
+
+_CONTENT = struct.Struct("!qd113x")
+"""A command's 129 bytes carry its number and due time, so that any process can time it without a lookup table."""
+_BROADCAST = -1
+_ERRORS = (MeshStorageError, psycopg.Error)
+_CONNECT_AT_ONCE = 500
+
+
+class Client:
+    """The nodes and the traffic of one process. The coordinator calls the public methods."""
+
+    def __init__(self, service: LibraryService | BaselineService, plan: Plan, index: int) -> None:
+        self._service = service
+        self._plan = plan
+        self._index = index
+        self._random = random.Random(index)
+        self._nodes = [format_node_id(number) for number in range(plan.online)]
+        random.Random(0).shuffle(self._nodes)  # Nodes do not report in the order of their rows.
+        self._sent = bytearray(plan.commands)
+        self._acknowledged = bytearray(plan.commands)
+        self._sample = Sample()
+        self._tasks: set[asyncio.Task[None]] = set()
+        handler = logging.StreamHandler()
+        handler.addFilter(self._count_log_record)
+        logging.getLogger().addHandler(handler)
+
+    async def connect(self) -> int:
+        """Start a long poll for each node, and return the growth of the resident memory in bytes."""
+        await asyncio.gather(*(self._service.claim(f"nobody-{number}", 0.01) for number in range(20)))
+        before = processes.resident()
+        nodes = self._nodes[self._index :: self._plan.processes]
+        for start in range(0, len(nodes), _CONNECT_AT_ONCE):
+            for node in nodes[start : start + _CONNECT_AT_ONCE]:
+                self._spawn(self._poll(node))
+            await asyncio.sleep(0)
+            # This call queues behind the new polls, so nodes connect only as fast as the service accepts them.
+            await self._attempt("claim", self._service.claim("nobody", 0.001))
+        await asyncio.sleep(0.3)
+        gc.collect()
+        gc.freeze()  # A large service does the same. Otherwise, full collections dominate the tail latency.
+        return processes.resident() - before
+
+    async def start(self, begun: float) -> None:
+        """Start the traffic. Heartbeats continue after the last command, so that they overlap with the broadcast."""
+        self._spawn(self._generate(self._send_heartbeat, begun, HEARTBEAT_EVERY_S, sys.maxsize))
+        self._spawn(self._generate(self._send_command, begun, COMMAND_EVERY_S, self._plan.commands))
+        if self._index == 0:
+            self._spawn(self._repeat("mark_lost", self._mark_lost, MARK_LOST_EVERY_S))
+            self._spawn(self._repeat("maintain", self._service.maintain, MAINTAIN_EVERY_S))
+
+    async def broadcast(self) -> None:
+        """Start the broadcast, if this is the first process."""
+        if self._index == 0:
+            self._spawn(self._send_broadcast())
+
+    async def take_sample(self) -> Sample:
+        """Return the measurements since the previous sample."""
+        sample = self._sample
+        self._sample = Sample()
+        return sample
+
+    async def read_ledger(self) -> tuple[bytearray, bytearray]:
+        """Return how often this process has sent and acknowledged each command successfully."""
+        return self._sent, self._acknowledged
+
+    def _spawn(self, work: Coroutine[None, None, None]) -> None:
+        task = asyncio.create_task(work)
+        self._tasks.add(task)
+        task.add_done_callback(self._forget)
+
+    def _forget(self, task: asyncio.Task[None]) -> None:
+        self._tasks.discard(task)
+        if not task.cancelled() and (error := task.exception()):
+            traceback.print_exception(error)
+            os._exit(1)  # The rest of the run would measure less traffic than it reports.
+
+    def _count_log_record(self, _record: logging.LogRecord) -> bool:
+        self._sample.log_records += 1
+        return False
+
+    def _count_error(self, name: str, error: Exception) -> None:
+        self._sample.errors[f"{name}: {type(error).__name__}"] += 1
+
+    async def _attempt(self, name: str, call: Awaitable[object]) -> bool:
+        try:
+            await call
+        except _ERRORS as error:
+            self._count_error(name, error)
+            return False
+        return True
+
+    async def _poll(self, node: str) -> None:
+        wait = self._random.uniform(2, WAIT_S)  # Spread the ends of the long polls.
+        while True:
+            try:
+                claims = await self._service.claim(node, wait)
+            except _ERRORS as error:
+                self._count_error("claim", error)
+            else:
+                while claims:  # A loop variable would keep the last delivery of every node in memory.
+                    await self._acknowledge(node, claims.pop())
+                wait = WAIT_S
+                continue
+            await self._back_off()
+
+    async def _acknowledge(self, node: str, claim: Any) -> None:
+        while True:
+            try:
+                number, due = _CONTENT.unpack(await self._service.acknowledge(node, claim))
+                break
+            except _ERRORS as error:
+                self._count_error("ack", error)
+                if not _is_transient(error):
+                    return
+            await self._back_off()
+        if number == _BROADCAST:
+            self._sample.broadcast.record(monotonic() - due)
+        else:
+            self._acknowledged[number] += 1
+            self._sample.commands.record(monotonic() - due)
+
+    async def _back_off(self) -> None:
+        await asyncio.sleep(self._random.uniform(0.5, 1.5))
+
+    async def _generate(
+        self, event: Callable[[int, float], Coroutine[None, None, None]], begun: float, every: float, count: int
+    ) -> None:
+        """Start each event when it is due, whether or not the earlier events have finished."""
+        now = monotonic()
+        for number in range(self._index, count, self._plan.processes):
+            due = begun + self._plan.schedule(number, every)
+            if due > now:
+                await asyncio.sleep(due - monotonic())
+                now = monotonic()
+            self._spawn(event(number, due))
+
+    async def _send_heartbeat(self, number: int, due: float) -> None:
+        node = self._nodes[number % len(self._nodes)]
+        if await self._attempt("heartbeat", self._service.record_heartbeat(node, self._random.random())):
+            self._sample.heartbeats.record(monotonic() - due)
+
+    async def _send_command(self, number: int, due: float) -> None:
+        node = self._random.choice(self._nodes)
+        call = self._service.send(f"{COMMAND_PREFIX}{number:010}", node, _CONTENT.pack(number, due))
+        if await self._attempt("send", call):
+            self._sent[number] = 1
+        else:
+            self._sample.failed_sends += 1
+
+    async def _send_broadcast(self) -> None:
+        nodes = self._nodes[: self._plan.broadcast_receivers]
+        content = _CONTENT.pack(_BROADCAST, monotonic())
+        await self._attempt("broadcast", self._service.broadcast("broadcast", nodes, content))
+
+    async def _mark_lost(self) -> None:
+        count = await self._service.mark_lost()
+        self._sample.marked_lost += count
+
+    async def _repeat(self, name: str, chore: Callable[[], Awaitable[object]], every: float) -> None:
+        await asyncio.sleep(min(every, self._plan.seconds) / 2)
+        while True:
+            await self._attempt(name, chore())
+            await asyncio.sleep(every)
+
+
+def _is_transient(error: Exception) -> bool:
+    if isinstance(error, MeshStorageError):
+        return error.retryable or error.committed == "unknown"
+    return isinstance(error, psycopg.OperationalError)
+
+
+def serve(pipe: Connection, url: str, plan: Plan, index: int) -> None:
+    """Run the `Client` methods that arrive on the pipe, until the coordinator ends the process."""
+
+    async def answer() -> None:
+        async with SERVICES[plan.service].open(url, plan) as service:
+            client = Client(service, plan, index)
+            while True:
+                method, arguments = await asyncio.to_thread(pipe.recv)
+                pipe.send(await method(client, *arguments))
+
+    asyncio.run(answer())

@@ -1,0 +1,77 @@
+"""The parameters of a run, and the schedule of its events."""
+
+from __future__ import annotations
+
+import math
+from dataclasses import dataclass
+
+HEARTBEAT_EVERY_S = 30
+COMMAND_EVERY_S = 60
+MARK_LOST_EVERY_S = 10
+MAINTAIN_EVERY_S = 30
+LOST_AFTER_S = 90
+WAIT_S = 30
+LEASE_S = 60
+RETRY_WITHIN_S = 30
+MAX_LATENCY_S = 1.0
+"""The limit for the 99th percentile of commands and heartbeats in a fleet that holds."""
+
+NODE_ID_SQL = "'node_' || lpad(number::text, 26, '0')"
+
+
+def format_node_id(number: int) -> str:
+    """Return the same id as `NODE_ID_SQL`."""
+    return f"node_{number:026}"
+
+
+@dataclass(frozen=True)
+class Plan:
+    """One run. Nodes are numbered from 0, and the online nodes come first."""
+
+    service: str
+    nodes: int
+    seconds: int
+    processes: int = 1
+    key: bool = False
+    soak: bool = False
+    overload: float = 1.0
+    """The factor for the event rate during the overload."""
+    overload_seconds: int = 0
+
+    @property
+    def online(self) -> int:
+        """The number of nodes that send heartbeats and wait for commands."""
+        return self.nodes - self.nodes // 20
+
+    @property
+    def broadcast_receivers(self) -> int:
+        """The number of nodes that get the final broadcast."""
+        return min(self.online, 10_000)
+
+    @property
+    def ordering_key(self) -> str | None:
+        """The ordering key of all commands."""
+        return "commands" if self.key else None
+
+    @property
+    def overload_start(self) -> int:
+        """The second at which the overload starts."""
+        return self.seconds // 4
+
+    @property
+    def overload_end(self) -> int:
+        """The second at which the event rate returns to normal."""
+        return self.overload_start + self.overload_seconds
+
+    @property
+    def commands(self) -> int:
+        """The number of commands in the run, without the broadcast."""
+        return math.ceil((self.seconds + (self.overload - 1) * self.overload_seconds) * self.nodes / COMMAND_EVERY_S)
+
+    def schedule(self, number: int, every: float) -> float:
+        """Return the second at which an event is due, if each node causes one such event in `every` seconds."""
+        normal = number * every / self.nodes
+        if not self.overload_seconds:
+            return normal
+        compressed = min(max(0.0, normal - self.overload_start), self.overload_seconds * self.overload)
+        return normal - compressed + compressed / self.overload

@@ -1,0 +1,165 @@
+"""The results of runs, their JSON file, and the tables and chart of docs/scaling.md."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Sequence
+from dataclasses import dataclass
+from pathlib import Path
+
+from pydantic import TypeAdapter
+
+from benchmarks import markdown
+from benchmarks.fleet.plan import MAX_LATENCY_S, Plan
+
+_NAMES = {"library": "mesh_storage", "baseline": "psycopg pool"}
+_COLORS = ("#0b62c4", "#d97706", "#15803d", "#9333ea", "#be123c", "#475569")
+_WIDTH, _LEFT, _RIGHT, _TOP, _BOTTOM = 640, 64, 604, 40, 280
+
+
+@dataclass(frozen=True)
+class Broadcast:
+    """The measurements of the final broadcast."""
+
+    acknowledged: int
+    seconds: float
+    slowest_heartbeat: float
+    errors: dict[str, int]
+
+
+@dataclass(frozen=True)
+class Result:
+    """The measurements of one run. Latencies are in seconds, CPU is a share of one core, and memory is in bytes."""
+
+    plan: Plan
+    holds: bool
+    command_p50: float
+    command_p99: float
+    heartbeat_p99: float
+    unfinished: int
+    duplicated: int
+    errors: dict[str, int]
+    log_records: int
+    marked_lost: int
+    client_cpu: float
+    server_cpu: float | None
+    rss: int
+    bytes_per_node: int
+    broadcast: Broadcast | None
+
+    @property
+    def series(self) -> str:
+        """The name shared by runs that differ only in their size and duration."""
+        key = ", ordering key" if self.plan.key else ""
+        processes = f", {self.plan.processes} processes" if self.plan.processes > 1 else ""
+        return f"{_NAMES[self.plan.service]}{key}{processes}"
+
+    def format_cells(self) -> dict[str, str]:
+        """Return the figures by column heading."""
+        broadcast = self.broadcast
+        return {
+            "Service": self.series,
+            "Nodes": f"{self.plan.nodes:,}",
+            "Duration": f"{self.plan.seconds:,} s",
+            "Holds": "yes" if self.holds else "no",
+            "Command p50": f"{self.command_p50:.3f} s",
+            "Command p99": f"{self.command_p99:.3f} s",
+            "Heartbeat p99": f"{self.heartbeat_p99:.3f} s",
+            "Failed calls": f"{sum(self.errors.values()):,}",
+            "Client CPU": f"{self.client_cpu:.0%}",
+            "Server CPU": "not measured" if self.server_cpu is None else f"{self.server_cpu:.0%}",
+            "Memory per waiting node": f"{self.bytes_per_node / 1024:.1f} KiB",
+            "Broadcast": self._format_broadcast(broadcast) if broadcast else "not run",
+            "Slowest heartbeat during it": f"{broadcast.slowest_heartbeat:.2f} s" if broadcast else "not run",
+        }
+
+    def _format_broadcast(self, broadcast: Broadcast) -> str:
+        receivers = self.plan.broadcast_receivers
+        share = "" if broadcast.acknowledged == receivers else f"{broadcast.acknowledged:,} of "
+        failures = f", {sum(broadcast.errors.values()):,} failed calls" if broadcast.errors else ""
+        return f"{share}{receivers:,} nodes in {broadcast.seconds:.1f} s{failures}"
+
+    def describe(self) -> str:
+        """Return all figures as text."""
+        cells = "; ".join(f"{heading}: {cell}" for heading, cell in self.format_cells().items())
+        return (
+            f"{cells}\n  {self.unfinished:,} commands lost or unfinished, {self.duplicated:,} acknowledged twice; "
+            f"{self.marked_lost:,} nodes marked as lost; RSS {self.rss >> 20} MiB; errors {self.errors}; "
+            f"{self.log_records:,} log records"
+        )
+
+
+_FILE = TypeAdapter(list[Result])
+
+
+def load(path: Path) -> list[Result]:
+    """Read saved results."""
+    return _FILE.validate_json(path.read_bytes())
+
+
+def save(path: Path, result: Result) -> None:
+    """Add a result to a file. It replaces an earlier result of the same series and size."""
+    earlier = load(path) if path.exists() else []
+    runs = {(run.series, run.plan.nodes): run for run in (*earlier, result)}
+    path.write_bytes(_FILE.dump_json([runs[key] for key in sorted(runs)], indent=2) + b"\n")
+
+
+def update_page(page: str, results: Sequence[Result]) -> str:
+    """Return the text of docs/scaling.md with new tables."""
+    rows = []
+    for name, runs in _group(results).items():
+        failed = min((run.plan.nodes for run in runs if not run.holds), default=math.inf)
+        # A lucky run above a size that failed does not raise the capacity.
+        held = max((run.plan.nodes for run in runs if run.plan.nodes < failed), default=0)
+        rows.append([name, f"{held:,}" if held else "none", f"{failed:,}" if failed < math.inf else "not reached"])
+    head = ["Service", "Largest fleet that held", "Smallest fleet that failed"]
+    page = markdown.replace_table(page, "capacity", markdown.table(head, rows))
+    cells = [result.format_cells() for result in results]
+    return markdown.replace_table(page, "runs", markdown.table([*cells[0]], ([*row.values()] for row in cells)))
+
+
+def _group(results: Sequence[Result]) -> dict[str, list[Result]]:
+    series: dict[str, list[Result]] = {}
+    for result in results:
+        series.setdefault(result.series, []).append(result)
+    return series
+
+
+def draw(results: Sequence[Result]) -> str:
+    """Return an SVG chart of the command latency by fleet size, with a logarithmic latency axis."""
+    largest = max(result.plan.nodes for result in results)
+    step: int = next(size * 10**power for power in range(9) for size in (1, 2, 5) if size * 10**power * 8 >= largest)
+    end = math.ceil(largest / step) * step
+
+    def to_x(nodes: int) -> int:
+        return round(_LEFT + (_RIGHT - _LEFT) * nodes / end)
+
+    def to_y(seconds: float) -> int:
+        return round(_BOTTOM - (_BOTTOM - _TOP) * (math.log10(min(max(seconds, 0.001), 100)) + 3) / 5)
+
+    parts = [
+        '<text x="12" y="20" font-size="14">Time until a command is acknowledged (p99), by number of nodes</text>',
+        f'<text x="{_RIGHT}" y="{_BOTTOM + 44}" text-anchor="end">● holds, ○ fails</text>',
+    ]
+    for seconds in (0.001, 0.01, 0.1, 1, 10, 100):
+        stroke = 'stroke="#444" stroke-dasharray="4 3"' if seconds == MAX_LATENCY_S else 'stroke="#ddd"'
+        parts.append(f'<path d="M{_LEFT} {to_y(seconds)} H{_RIGHT}" {stroke}/>')
+        parts.append(f'<text x="{_LEFT - 8}" y="{to_y(seconds) + 4}" text-anchor="end">{seconds} s</text>')
+    parts += (
+        f'<text x="{to_x(nodes)}" y="{_BOTTOM + 18}" text-anchor="middle">{nodes:,}</text>'
+        for nodes in range(0, end + 1, step)
+    )
+    height = _BOTTOM + 44
+    for number, (name, runs) in enumerate(_group(results).items()):
+        color = _COLORS[number % len(_COLORS)]
+        points = [(to_x(run.plan.nodes), to_y(run.command_p99), color if run.holds else "white") for run in runs]
+        line = " ".join(f"{x},{y}" for x, y, _ in points)
+        parts.append(f'<polyline points="{line}" fill="none" stroke="{color}" stroke-width="2"/>')
+        parts += (f'<circle cx="{x}" cy="{y}" r="4" fill="{fill}" stroke="{color}"/>' for x, y, fill in points)
+        parts.append(f'<text x="{_LEFT}" y="{height}" fill="{color}">■ {name}</text>')
+        height += 18
+    return (
+        f'<svg xmlns="http://www.w3.org/2000/svg" viewBox="0 0 {_WIDTH} {height}" width="{_WIDTH}" height="{height}"'
+        ' font-family="sans-serif" font-size="12"><rect width="100%" height="100%" fill="white"/>'
+        f"{''.join(parts)}</svg>\n"
+    )

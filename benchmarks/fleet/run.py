@@ -1,0 +1,196 @@
+"""Coordinate the client processes through one run, and search for the largest fleet that holds."""
+
+from __future__ import annotations
+
+import multiprocessing
+import time
+from collections.abc import Awaitable, Callable, Iterable, Sequence
+from contextlib import ExitStack
+from multiprocessing.connection import Connection
+from typing import TypeVar
+
+import psycopg
+
+from benchmarks import processes
+from benchmarks.fleet.client import COMMAND_PREFIX, SERVICES, Client, serve
+from benchmarks.fleet.plan import LEASE_S, RETRY_WITHIN_S, Plan
+from benchmarks.fleet.report import Broadcast, Result
+from benchmarks.fleet.sample import Sample
+from benchmarks.fleet.server import BundledServer, create_database, start_server
+
+T = TypeVar("T")
+
+_DRAIN_S = 5
+_BROADCAST_S = 60
+_FIRST_SIZE = 5_000
+_SIZE_STEP = 1_000
+
+
+class ClientGroup:
+    """The client processes of a run. Each run starts new ones, so that it inherits no memory from an earlier run."""
+
+    def __init__(self, stack: ExitStack, url: str, plan: Plan) -> None:
+        self._pipes: list[Connection] = []
+        self._pids: list[int] = []
+        context = multiprocessing.get_context("spawn")
+        for index in range(plan.processes):
+            ours, theirs = context.Pipe()
+            self._pipes.append(stack.enter_context(ours))
+            process = context.Process(target=serve, args=(theirs, url, plan, index))
+            with theirs:
+                process.start()
+            stack.callback(process.join)
+            stack.callback(process.kill)  # The database is dropped next, so nothing needs a clean shutdown.
+            self._pids.append(process.pid or 0)
+
+    def call(self, method: Callable[..., Awaitable[T]], *arguments: object) -> list[T]:
+        """Run a method of `Client` in all processes concurrently."""
+        try:
+            for pipe in self._pipes:
+                pipe.send((method, arguments))
+            return [pipe.recv() for pipe in self._pipes]
+        except (EOFError, ConnectionError):
+            raise RuntimeError("a client process has exited: see its traceback above") from None
+
+    def take_sample(self, *, after: float) -> Sample:
+        """Wait for `after` seconds, and return the measurements since the previous sample."""
+        time.sleep(max(0.0, after))
+        sample = Sample.combine(self.call(Client.take_sample))
+        sample.rss = sum(map(processes.resident, self._pids))
+        return sample
+
+    def read_cpu(self) -> float:
+        """Return the CPU seconds that the processes have used."""
+        return sum(map(processes.cpu, self._pids))
+
+
+def run_fleet(plan: Plan, url: str | None) -> Result:
+    """Run a plan in a scratch database, on the server at `url` or else on a new bundled server."""
+    with ExitStack() as stack:
+        server = None
+        if url is None:
+            server = stack.enter_context(start_server())
+            url = server.url
+        url = stack.enter_context(create_database(url))
+        SERVICES[plan.service].populate(url, plan)
+        with psycopg.connect(url, autocommit=True) as connection:
+            connection.execute("VACUUM ANALYZE")
+            if server is not None:
+                connection.execute("CHECKPOINT")
+        return _measure(plan, ClientGroup(stack, url, plan), url, server)
+
+
+def _measure(plan: Plan, clients: ClientGroup, url: str, server: BundledServer | None) -> Result:
+    memory = sum(clients.call(Client.connect))
+    metered = None if plan.soak else server  # A restart resets the server's CPU time.
+    server_before = metered.read_cpu() if metered else 0.0
+    client_before = clients.read_cpu()
+    begun = time.monotonic()
+    total = _run_traffic(plan, clients, server)
+    elapsed = time.monotonic() - begun
+    client_cpu = (clients.read_cpu() - client_before) / elapsed
+    server_cpu = round((metered.read_cpu() - server_before) / elapsed, 3) if metered else None
+
+    # A claim whose reply was lost comes back only after its lease.
+    patience = LEASE_S + RETRY_WITHIN_S if plan.soak or plan.overload_seconds else _DRAIN_S
+    deadline = time.monotonic() + patience
+    while total.commands.total() + total.failed_sends < plan.commands and time.monotonic() < deadline:
+        total = Sample.combine([total, clients.take_sample(after=0.2)])
+    if (pending := plan.commands - total.commands.total() - total.failed_sends) > 0:
+        total.commands.record(patience, pending)  # Leaving them out would flatter an overloaded service.
+    unfinished, duplicated = _verify(plan, clients, url)
+    while unfinished and time.monotonic() < deadline:  # A failed send that committed was counted twice above.
+        time.sleep(2)
+        unfinished, duplicated = _verify(plan, clients, url)
+    unfinished = max(unfinished, pending)
+    return Result(
+        plan=plan,
+        holds=total.is_normal and not unfinished and not duplicated,
+        command_p50=total.commands.quantile(0.5),
+        command_p99=total.commands.quantile(0.99),
+        heartbeat_p99=total.heartbeats.quantile(0.99),
+        unfinished=unfinished,
+        duplicated=duplicated,
+        errors=dict(total.errors),
+        log_records=total.log_records,
+        marked_lost=total.marked_lost,
+        client_cpu=round(client_cpu, 3),
+        server_cpu=server_cpu,
+        rss=total.rss,
+        bytes_per_node=memory // plan.online,
+        broadcast=None if unfinished else _run_broadcast(plan, clients),
+    )
+
+
+def _run_traffic(plan: Plan, clients: ClientGroup, server: BundledServer | None) -> Sample:
+    """Take a sample every second, and print the progress of a soak or an overload."""
+    begun = time.monotonic()
+    clients.call(Client.start, begun)
+    samples: list[Sample] = []
+    printed = 0
+    period = 5 if plan.overload_seconds else 60
+    for second in range(1, plan.seconds + 1):
+        samples.append(clients.take_sample(after=begun + second - time.monotonic()))
+        if (plan.soak or plan.overload_seconds) and second in (printed + period, plan.seconds):
+            print(f"{time.monotonic() - begun:5.0f} s: {Sample.combine(samples[printed:]).describe()}", flush=True)
+            printed = second
+        if plan.soak and server is not None and second == (plan.seconds + 1) // 2:
+            stopped = time.monotonic()
+            server.restart()
+            print(f"restarted the server in {time.monotonic() - stopped:.1f} s", flush=True)
+    if plan.overload_seconds:
+        during = Sample.combine(samples[plan.overload_start : plan.overload_end])
+        print(f"{plan.overload:g} times the rate, {plan.overload_start} to {plan.overload_end} s: {during.describe()}")
+        recovery = find_recovery(samples[plan.overload_end :])
+        print("not recovered by the end" if recovery is None else f"recovered {recovery} s after the load dropped")
+    return Sample.combine(samples)
+
+
+def find_recovery(samples: Sequence[Sample]) -> int | None:
+    """Return the number of samples after which all are normal, or None if the last one is not."""
+    last = max((number for number, sample in enumerate(samples, 1) if not sample.is_normal), default=0)
+    return last if last < len(samples) else None
+
+
+def _run_broadcast(plan: Plan, clients: ClientGroup) -> Broadcast:
+    clients.take_sample(after=0)
+    clients.call(Client.broadcast)
+    total = Sample()
+    deadline = time.monotonic() + _BROADCAST_S
+    while total.broadcast.total() < plan.broadcast_receivers and time.monotonic() < deadline:
+        total = Sample.combine([total, clients.take_sample(after=0.2)])
+    total = Sample.combine([total, clients.take_sample(after=1)])  # Starved heartbeats finish after the broadcast.
+    return Broadcast(
+        acknowledged=total.broadcast.total(),
+        seconds=total.broadcast.quantile(1),
+        slowest_heartbeat=total.heartbeats.quantile(1),
+        errors=dict(total.errors),
+    )
+
+
+def _verify(plan: Plan, clients: ClientGroup, url: str) -> tuple[int, int]:
+    ledgers = clients.call(Client.read_ledger)
+    with psycopg.connect(url) as connection, connection.cursor("acknowledged") as cursor:
+        cursor.itersize = 10_000
+        ids = (row[0] for row in cursor.execute(SERVICES[plan.service].ACKNOWLEDGED))
+        return audit(ledgers, (int(id_.removeprefix(COMMAND_PREFIX)) for id_ in ids))
+
+
+def audit(ledgers: Sequence[tuple[bytearray, bytearray]], stored: Iterable[int]) -> tuple[int, int]:
+    """Count the commands that were sent but have no stored result, and those acknowledged under several claims."""
+    missing = bytearray(map(any, zip(*(sent for sent, _ in ledgers), strict=True)))
+    for number in stored:
+        missing[number] = 0
+    counts = zip(*(acknowledged for _, acknowledged in ledgers), strict=True)
+    return missing.count(1), sum(sum(by_process) > 1 for by_process in counts)
+
+
+def find_largest(holds: Callable[[int], bool]) -> int:
+    """Double the fleet until it fails, and then bisect to within 10% or 1,000 nodes. Return 0 if no size holds."""
+    low, high = 0, _FIRST_SIZE
+    while holds(high):
+        low, high = high, 2 * high
+    while high - low > max(_SIZE_STEP, low / 10):
+        middle = (low + high) // (2 * _SIZE_STEP) * _SIZE_STEP
+        low, high = (middle, high) if holds(middle) else (low, middle)
+    return low

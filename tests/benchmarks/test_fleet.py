@@ -1,0 +1,90 @@
+"""Test the fleet benchmark's arithmetic, and run it with tiny fleets. Speed is not asserted."""
+
+from __future__ import annotations
+
+import shutil
+from collections import Counter
+from dataclasses import replace
+from pathlib import Path
+
+import psycopg
+import pytest
+
+from benchmarks.fleet import report
+from benchmarks.fleet.__main__ import main
+from benchmarks.fleet.plan import COMMAND_EVERY_S, Plan
+from benchmarks.fleet.run import audit, find_largest, find_recovery
+from benchmarks.fleet.sample import Histogram, Sample
+from benchmarks.fleet.server import start_server
+from tests.support.processes import ROOT
+
+RESULTS = ROOT / "benchmarks/fleet.json"
+
+
+@pytest.mark.parametrize("capacity", [0, 3_500, 5_000, 97_000])
+def test_search_ends_just_below_the_capacity(capacity: int) -> None:
+    assert 0 <= capacity - find_largest(lambda nodes: nodes <= capacity) <= max(1_000, capacity / 10)
+
+
+def test_overload_multiplies_the_rate_only_during_its_period() -> None:
+    plan = Plan("library", 480, 8, overload=2, overload_seconds=2)
+    seconds = Counter(int(plan.schedule(number, COMMAND_EVERY_S)) for number in range(plan.commands))
+    assert list(seconds.values()) == [8, 8, 16, 16, 8, 8, 8, 8]
+
+
+def test_histogram_rounds_up_slightly() -> None:
+    histogram = Histogram()
+    for seconds in range(1, 101):
+        histogram.record(seconds)
+    assert 99 <= histogram.quantile(0.99) <= 99 * 1.022
+
+
+def test_audit_finds_lost_commands_and_duplicates_across_processes() -> None:
+    first = bytearray([1, 0, 1, 0]), bytearray([1, 1, 1, 0])
+    second = bytearray([0, 1, 0, 0]), bytearray([0, 1, 0, 0])
+    assert audit([first, second], stored=[0, 1]) == (1, 1)
+
+
+def test_recovery_ends_after_the_last_stall() -> None:
+    normal = Sample()
+    normal.commands.record(0.1)
+    normal.heartbeats.record(0.1)
+    assert find_recovery([normal, Sample(), normal]) == 2
+    assert find_recovery([normal, Sample()]) is None
+
+
+def test_saving_replaces_only_the_same_run(tmp_path: Path) -> None:
+    path = Path(shutil.copy(RESULTS, tmp_path))
+    first, *others = report.load(path)
+    report.save(path, replace(first, rss=1))
+    assert report.load(path) == [replace(first, rss=1), *others]
+
+
+def test_scaling_docs_match_recorded_fleet_results(tmp_path: Path) -> None:
+    main(["--json", str(RESULTS), "--page", str(shutil.copy(ROOT / "docs/scaling.md", tmp_path))])
+    for name in ("scaling.md", "scaling.svg"):
+        assert (tmp_path / name).read_text() == (ROOT / "docs" / name).read_text()
+
+
+@pytest.mark.slow
+def test_both_services_deliver_everything_and_leave_the_server_unchanged(tmp_path: Path) -> None:
+    path = tmp_path / "fleet.json"
+    options = ["--nodes", "200", "--seconds", "2", "--processes", "2", "--key", "--service", "library", "baseline"]
+    names = "SELECT datname FROM pg_database UNION ALL SELECT relname FROM pg_class ORDER BY 1"
+    with start_server() as server, psycopg.connect(server.url, autocommit=True) as connection:
+        before = connection.execute(names).fetchall()
+        main([*options, "--url", server.url, "--json", str(path)])
+        assert connection.execute(names).fetchall() == before
+    results = report.load(path)
+    assert [(result.unfinished, result.duplicated, result.errors) for result in results] == [(0, 0, {})] * 2
+    assert [result.broadcast and result.broadcast.acknowledged for result in results] == [190, 190]
+
+
+@pytest.mark.slow
+@pytest.mark.timeout(240)
+@pytest.mark.parametrize(("option", "expected"), [("--soak", "restarted the server"), ("--overload=3", "recovered")])
+def test_disturbed_run_loses_nothing(option: str, expected: str, capsys: pytest.CaptureFixture[str]) -> None:
+    main(["--nodes", "200", "--seconds", "4", option])
+    output = capsys.readouterr().out
+    assert expected in output
+    assert " 0 commands lost or unfinished, 0 acknowledged twice" in output
