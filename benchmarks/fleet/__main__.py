@@ -62,7 +62,7 @@ def _parse(arguments: Sequence[str] | None) -> argparse.Namespace:
     add("--url", help="create and drop a scratch database on this server, instead of starting a bundled server")
     add("--json", type=Path, metavar="FILE", help="merge the result of each run into FILE")
     add = parser.add_mutually_exclusive_group().add_argument
-    add("--page", type=Path, metavar="FILE", help="only update the tables in FILE, and the SVG beside it, from --json")
+    add("--page", type=Path, metavar="FILE", help="only update the tables in FILE, and the SVG next to it, from --json")
     add("--soak", action="store_true", help="restart the server halfway, and print figures every minute")
     add("--overload", type=float, metavar="FACTOR", help="multiply the event rate in the second quarter of the run")
     given = parser.parse_args(arguments)

@@ -1,6 +1,6 @@
 """A consumer process for test_consumers.py, whose handler fails at random in several ways.
 
-    python -m tests.chaos.consumer URL RECEIVER LEASE
+    python -m tests.chaos.consumer URL RECEIVER LEASE consume|consume_batches
 
 The process exits when its standard input is closed.
 """
@@ -12,6 +12,7 @@ import random
 import signal
 import sys
 import threading
+from collections.abc import Sequence
 from contextlib import suppress
 from datetime import timedelta
 
@@ -43,6 +44,12 @@ def handle(uow: UnitOfWork, delivery: Delivery) -> None:
         os.kill(os.getpid(), signal.SIGSTOP)
 
 
+def handle_batch(uow: UnitOfWork, deliveries: Sequence[Delivery]) -> None:
+    """Handle each delivery. A failure must also roll back the effects of the earlier deliveries in the batch."""
+    for delivery in deliveries:
+        handle(uow, delivery)
+
+
 def settings(url: str) -> Settings:
     return Settings(
         url=SecretStr(url), application_name=APPLICATION, pool_size=2, connect_timeout=3, statement_timeout=5,
@@ -50,7 +57,7 @@ def settings(url: str) -> Settings:
     )  # fmt: skip
 
 
-def main(url: str, receiver: str, lease: str) -> None:
+def main(url: str, receiver: str, lease: str, method: str) -> None:
     """Consume messages until standard input is closed."""
     stop = threading.Event()
 
@@ -67,7 +74,11 @@ def main(url: str, receiver: str, lease: str) -> None:
         return
     with storage:
         seconds = timedelta(seconds=float(lease))
-        storage.consume(receiver, handle, batch=5, lease=seconds, poll=0.05, max_attempts=50, stop=stop)
+        options = {"lease": seconds, "poll": 0.05, "max_attempts": 50, "stop": stop}
+        if method == "consume_batches":
+            storage.consume_batches(receiver, handle_batch, batch=10, **options)
+        else:
+            storage.consume(receiver, handle, batch=5, **options)
 
 
 if __name__ == "__main__":

@@ -16,34 +16,43 @@ from tests.chaos.worker import OPENING_S, SILENCE_S, Worker
 RECEIVERS = ("inbox-0", "inbox-1", "inbox-2")
 WRITES = ("store", "send", "put node state", "merge node state", "put state")
 """The kinds of direct write that the library must batch."""
-KINDS = (*WRITES, "overwrite", "get", "long poll")
+KINDS = (*WRITES, "overwrite", "put hot key", "merge hot key", "get", "long poll")
 
 _TICK_S = 0.2
 """The interval between steps. All workers start the same kind of step at each tick, so that their calls are batched."""
 _TIMEOUTS_S = (None, None, 0.3, 2.0)
+_WITHIN_S = (None, None, None, 1.0, 6.0)
 _ATTEMPTS, _RETRY_DELAYS_S = 5, 0.3
 """The number of attempts of a direct call, and the maximum sum of the delays between them."""
-_LEASE_S = 3.0
-_MAX_CLAIMS = 1000
+LEASE_S = 3.0
+MAX_CLAIMS = 1000
 """The value of `max_attempts`. It is high so that faults never dead-letter a delivery."""
 
 
 class Caller(Worker):
-    """A worker that makes direct calls, with and without a timeout."""
+    """A worker that makes direct calls, with and without `timeout` and `within`."""
+
+    _within_s: float | None = None
 
     def _view(self, timeout: float | None) -> Any:
-        return self._storage if timeout is None else self._storage.with_options(timeout=timeout)
+        options = {name: value for name, value in (("timeout", timeout), ("within", self._within_s)) if value}
+        return self._storage.with_options(**options) if options else self._storage
 
     @asynccontextmanager
     async def _calling(self, kind: str, timeout_s: float | None, wait: float = 0.0) -> AsyncGenerator[Any]:
         """Yield the storage or a view for one call, and check the duration of the call."""
         attempt_s = OPENING_S + 2 * SILENCE_S if timeout_s is None else timeout_s
         name = kind if timeout_s is None else f"{kind}(timeout)"
-        with self._limit(f"direct {name}", wait + _ATTEMPTS * attempt_s + _RETRY_DELAYS_S):
+        limit_s = _ATTEMPTS * attempt_s + _RETRY_DELAYS_S
+        if self._within_s is not None:
+            name = f"{kind}(within)"
+            limit_s = self._within_s
+        with self._limit(f"direct {name}", wait + limit_s):
             yield self._view(timeout_s)
 
     def _count_success(self, kind: str, timeout: float | None) -> None:
         self._record.succeeded[self._side, kind, timeout is not None] += 1
+        self._record.succeeded_within[self._side] += self._within_s is not None
 
 
 class DirectWorker(Caller):
@@ -71,11 +80,12 @@ class DirectWorker(Caller):
         shared = random.Random(f"{self._seed} {int((time.monotonic() - self._record.started) / _TICK_S)}")
         kinds = [
             self._store_message, self._send, self._put_node_state, self._merge_node_state, self._put_state,
-            self._overwrite, self._get,
+            self._overwrite, self._put_hot_key, self._merge_hot_key, self._get,
         ]  # fmt: skip
         kind, timeout = shared.choice(kinds), shared.choice(_TIMEOUTS_S)
         # Some workers use another timeout, so that calls with different deadlines are concurrent.
         self._timeout = timeout if self._random.random() < 0.8 else self._random.choice(_TIMEOUTS_S)
+        self._within_s = shared.choice(_WITHIN_S)
         return kind
 
     def pause(self) -> float:
@@ -142,6 +152,28 @@ class DirectWorker(Caller):
             self._expect(token, entry)
         self._count_success("overwrite", self._timeout)
 
+    async def _merge_hot_key(self, token: str) -> None:
+        """Merge into the same state as all other workers. The key changes every 5 s, so that the state stays small."""
+        key = f"hot-{int(time.monotonic() / 5)}"
+        async with self._writing("merge hot key", token, "node_states", key) as states:
+            self._expect(token, await states.merge(key, {token: True}))
+
+    async def _put_hot_key(self, token: str) -> None:
+        """Replace the same entry as all other workers. Each write must return its own value and its own version."""
+        try:
+            async with self._calling("put hot key", self._timeout) as view:
+                written = await view.state.put("overwritten/hot", token.encode())
+            self._expect(token, written)
+            self._record.hot_versions.append(written.version)
+            self._count_success("put hot key", self._timeout)
+            async with self._calling("get", self._timeout) as view:
+                found = await view.state.get("overwritten/hot")
+        except MeshStorageError as error:
+            self._note(error)
+            return
+        if found.version <= written.version:  # Only a later write may have replaced the value.
+            self._expect(token, found)
+
     async def _get(self, _token: str) -> None:
         """Read one of the latest acknowledged writes with `get` or `find`."""
         if not self._readable:
@@ -185,7 +217,7 @@ class Poller(Caller):
         try:
             async with self._calling("long poll", timeout_s, wait) as view:
                 deliveries: list[Delivery] = await view.messages.claim(
-                    receiver, limit=limit, lease=_LEASE_S, max_attempts=_MAX_CLAIMS, wait=wait
+                    receiver, limit=limit, lease=LEASE_S, max_attempts=MAX_CLAIMS, wait=wait
                 )
                 return deliveries
         except asyncio.CancelledError:
@@ -194,7 +226,7 @@ class Poller(Caller):
 
     async def _acknowledge(self, token: str, deliveries: list[Delivery]) -> None:
         self._record.claims.extend((delivery.message.id, delivery.token) for delivery in deliveries)
-        async with self._storage.begin(timeout=_LEASE_S) as uow:
+        async with self._storage.begin(timeout=LEASE_S) as uow:
             await uow.messages.ack(deliveries)
             for delivery in deliveries:
                 await uow.state.put(f"effect/{delivery.message.id}/{token}", b"")
@@ -202,7 +234,7 @@ class Poller(Caller):
     async def drain(self) -> None:
         """Acknowledge the remaining deliveries after the faults have ended, waiting for abandoned leases to expire."""
         while deliveries := await self._storage.messages.claim(
-            RECEIVERS, limit=100, lease=60, max_attempts=_MAX_CLAIMS, wait=_LEASE_S + 1
+            RECEIVERS, limit=100, lease=60, max_attempts=MAX_CLAIMS, wait=LEASE_S + 1
         ):
             await self._acknowledge("drain", deliveries)
 

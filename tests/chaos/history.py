@@ -7,6 +7,7 @@ import time
 from collections import Counter
 from collections.abc import Generator
 from contextlib import contextmanager
+from dataclasses import dataclass
 from itertools import takewhile
 from typing import Any
 
@@ -35,6 +36,20 @@ _TRANSACTIONS = """
         UNION ALL SELECT xmin::text, key FROM mesh_state
     ) AS written (transaction, id) GROUP BY transaction HAVING count(*) > 1
 """
+_OUTCOMES = """
+    SELECT message_id, token, result, settled_at, count(*) OVER (PARTITION BY xmin::text) > 1 FROM mesh_outcomes
+"""
+
+
+@dataclass
+class Acknowledgment:
+    """One direct `ack`, and the outcome that was reported to its caller."""
+
+    side: str
+    message_id: str
+    token: int
+    result: bytes | None
+    outcome: str = "cancelled"
 
 
 class Starvation:
@@ -92,7 +107,16 @@ class Record:
         self.versions = dict[str, int]()
         """The version that each direct `state.put` returned. A repeated write would change the stored version."""
         self.claims: list[tuple[str, int]] = []
-        """The message id and the lease token of each delivery that a long poll returned."""
+        """The message id and the lease token of each delivery that a direct claim returned."""
+        self.acknowledgments: list[Acknowledgment] = []
+        self.latest_command = dict[str, str]()
+        """The last command that was sent to each device with an ordering key."""
+        self.predecessors = dict[str, str | None]()
+        """For each command with an ordering key, one that had been committed to the same key before it was sent."""
+        self.hot_versions: list[int] = []
+        """The version that each write to the hot key returned."""
+        self.succeeded_within = Counter[str]()
+        """The number of successful direct calls with `within`, by side."""
         self.started = time.monotonic()
         self.calls = 0
         self.starvation = {"thread": Starvation(), "task": Starvation()}
@@ -144,6 +168,7 @@ class Record:
             elif outcome == "no" and found[token]:
                 wrong["refused, but there"].append(token)
         self._judge_direct_calls(connection, found)
+        self._judge_commands(connection, found)
 
     def _judge_direct_calls(self, connection: psycopg.Connection[Any], found: Counter[str]) -> None:
         """Check that each direct write and each delivery took effect once, and count the batched writes."""
@@ -153,6 +178,7 @@ class Record:
         sent = [token for token, (_, kind) in self.direct.items() if kind == "send"]
         self.wrong |= {
             "rewritten": [token for token, version in self.versions.items() if versions.get(token, version) != version],
+            "same version": [str(version) for version, count in Counter(self.hot_versions).items() if count > 1],
             "claimed twice": [token for (token, _), count in Counter(self.claims).items() if count > 1],
             "undelivered": [token for token in sent if self.told[token][0] == "acknowledged" and not effects[token]],
             "delivered twice": [token for token, count in effects.items() if count + queued[token] > 1],
@@ -160,6 +186,33 @@ class Record:
         }
         for (tokens,) in connection.execute(_TRANSACTIONS):
             self.batched.update(self.direct[token] for token in tokens if token in self.direct)
+
+    def _judge_commands(self, connection: psycopg.Connection[Any], found: Counter[str]) -> None:
+        """Check that each command was acknowledged once, in the order of its key, and with its caller's result."""
+        rows = connection.execute(_OUTCOMES).fetchall()
+        stored = {id_: (token, result) for id_, token, result, _, _ in rows}
+        settled = {id_: moment for id_, _, _, moment, _ in rows}
+        batched = {id_ for id_, *_, is_batched in rows if is_batched}
+        queued = {id_ for (id_,) in connection.execute("SELECT message_id FROM mesh_deliveries")}
+        commands = [token for token, (_, kind) in self.direct.items() if kind == "command" and found[token]]
+        succeeded = [ack for ack in self.acknowledgments if ack.outcome == "acknowledged"]
+
+        def matches(ack: Acknowledgment) -> bool:
+            return stored.get(ack.message_id) == (None if ack.result is None else (ack.token, ack.result))
+
+        explained = {ack.message_id for ack in self.acknowledgments if ack.outcome != "no" and matches(ack)}
+        self.wrong |= {
+            "acknowledged twice": [id_ for id_, n in Counter(ack.message_id for ack in succeeded).items() if n > 1],
+            "wrong result": [ack.message_id for ack in succeeded if not matches(ack)],
+            "never settled": [id_ for id_ in commands if id_ in queued],
+            "settled by nobody": [id_ for id_ in commands if id_ not in queued and id_ not in explained],
+            "out of order": [
+                id_
+                for id_, earlier in self.predecessors.items()
+                if id_ in settled and earlier in settled and settled[id_] < settled[earlier]
+            ],
+        }
+        self.batched.update((ack.side, "ack") for ack in succeeded if ack.message_id in batched and ack.side != "drain")
 
     def figures(self, seconds: float) -> str:
         outcomes = Counter(outcome for outcome, _ in self.told.values())

@@ -19,6 +19,7 @@ from pydantic import SecretStr
 from mesh_storage import MeshStorage, Settings
 from mesh_storage.aio import AsyncMeshStorage
 from tests.chaos import failures
+from tests.chaos.device import DEVICE_KINDS, Device
 from tests.chaos.direct_worker import KINDS, WRITES, DirectWorker, Poller
 from tests.chaos.disturber import APPLICATION, Disturber
 from tests.chaos.failures import SEED
@@ -32,8 +33,8 @@ pytestmark = pytest.mark.slow
 
 SECONDS = float(os.environ.get("CHAOS_SECONDS") or 60)
 WORKERS = {
-    "thread": [Worker] * 6 + [DirectWorker] * 12 + [Poller] * 4,
-    "task": [Worker] * 15 + [DirectWorker] * 24 + [Poller] * 8,
+    "thread": [Worker] * 6 + [DirectWorker] * 12 + [Poller] * 4 + [Device] * 12,
+    "task": [Worker] * 15 + [DirectWorker] * 24 + [Poller] * 8 + [Device] * 16,
 }
 THREADS_POOL, TASKS_POOL = 4, 6
 SESSIONS = THREADS_POOL + TASKS_POOL
@@ -145,6 +146,7 @@ class Load:
             await asyncio.gather(*map(self._task, workers))
             await asyncio.to_thread(self._threads_ended.wait)
             await self._finish_deliveries(storage, [worker for worker in workers if isinstance(worker, Poller)])
+            await next(worker for worker in workers if isinstance(worker, Device)).drain()
             watching.cancel()
             self._tasks_ended.set()
             await asyncio.to_thread(self._checked.wait)
@@ -206,7 +208,10 @@ def test_acknowledged_commits_survive_server_crashes_and_failovers(cluster: Clus
     assert {"acknowledged", "no"} <= outcomes, figures
     assert (load.complaints, load.in_use, record.faults) == ([], {"threads": 0, "tasks": 0}, []), figures
     assert not any(record.wrong.values()), record.wrong
-    assert [call for call in product(WORKERS, KINDS, (False, True)) if not record.succeeded[call]] == [], figures
+    calls = product(WORKERS, KINDS + DEVICE_KINDS, (False, True))
+    assert all(record.succeeded_within[side] for side in WORKERS), figures
+    assert [call for call in calls if not record.succeeded[call]] == [], figures
     assert [call for call in product(WORKERS, WRITES) if not record.batched[call]] == [], figures
     assert record.disturbances["long poll cancelled"], figures
     assert record.disturbances["long poll cancelled during delivery"], figures
+    assert any(record.batched[side, "ack"] for side in WORKERS), figures

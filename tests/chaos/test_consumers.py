@@ -41,8 +41,8 @@ ENDS = {0, -signal.SIGKILL}
 class Workers:
     """The consumer processes. A dead process is replaced, and a frozen process is resumed after its lease expires."""
 
-    def __init__(self, url: str, log: Path) -> None:
-        self._command = [sys.executable, "-m", "tests.chaos.consumer", url, "b", str(LEASE_S)]
+    def __init__(self, url: str, log: Path, method: str) -> None:
+        self._command = [sys.executable, "-m", "tests.chaos.consumer", url, "b", str(LEASE_S), method]
         self._log = log
         self._stopped = threading.Event()
         self._threads = [threading.Thread(target=self._keep) for _ in range(WORKERS)]
@@ -110,14 +110,17 @@ def backlog(storage: MeshStorage) -> Backlog | None:
 
 
 @pytest.mark.timeout(SECONDS + MESSAGES / 20 + 240)
-def test_consumers_apply_each_message_once_in_key_order_despite_crashes(cluster: Cluster, tmp_path: Path) -> None:
+@pytest.mark.parametrize("method", ["consume", "consume_batches"])
+def test_consumers_apply_each_message_once_in_key_order_despite_crashes(
+    cluster: Cluster, tmp_path: Path, method: str
+) -> None:
     print(f"\nCHAOS_SEED={SEED}")
     record, log = Record(), tmp_path / "log"
     with cluster.session() as session:
         session.execute("CREATE TABLE effects (n bigserial PRIMARY KEY, id text, key text, content text)")
     send(cluster)
     begun = time.monotonic()
-    with Workers(cluster.url, log) as workers, MeshStorage.open(settings=settings(cluster.url)) as storage:
+    with Workers(cluster.url, log, method) as workers, MeshStorage.open(settings=settings(cluster.url)) as storage:
         Disturber(cluster, record, SEED).disturb(SECONDS)
 
         def only_stuck() -> bool:
